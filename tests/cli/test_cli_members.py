@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any
 
 import pytest
@@ -9,6 +10,7 @@ from msgspec.structs import replace
 
 from raftkit_cli.cluster.serving import until_served
 from raftkit_core.admin.status import OtherCluster, PeerStatus
+from raftkit_core.errors import QuorumNotEnough
 from raftkit_core.types.membership import Node
 
 
@@ -106,3 +108,29 @@ async def test_waiting_for_a_local_cluster_returns_the_current_leader_not_a_form
     async with fake_client:
         served = await until_served(fake_client, None, [], wait_s=30)
     assert (served.leader, served.term) == ("n2", 7)
+
+
+def test_an_error_after_the_first_step_does_not_claim_that_nothing_happened(raftkit: Any, cluster: Any) -> None:
+    reports(cluster, "n2", replication={})
+    error = raftkit.json("member", "add", "n4", "fake://n4", "--wait", "1ms", code=124)["error"]
+    assert ("n4" in cluster.members, error["outcome"]) == (True, "unknown")
+
+
+def test_the_time_for_imports_is_no_part_of_a_deadline(raftkit: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    [plugin], real_time, skipped = raftkit.plugins, asyncio.BaseEventLoop.time, [0]
+    make = plugin._make
+
+    def make_slowly(*arguments: Any) -> Any:
+        client = make(*arguments)
+        skipped[0] += 60
+
+        async def refuse(*_: Any, **__: Any) -> None:
+            await asyncio.sleep(0.01)
+            raise QuorumNotEnough("no quorum")
+
+        client.transfer_leader = refuse
+        return client
+
+    monkeypatch.setattr(asyncio.BaseEventLoop, "time", lambda loop: real_time(loop) + skipped[0])
+    monkeypatch.setattr(plugin, "_make", make_slowly)
+    assert raftkit.json("leader", "transfer", code=4)["error"]["outcome"] == "not_applied"

@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from cluster_steps import last_index, write_through_any, write_together
+from cluster_steps import last_index, others, write_through_any, write_together
 
 from raftkit_core.config import Config
-from raftkit_core.errors import ChangeMembershipError, RPCTimeout, Unreachable
+from raftkit_core.errors import ChangeMembershipError, RaftError, RPCTimeout, Unreachable
+from raftkit_core.network.disturbances import DROP
 from raftkit_core.network.memory import MemoryNetwork
 from raftkit_core.testing.cluster import memory_cluster
 from raftkit_core.types.log_id import index_of
@@ -158,3 +159,27 @@ async def test_adding_a_silent_node_fails_before_the_deadline_and_names_the_node
             async with asyncio.timeout(timeout):
                 await leader.call(AddLearner("n9", cluster.address("n9")), timeout=timeout)
         assert refused.value.outcome == "not_applied"
+
+
+@pytest.mark.parametrize("loses_quorum", [False, True])
+@pytest.mark.parametrize("way", ["add_learner", "forwarded", "set_members"])
+async def test_an_error_after_the_learner_was_added_does_not_claim_that_nothing_happened(
+    way: str, loses_quorum: bool
+) -> None:
+    async with memory_cluster(3) as cluster:
+        leader = await cluster.leader()
+        await cluster.start("n4")
+        cluster.hub.pre_hook = lambda _src, dst, kind, _message: DROP if dst == "n4" and kind != "hello" else None
+        call = {
+            "add_learner": lambda: leader.add_learner("n4", cluster.address("n4"), timeout=5),
+            "forwarded": lambda: leader.call(AddLearner("n4", cluster.address("n4")), timeout=5),
+            "set_members": lambda: leader.set_members(cluster.members("n1", "n2", "n3", "n4"), timeout=5),
+        }[way]
+        adding = asyncio.create_task(call())
+        await asyncio.sleep(0.5)
+        for node_id in others(leader) if loses_quorum else ():
+            await cluster.kill(node_id)
+        with pytest.raises(RaftError) as caught:
+            await adding
+        assert "n4" in leader.metrics().value.membership.membership.nodes
+        assert caught.value.outcome == ("unknown" if way == "set_members" else "applied")

@@ -38,6 +38,7 @@ class MemberChanges:
         self._fetch_status = fetch_status
         self._warn = warn
         self._has_warned = False
+        self.has_changed = False
 
     @property
     def voters(self) -> list[str]:
@@ -88,7 +89,7 @@ class MemberChanges:
                     " just now, but a change by somebody else at this very moment could be undone"
                 )
             result = await call(*arguments, **options)
-        self._members, self._membership_id = result.members, result.membership_id
+        self._members, self._membership_id, self.has_changed = result.members, result.membership_id, True
         return result
 
     async def _refresh(self, client: ClusterClient) -> None:

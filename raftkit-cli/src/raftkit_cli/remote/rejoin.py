@@ -106,6 +106,10 @@ class Rejoin:
         return "remove" in self.steps and self._member is not None and self._member.voter
 
     @property
+    def has_changed(self) -> bool:
+        return self._changes.has_changed
+
+    @property
     def words(self) -> str:
         if not self.steps:
             return f"{self.node_id}: the membership names the store it has, and its address"

@@ -339,9 +339,12 @@ def rejoin(
             invocation.confirm(f"Remove {node} and add it again as it is now?")
 
         async def work(client: ClusterClient) -> None:
-            await plan.execute(
-                client, report=invocation.out.note, catch_up=lambda: _catch_up(invocation, client, node, wait)
-            )
+            try:
+                await plan.execute(
+                    client, report=invocation.out.note, catch_up=lambda: _catch_up(invocation, client, node, wait)
+                )
+            finally:
+                invocation.has_changed |= plan.has_changed
 
         with_client(
             invocation,

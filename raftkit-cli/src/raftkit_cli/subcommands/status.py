@@ -12,7 +12,7 @@ from raftkit_cli.invocation.endpoints import resolve
 from raftkit_cli.invocation.failures import CliError
 from raftkit_cli.invocation.options import Duration, Invocation, Subcommand, pass_invocation
 from raftkit_cli.invocation.output import Output, human_bytes, human_ms
-from raftkit_cli.remote.client import opened, run, told_where, with_client
+from raftkit_cli.remote.client import make_client, opened, run, told_where, with_client
 from raftkit_cli.remote.holders import ask_locks, show_locks
 
 if TYPE_CHECKING:
@@ -69,7 +69,7 @@ async def _watch(invocation: Invocation, once: Callable[[ClusterClient], Awaitab
 
     target = resolve(invocation)
     out = invocation.out
-    async with opened(invocation, target) as client:
+    async with opened(make_client(invocation, target), target) as client:
         while True:
             try:
                 seen = await once(client)

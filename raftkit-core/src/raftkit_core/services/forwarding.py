@@ -271,6 +271,7 @@ class Forwarder:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout
         pauses = Pauses(self._core, self._leaders, deadline)
+        half_done: RaftError | None = None
         with self._reserve_bytes(operation):
             while True:
                 began = loop.time()
@@ -278,11 +279,19 @@ class Forwarder:
                 try:
                     return await self._once(operation, max(deadline - began, 0.001), self._run)
                 except (ForwardToLeader, QuorumNotEnough, Unreachable) as error:
-                    # Nothing entered a log, and a new leader may be elected soon. Retry only if there is time for
-                    # another attempt as long as this one: if the deadline cut an attempt off, the caller could not know
-                    # whether the operation took effect.
+                    if error.outcome != "not_applied" and not isinstance(error, Unreachable):
+                        half_done = error  # a membership change, whose first step is committed
+                    # A new leader may be elected soon. Retry only if there is time for another attempt as long as this
+                    # one: if the deadline cut an attempt off, the caller could not know whether the operation took
+                    # effect.
                     if 2 * loop.time() - began + RETRY_SECONDS >= deadline or self._core.contact.should_fail_over:
+                        if half_done is not None:
+                            raise half_done from None
                         raise self._no_leader(error) from error
+                except RaftError as error:
+                    if half_done is not None and error.outcome == "not_applied":
+                        error.outcome = half_done.outcome
+                    raise
                 await pauses.wait()
 
     @contextmanager

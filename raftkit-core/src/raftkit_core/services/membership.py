@@ -6,7 +6,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 
 import msgspec
 from msgspec.structs import replace
@@ -19,6 +19,7 @@ from raftkit_core.errors import (
     ForwardToLeader,
     IdentityError,
     NotAllowed,
+    Outcome,
     OutcomeUnknown,
     QuorumNotEnough,
     RaftError,
@@ -133,7 +134,9 @@ class MembershipChanges:
             # Ignore the error if another member was quicker with the same list: it has created the same cluster.
             if self._identity.current.cluster_id != cluster_id:
                 raise
-        await self._wait(MEMBERSHIP_TIMEOUT).metrics(lambda m: m.flushed is not None, "the first entry to be durable")
+        with _after_first_step():
+            waiting = self._wait(MEMBERSHIP_TIMEOUT)
+            await waiting.metrics(lambda m: m.flushed is not None, "the first entry to be durable")
 
     def _begin_cluster(self, membership: Membership, levels: dict[str, int], request_id: RequestId, now: float) -> None:
         payloads = [] if levels else first_payloads(self._core.worker.machine)
@@ -198,7 +201,8 @@ class MembershipChanges:
         ``Config.replication_lag_threshold`` entries. With ``bind=False`` the node is not asked for the id of its
         storage, so a node with any storage is accepted at that address.
 
-        Raises: as change_membership; Unreachable if the node does not answer when asked for that id.
+        Raises: as change_membership; Unreachable if the node does not answer when asked for that id; WaitTimeout with
+        the outcome ``applied`` if it is a member now, but has not caught up.
         """
         _check_condition(if_membership)
         self.check_leader()
@@ -218,7 +222,7 @@ class MembershipChanges:
             change, retain=True, force=False, timeout=timeout, store_ids=store_ids, after=if_membership
         )
         if blocking and node_id != self._id:
-            with _after_first_step(if_membership):
+            with _after_first_step(if_membership, "applied"):
                 await self._wait_caught_up(node_id, timeout)
         return done
 
@@ -247,7 +251,7 @@ class MembershipChanges:
             peer = (m.replication or {}).get(node_id)
             return peer is not None and peer.matching is not None and peer.lag <= threshold
 
-        latest = await self._wait(timeout).metrics(caught_up, f"{node_id} to catch up")
+        latest = await self._wait(timeout).metrics(caught_up, f"{node_id}, which is a member now, to catch up")
         if latest.state is not ServerState.LEADER:
             raise ForwardToLeader(f"{self._id} lost leadership while {node_id} was catching up")
         if node_id not in latest.membership.membership.nodes:
@@ -426,19 +430,25 @@ class MembershipChanges:
         for node_id, node in nodes.items():
             if node_id in known:
                 _check_addresses(node_id, node, self._network.canonical(known[node_id]))
-        for node_id, node in nodes.items():
-            held = self._core.engine.effective.nodes.get(node_id)
-            if held is None or held.store_id is None:
-                report_step(f"add {node_id} as a learner and let it catch up")
-                added = await self.add_learner(node_id, node, if_membership=if_membership, timeout=timeout)
-                if if_membership is not None and added.membership is not None:
-                    effective = self._core.engine.state.membership.effective
-                    if_membership = effective.condition_after(added.log_id, added.membership)
-        self.check_leader()
-        report_step(f"change the voters to {', '.join(voters)}")
-        done = await self._change(
-            ReplaceAllVoters(voters), retain=False, force=False, timeout=timeout, after=if_membership
-        )
+        with ExitStack() as later_steps:
+            for node_id, node in nodes.items():
+                held = self._core.engine.effective.nodes.get(node_id)
+                if held is None or held.store_id is None:
+                    report_step(f"add {node_id} as a learner and let it catch up")
+                    added = await self.add_learner(
+                        node_id, node, blocking=False, if_membership=if_membership, timeout=timeout
+                    )
+                    later_steps.enter_context(_after_first_step(if_membership))
+                    if node_id != self._id:
+                        await self._wait_caught_up(node_id, timeout)
+                    if if_membership is not None and added.membership is not None:
+                        effective = self._core.engine.state.membership.effective
+                        if_membership = effective.condition_after(added.log_id, added.membership)
+            self.check_leader()
+            report_step(f"change the voters to {', '.join(voters)}")
+            done = await self._change(
+                ReplaceAllVoters(voters), retain=False, force=False, timeout=timeout, after=if_membership
+            )
         if done.membership is not None and done.membership.is_joint:
             report_step("leave the joint configuration")
             with _after_first_step(if_membership):
@@ -478,7 +488,9 @@ class MembershipChanges:
             latest = await self._wait(max(deadline - loop.time(), 0.001)).metrics(is_done, f"{target} to lead")
         except (RPCTimeout, WaitTimeout) as error:
             raise TransferFailed(
-                f"leadership was not transferred in time: {error.message}", hint="look at: raftkit status"
+                f"leadership was not transferred in time: {error.message}",
+                hint="it may still be; look at: raftkit status",
+                outcome="unknown",
             ) from error
         assert latest.current_leader is not None, "the condition above holds"
         return latest.current_leader
@@ -493,17 +505,19 @@ def _check_condition(if_membership: object) -> None:
 
 
 @contextmanager
-def _after_first_step(if_membership: LogId | None) -> Iterator[None]:
-    """Wrap the later steps of a membership change, and turn their retryable errors into ``OutcomeUnknown`` if the
-    change has the condition ``if_membership``.
+def _after_first_step(if_membership: LogId | None = None, outcome: Outcome = "unknown") -> Iterator[None]:
+    """Wrap the later steps of a membership change. The first step has changed the membership, so their errors get
+    ``outcome`` in place of ``not_applied``.
 
-    The first step has already changed the membership. So a retry would fail the condition, and wrongly report that
-    nothing was changed.
+    If the change has the condition ``if_membership``, errors that cause a retry become ``OutcomeUnknown``. A retry
+    would fail the condition, and wrongly report that nothing was changed.
     """
     try:
         yield
-    except (ForwardToLeader, QuorumNotEnough, Unreachable) as error:
-        if if_membership is None:
+    except RaftError as error:
+        if if_membership is None or not isinstance(error, ForwardToLeader | QuorumNotEnough | Unreachable):
+            if error.outcome == "not_applied":
+                error.outcome = outcome
             raise
         raise OutcomeUnknown(
             f"the change has begun, but this leader could not finish it: {error.message}",
