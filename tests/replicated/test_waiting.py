@@ -84,6 +84,21 @@ async def test_a_wait_outlasts_a_failover_and_ends_with_its_node():
 
 
 @pytest.mark.virtual_time
+@pytest.mark.parametrize("node_id", ["n1", "n2"])
+async def test_a_watch_that_continues_at_another_node_of_an_idle_cluster_sees_the_time(node_id):
+    async with memory_cluster(3, machine=Reminders) as cluster:
+        raft = cluster.raft(node_id)
+        await Reminders(raft).lend("a", 3000)
+        index = cluster.log(node_id)[-1].index
+        idle = raft.watch_query({"type": "names"}, from_revision=index + 1)
+        assert await idle.take(timeout=2.5) == []
+        assert cluster.log(node_id)[-1].index == index
+        timed = raft.watch_query({"type": "is_lent", "name": "a"}, from_revision=index + 1)
+        async with asyncio.timeout(2.5):
+            assert [await anext(timed), await anext(timed)] == [True, False]
+
+
+@pytest.mark.virtual_time
 async def test_a_wait_on_a_simulation_continues_when_its_node_crashes():
     async with Simulation(machine=Reminders) as sim:
         await Reminders(sim).remind("a", 3000)

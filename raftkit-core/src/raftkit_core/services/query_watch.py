@@ -79,8 +79,10 @@ class QueryWatch:
                 continue
             try:
                 async with asyncio.timeout(CHECK_SECONDS if left is None else min(left, CHECK_SECONDS)):
-                    if self._queries is None or watched.last is None:
+                    if self._queries is None:
                         await self._worker.wait_applied(watched.next_index)
+                    elif watched.last is None:
+                        await self._queries.reached(watched)
                     else:
                         await self._queries.changed(watched)
             except TimeoutError:

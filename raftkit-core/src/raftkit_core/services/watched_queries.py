@@ -55,6 +55,18 @@ class WatchedQueries:
         """The first log index that the last check did not cover."""
         self._pause_until = self._tick_at = 0.0
 
+    async def reached(self, watched: Watched) -> None:
+        """Return when the entry ``watched.next_index`` is applied. A watch that continues at this node waits for that
+        entry, which an idle cluster writes only if somebody asks for the time. The caller bounds the time."""
+        worker = self._core.worker
+        await worker.wait_applied(watched.next_index - 1)
+        if worker.applied_index < watched.next_index and not watched.is_stale:
+            with suppress(Exception):  # the watch gets the error when it runs the query itself
+                self._machine.prepare_query(watched.query)()
+            if self._machine.has_read_time:
+                await self._ask_for_time()
+        await worker.wait_applied(watched.next_index)
+
     async def changed(self, watched: Watched) -> None:
         """Return when the query has another result than ``watched.last``, or raises, or the node has stopped. The
         caller bounds the time."""
@@ -93,8 +105,11 @@ class WatchedQueries:
                     return await self._core.worker.wait_applied(self._next_index)
             self._tick_at = loop.time() + TICK_SECONDS
             if any(each.reads_time and not each.is_stale for each in self._waiting):
-                with suppress(RaftError):  # the watches find out by themselves that the node has lost its leader
-                    await self._reads.confirm(ReadPolicy.READ_INDEX, TICK_SECONDS, with_time=True)
+                await self._ask_for_time()
+
+    async def _ask_for_time(self) -> None:
+        with suppress(RaftError):  # the watches find out by themselves that the node has lost its leader
+            await self._reads.confirm(ReadPolicy.READ_INDEX, TICK_SECONDS, with_time=True)
 
     async def _check_all(self) -> float:
         """Wake the watches whose result has changed. Returns the seconds that the queries took."""
