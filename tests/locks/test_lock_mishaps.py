@@ -176,7 +176,7 @@ async def test_each_limit_error_names_the_limit_and_held_locks_stay() -> None:
 
 
 @pytest.mark.parametrize("hours", [(1, 2), (-48,)], ids=["twice", "with a clock that is behind"])
-async def test_a_restored_backup_never_repeats_a_token(
+async def test_tokens_rise_across_restored_and_rebuilt_clusters(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, hours: tuple[int, ...]
 ) -> None:
     # Do not wait for the lock holders of the old cluster.
@@ -218,4 +218,8 @@ async def test_a_restored_backup_never_repeats_a_token(
         )
         async with open_raft("n1", data_dir=folder, **choices) as raft:
             await use(raft)
+    monkeypatch.setattr(SystemClock, "wall", lambda self: began + 3600 * 24 * 30)
+    async with open_raft("n1", data_dir=tmp_path / "built anew", initial_cluster={"n1": node}, **choices) as raft:
+        await use(raft)
     assert tokens == sorted(set(tokens))
+    assert tokens[-1] < 2**53

@@ -25,8 +25,8 @@ JUMP_MIN = 2**40
 """Size of the jump if the index derived from the wall clock is too low. No cluster writes this many entries, so an
 index of at least this value shows that the log has jumped."""
 CLOCK_INDEX_MAX = 3 * 2**50
-"""The largest index taken from the wall clock. A lock's fencing token (a number that grows with each grant) is an index
-plus a base of at most 2**52, and must stay below 2**53 to be exact in JSON."""
+"""The largest index taken from the wall clock. The id of a lease is an index plus a base below 2**52, and must stay
+below 2**53 to be exact in JSON."""
 
 
 def index_after_jump(last_index: int, wall: float) -> int:
@@ -59,6 +59,7 @@ async def publish_ahead(
     to that index, so that new entries follow it."""
     assert worker.applied is not None, "a cluster has at least its membership"
     ahead = LogId(worker.applied.leader_id, index_after_jump(worker.applied.index, wall))
+    worker.system.keep_tokens_after_jump(ahead.index - worker.applied.index)
     meta = SnapshotMeta(ahead, worker.membership, f"{ahead.term:x}-{ahead.index:x}", worker.system.time_ms)
     header = SnapshotHeader.of(meta, cluster_id=identity.cluster_id, machine=worker.machine.name)
     await write_snapshot(snapshots, meta, header, worker.system.encode(), worker.machine.snapshot())

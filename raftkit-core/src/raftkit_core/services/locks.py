@@ -19,14 +19,15 @@ from raftkit_core.types.locks import Entered, Granted, Holder, Line
 from raftkit_core.types.operations import AcquireLock, Evict, Evicted, LockReleased, ReleaseLock
 from raftkit_core.types.session import MAX_SERIAL, SessionRef
 
-TOKENS_PER_SECOND = 2**20
-"""How far the base of fencing tokens advances per second of wall time. A fencing token is the number that a lock holder
-gets with each grant: the base plus a log index. A cluster restored from a backup computes its base from the clock, so
-its tokens are above any that the former cluster can have issued since."""
+TOKENS_PER_SECOND = 2**21
+"""How far fencing tokens advance per second of wall time. A fencing token is the number that a lock holder gets with
+each grant: a base plus a log index. A new or restored cluster computes its first token from the clock, so its tokens
+are above any that a former cluster can have issued. Clusters that release 0.1.14 restored have tokens at this rate."""
 WITHOUT_CLOCK = 2**40
 """The amount by which the base of fencing tokens is raised if the wall clock gives no higher base than the current
 one."""
-MAX_BASE = 2**52
+CLOCK_TOKEN_MAX = 7 * 2**50
+"""The largest token taken from the wall clock. Tokens must stay below 2**53 to be exact in JSON."""
 CONFIRM_SECONDS = 5.0
 """Timeout for confirming with the leader that this node's state is current, before it reports on locks."""
 
@@ -81,7 +82,7 @@ class LockService:
 
     async def _prepare(self, deadline: float) -> None:
         """Prepare the cluster for locks: enable the feature version that supports them if needed, and make new fencing
-        tokens exceed those of any cluster that it was restored from."""
+        tokens exceed those of any former cluster."""
         if not self._are_tokens_raised():
             await self._reach(LOCKS_LEVEL, deadline)
             await self.raise_tokens(self._left(deadline))
@@ -111,8 +112,7 @@ class LockService:
         return Evicted(done.data)
 
     async def raise_tokens(self, timeout: float) -> bool:
-        """Make new fencing tokens exceed those of any cluster that this one was restored from, by committing a higher
-        base for them.
+        """Make new fencing tokens exceed those of any former cluster, by committing a higher base for them.
 
         Returns True if there was nothing to do: the base is raised already, or the cluster's feature version does not
         support locks yet. Returns False after committing a new base. Raises: what a write raises.
@@ -120,7 +120,7 @@ class LockService:
         system, core = self._core.worker.system, self._core
         if self._are_tokens_raised() or system.level(SYSTEM_MACHINE) < LOCKS_LEVEL:
             return True
-        base = min(int(core.clock.wall() * TOKENS_PER_SECOND), MAX_BASE)
+        base = min(int(core.clock.wall() * TOKENS_PER_SECOND), CLOCK_TOKEN_MAX) - core.worker.applied_index
         if base <= system.tokens.base:
             base = system.tokens.base + WITHOUT_CLOCK
         raising = RaiseTokens(self._cluster_id() or "", base)
