@@ -23,6 +23,7 @@ from raftkit_core.errors import (
 from raftkit_core.kv.memory import KvStateMachine
 from raftkit_core.testing.cluster import memory_cluster
 from raftkit_core.types.keys import (
+    KV_LEVELS,
     Compare,
     DeleteRange,
     Grant,
@@ -197,3 +198,42 @@ async def test_a_machine_of_level_2_keeps_working_and_refuses_the_new_calls() ->
             with pytest.raises(CommandRejected, match="has no ranges or leases"):
                 await read
         assert raft.machine.cluster_level == 2
+
+
+async def test_the_id_of_a_lease_means_nothing_in_another_cluster() -> None:
+    async with memory_cluster(1, seed=1) as old:
+        mine = await old.raft("n1").lease_grant(60)
+    async with memory_cluster(3, seed=2) as new:
+        raft = await new.leader()
+        for number in range(10):
+            await raft.kv_put(f"key{number}", b"", ttl=60)
+            await raft.lease_grant(60)
+        for call in raft.lease_keep_alive, raft.lease_revoke:
+            with pytest.raises(LeaseNotFound):
+                await call(mine)
+        leases = await raft.lease_list()
+        assert len(leases) == 20
+        assert all(2**51 < lease.id < 2**53 for lease in leases)
+
+        raft.trigger().snapshot()
+        await asyncio.sleep(1)
+        for node_id in list(new.rafts):
+            await new.restart(node_id)
+        raft = await new.leader()
+        assert await raft.lease_list() == leases
+        assert 0 < (await raft.lease_grant(60)).id - leases[-1].id < 10
+
+
+async def test_leases_keep_their_ids_when_the_level_rises() -> None:
+    class Level3(KvStateMachine):
+        new_in = KV_LEVELS
+
+    async with memory_cluster(1, machine=Level3) as cluster:
+        old = await cluster.raft("n1").lease_grant(3600)
+        assert old.id == cluster.log("n1")[-1].index
+        await cluster.stop("n1")
+        raft = await cluster.start("n1", machine=KvStateMachine)
+        await cluster.eventually(lambda: raft.machine.cluster_level == 4, "level 4", timeout=120)
+        new = await raft.lease_grant(3600)
+        assert new.id > 2**51
+        assert await raft.lease_list() == [old, new]

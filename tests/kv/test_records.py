@@ -29,6 +29,7 @@ from raftkit_core.types.entry import NORMAL, Entries, Entry, encode_body, entrie
 from raftkit_core.types.keys import (
     ALL_KEYS,
     KV_LEVELS,
+    KV_LEVELS_4,
     MAX_BYTES_AT_ONCE,
     MAX_KEYS_AT_ONCE,
     Compare,
@@ -205,7 +206,7 @@ def test_the_format_of_level_3_is_fixed_and_may_be_split_anywhere() -> None:
                 [Lease(2, 1000, 1, 3), HELD],
                 [Lease(2, 1000), HELD],
                 [Lease(2, 0)],
-                [Lease(6, 1000)],
+                [Lease(2**53, 1000)],
                 [KeyRecord("a", b"", 3, 4, 2)],
                 [KeyRecord("a", b"", 4, 3, 3)],
             )
@@ -228,7 +229,8 @@ def test_a_subclass_gets_only_the_levels_that_its_own_methods_are_known_to_suppo
     def subclass(**namespace: Any) -> Any:
         return type("Subclass", (KvStateMachine,), namespace).new_in
 
-    assert subclass() == subclass(query=None, new_in=KV_LEVELS) == KV_LEVELS
+    assert subclass() == KV_LEVELS_4
+    assert subclass(query=None, new_in=KV_LEVELS) == KV_LEVELS
     assert subclass(query=None) == subclass(snapshot=None) == subclass(apply=None, new_in=KV_NEW_IN) == KV_NEW_IN
     assert subclass(apply=None) == {}
     assert {2: [Transaction]} == KV_NEW_IN

@@ -417,3 +417,15 @@ def test_a_withdrawn_call_passes_its_turn_on_and_its_late_claim_takes_nothing(mo
     assert jobs._claim("b", 30, True).result() is None
     jobs._withdraw("c").result()
     assert list(driven.machine.schema.values_of(driven.machine.get_state())["jobs._withdrawn"]) == ["c"]
+
+
+@pytest.mark.virtual_time
+async def test_a_receipt_means_nothing_in_another_cluster():
+    deliveries = []
+    for seed in 1, 2:
+        async with memory_cluster(1, seed=seed, machine=App) as cluster:
+            jobs = App(cluster.raft("n1")).jobs
+            await jobs.put(Job(seed))
+            deliveries.append(await jobs.try_take())
+            assert await jobs.ack(deliveries[0].receipt) is (seed == 1)
+    assert deliveries[0].id == deliveries[1].id

@@ -82,7 +82,9 @@ async def test_the_watchers_of_a_cluster_of_all_three_see_the_same_changes(store
                 await stack.enter_async_context(open_raft(node_id, network=hub, initial_cluster=members, **options))
             )
         await nodes[0].wait(40).any_leader()
-        made.index = (await nodes[0].lease_grant(600, timeout=40)).id
+        first = await nodes[0].lease_grant(600, timeout=40)
+        made.id_base = nodes[0].machine.cluster_id_base
+        made.index = first.id - made.id_base
         watches = [node.watch_range(KeyRange(), made.index + 1) for node in nodes]
         await nodes[0].write_many([made.command(3) for _ in range(400)], timeout=40)
         await nodes[0].kv_put("last", b"", timeout=40)

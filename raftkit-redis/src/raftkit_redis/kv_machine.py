@@ -26,7 +26,7 @@ from raftkit_core.kv.table import KvTable, TableRow, changes_of, needs_level_3, 
 from raftkit_core.state_machine.interface import AppliedState, ApplyBatch
 from raftkit_core.types.adapter import AdapterContext
 from raftkit_core.types.identity import StoreIdentity
-from raftkit_core.types.keys import KV_LEVELS, RECORDS_LEVEL, IfResult, RangeResult
+from raftkit_core.types.keys import KV_LEVELS_4, RECORDS_LEVEL, IfResult, RangeResult
 from raftkit_core.types.kv import KV_MACHINE, Get, KeyValue, ListKeys
 from raftkit_core.types.log_id import index_of
 from raftkit_core.types.snapshot import SnapshotMeta
@@ -55,7 +55,7 @@ class RedisKvStateMachine(KvMachineBase):
     """The key-value state machine in Redis. Changes run one at a time, in their own tasks, so that a cancelled caller
     cannot interrupt them."""
 
-    new_in = KV_LEVELS
+    new_in = KV_LEVELS_4
     durable = True
 
     def __init__(self, options: RedisOptions) -> None:
@@ -155,7 +155,7 @@ class RedisKvStateMachine(KvMachineBase):
             connection = self._alive()
             await self._end_abandoned()
             self._loading = None
-            update = await apply_entries(self._current_rows(), batch.entries, self.cluster_level)
+            update = await apply_entries(self._current_rows(), batch.entries, self.cluster_level, self.cluster_id_base)
             records = batch.seal(update.results)
             removed, stored = changes_of(update)
             put = _encoded(stored)

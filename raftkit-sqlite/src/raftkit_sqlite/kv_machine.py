@@ -23,7 +23,7 @@ from raftkit_core.kv.rules import check_query
 from raftkit_core.kv.table import key_value_of
 from raftkit_core.state_machine.interface import AppliedState, ApplyBatch
 from raftkit_core.types.adapter import AdapterContext
-from raftkit_core.types.keys import KV_LEVELS
+from raftkit_core.types.keys import KV_LEVELS_4
 from raftkit_core.types.kv import Get, KeyValue, ListKeys
 from raftkit_core.types.log_id import index_of
 from raftkit_core.types.snapshot import SnapshotMeta
@@ -40,7 +40,7 @@ _SUBJECT = "state machine"
 class SqliteKvStateMachine(KvMachineBase):
     """Keys and values in the file ``path``; a relative path is in the node's ``data_dir``, if it has one."""
 
-    new_in = KV_LEVELS
+    new_in = KV_LEVELS_4
     durable = True
 
     def __init__(self, path: str | Path, options: SqliteKvOptions | None = None) -> None:
@@ -126,7 +126,7 @@ class SqliteKvStateMachine(KvMachineBase):
     def apply(self, batch: ApplyBatch) -> Awaitable[Sequence[Any]]:
         """Raises: StorageError; after that, every further batch fails too."""
         store, database = self._opened()
-        return database.run(partial(store.apply, batch=batch, level=self.cluster_level))
+        return database.run(partial(store.apply, batch=batch, level=self.cluster_level, id_base=self.cluster_id_base))
 
     # --- Reading ----------------------------------------------------------------------------------------------------
 

@@ -190,7 +190,7 @@ class KvSession(FileSession):
 
     # --- Applying ---------------------------------------------------------------------------------------------------
 
-    def apply(self, connection: sqlite3.Connection, batch: ApplyBatch, level: int) -> Sequence[Any]:
+    def apply(self, connection: sqlite3.Connection, batch: ApplyBatch, level: int, id_base: int = 0) -> Sequence[Any]:
         """Apply ``batch`` by the rules of feature version ``level``. One transaction, durable on return, writes the
         changed rows, the last applied log id, the membership and raftkit's own records, such as client sessions.
 
@@ -210,7 +210,7 @@ class KvSession(FileSession):
 
         def body() -> None:
             nonlocal results
-            update = run_now(apply_entries(rows, batch.entries, level))
+            update = run_now(apply_entries(rows, batch.entries, level, id_base))
             results = update.results
             removed, stored = changes_of(update)
             if level >= RECORDS_LEVEL:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from pathlib import Path
 
 import aiohttp
@@ -79,8 +80,10 @@ async def test_every_client_gets_what_an_embedded_node_gets(tmp_path: Path) -> N
             raft, urls = nodes.rafts["n1"], [nodes.urls["n1"]]
             async with Client(urls) as client, HttpClusterClient(urls) as plain, client.open_session(3600) as session:
                 writer = {"embedded": raft, "requests": plain, "pipelined": client, "session": session}[way]
-                stories.append(await story(writer, client if writer is session else writer))
-    assert [each for each in stories[0] if isinstance(each, str)] == [
+                told = await story(writer, client if writer is session else writer)
+                base = raft.machine.cluster_id_base
+                stories.append([re.sub(r"\d{16}", lambda id, base=base: str(int(id[0]) - base), str(x)) for x in told])
+    assert [each for each in stories[0] if each.isupper()] == [
         "LEASE_NOT_FOUND",
         "PRECONDITION_FAILED",
         *["LEASE_NOT_FOUND"] * 3,

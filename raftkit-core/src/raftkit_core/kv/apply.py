@@ -18,6 +18,7 @@ from raftkit_core.kv.rules import Cells, commands_in, decide, decide_all, named_
 from raftkit_core.kv.store import KvReader, size_of
 from raftkit_core.state_machine.interface import AppliedEntries, AppliedEntry
 from raftkit_core.types.keys import (
+    LEASE_IDS_LEVEL,
     MAX_KEYS_AT_ONCE,
     RECORDS_LEVEL,
     Compare,
@@ -63,10 +64,10 @@ class Update(NamedTuple):
     """The leases to store, by id; None for one to delete, which may never have been stored."""
 
 
-async def apply_entries(reader: KvReader, entries: Sequence[AppliedEntry], level: int) -> Update:
-    """Compute what ``entries`` do to the state of ``reader`` at the cluster's ``level``. Raises: what ``reader``
-    raises."""
-    return await apply_commands(reader, *indexes_and_commands(entries), level)
+async def apply_entries(reader: KvReader, entries: Sequence[AppliedEntry], level: int, id_base: int = 0) -> Update:
+    """Compute what ``entries`` do to the state of ``reader``. ``level`` and ``id_base`` are the machine's
+    ``cluster_level`` and ``cluster_id_base``. Raises: what ``reader`` raises."""
+    return await apply_commands(reader, *indexes_and_commands(entries), level, id_base)
 
 
 def indexes_and_commands(entries: Sequence[AppliedEntry]) -> tuple[Sequence[int], list[Any]]:
@@ -75,7 +76,9 @@ def indexes_and_commands(entries: Sequence[AppliedEntry]) -> tuple[Sequence[int]
     return [entry.log_id.index for entry in entries], [entry.command for entry in entries]
 
 
-async def apply_commands(reader: KvReader, indexes: Sequence[int], commands: Sequence[Any], level: int) -> Update:
+async def apply_commands(
+    reader: KvReader, indexes: Sequence[int], commands: Sequence[Any], level: int, id_base: int = 0
+) -> Update:
     """As :func:`apply_entries`, for ``commands`` at the log indexes ``indexes``."""
     draft = Draft(reader)
     await draft.load(*_named(commands))
@@ -96,7 +99,7 @@ async def apply_commands(reader: KvReader, indexes: Sequence[int], commands: Seq
             if type(command) in _VALUE_COMMANDS:
                 result = _write_values(draft, command, index, level)
             else:
-                result = await _Entry(draft, index, level).run(command)
+                result = await _Entry(draft, index, level, id_base).run(command)
             changes = draft.commit()
         except CommandRejected as refusal:
             draft.undo()
@@ -186,10 +189,11 @@ class _Branch(NamedTuple):
 class _Entry:
     """Runs one command of level 3 on ``draft``. A refusal is raised, and the caller undoes the changes."""
 
-    def __init__(self, draft: Draft, index: int, level: int) -> None:
+    def __init__(self, draft: Draft, index: int, level: int, id_base: int = 0) -> None:
         self._draft = draft
         self._index = index
         self._level = level
+        self._lease_id = id_base + index if level >= LEASE_IDS_LEVEL else index
         self._budget = Budget()
 
     async def run(self, command: RecordCommand) -> OperationResult | Lease:
@@ -302,7 +306,7 @@ class _Entry:
         return lease
 
     def _grant(self, ttl_ms: int, *, is_implicit: bool) -> Lease:
-        lease = Lease(self._index, ttl_ms, is_implicit=is_implicit)
+        lease = Lease(self._lease_id, ttl_ms, is_implicit=is_implicit)
         self._draft.set_lease(lease.id, lease)
         return lease
 

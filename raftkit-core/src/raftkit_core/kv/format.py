@@ -187,7 +187,7 @@ class StateDecoder(_Decoder):
         return record
 
     def _checked_lease(self, lease: Lease) -> Lease:
-        if self._last_key is not None or not self._last_lease < lease.id <= self._last_index:
+        if self._last_key is not None or not self._last_lease < lease.id < 2**53:
             raise _corrupt(f"the lease {lease.id} is out of order")
         is_bounded = lease.key_count <= MAX_KEYS_AT_ONCE and lease.size_bytes <= MAX_BYTES_AT_ONCE
         if not (is_bounded and 0 < lease.ttl_ms <= MAX_LEASE_TTL_MS):

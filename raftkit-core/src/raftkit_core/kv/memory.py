@@ -18,7 +18,7 @@ from raftkit_core.kv.ranges import text_bounds
 from raftkit_core.kv.rules import check_query, cut, wanted
 from raftkit_core.kv.store import run_now
 from raftkit_core.state_machine.interface import ApplyBatch
-from raftkit_core.types.keys import KV_LEVELS, KeyRecord, Range
+from raftkit_core.types.keys import KV_LEVELS_4, KeyRecord, Range
 from raftkit_core.types.kv import Get, KeyValue, ListKeys, WriteResult
 from raftkit_core.types.log_id import index_of
 from raftkit_core.types.snapshot import SnapshotMeta
@@ -33,7 +33,7 @@ class KvStateMachine(KvMachineBase):
     """Keys are non-empty strings of at most 4096 UTF-8 bytes, values are bytes; a revision is the log index of the last
     change. A failed precondition is returned as ``PreconditionFailed`` and changes nothing."""
 
-    new_in = KV_LEVELS
+    new_in = KV_LEVELS_4
 
     def __init__(self) -> None:
         self.codec = KvCodec()
@@ -55,7 +55,7 @@ class KvStateMachine(KvMachineBase):
         results = KvResults(map(WriteResult, indexes, revisions))
         results.effects = effects
         if done < len(commands):
-            update = run_now(apply_commands(state, indexes[done:], commands[done:], level))
+            update = run_now(apply_commands(state, indexes[done:], commands[done:], level, self.cluster_id_base))
             state.store(update)
             results += update.results
             results.effects = update.results.effects

@@ -195,7 +195,7 @@ class WorkQueue(Part, Generic[T]):
     @command(frees_space=True)
     def try_take(self, *, visibility_timeout: float = 30) -> Delivery[T] | None:
         """Take a job if one is ready. Unlike :meth:`take`, other commands can call this. Raises: ValueError."""
-        return self._claim(str(self.new_id()), visibility_timeout, False).result()
+        return self._claim(str(self.new_id(unique=True)), visibility_timeout, False).result()
 
     @command(frees_space=True)
     def ack(self, receipt: str) -> bool:

@@ -234,8 +234,8 @@ class RaftStateMachine(UsesDisk, ABC, Generic[BatchT, ResultsT]):
       the membership and the records.
     - **M5** A durable machine stores data, applied position, membership and ``batch.seal(results)`` in one transaction.
       It is durable when ``apply`` returns, and ``applied_state`` returns what was stored last.
-    - **M6** A ``kv/1`` machine that names level 3 in ``new_in`` gives the same results, changes, answers and snapshots
-      as the built-in ``kv``.
+    - **M6** A ``kv/1`` machine that names level 3 or 4 in ``new_in`` gives the same results, changes, answers and
+      snapshots as the built-in ``kv`` at that level.
     """
 
     name: ClassVar[str]
@@ -255,6 +255,9 @@ class RaftStateMachine(UsesDisk, ABC, Generic[BatchT, ResultsT]):
     """During ``apply``, the cluster's feature level: the version of this machine that all nodes currently follow. If a
     release changes what a command does, ``apply`` must check this level, so that old and new nodes compute the same
     state."""
+    cluster_id_base: int = 0
+    """During ``apply``, a number below 2**52 that is the same on all nodes and differs between clusters. Add a log
+    index to it for an id that means nothing in another cluster. It is 0 until ``system/1`` has reached level 5."""
 
     async def open(self, context: AdapterContext) -> None:
         """Called once before anything else."""

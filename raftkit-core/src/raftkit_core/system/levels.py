@@ -26,7 +26,7 @@ from raftkit_core.system.machine import (
 from raftkit_core.system.outcomes import OUTCOMES_LEVEL
 from raftkit_core.types.identity import StoreIdentity
 from raftkit_core.types.ids import NodeId
-from raftkit_core.types.keys import KV_LEVELS
+from raftkit_core.types.keys import KV_LEVELS, KV_LEVELS_4
 from raftkit_core.types.kv import KV_NEW_IN, CompareAndSet, Delete, Put
 from raftkit_core.types.levels import CodeLevels, StoredLevel
 
@@ -48,7 +48,7 @@ def _levels_of(machine: RaftStateMachine) -> Levels:
 
 
 def _has_kv_levels(machine: RaftStateMachine) -> bool:
-    return machine.new_in in (KV_NEW_IN, KV_LEVELS)
+    return machine.new_in in (KV_NEW_IN, KV_LEVELS, KV_LEVELS_4)
 
 
 def check_stored_levels(identity: StoreIdentity, machine: RaftStateMachine) -> None:

@@ -2,7 +2,7 @@
 
 Its state consists of cluster time (the timestamp of the last entry), the feature versions (levels) of the machines, the
 client sessions (:mod:`raftkit_core.sessions.state`) with their lock requests (:mod:`raftkit_core.locks.state`), and the
-base of fencing tokens. Unknown commands are refused, on every node alike.
+bases of fencing tokens and of ids. Unknown commands are refused, on every node alike.
 
 For each entry in log order, the node calls :meth:`observe`, then ``sessions.admit`` for session writes, and
 :meth:`apply` for entries addressed to :data:`SYSTEM_MACHINE`. When the user's machine has applied the batch, it calls
@@ -14,6 +14,7 @@ its own data saves these records with it. Snapshots contain the result of :meth:
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from hashlib import sha256
 from typing import Any, assert_never
 
 import msgspec
@@ -45,6 +46,7 @@ from raftkit_core.types.autopilot import AutopilotPolicy
 from raftkit_core.types.entry import ENVELOPE_VERSION, Envelope, decode_envelope, encode_envelope
 from raftkit_core.types.locks import Enter
 from raftkit_core.types.log_id import LogId
+from raftkit_core.types.membership import Membership
 from raftkit_core.types.session import Owner, SessionSerial
 
 SYSTEM_MACHINE = "system/1"
@@ -57,6 +59,8 @@ AUTOPILOT_LEVEL = EVICTION_LEVEL
 """The same feature version added the policy of autopilot and the barred ids."""
 VALUES_LEVEL = 5
 """The feature version of the system machine from which replicated classes store their values exactly."""
+ID_BASE_LEVEL = VALUES_LEVEL
+"""The same feature version added the base of the ids that must mean nothing in another cluster."""
 
 SYSTEM_LEVELS = Levels(
     SYSTEM_MACHINE,
@@ -87,6 +91,9 @@ LEVEL_RECORD = b"level/"
 
 TOKENS_RECORD = b"tokens"
 """Key of the stored record that contains the number that is added to a log index to form a fencing token."""
+
+ID_BASE_RECORD = b"ids"
+"""Key of the stored record that contains the number that is added to a log index to form an id, such as a lease's."""
 
 WALL_RECORD = b"wall"
 """Key of the stored record that contains the offset from entry timestamps (cluster time) to wall-clock time."""
@@ -139,6 +146,7 @@ class SystemMachine:
         self.sessions = Sessions()
         self.places = LockTable()
         self.tokens = Tokens()
+        self.id_base = self._sealed_id_base = 0
         self._levels: dict[str, Reached] = {}
         self._is_level_sealed = True
         self._are_tokens_sealed = True
@@ -166,6 +174,24 @@ class SystemMachine:
             self._levels[machine] = Reached(level, index)
             self._is_level_sealed = False
             self.hashes_outcomes = self.level(SYSTEM_MACHINE) >= OUTCOMES_LEVEL
+
+    def choose_id_base(self, membership: Membership) -> None:
+        """Choose ``id_base``, if the cluster has just reached the feature version that has one.
+
+        The base is a hash of the members' store ids, which are random. It is below 2**52, so that an id stays below
+        2**53. It is added to log indexes, so new ids are above all that were given out before.
+        """
+        if not self.id_base and self.level(SYSTEM_MACHINE) >= ID_BASE_LEVEL:
+            store_ids = " ".join(sorted(node.store_id or "" for node in membership.nodes.values()))
+            self.id_base = 2**51 + int.from_bytes(sha256(store_ids.encode()).digest()) % 2**51
+
+    def keep_tokens_after_jump(self, distance: int) -> None:
+        """Lower the base of fencing tokens by the ``distance`` that the log index jumps after a restore.
+
+        The jump and the base both follow the wall clock. If they added up, a cluster that is later built from nothing
+        would have lower tokens than this one.
+        """
+        self.tokens = Tokens(self.tokens.cluster, max(self.tokens.base - distance, 0))
 
     @property
     def has_risen(self) -> bool:
@@ -281,6 +307,9 @@ class SystemMachine:
         if not self._are_tokens_sealed:
             self._are_tokens_sealed = True
             changes += self._token_records().items()
+        if self.id_base != self._sealed_id_base:
+            self._sealed_id_base = self.id_base
+            changes += self._id_base_records().items()
         if not self._is_wall_sealed:
             self._is_wall_sealed = True
             changes += self._wall_records().items()
@@ -298,6 +327,9 @@ class SystemMachine:
     def _token_records(self) -> dict[bytes, bytes]:
         return {TOKENS_RECORD: msgspec.msgpack.encode(self.tokens)} if self.tokens.cluster else {}
 
+    def _id_base_records(self) -> dict[bytes, bytes]:
+        return {ID_BASE_RECORD: msgspec.msgpack.encode(self.id_base)} if self.id_base else {}
+
     def _wall_records(self) -> dict[bytes, bytes]:
         return {} if self._wall_offset_ms is None else {WALL_RECORD: msgspec.msgpack.encode(self._wall_offset_ms)}
 
@@ -311,6 +343,7 @@ class SystemMachine:
             | self.places.records()
             | self._level_records()
             | self._token_records()
+            | self._id_base_records()
             | self._wall_records()
             | self._autopilot_records()
             | self._outcome_records()
@@ -350,7 +383,7 @@ class SystemMachine:
         levels = _starting_with(LEVEL_RECORD, records)
         places = _starting_with(LOCK_RECORD, records)
         sessions = _starting_with(SESSION_RECORD, records) | _starting_with(RESULT_RECORD, records)
-        single = {TOKENS_RECORD, WALL_RECORD, OUTCOMES_RECORD, AUTOPILOT_RECORD}
+        single = {TOKENS_RECORD, ID_BASE_RECORD, WALL_RECORD, OUTCOMES_RECORD, AUTOPILOT_RECORD}
         known = levels.keys() | places.keys() | sessions.keys() | single
         unknown = [key for key in records if key not in known]
         if unknown:
@@ -364,6 +397,7 @@ class SystemMachine:
             str(key[len(LEVEL_RECORD) :], "utf-8", "replace"): _decode(value, Reached) for key, value in levels.items()
         }
         tokens = _decode(records[TOKENS_RECORD], Tokens) if TOKENS_RECORD in records else Tokens()
+        id_base = _decode(records[ID_BASE_RECORD], int) if ID_BASE_RECORD in records else 0
         wall_offset_ms = _decode(records[WALL_RECORD], int) if WALL_RECORD in records else None
         outcome_hash = _decode(records[OUTCOMES_RECORD], int) if OUTCOMES_RECORD in records else 0
         autopilot = (
@@ -373,6 +407,7 @@ class SystemMachine:
         self.sessions, self.places = restored
         self._levels, self._is_level_sealed = reached, True
         self.tokens, self._are_tokens_sealed = tokens, True
+        self.id_base = self._sealed_id_base = id_base
         self._wall_offset_ms, self._is_wall_sealed = wall_offset_ms, True
         self.autopilot = self._sealed_autopilot = autopilot
         self.time_ms = self._sealed_time_ms = time_ms

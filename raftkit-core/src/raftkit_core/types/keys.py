@@ -11,6 +11,8 @@ from raftkit_core.types.kv import KV_NEW_IN, Delete, Key, Put, Revision
 
 RECORDS_LEVEL = 3
 """The level of ``kv/1`` from which versions are counted and the commands of this module are accepted."""
+LEASE_IDS_LEVEL = 4
+"""The level of ``kv/1`` from which the id of a new lease includes the cluster's base of ids."""
 
 MAX_KEYS_AT_ONCE = 10_000
 """Maximum number of keys that one command may delete, compare or read through ranges, and that one lease may hold."""
@@ -21,6 +23,8 @@ MAX_IF_ITEMS = 128
 MAX_IF_TOTAL = 1024
 """Maximum number of comparisons and operations in an :class:`If`, including nested ones."""
 MAX_IF_DEPTH = 16
+MAX_CHANGES_AT_ONCE = MAX_KEYS_AT_ONCE + MAX_IF_TOTAL
+"""Maximum number of changes with one revision. Single keys in an :class:`If` do not count as keys of ranges."""
 MIN_LEASE_TTL_MS = 100
 MAX_LEASE_TTL_MS = 9_000_000_000_000
 MAX_EXPIRED_LEASES = 1000
@@ -28,7 +32,7 @@ MAX_EXPIRED_LEASES = 1000
 
 _INT64_MAX = 2**63 - 1
 LeaseId: TypeAlias = Annotated[int, msgspec.Meta(ge=-_INT64_MAX - 1, le=_INT64_MAX)]
-"""The log index of the entry that granted a lease; 0 means no lease."""
+"""The id of a lease, which is below 2**53 and means nothing in another cluster; 0 means no lease."""
 Limit: TypeAlias = Annotated[int, msgspec.Meta(ge=1, le=_INT64_MAX)]
 Field: TypeAlias = Literal["value", "version", "create_revision", "revision", "lease"]
 """A field of a :class:`KeyRecord`."""
@@ -224,6 +228,8 @@ KV_LEVELS: dict[int, list[Any]] = {
     RECORDS_LEVEL: [PutRecord, DeleteRange, If, Grant, Revoke, ExpireLeases],
 }
 """The ``new_in`` of a ``kv/1`` machine that supports level 3, which includes the queries of this module."""
+KV_LEVELS_4: dict[int, list[Any]] = {**KV_LEVELS, LEASE_IDS_LEVEL: []}
+"""The ``new_in`` of a ``kv/1`` machine that also passes its ``cluster_id_base`` to ``apply_entries``."""
 
 # --- results ----------------------------------------------------------------------------------------------------------
 
@@ -321,7 +327,9 @@ class KeyChange(msgspec.Struct, frozen=True, gc=False):
 __all__ = [
     "ALL_KEYS",
     "KV_LEVELS",
+    "KV_LEVELS_4",
     "MAX_BYTES_AT_ONCE",
+    "MAX_CHANGES_AT_ONCE",
     "MAX_IF_DEPTH",
     "MAX_IF_ITEMS",
     "MAX_IF_TOTAL",

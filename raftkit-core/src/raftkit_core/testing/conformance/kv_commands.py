@@ -37,6 +37,8 @@ class RandomKv:
 
     def __init__(self, seed: int) -> None:
         self.index = 0
+        self.id_base = 0
+        """The number that the machine adds to a log index for the id of a lease."""
         self._chance = Random(seed)
         self._codec = KvCodec()
         self._leases = [1]
@@ -80,10 +82,10 @@ class RandomKv:
     def _of_level_3(self) -> Any:
         match self._chance.randrange(16):
             case 0 | 1:
-                self._leases.append(self.index)
+                self._leases.append(self.id_base + self.index)
                 return Grant(self._chance.choice((1000, 60_000)))
             case 2:
-                self._leases.append(self.index)
+                self._leases.append(self.id_base + self.index)
                 return PutRecord(self._key(), self._value(), ttl_ms=5000)
             case 3:
                 return self._chance.choice([Revoke(self._lease()), ExpireLeases(self._leases[-6:-3])])

@@ -1,4 +1,4 @@
-"""Cases for clause M6: level 3 of ``kv/1``. They are skipped for other machines, and for those at a lower level."""
+"""Cases for clause M6: levels 3 and 4 of ``kv/1``. They are skipped for other machines, and for lower levels."""
 
 from __future__ import annotations
 
@@ -31,6 +31,8 @@ from raftkit_core.testing.conformance.machine_case import (
     stream,
 )
 from raftkit_core.types.keys import (
+    KV_LEVELS_4,
+    LEASE_IDS_LEVEL,
     RECORDS_LEVEL,
     Compare,
     DeleteRange,
@@ -50,6 +52,8 @@ from raftkit_core.types.kv import KV_MACHINE, Delete, ListKeys, Put
 
 MANY = 2500
 """More keys than a machine is likely to read at once."""
+ID_BASE = 2**53 - 2**20 - 1
+"""Gives lease ids with 16 significant digits."""
 
 
 class KvMachineCases(StateMachineCase):
@@ -155,12 +159,17 @@ async def ask(machine: RaftStateMachine, query: Any) -> Any:
 
 
 async def compare_with_memory(machines: Sequence[RaftStateMachine], *, seed: int, batches: int) -> None:
-    """Send random batches to the empty ``machines`` while the level rises from 1 to 3, and now and then restore one
-    from the snapshot of another. Assert that results, changes, answers, snapshots and digests are those of the memory
-    machine, which gets the same commands one by one."""
+    """Send random batches to the empty ``machines`` while the level rises from 1 to their highest, and now and
+    then restore one from the snapshot of another. Assert that results, changes, answers, snapshots and digests are
+    those of the memory machine, which gets the same commands one by one."""
     chance, made, reference = Random(seed), RandomKv(seed), KvStateMachine()
+    has_level_4 = all(each.new_in == KV_LEVELS_4 for each in machines)
+    for each in reference, *machines:
+        each.cluster_id_base = ID_BASE
     for number in range(batches):
         level, start = min(1 + number // 2, RECORDS_LEVEL), made.index + 1
+        if has_level_4 and number >= batches // 2:
+            level, made.id_base = LEASE_IDS_LEVEL, ID_BASE
         commands = [made.command(level) for _ in range(chance.choice((1, 3, 30)))]
         queries = [made.query() for _ in range(4)]
         reference.cluster_level = level

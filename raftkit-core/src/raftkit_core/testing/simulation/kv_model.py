@@ -75,6 +75,8 @@ class KvModel:
         self._before: Records = {}
         self._changes: list[KeyChange] = []
         self._index = 0
+        self.id_base = 0
+        """The number that is added to a log index for the id of a new lease."""
 
     @property
     def leases(self) -> list[Lease]:
@@ -117,8 +119,8 @@ class KvModel:
                 is_change = isinstance(command, Put) or before is not None
                 return WriteResult(self._index, 0 if before is None else before.revision, is_change)
             case Grant():
-                self._leases[self._index] = Lease(self._index, command.ttl_ms)
-                return self._leases[self._index]
+                lease = self._leases[self.id_base + self._index] = Lease(self.id_base + self._index, command.ttl_ms)
+                return lease
             case Revoke() if command.lease not in self._leases:
                 raise LeaseNotFound
             case Revoke() | ExpireLeases():
@@ -174,7 +176,7 @@ class KvModel:
         old = before or KeyRecord(put.key, b"", 0, self._index, 0)
         lease = old.lease if put.lease is None else put.lease
         if put.ttl_ms:
-            lease = self._index
+            lease = self.id_base + self._index
             self._leases[lease] = Lease(lease, put.ttl_ms, is_implicit=True)
         value = old.value if put.value is None else put.value
         self.records[put.key] = KeyRecord(put.key, value, self._index, old.create_revision, old.version + 1, lease)

@@ -16,10 +16,11 @@ from typing import Any
 from raftkit_core.errors import LeaseNotFound, RaftError, Stopped, WaitTimeout
 from raftkit_core.kv.codec import KvCodec
 from raftkit_core.node.raft import Raft
+from raftkit_core.system.machine import SYSTEM_MACHINE, SystemMachine
 from raftkit_core.testing.simulation.kv_model import KEYS, KvModel, RandomCommands, Records, matches, read
 from raftkit_core.testing.simulation.script import RuntimeAction
 from raftkit_core.testing.simulation.sim_cluster import SimCluster
-from raftkit_core.types.entry import NORMAL, decode_envelope
+from raftkit_core.types.entry import NORMAL, decode_envelope, decode_membership, first_levels
 from raftkit_core.types.ids import NodeId
 from raftkit_core.types.keys import ExpireLeases, IfResult, KeyChange, ListLeases, Range, Revoke
 from raftkit_core.types.kv import KV_MACHINE
@@ -62,6 +63,11 @@ class SimKeys:
             entry = self._sim.oracle.committed[self._index]
             if entry.kind == NORMAL and (envelope := decode_envelope(entry.payload)).machine == KV_MACHINE:
                 self._apply(_CODEC.decode_command(envelope.body))
+            elif levels := first_levels(entry):
+                system = SystemMachine()
+                system.raise_level(SYSTEM_MACHINE, levels[SYSTEM_MACHINE], entry.index)
+                system.choose_id_base(decode_membership(entry.payload))
+                self._model.id_base = system.id_base
 
     def _apply(self, command: Any) -> None:
         model, seen = self._model, self._sim.trace.seen
@@ -117,7 +123,7 @@ class SimKeys:
             elif action.kind == "put_ttl":
                 sent_at, ttl = self._sim.now, random.choice(TTLS)
                 done = await raft.kv_put(random.choice(KEYS), b"ttl", ttl=ttl, timeout=timeout)
-                self._rely(done.revision, sent_at, ttl)
+                self._rely(self._model.id_base + done.revision, sent_at, ttl)
             elif action.kind == "change_keys":
                 written = await raft.write(commands.command(), timeout=timeout)
                 self._acknowledged = max(self._acknowledged, written.log_id.index)
