@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Container
 from heapq import heapify, heappop, heappush
 
 from raftkit_core.types.keys import MAX_EXPIRED_LEASES, Lease
@@ -52,9 +53,9 @@ class LeaseTimers:
         renewed_at, ttl_ms = self._timers[lease_id]
         return max(renewed_at, self._restarted_at) + ttl_ms / 1000
 
-    def collect_due(self, now: float) -> bool:
-        """Add leases whose time is over to ``expiring``, up to as many as one entry may expire. Returns whether another
-        call could add more."""
+    def collect_due(self, now: float, kept: Container[int] = ()) -> bool:
+        """Add leases whose time is over to ``expiring``, up to as many as one entry may expire. Those in ``kept`` are
+        renewed instead. Returns whether another call could add more."""
         heap = self._order
         if len(heap) > 2 * len(self._timers) + STEP_LEASES:
             # Drop revoked leases, which would otherwise stay in memory until their deadline.
@@ -66,6 +67,8 @@ class LeaseTimers:
             _, lease_id = heappop(heap)
             if lease_id not in self._timers:
                 continue
+            if lease_id in kept:
+                self.renew(lease_id, now)
             if (deadline := self.deadline(lease_id)) > now:
                 heappush(heap, (deadline, lease_id))
             else:

@@ -12,6 +12,7 @@ from contextvars import ContextVar
 from raftkit_core.clock import Clock
 from raftkit_core.engine.engine import Engine
 from raftkit_core.errors import QuorumNotEnough
+from raftkit_core.types.log_id import LogId
 
 WATCH_TIMEOUTS = 5
 """Election timeouts without a leader after which every watch ends."""
@@ -27,15 +28,19 @@ class LeaderContact:
     def __init__(self, engine: Engine, clock: Clock) -> None:
         self._engine = engine
         self._now = clock.monotonic
-        self._heard_at = self._woken_at = clock.monotonic()
+        self._heard_at = self._woken_at = self._applied_at = clock.monotonic()
+        self._applied: LogId | None = None
         self._has_heard = False
 
     def tick(self, now: float) -> bool:
         """Record whether this node is in contact with a leader, and return whether to wake the waiting callers.
 
-        Woken callers call :meth:`check`. They are woken once per election timeout while no leader is heard or the
-        storage hangs.
+        Woken callers call :meth:`check`. They are woken once per election timeout while no leader is heard, or the
+        storage or the state machine hangs.
         """
+        state = self._engine.state
+        if state.applied != self._applied or state.applied == state.committed:
+            self._applied, self._applied_at = state.applied, now
         if self._engine.is_leader or self._engine.hears_leader(now):
             self._heard_at = now
             if not self._is_stalled(now):
@@ -47,8 +52,11 @@ class LeaderContact:
         return False
 
     def _is_stalled(self, now: float) -> bool:
-        since = self._engine.state.io.idle_since()
-        return since is not None and now - since > self._engine.config.storage_stall_timeout
+        state, limit = self._engine.state, self._engine.config.storage_stall_timeout
+        if state.applied == self._applied != state.committed and now - self._applied_at > limit:
+            return True
+        since = state.io.idle_since()
+        return since is not None and now - since > limit
 
     def _is_silent_for(self, timeouts: int) -> bool:
         engine, now = self._engine, self._now()
@@ -66,7 +74,8 @@ class LeaderContact:
         would miss changes."""
         if can_fail_over.get() and self._is_stalled(self._now()):
             raise QuorumNotEnough(
-                f"{self._engine.config.id} cannot follow its cluster: its storage hangs", hint="ask another node"
+                f"{self._engine.config.id} cannot follow its cluster: its storage hangs, or its state machine",
+                hint="ask another node",
             )
         if self.should_fail_over or self._is_silent_for(WATCH_TIMEOUTS):
             raise QuorumNotEnough(

@@ -26,6 +26,7 @@ from raftkit_core.system.commands import ExpireSessions, NoteWallClock
 from raftkit_core.system.machine import EVICTION_LEVEL, SYSTEM_MACHINE, SystemMachine, system_payload
 from raftkit_core.types.log_id import LogId, index_of
 from raftkit_core.types.messages import TransferLeaderRequest
+from raftkit_core.util.waiting_calls import WaitingCalls
 
 PASSED_ON_MAX = 240
 """Maximum number of sessions whose remaining time to live is sent with a leadership transfer request. It keeps the
@@ -56,6 +57,8 @@ class SessionKeeper:
         """A heap of ``(deadline, session id)``, with each session in it once. A renewal does not update the heap, so a
         deadline here may be earlier than the real one."""
         self._expiring: dict[int, LogId] = {}
+        self.keep_alives = WaitingCalls()
+        """The sessions whose keep-alive waits for its response. They do not expire."""
         self._inherited: _Inherited | None = None
         self._passed_on = (0, -1)
         """When this node last sent the sessions' remaining times to live to the target of a leadership transfer, as
@@ -173,6 +176,8 @@ class SessionKeeper:
         due: list[int] = []
         while heap and heap[0][0] <= now and len(due) < EXPIRED_AT_ONCE:
             _, session_id = heappop(heap)
+            if session_id in self.keep_alives:
+                self.renew(session_id, now)
             deadline = self._deadlines[session_id]
             if session_id not in sessions:
                 del self._deadlines[session_id]

@@ -128,11 +128,22 @@ class SessionService:
         leader can have ended the session. If an entry that expires the session is already in the log, the call waits
         until that entry is applied.
 
+        The keep-alive shows that the client is alive. So the session does not expire while the call waits, for example
+        for a slow state machine, and is renewed even if the call fails.
+
         Raises: SessionExpired, QuorumNotEnough, WaitTimeout.
         """
         self.check(operation.session)
         core, session_id = self._core, operation.session.id
-        loop = asyncio.get_running_loop()
+        try:
+            with core.sessions.keep_alives.waiting(session_id):
+                await self._confirm_open(session_id, timeout)
+        finally:
+            core.sessions.renew(session_id, core.clock.monotonic())
+        return SessionKept(core.worker.system.sessions.ttl_ms(session_id))
+
+    async def _confirm_open(self, session_id: int, timeout: float) -> None:
+        core, loop = self._core, asyncio.get_running_loop()
         deadline = loop.time() + timeout
         leadership = core.engine.session
         await self._reads.ensure(ReadPolicy.LEASE, timeout)
@@ -154,10 +165,8 @@ class SessionService:
                 continue
             expiry = core.sessions.expiry_of(session_id)
             if expiry is None:
-                break
+                return
             await self._reads.wait_applied(expiry, max(deadline - loop.time(), 0.001))
-        core.sessions.renew(session_id, now)
-        return SessionKept(core.worker.system.sessions.ttl_ms(session_id))
 
     async def close(self, operation: CloseSession, timeout: float) -> SessionClosed:
         self.check(operation.session)
