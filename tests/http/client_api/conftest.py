@@ -112,6 +112,7 @@ class FakeRaft:
 
     def __init__(self, node_id: str = "n1", *, machine: str = KV_MACHINE, config: Config | None = None) -> None:
         self.id = node_id
+        self.cluster_id = "c" * 32
         self.config = Config() if config is None else config
         self.machine: Any = KvStateMachine() if machine == KV_MACHINE else EchoMachine(machine)
         self.machine.cluster_level = RECORDS_LEVEL

@@ -238,7 +238,11 @@ class ClusterClient(LockClient, ABC):
         keys = await self.kv_list(prefix, limit=sys.maxsize)
         if not isinstance(keys, KeyList):
             raise ConfigError(f"lists of {type(self).__name__} have no revision", hint="talk to the cluster over http")
-        return keys, self.watch(prefix, from_revision=keys.revision + 1)
+        return keys, self._watch_after(keys, prefix)
+
+    def _watch_after(self, keys: KeyList, prefix: str) -> AsyncGenerator[KvEvent, None]:
+        """Watch the changes that follow the list ``keys``. A client may also check that the cluster is the same."""
+        return self.watch(prefix, from_revision=keys.revision + 1)
 
     def watch(self, prefix: str = "", *, from_revision: int | None = None) -> AsyncGenerator[KvEvent, None]:
         """Changes of the keys with ``prefix``, in log order and without gaps, from ``from_revision`` on (None: from now

@@ -94,6 +94,9 @@ class KeyList(list[KeyValue]):
     """The result of listing keys. It reflects every change up to the log index ``revision``, and perhaps later ones, so
     a watch from ``revision + 1`` misses nothing."""
 
+    cluster_id = ""
+    """The cluster whose revision that is, if a remote node has named it."""
+
     def __init__(self, items: Iterable[KeyValue] = (), revision: int = 0) -> None:
         super().__init__(items)
         self.revision = revision

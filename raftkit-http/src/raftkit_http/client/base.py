@@ -204,8 +204,9 @@ class HttpClusterClient(WriteCalls, ReadCalls, KeyCalls, ClusterClient):
             endpoints.discover_at = loop.time() + 1.0  # retry after a second if this attempt fails
             self._discovering = loop.create_task(ask())
 
-    def _follow(self, params: Mapping[str, str], from_revision: int | None) -> Follower:
+    def _follow(self, params: Mapping[str, str], from_revision: int | None, cluster_id: str = "") -> Follower:
         follower = Follower(self._http(), self._endpoints, params, from_revision, self._timeout)
+        follower.adopt_cluster(cluster_id)
         self._endpoints.discover = self._discover
         return follower
 
@@ -448,6 +449,7 @@ class HttpClusterClient(WriteCalls, ReadCalls, KeyCalls, ClusterClient):
             outgoing = json_post("/v1/read", {"list": page, "consistency": consistency})
             answer = await self._call(outgoing, ListAnswer, timeout=timeout)
             found.revision = min(found.revision, answer.revision) if found else answer.revision
+            found.cluster_id = found.cluster_id or answer.cluster_id
             found += [item.to_key_value() for item in answer.items]
             if not answer.more or not answer.items:
                 break
@@ -518,6 +520,10 @@ class HttpClusterClient(WriteCalls, ReadCalls, KeyCalls, ClusterClient):
         raises an error if no node responds for ``timeout`` seconds; iterate again to continue."""
         params = {"prefix": prefix} if prefix else {}
         return LastingWatch(self._follow(params, from_revision).batches)
+
+    def _watch_after(self, keys: KeyList, prefix: str) -> AsyncGenerator[KvEvent, None]:
+        params = {"prefix": prefix} if prefix else {}
+        return LastingWatch(self._follow(params, keys.revision + 1, keys.cluster_id).batches)
 
     @overload
     async def read(

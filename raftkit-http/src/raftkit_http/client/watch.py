@@ -26,11 +26,12 @@ from raftkit_core.errors import (
     Unreachable,
     from_info,
 )
-from raftkit_core.types.kv import MAX_TRANSACTION_COMMANDS, KvEvent
+from raftkit_core.types.keys import MAX_CHANGES_AT_ONCE
+from raftkit_core.types.kv import KvEvent
 from raftkit_http.client.endpoints import Endpoints
 from raftkit_http.client.exchange import CONNECT_SECONDS, MAX_ANSWER_BYTES, Lost, answer_of, reason_of
 from raftkit_http.protocol.results import json_result
-from raftkit_http.protocol.schema import PROGRESS_HEADER, KvEventBody, QueryEventBody, Revision
+from raftkit_http.protocol.schema import CLUSTER_HEADER, PROGRESS_HEADER, KvEventBody, QueryEventBody, Revision
 
 SILENCE_SECONDS = 35.0
 """A watch switches to another node if its node sends nothing for this many seconds.
@@ -43,6 +44,9 @@ SILENCE_SECONDS_MIN = 2.0
 SHARE_SECONDS_MIN = 0.25
 """The watch's timeout is divided among the nodes, but each node gets at least this many seconds to begin its
 response."""
+IDLE_SECONDS_MIN = 0.5
+"""A stream that is closed between two changes counts as served if it has lasted this long. A proxy may close idle
+streams before their second progress event."""
 BACKOFF_SECONDS = 0.1
 BACKOFF_SECONDS_MAX = 1.0
 
@@ -59,6 +63,10 @@ class SseDecoder:
     def __init__(self) -> None:
         self._buffer = bytearray()
         self._scanned = 0
+
+    @property
+    def is_between_events(self) -> bool:
+        return not self._buffer
 
     def feed(self, data: bytes) -> Iterator[tuple[str, bytes]]:
         """Return the events that ``data`` completes. Raises: Lost if an event is too large."""
@@ -106,13 +114,17 @@ def _silence_seconds(response: aiohttp.ClientResponse) -> float:
 
 
 async def _next_chunk(response: aiohttp.ClientResponse, seconds: float) -> bytes:
+    """Return the next bytes of the stream; none if its connection has ended. Raises: TimeoutError."""
     async with asyncio.timeout(seconds):
-        return await response.content.readany()
+        try:
+            return await response.content.readany()
+        except (aiohttp.ClientError, ConnectionError):
+            return b""
 
 
 class Follower:
-    """Runs one watch, and switches to another node when the stream breaks. It fails after ``timeout`` seconds without a
-    response from any node. It has nothing to do with a Raft follower."""
+    """Runs one watch, and switches to another node when the stream breaks. It fails after ``timeout`` seconds in which
+    no node has served it. It has nothing to do with a Raft follower."""
 
     def __init__(
         self,
@@ -126,6 +138,11 @@ class Follower:
         self._endpoints = endpoints
         self._params = params
         self._next = from_revision
+        self._cluster_id = ""
+        """The cluster whose revision ``_next`` is; empty until a node has named it."""
+        self._is_greeted = False
+        """Whether the current stream has sent its first progress event. That event alone does not count as service,
+        or a watch that always fails at the same change would be retried for ever."""
         self._begun: list[KvEvent] = []
         """Events of a transaction whose last event has not arrived. A new stream sends them again."""
         self._timeout = timeout
@@ -153,7 +170,7 @@ class Follower:
         """Yield lists of the events that arrived together. An event is a KvEvent, or a QueryEventBody if ``params`` has
         a query. After an error, call this method again to continue after the last event.
 
-        Raises: Compacted; Unreachable after ``timeout`` seconds without a response; any error that is not retryable.
+        Raises: Compacted; Unreachable after ``timeout`` seconds without service; any error that is not retryable.
         """
         delay = BACKOFF_SECONDS
         self._answered_at = self._now()
@@ -177,8 +194,6 @@ class Follower:
                         raise
                     self._reasons[endpoint] = error.message
                     self._endpoints.failed(endpoint)
-                else:
-                    self._reasons[endpoint] = "the stream ended"
                 if self._answered_at > started:
                     # This node did serve the watch for a while, so start a new pass with the endpoints in their current
                     # order.
@@ -203,23 +218,23 @@ class Follower:
         params = dict(self._params)
         if self._next is not None:
             params["from_revision"] = str(self._next)
+        headers = {"Accept": "text/event-stream", "User-Agent": "raftkit"}
+        if self._cluster_id:
+            headers[CLUSTER_HEADER] = self._cluster_id
         limits = aiohttp.ClientTimeout(total=None, connect=CONNECT_SECONDS)
         try:
             async with asyncio.timeout(seconds):
                 answering = await self._session.get(
-                    f"{endpoint}/v1/watch",
-                    params=params,
-                    headers={"Accept": "text/event-stream", "User-Agent": "raftkit"},
-                    allow_redirects=False,
-                    timeout=limits,
+                    f"{endpoint}/v1/watch", params=params, headers=headers, allow_redirects=False, timeout=limits
                 )
             async with answering as response:
                 if response.status != 200 or response.content_type != "text/event-stream":
                     async with asyncio.timeout(seconds):
                         answer = await answer_of(response, dict)
                     raise answer.error or Lost("the answer is no event stream")
-                decoder = SseDecoder()
-                self._begun = []
+                self.adopt_cluster(response.headers.get(CLUSTER_HEADER, ""))
+                decoder, began = SseDecoder(), self._now()
+                self._begun, self._is_greeted = [], False
                 silence = _silence_seconds(response)
                 while chunk := await _next_chunk(response, silence):
                     batch = []
@@ -231,8 +246,19 @@ class Follower:
                         raise
                     if batch:
                         yield batch
+                is_idle = self._is_greeted and decoder.is_between_events and not self._begun
+                if is_idle and self._now() - began >= IDLE_SECONDS_MIN:
+                    self._answered_at = self._now()
+                raise Lost("the stream ended")
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
             raise Lost(reason_of(error)) from error
+
+    def adopt_cluster(self, cluster_id: str) -> None:
+        """Note the watch's cluster. Only a query may continue in another one, where it begins anew."""
+        if cluster_id.isascii() and cluster_id.isalnum():
+            if self._cluster_id not in ("", cluster_id):
+                self._next = None
+            self._cluster_id = cluster_id
 
     def _take(self, endpoint: str, name: str, payload: bytes) -> list[KvEvent | QueryEventBody]:
         """Handle one server-sent event, and return the changes that can be delivered now. The changes of a transaction
@@ -248,11 +274,14 @@ class Follower:
             raise Lost(f"the transaction of revision {self._begun[0].revision} is incomplete")
         if isinstance(event, KvEvent) and event.more:
             self._begun.append(event)
-            if len(self._begun) >= MAX_TRANSACTION_COMMANDS:
-                raise Lost(f"revision {event.revision} has more than {MAX_TRANSACTION_COMMANDS} changes")
+            if len(self._begun) >= MAX_CHANGES_AT_ONCE:
+                raise Lost(f"revision {event.revision} has more than {MAX_CHANGES_AT_ONCE} changes")
         elif isinstance(event, Progress):
             self._next = max(self._next or 1, event.revision + 1)
-            self._heard(endpoint)
+            self._endpoints.answered(endpoint, self._now())
+            if self._is_greeted:
+                self._heard(endpoint)
+            self._is_greeted = True
         elif event is not None:
             if self._next is not None and event.revision < self._next:
                 raise Lost(f"revision {event.revision} came after {self._next - 1}")

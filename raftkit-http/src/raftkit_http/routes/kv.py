@@ -248,4 +248,5 @@ async def _make_list(call: Call, query: ListKeys) -> ListAnswer:
             break
         count += 1
     more = count < len(found) or len(found) >= query.limit or size >= MAX_LIST_BYTES
-    return ListAnswer(items=await encoded(call, found[:count], KeyValueBody.of), more=more, revision=revision)
+    items = await encoded(call, found[:count], KeyValueBody.of)
+    return ListAnswer(items=items, more=more, revision=revision, cluster_id=call.raft.cluster_id or "")
