@@ -1,0 +1,134 @@
+"""What a seed chooses: the state machine, the settings, the users and the scenes; and what its run must cover."""
+
+from collections import Counter
+from random import Random
+
+from client_simulation import operations, scenes
+from client_simulation.machines import HangingKv, Workshop
+from client_simulation.workloads import keys, leases, ledger, limits, locks, recipes, timers, watches
+from raftkit_core import Config
+from raftkit_core.config import LogsSinceLast
+from raftkit_core.replicated.machine import machine_maker
+
+FAULTS = [
+    scenes.crash,
+    scenes.lose_quorum,
+    scenes.partition,
+    scenes.cut_off_users,
+    scenes.break_connections,
+    scenes.pause,
+    scenes.pause_users,
+    scenes.hang_disk,
+    scenes.rolling_restart,
+    scenes.transfer_leader,
+    scenes.two_at_once,
+]
+QUIET_PERIODS = [scenes.quiet, scenes.deposed_leader_returns]
+OPERATIONS = [
+    *[operations.rebuild] * 2,
+    operations.restore,
+    operations.recover,
+    operations.replace_member,
+    operations.replace_data,
+]
+EXPENSIVE_LIMITS = [limits.keys_of_a_deletion, limits.bytes_of_a_deletion, limits.keys_of_a_lease]
+
+USERS = [ledger.ledger, ledger.ledger_in_sessions, locks.locks, locks.locks, locks.locks, limits.lock_limits]
+USERS_OF_KEYS = [
+    keys.registers,
+    keys.registers,
+    keys.transactions,
+    keys.pages,
+    watches.watch_everything,
+    watches.watch_an_area,
+    leases.renew_leases,
+    leases.abandon_leases,
+    leases.put_with_ttl,
+    limits.key_limits,
+]
+USERS_OF_THE_GATEWAY = [keys.registers, keys.pages, ledger.ledger, watches.watch_everything, leases.abandon_leases]
+USERS_OF_THE_CLASS = [
+    ledger.ledger,
+    timers.alarms,
+    timers.alarms,
+    timers.deadlines,
+    timers.deadlines_while_quiet,
+    recipes.claims,
+    recipes.claims,
+    recipes.jobs,
+    recipes.jobs,
+    limits.timer_limits,
+]
+
+COVERAGE = {
+    "acknowledged entries": 50,
+    "entries in sessions": 10,
+    "ordered calls": 50,
+    "reads without a fault": 1,
+    "successive holders": 5,
+    "requests at limits": 2,
+    "ids": 5,
+}
+COVERAGE_OF_KEYS = {
+    "register operations": 50,
+    "watched revisions": 200,
+    "reads compared with a watch": 20,
+    "pages compared with a watch": 1,
+    "changes delivered in time": 50,
+    "watches at the gateway": 1,
+    "stale reads": 1,
+    "fenced writes": 3,
+    "ends of leases": 5,
+    "expired leases": 5,
+    "steadily renewed leases": 1,
+}
+COVERAGE_OF_THE_CLASS = {
+    "readings of the time": 10,
+    "timers": 2,
+    "waits for the time": 3,
+    "counts of firings": 2,
+    "successive owners": 1,
+    "acknowledged jobs": 2,
+}
+
+SLOW_TIMING = {
+    "heartbeat_interval_ms": 500,
+    "leader_lease_ms": 1000,
+    "election_timeout_min_ms": 1000,
+    "election_timeout_max_ms": 2000,
+}
+"""With fewer heartbeats, longer quiet periods cost no more processor time."""
+
+
+class Plan:
+    """Even seeds run the key-value machine, odd ones a replicated class."""
+
+    def __init__(self, seed):
+        random = Random(f"{seed}/plan")
+        self.seed = seed
+        self.has_keys = seed % 2 == 0
+        is_slow = random.random() < 0.8
+        self.quiet_seconds = random.uniform(60, 200) if is_slow else 60
+        compacting = {"snapshot_policy": LogsSinceLast(100), "max_in_snapshot_log_to_keep": 10, "purge_batch_size": 10}
+        self.config = Config(**(SLOW_TIMING if is_slow else {}), **(compacting if random.random() < 0.5 else {}))
+        self.make_machine = HangingKv if self.has_keys else machine_maker(Workshop)
+        self.expensive_limit = random.choice(EXPENSIVE_LIMITS) if random.random() < 0.2 else None
+        self.workloads = USERS + (USERS_OF_KEYS if self.has_keys else USERS_OF_THE_CLASS)
+        self.gateway_workloads = USERS_OF_THE_GATEWAY if self.has_keys else []
+        self.scenes = [
+            *random.choices(FAULTS + [scenes.hang_machine] * 2 * self.has_keys, k=4),
+            *random.choices(OPERATIONS, k=random.choice([1, 1, 2])),
+            random.choice(QUIET_PERIODS),
+        ]
+        random.shuffle(self.scenes)
+
+    @property
+    def coverage(self):
+        """The least number of times that the rules must yield each label."""
+        needed = Counter(COVERAGE | (COVERAGE_OF_KEYS if self.has_keys else COVERAGE_OF_THE_CLASS))
+        needed["ids of other clusters"] = int(operations.rebuild in self.scenes)
+        needed["added learners"] = self.scenes.count(operations.replace_member)
+        return needed
+
+    def __str__(self):
+        return f"{'keys' if self.has_keys else 'class'}: {', '.join(scene.__name__ for scene in self.scenes)}"

@@ -1,0 +1,148 @@
+"""Runs the plan of one seed, and judges its history."""
+
+import asyncio
+import gc
+import logging
+import traceback
+from collections import Counter
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+
+from client_simulation import operations
+from client_simulation.cluster import spawn
+from client_simulation.etcd_client import EtcdClient
+from client_simulation.history import History
+from client_simulation.loop import simulated_machine
+from client_simulation.rules import Violation, all_rules
+from client_simulation.rules.outcomes import SETTLING_SECONDS
+from client_simulation.rules.watches import DELIVERY_SECONDS
+from client_simulation.workloads.ledger import audit
+from client_simulation.world import User, World
+from raftkit_core.testing.virtual_time import OWNER, VirtualDeadlock
+from raftkit_http import Client
+
+RUN_SECONDS_MAX = 3600
+
+
+@dataclass
+class Report:
+    seed: int
+    plan: str
+    violations: dict[str, str]
+    covered: Counter
+
+    def __str__(self):
+        lines = [f"  violates {name}: {text}" for name, text in self.violations.items()]
+        return "\n".join([f"seed {self.seed} ({self.plan})", *lines])
+
+
+def run(plan, *, is_verbose=False):
+    """With ``is_verbose``, print the nodes' logs, the faults and every call."""
+    history = play(plan, is_verbose=is_verbose)
+    if is_verbose:
+        print(*history.faults, *history.calls, sep="\n")
+    violations, covered = judge(history)
+    if not violations and (missing := plan.coverage - covered):
+        violations["run_covers_enough"] = f"the run lacks {dict(missing)}"
+    covered.update(f"scene: {scene.__name__}" for scene in plan.scenes)
+    return Report(plan.seed, str(plan), violations, covered)
+
+
+def play(plan, *, is_verbose=False):
+    history = History()
+    with _logging_to(history.failures, is_verbose), suppress(VirtualDeadlock), simulated_machine(plan.seed) as runner:
+        loop = runner.get_loop()
+        loop.ends_at = RUN_SECONDS_MAX
+        try:
+            runner.run(_play(World(plan, loop, history)))
+        except Exception:
+            history.failures.append(traceback.format_exc())
+        history.ended = min(history.ended, loop.time())
+        loop.ends_at = loop.time() + 60  # for the tasks that a failed run has left
+    return history
+
+
+def judge(history):
+    """Return the first violation of each rule by the rule's name, and how much the rules have judged."""
+    violations, covered = {}, Counter(calls=len(history.calls), seconds=round(history.ended))
+    for rule in all_rules():
+        try:
+            covered.update(rule(history))
+        except Violation as violation:
+            violations[rule.__name__] = str(violation)
+    return violations, covered
+
+
+async def _play(world):
+    plan = world.plan
+    OWNER.set("operator")
+    async with Client([host.url for host in world.cluster.hosts]) as client:
+        world.operator = User(world, "operator")
+        world.operator.client = client
+        async with world.fault("founding"):
+            await operations.found(world)
+        world.set_busy(True)
+        users = [_start_user(world, "user", workload) for workload in plan.workloads]
+        users += [_start_user(world, "etcd", workload) for workload in plan.gateway_workloads]
+        scenes = asyncio.create_task(_play_scenes(world))
+        try:
+            done, _ = await asyncio.wait([scenes, *users], return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            for task in scenes, *users:
+                task.cancel()
+            await asyncio.wait([scenes, *users])
+        for task in done:
+            task.result()
+    for host in world.cluster.running:
+        await host.stop()
+    await asyncio.gather(*world.cluster.burials)
+    await asyncio.sleep(1)
+
+
+async def _play_scenes(world):
+    for scene in world.plan.scenes:
+        await world.sleep(*world.random.choice([(0, 1), (2, 8), (2, 8)]))
+        await scene(world)
+    await asyncio.sleep(SETTLING_SECONDS + 3)
+    world.set_busy(False)
+    await asyncio.sleep(DELIVERY_SECONDS + 1)
+    assert (call := await audit(world.operator, "ledger/")).ok, f"the last audit has failed: {call}"
+    world.history.ended = world.now()
+
+
+def _start_user(world, kind, workload):
+    user = User(world, f"{kind}{len(world.users) + 1}")
+    world.users.append(user)
+    random, urls = user.random, [host.url for host in world.cluster.hosts]
+    random.shuffle(urls)
+    timeout = random.choice([2, 5, 5, 10])
+
+    async def run():
+        options = {"timeout": timeout, "discover": random.random() < 0.7, "lock_ttl": random.choice([4, 15, 15])}
+        async with EtcdClient(urls, timeout) if kind == "etcd" else Client(urls, **options) as user.client:
+            await workload(user)
+
+    return spawn(user.name, run())
+
+
+@contextmanager
+def _logging_to(failures, is_verbose):
+    """Add to ``failures`` every exception that is logged, which includes those of tasks that nobody awaits."""
+
+    class Handler(logging.Handler):
+        def emit(self, record):
+            if record.exc_info or record.name == "asyncio":
+                failures.append(self.format(record))
+            if is_verbose:
+                print(f"{record.created % 100_000:.3f} {OWNER.get()} {self.format(record)}")
+
+    root = logging.getLogger()
+    handlers, level = root.handlers, root.level
+    root.handlers = [Handler()]
+    root.setLevel(logging.INFO if is_verbose else logging.WARNING)
+    try:
+        yield
+        gc.collect()
+    finally:
+        root.handlers = handlers
+        root.setLevel(level)

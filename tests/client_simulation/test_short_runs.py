@@ -1,0 +1,109 @@
+"""Short runs keep every rule and depend only on their seed. Each rule finds one falsified detail in their histories."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from client_simulation import operations, scenes
+from client_simulation.etcd_client import StreamEnded
+from client_simulation.plan import Plan
+from client_simulation.planted import PLANTED, recorded_seeds
+from client_simulation.rules import Violation, all_rules
+from client_simulation.run import judge, play
+from raftkit_core.errors import NotApplied
+
+
+def short_run(seed):
+    plan = Plan(seed)
+    plan.expensive_limit = None
+    plan.scenes = [scenes.rolling_restart, operations.rebuild] if plan.has_keys else [operations.replace_member]
+    return play(plan)
+
+
+def done(calls, **details):
+    return [call for call in calls if call.ok and all(getattr(call, name) == details[name] for name in details)]
+
+
+def falsifications_of_keys(history):
+    """For each rule, a record and the attributes to change."""
+    entry, grant = done(history.having("entry"), cluster=1)[0], done(history.having("issued"))[0]
+    get = next(call for call in done(history.of("get")) if call.result and call.consistency != "stale")
+    holds = [hold for hold in history.of("hold") if hold.lock == "lock"]
+    fenced = [write for write in done(history.having("hold"), cluster=1) if write.hold.lock == "lock"]
+    watch = max(history.watches, key=lambda each: (each.listing.cluster, len(each.events)))
+    expired = next(each for each in history.of("lease") if each.put.cluster == 1 and done(each.reads))
+    renewed = next(each for each in history.of("lease") if each.put.cluster == 1 and each.revoked)
+    foreign = next(call for call in history.having("uses") if call.cluster != call.uses.cluster)
+    last_read = done(expired.reads)[-1]
+    return {
+        "nothing_fails_unexpectedly": (history, {"failures": ["a traceback"]}),
+        "outcomes_are_true": (entry, {"ok": False, "error": NotApplied()}),
+        "limits_are_as_stated": (entry, {"is_allowed": False}),
+        "healthy_cluster_answers": (history.of("audit")[-1], {"error": NotApplied()}),
+        "registers_are_linearizable": (get, {"result": replace(get.result, value=b"never written")}),
+        "order_follows_real_time": (entry, {"called": history.ended, "returned": history.ended + 1}),
+        "watches_are_never_silent": (watch, {"events": watch.events[:10]}),
+        "watches_agree_with_writes_and_reads": (watch, {"events": watch.events[:1] + watch.events[20:]}),
+        "gateway_watches_outlast_a_lost_quorum": (watch, {"errors": [(history.ended, StreamEnded())]}),
+        "empty_nodes_do_not_answer": (last_read, {"result": replace(last_read.result, revision=0)}),
+        "leases_never_expire_early": (expired, {"ttl": 60}),
+        "renewed_leases_survive": (renewed, {"revoked": None, "returned": history.ended}),
+        "leases_expire": (last_read, {"called": history.ended, "result": replace(last_read.result, records=[0])}),
+        "holders_do_not_overlap": (holds[-2], {"returned": history.ended}),
+        "fencing_tokens_rise": (holds[-1], {"token": holds[-2].token}),
+        "writes_of_holders_are_fenced": (fenced[-1], {"result": replace(fenced[-1].result, revision=1)}),
+        "ids_are_issued_once": (done(history.having("issued"))[-1], {"issued": grant.issued}),
+        "ids_of_other_clusters_are_refused": (foreign, {"ok": True}),
+    }
+
+
+def falsifications_of_the_class(history):
+    stamp, wait, ack = done(history.of("stamp"))[-1], done(history.of("wait"))[0], done(history.of("ack"), result=True)
+    *_, earlier, later = done(history.of("claim"), result=True)
+    return {
+        "refused_learner_is_no_member": (history.of("add")[0], {"error": NotApplied(), "members_afterwards": ["n4"]}),
+        "free_locks_are_granted": (history.of("acquire")[0], {"lock": "never held", "returned": history.ended}),
+        "cluster_time_never_runs_ahead": (stamp, {"result": stamp.result + 10_000}),
+        "timers_are_never_early": (wait, {"seconds": 60}),
+        "timers_fire_once_unless_cancelled": (done(history.of("rings"))[0], {"result": 2}),
+        "waits_are_never_silent": (wait, {"seconds": 0, "returned": history.ended}),
+        "claims_and_jobs_have_one_owner": (earlier, {"seconds": later.returned}),
+        "jobs_are_acknowledged_once": (ack[-1], {"uses": ack[0].uses}),
+    }
+
+
+def test_short_runs():
+    # Another process has other hashes of strings, and other addresses of objects.
+    program = "from client_simulation.test_short_runs import short_run; print(short_run(4).digest())"
+    environment = os.environ | {"PYTHONHASHSEED": "random"}
+    repeated = subprocess.check_output([sys.executable, "-c", program], cwd=Path(__file__).parents[1], env=environment)
+    keys, workshop = short_run(4), short_run(5)
+    assert keys.digest() == repeated.decode().strip() != workshop.digest()
+
+    rules = {rule.__name__: rule for rule in all_rules()}
+    for history, falsifications in (keys, falsifications_of_keys), (workshop, falsifications_of_the_class):
+        assert judge(history)[0] == {}
+        for name, (record, changes) in falsifications(history).items():
+            with pytest.MonkeyPatch.context() as patch:
+                for attribute, value in changes.items():
+                    patch.setattr(record, attribute, value, raising=False)
+                assert is_violated(rules.pop(name), history), name
+    assert not rules, "each rule needs a falsification"
+
+
+def is_violated(rule, history):
+    try:
+        list(rule(history))
+    except Violation:
+        return True
+    return False
+
+
+def test_each_planted_fault_has_seeds_whose_plans_can_find_it():
+    assert recorded_seeds().keys() == PLANTED.keys()
+    for name, seeds in recorded_seeds().items():
+        assert {PLANTED[name].can_occur(Plan(seed)) for seed in seeds} == {True}, f"run it with --record {name}"
