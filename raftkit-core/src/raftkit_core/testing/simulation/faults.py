@@ -155,6 +155,9 @@ class FaultPlayer(SimOperator):
             case "hang_disk":
                 disk.hung = True
                 self._later(action, self.calm_disks)
+            case "hang_machine":
+                if node in sim.running:
+                    sim.processes[node].machine.hangs_until = sim.now + action.for_s
             case "full_disk":
                 disk.full = True
                 self._later(action, self.calm_disks)

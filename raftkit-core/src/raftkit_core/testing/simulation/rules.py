@@ -82,7 +82,7 @@ _ALL = (
         "tests/runtime/test_hanging_adapters.py",
     ),
     _rule("S30", "one seed gives the same run in every process", "tests/simulation/test_runtime_run.py"),
-    _rule("S31", "a session does not end while its client may rely on it", "oracle"),
+    _rule("S31", "a session does not end while its client may rely on it, or keeps it alive at the leader", "oracle"),
     _rule("S32", "if two processes run on one store and can reach each other, one stops", "oracle"),
     _rule("S33", "a level rises only if every member supports it and none is configured to hold it", "oracle"),
     _rule("S34", "locks are granted in order, within their limits, alike on every node", "oracle"),
@@ -95,7 +95,9 @@ _ALL = (
     _rule("S52", "the time that linearizable queries see is current and never goes back", "oracle"),
     _rule("S60", "key-value commands give the results and states that a simple model gives for the log", "oracle"),
     _rule(
-        "S61", "a lease does not expire while its client may rely on it, and is not denied while it exists", "oracle"
+        "S61",
+        "a lease does not expire while it is relied on or kept alive, and is not denied while it exists",
+        "oracle",
     ),
     _rule("S62", "a range is read from the state at its revision, which includes all acknowledged writes", "oracle"),
     _rule("S63", "a watch reports every change once, in order, with the new and the previous record", "oracle"),

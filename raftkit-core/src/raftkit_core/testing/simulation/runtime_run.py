@@ -180,7 +180,7 @@ class RuntimeRun:
                     await self.timers.call(action, **options)
             elif self.keys is not None and action.kind in KEY_OPERATIONS:
                 job = self.keys.call(action, **options)
-                if action.kind == "hold_lease":  # this takes seconds, in which the client goes on
+                if action.kind in ("hold_lease", "renew_lease"):  # these take seconds, in which the client goes on
                     self.player.spawn(job, f"lease of {action.client}")
                 else:
                     await job

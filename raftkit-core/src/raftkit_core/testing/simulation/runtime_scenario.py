@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from random import Random
 from typing import Any, Literal
 
@@ -9,7 +10,7 @@ import msgspec
 
 from raftkit_core.config import Config, LogsSinceLast
 from raftkit_core.testing.simulation.quiet_periods import with_quiet_periods
-from raftkit_core.testing.simulation.runtime_scenes import RuntimeStage, deposed_after_quiet, staged
+from raftkit_core.testing.simulation.runtime_scenes import RuntimeStage, deposed_after_quiet, machine_hangs, staged
 from raftkit_core.testing.simulation.script import (
     LEADER,
     Disks,
@@ -174,6 +175,10 @@ def _plan(draw: Random, seed: int, profile: str, kind: str, seconds: float) -> R
     if kind == "locks":
         actions = [_with_contention(action) for action in actions]
     actions += _wall_jumps(Random(f"runtime wall clocks {profile} {seed}"), ids, seconds)
+    if kind in ("locks", "leases"):
+        stage = RuntimeStage(Random(f"runtime machines {profile} {seed}"), ids)
+        stage.begin = stage.draw.uniform(0.05, 2.0)
+        actions += stage.play([partial(machine_hangs, has_leases=kind == "leases")], seconds, pauses=(3.0, 8.0))
     actions.sort(key=lambda action: action.at_s)
     config: dict[str, Any] = {
         "single_term_leader": draw.random() < 0.25,

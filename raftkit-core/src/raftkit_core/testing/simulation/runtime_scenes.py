@@ -28,18 +28,22 @@ class RuntimeStage(Stage[RuntimeAction]):
     def puts(self, times: int, begin: float, end: float) -> None:
         """Add ``times`` writes between ``begin`` and ``end``, sent to nodes that believe they lead."""
         for _ in range(times):
-            self._values += 1
-            self.actions.append(
-                RuntimeAction(
-                    round(self.begin + self.draw.uniform(begin, end), 3),
-                    "put",
-                    LEADER,
-                    pick=self.draw.randrange(1 << 30),
-                    client=f"s{self._values % CLIENTS}",
-                    key=f"k{self.draw.randint(1, 4)}",
-                    value=f"s{self._values}",
-                )
+            self.request(self.draw.uniform(begin, end), "put")
+
+    def request(self, at: float, kind: RuntimeActionKind) -> None:
+        """Add a client's operation, sent to a node that believes it leads."""
+        self._values += 1
+        self.actions.append(
+            RuntimeAction(
+                round(self.begin + at, 3),
+                kind,
+                LEADER,
+                pick=self.draw.randrange(1 << 30),
+                client=f"s{self._values % CLIENTS}",
+                key=f"k{self.draw.randint(1, 4)}",
+                value=f"s{self._values}",
             )
+        )
 
 
 def staged(draw: Random, ids: list[str], seconds: float) -> list[RuntimeAction]:
@@ -105,6 +109,15 @@ def _slow_side(stage: RuntimeStage) -> float:
     stage.puts(draw.randint(2, 6), 0.06, 0.4)
     stage.puts(draw.randint(1, 4), 0.8, lasts + 0.6)
     return lasts + 0.8
+
+
+def machine_hangs(stage: RuntimeStage, *, has_leases: bool) -> float:
+    """The leader's state machine hangs on a write, while a client keeps a lease or its session alive."""
+    lasts = stage.draw.uniform(1.0, 3.0)
+    stage.request(0.0, "renew_lease" if has_leases else "put_once")
+    stage.do(0.4, "hang_machine", LEADER, for_s=lasts)
+    stage.request(0.41, "change_keys" if has_leases else "put_once")
+    return 0.4 + lasts
 
 
 def deposed_after_quiet(stage: RuntimeStage) -> None:

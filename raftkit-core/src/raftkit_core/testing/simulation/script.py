@@ -94,13 +94,13 @@ NO_FAULTS = Faults(loss=0.0, repeat=0.0, late_answer=0.0)
 RuntimeActionKind = Literal[
     "put", "put_once", "get", "lease_get", "cas", "delete", "abandon",
     "crash", "power_loss", "wipe", "pause", "partition", "isolate", "cut", "hold", "flap",
-    "storm", "slow_disk", "hang_disk", "full_disk", "failing_disk", "rot",
+    "storm", "slow_disk", "hang_disk", "hang_machine", "full_disk", "failing_disk", "rot",
     "transfer", "elect", "snapshot", "purge", "add", "remove", "swap",
     "depose", "reinstate", "deafen", "ambush_winner", "ambush_install",
     "set_wall", "damage", "copy", "miss_rejoin",
     "upgrade", "rollback", "put_counted", "count", "lock", "evict",
     "set_timer", "cancel_timer", "read_time",
-    "hold_lease", "put_ttl", "change_keys", "read_range", "watch_range",
+    "hold_lease", "renew_lease", "put_ttl", "change_keys", "read_range", "watch_range",
     "lose_disk", "leave", "flap_node", "set_policy",
 ]  # fmt: skip
 

@@ -23,6 +23,7 @@ from raftkit_core.errors import (
 from raftkit_core.node.raft import Raft
 from raftkit_core.sessions.client import ClientSession
 from raftkit_core.sessions.retry import Attempts
+from raftkit_core.testing.inside import Inside
 from raftkit_core.testing.linearizability import History, Kind
 from raftkit_core.testing.linearizability.history import Header, text_of
 from raftkit_core.testing.simulation.sim_cluster import SimCluster
@@ -99,7 +100,11 @@ class SimSession(ClientSession):
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout
         was_evicted = self.id in self._sim.oracle.sessions.evicted
-        await self._node().call(KeepSession(self.ref), timeout=timeout)
+        raft = self._node()
+        if self.is_counted_on and raft.id == self._sim.leader_now():
+            lasts = self.ttl * (1 - self._sim.config.max_clock_drift)
+            self._sim.oracle.sessions.heard(self.id, Inside(raft).engine.vote.leader_id, loop.time() + lasts)
+        await raft.call(KeepSession(self.ref), timeout=timeout)
         if was_evicted:
             self._sim.oracle.breach("S36", "", f"session {self.id} is renewed after its eviction")
         if self._is_bad_weather() or self.on_late_response is not None:

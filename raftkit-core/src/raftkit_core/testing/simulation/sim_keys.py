@@ -26,9 +26,12 @@ from raftkit_core.types.keys import ExpireLeases, IfResult, KeyChange, ListLease
 from raftkit_core.types.kv import KV_MACHINE
 from raftkit_core.types.log_id import index_of
 
-KEY_OPERATIONS = frozenset({"hold_lease", "put_ttl", "change_keys", "read_range", "watch_range"})
+KEY_OPERATIONS = frozenset({"hold_lease", "renew_lease", "put_ttl", "change_keys", "read_range", "watch_range"})
 TTLS = (0.3, 0.6, 1.2, 2.5)
 """The times to live of leases, in seconds: from less than an election to several."""
+STEADY_TTL = 0.9
+STEADY_KEEP_ALIVES = 15
+"""A holder that renews its lease steadily does so for longer than a state machine hangs."""
 END_SECONDS = max(TTLS) + 2.0
 """Seconds within which a healthy cluster must have ended all leases (rule V40)."""
 
@@ -120,6 +123,8 @@ class SimKeys:
             raft = self._raft(node)
             if action.kind == "hold_lease":
                 await self._hold_lease(raft, random, timeout)
+            elif action.kind == "renew_lease":
+                await self._renew_lease(raft, timeout)
             elif action.kind == "put_ttl":
                 sent_at, ttl = self._sim.now, random.choice(TTLS)
                 done = await raft.kv_put(random.choice(KEYS), b"ttl", ttl=ttl, timeout=timeout)
@@ -166,6 +171,22 @@ class SimKeys:
                 self._rely(lease.id, sent_at, status.remaining_ms / 1000)
         if random.random() < 0.3:
             await self._raft(node).lease_revoke(lease.id, timeout=timeout)
+
+    async def _renew_lease(self, raft: Raft, timeout: float) -> None:
+        """Grant a lease, and send a keep-alive several times in each time to live, also if no response comes. One that
+        reaches the leader in time shows that the holder is alive, so the lease must last another time to live."""
+        sim, ttl = self._sim, STEADY_TTL
+        sent_at = sim.now
+        lease = await raft.lease_grant(ttl, timeout=timeout)
+        self._rely(lease.id, sent_at, ttl)
+        for _ in range(STEADY_KEEP_ALIVES):
+            sent_at = sim.now
+            if (leader := sim.leader_now()) is None or sent_at >= self._relied_on_until[lease.id]:
+                return
+            self._rely(lease.id, sent_at, ttl)
+            with suppress(RaftError):
+                await sim.raft(leader).lease_keep_alive(lease.id, timeout=ttl / 10)
+            await asyncio.sleep(sent_at + ttl / 3 - sim.now)
 
     async def _read(self, raft: Raft, query: Range, timeout: float) -> None:
         """S62: the result is that of the model at its revision, and no earlier response had a later revision."""

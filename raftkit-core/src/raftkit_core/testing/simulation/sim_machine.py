@@ -44,6 +44,8 @@ class WatchedMachine:
         self.machine = machine
         self.index = -1
         """The last index that this observer saw the state machine apply."""
+        self.hangs_until = 0.0
+        """The time of the event loop until which the state machine applies nothing, like one whose database hangs."""
         self._under_way = False
         self._observer = observer
         self._levels = Levels.of(machine)
@@ -58,12 +60,18 @@ class WatchedMachine:
         watched.snapshot = self.snapshot
 
     def apply(self, batch: ApplyBatch) -> Sequence[Any] | Awaitable[Sequence[Any]]:
-        results = self._apply(batch)
+        is_hanging = self.hangs_until and asyncio.get_running_loop().time() < self.hangs_until
+        results = self._apply_after_the_hang(batch) if is_hanging else self._apply(batch)
         if isinstance(results, Sequence):
             self._done(batch, results)
             return results
         self._under_way = True
         return self._later(batch, results)
+
+    async def _apply_after_the_hang(self, batch: ApplyBatch) -> Sequence[Any]:
+        await asyncio.sleep(self.hangs_until - asyncio.get_running_loop().time())
+        results = self._apply(batch)
+        return results if isinstance(results, Sequence) else await results
 
     async def _later(self, batch: ApplyBatch, results: Awaitable[Sequence[Any]]) -> Sequence[Any]:
         done = await results

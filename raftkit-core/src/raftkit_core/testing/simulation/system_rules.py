@@ -29,6 +29,7 @@ from raftkit_core.types.ids import NodeId
 from raftkit_core.types.locks import Enter
 from raftkit_core.types.log_id import LogId
 from raftkit_core.types.membership import Membership
+from raftkit_core.types.vote import LeaderId
 
 Breach = Callable[[str, NodeId, str], None]
 
@@ -67,6 +68,7 @@ class SessionRules:
         Each item names a node that has already processed the entry, and says whether its state machine applied it.
         """
         self._counted_on: dict[int, Callable[[], bool]] = {}
+        self._heard_until: dict[tuple[int, LeaderId], float] = {}
         self._ended: dict[int, str] = {}
         self.evicted: set[int] = set()
         self.locks = LockRules(trace, breach)
@@ -89,11 +91,11 @@ class SessionRules:
             return
         if not envelope.session:
             if envelope.machine == SYSTEM_MACHINE:
-                self._command(index, envelope.body)
+                self._command(entry.log_id, envelope.body)
             return
         is_new = self._is_new(envelope)
         if is_new and envelope.machine == SYSTEM_MACHINE:
-            self._command(index, envelope.body, (envelope.session, envelope.serial))
+            self._command(entry.log_id, envelope.body, (envelope.session, envelope.serial))
         self.reaches[index] = is_new and envelope.machine != SYSTEM_MACHINE
         for node, reached in self._early.pop(index, ()):
             self._compare(node, index, reached)
@@ -128,7 +130,8 @@ class SessionRules:
         session.carried_out.add(serial)
         return True
 
-    def _command(self, index: int, body: bytes, request_id: tuple[int, int] = (0, 0)) -> None:
+    def _command(self, at: LogId, body: bytes, request_id: tuple[int, int] = (0, 0)) -> None:
+        index = at.index
         try:
             command = decode_system_command(body)
         except (msgspec.MsgspecError, ValueError):
@@ -145,6 +148,7 @@ class SessionRules:
             case ExpireSessions():
                 for each in command.sessions:
                     if self._open.pop(each, None) is not None:
+                        self._check_expiry(each, at)
                         self._trace.seen("session.expired")
                         self._ended[each] = f"expired at {index}"
                 self.locks.ended(command.sessions, index)
@@ -193,6 +197,16 @@ class SessionRules:
         ``counts_on_it()`` is true.
         """
         self._counted_on[session_id] = counts_on_it
+
+    def heard(self, session_id: int, leader_id: LeaderId, until: float) -> None:
+        """Record that a keep-alive has reached a leader in time. Even if that leader cannot respond, it must not expire
+        the session before the simulation's time ``until`` (S31)."""
+        self._heard_until[session_id, leader_id] = until
+
+    def _check_expiry(self, session_id: int, at: LogId) -> None:
+        until = self._heard_until.get((session_id, at.leader_id), 0.0)
+        if self._trace.now() < until and session_id not in self.evicted:
+            self._breach("S31", at.leader_id.node_id, f"expires session {session_id}, kept alive until {until:.3f} s")
 
     def check_applied(self, applied_index: int, has_session: Callable[[int], bool]) -> None:
         """Check that no client relies on a session that a node has already removed (S31).

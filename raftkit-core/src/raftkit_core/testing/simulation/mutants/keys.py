@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Any
 
 from msgspec.structs import replace
@@ -17,7 +17,8 @@ from raftkit_core.node.keys import RaftKeys
 from raftkit_core.services import watch_resume
 from raftkit_core.services.leases import LeaseService
 from raftkit_core.testing.simulation.mutants.mutant import Harm, Patch, mutant
-from raftkit_core.types.keys import If, KeyChange, KeyRecord, Lease, RangeResult
+from raftkit_core.types.keys import If, KeyChange, KeyRecord, Lease, LeaseStatus, RangeResult
+from raftkit_core.types.operations import KeepLease
 
 _Plant = Callable[[Patch], None]
 
@@ -54,6 +55,15 @@ def _(patch: Patch) -> None:
         return await original(self, lease_id, timeout)
 
     patch.set(LeaseService, "_timers_with", timers_with)
+
+
+@_planted("lease-expires-while-the-machine-hangs", "A keep-alive counts only once the leader can respond to it.")
+def _(patch: Patch) -> None:
+    async def keep(self: LeaseService, operation: KeepLease, timeout: float) -> LeaseStatus:
+        await self._timers_with(operation.lease, timeout)
+        return await original(self, operation, timeout)
+
+    original: Callable[..., Awaitable[LeaseStatus]] = patch.set(LeaseService, "keep", keep)
 
 
 @_planted(

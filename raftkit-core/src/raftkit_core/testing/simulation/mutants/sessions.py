@@ -302,6 +302,23 @@ def _(patch: Patch) -> None:
 
 
 @mutant(
+    "session-expires-while-the-machine-hangs",
+    "safety",
+    "runtime",
+    "A keep-alive counts only once the leader can respond to it.",
+    profile="locks",
+)
+def _(patch: Patch) -> None:
+    original = SessionService.keep
+
+    async def keep(self: SessionService, operation: KeepSession, timeout: float) -> SessionKept:
+        await self._confirm_open(operation.session.id, timeout)
+        return await original(self, operation, timeout)
+
+    patch.set(SessionService, "keep", keep)
+
+
+@mutant(
     "keep-alive-beside-an-expiry",
     "safety",
     "runtime",
