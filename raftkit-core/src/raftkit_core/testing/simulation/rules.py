@@ -140,6 +140,7 @@ _ALL = (
     _rule("V20", "every member names a node whose state differs within five seconds", "ending"),
     _rule("V30", "after the faults every timer fires", "oracle"),
     _rule("V31", "a cluster without timers and clients writes nothing", "oracle"),
+    _rule("V32", "a watch of the time goes on in an idle cluster, also one that continues at another node", "oracle"),
     _rule("V40", "after the faults every lease that is not kept alive ends", "oracle"),
     _rule("V50", "with steady health and policy, autopilot reaches its goal and its steps end", "oracle"),
 )

@@ -18,6 +18,7 @@ from raftkit_core.services.cluster_time import CURRENT_MS
 from raftkit_core.testing.simulation.script import RuntimeAction
 from raftkit_core.testing.simulation.sim_cluster import SimCluster
 from raftkit_core.types.ids import NodeId
+from raftkit_core.types.log_id import index_of
 
 DELAYS_MS = (0, 5, 50, 300, 1000, 2500)
 REPEATS = 2
@@ -75,7 +76,7 @@ class Alarms(Replicated, name="alarms/1"):
 
 
 class SimTimers:
-    """Sends the timer operations of a scenario, and checks rules S50 to S52, V30 and V31."""
+    """Sends the timer operations of a scenario, and checks rules S50 to S52, and V30 to V32."""
 
     def __init__(self, sim: SimCluster) -> None:
         self._sim = sim
@@ -216,6 +217,16 @@ class SimTimers:
             if (passed_ms + CURRENT_MS) / 1000 < self._at_least(IDLE_SECONDS * 1000):
                 raise AssertionError(f"S52 a query at {node} sees that only {passed_ms} ms of {IDLE_SECONDS} s passed")
             sim.trace.seen("time.current")
+            await self._continue_a_watch(node)
+
+    async def _continue_a_watch(self, node: NodeId) -> None:
+        """V32: a watch of the time that continues at ``node`` after the last entry, as after a failover, goes on."""
+        raft = self._sim.raft(node)
+        machine: Any = raft.machine
+        after = index_of(self._sim.inside(node).applied)
+        watch = raft.watch_query(machine.schema.methods["now"].call((), {}), from_revision=after + 1)
+        if not await watch.take(timeout=LATE_SECONDS):
+            raise AssertionError(f"V32 a watch at {node} sees no time after entry {after}; {self._sim.describe()}")
 
 
 def _due_ms(timer: Event) -> int:

@@ -11,6 +11,7 @@ from raftkit_core.replicated.machine import Fired, ReplicatedMachine
 from raftkit_core.replicated.timers import Fire, Timer, Timers
 from raftkit_core.services import reads
 from raftkit_core.services.timers import TimerService
+from raftkit_core.services.watched_queries import WatchedQueries
 from raftkit_core.testing.simulation.mutants.mutant import Harm, Patch, mutant
 
 Plant = Callable[[Patch], None]
@@ -82,3 +83,10 @@ def _(patch: Patch) -> None:
 @_timer_mutant("query-sees-old-time", "safety", "A query that reads the time accepts one of any age.")
 def _(patch: Patch) -> None:
     patch.set(reads, "CURRENT_MS", 2**62)
+
+
+@_timer_mutant(
+    "continued-watch-hangs", "liveness", "A continued watch of the time waits for a tick that nobody asks for."
+)
+def _(patch: Patch) -> None:
+    patch.set(WatchedQueries, "reached", lambda self, watched: self._core.worker.wait_applied(watched.next_index))
