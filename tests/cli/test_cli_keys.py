@@ -266,13 +266,16 @@ def test_a_cluster_without_ranges_and_transactions_is_counted_exported_and_impor
     assert [*map(json.loads, raftkit("kv", "export").stdout.splitlines())] == [*map(json.loads, LINES.splitlines())]
 
 
-def test_a_failure_leaves_no_export_and_tells_what_was_imported(raftkit) -> None:
+@pytest.mark.parametrize(
+    ("failure", "exit_code"),
+    [(errors.NoSpace("the disk is full"), 8), (errors.Unreachable("no node answers", outcome="not_applied"), 6)],
+)
+def test_a_failure_leaves_no_export_and_tells_what_was_imported(raftkit, failure, exit_code: int) -> None:
     raftkit.cluster.refusals["kv_transaction"] = errors.LevelTooLow("this cluster has no transactions")
-    check, full = errors.PreconditionFailed("the check"), errors.NoSpace("the disk is full")
-    raftkit.cluster.put_failures = [(check, False), (None, True), (full, False)]
+    raftkit.cluster.put_failures = [(errors.PreconditionFailed("the check"), False), (None, True), (failure, False)]
     failed = raftkit("kv", "import", "-", "--json", stdin=LINES)
     assert "keys imported before this stopped: at least 1" in failed.stderr
-    assert json.loads(failed.stdout)["error"]["outcome"] == "unknown"
+    assert (failed.exit_code, json.loads(failed.stdout)["error"]["outcome"]) == (exit_code, "unknown")
     raftkit.cluster.refusals["kv_list"] = errors.QuorumNotEnough("no quorum")
     assert raftkit("kv", "export", "-o", "keys.jsonl").exit_code == 4
     assert list(Path().iterdir()) == []

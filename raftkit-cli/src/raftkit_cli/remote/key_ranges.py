@@ -7,11 +7,12 @@ from contextlib import contextmanager
 from inspect import signature
 from typing import NamedTuple, cast
 
+from raftkit_cli.invocation.options import Invocation
 from raftkit_cli.invocation.output import Output
 from raftkit_cli.node.offline import Meter
 from raftkit_core.admin.client import ClusterClient, Consistency
 from raftkit_core.client.calls import KeyCalls, WriteCalls
-from raftkit_core.errors import CommandRejected, Compacted, ConfigError, LevelTooLow, RaftError, TooManyKeys
+from raftkit_core.errors import CommandRejected, Compacted, ConfigError, LevelTooLow, TooManyKeys
 from raftkit_core.offline.store import Progress
 from raftkit_core.types.keys import MAX_KEYS_AT_ONCE, KeyRange, KeyRecord, Range, RangeResult
 from raftkit_core.types.kv import KeyList, KeyValue
@@ -138,10 +139,10 @@ class Deleted(NamedTuple):
     batches: int
 
 
-async def delete_keys(client: ClusterClient, keys: Selection, out: Output, *, atomic: bool) -> Deleted:
+async def delete_keys(client: ClusterClient, keys: Selection, invocation: Invocation, *, atomic: bool) -> Deleted:
     """Delete the selected keys in one step. If they are too many for that, delete them in batches, or with ``atomic``
     raise TooManyKeys."""
-    calls, selected = record_calls(client), keys.key_range()
+    calls, selected, out = record_calls(client), keys.key_range(), invocation.out
     try:
         result = await calls.kv_delete_range(selected)
         return Deleted(result.deleted, result.revision, 1)
@@ -152,7 +153,7 @@ async def delete_keys(client: ClusterClient, keys: Selection, out: Output, *, at
     total, meter = await count_keys(client, keys, "linearizable"), Meter(out)
     out.warn(f"{total} keys are too many or too large for one atomic step, so they are deleted in batches")
     done = Deleted(0, 0, 0)
-    with partly_done(out, lambda: done.keys, "deleted"):
+    with partly_done(invocation, lambda: done.keys, "deleted"):
         while True:
             result = await calls.kv_delete_range(selected, limit=MAX_KEYS_AT_ONCE)
             done = Deleted(done.keys + result.deleted, result.revision, done.batches + 1)
@@ -162,14 +163,13 @@ async def delete_keys(client: ClusterClient, keys: Selection, out: Output, *, at
 
 
 @contextmanager
-def partly_done(out: Output, count: Callable[[], int], verb: str) -> Iterator[None]:
+def partly_done(invocation: Invocation, count: Callable[[], int], verb: str) -> Iterator[None]:
     """If the block fails after it has changed ``count()`` keys, say so. Its error then no longer claims that nothing
     happened."""
     try:
         yield
-    except BaseException as error:
+    except BaseException:
         if count():
-            out.warn(f"keys {verb} before this stopped: at least {count()}")
-            if isinstance(error, RaftError):
-                error.outcome, error.hint = "unknown", f"{error.hint or 'raftkit status'}; then run the command again"
+            invocation.out.warn(f"keys {verb} before this stopped: at least {count()}")
+            invocation.has_changed = True
         raise

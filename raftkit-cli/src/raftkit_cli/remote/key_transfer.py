@@ -14,6 +14,7 @@ from typing import IO
 import msgspec
 
 from raftkit_cli.invocation.failures import CliError
+from raftkit_cli.invocation.options import Invocation
 from raftkit_cli.invocation.output import Output
 from raftkit_cli.node.offline import Meter, check_free
 from raftkit_cli.remote.key_files import BadItem, Item, line_of
@@ -174,16 +175,16 @@ class UnknownTtl(BadItem):
 class Importer:
     """Writes the keys of a spool, in transactions where the cluster has them."""
 
-    def __init__(self, client: ClusterClient, out: Output) -> None:
+    def __init__(self, client: ClusterClient, invocation: Invocation) -> None:
         self._client = client
-        self._out = out
+        self._invocation = invocation
         self._has_transactions = True
         self._written = 0
 
     async def run(self, spool: Spool) -> None:
         await self._check(spool)
-        meter, done = Meter(self._out), 0
-        with partly_done(self._out, lambda: self._written, "imported"):
+        meter, done = Meter(self._invocation.out), 0
+        with partly_done(self._invocation, lambda: self._written, "imported"):
             for count, items in spool.rounds():
                 batches = _batches(items)
                 writers = [self._write_all(batches) for _ in range(WRITERS)]

@@ -181,7 +181,7 @@ def delete(invocation: Invocation, /, atomic: bool, dry_run: bool, **given: Any)
             invocation.confirm("Delete all keys?")
         done = with_client(
             invocation,
-            lambda client: delete_keys(client, selected, out, atomic=atomic),
+            lambda client: delete_keys(client, selected, invocation, atomic=atomic),
             changes="the deletion",
             hint="run the same command again",
             limit_s=FOREVER_S,
@@ -543,7 +543,7 @@ def import_keys(
         if not dry_run:
             with_client(
                 invocation,
-                lambda client: Importer(client, out).run(spool),
+                lambda client: Importer(client, invocation).run(spool),
                 changes="the import",
                 hint="run the same command again",
                 limit_s=FOREVER_S,
