@@ -12,6 +12,7 @@ from raftkit_cli.cluster.serving import until_served
 from raftkit_core.admin.status import OtherCluster, PeerStatus
 from raftkit_core.errors import QuorumNotEnough
 from raftkit_core.types.membership import Node
+from raftkit_core.types.soundness import Vitals
 
 
 def reports(cluster: Any, node_id: str, **fields: Any) -> None:
@@ -134,3 +135,15 @@ def test_the_time_for_imports_is_no_part_of_a_deadline(raftkit: Any, monkeypatch
     monkeypatch.setattr(asyncio.BaseEventLoop, "time", lambda loop: real_time(loop) + skipped[0])
     monkeypatch.setattr(plugin, "_make", make_slowly)
     assert raftkit.json("leader", "transfer", code=4)["error"]["outcome"] == "not_applied"
+
+
+def test_a_voter_can_be_stopped_only_if_a_majority_of_sound_voters_remains(raftkit: Any, cluster: Any) -> None:
+    for node_id in cluster.members:
+        reports(cluster, node_id, committed=7, applied=7)
+    assert raftkit.json("health", "--can-stop", "n1")["data"] == {"node": "n1", "can_stop": True}
+    reports(cluster, "n3", vitals=Vitals(is_stalled=True))
+    refused = raftkit("health", "--can-stop", "n1")
+    assert refused.exit_code == 5
+    assert "1 of 3 voters would be sound, 2 needed; n3 stores or applies nothing" in refused.stderr
+    assert [raftkit("health", "--can-stop", node_id).exit_code for node_id in ("n3", "n9")] == [0, 3]
+    assert [node["flaws"] for node in raftkit.json("status")["data"]["nodes"]] == [[], [], ["stalled"]]

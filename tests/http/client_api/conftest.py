@@ -62,6 +62,7 @@ from raftkit_core.types.operations import (
 )
 from raftkit_core.types.session import SessionRef, SessionSerial
 from raftkit_core.types.snapshot import SnapshotMeta, SnapshotSource
+from raftkit_core.types.soundness import Vitals
 from raftkit_core.types.vote import LeaderId
 from raftkit_http.api.middleware import ApiLimits, ClientApi
 from raftkit_http.protocol.settings import Address
@@ -193,6 +194,9 @@ class FakeRaft:
 
     def check_readable(self) -> None:
         """Never raises, because the state of the fake never diverges."""
+
+    def vitals(self) -> Vitals:
+        return Vitals()
 
     def check_has_state(self, *, accept_removed: bool = False) -> None:
         """Never raises, because the fake is a member from the start."""

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING
 
 import click
 
+from raftkit_cli.completion import members
 from raftkit_cli.invocation.endpoints import resolve
 from raftkit_cli.invocation.failures import CliError
 from raftkit_cli.invocation.options import Invocation, Subcommand, pass_invocation
@@ -30,17 +32,30 @@ _CODES = {
 @click.option(
     "--node", "only_node", is_flag=True, help="Only the node at -e: can it serve a request now? Needs no token."
 )
+@click.option(
+    "--can-stop",
+    metavar="ID",
+    shell_complete=members,
+    help="Would a majority of sound voters remain without this node?",
+)
 @pass_invocation
-def health(invocation: Invocation, only_node: bool) -> None:
+def health(invocation: Invocation, only_node: bool, can_stop: str | None) -> None:
     """Whether the cluster is healthy, as an exit status.
 
     \b
-    0  healthy; with --node: it serves
+    0  healthy; with --node: it serves; with --can-stop: it may be stopped
     4  no leader, no quorum, or no response
     5  it works, but something is wrong: a node is missing or cut off, its state differs, or two clusters have one name
 
     What is wrong goes to standard error, so that cron sends mail only then: raftkit health >/dev/null
+
+    To restart the nodes in turn: until raftkit health --can-stop n1; do sleep 1; done
     """
+    if can_stop is not None:
+        if only_node:
+            raise click.UsageError("give --node or --can-stop, not both")
+        _show_can_stop(invocation, can_stop)
+        return
     if only_node:
         _show_node(invocation)
         return
@@ -58,6 +73,38 @@ def health(invocation: Invocation, only_node: bool) -> None:
     if state in _CODES:
         raise CliError(_CODES[state], f"{state}: {sentence}", hint=next_step(cluster) or "raftkit status", data=data)
     invocation.out.result("health", data, lambda: invocation.out.line(f"{state}: {sentence}"))
+
+
+def _show_can_stop(invocation: Invocation, node_id: str) -> None:
+    import asyncio
+
+    from raftkit_cli.remote.cluster_status import collect_status
+    from raftkit_core.admin.health import verdict, why_not_stop
+
+    per_node_s = min(2.0, invocation.timeout_s)
+
+    async def judge(client: ClusterClient) -> tuple[str, str | None]:
+        collect = partial(collect_status, client, per_node_s=per_node_s, endpoints=resolve(invocation).endpoints)
+        cluster = await collect()
+        if cluster.members and all(member.id != node_id for member in cluster.members):
+            raise CliError("UNKNOWN_NODE", f"{node_id} is not a member", hint="raftkit member list")
+        # A disk that has just begun to hang is no flaw yet. So the others must also apply what is committed now.
+        committed = max(node.committed or 0 for node in cluster.reachable)
+        end = asyncio.get_running_loop().time() + per_node_s
+        while why_not_stop(cluster, node_id) is None and why_not_stop(cluster, node_id, committed) is not None:
+            if asyncio.get_running_loop().time() > end:
+                break
+            await asyncio.sleep(0.1)
+            cluster = await collect()
+        state, sentence = verdict(cluster)
+        return state, sentence if state in ("not initialized", "split") else why_not_stop(cluster, node_id, committed)
+
+    state, reason = with_client(invocation, judge, limit_s=2 * invocation.timeout_s + 5 * per_node_s)
+    data = {"node": node_id, "can_stop": reason is None}
+    if reason is not None:
+        message = f"{node_id} must not be stopped now: {reason}"
+        raise CliError(_CODES.get(state, "DEGRADED"), message, hint="wait, or see: raftkit status", data=data)
+    invocation.out.result("health", data, lambda: invocation.out.line(f"{node_id} may be stopped"))
 
 
 def _show_node(invocation: Invocation) -> None:

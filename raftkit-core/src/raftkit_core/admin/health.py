@@ -8,9 +8,12 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection
 
+from msgspec.structs import replace
+
 from raftkit_core.admin.status import MemberStatus, NodeStatus, OtherCluster
 from raftkit_core.types.autopilot import AutopilotStatus
 from raftkit_core.types.divergence import DIGEST, REPLAY, Divergence, one_for_each_node
+from raftkit_core.types.soundness import Flaw, Vitals, flaws
 
 CONTACT_MS = 1000
 """A node counts as running if another node had contact with it within this time."""
@@ -117,6 +120,27 @@ class ClusterStatus:
         if self.works_unseen(node_id):
             return True
         return is_working(self.answers.get(node_id)) and node_id not in self.strangers
+
+    def flaws(self, node_id: str) -> list[Flaw]:
+        """The verdict on a member: what keeps it from being sound. This adds to the member's own vitals what the other
+        nodes know, which is all that there is for a node of an older release."""
+        node, leader = self.answers.get(node_id), self.leader_status
+        vitals = Vitals() if node is None else replace(node.vitals, space=node.space)
+        peer = None if leader is None else (leader.replication or {}).get(node_id)
+        alarms = [each for each in self.diverged if each.node == node_id]
+        return flaws(
+            replace(
+                vitals,
+                is_reachable=vitals.is_reachable and self.counts(node_id) and node_id not in self.cut_off,
+                is_behind=vitals.is_behind or (peer is not None and peer.state == "snapshot"),
+                divergence=alarms[0] if alarms else None,
+                is_cluster_full=vitals.is_cluster_full if leader is None else leader.refuses_writes is not None,
+            )
+        )
+
+    @property
+    def sound_voters(self) -> list[str]:
+        return [member.id for member in self.members if member.voter and not self.flaws(member.id)]
 
     def works_unseen(self, node_id: str) -> bool:
         """Whether a member denied access to its status but works, according to the other nodes."""
@@ -270,11 +294,33 @@ def _availability(cluster: ClusterStatus) -> tuple[str, str]:
     if cluster.leader is None:
         return "no leader", f"{working} of {voters} voters answer, an election is under way"
     troubles = _troubles(cluster)
-    spare = max(0, working - needed - sum(m.voter and m.id in cluster.cut_off for m in cluster.members))
+    spare = max(0, len(cluster.sound_voters) - needed)
     tolerates = f"{working} of {voters} voters answer, tolerates {spare} more {'failure' if spare == 1 else 'failures'}"
     unseen = [f"{m.id} works, but refuses to say more" for m in cluster.members if cluster.works_unseen(m.id)]
     absent = [f"absent standbys: {_listed(cluster.absent_standbys)}"] if cluster.absent_standbys else []
     return "degraded" if troubles else "healthy", "; ".join([tolerates, *troubles, *unseen, *absent])
+
+
+def why_not_stop(cluster: ClusterStatus, node_id: str, applied: int = 0) -> str | None:
+    """Return why the cluster would stop serving without the member ``node_id``; None if it may be stopped. The voters
+    that remain must be sound, and must have applied the log up to the index ``applied``."""
+    voters = [member.id for member in cluster.members if member.voter]
+    if node_id not in voters:
+        return None
+    if cluster.leader is None or cluster.is_joint:
+        return "a membership change is under way" if cluster.is_joint else "there is no leader"
+    unsound = {}
+    for other in (voter for voter in voters if voter != node_id):
+        node = cluster.answers.get(other)
+        if found := cluster.flaws(other):
+            unsound[other] = found[0].text if cluster.counts(other) else "does not answer, or has lost its data"
+        elif node is not None and (node.applied or 0) < applied:
+            unsound[other] = "has not applied the latest entries"
+    left, needed = len(voters) - 1 - len(unsound), len(voters) // 2 + 1
+    if left >= needed:
+        return None
+    reasons = [f"{other} {text}" for other, text in unsound.items()]
+    return "; ".join([f"without it, {left} of {len(voters)} voters would be sound, {needed} needed", *reasons])
 
 
 def _is_outdated(cluster: ClusterStatus) -> bool:
@@ -303,6 +349,8 @@ def _troubles(cluster: ClusterStatus) -> list[str]:
             troubles.append(f"{member.id} cannot catch up: {node.refused_snapshot}")
         elif member.id in cluster.cut_off:
             troubles.append(f"{member.id} answers here, but the leader cannot reach it")
+        elif found := [each for each in cluster.flaws(member.id) if each.kind != "diverged"]:
+            troubles.append(f"{member.id} {found[0].text}")
         elif node.commands_paused:
             troubles.append(f"{member.id} has paused commands for an edit")
         elif (warning := node.space.warning()) is not None:
@@ -382,6 +430,8 @@ def next_step(cluster: ClusterStatus) -> str | None:
         return "delete data or enlarge the disk"
     if cluster.cut_off:
         return f"check the network and the certificates between {cluster.leader} and {_listed(cluster.cut_off, 'and')}"
+    if hanging := [status.id for status in cluster.reachable if status.vitals.is_stalled]:
+        return f"check the disk and the state machine of {_listed(hanging, 'and')}"
     if any(status.space.is_quota_low for status in cluster.reachable):
         return "delete data or raise max_state_bytes"
     return None
@@ -438,4 +488,4 @@ def contact_ms(cluster: ClusterStatus, node_id: str) -> int | None:
     return min(heard, default=None)
 
 
-__all__ = ["ClusterStatus", "autopilot_sentence", "contact_ms", "lag_entries", "next_step", "verdict"]
+__all__ = ["ClusterStatus", "autopilot_sentence", "contact_ms", "lag_entries", "next_step", "verdict", "why_not_stop"]

@@ -8,6 +8,7 @@ from raftkit_core.types.autopilot import MANAGED_TAG, VOTE_TAG, AutopilotStatus
 from raftkit_core.types.divergence import Divergence
 from raftkit_core.types.membership import Node
 from raftkit_core.types.metrics import NodeEvent
+from raftkit_core.types.soundness import Vitals
 from raftkit_core.types.space import Space
 
 
@@ -71,7 +72,8 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     this node has had contact with in the last 10 seconds.
 
     ``joining`` says why a node with ``join`` is not ready yet. ``autopilot`` is set only on the leader, while autopilot
-    is on. ``commands_paused`` is True from ``prepare_edit`` until the node's restart.
+    is on. ``commands_paused`` is True from ``prepare_edit`` until the node's restart. ``vitals`` is what the node
+    measures for the verdict on it; releases before 0.1.15 report the defaults.
     """
 
     id: str
@@ -111,6 +113,7 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     joining: str | None = None
     autopilot: AutopilotStatus | None = None
     commands_paused: bool = False
+    vitals: Vitals = Vitals()
 
 
 class NodeReport(msgspec.Struct, frozen=True, kw_only=True):

@@ -32,6 +32,7 @@ class RaftState:
         "io",
         "largest_lease_ms",
         "last_contact",
+        "leader_committed",
         "lease_io",
         "log",
         "log_sizes",
@@ -80,6 +81,8 @@ class RaftState:
         """The last log id known to match the log of the leader ``accepted_under``; a follower commits no further."""
         self.accepted_under: LeaderId = ZERO_LEADER_ID
         self.last_contact: float | None = None
+        self.leader_committed: LogId | None = None
+        """The leader's commit index, as of its last message. Only for monitoring: this log may lack that entry."""
         self.election_deadline = 0.0
         self.hold_until = 0.0
         """Until this time, the node grants no vote and starts no campaign, because it has acknowledged a leader's

@@ -25,6 +25,7 @@ from raftkit_core.types.ids import NodeId
 from raftkit_core.types.log_id import LogId, index_of, log_id_le
 from raftkit_core.types.membership import Node
 from raftkit_core.types.metrics import NodeCounters, NodeEvent, RaftDataMetrics, RaftMetrics, RaftServerMetrics
+from raftkit_core.types.soundness import Vitals
 
 T = TypeVar("T")
 
@@ -48,8 +49,8 @@ class RaftObserver:
         self._metrics: Watch[RaftMetrics] = Watch(self._view.metrics, core.watchers)
         self._data_metrics: Watch[RaftDataMetrics] = Watch(self._view.data_metrics, core.watchers)
         self._server_metrics: Watch[RaftServerMetrics] = Watch(self._view.server_metrics, core.watchers)
-        self._member = Member(core, self._events)
         self._space = SpaceMonitor(core, (adapters.storage, adapters.snapshots, adapters.machine), self._events)
+        self._member = Member(core, self._events, self._identity, self._space)
         service.other_clusters.on_alarm = lambda message: self._events.add("split", message)
         self._has_stopped = asyncio.Event()
 
@@ -192,7 +193,12 @@ class RaftObserver:
             diverged=one_for_each_node(self._member.alarms),
             space=self._space.latest,
             other_clusters=self._service.other_clusters.current(),
+            vitals=self.vitals,
         )
+
+    def vitals(self) -> Vitals:
+        """What this node measures of itself. It is sound if :func:`raftkit_core.types.soundness.flaws` finds none."""
+        return self._member.vitals()
 
     def events(self, after: int = 0, limit: int = EVENTS_KEPT) -> list[NodeEvent]:
         """Recent events of this node: role changes, elections, membership, snapshots, stalls."""

@@ -12,7 +12,7 @@ from contextvars import ContextVar
 from raftkit_core.clock import Clock
 from raftkit_core.engine.engine import Engine
 from raftkit_core.errors import QuorumNotEnough
-from raftkit_core.types.log_id import LogId
+from raftkit_core.runtime.catch_up import CatchUp
 
 WATCH_TIMEOUTS = 5
 """Election timeouts without a leader after which every watch ends."""
@@ -28,8 +28,8 @@ class LeaderContact:
     def __init__(self, engine: Engine, clock: Clock) -> None:
         self._engine = engine
         self._now = clock.monotonic
-        self._heard_at = self._woken_at = self._applied_at = clock.monotonic()
-        self._applied: LogId | None = None
+        self._heard_at = self._woken_at = clock.monotonic()
+        self.catch_up = CatchUp(engine, self._heard_at)
         self._has_heard = False
 
     def tick(self, now: float) -> bool:
@@ -38,25 +38,16 @@ class LeaderContact:
         Woken callers call :meth:`check`. They are woken once per election timeout while no leader is heard, or the
         storage or the state machine hangs.
         """
-        state = self._engine.state
-        if state.applied != self._applied or state.applied == state.committed:
-            self._applied, self._applied_at = state.applied, now
+        is_stalled = self.catch_up.is_stalled(now)
         if self._engine.is_leader or self._engine.hears_leader(now):
             self._heard_at = now
-            if not self._is_stalled(now):
+            if not is_stalled:
                 self._woken_at = now
             self._has_heard = self._has_heard or self._engine.is_leader or self._engine.state.last_contact is not None
         if now - self._woken_at > self._engine.config.election_timeout_max:
             self._woken_at = now
             return True
         return False
-
-    def _is_stalled(self, now: float) -> bool:
-        state, limit = self._engine.state, self._engine.config.storage_stall_timeout
-        if state.applied == self._applied != state.committed and now - self._applied_at > limit:
-            return True
-        since = state.io.idle_since()
-        return since is not None and now - since > limit
 
     def _is_silent_for(self, timeouts: int) -> bool:
         engine, now = self._engine, self._now()
@@ -72,7 +63,7 @@ class LeaderContact:
     def check(self) -> None:
         """Raise ``QuorumNotEnough`` if this node cannot follow its cluster, because a caller that kept waiting here
         would miss changes."""
-        if can_fail_over.get() and self._is_stalled(self._now()):
+        if can_fail_over.get() and self.catch_up.is_stalled(self._now()):
             raise QuorumNotEnough(
                 f"{self._engine.config.id} cannot follow its cluster: its storage hangs, or its state machine",
                 hint="ask another node",

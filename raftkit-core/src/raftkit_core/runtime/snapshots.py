@@ -184,7 +184,10 @@ class SnapshotTransfers:
         failed: Callable[[BaseException], None],
         chunk_timeout: float,
         chunk_bytes: int = MIB,
+        check_state: Callable[[], None] = lambda: None,
     ) -> None:
+        """``check_state`` raises if this node's state must not reach a peer."""
+        self._check_state = check_state
         self._snapshots = snapshots
         self._on_sent = sent
         self._failed = failed
@@ -205,12 +208,14 @@ class SnapshotTransfers:
         task.add_done_callback(lambda done: self._done(done, command, stream))
 
     async def _send(self, command: ReplicateSnapshot, stream: ReplicationStream) -> None:
+        self._check_state()
         source = await self._snapshots.source()
         if source is None:
             raise StorageError("the snapshot to send is gone", subject="snapshot", verb="read")
         meta = source.meta
 
         def taken(offset: int) -> None:
+            self._check_state()
             reached = (index_of(meta.last_log_id), offset)
             self.reached[stream.target] = max(reached, self.reached.get(stream.target, reached))
 

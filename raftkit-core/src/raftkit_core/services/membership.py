@@ -329,11 +329,18 @@ class MembershipChanges:
         if store_ids is None:
             store_ids = await self._store_ids_for(change, timeout)
         state = self._core.engine.state.membership
-        if self.before_change is not None and after in (None, state.effective.log_id):
-            before = state.effective.membership.nodes.keys()
-            result = next_membership(state, change, retain=retain, store_ids=store_ids)
-            if isinstance(result, Membership):
-                await self.before_change(result.nodes.keys() - before, before - result.nodes.keys(), timeout)
+        result = next_membership(state, change, retain=retain, store_ids=store_ids)
+        if isinstance(result, Membership) and after in (None, state.effective.log_id):
+            before = state.effective.membership
+            for promoted in sorted({*result.voter_ids} - {*before.voter_ids}):
+                if (alarm := self._core.found_wrong(promoted)) is not None:
+                    raise ChangeMembershipError(
+                        f"{promoted} cannot become a voter: {alarm}; nothing was changed",
+                        hint='mend it or replace its data first; see "Divergence" in the manual',
+                    )
+            if self.before_change is not None:
+                added, removed = result.nodes.keys() - before.nodes.keys(), before.nodes.keys() - result.nodes.keys()
+                await self.before_change(added, removed, timeout)
         return await self._propose(
             lambda now: self._core.engine.handle_change_membership(
                 change, retain=retain, force=force, store_ids=store_ids, after=after, now=now

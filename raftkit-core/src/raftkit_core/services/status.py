@@ -38,6 +38,7 @@ from raftkit_core.types.metrics import (
 )
 from raftkit_core.types.operations import GetReport
 from raftkit_core.types.snapshot import SnapshotMeta
+from raftkit_core.types.soundness import Vitals
 from raftkit_core.types.space import Space
 from raftkit_core.util.timeouts import within
 
@@ -216,6 +217,7 @@ async def node_status(
     diverged: list[Divergence],
     space: Space,
     other_clusters: list[OtherCluster],
+    vitals: Callable[[], Vitals],
 ) -> NodeStatus:
     """Build the node's status. All log positions are read at the same moment. With ``digest``, the status includes a
     hash of the whole state at the reported applied index. The lock ``digesting`` ensures that only one such hash is
@@ -286,6 +288,7 @@ async def node_status(
         uptime_ms=int((core.clock.monotonic() - started_at) * 1000),
         membership_id=None if m.membership.log_id is None else str(m.membership.log_id),
         other_clusters=other_clusters,
+        vitals=vitals(),
         commands_paused=core.write_limit.pause is not None,
     )
 

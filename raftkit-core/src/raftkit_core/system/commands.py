@@ -9,6 +9,7 @@ import msgspec
 
 from raftkit_core.types.autopilot import AutopilotPolicy
 from raftkit_core.types.decoding import strictly
+from raftkit_core.types.divergence import Divergence
 from raftkit_core.types.locks import Enter
 from raftkit_core.types.session import MAX_SERIAL, MAX_TTL_MS, MIN_TTL_MS, Owner
 
@@ -106,6 +107,14 @@ class SetBarred(msgspec.Struct, frozen=True, array_like=True, tag="autopilot_bar
     is_barred: bool
 
 
+class SetFoundWrong(msgspec.Struct, frozen=True, array_like=True, tag="found_wrong"):
+    """Record which states a majority of the cluster ``cluster_id`` has found wrong, each as the id of the member's
+    store and its alarm. The last such command is part of the state."""
+
+    cluster_id: str = ""
+    alarms: tuple[tuple[str | None, Divergence], ...] = ()
+
+
 # The result of Enter (a lock request) is normally ``(token, slot)``: the fencing token, which is 0 while the request
 # waits, and a number from 0 that distinguishes simultaneous holders. The result is None if the lock is taken and the
 # request must not wait, and ``TooManyPlaces`` if there are too many lock requests.
@@ -122,6 +131,7 @@ SystemCommand: TypeAlias = (
     | NoteWallClock
     | SetPolicy
     | SetBarred
+    | SetFoundWrong
 )
 
 _encoder = msgspec.msgpack.Encoder()

@@ -35,6 +35,7 @@ from raftkit_core.system.commands import (
     RaiseLevel,
     RaiseTokens,
     SetBarred,
+    SetFoundWrong,
     SetPolicy,
     SystemCommand,
     decode_system_command,
@@ -43,6 +44,7 @@ from raftkit_core.system.commands import (
 )
 from raftkit_core.system.outcomes import OUTCOMES_LEVEL
 from raftkit_core.types.autopilot import AutopilotPolicy
+from raftkit_core.types.divergence import Divergence
 from raftkit_core.types.entry import ENVELOPE_VERSION, Envelope, decode_envelope, encode_envelope
 from raftkit_core.types.locks import Enter
 from raftkit_core.types.log_id import LogId
@@ -61,6 +63,8 @@ VALUES_LEVEL = 5
 """The feature version of the system machine from which replicated classes store their values exactly."""
 ID_BASE_LEVEL = VALUES_LEVEL
 """The same feature version added the base of the ids that must mean nothing in another cluster."""
+FOUND_WRONG_LEVEL = VALUES_LEVEL
+"""The same feature version added the record of the members whose state was found wrong."""
 
 SYSTEM_LEVELS = Levels(
     SYSTEM_MACHINE,
@@ -78,7 +82,7 @@ SYSTEM_LEVELS = Levels(
             AutopilotPolicy,
             SetBarred,
         ],
-        VALUES_LEVEL: [],
+        VALUES_LEVEL: [SetFoundWrong, Divergence],
     },
 )
 """What each feature version of the system machine added. New commands need a new version."""
@@ -100,6 +104,9 @@ WALL_RECORD = b"wall"
 
 AUTOPILOT_RECORD = b"autopilot"
 """Key of the stored record that contains the policy of autopilot and the barred ids."""
+
+FOUND_WRONG_RECORD = b"wrong"
+"""Key of the stored record that contains the members whose state a majority has found wrong."""
 
 OUTCOMES_RECORD = b"outcomes"
 """Key of the stored record that contains the running hash of what each applied entry did. Nodes compare the hash to
@@ -153,6 +160,7 @@ class SystemMachine:
         self._wall_offset_ms: int | None = None
         self._is_wall_sealed = True
         self.autopilot = self._sealed_autopilot = AutopilotState()
+        self.found_wrong = self._sealed_found_wrong = SetFoundWrong()
         self.hashes_outcomes = False
         self.outcome_hash = self._sealed_hash = 0
         """A running CRC-32 of what each applied entry did. Nodes compare it to detect that their states differ; see
@@ -219,6 +227,8 @@ class SystemMachine:
             and self.level(SYSTEM_MACHINE) < EVICTION_LEVEL
         ):
             return _unknown(log_id)
+        if isinstance(command, SetFoundWrong) and self.level(SYSTEM_MACHINE) < FOUND_WRONG_LEVEL:
+            return _unknown(log_id)
         if isinstance(command, NoteWallClock):
             self._wall_offset_ms, self._is_wall_sealed = command.wall_ms - time_ms, False
         self.places.wall_ms = 0 if self._wall_offset_ms is None else time_ms + self._wall_offset_ms
@@ -240,6 +250,9 @@ class SystemMachine:
                 return None
             case SetPolicy() | SetBarred():
                 self.autopilot = self.autopilot.after(command)
+                return None
+            case SetFoundWrong():
+                self.found_wrong = command
                 return None
             case CloseSession():
                 return self._end(log_id, [command.session]) == 1
@@ -316,6 +329,9 @@ class SystemMachine:
         if self.autopilot is not self._sealed_autopilot:
             self._sealed_autopilot = self.autopilot
             changes.append((AUTOPILOT_RECORD, self._autopilot_records().get(AUTOPILOT_RECORD)))
+        if self.found_wrong is not self._sealed_found_wrong:
+            self._sealed_found_wrong = self.found_wrong
+            changes.append((FOUND_WRONG_RECORD, self._found_wrong_records().get(FOUND_WRONG_RECORD)))
         return changes
 
     def drop_changes(self) -> None:
@@ -336,6 +352,9 @@ class SystemMachine:
     def _autopilot_records(self) -> dict[bytes, bytes]:
         return {} if self.autopilot == AutopilotState() else {AUTOPILOT_RECORD: msgspec.msgpack.encode(self.autopilot)}
 
+    def _found_wrong_records(self) -> dict[bytes, bytes]:
+        return {FOUND_WRONG_RECORD: msgspec.msgpack.encode(self.found_wrong)} if self.found_wrong.alarms else {}
+
     def _records(self) -> dict[bytes, bytes]:
         """The state as key-value records, without the record for cluster time."""
         return (
@@ -346,6 +365,7 @@ class SystemMachine:
             | self._id_base_records()
             | self._wall_records()
             | self._autopilot_records()
+            | self._found_wrong_records()
             | self._outcome_records()
         )
 
@@ -383,7 +403,7 @@ class SystemMachine:
         levels = _starting_with(LEVEL_RECORD, records)
         places = _starting_with(LOCK_RECORD, records)
         sessions = _starting_with(SESSION_RECORD, records) | _starting_with(RESULT_RECORD, records)
-        single = {TOKENS_RECORD, ID_BASE_RECORD, WALL_RECORD, OUTCOMES_RECORD, AUTOPILOT_RECORD}
+        single = {TOKENS_RECORD, ID_BASE_RECORD, WALL_RECORD, OUTCOMES_RECORD, AUTOPILOT_RECORD, FOUND_WRONG_RECORD}
         known = levels.keys() | places.keys() | sessions.keys() | single
         unknown = [key for key in records if key not in known]
         if unknown:
@@ -403,6 +423,8 @@ class SystemMachine:
         autopilot = (
             _decode(records[AUTOPILOT_RECORD], AutopilotState) if AUTOPILOT_RECORD in records else AutopilotState()
         )
+        wrong = records.get(FOUND_WRONG_RECORD)
+        found_wrong = SetFoundWrong() if wrong is None else _decode(wrong, SetFoundWrong)
         restored = Sessions.from_records(sessions), LockTable.from_records(places)
         self.sessions, self.places = restored
         self._levels, self._is_level_sealed = reached, True
@@ -410,6 +432,7 @@ class SystemMachine:
         self.id_base = self._sealed_id_base = id_base
         self._wall_offset_ms, self._is_wall_sealed = wall_offset_ms, True
         self.autopilot = self._sealed_autopilot = autopilot
+        self.found_wrong = self._sealed_found_wrong = found_wrong
         self.time_ms = self._sealed_time_ms = time_ms
         self.hashes_outcomes = self.level(SYSTEM_MACHINE) >= OUTCOMES_LEVEL
         self.outcome_hash = self._sealed_hash = outcome_hash

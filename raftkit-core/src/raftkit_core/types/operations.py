@@ -11,6 +11,7 @@ from raftkit_core.types.locks import Enter
 from raftkit_core.types.log_id import LogId
 from raftkit_core.types.membership import ChangeMembers, Membership, Node
 from raftkit_core.types.session import DEFAULT_TTL_MS, Owner, SessionRef, SessionSerial
+from raftkit_core.types.soundness import Vitals
 from raftkit_core.types.space import Space
 
 
@@ -154,22 +155,25 @@ class CompareState(msgspec.Struct, frozen=True, array_like=True, tag="compare_st
     differ. Result: :class:`StateReport`.
 
     If ``digest_index`` is given, the member also computes a hash of its whole state at that index. If ``alarms`` is
-    given, the member adopts it as the cluster's list of divergence alarms.
+    given, the member adopts it as the cluster's list of divergence alarms. ``is_cluster_full`` says whether the leader
+    refuses writes for lack of space.
     """
 
     index: int
     digest_index: int | None = None
     alarms: list[Divergence] | None = None
+    is_cluster_full: bool | None = None
 
 
 class StateReport(msgspec.Struct, frozen=True, array_like=True):
     """Response to :class:`CompareState`. ``index`` is lower than requested if the node lags. ``digest`` is the latest
-    hash of the node's whole state, as (log index, hash)."""
+    hash of the node's whole state, as (log index, hash). Nodes of 0.1.14 send no ``vitals``."""
 
     index: int
     outcome_hash: int | None
     digest: tuple[int, str] | None
     alarms: list[Divergence]
+    vitals: Vitals = Vitals()
 
 
 class MeasureSpace(msgspec.Struct, frozen=True, array_like=True, tag="measure_space"):

@@ -6,7 +6,8 @@ import asyncio
 
 from aiohttp import web
 
-from raftkit_core.errors import Fatal, NeedsRejoin, QuorumNotEnough, RaftError, Stopped
+from raftkit_core.errors import Diverged, Fatal, NeedsRejoin, NoSpace, QuorumNotEnough, RaftError, Stopped
+from raftkit_core.types.soundness import flaws
 from raftkit_http.api.envelope import failure, success
 from raftkit_http.api.metrics import CONTENT_TYPE, Measured
 from raftkit_http.api.middleware import Call
@@ -14,6 +15,7 @@ from raftkit_http.protocol.schema import HealthAnswer
 
 STATUS_SECONDS = 1.0
 """Seconds that ``/metrics`` waits for the node's status. After that it responds without the status gauges."""
+_FLAW_ERRORS: dict[str, type[RaftError]] = {"diverged": Diverged, "full": NoSpace}
 
 
 async def get_livez(call: Call) -> web.Response:
@@ -25,7 +27,7 @@ async def get_livez(call: Call) -> web.Response:
 
 
 async def get_readyz(call: Call) -> web.Response:
-    """Respond with 200 if this node can serve a request now, which requires contact with a known leader."""
+    """Respond with 200 if this node can serve a request now, and is sound, so that another node may be stopped."""
     problem = fatal_problem(call) or readiness_problem(call)
     if problem is not None:
         return failure(call.request, problem, caller=call.caller, status=503)
@@ -66,6 +68,8 @@ def readiness_problem(call: Call) -> RaftError | None:
         call.raft.check_has_state()
     except RaftError as error:
         return error
+    for flaw in flaws(call.raft.vitals()):
+        return _FLAW_ERRORS.get(flaw.kind, QuorumNotEnough)(f"{call.raft.id} {flaw.text}", hint="see: raftkit status")
     return None
 
 

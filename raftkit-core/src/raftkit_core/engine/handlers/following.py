@@ -111,6 +111,7 @@ class FollowingHandler:
         if not self._accept_leader(vote, request.lease_ms, now):
             self._refuse(request_id)
             return
+        state.leader_committed = request.leader_commit
         entries = entries_of(request.entries) if request.entries else None
         if parts.installing is not None or (
             entries is not None and state.io.unflushed_bytes > config.max_unflushed_bytes
@@ -142,7 +143,7 @@ class FollowingHandler:
                 RetireStore(f"{request.vote.node_id} leads and had acknowledgements of this store that it lacks now")
             )
             return
-        prev = request.prev_log_id
+        prev, parts.state.leader_committed = request.prev_log_id, request.leader_commit
         if parts.installing is None:
             if not self._check_prev(prev, request_id, now):
                 return

@@ -6,10 +6,14 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from msgspec.structs import replace
+
 from raftkit_core.engine.engine import Engine
 from raftkit_core.services.autopilot.planner import Observation
+from raftkit_core.services.divergence.verdicts import Finding
 from raftkit_core.types.ids import NodeId
 from raftkit_core.types.log_id import LogId, index_of
+from raftkit_core.types.soundness import flaws
 
 
 @dataclass(slots=True)
@@ -26,14 +30,23 @@ class _History:
 
 
 class HealthTracker:
-    """Measures for how long each member has been healthy or silent.
+    """Measures for how long each member has been healthy, which means sound, or silent. ``finding`` gives what a member
+    has reported; a sound member holds what was committed ``lag_seconds`` ago.
 
     All timers restart with each leadership, while the leader has no quorum, and after a pause of its process. In those
     times, the silence of a member says nothing about that member.
     """
 
-    def __init__(self, engine: Engine, snapshot_progress: Callable[[NodeId], object]) -> None:
+    def __init__(
+        self,
+        engine: Engine,
+        snapshot_progress: Callable[[NodeId], object],
+        finding: Callable[[NodeId], Finding],
+        lag_seconds: float,
+    ) -> None:
         self._engine = engine
+        self._finding = finding
+        self._lag_seconds = lag_seconds
         self._snapshot_progress = snapshot_progress
         self._timeout = engine.config.election_timeout_max
         self.interval = min(self._timeout / 2, 1.0)
@@ -58,18 +71,18 @@ class HealthTracker:
             if history is None or history.store_id != node.store_id:
                 history = _History(node.store_id, index_of(stored.log_id), now, now)
             self._histories[member] = history
-        due = self._committed_a_timeout_ago(now)
+        due = self._due_index(now)
         return {member: self._observe(member, history, due, now) for member, history in self._histories.items()}
 
     def _must_restart(self, now: float) -> bool:
         was_paused = now - self._observed_at > self.interval + self._timeout
         return was_paused or self._engine.noop_log_id != self._leadership or not self._engine.hears_leader(now)
 
-    def _committed_a_timeout_ago(self, now: float) -> int:
+    def _due_index(self, now: float) -> int:
         commits = self._commits
         if not commits or now - commits[-1][0] >= self.interval / 2:
             commits.append((now, index_of(self._engine.state.committed)))
-        while len(commits) > 1 and commits[1][0] <= now - self._timeout:
+        while len(commits) > 1 and commits[1][0] <= now - self._lag_seconds:
             commits.popleft()
         return commits[0][1]
 
@@ -84,13 +97,19 @@ class HealthTracker:
         receives_snapshot = snapshot != history.snapshot
         history.contact_at = now if receives_snapshot else max(history.contact_at, acked_at)
         answers = now - acked_at <= self._timeout
-        if not answers or index_of(held) < max(due, history.admitted_index):
+        vitals, agrees = self._finding(member)
+        holds_due = index_of(held) >= max(due, history.admitted_index)
+        is_behind = vitals.is_behind or not holds_due
+        flaw = next(iter(flaws(replace(vitals, is_reachable=answers, is_behind=is_behind))), None)
+        if flaw is not None:
             history.healthy_since = None
         elif history.healthy_since is None:
             history.healthy_since = now
-        if history.healthy_since is not None or receives_snapshot or held != history.held:
+        is_lasting = flaw is not None and flaw.kind in ("diverged", "stalled", "full")
+        if flaw is None or ((receives_snapshot or held != history.held) and not is_lasting):
             history.progress_at = now
         history.held, history.snapshot = held, snapshot
         healthy_ms = None if history.healthy_since is None else int((now - history.healthy_since) * 1000)
         silent_ms, stuck_ms = int((now - history.contact_at) * 1000), int((now - history.progress_at) * 1000)
-        return Observation(answers, silent_ms, healthy_ms, stuck_ms)
+        lasting = flaw.text if flaw is not None and is_lasting else None
+        return Observation(answers, silent_ms, healthy_ms, stuck_ms, lasting, agrees, answers and holds_due)

@@ -37,12 +37,17 @@ from raftkit_core.types.membership import (
 
 class Observation(NamedTuple):
     """What the leader has seen of one member. ``healthy_ms`` is None unless the member is healthy now.
-    ``stuck_ms`` is the time for which it has been unhealthy without storing anything."""
+    ``stuck_ms`` is the time for which it has been unhealthy without catching up, and ``flaw`` a reason that catching up
+    would not mend. ``agrees`` says that its state was found equal to that of a trusted voter. ``is_storing`` says that
+    it helps to commit entries, which it may do although it is not healthy."""
 
     answers: bool = False
     silent_ms: int = 0
     healthy_ms: int | None = None
     stuck_ms: int = 0
+    flaw: str | None = None
+    agrees: bool = True
+    is_storing: bool = False
 
 
 class Announced(NamedTuple):
@@ -99,7 +104,7 @@ class Situation:
     def plan(self) -> Step | Wait:
         if self.membership.is_joint:
             return Wait("a membership change is under way")
-        if self.tolerance() < 0:
+        if not self._can_commit():
             return Wait(f"no majority of the voters is healthy: {self._describe(self._unhealthy_voters())}")
         return (
             self.refill()
@@ -127,8 +132,8 @@ class Situation:
         return self._is_silent_for(member, self.policy.replace_after_ms)
 
     def is_stuck(self, member: NodeId) -> bool:
-        """Whether the member still answers, but has stored nothing for as long as a dead one is silent. A node with a
-        hung or full disk may do so for ever."""
+        """Whether the member still answers, but has been unhealthy without catching up for as long as a dead one is
+        silent. A node with a hung or full disk or a wrong state may be so for ever."""
         seen = self.observations[member]
         return seen.answers and seen.stuck_ms >= self.policy.replace_after_ms
 
@@ -164,6 +169,11 @@ class Situation:
         """The number of further voters that may fail; negative if no majority is healthy."""
         return min(sum(map(self.is_healthy, voters)) - (len(voters) // 2 + 1) for voters in self.membership.configs)
 
+    def _can_commit(self) -> bool:
+        """Whether a change could be committed. The way back to a sound majority may need the vote of a wrong node."""
+        storing = sum(self.is_healthy(voter) or self.observations[voter].is_storing for voter in self.voters)
+        return 2 * storing > len(self.voters)
+
     def standbys(self) -> list[NodeId]:
         """The learners that may be promoted once they are healthy or stable. Their stores must be recorded, or they
         could lose their data unnoticed and still vote."""
@@ -174,8 +184,12 @@ class Situation:
             if self.is_managed(learner) and not self.is_replica(learner) and not self.is_leaving(learner)
         ]
 
+    def healthy_standbys(self) -> list[NodeId]:
+        """The standbys that could vote now. One that was not compared yet might bring a wrong state."""
+        return [each for each in self.standbys() if self.is_healthy(each) and self.observations[each].agrees]
+
     def _stable_standbys(self) -> list[NodeId]:
-        return [standby for standby in self.standbys() if self.is_stable(standby)]
+        return [standby for standby in self.healthy_standbys() if self.is_stable(standby)]
 
     def _unhealthy_voters(self) -> list[NodeId]:
         return [voter for voter in self.voters if not self.is_healthy(voter)]
@@ -229,8 +243,7 @@ class Situation:
 
     def leave(self) -> Step | None:
         # A stopping voter cannot wait until a standby is stable.
-        healthy = [standby for standby in self.standbys() if self.is_healthy(standby)]
-        swaps = self._swaps(filter(self.is_leaving, self.voters), healthy)
+        swaps = self._swaps(filter(self.is_leaving, self.voters), self.healthy_standbys())
         return self._step("leave", swaps or self._swaps(filter(self.is_replica, self.voters), self._stable_standbys()))
 
     def grow(self) -> Step | None:
@@ -325,18 +338,23 @@ class Situation:
             return "is stopping"
         if state in ("silent", "dead"):
             return f"has been silent for {self.observations[member].silent_ms // 1000} s"
+        if (flaw := self.observations[member].flaw) is not None:
+            return flaw
         if member in self.voters and self.is_stuck(member):
             return f"has stored nothing for {self.observations[member].stuck_ms // 1000} s"
         if state == "lagging":
             return "has not caught up"
         if self.is_replica(member):
             return "has the tag vote=never"
+        if member not in self.voters and not self.observations[member].agrees:
+            return "was not yet found to have the state of the voters"
         return "is stable" if state == "stable" else f"is not yet healthy for {self.policy.stable_after_ms / 1000:g} s"
 
     def _obstacle(self) -> str | None:
         """What keeps the cluster from its goal when no rule applies; None if nothing does."""
         goal, unhealthy = self.policy.voters, self._unhealthy_voters()
-        coming = self._describe(each for each in self.standbys() if not self.is_stable(each) and not self.is_dead(each))
+        stable = self._stable_standbys()
+        coming = self._describe(each for each in self.standbys() if each not in stable and not self.is_dead(each))
         if len(self.voters) > goal:
             return f"{self._count()}, but fewer than {goal} of them are healthy: {self._describe(unhealthy)}"
         if len(self.voters) < goal:

@@ -89,7 +89,7 @@ def why_not_ready(situation: Situation, decision: Step | Wait, node_id: NodeId) 
             "" if decision.reason is None else f"; autopilot: {decision.reason}"
         )
     if not situation.is_healthy(node_id):
-        return "it has not caught up yet"
+        return f"it {situation.observations[node_id].flaw or 'has not caught up yet'}"
     if situation.membership.is_joint:
         return "a membership change is under way"
     voters = situation.voters

@@ -1,6 +1,6 @@
 """Detects when a node's state machine differs from those of the other nodes, or from its own state before a restart.
 
 ``comparison`` runs on the leader, collects a report from each node's ``member``, and decides with ``verdicts`` which
-nodes differ. ``confirmation`` delays the error of a refused command if a fault of one node may have caused it. None of
-them writes to the log.
+nodes differ. ``confirmation`` delays the error of a refused command if a fault of one node may have caused it. The log
+gets an entry only when a majority finds a member wrong, or right again.
 """

@@ -16,12 +16,16 @@ from msgspec.structs import replace
 from raftkit_core.errors import Fatal, RaftError
 from raftkit_core.runtime.raft_core import RaftCore
 from raftkit_core.services.divergence.member import Member
-from raftkit_core.services.divergence.verdicts import Alarms, judge
+from raftkit_core.services.divergence.verdicts import Alarms, Finding, agreeing, judge
 from raftkit_core.services.forwarding import Forwarder
 from raftkit_core.services.membership import MembershipChanges
+from raftkit_core.services.store_identity import Identity
+from raftkit_core.system.commands import SetFoundWrong
+from raftkit_core.system.machine import FOUND_WRONG_LEVEL, SYSTEM_MACHINE, system_payload
 from raftkit_core.types.divergence import DIGEST, OUTCOMES, Divergence
 from raftkit_core.types.ids import NodeId
 from raftkit_core.types.operations import CompareState, StateReport
+from raftkit_core.types.soundness import flaws
 from raftkit_core.util.timeouts import cancelled
 
 PAUSE_SECONDS = 1.0
@@ -29,6 +33,7 @@ IDLE_HEARTBEATS = 10
 """While nothing is applied, at least this many heartbeat intervals pass between two comparisons. So a longer heartbeat
 interval lowers the whole cost of an idle cluster."""
 ASK_SECONDS = 1.0
+FORMER_MEMBERS_MAX = 32
 SEARCH_SECONDS = 0.5
 """Time limit in seconds for finding the first entry whose result differs between two nodes."""
 
@@ -36,8 +41,11 @@ SEARCH_SECONDS = 0.5
 class Comparison:
     """A background task on each node that compares the members' states while the node leads."""
 
-    def __init__(self, core: RaftCore, member: Member, forwarder: Forwarder, members: MembershipChanges) -> None:
+    def __init__(
+        self, core: RaftCore, identity: Identity, member: Member, forwarder: Forwarder, members: MembershipChanges
+    ) -> None:
         self._core = core
+        self._identity = identity
         self._member = member
         self._forwarder = forwarder
         self._members = members
@@ -49,7 +57,18 @@ class Comparison:
         self._agreed_index: int | None = None
         """The log index at which the last comparison found all members in contact equal; None if it did not."""
         self._idle_until = 0.0
+        self._findings: dict[tuple[NodeId, str | None], Finding] = {}
+        """What this leadership has learned of each member, by its id and the id of its store."""
         self._task: asyncio.Task[None] | None = None
+
+    def finding(self, node: NodeId) -> Finding:
+        """Leader only: what is known of the state of the member ``node``."""
+        vitals, agrees = self._findings.get((node, self._core.engine.effective.nodes[node].store_id), Finding())
+        own = self._member.vitals()
+        if node == self._id:
+            return Finding(own, agrees=True)
+        wrong = self._member.found_wrong(node)
+        return Finding(replace(vitals, divergence=wrong, is_cluster_full=own.is_cluster_full), agrees)
 
     def start(self) -> None:
         self._task = asyncio.ensure_future(self._run())
@@ -78,16 +97,21 @@ class Comparison:
         core = self._core
         try:
             while core.fatal is None:
-                self._member.announce()
-                await asyncio.sleep(PAUSE_SECONDS if core.isolated is None else core.engine.config.heartbeat_interval)
-                if core.engine.is_leader and core.worker.system.hashes_outcomes and not self._is_idle():
+                self._member.act_on_alarms()
+                await asyncio.sleep(core.engine.config.heartbeat_interval if self._must_not_lead() else PAUSE_SECONDS)
+                if not core.engine.is_leader:
+                    self._findings.clear()
+                elif core.worker.system.hashes_outcomes and not self._is_idle():
                     await self._compare()
-                    if core.isolated is not None:
+                    if self._must_not_lead():
                         await self._transfer_leadership()
         except Fatal:
             pass  # the node has stopped
         except Exception as error:
             core.fail(error)
+
+    def _must_not_lead(self) -> bool:
+        return self._core.isolated is not None or self._member.found_wrong(self._id) is not None
 
     def _is_idle(self) -> bool:
         return self._core.worker.applied_index == self._agreed_index and self._core.clock.monotonic() < self._idle_until
@@ -101,19 +125,48 @@ class Comparison:
         digest_index = engine.state.log.last_index if self._member.is_digest_due or self._needs_digest else None
         index = self._core.worker.applied_index
         self._idle_until = self._core.clock.monotonic() + IDLE_HEARTBEATS * engine.config.heartbeat_interval
-        reports = await self._ask_all(nodes, CompareState(index, digest_index))
-        # Start from the known alarms: all those of this leader, and those that each node reports about itself, which an
-        # earlier leader may have raised.
+        stores = {node: each.store_id for node, each in engine.effective.nodes.items()}
+        is_full = self._core.write_limit.refusal is not None
+        reports = await self._ask_all(nodes, CompareState(index, digest_index, is_cluster_full=is_full))
+        # Start from the known alarms: all those of this leader and of the log, and those that each node reports about
+        # itself, which an earlier leader may have raised.
         known = [each for node, report in reports.items() for each in report.alarms if node in (self._id, each.node)]
+        known += self._member.recorded_alarms
         alarms = {(each.node, each.check): each for each in known if each.node in engine.effective.nodes}
-        alarms = self._judge_digests(await self._judge_outcomes(alarms, reports), reports)
+        alarms, agree = await self._judge_outcomes(alarms, reports)
+        alarms = self._judge_digests(alarms, reports)
         verdict = [alarms[key] for key in sorted(alarms)]
-        self._agreed_index = index if not verdict and len(_hashes_at(index, reports)) == len(nodes) else None
+        self._findings = {key: self._findings.get(key, Finding()) for key in stores.items()}
+        for node in reports.keys() & stores.keys():
+            agreed_before = self._findings[node, stores[node]].agrees
+            self._findings[node, stores[node]] = Finding(reports[node].vitals, agree.get(node, agreed_before))
+        is_quiet = not verdict and not any(flaws(each.vitals) for each in reports.values())
+        self._agreed_index = index if is_quiet and len(_hashes_at(index, reports)) == len(nodes) else None
         if engine.is_leader:
             outdated = [node for node, report in reports.items() if report.alarms != verdict]
-            await self._ask_all(outdated, CompareState(-1, alarms=verdict))
+            await asyncio.gather(
+                self._ask_all(outdated, CompareState(-1, alarms=verdict)), self._record(verdict, stores)
+            )
 
-    async def _judge_outcomes(self, alarms: Alarms, reports: Mapping[NodeId, StateReport]) -> Alarms:
+    async def _record(self, verdict: list[Divergence], stores: Mapping[NodeId, str | None]) -> None:
+        """Write to the log who was found wrong, if that has changed. A former member stays on record for a while,
+        because it may come back with its data."""
+        core, noop = self._core, self._core.engine.noop_log_id
+        system, cluster_id = core.worker.system, self._identity.current.cluster_id or ""
+        if noop is None or core.worker.applied_index < noop.index or system.level(SYSTEM_MACHINE) < FOUND_WRONG_LEVEL:
+            return
+        before = system.found_wrong.alarms if system.found_wrong.cluster_id == cluster_id else ()
+        former = [(store_id, each) for store_id, each in before if each.node not in stores][-FORMER_MEMBERS_MAX:]
+        wrong = [(stores[each.node], each) for each in verdict if each.is_minority and each.node in stores]
+        if {*former, *wrong} != set(before):
+            with suppress(RaftError):  # the next comparison tries again
+                await core.propose(system_payload(SetFoundWrong(cluster_id, (*former, *wrong))), ASK_SECONDS)
+
+    async def _judge_outcomes(
+        self, alarms: Alarms, reports: Mapping[NodeId, StateReport]
+    ) -> tuple[Alarms, dict[NodeId, bool]]:
+        """Return the new alarms, and for each node that could be compared whether it agrees with a trusted voter."""
+        agree: dict[NodeId, bool] = {}
         for index in sorted({each.index for each in reports.values() if each.outcome_hash is not None}):
             hashes = _hashes_at(index, reports)
             if ahead := [node for node, each in reports.items() if each.index > index]:
@@ -124,7 +177,8 @@ class Comparison:
                 alarms[key] = await self._narrowed(
                     alarms[key], min(others, key=lambda node: (node, OUTCOMES) in alarms)
                 )
-        return alarms
+            agree |= agreeing(hashes, alarms, self._core.engine.effective)
+        return alarms, agree
 
     async def _narrowed(self, alarm: Divergence, other: NodeId) -> Divergence:
         """Return ``alarm`` with a narrower range of suspect entries. Searches for the first entry whose result differs
@@ -161,11 +215,13 @@ class Comparison:
         return alarms
 
     async def _transfer_leadership(self) -> None:
-        """Transfer leadership from this diverged node to a voter that has no divergence alarm. A diverged node still
+        """Transfer leadership from this diverged node to a sound voter that has no alarm. A diverged node still
         starts elections, because it may have the longest log. So it may be elected again, and must then repeat the
         transfer."""
         engine, named = self._core.engine, {each.node for each in self._member.alarms}
         for node in self._core.in_contact():
+            if node not in engine.effective.nodes or flaws(self.finding(node).vitals):
+                continue  # an attempt in vain would hold up all writes
             if engine.is_leader and engine.effective.is_voter(node) and node not in named:
                 with suppress(RaftError):
                     await self._members.transfer_leader(node, timeout=2 * engine.config.election_timeout_max)

@@ -1,20 +1,24 @@
 """Each node's part in detecting diverged states: it reports the hash of its command results and the hash of its whole
-state (the digest) to the leader, and acts on the alarms that the leader sends back."""
+state (the digest) to the leader, together with its vitals, and acts on the alarms that the leader sends back."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Iterable
 from contextlib import suppress
 from typing import Any
 
 from raftkit_core.runtime.events import EventLog
 from raftkit_core.runtime.raft_core import RaftCore
+from raftkit_core.services.space import SpaceMonitor
+from raftkit_core.services.store_identity import Identity
 from raftkit_core.system.outcomes import HashingMachine
-from raftkit_core.types.divergence import Divergence, one_for_each_node
+from raftkit_core.types.divergence import REPLAY, Divergence, one_for_each_node
+from raftkit_core.types.ids import NodeId
 from raftkit_core.types.kv import KV_MACHINE
 from raftkit_core.types.operations import CompareState, StateReport
+from raftkit_core.types.soundness import Vitals
 from raftkit_core.util.timeouts import cancelled, within
 
 log = logging.getLogger("raftkit.runtime")
@@ -30,11 +34,15 @@ that index by then, it computes no hash."""
 
 
 class Member:
-    def __init__(self, core: RaftCore, events: EventLog) -> None:
+    def __init__(self, core: RaftCore, events: EventLog, identity: Identity, space: SpaceMonitor) -> None:
         self._core = core
+        self._identity = identity
+        self._space = space
+        self._is_cluster_full = False
         self._events = events
         self._id = core.engine.config.id
-        self._received_alarms: list[Divergence] = []
+        self._received: list[tuple[str | None, Divergence]] = []
+        """The alarms that a leader has sent, each with the store that its member had then."""
         self._announced: list[Divergence] = []
         self._digest: tuple[int, str] | None = None
         self._task: asyncio.Task[None] | None = None
@@ -42,14 +50,44 @@ class Member:
         self._is_closed = False
         self.digesting = asyncio.Lock()
         """Held while the state machine computes a hash of its whole state, so that only one is computed at a time."""
+        core.found_wrong, core.on_found_wrong = self.found_wrong, self.act_on_alarms
 
     @property
     def alarms(self) -> list[Divergence]:
-        """The divergence alarms last received from a leader, plus an alarm if replaying the log after this node's
-        restart gave other results than before."""
+        """The alarms that a leader has sent or recorded, plus an alarm if replaying the log after this node's restart
+        gave other results than before."""
         replay = self._core.worker.replay_check
-        return (
-            self._received_alarms if replay is None or replay.alarm is None else [*self._received_alarms, replay.alarm]
+        own = [] if replay is None or replay.alarm is None else [replay.alarm]
+        return list(dict.fromkeys([*self._of_present_stores(self._received), *self.recorded_alarms, *own]))
+
+    @property
+    def recorded_alarms(self) -> list[Divergence]:
+        """The alarms that the log records for the members' present stores. They outlast restarts and elections."""
+        record, nodes = self._core.worker.system.found_wrong, self._core.engine.effective.nodes
+        if record.cluster_id != self._identity.current.cluster_id:
+            return []
+        return [each for each in self._of_present_stores(record.alarms) if each.node in nodes]
+
+    def _of_present_stores(self, alarms: Iterable[tuple[str | None, Divergence]]) -> list[Divergence]:
+        """Leave out the alarms about members whose data was replaced since."""
+        nodes = self._core.engine.effective.nodes
+        return [each for store_id, each in alarms if each.node not in nodes or nodes[each.node].store_id == store_id]
+
+    def found_wrong(self, node: NodeId) -> Divergence | None:
+        """The alarm of ``node`` if a majority has found its state wrong."""
+        return next((each for each in self.alarms if each.node == node and each.is_minority), None)
+
+    def vitals(self) -> Vitals:
+        core, engine, now = self._core, self._core.engine, self._core.clock.monotonic()
+        heard_at = engine.last_quorum_acked(now) if engine.is_leader else engine.state.last_contact
+        is_heard = heard_at is not None and now - heard_at <= engine.config.election_timeout_max
+        return Vitals(
+            is_reachable=is_heard and core.fatal is None,
+            is_stalled=core.contact.catch_up.is_stalled(now),
+            is_behind=core.contact.catch_up.is_behind(now),
+            divergence=self.found_wrong(self._id),
+            space=self._space.latest,
+            is_cluster_full=core.write_limit.refusal is not None if engine.is_leader else self._is_cluster_full,
         )
 
     @property
@@ -62,7 +100,11 @@ class Member:
         self._core.check_running()
         worker = self._core.worker
         if request.alarms is not None:
-            self._take(request.alarms)
+            stores = {node_id: node.store_id for node_id, node in self._core.engine.effective.nodes.items()}
+            self._received = [(stores.get(each.node), each) for each in request.alarms]
+            self.act_on_alarms()
+        if request.is_cluster_full is not None:
+            self._is_cluster_full = request.is_cluster_full
         if request.digest_index is not None and not self._is_closed and (self._task is None or self._task.done()):
             self._digest_due = float("inf")
             self._task = asyncio.ensure_future(self._take_digest(request.digest_index))
@@ -70,8 +112,8 @@ class Member:
             with suppress(TimeoutError):
                 async with asyncio.timeout(timeout / 2):
                     await worker.wait_applied(request.index)
-        index = min(request.index, worker.applied_index)
-        return StateReport(index, worker.history.hash_at(index), self._digest, self._received_alarms)
+        index, received = min(request.index, worker.applied_index), self._of_present_stores(self._received)
+        return StateReport(index, worker.history.hash_at(index), self._digest, received, self.vitals())
 
     async def _take_digest(self, index: int) -> None:
         core, machine = self._core, self._core.worker.machine
@@ -97,20 +139,19 @@ class Member:
         pause = 0.0 if began is None else (now - began) / DIGEST_SHARE
         self._digest_due = now + min(max(pause, DIGEST_PAUSE_MIN), DIGEST_PAUSE_MAX)
 
-    def _take(self, alarms: list[Divergence]) -> None:
+    def act_on_alarms(self) -> None:
+        """Stop or resume answering from this node's state, and announce the alarms that have begun or ended."""
         core, worker = self._core, self._core.worker
-        self._received_alarms = alarms
-        own = one_for_each_node(each for each in alarms if each.node == self._id)
+        own = one_for_each_node(each for each in self.alarms if each.node == self._id and each.check != REPLAY)
         outvoted = [each for each in own if each.is_minority]
         is_trusted = worker.machine.name == KV_MACHINE or isinstance(worker.machine, HashingMachine)
         reasons = {"auto": outvoted * is_trusted, "alarm": [], "isolate": own}[core.config.on_divergence]
         core.isolated = reasons[0] if reasons else None
         if worker.replay_check is not None:
             worker.replay_check.set_outvoted(bool(outvoted))
-        self.announce()
+        self._announce()
 
-    def announce(self) -> None:
-        """Log the alarms that have begun or ended, and add events for them."""
+    def _announce(self) -> None:
         alarms = one_for_each_node(self.alarms)
         for alarm in alarms:
             if alarm not in self._announced:

@@ -4,14 +4,22 @@ index."""
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TypeAlias
+from typing import NamedTuple, TypeAlias
 
 from raftkit_core.types.divergence import Divergence
 from raftkit_core.types.ids import NodeId
 from raftkit_core.types.membership import Membership
+from raftkit_core.types.soundness import Vitals
 
 Alarms: TypeAlias = dict[tuple[NodeId, str], Divergence]
 """Divergence alarms, by node id and kind of check."""
+
+
+class Finding(NamedTuple):
+    """A member's last reported vitals, and whether its state was last seen to equal that of a trusted voter."""
+
+    vitals: Vitals = Vitals()
+    agrees: bool = False
 
 
 def majority_value(values: Mapping[NodeId, object], membership: Membership) -> object:
@@ -22,14 +30,29 @@ def majority_value(values: Mapping[NodeId, object], membership: Membership) -> o
     return None
 
 
+def agreeing(values: Mapping[NodeId, object], alarms: Alarms, membership: Membership) -> dict[NodeId, bool]:
+    """Return for each node whether its hash equals that of a voter that was not found wrong. The result is empty if no
+    such voter has reported."""
+    outvoted = {each.node for each in alarms.values() if each.is_minority}
+    trusted = {value for node, value in values.items() if membership.is_voter(node) and node not in outvoted}
+    return {node: value in trusted for node, value in values.items() if trusted}
+
+
 def judge(alarms: Alarms, check: str, index: int, values: Mapping[NodeId, object], membership: Membership) -> Alarms:
     """Return ``alarms`` updated with the hashes (``values``) that nodes reported at ``index``. A node that sent no hash
     gets no new alarm and keeps an old one; only agreement with a majority ends an alarm. A new alarm has the
-    ``first_index`` 0, because it is not yet known where the divergence began."""
-    alarms, majority = dict(alarms), majority_value(values, membership)
+    ``first_index`` 0, because it is not yet known where the divergence began.
+
+    A node that was found wrong counts only if it agrees with all the other voters that report. So it can be found right
+    again, but no change of members lets it outvote a sound node.
+    """
+    outvoted = {each.node for each in alarms.values() if each.is_minority}
+    trusted = {node: value for node, value in values.items() if node not in outvoted}
+    alarms, majority = dict(alarms), majority_value(trusted, membership)
+    if majority is None and len(agreed := {trusted[node] for node in trusted if membership.is_voter(node)}) == 1:
+        majority = majority_value({node: value for node, value in values.items() if value in agreed}, membership)
     if majority is None:
-        outvoted = {each.node for each in alarms.values() if each.is_minority}
-        values = {node: value for node, value in values.items() if node not in outvoted}
+        values = trusted
         if len(set(values.values())) < 2:
             return alarms
     for node, value in values.items():
