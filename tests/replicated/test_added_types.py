@@ -259,8 +259,8 @@ async def test_arguments_and_results_keep_their_types_on_a_node_and_over_http():
             assert list(map(type, echoed)) == [OrderedDict, Counter, defaultdict]
 
 
-def test_fields_that_the_caller_did_not_set_stay_unset_unless_a_factory_made_them():
-    assert rehearse(Till).given(Payment(amount=1, receipt=b"")).result() == ["amount", "id", "receipt"]
+def test_fields_that_the_caller_did_not_set_stay_unset():
+    assert rehearse(Till).given(Payment(amount=1, receipt=b"")).result() == ["amount", "receipt"]
 
 
 def test_an_argument_that_its_model_refuses_is_not_written():

@@ -90,8 +90,8 @@ async def test_exceptions_are_found_by_name_wherever_they_are_defined() -> None:
         for how, kind in enumerate([Local, Gate.Closed, TimeoutError]):
             with pytest.raises(kind, match=r"^[abc]$"):
                 await gate.open(how)
-        for how, text in ((3, "JSONDecodeError: d"), (4, "Sized: size 5")):
-            with pytest.raises(CommandRejected, match=text):
+        for how, kind, text in ((3, CommandRejected, "JSONDecodeError: d"), (4, Sized, "size 5")):
+            with pytest.raises(kind, match=text):
                 await gate.open(how)
 
 

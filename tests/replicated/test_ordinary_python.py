@@ -214,7 +214,6 @@ def changed(record, **fields):
         (lambda app: changed(app.orders["a"], left=6), "Order.left: 6 would be restored as 10"),
         (lambda app: app.orders.update(b=changed(Order(10), left=6)), "Order.left: 6 would be restored as 10"),
         (lambda app: app.orders.update(b=changed(copy.copy(changed(Order(1), left=6)), size=2)), "Order.left: 6"),
-        (lambda app: app.prices.append(Cents(1)), "Cents.price: 100 would be restored as 10000"),
         (lambda app: setattr(app.private, "_count", 1), "Private._count: 1 would be restored as 0"),
         (lambda app: app.rows.append({"name": "a", "age": 3}), "of 2 keys, 1 would be restored"),
         (lambda app: app.ids.update({str(UUID(int=1)): 2}), "two keys would be restored as the same one"),
@@ -222,6 +221,14 @@ def changed(record, **fields):
 )
 def test_a_command_whose_change_would_be_lost_is_refused(change, message):
     Replica(Books).refuses(change, f"TypeError: Books.*{message}")
+
+
+def test_a_post_init_that_would_change_its_own_output_has_its_effect_once():
+    replica = Replica(Books)
+    replica.run(lambda app: app.prices.append(Cents(1)))
+    replica.restart()
+    replica.run(lambda app: app.prices.append(Cents(2)))
+    assert replica.look(lambda app: [each.price for each in app.prices]) == [100, 200]
 
 
 def test_derived_fields_and_cached_properties_of_records_are_recomputed():
@@ -327,7 +334,7 @@ def test_check_upgrade_detects_a_type_change_inside_annotated():
     class New(Scripted):
         stock: Annotated[dict[str, float], msgspec.Meta(description="pieces")]
 
-    with pytest.raises(AssertionError, match=r"state\.stock was described dict\(str, int\)"):
+    with pytest.raises(AssertionError, match=r"state\.stock was dict\(str, int\)"):
         check_upgrade(Old, New, lambda old: None)
 
 

@@ -248,6 +248,8 @@ async def test_commands_results_and_snapshots_match_the_golden_file() -> None:
     call = Stored.__raftkit__.methods["fill"].call(("ü",), {})
     assert machine.codec.encode_command(call) == body
     assert machine.codec.encode_result(machine.apply(machine.codec.decode_command(body))) == result
-    assert b"".join(await chunks_of(machine)) == snapshot
+    header, *frames = await chunks_of(machine)
+    assert b"<header>" in header
+    assert b"".join(frames) == snapshot
     await restored.restore(meta_at(1), stream([snapshot]))
     assert restored.digest() == machine.digest()

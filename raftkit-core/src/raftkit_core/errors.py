@@ -7,7 +7,7 @@ next), ``retryable``, ``outcome`` (``applied``, ``not_applied`` or ``unknown``: 
 
 from __future__ import annotations
 
-from typing import ClassVar, Literal
+from typing import Any, ClassVar, Literal
 
 import msgspec
 
@@ -31,6 +31,8 @@ class ErrorInfo(msgspec.Struct, frozen=True, omit_defaults=True):
     raised: str | None = None
     """Type of the exception that the application's method raised, if the state machine is a replicated class. Set only
     for ``COMMAND_REJECTED``."""
+    attributes: dict[str, Any] | None = None
+    """The attributes of that exception that JSON can hold."""
 
 
 class RaftError(Exception):
@@ -201,6 +203,8 @@ class CommandRejected(RaftError):
     code = "COMMAND_REJECTED"
     raised: str | None = None
     """Type of the exception that a method of a replicated class raised. Its caller gets that exception."""
+    attributes: dict[str, Any] | None = None
+    """The attributes of that exception that JSON can hold."""
 
 
 class PreconditionFailed(CommandRejected):
@@ -611,6 +615,7 @@ def to_info(error: BaseException) -> ErrorInfo:
             leader_node=error.leader_node,
             oldest=error.oldest if isinstance(error, Compacted) else None,
             raised=error.raised if isinstance(error, CommandRejected) else None,
+            attributes=error.attributes if isinstance(error, CommandRejected) else None,
         )
     return ErrorInfo(code="INTERNAL", message=f"internal error: {type(error).__name__}", outcome="unknown")
 
@@ -635,7 +640,7 @@ def from_info(info: ErrorInfo) -> RaftError:
     elif isinstance(error, Compacted):
         error.oldest = info.oldest or 0
     elif isinstance(error, CommandRejected):
-        error.raised = info.raised
+        error.raised, error.attributes = info.raised, info.attributes
         # Older nodes and stored session results report "applied" for a rejected command. Correct that, because a
         # rejected command changes nothing.
         error.outcome = "not_applied"

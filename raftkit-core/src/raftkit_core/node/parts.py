@@ -29,6 +29,7 @@ from raftkit_core.runtime.recovery import recover
 from raftkit_core.runtime.replay_check import ReplayCheck
 from raftkit_core.runtime.stalls import StallDetector
 from raftkit_core.runtime.state_machine_worker import StateMachineWorker
+from raftkit_core.runtime.stored_commands import check_stored_commands
 from raftkit_core.services.edits import EditService
 from raftkit_core.services.forwarding import Forwarder
 from raftkit_core.services.membership import MembershipChanges
@@ -285,6 +286,7 @@ async def assemble(
         skipped=lambda: live_identity.current.skipped or (),
     )
     try:
+        await check_stored_commands(identity, storage, snapshots, machine)
         state = await recover(storage, snapshots, worker, identity)
         if identity.needs_index_jump:
             if may_jump(identity, state):

@@ -7,7 +7,7 @@ import inspect
 import warnings
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Coroutine, Generator, Iterator, Mapping, Sequence
 from concurrent.futures import Future
-from contextlib import aclosing, closing
+from contextlib import aclosing, closing, suppress
 from math import inf
 from typing import Any, Generic, Protocol, TypeVar, cast
 
@@ -17,8 +17,11 @@ from raftkit_core.config import ReadPolicy
 from raftkit_core.errors import BadCommand, BadRequest, CommandRejected, ConfigError, RaftError, Stopped, WaitTimeout
 from raftkit_core.replicated.attributes import Unguarded
 from raftkit_core.replicated.datatypes import convert
-from raftkit_core.replicated.schema import Method, MethodCall, Schema
+from raftkit_core.replicated.exact import encode, unmarked
+from raftkit_core.replicated.schema import ExactCall, Method, MethodCall, Schema, plain_call
+from raftkit_core.replicated.values import ENCODING_ERRORS
 from raftkit_core.replicated.wrong_types import check_numbers, misfit_of
+from raftkit_core.state_machine.nesting import with_stack_headroom
 from raftkit_core.types.response import ClientWriteResponse
 
 T = TypeVar("T")
@@ -70,7 +73,14 @@ class Reach(Unguarded):
         """Prepare a call. Raises: TypeError for wrong arguments."""
         method = self._schema.methods[function.__name__]
         kind = Query if method.name in self._schema.queries else Call
-        return kind(self, method, method.call(args, kwargs))
+        call = method.call(args, kwargs)
+        return kind(self, method, call if method.exact_type is None else method.exact_type(call))
+
+    def falls_back(self, error: RaftError, method: Method, call: MethodCall) -> bool:
+        """Whether a wrapped call that was refused should be sent again as it is, because the node may run an older
+        release of raftkit or of the class. That is safe only if the older form has the same values."""
+        is_refused = isinstance(error, BadCommand | BadRequest) and error.outcome == "not_applied"
+        return is_refused and isinstance(call, ExactCall) and method.survives_older_form(call.call)
 
     def write(self, call: MethodCall) -> Any:
         return self.connection.write(call, **self._more)
@@ -94,7 +104,10 @@ class Reach(Unguarded):
         if type(data) in method.result_kinds:
             return data
         try:
-            return convert(data, method.result_type)
+            if method.returns_code:  # a stored value is not validated again
+                with suppress(*ENCODING_ERRORS):
+                    return with_stack_headroom(lambda data: method.result_reader.read(encode(data)), data)
+            return convert(unmarked(data) if method.exact_type else data, method.result_type)
         except msgspec.ValidationError as error:
             raise RaftError(
                 f"{method.name}() took effect, but its result cannot be read: {error}",
@@ -106,7 +119,7 @@ class Reach(Unguarded):
         """Turn a ``CommandRejected`` back into the exception that the method raised, and say what is wrong with a call
         that cannot be decoded. Return other errors unchanged."""
         if isinstance(error, BadCommand | BadRequest):
-            if (misfit := misfit_of(method, call)) is not None:
+            if (misfit := misfit_of(method, plain_call(call))) is not None:
                 return type(error)(misfit)
             error.hint = f"an argument has another type, or the nodes run another class or release: {self._schema.name}"
         if not isinstance(error, CommandRejected):
@@ -197,6 +210,9 @@ class Call(Coroutine[Any, Any, T_co]):
             if hasattr(done, "__await__"):
                 done = await done
         except RaftError as error:
+            if self._reach.falls_back(error, self._method, self._call):
+                self._call = plain_call(self._call)
+                return await self._run()
             raise self._reach.explained(error, self._method, self._call)  # noqa: B904 - it has its own cause
         found: T_co = self._reach.result_of(self._method, done)
         return found
@@ -261,7 +277,7 @@ class Query(Call[T_co]):
         ``async for count in inventory.count("bolt").watch()``. Intermediate results may be skipped, but an older result
         never follows a newer one."""
         self._is_begun = True
-        return Answers(self._reach, self._method, self._call, self._reach.watch(self._call))
+        return Answers(self._reach, self._method, self._call)
 
     def until(self, condition: Callable[[T_co], object] = bool, *, timeout: float | None = None) -> Call[T_co]:
         """Wait until the query's result meets ``condition``, and return that result:
@@ -318,7 +334,7 @@ class _Until(Call[T]):
 
     def _wait_blocking(self, answers: Answers[T]) -> T:
         if self._timeout is not None:
-            answers._found.end_after(self._timeout)
+            answers._end_after(self._timeout)
         for result in answers:
             if self._is_met(result):
                 return result
@@ -346,11 +362,21 @@ class Answers(Generic[T_co]):
     """Iterator over the results of a watched query. Use ``async for``, or plain ``for`` with a blocking connection.
     Unlike a generator, it can still be used after a wait for the next result was cancelled."""
 
-    def __init__(self, reach: Reach, method: Method, call: MethodCall, found: Any) -> None:
+    def __init__(self, reach: Reach, method: Method, call: MethodCall) -> None:
         self._reach = reach
         self._method = method
-        self._call = call
+        self._seconds: float | None = None
+        self._watch(call)
+
+    def _watch(self, call: MethodCall) -> None:
+        self._call, found = call, self._reach.watch(call)
         self._found: Any = aiter(found) if isinstance(found, AsyncIterable) else iter(found)
+        if self._seconds is not None:
+            self._end_after(self._seconds)
+
+    def _end_after(self, seconds: float) -> None:
+        self._seconds = seconds
+        self._found.end_after(seconds)
 
     def __aiter__(self) -> AsyncIterator[T_co]:
         return self
@@ -359,6 +385,10 @@ class Answers(Generic[T_co]):
         try:
             return cast(T_co, self._reach.result_of(self._method, await anext(self._found)))
         except RaftError as error:
+            if self._reach.falls_back(error, self._method, self._call):
+                await self.aclose()
+                self._watch(plain_call(self._call))
+                return await anext(self)
             raise self._reach.explained(error, self._method, self._call)  # noqa: B904 - it has its own cause
 
     def __iter__(self) -> Iterator[T_co]:
@@ -368,6 +398,10 @@ class Answers(Generic[T_co]):
         try:
             return cast(T_co, self._reach.result_of(self._method, next(self._found)))
         except RaftError as error:
+            if self._reach.falls_back(error, self._method, self._call):
+                self.close()
+                self._watch(plain_call(self._call))
+                return next(self)
             raise self._reach.explained(error, self._method, self._call)  # noqa: B904 - it has its own cause
 
     async def aclose(self) -> None:

@@ -2,21 +2,35 @@
 
 from __future__ import annotations
 
+import copy
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from functools import partial, reduce
 from operator import or_
-from typing import Any
+from typing import Any, Self
+from zlib import crc32
 
 import msgspec
 
-from raftkit_core.errors import BadCommand
-from raftkit_core.replicated import datatypes
-from raftkit_core.replicated.losses import ENCODING_ERRORS, unknown_field
+from raftkit_core.errors import BadCommand, LevelTooLow
+from raftkit_core.replicated import datatypes, exact
+from raftkit_core.replicated.losses import ENCODING_ERRORS, Request, unknown_field
 from raftkit_core.replicated.refusals import may_be_local, refusal_of
-from raftkit_core.replicated.schema import MethodCall, Schema, encode_call
+from raftkit_core.replicated.schema import (
+    Exact,
+    Method,
+    MethodCall,
+    Schema,
+    aligned,
+    encode_call,
+    encode_with,
+    plain_call,
+)
 from raftkit_core.replicated.timers import Fire
 from raftkit_core.replicated.values import encode
 from raftkit_core.state_machine.interface import MsgspecCodec
 from raftkit_core.state_machine.nesting import MAX_COMMAND_DEPTH, is_deeper, with_stack_headroom
+from raftkit_core.system.machine import VALUES_LEVEL
 
 
 class CallCodec(MsgspecCodec):
@@ -27,6 +41,7 @@ class CallCodec(MsgspecCodec):
     """
 
     type_info = staticmethod(datatypes.type_info)
+    omits_new_fields = True
 
     def __init__(self, schema: Schema) -> None:
         super().__init__(reduce(or_, [each.call_type for each in schema.described.values()]), Any)
@@ -38,18 +53,97 @@ class CallCodec(MsgspecCodec):
         self._simple = {each.call_type for each in schema.commands.values() if each.is_immutable and not schema.new_in}
         """Call types that can skip the check for unknown fields: their arguments are immutable, and the class declares
         no additions by later releases (``new_in``)."""
+        self._machine: Any = None
+
+    def bound_to(self, machine: Any) -> Self:
+        """Return a copy that encodes for the levels that ``machine`` has reached. This codec encodes for level 4 of the
+        system machine."""
+        bound = copy.copy(self)
+        bound._machine = machine
+        return bound
 
     def encode_checked(self, command: Any) -> tuple[bytes, Any]:
-        if type(command) is Fire:
-            return encode(command), command
         if type(command) in self._simple:
             body, decoded = self._encode_and_decode(command)
-        else:
-            body = encode_call(command)
-            decoded = self.decode_request(body)
-        if len(body) > MAX_COMMAND_DEPTH and is_deeper(body, MAX_COMMAND_DEPTH):
-            raise BadCommand(f"the command is nested deeper than {MAX_COMMAND_DEPTH} levels", hint="flatten it")
-        return body, decoded
+            return body if len(body) <= MAX_COMMAND_DEPTH else _limited(body), decoded
+        if type(command) is Fire:
+            return encode(command), command
+        call = plain_call(command)
+        method = self._schema.commands.get(type(call).__name__)  # its class may come from a second import
+        if method is None or not (method.has_code or call is not command):
+            return self.encode_in_older_form(call)
+        if self._machine is None or self._machine.system_level < VALUES_LEVEL:
+            encoded = self.encode_in_older_form(call)
+            if method.exact_type and not method.survives_older_form(call):
+                if self._machine is not None:
+                    self._machine.wanted_system_level = VALUES_LEVEL
+                raise LevelTooLow(
+                    f"a model in {method.name}() can be kept exactly only from level {VALUES_LEVEL} of system/1 on;"
+                    " nothing was written",
+                    hint="try again once every member runs the newer raftkit and the level has risen: raftkit status",
+                )
+            return encoded
+        given = self.encode_exact(aligned(call))
+        validated = self._validated(method, given)
+        if (body := self.encode_exact(validated)) != given:  # a validator has derived a field, or a set is reordered
+            validated = self.decode_exact(method, body)
+        check = crc32(self._schema.name.encode() + b"\x00" + encode_call(call))
+        is_wrapped = call is not command and method.exact_type is not None
+        body = encode(Exact(msgspec.Raw(body), is_wrapped, check))
+        return _limited(body), method.exact_type(validated) if is_wrapped else validated
+
+    def encode_exact(self, call: MethodCall) -> bytes:
+        """Encode a call in the form of ``exact``, without unused fields above the cluster's level. Raises:
+        BadCommand."""
+        levels, level = type(call).__levels__, self._machine.cluster_level
+        return encode_with(
+            lambda call: exact.encode(call if levels is None else levels().as_read_at(level, call)), call
+        )
+
+    def decode_exact(self, method: Method | None, body: bytes) -> Any:
+        """Decode a call in the form of ``exact`` without validating its arguments. Raises: BadCommand."""
+        if method is None or not method.has_code:
+            return self.decode_command(exact.without_marks(body))
+        with _as_bad_command():
+            return with_stack_headroom(method.reader.read, body)
+
+    def _validated(self, method: Method, body: bytes) -> Any:
+        """Decode and validate a call in the form of ``exact``. Raises: BadCommand."""
+        with _as_bad_command():
+            call = with_stack_headroom(lambda body: method.reader.read(body, Request()), body)
+        return self._whole(body, call, exact.encode)
+
+    def named(self, body: bytes) -> tuple[str, bytes]:
+        """Return the name of the method that a command calls, or "", and the call without its wrapper."""
+        with suppress(*ENCODING_ERRORS):
+            if body.startswith(_EXACT, 1):
+                body = bytes(_decode_exact(body).call)
+            name = _decode_name(body).type
+            return name or next(iter(self._schema.described)), body  # the only command of a class needs no tag
+        return "", body
+
+    def check_of(self, body: bytes) -> int | None:
+        """Return the checksum by which a session recognises the command; None if it is that of ``body``."""
+        return _decode_exact(body).check if body.startswith(_EXACT, 1) else None
+
+    def _unwrapped(self, body: bytes, methods: Mapping[str, Method], *, is_new: bool) -> Any:
+        """Decode an ``Exact``. The arguments of a call that ``is_new`` must be valid. Raises: BadCommand."""
+        name, inner = self.named(body)
+        if (method := methods.get(name)) is None:
+            raise BadCommand(f"the call cannot be decoded: {self._schema.name} has no such method: {name!r:.80}")
+        if is_new:
+            call = self._validated(method, inner)
+        if not method.marked.is_query:  # every node must get what the log has
+            call = self.decode_exact(method, inner)
+        return method.exact_type(call) if method.exact_type and _decode_exact(body).is_wrapped else call
+
+    def encode_in_older_form(self, command: Any) -> tuple[bytes, Any]:
+        """Return the body that all levels can read, and its command, which has been validated. Raises: BadCommand."""
+        if type(command) in self._simple:
+            return self.encode_checked(command)
+        body = encode_call(command)
+        decoded = self.decode_request(body)
+        return _limited(body), decoded
 
     def encode_command(self, command: Any) -> bytes:
         return self.encode_checked(command)[0]
@@ -62,12 +156,16 @@ class CallCodec(MsgspecCodec):
         except Exception as error:
             if (fire := _as_fire(body)) is not None:
                 return fire
+            if body.startswith(_EXACT, 1):
+                return self._unwrapped(body, self._schema.commands, is_new=False)
             if isinstance(error, BadCommand) or may_be_local(error):
                 raise
             raise BadCommand(f"the command cannot be decoded: {refusal_of(error)}") from error
 
     def decode_request(self, body: bytes) -> Any:
         """Decode a command that is not in the log yet. Raises: BadCommand, also for an unknown parameter."""
+        if body.startswith(_EXACT, 1):
+            return self._unwrapped(body, self._schema.commands, is_new=True)
         command = self.decode_command(body)
         if type(command) is Fire:
             raise BadCommand(f"this is no command of {self._schema.name}: only the leader fires timers")
@@ -90,6 +188,8 @@ class CallCodec(MsgspecCodec):
                 data, query = query, datatypes.convert(query, self._schema.query_type)
                 self._check_known(data, query)
             body = msgspec.convert(query, bytes) if isinstance(query, str) else encode_call(query)
+            if body.startswith(_EXACT, 1):
+                return self._unwrapped(body, self._schema.queries, is_new=True)
             return self._whole(body, with_stack_headroom(self._query.decode, body))
         except ENCODING_ERRORS as error:
             raise BadCommand(f"this is no query of {self._schema.name}: {error}") from error
@@ -98,7 +198,7 @@ class CallCodec(MsgspecCodec):
         except Exception as error:  # from the __post_init__ of an argument
             raise BadCommand(f"the query cannot be decoded: {refusal_of(error)}") from error
 
-    def _whole(self, body: bytes, call: Any) -> Any:
+    def _whole(self, body: bytes, call: Any, encode: Callable[[Any], bytes] = encode) -> Any:
         """Return ``call``, decoded from ``body``. Raises: BadCommand if decoding dropped an unknown field."""
         if with_stack_headroom(encode, call) != body:
             try:
@@ -115,6 +215,34 @@ class CallCodec(MsgspecCodec):
                 " nothing was done",
                 hint="pass only what the class declares; if a newer release adds it, upgrade all nodes first",
             )
+
+
+def _limited(body: bytes) -> bytes:
+    if is_deeper(body, MAX_COMMAND_DEPTH):
+        raise BadCommand(f"the command is nested deeper than {MAX_COMMAND_DEPTH} levels", hint="flatten it")
+    return body
+
+
+@contextmanager
+def _as_bad_command() -> Iterator[None]:
+    """An error that may occur only on this node, such as OSError, is raised unchanged."""
+    try:
+        yield
+    except Exception as error:
+        if may_be_local(error):
+            raise
+        text = error if isinstance(error, ENCODING_ERRORS) else refusal_of(error)
+        raise BadCommand(f"the call cannot be decoded: {text}") from error
+
+
+class _Named(msgspec.Struct):
+    type: str = ""
+
+
+_decode_name = msgspec.msgpack.Decoder(_Named).decode
+_decode_exact = msgspec.msgpack.Decoder(Exact).decode
+_EXACT = encode("type") + encode(Exact.__struct_config__.tag)
+"""What follows the first byte of an encoded ``Exact``."""
 
 
 class _Other(msgspec.Struct, tag="<other>"):

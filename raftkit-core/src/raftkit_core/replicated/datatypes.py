@@ -7,14 +7,17 @@ are maps.
 
 from __future__ import annotations
 
+import builtins
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterator, MappingView
-from datetime import timedelta
+from datetime import date, datetime, time, timedelta
 from decimal import Decimal
+from enum import Enum
 from functools import lru_cache, partial, wraps
 from pathlib import PurePath
 from types import UnionType
-from typing import Annotated, Any, ClassVar, TypeVar, Union, get_args
+from typing import Annotated, Any, ClassVar, Literal, TypeVar, Union, get_args
+from uuid import UUID
 
 import msgspec
 from msgspec import inspect
@@ -54,6 +57,25 @@ class PathType(inspect.StrType, kw_only=True):
 
 class ModelType(inspect.DataclassType, kw_only=True):
     annotation: Any
+
+
+class ParsedType(inspect.StrType, kw_only=True):
+    """A field of a model that is stored as text, such as a URL. Descriptions of levels show it as ``str``."""
+
+    annotation: Any
+    described_as: ClassVar[str] = "str"
+
+    def parse(self, text: str) -> Any:
+        return models.parser_of(self.annotation)(text)
+
+
+class MembersType(inspect.LiteralType, kw_only=True):
+    """A field of a model that is a ``Literal`` with members of an enum. ``values`` has their values."""
+
+    members: tuple[Any, ...]
+
+    def parse(self, value: Any) -> Any:
+        return self.members[self.values.index(value)]
 
 
 ADDED_TYPES = (DequeType, MappingType, PathType, ModelType)
@@ -109,7 +131,7 @@ class _Describer:
 
     def describe(self, annotation: Any, is_in_model: bool = False) -> Any:
         if is_in_model and (stored := models.stored_type(annotation)) is not None:
-            annotation = stored
+            return ParsedType(annotation=annotation) if stored is str else self.describe(stored)
         annotation, metadata = unwrapped(annotation)
         if isinstance(annotation, TypeVar):
             return self.describe(annotation.__bound__ or Any, is_in_model)
@@ -124,8 +146,10 @@ class _Describer:
             return _MAPPINGS[kind](key, value, annotation=annotation)
         if isinstance(kind, type) and issubclass(kind, PurePath):
             return PathType(annotation=annotation)
-        if is_in_model and (stored := models.stored_type(kind)) is not None:  # it was inside Annotated
-            return inner(stored)
+        if is_in_model and models.stored_type(kind) is not None:  # it was inside Annotated
+            return inner(kind)
+        if is_in_model and kind is Literal and any(isinstance(each, Enum) for each in arguments):
+            return MembersType(tuple(getattr(each, "value", each) for each in arguments), members=arguments)
         if (known := next((info for each, info in self._records if each == annotation), None)) is not None:
             return known
         if models.is_model(kind):
@@ -167,6 +191,70 @@ class _Describer:
 def _key_and_value(mapping: Any) -> tuple[Any, Any]:
     key, value, *_ = (*get_args(mapping), Any, Any)
     return key, int if class_of(mapping) is Counter else value
+
+
+SCALARS: dict[type, type] = {
+    inspect.NoneType: type(None),
+    inspect.BoolType: bool,
+    inspect.IntType: int,
+    inspect.FloatType: float,
+    inspect.StrType: str,
+    inspect.BytesType: bytes,
+    inspect.DateTimeType: datetime,
+    inspect.DateType: date,
+    inspect.TimeType: time,
+    inspect.TimeDeltaType: timedelta,
+    inspect.UUIDType: UUID,
+    inspect.DecimalType: Decimal,
+}
+_OTHERS: dict[type, Any] = {inspect.AnyType: Any, inspect.RawType: msgspec.Raw, inspect.ExtType: msgspec.msgpack.Ext}
+_LIMITS = ("gt", "ge", "lt", "le", "multiple_of", "min_length", "max_length", "pattern", "tz")
+
+
+def python_type(info: Any) -> Any:
+    """The inverse of ``msgspec.inspect.type_info``."""
+    generic: Any
+    match info:
+        case _ if isinstance(info, ADDED_TYPES):
+            return info.annotation
+        case ParsedType():
+            return str
+        case inspect.Metadata():
+            return python_type(info.type)
+        case inspect.UnionType():
+            generic, arguments = Union, [*map(python_type, info.types)]
+        case inspect.LiteralType():
+            generic, arguments = Literal, [*info.values]
+        case inspect.TupleType():
+            generic, arguments = tuple, [*map(python_type, info.item_types)]
+        case inspect.VarTupleType():
+            generic, arguments = tuple, [python_type(info.item_type), ...]
+        case _ if hasattr(info, "cls"):
+            return info.cls
+        case _:
+            builtin = type(info).__name__.removesuffix("Type").lower()  # list, set, dict, bytearray …
+            generic = SCALARS.get(type(info)) or _OTHERS.get(type(info)) or getattr(builtins, builtin)
+            names = [name for name in ("item_type", "key_type", "value_type") if hasattr(info, name)]
+            arguments = [python_type(getattr(info, name)) for name in names]
+    found = generic[tuple(arguments)] if arguments or generic is tuple else generic
+    return Annotated[found, msgspec.Meta(**limits)] if (limits := limits_of(info)) else found
+
+
+def limits_of(info: Any) -> dict[str, Any]:
+    return {name: limit for name in _LIMITS if (limit := getattr(info, name, None)) is not None}
+
+
+def check_length(info: Any, length: int) -> None:
+    """Raises: msgspec.ValidationError if ``length`` is outside the ``min_length`` and ``max_length`` of the type."""
+    if info.min_length is not None and length < info.min_length:
+        raise msgspec.ValidationError(f"Expected a length >= {info.min_length}")
+    if info.max_length is not None and length > info.max_length:
+        raise msgspec.ValidationError(f"Expected a length <= {info.max_length}")
+
+
+def is_array(record: Any) -> bool:
+    """Whether a record of this type is encoded as an array, in which the position identifies a field."""
+    return bool(getattr(record, "array_like", isinstance(record, inspect.NamedTupleType)))
 
 
 def empty_maker(info: Any) -> Callable[[], Any] | None:
@@ -211,7 +299,7 @@ def deque_data(items: list[Any], maxlen: int | None) -> Any:
     return items if maxlen is None else {"maxlen": maxlen, "items": items}
 
 
-def _encodable(value: Any) -> Any:
+def encodable(value: Any) -> Any:
     if isinstance(value, deque):
         return deque_data(list(deque.__iter__(value)), value.maxlen)
     if isinstance(value, PurePath):
@@ -223,29 +311,50 @@ def _encodable(value: Any) -> Any:
     raise TypeError(f"Encoding objects of type {type(value).__name__} is unsupported")
 
 
-ENCODER = msgspec.msgpack.Encoder(enc_hook=_encodable)
+ENCODER = msgspec.msgpack.Encoder(enc_hook=encodable)
 encode = ENCODER.encode
-encode_json = msgspec.json.Encoder(enc_hook=_encodable).encode
+encode_json = msgspec.json.Encoder(enc_hook=encodable).encode
 
 
-def _as_result(value: Any) -> Any:
+def _as_result(data_of: Callable[[Any], Any], value: Any) -> Any:
     if isinstance(value, deque):
         return list(deque.__iter__(value))
     if models.is_model(type(value)):
-        return models.data_of(value, with_unset=True)
+        return data_of(value)
     if isinstance(value, MappingView | Iterator):
         raise TypeError("the result cannot be an iterator or a view of a dict: put list(…) around it")
     try:
-        return _encodable(value)
+        return encodable(value)
     except TypeError:
         kind = type(value).__name__
         raise TypeError(f"the result cannot hold a value of type {kind}: return data, such as a dataclass") from None
 
 
-def to_builtins(result: Any, order: Any = None) -> Any:
+all_fields = partial(models.data_of, with_unset=True)
+
+
+def to_builtins(result: Any, order: Any = None, data_of: Callable[[Any], Any] = all_fields) -> Any:
     """Convert the result of a method to builtin types. For callers in other languages, a deque is always a list, and a
-    model has all its fields. Raises: TypeError."""
-    return msgspec.to_builtins(result, builtin_types=(bytes,), enc_hook=_as_result, order=order)
+    model has all its fields, unless ``data_of`` converts it in another way. Raises: TypeError."""
+    return msgspec.to_builtins(result, builtin_types=(bytes,), enc_hook=partial(_as_result, data_of), order=order)
+
+
+def with_sorted_sets(result: Any, data_of: Callable[[Any], Any] = all_fields) -> Any:
+    """As :func:`to_builtins`, but sets are sorted if possible. Dicts keep their order."""
+    data = to_builtins(result, None, data_of)
+    try:
+        return _in_order_of(data, to_builtins(result, "deterministic", data_of))
+    except TypeError:
+        return data
+
+
+def _in_order_of(pattern: Any, data: Any) -> Any:
+    """Give the dicts in ``data`` the order of those in ``pattern``. msgspec sorts sets only together with dicts."""
+    if type(data) is dict and type(pattern) is dict and data.keys() == pattern.keys():
+        return {key: _in_order_of(each, data[key]) for key, each in pattern.items()}
+    if type(data) in (list, tuple) and type(pattern) is type(data) and len(pattern) == len(data):
+        return type(data)(map(_in_order_of, pattern, data))
+    return data
 
 
 # --- decoding ---------------------------------------------------------------------------------------------------------
@@ -287,11 +396,10 @@ def _from_data(read: Callable[[Any, Any], Any], annotation: Any, data: Any) -> A
     if kind is deque:
         maxlen = None
         if isinstance(data, dict) and data.keys() == {"maxlen", "items"}:
-            maxlen, data = read(data["maxlen"], Annotated[int, _NOT_NEGATIVE]), data["items"]
+            maxlen, data = maxlen_of(data["maxlen"]), data["items"]
         return deque(read(data, plain_annotation(annotation)), maxlen)
     if kind in _MAPPINGS:
-        content = read(data, plain_annotation(annotation))
-        return defaultdict(_default_factory(annotation), content) if kind is defaultdict else kind(content)
+        return mapping_of(annotation, read(data, plain_annotation(annotation)))
     if issubclass(kind, PurePath):
         return kind(read(data, str))
     if models.is_model(kind):
@@ -299,7 +407,13 @@ def _from_data(read: Callable[[Any, Any], Any], annotation: Any, data: Any) -> A
     raise TypeError(f"msgspec does not know {kind.__name__}")
 
 
-_NOT_NEGATIVE = msgspec.Meta(ge=0, le=2**31 - 1)
+def mapping_of(annotation: Any, content: dict[Any, Any]) -> Any:
+    """Return one of the added mappings with ``content``."""
+    kind = class_of(annotation)
+    return defaultdict(_default_factory(annotation), content) if kind is defaultdict else kind(content)
+
+
+maxlen_of = partial(msgspec.convert, type=Annotated[int, msgspec.Meta(ge=0, le=2**31 - 1)])
 _cached_decoder = _cached(decoder)
 _default_factory = _cached(lambda annotation: empty_maker(type_info(_key_and_value(annotation)[1])))
 _from_msgpack = partial(_from_data, lambda data, annotation: decode(encode(data), annotation))

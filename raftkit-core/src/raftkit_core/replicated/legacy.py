@@ -32,6 +32,7 @@ from raftkit_core.replicated.schema import Method, Schema
 from raftkit_core.replicated.shapes import Shape
 from raftkit_core.replicated.values import align, canonical, objects_in
 from raftkit_core.state_machine.levels import Levels
+from raftkit_core.state_machine.nesting import with_stack_headroom
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -542,10 +543,13 @@ class View:
 class LegacyState(Unguarded):
     """The state under the rules of 0.1.13. Same interface as ``replicated.state.State``, plus :meth:`apply`."""
 
+    is_exact = False
+
     def __init__(self, schema: Schema, machine: Any, levels: Levels) -> None:
         self.machine = machine
         self.instance: Any = object.__new__(schema.owner)
         self.instance.__dict__["_raftkit"] = self
+        self.shapes = {name: each.shape for name, each in schema.attributes.items()}
         self._schema = schema
         self._levels = levels
         self._journal = Journal()
@@ -629,6 +633,9 @@ class LegacyState(Unguarded):
             held.extend(part)
         else:
             self._held[name] = self._attributes[name].adopted(self._journal, part)
+
+    def converted(self, name: str, value: Any) -> Any:
+        return self.shapes[name].decode(with_stack_headroom(datatypes.encode, value))[0]
 
     def load_first(self, name: str) -> None:
         self.load(name, copy.deepcopy(self._attributes[name].initial))

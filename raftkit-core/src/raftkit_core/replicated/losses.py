@@ -9,30 +9,39 @@ from typing import Any
 import msgspec
 
 from raftkit_core.replicated.datatypes import decode
+from raftkit_core.replicated.exact import MARK, Mark, Reading, runs_code
+from raftkit_core.replicated.models import depends_on_surroundings, field_of
+from raftkit_core.replicated.values import ENCODING_ERRORS as ENCODING_ERRORS
 from raftkit_core.replicated.values import (
     PLAIN,
     RecordType,
     Tracked,
     are_plain,
     attributes_of,
-    canonical,
+    comparable,
     encode,
     objects_in,
     record_type,
 )
 
-ENCODING_ERRORS = (msgspec.MsgspecError, TypeError, ValueError, OverflowError)
 
-
-class Losses:
+class Losses(Reading):
     """Detects data that a command wrote and that would not survive a snapshot and restore.
 
     The ``__post_init__`` of a record (a struct, dataclass or attrs object) runs at each decoding and may recompute a
     field. That is a loss only if the command has written the field. To tell the two cases apart, this class remembers
     the field values that such records had when they were created.
+
+    With ``is_exact``, the rules of level 5 of the system machine apply. This object is then also the ``Reading`` of the
+    command's changes: a record is validated only if it differs from all that the command was given.
     """
 
-    def __init__(self) -> None:
+    is_stored = False
+
+    def __init__(self, *, is_exact: bool = False) -> None:
+        self._is_exact = is_exact
+        self._given: set[tuple[Any, ...]] = set()
+        """The class and the field values of each remembered record, and the class, name and value of each field."""
         self._made: dict[int, tuple[Any, dict[str, bytes | None]]] = {}
         self.is_unsure = False
         """Whether a reported loss may be a false alarm. That is so if a record's original field values are unknown: its
@@ -43,15 +52,30 @@ class Losses:
         """Remember the current field values of the records in ``value``, to tell later which fields a command has
         written.
 
-        Only records with a ``__post_init__`` are remembered, and each only once. ``is_anew`` replaces what is
+        Only records with code of their own are remembered, and each only once. ``is_anew`` replaces what is
         remembered for ``value`` itself, because its ``__post_init__`` has run again.
         """
         if is_anew:
             self._made.pop(id(value), None)
         for each in objects_in(value, {}):
             record = record_type(type(each))
-            if record is not None and record.has_post_init and id(each) not in self._made:
-                self._made[id(each)] = each, {name: _mark(held) for name, held in attributes_of(each, record).items()}
+            if record is None or id(each) in self._made:
+                continue
+            if record.has_post_init or (self._is_exact and (record.is_model or runs_code(type(each)))):
+                made = {name: comparable(held) for name, held in attributes_of(each, record).items()}
+                self._made[id(each)] = each, made
+                self._given.add((type(each), *(made.get(name) for name in _compared(record))))
+                self._given.update((type(each), *field) for field in made.items())
+
+    def is_new(self, record: Any) -> bool:
+        names = _compared(record_type(type(record)))
+        return (type(record), *(comparable(getattr(record, name, None)) for name in names)) not in self._given
+
+    def is_excused(self, model: Any, error: Mapping[str, Any]) -> bool:
+        """A replay must not depend on the day, and a field that the command has left alone was valid when it came."""
+        name = field_of(model, error)
+        is_given = name is not None and (type(model), name, comparable(getattr(model, name, None))) in self._given
+        return is_given or depends_on_surroundings(error)
 
     def remember_copy(self, original: Any, copied: Any) -> None:
         """Remember for ``copied`` the same field values as for ``original``, because copying does not run
@@ -65,9 +89,15 @@ class Losses:
         if type(given) in PLAIN and given == restored:
             return None
         record, other = record_type(type(given)), record_type(type(restored))
+        if record is not None and other is not None:
+            return self._in_record(given, record, restored, other)
         if record is not None:
-            return None if other is None else self._in_record(given, record, restored, other)
+            return _ORDER_OF_SET if self._is_exact and _holds_set(given) else None
         if other is not None:
+            if self._is_exact and isinstance(given, Mapping):
+                pairs = [(given[key], getattr(restored, name)) for key, name in other.fields.items() if key in given]
+                if _ORDER_OF_SET in (self.find(*pair) for pair in pairs):
+                    return _ORDER_OF_SET
             unknown = unknown_field(given, restored)
             return None if unknown is None else f"{type(restored).__name__} has no field {unknown}"
         if isinstance(given, Mapping) and isinstance(restored, Mapping):
@@ -82,6 +112,8 @@ class Losses:
         if isinstance(given, list | tuple | set | frozenset | deque):
             if isinstance(restored, set | frozenset):
                 return self._in_set(given, restored)
+            if self._is_exact and isinstance(given, set | frozenset):
+                return _ORDER_OF_SET
             if isinstance(restored, list | tuple | deque) and len(given) == len(restored):
                 if are_plain(given) and given == restored:
                     return None
@@ -101,9 +133,9 @@ class Losses:
                 return f"{kind}.{name}: {loss}"
             _, made = self._made.get(id(given), (None, {}))
             self.is_unsure |= not made
-            if name not in made or made[name] != _mark(value) or made[name] == _mark(kept.get(name)):
+            if name not in made or made[name] != comparable(value) or made[name] == comparable(kept.get(name)):
                 return f"{kind}.{name}: {loss} (__post_init__ runs at each restore)"
-            if made == {each: _mark(held) for each, held in attributes_of(given, record).items()}:
+            if made == {each: comparable(held) for each, held in attributes_of(given, record).items()}:
                 return f"{kind}.{name}: {loss}, though nothing that it may be derived from has changed"
         return None
 
@@ -117,6 +149,34 @@ class Losses:
             if all(self.find(item, each) for each in candidates):
                 return f"{item!r:.60} would not be restored as it is"
         return None
+
+
+class Request(Reading):
+    """The reading of a call that is not in the log yet: all its records are validated."""
+
+    is_stored = False
+
+    def is_new(self, record: Any) -> bool:
+        return True
+
+
+_ORDER_OF_SET = (
+    "a set would become a list, whose order differs from node to node; store sorted(…), or declare a set there"
+)
+
+
+def _compared(record: Any) -> Iterable[str]:
+    return (*record.fields.values(), "__pydantic_extra__") if record.is_model else record.fields.values()
+
+
+def _holds_set(value: Any) -> bool:
+    for each in objects_in(value, {}):
+        if isinstance(each, set | frozenset):
+            return True
+        is_tracked = isinstance(each, Tracked)  # objects_in() leaves out its content
+        if is_tracked and _holds_set(list(each.values() if isinstance(each, dict) else each)):
+            return True
+    return False
 
 
 def _in_default(given: Any, restored: defaultdict[Any, Any]) -> str | None:
@@ -135,16 +195,8 @@ def _in_default(given: Any, restored: defaultdict[Any, Any]) -> str | None:
     )
 
 
-def _mark(value: Any) -> bytes | None:
-    """Return a canonical encoding of ``value`` for comparisons; None if it cannot be encoded."""
-    try:
-        return encode(canonical(value, {}))
-    except ENCODING_ERRORS:
-        return None
-
-
 def _is_converted(given: Any, restored: Any) -> bool:
-    if given == restored or _mark(given) == _mark(restored):
+    if given == restored or comparable(given) == comparable(restored):
         return True
     try:
         return bool(decode(encode(given), type(restored)) == restored)
@@ -160,12 +212,15 @@ def unknown_field(data: Any, decoded: Any) -> str | None:
     if isinstance(data, dict) and isinstance(decoded, deque):  # it has a maxlen
         data = data["items"]
     if isinstance(data, dict) and record is not None:
-        extra = (decoded.model_extra or ()) if record.is_model else ()
+        extra = [*(decoded.model_extra or ())] if record.is_model else []
+        if MARK in data:  # a field that is not set may belong to a newer class
+            extra += [MARK, *msgspec.convert(data[MARK], Mark).unset]
         for name in data:
             if name not in record.fields and name != record.tag_field and name not in extra:
                 return f"{name!s:.60}"
         pairs = ((name, data[name], getattr(decoded, field)) for name, field in record.fields.items() if name in data)
     elif isinstance(data, dict) and isinstance(decoded, Mapping):
+        data = {name: each for name, each in data.items() if name != MARK}
         if len(data) > len(decoded):  # decoding to a TypedDict drops unknown keys
             return next(f"{name!s:.60}" for name in data if name not in decoded)
         pairs = zip(data, data.values(), decoded.values(), strict=False)

@@ -4,46 +4,45 @@ from __future__ import annotations
 
 import copy
 import logging
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from contextvars import copy_context
 from functools import cache, partial
 from itertools import chain
 from types import FrameType
-from typing import Any, ClassVar, NamedTuple, TypeAlias, TypeVar
+from typing import Any, ClassVar, NamedTuple, TypeAlias
 from zlib import crc32
 
-import msgspec
-
-from raftkit_core.errors import BadCommand, CommandRejected, RaftError, StorageCorrupt
+from raftkit_core.errors import BadCommand, CommandRejected, RaftError
+from raftkit_core.replicated import exact
 from raftkit_core.replicated.base import Replicated
 from raftkit_core.replicated.codec import CallCodec
-from raftkit_core.replicated.datatypes import to_builtins
-from raftkit_core.replicated.frames import chunks_of, read_frames
+from raftkit_core.replicated.datatypes import all_fields, to_builtins, with_sorted_sets
+from raftkit_core.replicated.direct_reads import run_guarded
+from raftkit_core.replicated.frames import chunks_of
+from raftkit_core.replicated.layouts import Edit, check_defaults, encoded_layout
 from raftkit_core.replicated.legacy import LegacyState
 from raftkit_core.replicated.losses import ENCODING_ERRORS
-from raftkit_core.replicated.refusals import may_be_local, refusal_of
-from raftkit_core.replicated.schema import Method, MethodCall, Schema
+from raftkit_core.replicated.refusals import attributes_of, may_be_local, refusal_of
+from raftkit_core.replicated.schema import Method, MethodCall, Schema, plain_call
+from raftkit_core.replicated.snapshots import frames_of_snapshot, load_snapshot
 from raftkit_core.replicated.state import State
 from raftkit_core.replicated.timers import Fire, Timer, Timers
 from raftkit_core.replicated.values import PLAIN, POST_INIT, canonical, encode
 from raftkit_core.state_machine.interface import ApplyBatch, RaftStateMachine, commands_of
-from raftkit_core.state_machine.levels import Levels
+from raftkit_core.state_machine.levels import EditableMachine, Levels
 from raftkit_core.state_machine.nesting import with_stack_headroom
 from raftkit_core.state_machine.simple import SimpleStateMachine
+from raftkit_core.system.machine import VALUES_LEVEL
 from raftkit_core.system.outcomes import MASK, MAY_BE_LOCAL, OUTCOMES_LEVEL, REFUSED, HashingMachine
 from raftkit_core.types.log_id import index_of
 from raftkit_core.types.snapshot import SnapshotMeta
 from raftkit_core.util.checkpoint import with_checkpoints
 from raftkit_core.util.digest import digest_of
 from raftkit_core.util.escaping import escape_traceback, escaped
-from raftkit_core.util.profiling import profiled
+from raftkit_core.util.profiling import in_new_thread, profiled
 
 log = logging.getLogger("raftkit")
 log.addFilter(escape_traceback)
-
-T = TypeVar("T")
 
 _MISTAKES = (AttributeError, NameError, TypeError, AssertionError, LookupError, ArithmeticError, RecursionError)
 _COPYING = (copy.copy.__code__, copy.deepcopy.__code__)
@@ -59,7 +58,7 @@ class Fired(NamedTuple):
     """The amount by which the state's hash has changed."""
 
 
-class ReplicatedMachine(SimpleStateMachine, HashingMachine):
+class ReplicatedMachine(SimpleStateMachine, HashingMachine, EditableMachine):
     """Base class of the state machines of replicated classes. :func:`machine_type` creates one subclass per class."""
 
     schema: ClassVar[Schema]
@@ -71,7 +70,8 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine):
         self._mistakes: set[tuple[str, type[BaseException]]] = set()
         self._failed_timers: set[tuple[str, str | None]] = set()
         self._added_fields = self._levels.newer_fields(1)
-        self._methods = {method.call_type: method for method in self.schema.methods.values()}
+        self.codec = self.codec.bound_to(self)
+        self._methods = self.schema.methods_by_type
         self._freeing = {name for name, method in self.schema.commands.items() if method.frees_space}
         self.reset()
 
@@ -110,21 +110,25 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine):
         method, state = self._methods[type(command)], self._state
         if isinstance(state, LegacyState):
             return state.apply(method, command, self._log), 0
-        body = (
-            None if method.is_immutable else with_stack_headroom(encode, command)
-        )  # encoded now for a possible second run, because the method may change its arguments
+        if is_wrapped := type(command) is method.exact_type:
+            command = command.call
+        # Encoded now for a possible second run, because the method may change its arguments.
+        body = None if method.is_immutable else with_stack_headroom(state.encode, command)
         try:
             state.begin(True)
-            result = method.run(state.instance, command)
+            if method.has_code or method.reads_directly:
+                result = self._run(state, method, command)
+            else:
+                result = method.run(state.instance, command)
             if type(result) not in PLAIN:
-                result = self._plain(method, result)
+                result = self._plain(method, result, is_wrapped)
             return result, state.commit() + self.timers.commit() if self.timers.has_changes else state.commit()
         except BaseException as raised:
             state.roll_back()
             self.timers.roll_back()
             error = raised
         if isinstance(error, RecursionError) or not isinstance(error, Exception) or state.losses.is_unsure:
-            again = _in_new_thread(self._run_again, state, body or encode(command))
+            again = in_new_thread(self._run_again, state, method, body or encode(command), is_wrapped)
             if not isinstance(error, Exception) and type(again) is not type(error):
                 raise error  # the second run did not raise it, so it came from a signal handler
             if not isinstance(again, BaseException):
@@ -136,10 +140,29 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine):
         refusal = refusal_of(error)
         if may_be_local(error):
             refusal.hint = MAY_BE_LOCAL
+        if state.is_exact and refusal.raised:
+            refusal.attributes = attributes_of(error)
         refusal.__context__ = error
         raise refusal from None
 
-    def _run_again(self, state: State, body: bytes) -> tuple[Any, int] | BaseException:
+    def _run(self, state: State, method: Method, command: Any) -> Any:
+        """Run the method of a command in the open transaction."""
+        if state.is_exact:
+            if method.has_code:
+                state.losses.remember(command)
+            if method.reads_directly:
+                return run_guarded(method.run, state.instance, command)
+        return method.run(state.instance, command)
+
+    def _stored_call(self, name: str, body: bytes) -> Any:
+        """Decode a call of the command ``name`` that the state has encoded. Raises: BadCommand."""
+        if not self._state.is_exact:
+            return self.codec.decode_command(body)
+        return self.codec.decode_exact(self.schema.commands.get(name), body)
+
+    def _run_again(
+        self, state: State, method: Method, body: bytes, is_wrapped: bool
+    ) -> tuple[Any, int] | BaseException:
         """Run a failed command again, to learn whether the command itself caused the failure. Return the same pair as
         :meth:`_apply`, or the exception.
 
@@ -161,9 +184,8 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine):
         try:
             with profiled(remember_records if state.losses.is_unsure else None):
                 state.begin(True)
-                command = self.codec.decode_command(body)
-                method = self._methods[type(command)]
-                result = self._plain(method, method.run(state.instance, command))
+                result = self._run(state, method, self._stored_call(method.name, body))
+                result = self._plain(method, result, is_wrapped)
             return result, state.commit() + self.timers.commit()
         except BaseException as error:
             state.roll_back()
@@ -189,19 +211,23 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine):
         if isinstance(result, RaftError):
             result.message = escaped(str(result.message))
             raise result
-        if not isinstance(result, Exception) and type(_in_new_thread(self._run_query, method, query)) is not type(
+        if not isinstance(result, Exception) and type(in_new_thread(self._run_query, method, query)) is not type(
             result
         ):
             raise result  # a second run did not raise it, so it came from a signal handler
         self._log(method, result)
-        raise refusal_of(result) from None
+        refusal = refusal_of(result)
+        refusal.attributes = attributes_of(result)
+        raise refusal from None
 
     def _run_query(self, method: Method, query: Any) -> Any:
         """The result of a query, or the exception that it has raised."""
         state = self._state
         try:
             state.begin(False)
-            return self._plain(method, method.run(state.instance, query))
+            run = partial(run_guarded, method.run) if method.reads_directly else method.run
+            result = run(state.instance, plain_call(query))
+            return self._plain(method, result, type(query) is method.exact_type)
         except BaseException as error:
             return error
         finally:
@@ -218,18 +244,21 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine):
             level = logging.WARNING if is_news else logging.DEBUG
             log.log(level, "%s: %s() failed and changed nothing", self.name, method.name, exc_info=error)
 
-    def _plain(self, method: Method, result: Any) -> Any:
-        """Convert ``result`` to builtin types that share no mutable object with the state. Sets are sorted if
-        possible."""
+    def _plain(self, method: Method, result: Any, is_wrapped: bool) -> Any:
+        """Convert ``result`` to builtin types that share no mutable object with the state. Sets are sorted if possible.
+        The models in the result of an ``ExactCall`` have their marks."""
         if type(result) in PLAIN:
             return result
         result = self._state.in_order(result)
         if self.cluster_level < self._levels.newest:
             result = self._levels.as_read_at(self.cluster_level, result)
-        if method.returns_sets:
+        data_of = exact.marked_data if is_wrapped else all_fields
+        if method.returns_sets and (self._state.is_exact or method.marked.is_query):
+            return with_sorted_sets(result, data_of)
+        if method.returns_sets:  # sessions store this result, so it stays as older nodes make it
             with suppress(TypeError):
                 return to_builtins(result, order="deterministic")
-        return to_builtins(result)
+        return to_builtins(result, None, data_of)
 
     # --- timers and ids ---------------------------------------------------------------------------------------------
 
@@ -241,9 +270,13 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine):
         does not have its declared type."""
         state = self._transaction("after")
         try:
-            body, call = self.codec.encode_checked(state.in_order(call))
-        except BadCommand as error:
-            raise TypeError(f"{name}() cannot be scheduled: {error.message}") from error
+            if state.is_exact and not (method := self.schema.commands[name]).is_immutable:
+                call = method.shape.restored(state.in_order(call), None, state.losses)[0]
+                body = self.codec.encode_exact(call)
+            else:
+                body, call = self.codec.encode_in_older_form(state.in_order(call))
+        except (BadCommand, *ENCODING_ERRORS) as error:
+            raise TypeError(f"{name}() cannot be scheduled: {error}") from error
         if self.cluster_level < self._levels.newest and (needed := self._levels.needed(call)) > self.cluster_level:
             raise CommandRejected(
                 f"{name}() needs level {needed} of {self.name}, the cluster is at {self.cluster_level}",
@@ -299,7 +332,7 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine):
             log.warning("%s: the timer for %s() is dropped, because its entry was skipped", self.name, timer.method)
             return Fired(timer, None, removed + REFUSED)
         try:
-            return Fired(timer, None, removed + self._apply(self.codec.decode_command(timer.body))[1])
+            return Fired(timer, None, removed + self._apply(self._stored_call(timer.method, timer.body))[1])
         except (CommandRejected, BadCommand) as refusal:
             # No caller learns of this failure, so log the first one of each kind.
             kind = timer.method, getattr(refusal, "raised", None)
@@ -313,12 +346,23 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine):
     def _empty_state(self) -> State | LegacyState:
         if self.system_level < OUTCOMES_LEVEL:
             return LegacyState(self.schema, self, self._levels)
-        return self._state_class(self.schema, self, self._levels.newer_fields(self.cluster_level))
+        newer = self._levels.newer_fields(self.cluster_level)
+        return self._state_class(self.schema, self, newer, is_exact=self.system_level >= VALUES_LEVEL)
 
     def reset(self) -> None:
-        self._state, self.timers = self._empty_state(), Timers(self._freeing)
+        self.timers = Timers(self._freeing)
+        self._set_values({})
+
+    def _set_values(self, values: Mapping[str, Any]) -> None:
+        state = self._empty_state()
         for name in self.schema.attributes:
-            self._state.load_first(name)
+            if name in values:
+                state.load(name, state.converted(name, values[name]))
+            else:
+                state.load_first(name)
+        if isinstance(state, State) and state.is_exact:
+            state.unassigned, state.hash = state.at_first_values(), sum(state.hashes())
+        self._state = state
 
     async def enter_level(self) -> int:
         await self._load(self.snapshot())
@@ -328,60 +372,43 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine):
         return self.schema.state_of(self._state.values())
 
     def set_state(self, state: Any) -> None:
-        loaded = self._empty_state()
-        for name, value in self.schema.values_of(state).items():
-            loaded.load(name, self.schema.attributes[name].shape.decode(with_stack_headroom(encode, value))[0])
-        self._state = loaded
+        self._set_values(self.schema.values_of(state))
 
     def snapshot(self) -> AsyncIterator[bytes]:
-        return with_checkpoints(chunks_of(chain(self._state.frames(), self.timers.frames())))
+        return with_checkpoints(chunks_of(frames_of_snapshot(self.schema, self._state, self.timers)))
 
     async def restore(self, meta: SnapshotMeta, chunks: AsyncIterator[bytes]) -> None:
-        """See :meth:`RaftStateMachine.restore`. Raises: StorageCorrupt; the state is then unchanged."""
+        """See :meth:`RaftStateMachine.restore`. Raises: StorageCorrupt, LevelMismatch; the state is then unchanged."""
         await self._load(chunks)
         self.log_index, self.time_ms = max(index_of(meta.last_log_id), 0), meta.time_ms
 
     async def _load(self, chunks: AsyncIterator[bytes]) -> None:
-        state, timers, attributes = self._empty_state(), Timers(self._freeing), self.schema.attributes
-        misfits: dict[str, str | None] = {}
-
-        def take(name: str, encoded: msgspec.Raw) -> None:
-            if name in attributes:  # an unknown attribute comes from a newer release and is still unused
-                part, misfit = attributes[name].shape.decode(encoded)
-                state.load(name, part)
-                misfits[name] = misfits.get(name) or misfit
-            else:
-                timers.load(name, encoded)
-
-        try:
-            await read_frames(chunks, take)
-            if not misfits and attributes.keys() - self.schema.hidden_at(1):
-                raise ValueError("it ends too early")
-        except (*ENCODING_ERRORS, RecursionError) as error:
-            raise StorageCorrupt(
-                f"the state of {self.name} cannot be read: {error}",
-                subject="state machine",
-                verb="restore",
-                hint="a type never changes: add an attribute instead, and name it in new_in",
-            ) from error
-        for name in attributes:
-            if name not in misfits:
-                state.load_first(name)
-            elif misfits[name]:
-                log.warning(
-                    "%s: %s holds a value that does not fit its type (%s); it is kept, and a command that changes it"
-                    " must make it fit",
-                    *(self.name, name, misfits[name]),
-                )
+        state, timers = self._empty_state(), Timers(self._freeing)
+        self.has_other_hash = not await load_snapshot(self.schema, state, timers, chunks)
         self._state, self.timers = state, timers
+
+    # --- edits of the class -----------------------------------------------------------------------------------------
+
+    @property
+    def layout(self) -> bytes:
+        return encoded_layout(self.schema)
+
+    def check_edit(self, layout: bytes, level: int) -> Callable[[bytes, str], None] | None:
+        check_defaults(self.schema, self._levels, level)
+        edit = Edit(self.schema, layout)
+        return partial(self._check_command, edit) if edit.changes_commands else None
+
+    def _check_command(self, edit: Edit, body: bytes, where: str) -> None:
+        name, call = self.codec.named(body)
+        edit.call(name, call, where)
+        if name in edit.changed:
+            try:
+                self.codec.decode_command(body)  # unlike a timer, an entry cannot be converted
+            except BadCommand as error:
+                raise edit.refusal(name, f"the call of {name}() in {where} does not fit this code: {error}") from error
 
     def _digested(self) -> Iterator[bytes]:
         return chain(self._state.digested(), [self.timers.digested()])
-
-
-def _in_new_thread(function: Callable[..., T], *args: Any) -> T:
-    with ThreadPoolExecutor(1) as thread:
-        return thread.submit(copy_context().run, function, *args).result()
 
 
 @cache

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from datetime import date, datetime
+from functools import cache
 from typing import Any
 
 import msgspec
@@ -41,7 +42,7 @@ def stored_type(kind: Any) -> Any:
 def fields_of(kind: Any) -> dict[str, Any]:
     """Return pydantic's description of each field. Raises: TypeError if pydantic is too old, NameError if a type is not
     defined yet."""
-    if tuple(map(int, sys.modules["pydantic"].VERSION.split(".")[:2])) < OLDEST_PYDANTIC:
+    if _version() < OLDEST_PYDANTIC:
         raise TypeError(f"{kind.__name__} needs pydantic {'.'.join(map(str, OLDEST_PYDANTIC))} or newer")
     if not kind.__pydantic_complete__:
         kind.model_rebuild()
@@ -83,11 +84,95 @@ def model_from(kind: Any, data: Any, read: Callable[[Any, Any], Any]) -> Any:
         if name in values:
             with suppress(TypeError, msgspec.ValidationError):  # pydantic reads more types, or reports the error
                 values[name] = read(values[name], field.annotation)
+    return _validated(kind, values)
+
+
+def _validated(kind: Any, values: dict[str, Any], is_excused: Callable[[Any], bool] = lambda error: False) -> Any:
+    """Return the model with ``values``; None if all its errors are excused. Raises: ValueError."""
     given = values.get("root") if kind.__pydantic_root_model__ else values
     if kind.__pydantic_root_model__ and "root" not in values:
         return kind()
     try:
         return kind.model_validate(given, strict=False, by_alias=False, by_name=True)
     except sys.modules["pydantic"].ValidationError as error:
-        first = error.errors()[0]
+        if (first := next((each for each in error.errors() if not is_excused(each)), None)) is None:
+            return None
         raise ValueError(f"{'.'.join(map(str, (kind.__name__, *first['loc'])))}: {first['msg']}") from error
+
+
+def validated(model: Any, is_excused: Callable[[Any], bool]) -> Any:
+    """Validate ``model`` anew, and return the result, in which the same fields are set. ``model`` may be changed.
+    Raises: ValueError for an error that is not excused."""
+    kind, given = type(model), set(model.model_fields_set)
+    result = _validated(kind, data_of(model, with_unset=False), is_excused)
+    if result is None:  # pydantic has stopped at the fields, so run what it runs after them
+        result = model
+        if kind.__pydantic_post_init__:
+            model.model_post_init(None)
+        for each in kind.__pydantic_decorators__.model_validators.values():
+            if each.info.mode == "after":
+                each.func(model, *[None] * (each.func.__code__.co_argcount - 1))
+    object.__setattr__(result, "__pydantic_fields_set__", given)
+    return result
+
+
+def field_of(model: Any, error: Mapping[str, Any]) -> Any:
+    """Return the name of the field that an error of validation is about; None if it is about the whole model."""
+    if model.__pydantic_root_model__:
+        return "root"
+    return error["loc"][0] if error["loc"] else None
+
+
+def depends_on_surroundings(error: Mapping[str, Any]) -> bool:
+    """Whether an error of validation comes from one of pydantic's types that read the clock or the file system."""
+    return error["type"] in _SURROUNDINGS
+
+
+_SURROUNDINGS = frozenset(
+    (
+        *("date_past", "date_future", "datetime_past", "datetime_future"),
+        *("path_not_file", "path_not_directory", "path_not_socket", "path_exists", "parent_does_not_exist"),
+    )
+)
+
+
+def made(kind: Any, values: dict[str, Any], given: set[str], extras: dict[str, Any] | None) -> Any:
+    """Make a model without running any of its code, unlike ``model_construct``. ``given`` names the fields that are
+    set."""
+    model = object.__new__(kind)
+    object.__setattr__(model, "__dict__", values)
+    object.__setattr__(model, "__pydantic_fields_set__", given)
+    if not kind.__pydantic_root_model__:
+        object.__setattr__(model, "__pydantic_extra__", extras)
+        object.__setattr__(model, "__pydantic_private__", None)
+    return model
+
+
+def default_for(kind: Any, name: str, values: dict[str, Any]) -> Any:
+    """Make the default of the field ``name``. Its factory may use the ``values`` of the fields before it."""
+    return kind.__pydantic_fields__[name].get_default(call_default_factory=True, validated_data=values)
+
+
+@cache
+def parser_of(kind: Any) -> Callable[[str], Any]:
+    """Return a function that makes a URL, an address or another of the classes that are stored as text."""
+    if kind.__name__ == "EmailStr":
+        return str
+    parse: Callable[[str], Any] = sys.modules["pydantic"].TypeAdapter(kind).validate_python
+    return parse
+
+
+def reads_dicts_directly(thing: Any) -> bool:
+    """Whether ``thing`` can validate data, in a release of pydantic that bypasses the methods of a dict's subclass."""
+    kind = thing if isinstance(thing, type) else type(thing)
+    is_validator = is_model(kind) or kind.__name__ == "TypeAdapter" or hasattr(kind, "__pydantic_validator__")
+    return is_validator and _version() < (2, 12)
+
+
+def is_direct_reader(function: Any) -> bool:
+    """Whether the C function ``function`` is the validation of such a release."""
+    return getattr(function, "__name__", "") in ("validate_python", "validate_assignment") and _version() < (2, 12)
+
+
+def _version() -> tuple[int, ...]:
+    return tuple(map(int, sys.modules["pydantic"].VERSION.split(".")[:2]))

@@ -2,30 +2,31 @@
 
 from __future__ import annotations
 
-import builtins
 import copy
 from collections import defaultdict, deque
 from collections.abc import Callable
-from datetime import date, datetime, time, timedelta
-from decimal import Decimal
 from functools import partial
-from typing import Annotated, Any, Literal, Union
-from uuid import UUID
+from typing import Any
 
 import msgspec
 from msgspec import inspect
 
+from raftkit_core.replicated import exact
 from raftkit_core.replicated.annotations import class_of
 from raftkit_core.replicated.datatypes import (
     ADDED_TYPES,
+    SCALARS,
     DefaultDictType,
     DequeType,
     MappingType,
+    check_length,
     contains,
     decode,
     decoder,
     empty_maker,
+    limits_of,
     members_of,
+    python_type,
     types_in,
 )
 from raftkit_core.replicated.losses import Losses
@@ -36,27 +37,11 @@ TRACKED_DEPTH = 8
 """Maximum nesting depth at which dicts and sets track their changes key by key; deeper ones are copied as a whole. A
 limit is needed because ``Any`` can nest without end."""
 
-_SCALARS: dict[type, type] = {
-    inspect.NoneType: type(None),
-    inspect.BoolType: bool,
-    inspect.IntType: int,
-    inspect.FloatType: float,
-    inspect.StrType: str,
-    inspect.BytesType: bytes,
-    inspect.DateTimeType: datetime,
-    inspect.DateType: date,
-    inspect.TimeType: time,
-    inspect.TimeDeltaType: timedelta,
-    inspect.UUIDType: UUID,
-    inspect.DecimalType: Decimal,
-}
-_OTHERS: dict[type, Any] = {inspect.AnyType: Any, inspect.RawType: msgspec.Raw, inspect.ExtType: msgspec.msgpack.Ext}
 _IMMUTABLE = (
-    *_SCALARS,
+    *SCALARS,
     *(inspect.EnumType, inspect.LiteralType, inspect.UnionType, inspect.Metadata),
     *(inspect.TupleType, inspect.VarTupleType, inspect.NamedTupleType, inspect.FrozenSetType),
 )
-_LIMITS = ("gt", "ge", "lt", "le", "multiple_of", "min_length", "max_length", "pattern", "tz")
 
 
 class Shape:
@@ -64,12 +49,15 @@ class Shape:
     other mutable values are copied as a whole.
 
     ``first`` is the initial value. If it is a ``defaultdict`` or another subclass of dict, later values behave like
-    that class too.
+    that class too. With ``is_exact``, values have the form of ``exact``, as from level 5 of the system machine on.
     """
 
-    def __init__(self, info: Any, first: Any = None, depth: int = 0) -> None:
+    def __init__(self, info: Any, first: Any = None, depth: int = 0, *, is_exact: bool = False) -> None:
         self.info = info
-        self._decode: Callable[[Any], Any] = decoder(python_type(info)).decode
+        self.is_exact = is_exact
+        self.encode = exact.encode if is_exact else encode
+        self._reader = exact.Reader(info) if is_exact and exact.has_code(info) else None
+        self._decode: Callable[..., Any] = self._reader.read if self._reader else decoder(python_type(info)).decode
         inside, members = list(types_in(info)), members_of(info)
         self.has_added_types = contains(info, ADDED_TYPES)
         """Whether the type needs ``datatypes``. Releases up to 0.1.13 refuse such a type."""
@@ -78,7 +66,8 @@ class Shape:
         self.is_frozen = all(map(_is_frozen, inside))
         """Whether queries may read values of this type without a copy. That holds for immutable types, including frozen
         structs and dataclasses, although ``object.__setattr__`` can still change those."""
-        self.has_post_init = any(map(_has_post_init, inside))
+        self.has_code = self._reader is not None or any(map(_has_post_init, inside))
+        """Whether records in the type have code that ``Losses`` must reckon with."""
         is_list = [type(each) for each in members] == [inspect.ListType]
         self._has_immutable_items = is_list and is_immutable(members[0].item_type)
         self._has_frozen_items = is_list and all(map(_is_frozen, types_in(members[0].item_type)))
@@ -92,7 +81,7 @@ class Shape:
             self.default_factory = empty_maker(mapping.value_type)
         is_subclass = mapping is None and isinstance(first, dict) and type(first) not in (dict, defaultdict)
         self._subclass = first if is_subclass else None
-        self.has_length_limit = any(_limits(each) for each in members)
+        self.has_length_limit = any(limits_of(each) for each in members)
         self.tracked: dict[type, Entries] = {}
         """The classes (``dict``, ``set``, ``deque`` …) whose change-tracking form can store a value of this type, each
         with the types of its keys and values. Empty if values are only copied as a whole."""
@@ -101,15 +90,16 @@ class Shape:
                 each = inspect.type_info(dict)
             if isinstance(each, inspect.DictType):
                 sample = self.default_factory() if self.default_factory and self.has_given_default else None
-                values = Shape(each.value_type, sample, depth + 1)
+                values = Shape(each.value_type, sample, depth + 1, is_exact=is_exact)
                 self.tracked[getattr(each, "kind", dict)] = Entries(each, each.key_type, values, self)
             elif isinstance(each, inspect.SetType):
                 self.tracked[set] = Entries(each, each.item_type, self, self)
             elif isinstance(each, DequeType):
-                self.tracked[deque] = Entries(each, inspect.IntType(), Shape(each.item_type, None, TRACKED_DEPTH), self)
+                items = Shape(each.item_type, None, TRACKED_DEPTH, is_exact=is_exact)
+                self.tracked[deque] = Entries(each, inspect.IntType(), items, self)
         if self.has_given_default and defaultdict in self.tracked:
             plain_decode = self._decode
-            self._decode = lambda encoded: self._with_defaults(plain_decode(encoded))
+            self._decode = lambda *arguments: self._with_defaults(plain_decode(*arguments))
 
     def _with_defaults(self, value: Any) -> Any:
         """Give a decoded ``defaultdict``, and those directly in it, the defaults of the initial value."""
@@ -136,6 +126,19 @@ class Shape:
 
         Raises: the decoder's error if even the outermost kind of the value is wrong, such as a list for a dict.
         """
+        if self.is_exact and self._reader is None:
+            encoded = exact.without_marks(bytes(encoded))
+        try:
+            return self._decode_or_misfit(encoded)
+        except MemoryError:
+            raise
+        except Exception:
+            if self.is_exact or not exact.has_code(self.info):
+                raise
+        # A validator has become stricter, or a date has passed. Release 0.1.14 does not start on such data.
+        return self._with_defaults(with_stack_headroom(exact.Reader(self.info).read, encoded)), None
+
+    def _decode_or_misfit(self, encoded: bytes | msgspec.Raw) -> tuple[Any, str | None]:
         try:
             return with_stack_headroom(self._decode, encoded), None
         except msgspec.ValidationError as error:
@@ -150,7 +153,7 @@ class Shape:
         if type(value) is list and (self._has_frozen_items if is_for_query else self._has_immutable_items):
             return value.copy()
         try:
-            value = self._decode(encode(value))
+            value = self._decode(encode(value) if self._reader is None else exact.encode(value))
         except msgspec.ValidationError:
             value = copy.deepcopy(value)  # an old value that does not fit its type; see decode()
         if self._subclass is None or type(value) is not dict:
@@ -168,17 +171,23 @@ class Shape:
         """
         if self._subclass is not None and isinstance(value, dict):
             value = dict(value)  # msgspec ignores the order of an OrderedDict
-        encoded = encode(value)
+        encoded = self.encode(value)
+        if self.is_exact and self._reader is None:
+            encoded = exact.without_marks(encoded)
         if is_deeper(encoded, MAX_COMMAND_DEPTH):
             raise ValueError(f"it is nested deeper than {MAX_COMMAND_DEPTH} levels")
         try:
-            restored = self._decode(encoded)
+            if self._reader is None:
+                restored = self._decode(encoded)
+            else:
+                is_same = before is not None and self.encode(before) == encoded
+                restored = before if is_same else with_stack_headroom(lambda data: self._decode(data, losses), encoded)
         except msgspec.ValidationError:
             if before is not None and encode(canonical(before, {})) == encode(canonical(value, {})):
                 return before, len(encoded)  # an old ill-typed value that the command did not change; see decode()
             raise
         loss = with_stack_headroom(partial(losses.find, value), restored)
-        if loss is None and self.has_post_init and (again := encode(restored)) != encoded:
+        if loss is None and self.has_code and not self.is_exact and (again := encode(restored)) != encoded:
             loss = with_stack_headroom(partial(Losses().find, restored), self._decode(again))
         if loss is not None:
             raise ValueError(loss)
@@ -189,14 +198,14 @@ class Entries:
     """The types of the keys and values of a dict, or of the items of a set (``key``) or deque (``value``)."""
 
     def __init__(self, info: Any, key: Any, value: Shape, owner: Shape | None) -> None:
-        self._keys = Shape(inspect.FrozenSetType(key))
+        self._keys = Shape(inspect.FrozenSetType(key), is_exact=value.is_exact)
         """Keys are decoded as items of a frozenset, so that an untyped array becomes a hashable tuple."""
         self.value = value
         self.default_factory = None if owner is None else owner.default_factory
         self.exact_keys = plain_types(key) & ({str, bytes, int} if len(members_of(key)) == 1 else {str, bytes})
         """Key types that need no conversion. Such a key survives encoding unchanged, and cannot equal a stored key of
         another type (the way 1 equals 1.0)."""
-        self.has_length_limit = bool(_limits(info))
+        self.has_length_limit = bool(limits_of(info))
         self._info = info
 
     def value_at(self, key: Any) -> Shape:
@@ -208,12 +217,8 @@ class Entries:
         return restored
 
     def check_length(self, length: int) -> None:
-        """Raises: ValueError if ``length`` is outside the type's ``min_length`` and ``max_length``."""
-        least, most = self._info.min_length, self._info.max_length
-        if least is not None and length < least:
-            raise ValueError(f"Expected a length >= {least}")
-        if most is not None and length > most:
-            raise ValueError(f"Expected a length <= {most}")
+        """Raises: msgspec.ValidationError if ``length`` is outside the type's ``min_length`` and ``max_length``."""
+        check_length(self._info, length)
 
 
 # --- types as msgspec describes them ----------------------------------------------------------------------------------
@@ -226,39 +231,8 @@ def is_immutable(info: Any) -> bool:
 def plain_types(info: Any) -> frozenset[type]:
     """Return the plain types (None, bool, int, float, str, bytes) that the type ``info`` allows without limits. For
     ``int | None``, these are int and NoneType."""
-    kinds = (_SCALARS.get(type(each), object) for each in members_of(info) if not _limits(each))
+    kinds = (SCALARS.get(type(each), object) for each in members_of(info) if not limits_of(each))
     return frozenset(kind for kind in kinds if kind in PLAIN)
-
-
-def python_type(info: Any) -> Any:
-    """The inverse of ``msgspec.inspect.type_info``."""
-    generic: Any
-    match info:
-        case _ if isinstance(info, ADDED_TYPES):
-            return info.annotation
-        case inspect.Metadata():
-            return python_type(info.type)
-        case inspect.UnionType():
-            generic, arguments = Union, [*map(python_type, info.types)]
-        case inspect.LiteralType():
-            generic, arguments = Literal, [*info.values]
-        case inspect.TupleType():
-            generic, arguments = tuple, [*map(python_type, info.item_types)]
-        case inspect.VarTupleType():
-            generic, arguments = tuple, [python_type(info.item_type), ...]
-        case _ if hasattr(info, "cls"):
-            return info.cls
-        case _:
-            builtin = type(info).__name__.removesuffix("Type").lower()  # list, set, dict, bytearray …
-            generic = _SCALARS.get(type(info)) or _OTHERS.get(type(info)) or getattr(builtins, builtin)
-            names = [name for name in ("item_type", "key_type", "value_type") if hasattr(info, name)]
-            arguments = [python_type(getattr(info, name)) for name in names]
-    found = generic[tuple(arguments)] if arguments or generic is tuple else generic
-    return Annotated[found, msgspec.Meta(**limits)] if (limits := _limits(info)) else found
-
-
-def _limits(info: Any) -> dict[str, Any]:
-    return {name: limit for name in _LIMITS if (limit := getattr(info, name, None)) is not None}
 
 
 def _is_frozen(info: Any) -> bool:

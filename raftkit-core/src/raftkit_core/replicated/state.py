@@ -7,6 +7,7 @@ shared. If this round trip would lose data, the command fails.
 
 from __future__ import annotations
 
+import builtins
 import logging
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -17,6 +18,7 @@ from weakref import ref
 from zlib import crc32
 
 from raftkit_core.errors import ConfigError
+from raftkit_core.replicated import exact
 from raftkit_core.replicated.calls import Done
 from raftkit_core.replicated.containers import ABSENT, Container, LendingDict, StateDict, StateSet
 from raftkit_core.replicated.datatypes import type_info
@@ -40,10 +42,12 @@ from raftkit_core.replicated.values import (
     Tracked,
     align,
     encode,
+    is_scalar,
     is_simple_default,
     objects_in,
 )
 from raftkit_core.replicated.view import View
+from raftkit_core.state_machine.nesting import with_stack_headroom
 
 log = logging.getLogger("raftkit")
 
@@ -61,32 +65,44 @@ _get = dict.get
 class _Attributes(Entries):
     """Type information for the root dict, whose keys are the attribute names. Each attribute has its own value type."""
 
-    def __init__(self, schema: Schema) -> None:
+    def __init__(self, shapes: Mapping[str, Shape]) -> None:
         super().__init__(None, type_info(str), Shape(type_info(list)), None)
-        self._attributes = schema.attributes
+        self._shapes = shapes
 
     def value_at(self, key: Any) -> Shape:
-        return self._attributes[key].shape
+        return self._shapes[key]
 
 
 class State:
     """The state of one replicated object; implements ``containers.Transaction``.
 
     ``newer`` lists the fields that belong to a newer feature level (version of the class) than the cluster runs. It
-    must not change, because each container stores a hash of its path that was computed with it.
+    must not change, because each container stores a hash of its path that was computed with it. With
+    ``is_exact``, the rules of level 5 of the system machine apply.
     """
 
     set_type = StateSet
 
-    def __init__(self, schema: Schema, machine: Any, newer: NewerFields) -> None:
+    def __init__(self, schema: Schema, machine: Any, newer: NewerFields, *, is_exact: bool) -> None:
+        self.is_exact = is_exact
+        self.encode = exact.encode if is_exact else encode
+        self.shapes = {name: each.exact_shape if is_exact else each.shape for name, each in schema.attributes.items()}
+        self.hash = 0
+        """The hash of all attributes: that of the loaded state, plus the change of each command since."""
+        self.unassigned: set[str] = set()
+        """The attributes with a scalar initial value that no command has assigned. They follow the class."""
+        self.misfits: set[str] = set()
+        """The attributes that were loaded with a value that does not fit its type."""
+        self._has_code = schema.has_code if is_exact else schema.has_post_init
         self._schema = schema
         self._machine = machine
         self._newer = newer
+        self.newer_names = sorted(name for fields in newer.values() for name in fields)
         self.instance: Any = object.__new__(schema.owner)
         """The object that methods run on."""
         self._caches: dict[str, Any] = self.instance.__dict__
         self._caches["_raftkit"] = self
-        self._root = LendingDict.empty(self, _Attributes(schema), (), 0)
+        self._root = LendingDict.empty(self, _Attributes(self.shapes), (), 0)
         dict.update(self._root, dict.fromkeys(schema.attributes))
         self._views: list[ref[View]] = []
         self._constants: dict[str, Any] = {}
@@ -100,7 +116,7 @@ class State:
         self.savepoints: list[Backup] = []
         self.undo_steps: list[Callable[[], Any]] = []
         self.unsorted: list[StateDict] = []
-        self.losses = Losses()
+        self.losses = Losses(is_exact=is_exact)
         self._touched: list[Container] = []
         self._guarded: dict[str, Backup] = {}
         self._rekeyed: dict[int, Tracked] = {}
@@ -115,7 +131,7 @@ class State:
         return value if type(value) in _SHARED else self._root[name]
 
     def set(self, name: str, value: Any) -> None:
-        if value is not _get(self._root, name):
+        if value is not _get(self._root, name) or (self.is_command and name in self.unassigned):
             self._root[name] = value
 
     @property
@@ -190,7 +206,7 @@ class State:
         if shape.is_immutable if self.is_command else shape.is_frozen:
             return value
         value = shape.copy(value, is_for_query=not self.is_command)
-        if shape.has_post_init and self.is_command:
+        if shape.has_code and self.is_command:
             self.losses.remember(value)
         return value
 
@@ -200,8 +216,8 @@ class State:
         self.is_open, self.is_command = True, is_command
         if len(self._caches) > 1 or self._schema.cache_clearers:
             self._drop_caches()
-        if self._schema.has_post_init:
-            self.losses = Losses()
+        if self._has_code:
+            self.losses = Losses(is_exact=self.is_exact)
 
     def roll_back(self) -> None:
         self.is_open = self.is_command = False
@@ -217,6 +233,9 @@ class State:
         change = self.prepare(writes)
         for write in writes:
             write()
+        self.hash += change
+        if self.unassigned and self._root.before:
+            self.unassigned.difference_update(self._root.before)
         for container in self._touched:
             container.commit()
         self._touched.clear()
@@ -409,8 +428,24 @@ class State:
         self.load(name, self._first(name))
 
     def _first(self, name: str) -> Any:
-        attribute = self._schema.attributes[name]
-        return attribute.shape.decode(encode(attribute.initial))[0]
+        return self.converted(name, self._schema.attributes[name].initial)
+
+    def converted(self, name: str, value: Any) -> Any:
+        """Return a copy of ``value`` as the attribute ``name`` would restore it."""
+        return self.shapes[name].decode(with_stack_headroom(self.encode, value))[0]
+
+    def at_first_values(self) -> builtins.set[str]:
+        """Return the names of the attributes that have their initial value, if that is a scalar."""
+        return {
+            name
+            for name, each in self._schema.attributes.items()
+            if is_scalar(each.initial) and is_scalar(value := _get(self._root, name))
+            if encode(value) == encode(self._first(name))
+        }
+
+    def hashes(self) -> Iterator[int]:
+        """Yield numbers whose sum is the hash of all attributes, as they are now."""
+        return partial_hashes(self._root, self._newer, self._view().content)
 
     def _adopted(self, parent: StateDict, key: Any, value: Any) -> Any:
         """Convert the dicts, sets and deques in ``value`` to containers that track their changes, so that it can be
@@ -451,7 +486,7 @@ class State:
         return dict(dict.items(self.in_order(self._root)))
 
     def _view(self) -> View:
-        view = View(self._root)
+        view = View(self._root, self.encode)
         self._views.append(ref(view, self._views.remove))
         return view
 
@@ -472,7 +507,7 @@ class State:
         firsts = [
             -entry_hash(0, name, self._adopted(self._root, name, self._first(name)), self._newer) for name in hidden
         ]
-        return _summed(chain(firsts, partial_hashes(self._root, self._newer, self._view().content)))
+        return _summed(chain(firsts, self.hashes()))
 
 
 def _summed(numbers: Iterator[int]) -> Iterator[bytes]:

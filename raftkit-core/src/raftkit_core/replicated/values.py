@@ -7,6 +7,8 @@ import dataclasses
 from collections import OrderedDict, deque
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
+from datetime import timedelta
+from decimal import Decimal
 from enum import Enum
 from functools import cached_property, lru_cache
 from operator import is_
@@ -19,6 +21,7 @@ from raftkit_core.replicated.datatypes import encode as encode
 from raftkit_core.replicated.datatypes import type_info
 
 PLAIN = frozenset((bool, int, float, str, bytes, type(None)))
+ENCODING_ERRORS = (msgspec.MsgspecError, TypeError, ValueError, OverflowError)
 POST_INIT = ("__post_init__", "__attrs_post_init__")
 """Names of the methods that run whenever a struct, dataclass or attrs object is decoded."""
 
@@ -87,6 +90,12 @@ def is_simple_default(value: Any) -> bool:
     return is_empty or type(value) in PLAIN or isinstance(value, Enum)
 
 
+def is_scalar(value: Any) -> bool:
+    """Whether ``value`` is a number, text, a duration, an enum member or None. Descriptions of levels show such a
+    default, so all nodes of a cluster have the same."""
+    return type(value) in PLAIN or isinstance(value, Enum | Decimal | timedelta)
+
+
 record_type: Callable[[Any], RecordType | None] = lru_cache(4096)(_record_type)
 
 
@@ -132,6 +141,14 @@ def canonical(value: Any, newer: NewerFields) -> Any:
     if isinstance(value, deque):
         return [value.maxlen, *(canonical(each, newer) for each in value)]
     return value
+
+
+def comparable(value: Any) -> bytes | None:
+    """Return a canonical encoding of ``value`` for comparisons; None if it cannot be encoded."""
+    try:
+        return encode(canonical(value, {}))
+    except ENCODING_ERRORS:
+        return None
 
 
 class Tracked:

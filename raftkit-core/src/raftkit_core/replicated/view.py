@@ -3,7 +3,7 @@ commands."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from itertools import groupby, islice
 from typing import Any
 
@@ -13,7 +13,7 @@ from raftkit_core.replicated.containers import Container, StateDict, StateSet
 from raftkit_core.replicated.datatypes import deque_data
 from raftkit_core.replicated.deques import StateDeque
 from raftkit_core.replicated.frames import frame, parts_of
-from raftkit_core.replicated.values import are_plain, encode
+from raftkit_core.replicated.values import are_plain
 from raftkit_core.state_machine.nesting import with_stack_headroom
 
 SMALL_ITEMS = 64
@@ -28,8 +28,9 @@ class View:
     """A copy-on-write view of the state. Before a command changes a container, the view saves a shallow copy of it. A
     shallow copy is enough because committed values are never changed in place."""
 
-    def __init__(self, root: StateDict) -> None:
+    def __init__(self, root: StateDict, encode: Callable[[Any], bytes]) -> None:
         self.root = root
+        self._encode = encode
         self._kept: dict[int, tuple[Container, tuple[list[Any], list[Any] | None]]] = {}
         self._lost_orders: dict[int, Iterator[Any] | None] = {}
 
@@ -81,7 +82,7 @@ class View:
     def frames(self) -> Iterator[bytes]:
         for name, value in self._items(self.root):
             if isinstance(value, list) and not self.root.entries.value_at(name).has_length_limit:
-                parts = parts_of(value, encode)
+                parts = parts_of(value, self._encode)
             else:
                 parts = self._parts(value)
             yield from (frame(name, part) for part in parts)
@@ -89,12 +90,12 @@ class View:
     def _parts(self, value: Any) -> Iterator[bytes]:
         """Encode ``value`` in one or more parts, each of which fits its type."""
         if not isinstance(value, _CONTAINERS) or value.entries.has_length_limit:
-            yield with_stack_headroom(encode, self.plain(value))
+            yield with_stack_headroom(self._encode, self.plain(value))
         elif not isinstance(value, StateDict):
             maxlen = getattr(value, "maxlen", None)
-            yield from parts_of(self.content(value)[0], lambda items: encode(deque_data(items, maxlen)))
+            yield from parts_of(self.content(value)[0], lambda items: self._encode(deque_data(items, maxlen)))
         else:
-            yield from (encode({}) for _ in self._sort(value))  # each frame lets other tasks run
+            yield from (self._encode({}) for _ in self._sort(value))  # each frame lets other tasks run
             yield from self._parts_of_dict(value)
 
     def _parts_of_dict(self, container: StateDict) -> Iterator[bytes]:
@@ -103,7 +104,7 @@ class View:
             return
         for is_large, items in groupby(self._items(container), lambda item: self._is_large(item[1])):
             if is_large:
-                yield from (encode({key: msgspec.Raw(part)}) for key, each in items for part in self._parts(each))
+                yield from (self._encode({key: msgspec.Raw(part)}) for key, each in items for part in self._parts(each))
             else:
                 yield from parts_of(items, self._encode_items)
 
@@ -125,4 +126,4 @@ class View:
 
     def _encode_items(self, items: list[tuple[Any, Any]]) -> bytes:
         part = dict(items)
-        return encode(part if are_plain(part.values()) else {key: self.plain(value) for key, value in items})
+        return self._encode(part if are_plain(part.values()) else {key: self.plain(value) for key, value in items})

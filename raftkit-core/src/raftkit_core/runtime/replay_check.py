@@ -133,6 +133,11 @@ class ReplayCheck:
             f" accept_replay={acceptance}{shifted_ids * self._code.draws_ids}"
         )
 
+    def restore_differs(self, index: int) -> None:
+        """Raise the alarm, because the snapshot at ``index`` has given another state than its commands had left."""
+        self.alarm = Divergence(self._node_id, REPLAY, index, index)
+        self._expected.clear()
+
     def set_outvoted(self, is_outvoted: bool) -> None:
         """Set whether this node's state differs from the majority's. Such a node discards its saved hashes of results,
         because a replay with fixed code would differ from them and be reported as a fault."""

@@ -170,5 +170,6 @@ class OperationRunner:
         command = self._envelopes.decode(operation.body)  # raises for a bad command
         body = self._envelopes.as_read_here(operation.body, command, is_once=operation.once is not None)
         payload = self._envelopes.around(body, operation.once)
-        done = await self._core.propose(payload, timeout, command=command if operation.once is None else None)
+        is_as_decoded = operation.once is None and body is operation.body
+        done = await self._core.propose(payload, timeout, command=command if is_as_decoded else None)
         return WriteDone(done.log_id, self._machine.codec.encode_result(done.data))

@@ -11,12 +11,18 @@ from __future__ import annotations
 
 import copy
 import hashlib
+import re
+from abc import ABC, abstractmethod
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
 from enum import Enum
 from functools import cache
-from types import MappingProxyType
-from typing import Any, NamedTuple, TypeAlias
+from itertools import chain
+from types import MappingProxyType, UnionType
+from typing import Any, Literal, NamedTuple, TypeAlias, Union, get_args, get_origin
+from uuid import UUID
 
 import msgspec
 from msgspec import inspect
@@ -38,12 +44,39 @@ class Difference(NamedTuple):
     """Whether the running code only adds to the stored schema, and changes or removes nothing."""
 
 
+class EditableMachine(ABC):
+    """A state machine whose edited code is compared with the stored data, and not with the stored schema. It checks a
+    snapshot when it restores it."""
+
+    has_other_hash = False
+    """Whether the last restore has given another state than the one whose hash the snapshot carries."""
+
+    @property
+    @abstractmethod
+    def layout(self) -> bytes:
+        """What later code needs to know of this code, to check the commands in the log."""
+
+    @abstractmethod
+    def check_edit(self, layout: bytes, level: int) -> Callable[[bytes, str], None] | None:
+        """Check this code against a store at ``level`` that code with ``layout`` has written. If commands have changed,
+        return a function that checks the body of one, and is told where that is stored. Both raise LevelMismatch."""
+
+
+class _Widening(NamedTuple):
+    """A member that the union or ``Literal`` in a field has gained."""
+
+    owner: Any
+    field: str
+    member: Any
+
+
 _NOTHING: Mapping[int, Sequence[Any]] = MappingProxyType({})
 
 
 class Levels:
     """The feature levels (numbered versions) that the code of one state machine supports, ``oldest`` to ``newest``.
-    ``new_in`` maps each level to the types, enum members and fields that it added.
+    ``new_in`` maps each level to the types, enum members and fields that it added, and to the members that the type of
+    a field has gained: ``(Item, "note", None)``.
 
     A type in ``optional`` that ``new_in`` does not list is assigned a level above ``newest``, so commands of that type
     are never accepted. ``type_info`` describes a type; a codec that knows more types than msgspec has its own.
@@ -67,9 +100,12 @@ class Levels:
         self._new_in = new_in
         self._types = types
         """The types of ``command``, ``result`` and ``state``."""
-        self._described: dict[int, tuple[Description, dict[str, str]]] = {}
+        self._described: dict[int, _Describer] = {}
+        self._infos: dict[str, Any] = {}
+        self._widenings: dict[_Widening, int] = {}
         """The schema of each feature level, cached because it takes milliseconds to compute."""
         self._enters_metadata = False
+        self._detailed: Levels | None = None
         self._new: dict[Any, int] = {}
         """For each type and enum member that a later version of the machine added, the number of that version (its
         feature level)."""
@@ -108,15 +144,18 @@ class Levels:
         return cls(machine.name, types, machine.new_in, machine.oldest_level, optional, type_info)
 
     def with_annotated_types(self) -> Levels:
-        """Return a copy of this object whose schemas also describe the types inside
-        ``Annotated[…, Meta(description=…)]``.
+        """Return levels whose schemas look through ``Annotated[…, Meta(description=…)]``, and describe
+        each record in a union.
 
-        The schemas that nodes exchange and store show such a type only as "metadata". That must stay so, because older
-        releases compare those schemas with their own and would report a mismatch.
+        The other schemas show such a type only as "metadata", and only the last of such records. That must stay so,
+        because releases up to 0.1.14 compare those schemas with their own and would report a mismatch.
         """
-        detailed = copy.copy(self)
-        detailed._described, detailed._enters_metadata = {}, True
-        return detailed
+        if self._enters_metadata or not self._describe(self.newest).is_ambiguous:
+            return self
+        if self._detailed is None:
+            self._detailed = copy.copy(self)
+            self._detailed._described, self._detailed._enters_metadata = {}, True
+        return self._detailed
 
     def _declare(self, level: int, addition: Any) -> None:
         if not isinstance(addition, tuple):
@@ -124,11 +163,16 @@ class Levels:
                 raise self._wrong(f"names {addition!r}, which is no type, enum member or (type, 'field')")
             self._new[addition] = level
             return
-        if len(addition) != 2 or not isinstance(addition[0], type):
+        if len(addition) not in (2, 3) or not isinstance(addition[0], type):
             raise self._wrong(f"names {addition!r}; a field is written as (type, 'field')")
-        type_, name = addition
+        type_, name, *gained = addition
         info = self._type_info(type_)
         fields = {field.name: field for field in getattr(info, "fields", ())}
+        if gained:
+            if name not in fields:
+                raise self._wrong(f"names {type_.__name__}.{name}, which is no field")
+            self._widenings |= {_Widening(type_, name, each): level for each in _members_in(gained[0])}
+            return
         if name not in fields or fields[name].required:
             raise self._wrong(f"names {type_.__name__}.{name}, which is no field with a default")
         if getattr(info, "forbid_unknown_fields", False):
@@ -149,7 +193,8 @@ class Levels:
         if level > self.newest:
             raise LevelMismatch(
                 f"{self.name} is at level {level}, this code knows up to {self.newest}",
-                hint="start the newer code that the cluster runs",
+                hint="start the newer code that the cluster runs; to take it back on all nodes, keep its level:"
+                f" new_in = {self._declaration(level - 1, [])}",
             )
 
     # --- descriptions -----------------------------------------------------------------------------------------------
@@ -157,7 +202,7 @@ class Levels:
     def description(self, level: int) -> Description:
         """Return the schema of the commands, results and state in version ``level`` of the machine. Two programs with
         equal schemas decode the same bytes alike."""
-        return self._describe(level)[0]
+        return self._describe(level).paths
 
     def fingerprint(self, level: int) -> str:
         """Return a hash of the schema of version ``level``, as 16 hex digits. Nodes compare it to detect incompatible
@@ -172,24 +217,44 @@ class Levels:
         ``released`` is the newest version that the code already in use supports (default: ``level``). If this code only
         adds to ``known``, the hint suggests declaring the additions in a version after ``released``.
         """
-        description, sources = self._describe(level)
-        if description == known:
+        whole = self._describe(level)
+        if whole.paths == known:
             return None
+        gained, narrowed = self._gained(known, level)
+        description = narrowed.paths
         gone = sorted(known.keys() - description.keys())
         if gone:
-            return Difference(
-                f"{gone[0]} is gone", "start the earlier code, or put it back: nothing may ever be removed"
-            )
+            return Difference(f"{gone[0]} is gone", f"start the earlier code, or put it back: it was {known[gone[0]]}")
         for path, before in known.items():
             if description[path] != before:
                 return Difference(
-                    f"{path} was {before}, and is {description[path]}",
+                    f"{path} was {before}, and is {whole.paths.get(path, description[path])}",
                     "leave it as it was, and add a new field or command for the new meaning",
                 )
         added = [path for path in description if path not in known]
         news = [path for path in added if not any(path.startswith((f"{p}.", f"{p}[")) for p in added)]
-        declared = self._declaration(max(released or 1, level), [sources[path] for path in news])
-        return Difference(f"{news[0]} is new", f"say so in the newer code: new_in = {declared}", is_addition=True)
+        sources = [*(narrowed.sources[path] for path in news), *map(_source, gained)]
+        hint = f"say so in the newer code: new_in = {self._declaration(max(released or 1, level), sources)}"
+        what = f"{news[0]} is new" if news else f"a member of {whole.members[gained[0]]} is new"
+        return Difference(what, hint, is_addition=True)
+
+    def _gained(self, known: Mapping[str, str], level: int) -> tuple[list[Any], _Describer]:
+        """Find the members of unions and literals that ``known`` lacks. Return them, and the schema without them."""
+
+        def distance(schema: _Describer) -> int:
+            pairs = ((what, schema.paths.get(path, "")) for path, what in known.items())
+            words = [[Counter(_WORD.findall(each)) for each in pair] for pair in pairs if pair[0] != pair[1]]
+            return sum((old - new).total() + (new - old).total() for old, new in words)
+
+        gained: list[Any] = []
+        best = whole = self._describe(level)
+        changed = [path for path, what in known.items() if whole.paths.get(path) != what]
+        for member, place in whole.members.items():
+            if any(path.startswith(place) for path in changed):
+                tried = self._described_anew(level, [*gained, member])
+                if distance(tried) < distance(best):
+                    gained, best = [*gained, member], tried
+        return gained, best
 
     def _declaration(self, released: int, additions: Iterable[str]) -> str:
         """Return the source text of a corrected ``new_in``, for an error hint.
@@ -206,22 +271,23 @@ class Levels:
         texts = [f"{level}: [{', '.join(parts)}]" for level, parts in sorted(lines.items())]
         return f"{{{', '.join(texts)}}}"
 
-    def _describe(self, level: int) -> tuple[Description, dict[str, str]]:
+    def _describe(self, level: int) -> _Describer:
         found = self._described.get(level)
         if found is None:
             found = self._described[level] = self._described_anew(level)
         return found
 
-    def _described_anew(self, level: int) -> tuple[Description, dict[str, str]]:
-        reader = _Describer(level, self._new, self._new_fields, self._enters_metadata)
+    def _described_anew(self, level: int, left_out: Iterable[Any] = ()) -> _Describer:
+        new = self._new | self._widenings | dict.fromkeys(left_out, level + 1)
+        reader = _Describer(level, new, self._new_fields, self._enters_metadata)
         for root, type_ in self._types.items():
             try:
-                info = self._type_info(type_)
+                info = self._infos[root] = self._infos.get(root) or self._type_info(type_)
             except (TypeError, NameError):
                 continue  # msgspec does not know these types
             if not isinstance(info, inspect.AnyType) and reader.is_known(info):
                 reader.add(root, reader.describe(root, info), getattr(type_, "__name__", str(type_)))
-        return reader.paths, reader.sources
+        return reader
 
     # --- values -----------------------------------------------------------------------------------------------------
 
@@ -233,6 +299,9 @@ class Levels:
             level = max(level, self._new.get(part if isinstance(part, Enum) else type(part), 1))
             for name, since in self._new_fields.get(type(part), {}).items():
                 if since > level and getattr(part, name) != self._default(type(part), name):
+                    level = since
+            for (owner, name, member), since in self._widenings.items():
+                if since > level and type(part) is owner and _holds(getattr(part, name), member):
                     level = since
         return level
 
@@ -293,13 +362,59 @@ def _source(addition: Any) -> str:
     """Return the source text that declares a new type, enum member or field in a machine's ``new_in``: ``Remove``,
     ``Colour.BLUE`` or ``(Add, 'note')``. Error hints show this text. A type can override it with a ``name_in_new_in``
     method."""
-    type_, field = addition if isinstance(addition, tuple) else (addition, None)
+    type_, field, *gained = addition if isinstance(addition, tuple) else (addition, None)
+    if gained:
+        member = re.sub(r"<class '(.*)'>|^typing\.", r"\1", repr(gained[0])).replace("NoneType", "None")
+        place = _source((type_, field)).removeprefix("(").removesuffix(")")
+        return f"({place}, {member if member.startswith('Literal[') else member.rpartition('.')[2]})"
     if isinstance(type_, Enum):
         return f"{type(type_).__name__}.{type_.name}"
     named: Callable[[str | None], str] | None = getattr(type_, "name_in_new_in", None)
     if named is not None:
         return named(field)
     return str(type_.__name__) if field is None else f"({type_.__name__}, {field!r})"
+
+
+def _members_in(annotation: Any) -> list[Any]:
+    """Split a union into its classes, and a ``Literal`` into one for each value."""
+    origin, arguments = get_origin(annotation), get_args(annotation)
+    if origin in (Union, UnionType):
+        return [member for each in arguments for member in _members_in(each)]
+    if origin is Literal:
+        return [Literal[each.value if isinstance(each, Enum) else each] for each in arguments]
+    return [type(None) if annotation is None else origin or annotation]
+
+
+def _class_of(info: Any) -> Any:
+    """The class of the values of a type that is neither a union nor a ``Literal``."""
+    if isinstance(info, inspect.Metadata):
+        return _class_of(info.type)
+    kind = getattr(info, "cls", None) or getattr(info, "annotation", None)
+    name = type(info).__name__.removesuffix("Type").removeprefix("Var").lower()
+    return _CLASSES.get(name, object) if kind is None else get_origin(kind) or kind
+
+
+_CLASSES: dict[str, type] = {"none": type(None)} | {
+    each.__name__.lower(): each
+    for each in (
+        *(bool, int, float, str, bytes, bytearray, list, tuple, set, frozenset, dict),
+        *(Decimal, UUID, datetime, date, time, timedelta),
+    )
+}
+_WORD = re.compile(r"'[^']*'|\w+")
+
+
+def _holds(value: Any, member: Any) -> bool:
+    """Whether ``value``, or a collection in it, has a value of ``member``, a class or a ``Literal``."""
+    if get_origin(member) is Literal:
+        if Literal[value.value if isinstance(value, Enum) else value if type(value) in _PLAIN else ...] == member:
+            return True
+    elif isinstance(value, member) and not (member is int and isinstance(value, bool)):
+        return True
+    items = chain(value, value.values()) if isinstance(value, Mapping) else value
+    return isinstance(value, Mapping | list | tuple | set | frozenset | deque) and any(
+        _holds(each, member) for each in items
+    )
 
 
 class _Describer:
@@ -312,6 +427,12 @@ class _Describer:
         self._enters_metadata = enters_metadata
         self.paths: Description = {}
         self.sources: dict[str, str] = {}
+        self.members: dict[Any, str] = {}
+        """The field path of each member of a union or ``Literal``, by what would declare it as new."""
+        self.is_ambiguous = False
+        """Whether ``enters_metadata`` may make a difference."""
+        self._field: tuple[Any, str] | None = None
+        """The record type and the field that is being described."""
         self._level = level
         self._new = new
         self._new_fields = new_fields
@@ -323,16 +444,22 @@ class _Describer:
         types get their own entries below ``path``, because a later version may add more of them."""
         match info:
             case inspect.Metadata() if self._enters_metadata:
-                return f"described {self.describe(path, info.type)}"
+                return self.describe(path, info.type)
             case inspect.UnionType():
-                return " | ".join(sorted({self.describe(path, each) for each in info.types if self.is_known(each)}))
+                members = [each for each in info.types if self.is_known(each) and self._has_member(path, each)]
+                texts = [text for each in members if (text := self.describe(path, each)) != "one of "]
+                self.is_ambiguous |= texts.count("map") > 1
+                if self._enters_metadata:  # records without a tag count one by one
+                    return " | ".join(sorted([*set(texts) - {"map"}, *["map"] * texts.count("map")]))
+                return " | ".join(sorted(set(texts)))
             case inspect.EnumType():
                 for member in info.cls:
                     if self._new.get(member, 1) <= self._level:
                         self.add(f"{path}[{member.value!r}]", "member", f"{info.cls.__name__}.{member.name}")
                 return "enum"
             case inspect.LiteralType():
-                return f"one of {', '.join(sorted(map(repr, info.values)))}"
+                values = [each for each in info.values if self._has(path, Literal[each])]
+                return f"one of {', '.join(sorted(map(repr, values)))}"
             case inspect.CustomType():
                 return str(info.cls.__qualname__)
             case inspect.StructType() | inspect.DataclassType() | inspect.NamedTupleType() | inspect.TypedDictType():
@@ -343,12 +470,29 @@ class _Describer:
                 self.add(path, self._describe_fields(path, info), _source(info.cls))
                 return "tagged"
             case _:
+                self.is_ambiguous |= isinstance(info, inspect.Metadata)
                 return self._describe_plain(path, info)
 
     def is_known(self, info: Any) -> bool:
         return self._new.get(getattr(info, "cls", None), 1) <= self._level
 
+    def _has_member(self, path: str, info: Any) -> bool:
+        """Whether the union at ``path`` has the member ``info`` at this level."""
+        if hasattr(info, "fields") and isinstance(info.cls, type):
+            self.members.setdefault(info.cls, path)
+        return isinstance(info, inspect.LiteralType) or self._has(path, _class_of(info))
+
+    def _has(self, path: str, member: Any) -> bool:
+        if self._field is None:
+            return True
+        self.members.setdefault(widening := _Widening(*self._field, member), path)
+        return self._new.get(widening, 1) <= self._level
+
     def add(self, path: str, what: str, source: str) -> None:
+        if self.paths.get(path, what) != what:  # two records of a union, or a key and a value, have this field
+            self.is_ambiguous = True
+            if self._enters_metadata:
+                what = " or ".join(sorted({what, *self.paths[path].split(" or ")}))
         self.paths[path] = what
         self.sources[path] = source
 
@@ -356,15 +500,27 @@ class _Describer:
         if info.cls in self._around:
             return f"as {self._around[info.cls]}"
         self._around[info.cls] = path
-        new = self._new_fields.get(info.cls, {})
+        new, outer = self._new_fields.get(info.cls, {}), self._field
         for field in info.fields:
+            self._field = get_origin(info.cls) or info.cls, field.name
             if new.get(field.name, 1) <= self._level:
                 inner = f"{path}.{getattr(field, 'encode_name', field.name)}"
-                what = self.describe(inner, field.type) + _default_text(field)
+                what = self.describe(inner, field.type) + self._default_text(field)
                 self.add(inner, what, _source((info.cls, field.name)))
         del self._around[info.cls]
+        self._field = outer
         kind = "array" if getattr(info, "array_like", isinstance(info, inspect.NamedTupleType)) else "map"
         return kind if getattr(info, "tag_field", None) in (None, "type") else f"{kind} told apart by {info.tag_field}"
+
+    def _default_text(self, field: Any) -> str:
+        if field.required:
+            return ""
+        if isinstance(field.default, Decimal | timedelta):
+            self.is_ambiguous = True
+            return f" = {field.default}" if self._enters_metadata else " = default"
+        if type(field.default) in _PLAIN:
+            return f" = {field.default!r}"
+        return f" = {field.default.value!r}" if isinstance(field.default, Enum) else " = default"
 
     def _describe_plain(self, path: str, info: Any) -> str:
         """Describe numbers, text and collections, with their limits."""
@@ -372,21 +528,11 @@ class _Describer:
         inner += [(f"[{at}]", each) for at, each in enumerate(getattr(info, "item_types", ()))]
         said = [self.describe(path + at, each) for at, each in inner if each is not None]
         said += [f"{name} {getattr(info, name)!r}" for name in _LIMITS if getattr(info, name, None) is not None]
-        kind = type(info).__name__.removesuffix("Type").lower()
+        kind = getattr(info, "described_as", type(info).__name__.removesuffix("Type").lower())
         return f"{kind}({', '.join(said)})" if said else kind
 
 
 _LIMITS = ("gt", "ge", "lt", "le", "multiple_of", "min_length", "max_length", "pattern", "tz")
-
-
-def _default_text(field: Any) -> str:
-    if field.required:
-        return ""
-    if type(field.default) in _PLAIN:
-        return f" = {field.default!r}"
-    if isinstance(field.default, Enum):
-        return f" = {field.default.value!r}"
-    return " = default"
 
 
 _PLAIN = frozenset((bool, int, float, str, bytes, type(None)))

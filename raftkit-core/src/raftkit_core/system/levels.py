@@ -14,12 +14,13 @@ from typing import Any, NamedTuple
 from raftkit_core.errors import BadCommand, LevelMismatch, LevelTooLow
 from raftkit_core.kv.codec import KvCodec
 from raftkit_core.state_machine.interface import MsgspecCodec, RaftStateMachine
-from raftkit_core.state_machine.levels import Levels
+from raftkit_core.state_machine.levels import EditableMachine, Levels
 from raftkit_core.system.commands import RaiseLevel
 from raftkit_core.system.machine import (
     LOCKS_LEVEL,
     SYSTEM_LEVELS,
     SYSTEM_MACHINE,
+    VALUES_LEVEL,
     SystemMachine,
     system_payload,
 )
@@ -34,6 +35,9 @@ HEARD_KEPT = 16
 """Number of non-members whose feature versions are remembered; one of them may be about to join."""
 OLDER = CodeLevels(1, {})
 """The feature versions assumed for a node that sends none, because its release predates them."""
+_ALL_AT_ONCE = (
+    "; or run raftkit cluster prepare-edit on the earlier code, stop all nodes, and start them with this code"
+)
 _SHARED: dict[tuple[str, int, int], Levels] = {}
 """The levels of the key-value machines in this process, by name, oldest level and newest level."""
 
@@ -53,14 +57,26 @@ def _has_kv_levels(machine: RaftStateMachine) -> bool:
 
 def check_stored_levels(identity: StoreIdentity, machine: RaftStateMachine) -> None:
     """Check that this code supports the feature versions, and the command and state types, with which the node's stored
-    data was written. Raises: LevelMismatch."""
+    data was written. With a stored layout, the data itself is checked later in place of the types. Raises:
+    LevelMismatch."""
     for levels in (SYSTEM_LEVELS, _levels_of(machine)):
         stored = (identity.levels or {}).get(levels.name)
         if stored is not None:
             levels.check(stored.level)
-            difference = levels.difference(stored.places, stored.level)
+            if stored.layout and isinstance(machine, EditableMachine):
+                continue
+            difference = _compared(levels, identity.levels or {}).difference(stored.places, stored.level)
             if difference is not None and not difference.is_addition:
-                raise LevelMismatch(f"{levels.name}: {difference.what}", hint=difference.hint)
+                later = "; more edits are possible once the earlier code has reached level 5 of system/1"
+                hint = difference.hint + later * isinstance(machine, EditableMachine)
+                raise LevelMismatch(f"{levels.name}: {difference.what}", hint=hint)
+
+
+def _compared(levels: Levels, stored: Mapping[str, StoredLevel]) -> Levels:
+    """Return ``levels`` with the kind of schemas that ``stored`` has. The detailed ones are stored once no older
+    release can start on the data."""
+    is_detailed = SYSTEM_MACHINE in stored and stored[SYSTEM_MACHINE].level >= VALUES_LEVEL
+    return levels.with_annotated_types() if is_detailed else levels
 
 
 def first_payloads(machine: RaftStateMachine) -> list[bytes]:
@@ -69,6 +85,10 @@ def first_payloads(machine: RaftStateMachine) -> list[bytes]:
     empty."""
     levels = Levels.of(machine)
     return [system_payload(RaiseLevel(levels.name, levels.oldest))] if levels.oldest > 1 else []
+
+
+def _fingerprints(levels: Levels) -> dict[int, str]:
+    return {level: levels.fingerprint(level) for level in range(levels.oldest, levels.newest + 1)}
 
 
 class _Conflict(NamedTuple):
@@ -97,10 +117,8 @@ class ClusterLevels:
         self._members = members
         self._machine = _levels_of(machine)
         self._codes = {levels.name: levels for levels in (SYSTEM_LEVELS, self._machine)}
-        self._known = {
-            levels.name: {level: levels.fingerprint(level) for level in range(levels.oldest, levels.newest + 1)}
-            for levels in self._codes.values()
-        }
+        self._known = {name: _fingerprints(levels) for name, levels in self._codes.items()}
+        self._detailed = {name: _fingerprints(levels.with_annotated_types()) for name, levels in self._codes.items()}
         self._state_machine = machine
         self.built_in = (SYSTEM_MACHINE, machine.name) if _has_kv_levels(machine) else (SYSTEM_MACHINE,)
         """The state machines whose feature versions raftkit itself defines. The cluster enables a new version of these
@@ -133,18 +151,23 @@ class ClusterLevels:
     def said(self) -> dict[str, CodeLevels]:
         """The feature versions of this node, by state machine, as it reports them to a peer when they connect."""
         return {
-            name: CodeLevels(self._system.level(name), known, self._is_held, self._is_stored(name))
+            name: CodeLevels(
+                self._system.level(name), known, self._is_held, self._is_stored(name), self._detailed[name]
+            )
             for name, known in self._known.items()
         }
 
     def to_store(self) -> dict[str, StoredLevel]:
         """For each state machine, the cluster's current feature version and this code's types at that version. The node
         saves them, so that a later start can detect incompatible code."""
-        return {
-            name: StoredLevel(level, levels.description(level))
-            for name, levels in self._codes.items()
-            for level in (self._system.level(name),)
-        }
+        is_detailed, stored = self._system.level(SYSTEM_MACHINE) >= VALUES_LEVEL, {}
+        for name, levels in self._codes.items():
+            level, layout = self._system.level(name), b""
+            if is_detailed and levels is self._machine and isinstance(self._state_machine, EditableMachine):
+                layout = self._state_machine.layout
+            places = (levels.with_annotated_types() if is_detailed else levels).description(level)
+            stored[name] = StoredLevel(level, places, layout)
+        return stored
 
     def stored(self, stored: Mapping[str, StoredLevel]) -> dict[str, int]:
         """Record that the feature versions ``stored`` were saved with the node's data. Returns the versions that have
@@ -160,7 +183,9 @@ class ClusterLevels:
 
     def _is_stored(self, name: str) -> bool:
         stored = self._stored.get(name)
-        return stored is not None and self._codes[name].difference(stored.places, stored.level) is None
+        return (
+            stored is not None and _compared(self._codes[name], self._stored).description(stored.level) == stored.places
+        )
 
     def checking(self, encode: Callable[[Any], tuple[bytes, Any]]) -> Callable[[Any], tuple[bytes, Any]]:
         """Wrap ``encode`` so that it raises ``LevelTooLow`` for a command that needs a feature version that the cluster
@@ -198,7 +223,7 @@ class ClusterLevels:
         Newer fields are those added after feature version 1. Without them, older and newer code encode the command to
         the same bytes. That matters because a retry is recognized by its bytes.
         """
-        if self._machine.newest == 1 or not self.is_typed:
+        if self._machine.newest == 1 or not self.is_typed or hasattr(self._state_machine.codec, "omits_new_fields"):
             return command
         return self._machine.as_read_at(1, command)
 
@@ -295,18 +320,18 @@ class ClusterLevels:
             )
             return _Conflict(error, ahead[0] == self._node_id)
         level = max(level, mine.oldest, theirs.oldest)
-        if theirs.known and mine.known.get(level) != theirs.known.get(level):
+        if theirs.known and not mine.agrees_with(theirs, level):
             return _Conflict(self._other_code(name, peer, level), theirs.is_proven and not mine.is_proven)
         return None
 
     def _other_code(self, name: str, peer: NodeId, level: int) -> LevelMismatch:
-        stored, code = self._stored.get(name), self._codes[name]
+        stored, code = self._stored.get(name), _compared(self._codes[name], self._stored)
         released = max(self._newest_elsewhere(name), level)
         difference = None if stored is None else code.difference(stored.places, stored.level, released)
         if difference is not None:
             return LevelMismatch(
                 f"{name}: {difference.what} in the code of {self._node_id}, and {peer} does not know it",
-                hint=difference.hint,
+                hint=difference.hint + _ALL_AT_ONCE * bool(stored and stored.layout),
             )
         return LevelMismatch(
             f"{name}: {self._node_id} and {peer} read different commands or state at the same level {level}",
@@ -346,7 +371,7 @@ class ClusterLevels:
             codes = [mine, *(each.get(name, OLDER) for each in founders)]
             if any(code.is_held for code in codes):
                 return {}
-            common = [level for level, own in mine.known.items() if all(code.known.get(level) == own for code in codes)]
+            common = [level for level in mine.known if all(mine.agrees_with(code, level) for code in codes)]
             levels[name] = max(common, default=1)
         if levels[SYSTEM_MACHINE] < OUTCOMES_LEVEL:
             self.needed.update(name for name, level in levels.items() if level > 1)
@@ -390,7 +415,7 @@ class ClusterLevels:
                 silent.append(member)
             elif theirs.newest < level:
                 found.append(f"{member} knows {theirs.newest}" if theirs.known else f"{member} runs an older raftkit")
-            elif level in mine.known and theirs.known.get(level) != mine.known[level]:
+            elif level in mine.known and not mine.agrees_with(theirs, level):
                 found.append(f"{member} knows another {level}")
             elif theirs.is_held:
                 found.append(f"{member} holds it")

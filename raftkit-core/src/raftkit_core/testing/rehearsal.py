@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import io
-import random
-import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
@@ -21,9 +18,10 @@ from raftkit_core.replicated.calls import Done
 from raftkit_core.replicated.containers import StateSet
 from raftkit_core.replicated.losses import ENCODING_ERRORS
 from raftkit_core.replicated.machine import ReplicatedMachine, machine_type
-from raftkit_core.replicated.schema import MethodCall
+from raftkit_core.replicated.schema import MethodCall, plain_call
 from raftkit_core.replicated.shapes import Shape
 from raftkit_core.replicated.state import State
+from raftkit_core.replicated.surroundings import package_of, verdict_on
 from raftkit_core.replicated.timers import Fire
 from raftkit_core.replicated.values import attributes_of, canonical, encode, record_type, set_attribute
 from raftkit_core.replicated.wrong_types import check_delay, check_numbers
@@ -90,7 +88,7 @@ class Rehearsal:
         """
         body = self.machine.codec.encode_command(command)
         self.advance_to(self.machine.time_ms + self._step_ms)
-        self.commands.append(command)
+        self.commands.append(plain_call(command))
         result = self._run_twice(type(command).__name__, body)
         if isinstance(result, CommandRejected):
             raise result
@@ -113,7 +111,7 @@ class Rehearsal:
     def _run_twice(self, method: str, body: bytes) -> Any:
         """Run the encoded command ``body`` on both copies of the state, and return its result or its refusal."""
         name, function = f"{self._name}.{method}()", self.machine.schema.methods[method].function
-        self.entries.append((self.machine.time_ms, self.machine.codec.decode_command(body)))
+        self.entries.append((self.machine.time_ms, plain_call(self.machine.codec.decode_command(body))))
         self.machine.log_index = len(self.entries)
         self._other.log_index, self._other.time_ms = self.machine.log_index, self.machine.time_ms
         other, loose_ends = self._other, self._new_loose_ends()
@@ -179,41 +177,6 @@ class _QueryChanged(Exception):
 
 # --- Non-deterministic calls ------------------------------------------------------------------------------------------
 
-_CLOCK = "reads the clock"
-_CHANCE = "depends on chance"
-_IO = "does I/O"
-_MODULES = dict.fromkeys(("posix", "nt", "_io", "io", "_socket", "socket", "_sqlite3", "sqlite3"), _IO)
-_BUILTINS = {"open": _IO, "input": _IO, "id": "depends on an address in memory", "hash": "depends on a hash"}
-_TIMELESS = frozenset(("strftime", "strptime", "gmtime"))
-_ON_TEXT = frozenset(("fspath", "_path_normpath", "_path_splitroot", "_path_splitroot_ex"))
-"""Built-in functions that ``os.path`` calls only to process strings. They do no I/O, so commands may call them."""
-
-
-def _verdict(function: Any, caller: FrameType) -> str | None:
-    """Return why a command must not call this built-in function, or None if it may."""
-    owner = getattr(function, "__self__", None)
-    module, name = getattr(function, "__module__", None) or type(owner).__module__, function.__name__
-    if module == "time":
-        return None if name in _TIMELESS else _CLOCK
-    if getattr(owner, "__module__", None) == "datetime" and name in ("now", "utcnow", "today"):
-        return _CLOCK
-    if owner is random._inst or name == "urandom":
-        return _CHANCE
-    if isinstance(owner, io.StringIO | io.BytesIO) or name in _ON_TEXT:
-        return None
-    if name in ("id", "hash") and _is_bookkeeping(caller):
-        return None
-    return _BUILTINS.get(name) if module == "builtins" else _MODULES.get(module)
-
-
-def _is_bookkeeping(caller: FrameType) -> bool:
-    """Whether ``caller`` uses ``id`` or ``hash`` harmlessly: in ``__hash__``, ``__repr__`` or the standard library."""
-    return caller.f_code.co_name in ("__hash__", "__repr__") or _package_of(caller) in sys.stdlib_module_names
-
-
-def _package_of(frame: FrameType) -> str:
-    return str(frame.f_globals.get("__name__", "")).partition(".")[0]
-
 
 @contextmanager
 def _watched(method: Any, loose_ends: LooseEnds) -> Iterator[list[str]]:
@@ -223,7 +186,7 @@ def _watched(method: Any, loose_ends: LooseEnds) -> Iterator[list[str]]:
     def on_call(frame: FrameType, event: str, called: Any) -> None:
         if event == "return":
             loose_ends.note_return(frame, called)
-        elif event == "c_call" and (verdict := _verdict(called, frame)) is not None:
+        elif event == "c_call" and (verdict := verdict_on(called, frame)) is not None:
             line = _line_of(method, frame)
             if line is not None:
                 seen.append(f"{verdict} ({called.__name__}, line {line})")
@@ -243,7 +206,7 @@ def _line_of(method: Any, frame: FrameType | None) -> int | None:
     while frame is not None:
         if frame.f_globals is method.__globals__:
             return frame.f_lineno
-        if _package_of(frame) in _HARMLESS:
+        if package_of(frame) in _HARMLESS:
             return None
         frame = frame.f_back
     return None

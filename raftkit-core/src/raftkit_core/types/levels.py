@@ -20,6 +20,14 @@ class CodeLevels(msgspec.Struct, frozen=True, array_like=True):
     known: dict[int, str]
     is_held: bool = False
     is_proven: bool = False
+    detailed: dict[int, str] = {}
+    """As ``known``, for the schemas of ``Levels.with_annotated_types``. Releases up to 0.1.14 do not send it."""
+
+    def agrees_with(self, other: CodeLevels, level: int) -> bool:
+        """Whether both define ``level`` alike."""
+        if self.detailed and other.detailed:
+            return self.detailed.get(level) == other.detailed.get(level)
+        return self.known.get(level) == other.known.get(level)
 
     @property
     def oldest(self) -> int:
@@ -30,12 +38,14 @@ class CodeLevels(msgspec.Struct, frozen=True, array_like=True):
         return max(self.known, default=1)
 
 
-class StoredLevel(msgspec.Struct, frozen=True, array_like=True):
+class StoredLevel(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """A state machine's feature version and its command and state types, saved with a node's data so that a later start
     can detect incompatible code. ``places`` maps the path of each field to its type."""
 
     level: int
     places: dict[str, str]
+    layout: bytes = b""
+    """For a replicated class from level 5 of the system machine on, what edited code needs to check the log."""
 
 
 __all__ = ["CodeLevels", "StoredLevel"]

@@ -5,9 +5,19 @@ from __future__ import annotations
 import gc
 import sys
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from contextvars import copy_context
 from types import FrameType
-from typing import Any
+from typing import Any, TypeVar
+
+T = TypeVar("T")
+
+
+def in_new_thread(function: Callable[..., T], *args: Any) -> T:
+    """Call ``function`` in a thread of its own, which has an empty stack and its own profiler."""
+    with ThreadPoolExecutor(1) as thread:
+        return thread.submit(copy_context().run, function, *args).result()
 
 
 @contextmanager

@@ -89,6 +89,8 @@ class ErrorBody(msgspec.Struct, frozen=True, kw_only=True):
     raised: str | msgspec.UnsetType = msgspec.UNSET
     """Set only for the error ``COMMAND_REJECTED``, if the state machine is a replicated class (a Python class whose
     method calls are the commands). It is the type of the exception that the method raised."""
+    attributes: dict[str, Any] | msgspec.UnsetType = msgspec.UNSET
+    """The attributes of that exception, if it has any that JSON can hold."""
 
     @classmethod
     def of(cls, info: ErrorInfo) -> ErrorBody:
@@ -102,6 +104,7 @@ class ErrorBody(msgspec.Struct, frozen=True, kw_only=True):
             leader_node=info.leader_node,
             oldest=msgspec.UNSET if info.oldest is None else info.oldest,
             raised=msgspec.UNSET if info.raised is None else info.raised,
+            attributes=info.attributes or msgspec.UNSET,
         )
 
 
