@@ -277,7 +277,7 @@ class Query(Call[T_co]):
         ``async for count in inventory.count("bolt").watch()``. Intermediate results may be skipped, but an older result
         never follows a newer one."""
         self._is_begun = True
-        return Answers(self._reach, self._method, self._call)
+        return Answers(self._reach, self._method, self._call, self._reach.watch(self._call))
 
     def until(self, condition: Callable[[T_co], object] = bool, *, timeout: float | None = None) -> Call[T_co]:
         """Wait until the query's result meets ``condition``, and return that result:
@@ -362,15 +362,16 @@ class Answers(Generic[T_co]):
     """Iterator over the results of a watched query. Use ``async for``, or plain ``for`` with a blocking connection.
     Unlike a generator, it can still be used after a wait for the next result was cancelled."""
 
-    def __init__(self, reach: Reach, method: Method, call: MethodCall) -> None:
+    def __init__(self, reach: Reach, method: Method, call: MethodCall, found: Any) -> None:
         self._reach = reach
         self._method = method
+        self._call = call
+        self._found = _iterator_of(found)
         self._seconds: float | None = None
-        self._watch(call)
 
-    def _watch(self, call: MethodCall) -> None:
-        self._call, found = call, self._reach.watch(call)
-        self._found: Any = aiter(found) if isinstance(found, AsyncIterable) else iter(found)
+    def _watch_in_older_form(self) -> None:
+        self._call = plain_call(self._call)
+        self._found = _iterator_of(self._reach.watch(self._call))
         if self._seconds is not None:
             self._end_after(self._seconds)
 
@@ -387,7 +388,7 @@ class Answers(Generic[T_co]):
         except RaftError as error:
             if self._reach.falls_back(error, self._method, self._call):
                 await self.aclose()
-                self._watch(plain_call(self._call))
+                self._watch_in_older_form()
                 return await anext(self)
             raise self._reach.explained(error, self._method, self._call)  # noqa: B904 - it has its own cause
 
@@ -400,7 +401,7 @@ class Answers(Generic[T_co]):
         except RaftError as error:
             if self._reach.falls_back(error, self._method, self._call):
                 self.close()
-                self._watch(plain_call(self._call))
+                self._watch_in_older_form()
                 return next(self)
             raise self._reach.explained(error, self._method, self._call)  # noqa: B904 - it has its own cause
 
@@ -413,6 +414,10 @@ class Answers(Generic[T_co]):
         """As :meth:`aclose`, for a blocking connection."""
         if (close := getattr(self._found, "close", None)) is not None:
             close()
+
+
+def _iterator_of(results: Any) -> Any:
+    return aiter(results) if isinstance(results, AsyncIterable) else iter(results)
 
 
 class Done(Call[T]):

@@ -74,11 +74,11 @@ class CallCodec(MsgspecCodec):
             return self.encode_in_older_form(call)
         if self._machine is None or self._machine.system_level < VALUES_LEVEL:
             encoded = self.encode_in_older_form(call)
-            if method.exact_type and not method.survives_older_form(call):
+            if method.has_code and not method.survives_older_form(call):
                 if self._machine is not None:
                     self._machine.wanted_system_level = VALUES_LEVEL
                 raise LevelTooLow(
-                    f"a model in {method.name}() can be kept exactly only from level {VALUES_LEVEL} of system/1 on;"
+                    f"an argument of {method.name}() can be kept exactly only from level {VALUES_LEVEL} of system/1 on;"
                     " nothing was written",
                     hint="try again once every member runs the newer raftkit and the level has risen: raftkit status",
                 )

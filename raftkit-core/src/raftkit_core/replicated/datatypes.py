@@ -59,6 +59,10 @@ class ModelType(inspect.DataclassType, kw_only=True):
     annotation: Any
 
 
+class ModelUnionType(inspect.UnionType, kw_only=True):
+    annotation: Any
+
+
 class ParsedType(inspect.StrType, kw_only=True):
     """A field of a model that is stored as text, such as a URL. Descriptions of levels show it as ``str``."""
 
@@ -78,7 +82,7 @@ class MembersType(inspect.LiteralType, kw_only=True):
         return self.members[self.values.index(value)]
 
 
-ADDED_TYPES = (DequeType, MappingType, PathType, ModelType)
+ADDED_TYPES = (DequeType, MappingType, PathType, ModelType, ModelUnionType)
 _MAPPINGS: dict[Any, type[MappingType]] = {each.kind: each for each in (CounterType, DefaultDictType, OrderedDictType)}
 
 
@@ -139,6 +143,8 @@ class _Describer:
         inner = partial(self.describe, is_in_model=is_in_model)
         if kind in (Union, UnionType):
             return inspect.UnionType(tuple(map(inner, arguments)))
+        if isinstance(kind, models.ModelUnion):
+            return ModelUnionType(tuple(map(inner, kind.members)), annotation=kind)
         if kind is deque:
             return DequeType(inner(*arguments or [Any]), annotation=annotation)
         if kind in _MAPPINGS:
@@ -404,6 +410,8 @@ def _from_data(read: Callable[[Any, Any], Any], annotation: Any, data: Any) -> A
         return kind(read(data, str))
     if models.is_model(kind):
         return models.model_from(kind, data, read)
+    if isinstance(kind, models.ModelUnion):
+        return models.model_from(kind.root_model(), {"root": data}, read).root
     raise TypeError(f"msgspec does not know {kind.__name__}")
 
 
@@ -433,6 +441,8 @@ def plain_annotation(annotation: Any) -> Any:
 def schema_hook(kind: Any) -> dict[str, Any]:
     """Return the JSON Schema of one of the added types, for ``msgspec.json.schema``. msgspec does not pass the types
     of items, so the schema of a collection does not have them."""
+    if isinstance(kind, models.ModelUnion):
+        return {"anyOf": list(map(schema_hook, kind.members))}
     if models.is_model(kind):
         schema = kind.model_json_schema(by_alias=False)
         inlined: dict[str, Any] = _inlined(schema, schema.pop("$defs", {}))

@@ -148,7 +148,7 @@ _NO_CLASSES: Classes = {}
 _by_name = msgspec.msgpack.Decoder(dict[str, Raw]).decode
 _by_position = msgspec.msgpack.Decoder(list[Raw]).decode
 _mark_of = msgspec.msgpack.Decoder(Mark).decode
-_NIL = Raw(b"\xc0")
+_NIL, _FLOAT = Raw(b"\xc0"), 0xCB
 
 
 def has_code(info: Any) -> bool:
@@ -307,7 +307,7 @@ class _Union:
             if others:
                 raise ValidationError(f"a {name} fits both {type(value).__name__} and {type(others[0]).__name__}")
             return value
-        members = sorted(self._members, key=lambda each: (each[1].isdisjoint(classes), _lacks_fields(each[0], encoded)))
+        members = sorted(self._members, key=lambda each: (each[1].isdisjoint(classes), _fits_badly(each[0], encoded)))
         return next(iter(_fitting([read for _, _, read in members], encoded, classes, reading)))
 
 
@@ -318,7 +318,10 @@ def _rank(info: Any) -> int:
     return 1 if type(info) in (inspect.FloatType, inspect.ListType, inspect.DictType, inspect.TypedDictType) else 2
 
 
-def _lacks_fields(info: Any, encoded: Raw) -> bool:
+def _fits_badly(info: Any, encoded: Raw) -> bool:
+    """Whether this member of a union would drop a field of the data, or make an integer of a float."""
+    if isinstance(info, inspect.IntType):
+        return memoryview(encoded)[0] == _FLOAT
     if hasattr(info, "fields"):
         with suppress(ValidationError):
             known = {getattr(info, "tag_field", None), *(field.encode_name for field in info.fields)}

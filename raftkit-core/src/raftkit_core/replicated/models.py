@@ -6,10 +6,14 @@ import sys
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from datetime import date, datetime
-from functools import cache
-from typing import Any
+from functools import cache, reduce
+from operator import is_, or_
+from types import NoneType, UnionType
+from typing import Annotated, Any, Union, get_args, get_origin
 
 import msgspec
+
+from raftkit_core.replicated.annotations import unwrapped
 
 OLDEST_PYDANTIC = (2, 11)
 """The first release that can validate by field names in place of aliases."""
@@ -28,6 +32,45 @@ def is_model(kind: Any) -> bool:
     base = getattr(sys.modules.get("pydantic.main"), "BaseModel", None)
     # The models of pydantic before 2.10 lack __pydantic_fields__. They count as unknown types.
     return isinstance(kind, type) and issubclass(kind, base or ()) and hasattr(kind, "__pydantic_fields__")
+
+
+class ModelUnion(type):
+    """The type of the classes that stand for a union of models, which msgspec does not accept."""
+
+    members: tuple[Any, ...]
+
+    def __instancecheck__(cls, value: object) -> bool:
+        return isinstance(value, cls.members)
+
+    def root_model(cls) -> Any:
+        return sys.modules["pydantic"].RootModel[reduce(or_, cls.members)]
+
+
+def with_model_unions(annotation: Any) -> Any:
+    """Replace each union of models in ``annotation`` by a class that stands for it."""
+    inner = unwrapped(annotation)[0]
+    origin, arguments = get_origin(inner), get_args(inner)
+    if origin in (Union, UnionType):
+        members = [each for member in arguments for each in _members(member)]
+        others = tuple(each for each in members if each is not NoneType)
+        if len(others) > 1 and all(map(is_model, others)):
+            return _union_of(others) | None if NoneType in members else _union_of(others)
+    replaced = tuple(map(with_model_unions, arguments))
+    if all(map(is_, arguments, replaced)):
+        return annotation
+    found = reduce(or_, replaced) if origin in (Union, UnionType) else origin[replaced]
+    return Annotated[found, *metadata] if (metadata := unwrapped(annotation)[1]) else found
+
+
+def _members(annotation: Any) -> list[Any]:
+    inner = unwrapped(annotation)[0]
+    is_union = get_origin(inner) in (Union, UnionType)
+    return [each for member in get_args(inner) for each in _members(member)] if is_union else [inner]
+
+
+@cache
+def _union_of(members: tuple[Any, ...]) -> Any:
+    return ModelUnion(" | ".join(each.__name__ for each in members), (), {"members": members})
 
 
 def stored_type(kind: Any) -> Any:
