@@ -25,6 +25,7 @@ def served() -> list[tuple[str, str, str, str]]:
     status = NodeStatus(
         id="n1",
         cluster="demo",
+        cluster_id="c" * 32,
         last_log_index=9,
         committed=9,
         applied=9,

@@ -72,6 +72,8 @@ class NodeStats:
         self.call_errors: dict[tuple[str, str], int] = {}
         self.applied_commands = 0
         """Number of state machine commands applied here."""
+        self.dropped_log_lines: Callable[[], int] = lambda: 0
+        """Returns the number of lines that the process has dropped from its output. ``raftkit node run`` sets it."""
 
     def called(self, kind: str, peer: str, seconds: float, is_answered: bool) -> None:
         """Record a finished call to ``peer``."""

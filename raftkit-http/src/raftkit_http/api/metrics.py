@@ -135,6 +135,12 @@ class NodeCollector(Collector):
         plugins.add_metric(["storage", status.storage.adapter, status.version], 1)
         plugins.add_metric(["state_machine", status.state_machine, status.version], 1)
         yield plugins
+        cluster = GaugeMetricFamily("raftkit_cluster_info", "This node's cluster.", labels=["name", "cluster_id"])
+        if status.cluster_id is not None:
+            cluster.add_metric([status.cluster, status.cluster_id], 1)
+        yield cluster
+        others = {other.cluster_id for other in status.other_clusters}
+        yield gauge("other_clusters", "Other clusters of the same name that this node is meeting.", len(others))
         yield gauge("has_leader", "1 if this node knows a leader.", status.leader is not None)
         yield gauge("is_leader", "1 if this node leads.", status.role == "leader")
         yield gauge("is_learner", "1 if this node is a learner.", status.role == "learner")
@@ -199,6 +205,7 @@ class NodeCollector(Collector):
         yield counter("autopilot_steps", "Membership changes that autopilot began here.", counters.autopilot_steps)
         yield counter("announcements_refused", "Announcements refused as leader.", counters.announcements_refused)
         yield counter("proposals_committed", "Commands applied on this node.", figures.applied_commands)
+        yield counter("log_lines_dropped", "Lines of output that nobody took.", figures.dropped_log_lines())
         yield gauge("storage_stalled", "1 while a log write takes too long.", measured.is_storage_stalled)
         yield gauge("watches", "Watches served by this node.", measured.watches)
         yield gauge("sessions", "Client sessions that are open, as this node has applied them.", measured.sessions)
