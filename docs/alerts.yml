@@ -112,6 +112,24 @@ groups:
           summary: "The state of {{ $labels.instance }} differs"
           description: raftkit status names the entries and the next step.
 
+      - alert: RaftkitTwoClusters
+        # The second half also finds clusters that cannot reach each other.
+        expr: >
+          max by (job) (raftkit_other_clusters) > 0
+          or max by (job) (count by (job, name) (count by (job, name, cluster_id) (raftkit_cluster_info))) > 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: Two clusters have one name, and each may accept writes
+          description: Run raftkit status with the addresses of all nodes.
+
+      - alert: RaftkitLogDropped
+        expr: increase(raftkit_log_lines_dropped_total[10m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} drops lines of its log, which includes the audit log"
+          description: Look at the journal or the log driver that reads the node's output, and at its disk.
+
       - alert: RaftkitLeaderChanges
         expr: max by (job) (increase(raftkit_leader_changes_total[15m])) > 3
         labels: {severity: warning}

@@ -41,6 +41,20 @@ async def test_two_clusters_that_meet_by_an_announcement_keep_the_alarm_until_on
         assert (await member.status()).other_clusters == []
 
 
+async def test_two_clusters_that_were_founded_during_a_partition_meet_without_a_restart() -> None:
+    async with piloted() as cluster:
+        cluster.hub.partition({"n1", "n2", "n3"}, {"web"})
+        member, web = cluster.raft("n1"), await cluster.start("web", join=[cluster.address("n1").peer])
+        await web.initialize(["web"])
+        await asyncio.sleep(5)
+        assert (await web.status()).other_clusters == []
+        cluster.hub.heal()
+        await asyncio.sleep(17)
+        for raft, other in ((member, web), (web, member)):
+            assert [each.cluster_id for each in (await raft.status()).other_clusters] == [other.cluster_id]
+        await cluster.stop("web")
+
+
 async def test_a_new_policy_ends_a_refusal_at_once_and_the_step_is_logged(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, "raftkit.autopilot")
     async with piloted() as cluster:

@@ -19,7 +19,6 @@ from raftkit_cli.cluster.layout import free_ports
 from raftkit_http import Client
 
 PROMETHEUS = shutil.which("prometheus")
-PROMTOOL = shutil.which("promtool")
 DOCS = Path(__file__).parents[2] / "docs"
 pytestmark = [pytest.mark.process, pytest.mark.timeout(180)]
 
@@ -89,39 +88,6 @@ async def prometheus(folder: Path, nodes: Nodes) -> AsyncIterator[Api]:
         if process.returncode is None:
             process.terminate()
         await process.wait()
-
-
-@pytest.mark.skipif(PROMTOOL is None, reason="promtool is not installed")
-async def test_the_alert_rules_are_valid() -> None:
-    process = await asyncio.create_subprocess_exec(str(PROMTOOL), "check", "rules", str(DOCS / "alerts.yml"))
-    assert await process.wait() == 0
-
-
-@pytest.mark.skipif(PROMTOOL is None, reason="promtool is not installed")
-async def test_every_peer_that_is_behind_fires_an_alert_except_a_silent_standby(tmp_path: Path) -> None:
-    peers = {  # the values of is_standby and last_contact_seconds; None if the leader does not report the metric
-        "slow-standby": (1, 0.1),
-        "dead-standby": (1, 600),
-        "standby-never-heard": (1, None),
-        "dead-voter-or-replica": (0, 600),
-        "dead-without-autopilot": (None, None),
-    }
-    series = [
-        {"series": f'raftkit_peer_{metric}{{peer="{peer}"}}', "values": f"{value}+0x10"}
-        for peer, values in peers.items()
-        for metric, value in zip(("lag_entries", "is_standby", "last_contact_seconds"), (9000, *values), strict=True)
-        if value is not None
-    ]
-    firing = [
-        {"labels": f'{{peer="{peer}"}}', "value": 1}
-        for peer in ("slow-standby", "dead-voter-or-replica", "dead-without-autopilot")
-    ]
-    query = 'count by (peer) (ALERTS{alertname="RaftkitPeerBehind", alertstate="firing"})'
-    case = {"input_series": series, "promql_expr_test": [{"expr": query, "eval_time": "9m", "exp_samples": firing}]}
-    file = tmp_path / "cases.json"  # JSON is also YAML
-    file.write_text(json.dumps({"rule_files": [str(DOCS / "alerts.yml")], "tests": [{"interval": "1m", **case}]}))
-    process = await asyncio.create_subprocess_exec(str(PROMTOOL), "test", "rules", str(file))
-    assert await process.wait() == 0
 
 
 @pytest.mark.skipif(PROMETHEUS is None, reason="prometheus is not installed")

@@ -40,6 +40,8 @@ ADDRESSES_MAX = 64
 """Most addresses that are probed at once."""
 SLOW_FACTOR = 3
 """A node that is refused, or already ready, announces itself this many times less often."""
+PROBE_SECONDS = 15.0
+"""A node that has joined probes its seeds this often, to notice a second cluster."""
 WARN_SECONDS = 3.0
 """A node that has not reached a leader this long after its start logs a warning, once."""
 
@@ -108,7 +110,7 @@ class Announcer:
         self._awaits_record = False
         """Whether the leader gave ``_reason`` before this node saw itself in the membership."""
         self._warn_at = core.clock.monotonic() + WARN_SECONDS
-        self._has_probed = False
+        self._probed_at = float("-inf")
         self._leaving: asyncio.Task[None] | None = None
         self.found_cluster: str | None = None
         """Says which cluster this process has found at its seeds while it was empty. It must then not begin one."""
@@ -159,7 +161,7 @@ class Announcer:
             if self.joining is not None or not (self._is_accepted and self._is_led() and self._is_recorded()):
                 await self._join()
             # A node with a leader has no other reason to contact its seeds, so a second cluster would go unnoticed.
-            if not self._has_probed or self._other_clusters.current():
+            if self._core.clock.monotonic() - self._probed_at >= PROBE_SECONDS or self._other_clusters.current():
                 await self._probe(self._settings.seeds, ())
             is_slow = self._is_refused or (self._is_ready and self._is_led() and not self._is_recorded())
             await asyncio.sleep(self._engine.config.election_timeout_max * (SLOW_FACTOR if is_slow else 1))
@@ -287,7 +289,7 @@ class Announcer:
         timeout = call_timeout(self._core)
         outcomes: dict[str, AnnounceResponse | RaftError] = {}
         addresses = list(known)
-        self._has_probed = True
+        self._probed_at = self._core.clock.monotonic()
 
         async def resolve(seed: str) -> None:
             try:
