@@ -15,6 +15,7 @@ from typing import Any
 import aiohttp
 import msgspec
 import pytest
+import trustme
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
@@ -142,6 +143,45 @@ async def test_log_and_metrics_follow_the_certificate_in_use(issue: Issue, caplo
         renewed = expiry_of(security.cert)
         assert f"read new certificates: {security.cert} is valid until {date_of(renewed)}" in caplog.messages[-1]
         assert await exported() == first | {"node": renewed}
+
+
+async def test_the_status_names_a_certificate_that_expires_soon_until_it_is_renewed(issue: Issue) -> None:
+    security = issue(ends_in_days=29)
+    url = f"https://127.0.0.1:{free_ports(1)[0]}"
+    async with (
+        open_raft("n1", storage="memory:", network=url, security=security) as raft,
+        Client([url], ca=security.ca) as client,
+    ):
+        expected = f"certificate expires on {date_of(expiry_of(security.cert))}"
+        assert (await client.status()).expiring_certificates == [expected]
+        issue(ends_in_days=31)
+        raft.reload()
+        assert (await client.status()).expiring_certificates == []
+
+
+async def test_the_status_names_a_ca_and_a_certificate_for_clients_that_expire_soon(tmp_path: Path) -> None:
+    now = datetime.now(UTC)
+    ca = trustme.CA()
+    real = x509.load_pem_x509_certificate(ca.cert_pem.bytes())
+    ending = x509.CertificateBuilder(real.issuer, real.subject, real.public_key(), 1, extensions=list(real.extensions))
+    ending = ending.not_valid_before(now - timedelta(days=900)).not_valid_after(now + timedelta(days=2))
+    key = serialization.load_pem_private_key(ca.private_key_pem.bytes(), None)
+    (tmp_path / "ca").write_bytes(ending.sign(key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM))
+    for name, age_days in (("peers", 1), ("clients", 100)):  # the first is short-lived, and half of its life is left
+        lifetime = {"not_before": now - timedelta(days=age_days), "not_after": now + timedelta(days=1)}
+        ca.issue_cert("n1", "127.0.0.1", **lifetime).private_key_and_cert_chain_pem.write_to_path(tmp_path / name)
+        (tmp_path / name).chmod(0o600)
+    peers, clients = tmp_path / "peers", tmp_path / "clients"
+    security = Security(ca=tmp_path / "ca", cert=peers, key=peers, clients_cert=clients, clients_key=clients)
+    peer_url, url = (f"https://127.0.0.1:{port}" for port in free_ports(2))
+    async with (
+        open_raft("n1", storage="memory:", network=f"{peer_url}?clients={url}", security=security),
+        Client([url], ca=security.ca) as client,
+    ):
+        assert (await client.status()).expiring_certificates == [
+            f"CA certificate expires on {date_of(expiry_of(security.ca))}",
+            f"certificate for clients expires on {date_of(expiry_of(clients))}",
+        ]
 
 
 def test_the_ca_expiry_is_that_of_the_issuer_if_two_cas_share_a_name(tmp_path: Path) -> None:

@@ -49,6 +49,8 @@ def health(invocation: Invocation, only_node: bool, can_stop: str | None) -> Non
 
     What is wrong goes to standard error, so that cron sends mail only then: raftkit health >/dev/null
 
+    Warnings go there too, and leave the exit status as it is: a certificate expires soon, or nodes ask in vain to join.
+
     To restart the nodes in turn: until raftkit health --can-stop n1; do sleep 1; done
     """
     if can_stop is not None:
@@ -60,15 +62,19 @@ def health(invocation: Invocation, only_node: bool, can_stop: str | None) -> Non
         _show_node(invocation)
         return
     from raftkit_cli.remote.cluster_status import as_data, collect_status
+    from raftkit_cli.remote.dangers import find_dangers
     from raftkit_core.admin.health import next_step
 
     per_node_s = min(2.0, invocation.timeout_s)
 
-    async def fetch(client: ClusterClient) -> ClusterStatus:
-        return await collect_status(client, per_node_s=per_node_s, endpoints=resolve(invocation).endpoints)
+    async def fetch(client: ClusterClient) -> tuple[ClusterStatus, list[str]]:
+        cluster = await collect_status(client, per_node_s=per_node_s, endpoints=resolve(invocation).endpoints)
+        return cluster, await find_dangers(client, cluster, per_node_s)
 
-    cluster = with_client(invocation, fetch, limit_s=invocation.timeout_s + 2 * per_node_s)
-    data = {key: value for key, value in as_data(cluster).items() if key != "nodes"}
+    cluster, warnings = with_client(invocation, fetch, limit_s=invocation.timeout_s + 3 * per_node_s)
+    for warning in warnings:
+        invocation.out.warn(warning)
+    data = {key: value for key, value in as_data(cluster).items() if key != "nodes"} | {"warnings": warnings}
     state, sentence = data["state"], data["verdict"]
     if state in _CODES:
         raise CliError(_CODES[state], f"{state}: {sentence}", hint=next_step(cluster) or "raftkit status", data=data)

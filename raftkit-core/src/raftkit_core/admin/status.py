@@ -69,7 +69,8 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
 
     ``membership_id`` identifies the current membership; pass it as ``if_membership`` to make a change conditional.
     Nodes before 0.1.14 report none. ``other_clusters`` lists the nodes of different clusters with the same name that
-    this node has had contact with in the last 10 seconds.
+    this node has had contact with in the last 10 seconds. ``expiring_certificates`` has phrases such as "certificate
+    expires on DATE", and is filled only in the response to ``GET /v1/status``.
 
     ``joining`` says why a node with ``join`` is not ready yet. ``autopilot`` is set only on the leader, while autopilot
     is on. ``commands_paused`` is True from ``prepare_edit`` until the node's restart. ``vitals`` is what the node
@@ -110,6 +111,7 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     uptime_ms: int = 0
     membership_id: str | None = None
     other_clusters: list[OtherCluster] = []
+    expiring_certificates: list[str] = []
     joining: str | None = None
     autopilot: AutopilotStatus | None = None
     commands_paused: bool = False

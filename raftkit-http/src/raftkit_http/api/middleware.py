@@ -344,6 +344,7 @@ class ClientApi:
         self.access = Access() if access is None else access
         self.limits = ApiLimits() if limits is None else limits
         self.metrics = ApiMetrics()
+        self.expiring_certificates: Callable[[], list[str]] = list
         self.timeouts = Timeouts()
         self.closing = False
         self.sockets: set[web.WebSocketResponse] = set()

@@ -33,6 +33,7 @@ from raftkit_http.peer.accept import LANES, PeerEndpoint
 from raftkit_http.peer.announce import CertifiedResponse, SeedResolver, send_announcement
 from raftkit_http.peer.connect import dial_frames
 from raftkit_http.peer.snapshots import Pace, send_snapshot
+from raftkit_http.protocol.certificates import near_expiry
 from raftkit_http.protocol.settings import Address, HttpSettings, IpNetwork, parse_peer_address, why_refused, with_port
 from raftkit_http.protocol.tls import TlsContexts
 from raftkit_http.server.access import Access, audit_log
@@ -181,7 +182,17 @@ class HttpNetworkFactory(RaftNetworkFactory):
             self._apis = attach_groups(self.clients, _etcd_routes() if self.settings.etcd_api else ())
         api = ClientApi(raft, access=self.access)
         api.metrics.watch_certificates(self._certificate_expiry)
+        api.expiring_certificates = self._expiring_certificates
         self._apis.add(group, api)
+
+    def _expiring_certificates(self) -> list[str]:
+        """A phrase for each certificate in use that expires soon or has expired."""
+        found = (
+            [] if self._tls is None else [*zip(("certificate", "CA certificate"), self._tls.lifetimes, strict=False)]
+        )
+        if self._clients_tls is not None:
+            found += [("certificate for clients", each) for each in self._clients_tls.lifetimes[:1]]
+        return [f"{name} {phrase}" for name, lifetime in found if (phrase := near_expiry(*lifetime))]
 
     def _certificate_expiry(self) -> dict[str, float]:
         """Unix times at which the certificates in use expire: ``node``, ``ca`` and ``clients``."""

@@ -67,12 +67,15 @@ class OwnCertificate(msgspec.Struct, frozen=True):
 
     @property
     def expiry(self) -> str | None:
-        """A phrase such as "expires on DATE" if the certificate expires soon or has expired, else None."""
-        left = self.valid_until - time.time()
-        if not self.valid_until or left > min((self.valid_until - self.valid_from) / 10, EXPIRY_IS_NEAR):
-            return None
-        date = date_of(self.valid_until)
-        return f"expires on {date}" if left > 0 else f"has expired on {date}"
+        return near_expiry(self.valid_from, self.valid_until) if self.valid_until else None
+
+
+def near_expiry(valid_from: float, valid_until: float) -> str | None:
+    """A phrase such as "expires on DATE" if a certificate expires soon or has expired, else None."""
+    left = valid_until - time.time()
+    if left > min((valid_until - valid_from) / 10, EXPIRY_IS_NEAR):
+        return None
+    return f"{'expires' if left > 0 else 'has expired'} on {date_of(valid_until)}"
 
 
 def examine(calling: ssl.SSLContext, called: ssl.SSLContext, host: str) -> OwnCertificate:

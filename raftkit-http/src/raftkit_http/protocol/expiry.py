@@ -33,6 +33,7 @@ class _Certificate(NamedTuple):
     issuer: bytes
     key_id: bytes | None
     issuer_key_id: bytes | None
+    valid_from: float
     valid_until: float
 
     def is_issued_by(self, other: _Certificate) -> bool:
@@ -44,16 +45,22 @@ class _Certificate(NamedTuple):
 
 
 def read_expiry(cert: Path | None, ca: Path | None) -> Expiry:
-    """Read the expiry of the first certificate in ``cert`` and of its CAs. If its issuer is not found, the CA expiry is
-    the earliest among all certificates in ``ca``."""
+    """Read the expiry of the first certificate in ``cert`` and of its CAs."""
+    return Expiry(*(until for _, until in read_lifetimes(cert, ca)))
+
+
+def read_lifetimes(cert: Path | None, ca: Path | None) -> list[tuple[float, float]]:
+    """Read from when and until when the first certificate in ``cert`` is valid, and then the one of its CAs that
+    expires first. If its issuer is not found, all certificates in ``ca`` count. What is unknown is left out."""
     chain, trusted = _certificates_in(cert), _certificates_in(ca)
     if not chain:
-        return Expiry()
+        return []
     path, others = chain[:1], [*chain[1:], *trusted]
     while issuers := [other for other in others if path[-1].is_issued_by(other)]:
         path.append(max(issuers, key=lambda issuer: issuer.valid_until))
         others = [other for other in others if other not in issuers]
-    return Expiry(path[0].valid_until, min((issuer.valid_until for issuer in path[1:] or trusted), default=None))
+    issuers = sorted(path[1:] or trusted, key=lambda issuer: issuer.valid_until)
+    return [(each.valid_from, each.valid_until) for each in (path[0], *issuers[:1])]
 
 
 def date_of(unix_time: float) -> str:
@@ -75,17 +82,20 @@ def _parse(der: bytes) -> _Certificate:
     """Extract the names, the key ids and the expiry from a DER-encoded certificate. Raises: ValueError, LookupError."""
     fields = [field for field in _elements(_first(_first(der))) if field[0] != _VERSION]
     _serial, _algorithm, (_, issuer), (_, validity), (_, subject), *rest = fields
-    _, (kind, end) = _elements(validity)
-    if kind == _UTC_TIME:
-        end = (b"19" if end >= b"50" else b"20") + end
-    valid_until = datetime.strptime(end.decode(), "%Y%m%d%H%M%SZ").replace(tzinfo=UTC).timestamp()
+    valid_from, valid_until = (_unix_time(*each) for each in _elements(validity))
     extensions = {}
     for _, extension in _elements(_first(dict(rest).get(_EXTENSIONS, b"\x30\0"))):
         (_, name), *_, (_, value) = _elements(extension)
         extensions[name] = value
     key_id = _first(extensions[_SUBJECT_KEY_ID]) if _SUBJECT_KEY_ID in extensions else None
     authority = dict(_elements(_first(extensions[_AUTHORITY_KEY_ID]))) if _AUTHORITY_KEY_ID in extensions else {}
-    return _Certificate(subject, issuer, key_id, authority.get(_KEY_ID), valid_until)
+    return _Certificate(subject, issuer, key_id, authority.get(_KEY_ID), valid_from, valid_until)
+
+
+def _unix_time(kind: int, text: bytes) -> float:
+    if kind == _UTC_TIME:
+        text = (b"19" if text >= b"50" else b"20") + text
+    return datetime.strptime(text.decode(), "%Y%m%d%H%M%SZ").replace(tzinfo=UTC).timestamp()
 
 
 def _first(der: bytes) -> bytes:

@@ -18,7 +18,7 @@ from raftkit_core.types.ids import NodeId
 from raftkit_core.types.security import Security
 from raftkit_core.util.pem import load_own, read_certificates
 from raftkit_http.protocol.certificates import OwnCertificate, examine
-from raftkit_http.protocol.expiry import Expiry, date_of, read_expiry
+from raftkit_http.protocol.expiry import Expiry, date_of, read_expiry, read_lifetimes
 
 logger = logging.getLogger("raftkit_http.tls")
 
@@ -45,6 +45,8 @@ class TlsContexts:
         """As :attr:`client`, but without the check of the host name. The caller must check the node's URI."""
         self.expiry = Expiry()
         """When the certificate in use and its CA expire."""
+        self.lifetimes: list[tuple[float, float]] = []
+        """From when and until when these two are valid."""
         self._read()
 
     @property
@@ -123,6 +125,7 @@ class TlsContexts:
         self._client, self.announcing, self._stamp = client, announcing, stamp
         self._served.update(served)
         self.expiry = read_expiry(self._security.cert, self._security.ca)
+        self.lifetimes = read_lifetimes(self._security.cert, self._security.ca)
 
     def _check_renewed(self, stamp: Stamp, own: OwnCertificate) -> None:
         """Refuse reloaded certificate files that would cut this node off from its peers. Raises: ConfigError if peers

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from aiohttp import web
+from msgspec.structs import replace
 
 from raftkit_core.admin.status import MembershipResult
 from raftkit_core.errors import BadRequest, NotFound
@@ -45,6 +46,7 @@ from raftkit_http.protocol.settings import with_port
 
 async def get_status(call: Call) -> web.Response:
     status = await call.raft.status(digest=call.query.flag("digest"))
+    status = replace(status, expiring_certificates=call.api.expiring_certificates())
     return success(call.request, "status", status_for(call.caller, status))
 
 

@@ -1,0 +1,32 @@
+"""Finds dangers that leave a cluster healthy today, for the warnings of ``raftkit health``."""
+
+from __future__ import annotations
+
+import asyncio
+
+from raftkit_core.admin.client import ClusterClient
+from raftkit_core.admin.health import ClusterStatus
+from raftkit_core.errors import RaftError
+
+
+async def find_dangers(client: ClusterClient, cluster: ClusterStatus, timeout_s: float) -> list[str]:
+    """Return a sentence for each certificate that expires soon, and for each refused node that may be a missing
+    voter."""
+    found = [f"{node.id}'s {each}: renew it" for node in cluster.reachable for each in node.expiring_certificates]
+    return found + await _missing_voters(client, cluster, timeout_s)
+
+
+async def _missing_voters(client: ClusterClient, cluster: ClusterStatus, timeout_s: float) -> list[str]:
+    autopilot, voters = cluster.autopilot, sum(member.voter for member in cluster.members)
+    if cluster.leader is None:
+        return []
+    if autopilot is None:  # a status has the applicants only while autopilot is on
+        try:
+            async with asyncio.timeout(timeout_s):
+                autopilot = await client.autopilot_status()
+        except (RaftError, TimeoutError):  # an older release, or a trouble that the verdict names
+            return []
+    if autopilot.policy is not None and voters >= autopilot.policy.voters:
+        return []
+    size = f"the cluster has {voters} {'voter' if voters == 1 else 'voters'}"
+    return [f"{size}, and refuses {each.id}: {each.refusal}" for each in autopilot.applicants if each.refusal]

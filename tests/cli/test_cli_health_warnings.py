@@ -1,0 +1,30 @@
+"""``raftkit health`` warns of dangers on standard error, and its exit status keeps its meaning."""
+
+import pytest
+from msgspec.structs import replace
+
+from raftkit_core.errors import LevelTooLow
+from raftkit_core.types.autopilot import Applicant, AutopilotPolicy
+
+
+def test_a_certificate_that_expires_on_any_member_is_a_warning(raftkit, cluster):
+    plain = cluster.status
+    cluster.status = lambda node: replace(plain(node), expiring_certificates=["certificate expires"] * (node == "n3"))
+    done = raftkit("health", "--quiet")
+    assert (done.exit_code, done.stderr) == (0, "Warning: n3's certificate expires: renew it\n")
+    cluster.down.add("n1")
+    assert raftkit.json("health", code=5)["data"]["warnings"] == ["n3's certificate expires: renew it"]
+
+
+@pytest.mark.parametrize(("goal", "status", "warns"), [(None, 0, True), (5, 5, True), (3, 0, False)])
+def test_a_refused_node_is_a_warning_unless_the_policy_has_its_voters(raftkit, cluster, goal, status, warns):
+    applicants = [Applicant(id="n4", peer="fake://n4", refusal="no"), Applicant(id="n5", peer="fake://n5")]
+    cluster.autopilot = replace(cluster.autopilot, policy=goal and AutopilotPolicy(goal), applicants=applicants)
+    warnings = raftkit.json("health", code=status)["data"]["warnings"]
+    assert warnings == ["the cluster has 3 voters, and refuses n4: no"] * warns
+
+
+def test_a_release_without_autopilot_is_healthy_in_silence(raftkit, cluster):
+    cluster.refusals["autopilot_status"] = LevelTooLow("a node runs an older raftkit")
+    done = raftkit("health")
+    assert (done.exit_code, done.stderr) == (0, "")
