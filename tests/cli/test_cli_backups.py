@@ -1,16 +1,27 @@
 """``raftkit snapshot save``: a backup is current or fails, and a folder keeps the newest ones."""
 
+import asyncio
 import errno
+import itertools
 import os
+import time
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
-from raftkit_cli.remote import backups
+from raftkit_cli.remote import backups, snapshot_source
+from raftkit_core.errors import NetworkError, Unreachable
+from raftkit_core.types.divergence import Divergence
+from raftkit_core.types.soundness import Vitals
 
 
 @pytest.fixture
-def served(raftkit, keeper):
+def served(raftkit, keeper, monkeypatch):
+    monkeypatch.setattr(backups, "COMPARISON_SECONDS", 0)
+    monkeypatch.setattr(backups, "CATCH_UP_SECONDS", 0.1)
+    for module in (backups, snapshot_source):
+        monkeypatch.setattr(module, "POLL_SECONDS", 0.005)
     keeper.make("n1", snapshot=Path("state.snapshot"))
     raftkit.cluster.serve_snapshot(Path("state.snapshot"))
     Path("backups").mkdir()
@@ -21,15 +32,150 @@ def names():
     return sorted(path.name for path in Path("backups").iterdir())
 
 
-def test_a_backup_is_not_taken_from_a_partitioned_node(raftkit, served):
-    assert raftkit.json("snapshot", "save", "a")["data"]["node"] == "n1"
-    served.cut_off.add("n1")
-    assert raftkit.json("snapshot", "save", "b")["data"]["node"] == "n2"
+def report(cluster, nodes, **fields):
+    """Make ``nodes`` report ``fields`` in their status."""
+    plain = cluster.status
+    cluster.status = lambda node: replace(plain(node), **fields) if node in nodes.split() else plain(node)
+
+
+def alarm(cluster, nodes, *, is_minority):
+    report(cluster, "n1 n2 n3", diverged=[Divergence(node, "outcomes", 1, 2, is_minority) for node in nodes.split()])
+
+
+@pytest.fixture
+def client_class(fake_client):
+    return type(fake_client)
+
+
+def save(raftkit, words="", **keywords):
+    return raftkit.json("--timeout", "100ms", "snapshot", "save", "backups", *words.split(), **keywords)
+
+
+@pytest.mark.parametrize("vitals", [Vitals(is_reachable=False), Vitals(is_stalled=True), Vitals(is_behind=True)])
+def test_a_sound_node_is_preferred_to_the_one_that_answered(raftkit, served, vitals):
+    assert save(raftkit)["data"]["node"] == "n1"
+    report(served, "n1", vitals=vitals)
+    assert save(raftkit)["data"]["node"] == "n2"
+    report(served, "n2 n3", vitals=vitals)
+    assert save(raftkit)["data"]["node"] == "n1"  # none is sound, but it has every write
+
+
+@pytest.mark.parametrize("fields", [{"applied": 0}, {"snapshot": None}])
+def test_another_node_is_asked_if_one_that_seems_sound_is_stuck(raftkit, served, fields, monkeypatch):
+    monkeypatch.setattr(backups, "PATIENCE_SECONDS", 0.2)
+    report(served, "n1", **fields)
+    assert save(raftkit)["data"]["node"] == "n2"
+
+
+def test_another_node_is_asked_if_a_download_breaks_off(raftkit, served, client_class, monkeypatch):
+    async def read_snapshot(self, address):
+        yield served.snapshot_bytes[:9]
+        yield served.snapshot_bytes[9:20]
+        if address == "fake://n1":
+            raise NetworkError("it broke off")
+        yield served.snapshot_bytes[20:]
+
+    monkeypatch.setattr(client_class, "read_snapshot", read_snapshot)
+    done = raftkit("snapshot", "save", "backups")
+    assert (done.exit_code, done.stderr) == (0, "Warning: n1 gave no backup: it broke off\n")
+    assert [Path("backups", name).read_bytes() for name in names()] == [served.snapshot_bytes]
+    piped = raftkit("snapshot", "save", "-")  # a second snapshot must not follow a part of the first
+    assert (piped.exit_code, piped.stdout_bytes) == (4, served.snapshot_bytes[:9])
+
+
+@pytest.mark.parametrize("behind", [["n1"], ["n2"], ["n3", "n2", "n1"]])
+def test_a_tunnel_or_a_load_balancer_is_enough(raftkit, served, client_class, monkeypatch, behind):
+    turns = itertools.cycle(behind)
+
+    async def status_of(self, address="fake://tunnel", *, digest=False):
+        if address != "fake://tunnel":
+            raise Unreachable(f"{address}: the name is not known")
+        return served.status(next(turns))
+
+    monkeypatch.setattr(client_class, "status", status_of)
+    monkeypatch.setattr(client_class, "status_of", status_of)
+    assert save(raftkit, endpoint="fake://tunnel")["data"]["node"] in behind
+    assert {address for call, address in served.calls if call.endswith("_snapshot")} == {"fake://tunnel"}
+    assert raftkit.json("snapshot", "create", endpoint="fake://tunnel")["data"]["node"] in behind
+
+
+def test_standard_output_gets_the_snapshot_alone_and_no_valid_one_after_a_failure(raftkit, served):
+    done = raftkit("snapshot", "save", "-")
+    assert (done.exit_code, done.stdout_bytes) == (0, served.snapshot_bytes)
+    assert "sha256" in done.stderr
+    served.index += 5
+    failed = raftkit("--timeout", "100ms", "snapshot", "save", "-")
+    assert (failed.exit_code, failed.stdout_bytes) == (5, b"")
+
+
+def test_a_state_that_a_majority_found_wrong_is_saved_only_for_inspection(raftkit, served):
+    alarm(served, "n1", is_minority=True)
+    assert save(raftkit)["data"]["node"] == save(raftkit, "--stale")["data"]["node"] == "n2"
+    assert save(raftkit, "--node n1", code=5)["error"]["code"] == "DIVERGED"
+    assert save(raftkit, "--node n1 --stale")["data"]["file"].endswith("-diverged.snapshot")
+    before = names()
+    served.down |= {"n2", "n3"}
+    save(raftkit, "--keep 1", code=4)
+    assert names() == before
+
+
+@pytest.mark.parametrize(("words", "node"), [("", "n1"), ("--node n2", "n2")])
+def test_a_state_on_which_no_majority_agrees_is_saved_but_displaces_nothing(raftkit, served, words, node):
+    sound = Path(save(raftkit)["data"]["file"])
+    alarm(served, "n1 n2 n3", is_minority=False)
+    data = save(raftkit, f"--keep 1 --metrics-file backup.prom {words}")["data"]
+    assert (data["node"], data["diverged"], data["deleted"]) == (node, True, [])
+    assert not Path("backup.prom").exists()
+    del served.status
+    assert save(raftkit, "--keep 2")["data"]["deleted"] == []
+    assert sound.exists()
+
+
+def test_an_alarm_that_follows_the_download_is_heeded(raftkit, served, client_class, monkeypatch):
+    async def read_snapshot(self, address):
+        asyncio.get_running_loop().call_later(0.01, lambda: alarm(served, "n1", is_minority=True))
+        yield served.snapshot_bytes
+
+    monkeypatch.setattr(backups, "COMPARISON_SECONDS", 0.05)
+    monkeypatch.setattr(client_class, "read_snapshot", read_snapshot)
+    assert save(raftkit, "--keep 1")["data"]["node"] == "n2"
+    assert len(names()) == 1
+
+
+def test_the_snapshot_of_another_node_is_refused_while_the_states_differ(raftkit, served):
+    report(served, "n1", snapshot_id="another")
+    save(raftkit, "--node n1")
+    alarm(served, "n3", is_minority=True)
+    assert save(raftkit, "--node n1", code=5)["error"]["code"] == "CHECK_FAILED"
+
+
+def test_a_slow_backup_gives_cron_nothing_to_mail(raftkit, served, monkeypatch):
+    monkeypatch.setattr("raftkit_cli.node.offline.TELL_EVERY_S", 0)
+    done = raftkit("snapshot", "save", "backups", "--keep", "1")
+    assert (done.exit_code, done.stderr) == (0, "")
+
+
+def test_a_damaged_backup_does_not_displace_an_intact_one(raftkit, served):
+    intact, damaged = (Path(save(raftkit)["data"]["file"]) for _ in range(2))
+    damaged.write_bytes(served.snapshot_bytes[:40] + b"?" + served.snapshot_bytes[41:])
+    done = raftkit("snapshot", "save", "backups", "--keep", "2")
+    assert damaged.name in done.stderr
+    assert len(names()) == 3
+    assert save(raftkit, "--keep 2")["data"]["deleted"] == [str(intact), str(damaged)]
+
+
+def test_keep_removes_what_killed_runs_left_even_if_it_fails_but_spares_a_running_one(raftkit, served):
+    killed, running = (f".raftkit-{'0' * 32}-20200101T000000Z-abcdef.snapshot.{pid}.tmp" for pid in (7, 8))
+    for name, age in ((killed, 4000), (running, 3000), (".notes.7.tmp", 4000)):
+        Path("backups", name).touch()
+        os.utime(Path("backups", name), (time.time() - age,) * 2)
+    served.leader = None
+    save(raftkit, "--keep 1", code=4)
+    assert names() == [".notes.7.tmp", running]
 
 
 @pytest.mark.parametrize("fault", ["no leader", "a leader without quorum", "a named node that lags"])
-def test_nothing_is_saved_that_may_lack_writes_unless_stale_is_given(raftkit, served, fault, monkeypatch):
-    monkeypatch.setattr(backups, "CATCH_UP_SECONDS", 0.1)
+def test_nothing_is_saved_that_may_lack_writes_unless_stale_is_given(raftkit, served, fault):
     words = ["--timeout", "300ms", "snapshot", "save", "backups"]
     if fault == "no leader":
         served.leader = None
@@ -72,14 +218,14 @@ def test_a_failed_backup_deletes_nothing_and_records_no_success(raftkit, served)
     assert 'raftkit_backup_last_success_timestamp_seconds{cluster="demo"} ' in recorded.read_text()
     recorded.unlink()
     served.snapshot_bytes = served.snapshot_bytes[:-3]
-    raftkit.json(*words, code=10)
+    raftkit.json("--timeout", "100ms", *words, code=10)
     assert names() == before
     assert not recorded.exists()
 
 
 def test_an_older_snapshot_than_the_one_that_was_asked_for_is_not_saved(raftkit, served):
     served.index += 5
-    assert raftkit.json("snapshot", "save", "backups", code=5)["error"]["code"] == "CHECK_FAILED"
+    assert save(raftkit, code=5)["error"]["code"] == "CHECK_FAILED"
     assert names() == []
 
 
@@ -95,7 +241,8 @@ def test_a_stale_backup_never_displaces_a_complete_one(raftkit, served):
     [
         ("typo --keep 2", "needs a folder"),
         ("typo/", "no folder typo/"),
-        ("-", "standard output"),
+        ("-", "no room for --json"),
+        ("- --keep 2", "needs a folder"),
         ("backups --stale --keep 1", "cannot be combined"),
         ("backups --metrics-file state.snapshot", "must end in .prom"),
         ("backups --metrics-file typo/backup.prom", "folder must exist"),

@@ -293,7 +293,9 @@ def test_an_incomplete_download_is_not_saved(raftkit: Any, keeper: Any) -> None:
     keeper.make("n1", snapshot=Path("state.snapshot"))
     raftkit.cluster.serve_snapshot(Path("state.snapshot"))
     raftkit.cluster.snapshot_bytes = raftkit.cluster.snapshot_bytes[:-3]
-    assert raftkit.json("snapshot", "save", "mine.snapshot", code=10)["error"]["code"] == "STORAGE_CORRUPT"
+    assert (
+        raftkit.json("snapshot", "save", "mine.snapshot", "--node", "n1", code=10)["error"]["code"] == "STORAGE_CORRUPT"
+    )
     assert not Path("mine.snapshot").exists()
 
 

@@ -1,202 +1,269 @@
-"""Saves snapshots of a running cluster: chooses a node that is up to date, and keeps a folder of backups."""
+"""Takes a backup of a running cluster: asks its nodes for a snapshot, the sound ones first, until one gives it.
+
+It needs only the nodes' statuses, so it works with every release.
+"""
 
 from __future__ import annotations
 
 import asyncio
-import re
-import secrets
-import time
-from calendar import timegm
-from collections.abc import Callable
-from contextlib import suppress
-from pathlib import Path
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterable, Sequence
+from contextlib import aclosing, suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, TypeVar
 
 from raftkit_cli.invocation.failures import CliError
-from raftkit_cli.remote.cluster_status import find_leader
+from raftkit_cli.remote.cluster_status import PER_NODE_S, collect_status
+from raftkit_cli.remote.snapshot_source import POLL_SECONDS, Source
 from raftkit_core.admin.client import ClusterClient
-from raftkit_core.admin.health import CONTACT_MS
+from raftkit_core.admin.health import ClusterStatus
 from raftkit_core.admin.status import NodeStatus
-from raftkit_core.errors import RaftError, Unreachable
-from raftkit_core.offline.archive import NewFile, translated
-from raftkit_core.offline.seed import SavedSnapshot, inspect
-from raftkit_core.offline.store import Progress
+from raftkit_core.errors import AccessDenied, RaftError, StorageError, Unreachable
+from raftkit_core.offline.seed import SavedSnapshot, SnapshotCheck
+from raftkit_core.types.divergence import Divergence
 from raftkit_core.types.log_id import index_of
-from raftkit_core.util.durable_files import sync_folder
 
-POLL_SECONDS = 0.1
 CATCH_UP_SECONDS = 5.0
 """Seconds to wait for a node to apply the leader's last entry, before the leader is looked up again. A new leader may
 have overwritten that entry."""
-_TIME = "%Y%m%dT%H%M%SZ"
+PATIENCE_SECONDS = 60.0
+"""If a node has not written its snapshot after this time, the next node is asked as well."""
+COMPARISON_SECONDS = 2.5
+"""Time in which the leader compares what the members have applied, and raises the alarm if it differs."""
 STALE_HINT = "to save what one node has, which may lack acknowledged writes: raftkit snapshot save --stale"
 
+T = TypeVar("T")
 
-class Source:
-    """The node that a snapshot is taken from. If ``address`` is None, requests go to the client's own endpoints."""
 
-    def __init__(self, client: ClusterClient, status: NodeStatus, address: str | None) -> None:
-        self._client = client
-        self.status = status
-        self.address = address
+@dataclass(frozen=True)
+class Taken:
+    """A verified snapshot and its node. ``alarm`` is set if the node's state is in doubt."""
 
-    @classmethod
-    async def named(cls, client: ClusterClient, known: NodeStatus, node: str | None) -> Source:
-        """Return the member ``node`` as the node to take a snapshot from. Its address is looked up in ``known``, the
-        status of any node of the cluster.
+    node: NodeStatus
+    saved: SavedSnapshot
+    alarm: Divergence | None
 
-        If ``node`` is None, the source is the node that reported ``known``.
+
+@dataclass(kw_only=True)
+class Backup:
+    """One run of ``snapshot save``. ``endpoints`` are the addresses that the user gave, and ``node`` the member that
+    the user chose. If the backup ``displaces`` older ones, it first waits for the next comparison of the states."""
+
+    client: ClusterClient
+    endpoints: Sequence[str]
+    node: str | None
+    is_stale: bool
+    displaces: bool
+    wait_s: float
+    timeout_s: float
+    warn: Callable[[str], None]
+    is_final: bool = False
+    """Set this once bytes have gone where they cannot be taken back. No other node is then tried."""
+
+    async def take(self, store: Callable[[Source], Awaitable[T]]) -> T:
+        """Call ``store`` with each node that has a fitting snapshot, until it succeeds. It must use :meth:`download`.
+
+        Raises: the error of the first node, if all fail.
         """
-        member = next((each for each in known.members if each.id == (node or known.id)), None)
-        if member is None and node not in (None, known.id):
-            raise CliError("UNKNOWN_NODE", f"{node} is not a member", hint="raftkit member list")
-        source = cls(client, known, None if member is None else member.node.client_address)
-        if node not in (None, known.id):
+        cluster = await (self._look() if self.is_stale else self._look_until_led())
+        candidates, deadline = self._candidates(cluster), _now() + self.wait_s
+        errors: dict[str, RaftError | CliError] = {}
+
+        async def prepare(node: str) -> Source | None:
             try:
-                source.status = await client.status_of(source.address or "")
-            except Unreachable as error:
-                error.hint = f"start {node}, or leave out --node"
-                raise
+                return await self._prepare(cluster, node, deadline)
+            except (RaftError, CliError) as error:
+                errors[node] = error
+                return None
+
+        patience = min(PATIENCE_SECONDS, self.wait_s / (len(candidates) + 1))
+        async with aclosing(_staggered([partial(prepare, node) for node in candidates], patience)) as sources:
+            async for source in sources:
+                try:
+                    result = await store(source)
+                except (RaftError, CliError) as error:
+                    if self.is_final or (isinstance(error, StorageError) and error.subject == "file"):
+                        raise
+                    errors[source.status.id] = error
+                else:
+                    self._report(errors)
+                    return result
+        first = errors.pop(candidates[0])
+        self._report({} if isinstance(first, AccessDenied) else errors)
+        raise first
+
+    async def download(self, source: Source, write: Callable[[bytes], None]) -> Taken:
+        """Pass the snapshot of ``source`` to ``write``. Its last chunk is held back until all checks have passed, so
+        that a failure never leaves a valid file."""
+        check, held, began = SnapshotCheck(), b"", _now()
+        async with aclosing(self.client.read_snapshot(source.address)) as chunks:
+            async for chunk in chunks:
+                check.feed(chunk)
+                if held:
+                    write(held)
+                held = chunk
+        saved, status = check.finish(), source.status
+        if self.displaces and len(status.members) > 1:
+            await asyncio.sleep(began + COMPARISON_SECONDS - _now())
+        cluster = ClusterStatus(status, {status.id: status}, {})
+        with suppress(RaftError):  # the backup is all the more valuable if the cluster has just failed
+            cluster = await self._look()
+        alarm = self._alarm_about(cluster, status)
+        # A load balancer may have passed the download to another node, which matters if the states differ.
+        is_foreign = bool(cluster.diverged) and status.snapshot_id not in (None, saved.meta.snapshot_id)
+        is_older = index_of(saved.meta.last_log_id) < (status.snapshot or 0)
+        if is_foreign or is_older or saved.header.cluster_id != status.cluster_id:
+            message = f"the snapshot that arrived is not the one that {status.id} has written"
+            raise CliError("CHECK_FAILED", message, hint="give every node a client address of its own")
+        write(held)
+        return Taken(status, saved, alarm)
+
+    def _report(self, errors: dict[str, RaftError | CliError]) -> None:
+        for node, error in errors.items():
+            self.warn(f"{node} gave no backup: {error.message}")
+
+    def _candidates(self, cluster: ClusterStatus) -> list[str]:
+        """The nodes to ask, best first. Of equal nodes, the one that answered is preferred, and then the leader."""
+        if self.node is not None:
+            return [self.node]
+        nodes = [member.id for member in cluster.members]
+        if self.is_stale and cluster.asked.id not in nodes:
+            nodes.append(cluster.asked.id)
+        disputed = {alarm.node for alarm in cluster.diverged}
+        return sorted(
+            nodes,
+            key=lambda node: (
+                _is_wrong(cluster, node),  # last, and only to be refused
+                bool(cluster.flaws(node)) and not self.is_stale,
+                node in disputed,
+                node != cluster.asked.id,
+                node != cluster.leader,
+            ),
+        )
+
+    def _alarm_about(self, cluster: ClusterStatus, status: NodeStatus) -> Divergence | None:
+        """Return the alarm about the node of ``status``, if there is one. Raises: CliError if a majority has found its
+        state wrong, unless the user insists on that state."""
+        node = status.id
+        cluster.answers[node] = cluster.answers.get(node) or status
+        alarm = next((each for each in cluster.diverged if each.node == node), None)
+        if _is_wrong(cluster, node) and not (self.is_stale and self.node == node):
+            hint = f"reach another node; to inspect this state: raftkit snapshot save FILE --stale --node {node}"
+            raise CliError("DIVERGED", str(alarm), hint=hint)
+        return alarm
+
+    async def _prepare(self, cluster: ClusterStatus, node: str, deadline: float) -> Source:
+        source = await locate(self.client, cluster, node, self.endpoints, self.timeout_s)
+        self._alarm_about(cluster, source.status)
+        if not self.is_stale:
+            await self._catch_up(source, cluster.leader_status)
+        await source.build_snapshot(max(0.0, deadline - _now()))
         return source
 
-    async def refresh(self) -> None:
-        await asyncio.sleep(POLL_SECONDS)
-        client = self._client
-        self.status = await (client.status() if self.address is None else client.status_of(self.address))
-
-    async def build_snapshot(self, wait_s: float) -> None:
-        """Wait until the node has a snapshot of everything that it has applied, and trigger one if necessary."""
-        goal, now = self.status.applied, asyncio.get_running_loop().time
-        if goal is None:
-            raise CliError("NOT_FOUND", f"{self.status.id} has applied nothing yet", hint="raftkit status")
-        deadline, is_asked = now() + wait_s, False
-        while self.status.snapshot is None or self.status.snapshot < goal:
-            space = self.status.space
-            if space.needed_bytes and space.free_bytes is not None and space.free_bytes < (space.state_bytes or 0):
-                raise CliError("NO_SPACE", f"{self.status.id} {space.describe_disk()}", hint="name another: --node ID")
-            if now() >= deadline:
-                message = f"{self.status.id} wrote no snapshot within {wait_s:g} s"
-                raise CliError("TIMEOUT", message, hint="raftkit status")
-            if not is_asked:
-                await self._client.trigger_snapshot(self.address)
-                is_asked = True
-            await self.refresh()
-
-    async def download(self, file: Path, progress: Callable[[Progress], None]) -> SavedSnapshot:
-        """Download the node's snapshot. It gets the name ``file`` only after it has been read back and verified."""
-        with NewFile(file) as new:
-            async for chunk in self._client.read_snapshot(self.address):
-                new.write(chunk)
-                progress(Progress("snapshot bytes", new.size_bytes, self.status.snapshot_size_bytes))
-            saved = inspect(new.written())
-            is_older = index_of(saved.meta.last_log_id) < (self.status.snapshot or 0)
-            if is_older or saved.header.cluster_id != self.status.cluster_id:
-                message = f"the snapshot that arrived is not the one that {self.status.id} has written"
-                raise CliError("CHECK_FAILED", message, hint="give every node a client address of its own")
-            new.finish()
-        return saved
-
-
-async def up_to_date_source(client: ClusterClient, node: str | None, timeout_s: float) -> Source:
-    """Return a node that has applied every write acknowledged before this call. If ``node`` is given, wait for it.
-
-    First it waits for a leader that has heard from a quorum since this call began: such a leader has all those writes
-    in its log. Then it waits until the node has applied that log. It uses only node statuses, so it works with every
-    release.
-    """
-    now = asyncio.get_running_loop().time
-    began, problem = now(), "no leader answers"
-    while now() < began + timeout_s:
-        asked_at = now()
-        first, leader = await find_leader(client)
-        leader = leader or await _leader_through_peers(client, first)
-        acked_ms = None if leader is None else leader.millis_since_quorum_ack
-        if leader is not None and acked_ms is not None and 2 * (acked_ms + 1) / 1000 < asked_at - began:
-            source = await Source.named(client, leader, node or _preferred(first, leader))
+    async def _catch_up(self, source: Source, leader: NodeStatus | None) -> None:
+        """Wait until the node has applied the log of ``leader``, which has every acknowledged write."""
+        deadline = _now() + self.timeout_s
+        while leader is not None and leader.cluster_id == source.status.cluster_id:
             with suppress(TimeoutError):
                 async with asyncio.timeout(CATCH_UP_SECONDS):
-                    while not _has_applied(source.status, leader):
+                    while (source.status.applied or 0) < (leader.last_log_index or 0):
                         await source.refresh()
-                    return source
-            problem = f"{source.status.id} has not caught up with the leader {leader.id}"
-        elif leader is not None:
-            problem = f"the leader {leader.id} reaches no quorum"
-        await asyncio.sleep(POLL_SECONDS)
-    raise CliError("NO_QUORUM", f"nothing was saved, because it might be outdated: {problem}", hint=STALE_HINT)
+                    return
+            leader = (await self._look_until_led()).leader_status if _now() < deadline else None
+        raise _outdated(f"{source.status.id} has not caught up with the leader")
 
+    async def _look_until_led(self) -> ClusterStatus:
+        """Wait for a leader that has heard from a quorum since this call began. Such a leader has every write that was
+        acknowledged before in its log."""
+        began = _now()
+        while True:
+            elapsed = _now() - began
+            cluster = await self._look()
+            leader = cluster.leader_status
+            acked_ms = None if leader is None else leader.millis_since_quorum_ack
+            if acked_ms is not None and 2 * (acked_ms + 1) / 1000 < elapsed:
+                return cluster
+            if elapsed >= self.timeout_s:
+                raise _outdated("no leader answers" if leader is None else f"the leader {leader.id} reaches no quorum")
+            await asyncio.sleep(POLL_SECONDS)
 
-async def _leader_through_peers(client: ClusterClient, first: NodeStatus) -> NodeStatus | None:
-    """Get the leader's status by way of another node, for a leader that cannot be reached from this host."""
-    if first.leader is not None:
+    async def _look(self) -> ClusterStatus:
+        """Collect the members' statuses by way of one node, since the others may be out of this host's reach. If that
+        node finds no leader with a quorum, ask them directly too."""
+        first = await self.client.status()
+        answers: dict[str, NodeStatus | None] = {first.id: first}
         with suppress(RaftError):
-            statuses = [report.status for report in await client.survey()]
-            return next((each for each in statuses if each is not None and each.role == "leader"), None)
-    return None
+            statuses = [report.status for report in await self.client.survey()]
+            answers |= {each.id: each for each in statuses if each and each.cluster_id == first.cluster_id}
+        cluster = ClusterStatus(first, answers, {})
+        if not cluster.leads_a_quorum:
+            direct = await collect_status(self.client, per_node_s=PER_NODE_S, endpoints=self.endpoints)
+            answers |= {each.id: each for each in direct.reachable if each.cluster_id == first.cluster_id}
+        return cluster
 
 
-def _preferred(first: NodeStatus, leader: NodeStatus) -> str:
-    """Return the id of the node to back up. A follower is preferred, to take load off the leader.
+async def locate(
+    client: ClusterClient, cluster: ClusterStatus, node: str, endpoints: Sequence[str], timeout_s: float
+) -> Source:
+    """Find ``node`` at its advertised address or at one of ``endpoints``, such as the end of a tunnel.
 
-    ``first``, the node that responded first, is chosen if it is a healthy follower in recent contact with the leader.
-    Otherwise the leader is chosen.
+    Raises: CliError if it is no member; the error of its advertised address if it is at none of them.
     """
-    peer = (leader.replication or {}).get(first.id)
-    is_close = peer is not None and peer.last_contact_ms is not None and peer.last_contact_ms <= CONTACT_MS
-    is_sound = not (first.fatal or first.needs_rejoin or any(each.node == first.id for each in leader.diverged))
-    return first.id if is_close and is_sound and first.leader == leader.id else leader.id
+    advertised = [member.node.client_address for member in cluster.members if member.id == node]
+    if not advertised and node != cluster.asked.id:
+        raise CliError("UNKNOWN_NODE", f"{node} is not a member", hint="raftkit member list")
+    errors: dict[str, RaftError] = {}
+
+    async def ask(address: str) -> Source | None:
+        try:
+            async with asyncio.timeout(timeout_s):
+                return await Source.at(client, address, node, cluster.asked.cluster_id)
+        except TimeoutError:
+            errors[address] = Unreachable(f"{node} does not answer at {address}", outcome="not_applied")
+        except RaftError as error:
+            errors[address] = error
+        return None
+
+    addresses = list(dict.fromkeys([*advertised, *endpoints]))
+    async with aclosing(_staggered([partial(ask, address) for address in addresses], POLL_SECONDS)) as sources:
+        async for source in sources:
+            return source
+    if isinstance(failure := errors[addresses[0]], Unreachable) and "--cacert" not in (failure.hint or ""):
+        message, hint = f"{node} is out of reach: {failure.message}", f"start {node}, or give its address: -e URL"
+        raise Unreachable(message, hint=hint, outcome="not_applied")
+    raise failure
 
 
-def _has_applied(status: NodeStatus, leader: NodeStatus) -> bool:
-    return status.cluster_id == leader.cluster_id and (status.applied or 0) >= (leader.last_log_index or 0)
+async def _staggered(
+    jobs: Iterable[Callable[[], Coroutine[Any, Any, T | None]]], patience_s: float
+) -> AsyncGenerator[T, None]:
+    """Yield the results of ``jobs`` that are not None, as they come. The next job starts when one has ended, or after
+    ``patience_s``. Closing the generator cancels those that still run."""
+    waiting = list(jobs)
+    running: set[asyncio.Task[T | None]] = set()
+    try:
+        while waiting or running:
+            if waiting:
+                running.add(asyncio.create_task(waiting.pop(0)()))
+            timeout = patience_s if waiting else None
+            done, _ = await asyncio.wait(running, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
+            for task in done:
+                running.remove(task)
+                if (result := task.result()) is not None:
+                    yield result
+    finally:
+        for task in running:
+            task.cancel()
+        await asyncio.gather(*running, return_exceptions=True)
 
 
-class BackupFolder:
-    """A folder that may hold backups of several clusters. Each file name contains the cluster id and a timestamp that
-    increases from one backup to the next."""
-
-    def __init__(self, folder: Path, cluster_id: str) -> None:
-        self._folder = folder
-        self._prefix = f"raftkit-{cluster_id}-"
-
-    def backups(self) -> list[Path]:
-        """The backups of this cluster, oldest first."""
-        name = re.compile(re.escape(self._prefix) + r"\d{8}T\d{6}Z-[0-9a-f]{6}\.snapshot")
-        with translated(self._folder, "read"):
-            return sorted(path for path in self._folder.iterdir() if name.fullmatch(path.name))
-
-    def new_file(self, *, is_stale: bool) -> Path:
-        """Return a file name that sorts after all earlier backups, even if the clock was set back or two backups fall
-        into one second.
-
-        A stale backup (one that may lack acknowledged writes) gets a name that :meth:`backups` ignores, so it never
-        causes a complete backup to be pruned.
-        """
-        seconds = int(time.time())
-        for newest in self.backups()[-1:]:
-            with suppress(ValueError):
-                seconds = max(seconds, timegm(time.strptime(newest.stem.split("-")[-2], _TIME)) + 1)
-        suffix = secrets.token_hex(3) + ("-stale" if is_stale else "")
-        return self._folder / f"{self._prefix}{time.strftime(_TIME, time.gmtime(seconds))}-{suffix}.snapshot"
-
-    def prune(self, keep: int) -> list[Path]:
-        """Delete all but the newest ``keep`` backups; return the deleted ones."""
-        old = self.backups()[:-keep]
-        with translated(self._folder, "write"):
-            for path in old:
-                path.unlink(missing_ok=True)
-            sync_folder(self._folder)
-        return old
+def _is_wrong(cluster: ClusterStatus, node: str) -> bool:
+    return any(flaw.kind == "diverged" for flaw in cluster.flaws(node))
 
 
-def record_success(file: Path, cluster: str, saved: SavedSnapshot) -> None:
-    """Write the time and size of a successful backup to ``file``, as metrics for the text file collector of Prometheus'
-    node exporter."""
-    label = cluster.replace("\\", "\\\\").replace('"', '\\"')
-    metrics = {"last_success_timestamp_seconds": int(time.time()), "bytes": saved.meta.size_bytes}
-    text = "".join(
-        f'# TYPE raftkit_backup_{name} gauge\nraftkit_backup_{name}{{cluster="{label}"}} {value}\n'
-        for name, value in metrics.items()
-    )
-    scratch = file.with_name(f".{file.name}.tmp")
-    with translated(file, "write"):
-        scratch.write_text(text, encoding="utf-8")
-        scratch.replace(file)
+def _outdated(problem: str) -> CliError:
+    return CliError("NO_QUORUM", f"nothing was saved, because it might be outdated: {problem}", hint=STALE_HINT)
+
+
+def _now() -> float:
+    return asyncio.get_running_loop().time()

@@ -5,14 +5,17 @@ from __future__ import annotations
 import os
 import secrets
 import shlex
+import sys
+from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from raftkit_cli.completion import members
+from raftkit_cli.invocation.endpoints import advertised, resolve
 from raftkit_cli.invocation.options import Duration, Invocation, SubcommandGroup, pass_invocation, split_client
-from raftkit_cli.invocation.output import human_bytes
+from raftkit_cli.invocation.output import human_bytes, is_terminal
 from raftkit_cli.node.offline import (
     Meter,
     check_free,
@@ -28,13 +31,13 @@ from raftkit_core.defaults import DEFAULT_STORAGE
 
 if TYPE_CHECKING:
     from raftkit_cli.node.settings import NodeSettings
+    from raftkit_cli.remote.backups import Taken
     from raftkit_core.admin.client import ClusterClient
     from raftkit_core.admin.status import NodeStatus
     from raftkit_core.offline.seed import SavedSnapshot
 
-_node = click.option(
-    "--node", metavar="ID", shell_complete=members, help="Of which member. [default: the one that answers]"
-)
+LOOKS_S = 10.0
+"""Seconds beyond ``--wait`` for the statuses that a backup collects before and after its download."""
 
 
 @click.group(cls=SubcommandGroup, name="snapshot", no_args_is_help=True)
@@ -43,15 +46,18 @@ def snapshot() -> None:
 
 
 @snapshot.command("create")
-@_node
+@click.option("--node", metavar="ID", shell_complete=members, help="Of which member. [default: the one that answers]")
 @click.option("--wait", type=Duration(), default="60s", show_default=True, help="How long it may take.")
 @pass_invocation
 def create(invocation: Invocation, node: str | None, wait: float) -> None:
     """Let a node write a snapshot of what it has applied."""
-    from raftkit_cli.remote.backups import Source
+    from raftkit_cli.remote.backups import locate
+    from raftkit_core.admin.health import ClusterStatus
 
     async def work(client: ClusterClient) -> NodeStatus:
-        source = await Source.named(client, await client.status(), node)
+        first = await client.status()
+        cluster = ClusterStatus(first, {first.id: first}, {})
+        source = await locate(client, cluster, node or first.id, resolve(invocation).endpoints, invocation.timeout_s)
         await source.build_snapshot(wait)
         return source.status
 
@@ -66,16 +72,16 @@ def create(invocation: Invocation, node: str | None, wait: float) -> None:
     )
 
 
-def _file_or_folder(context: click.Context, parameter: click.Parameter, text: str) -> Path:
+def _file_or_folder(context: click.Context, parameter: click.Parameter, text: str) -> Path | None:
     if text == "-":
-        raise click.BadParameter("a backup is checked before it gets its name, so it cannot go to standard output")
+        return None
     if text.endswith(("/", os.sep)) and not Path(text).is_dir():
         raise click.BadParameter(f"there is no folder {text}")
     return Path(text)
 
 
 @snapshot.command("save")
-@click.argument("file", metavar="FILE|FOLDER", type=click.Path(), callback=_file_or_folder)
+@click.argument("file", metavar="FILE|FOLDER|-", type=click.Path(), callback=_file_or_folder)
 @click.option("--keep", type=click.IntRange(min=1), metavar="N", help="Keep only this many backups in FOLDER.")
 @click.option("--stale", is_flag=True, help="Save what one node has, also without a quorum. It may lack writes.")
 @click.option(
@@ -83,64 +89,92 @@ def _file_or_folder(context: click.Context, parameter: click.Parameter, text: st
     type=click.Path(path_type=Path, dir_okay=False),
     help="Record the time of the last success there, for Prometheus.",
 )
-@_node
+@click.option("--node", metavar="ID", shell_complete=members, help="Of which member. [default: any sound one]")
 @click.option("--wait", type=Duration(), default="10m", show_default=True, help="How long it may take.")
 @pass_invocation
 def save(
     invocation: Invocation,
-    file: Path,
+    file: Path | None,
     keep: int | None,
     stale: bool,
     metrics_file: Path | None,
     node: str | None,
     wait: float,
 ) -> None:
-    """Save the running cluster to a new FILE, or to a new file in FOLDER.
+    """Save the running cluster to a new FILE, to a new file in FOLDER, or with - to standard output.
 
-    The backup has every write that was acknowledged before the command began, or the command fails. The file gets its
-    final name only after every byte was checked. Only then does --keep delete older backups of the same cluster.
+    The backup has every write that was acknowledged before the command began, or the command fails. It comes from any
+    sound node that can give it. The file gets its final name only after every byte was checked. Only then does --keep
+    delete older backups of the same cluster, and never for a state that is in doubt.
 
     \b
     raftkit snapshot save state.snapshot
     raftkit snapshot save /backup --keep 24
+    raftkit snapshot save - | gzip > state.snapshot.gz
     """
-    from raftkit_cli.remote.backups import BackupFolder, Source, record_success, up_to_date_source
+    from raftkit_cli.remote.backup_files import BackupFolder, record_success, store_backup
+    from raftkit_cli.remote.backups import Backup
+    from raftkit_core.offline.store import no_progress
 
+    out = invocation.out
     if stale and (keep is not None or metrics_file is not None):
         raise click.UsageError(
             "a --stale backup may lack writes, so it cannot be combined with --keep or --metrics-file"
         )
     if metrics_file is not None and (metrics_file.suffix != ".prom" or not metrics_file.parent.is_dir()):
         raise click.UsageError("--metrics-file must end in .prom, and its folder must exist")
-    is_folder = file.is_dir()
-    if not is_folder:
-        if keep is not None:
-            raise click.UsageError(f"--keep needs a folder that exists, and {file} is none")
+    folder = BackupFolder(file) if file is not None and file.is_dir() else None
+    if folder is None and keep is not None:
+        raise click.UsageError(f"--keep needs a folder that exists, and {file or '-'} is none")
+    if file is None and (out.as_json or is_terminal(sys.stdout)):
+        raise click.UsageError(
+            "a backup on standard output needs a pipe or a file there, and leaves no room for --json"
+        )
+    if file is not None and folder is None:
         check_free(file)
+    # First, because the leftovers may be what fills the disk.
+    leftovers = folder.remove_leftovers() if folder is not None and keep is not None else []
+    progress = Meter(out) if is_terminal(sys.stderr) else no_progress  # cron mails whatever is on standard error
 
-    async def work(client: ClusterClient) -> tuple[NodeStatus, Path, SavedSnapshot]:
-        if stale:
-            source = await Source.named(client, await client.status(), node)
-        else:
-            source = await up_to_date_source(client, node, invocation.timeout_s)
-        await source.build_snapshot(wait)
-        new = BackupFolder(file, source.status.cluster_id or "").new_file(is_stale=stale) if is_folder else file
-        return source.status, new, await source.download(new, Meter(invocation.out))
+    async def work(client: ClusterClient) -> tuple[Path | None, Taken]:
+        backup = Backup(
+            client=client,
+            endpoints=resolve(invocation).endpoints,
+            node=node,
+            is_stale=stale,
+            displaces=keep is not None,
+            wait_s=wait,
+            timeout_s=invocation.timeout_s,
+            warn=out.warn,
+        )
+        return await backup.take(lambda source: store_backup(backup, source, folder or file, progress))
 
-    status, new, saved = with_client(invocation, work, limit_s=wait + 3 * invocation.timeout_s)
-    deleted = [] if keep is None else BackupFolder(file, status.cluster_id or "").prune(keep)
-    if metrics_file is not None:
-        record_success(metrics_file, status.cluster, saved)
+    new, taken = with_client(invocation, work, limit_s=wait + 3 * invocation.timeout_s + LOOKS_S)
+    deleted: list[Path] = []
+    if taken.alarm is not None:
+        out.warn(f'{taken.alarm}, so this backup is in doubt and replaces no other; see "Divergence" in the manual')
+    else:
+        if folder is not None and keep is not None:
+            deleted = folder.prune(taken.node.cluster_id or "", keep, out.warn)
+        if metrics_file is not None:
+            record_success(metrics_file, taken.node.cluster, taken.saved)
 
     def human() -> None:
-        _show(invocation, new, saved)
-        for path in deleted:
-            invocation.out.line(f"deleted {path}")
+        _show(out.note if new is None else out.line, new or "standard output", taken.saved)
+        for path in (*leftovers, *deleted):
+            out.line(f"deleted {path}")
         if stale:
-            invocation.out.note(f"this is the state of {status.id} alone; it may lack acknowledged writes")
+            out.note(f"this is the state of {taken.node.id} alone; it may lack acknowledged writes")
 
-    data = {"file": str(new), "node": status.id, "stale": stale, "deleted": [str(path) for path in deleted]}
-    invocation.out.result("snapshot.save", data | _saved_fields(saved), human)
+    data = {
+        "file": str(new),
+        "node": taken.node.id,
+        "stale": stale,
+        "diverged": taken.alarm is not None,
+        "deleted": [str(path) for path in deleted],
+        "leftovers": [str(path) for path in leftovers],
+    }
+    out.result("snapshot.save", data | _saved_fields(taken.saved), human)
 
 
 @snapshot.command("inspect")
@@ -152,7 +186,7 @@ def inspect_file(invocation: Invocation, file: Path) -> None:
 
     saved = inspect(file, progress=Meter(invocation.out))
     data = {"file": str(file), **_saved_fields(saved)}
-    invocation.out.result("snapshot.inspect", data, lambda: _show(invocation, file, saved))
+    invocation.out.result("snapshot.inspect", data, lambda: _show(invocation.out.line, file, saved))
 
 
 def _saved_fields(saved: SavedSnapshot) -> dict[str, Any]:
@@ -167,12 +201,11 @@ def _saved_fields(saved: SavedSnapshot) -> dict[str, Any]:
     }
 
 
-def _show(invocation: Invocation, file: Path, saved: SavedSnapshot) -> None:
-    out = invocation.out
-    out.line(f"{file}: {saved.header.machine} up to {saved.meta.last_log_id}, cluster {saved.header.cluster_id}")
-    out.line(f"{human_bytes(saved.meta.size_bytes)}, {human_bytes(saved.machine_bytes)} of them the machine's")
-    out.line(f"members {', '.join(sorted(saved.meta.membership.membership.nodes))}")
-    out.line(f"sha256 {saved.meta.sha256}")
+def _show(line: Callable[[str], None], file: Path | str, saved: SavedSnapshot) -> None:
+    line(f"{file}: {saved.header.machine} up to {saved.meta.last_log_id}, cluster {saved.header.cluster_id}")
+    line(f"{human_bytes(saved.meta.size_bytes)}, {human_bytes(saved.machine_bytes)} of them the machine's")
+    line(f"members {', '.join(sorted(saved.meta.membership.membership.nodes))}")
+    line(f"sha256 {saved.meta.sha256}")
 
 
 @snapshot.command("restore")
@@ -195,8 +228,6 @@ def restore(invocation: Invocation, /, file: Path, network: str | None, **flags:
 
     settings = settings_of(invocation, {**flags, "network": network})
     saved = inspect(file, progress=Meter(invocation.out))
-    from raftkit_cli.invocation.endpoints import advertised
-
     peer, client = split_client(settings.network)
     node = Node(advertised(peer), client)
     data: dict[str, Any] = {

@@ -98,6 +98,7 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     millis_since_leader_contact: int | None = None
     storage: StorageStatus = StorageStatus()
     snapshot_size_bytes: int = 0
+    snapshot_id: str | None = None
     state_machine: str = ""
     levels: dict[str, LevelStatus] = {}
     digest: str | None = None

@@ -35,6 +35,33 @@ class SavedSnapshot(msgspec.Struct, frozen=True, kw_only=True):
     machine_chunks: int
 
 
+class SnapshotCheck:
+    """Verifies the bytes of a snapshot as they arrive. Both methods raise StorageCorrupt."""
+
+    def __init__(self) -> None:
+        self._decoder = SnapshotDecoder()
+        self._digest = hashlib.sha256()
+        self._machine_bytes = self._machine_chunks = 0
+        self.size_bytes = 0
+
+    def feed(self, data: bytes) -> None:
+        for chunk in self._decoder.feed(data):
+            self._machine_bytes += len(chunk)
+            self._machine_chunks += 1
+        self._digest.update(data)
+        self.size_bytes += len(data)
+
+    def finish(self) -> SavedSnapshot:
+        header = self._decoder.finish()
+        return SavedSnapshot(
+            header=header,
+            meta=header.meta(size_bytes=self.size_bytes, sha256=self._digest.hexdigest()),
+            system_bytes=len(self._decoder.system),
+            machine_bytes=self._machine_bytes,
+            machine_chunks=self._machine_chunks,
+        )
+
+
 def pieces(path: Path) -> Iterator[bytes]:
     with translated(path, "read"), path.open("rb") as handle:
         while data := handle.read(PIECE_BYTES):
@@ -44,31 +71,18 @@ def pieces(path: Path) -> Iterator[bytes]:
 def inspect(path: Path, *, progress: ProgressListener = no_progress) -> SavedSnapshot:
     """Read the snapshot file at ``path``, verify its checksums, and return its header and sizes. Raises:
     StorageCorrupt, StorageError."""
-    decoder = SnapshotDecoder()
-    digest = hashlib.sha256()
-    size = machine = chunks = 0
+    check = SnapshotCheck()
     try:
         for data in pieces(path):
-            for chunk in decoder.feed(data):
-                machine += len(chunk)
-                chunks += 1
-            digest.update(data)
-            size += len(data)
-            progress(Progress("snapshot bytes", size, 0))
-        header = decoder.finish()
+            check.feed(data)
+            progress(Progress("snapshot bytes", check.size_bytes, 0))
+        return check.finish()
     except StorageCorrupt as error:
         message, hint = error.message, "save another one: raftkit snapshot save"
         with translated(path, "read"), path.open("rb") as handle:
             if handle.read(len(BACKUP)) == BACKUP:
                 message, hint = "this is a backup of a store, not a snapshot", "raftkit storage restore FILE"
         raise StorageCorrupt(f"{path}: {message}", subject="snapshot", verb="read", hint=hint) from error
-    return SavedSnapshot(
-        header=header,
-        meta=header.meta(size_bytes=size, sha256=digest.hexdigest()),
-        system_bytes=len(decoder.system),
-        machine_bytes=machine,
-        machine_chunks=chunks,
-    )
 
 
 async def seed_cluster(

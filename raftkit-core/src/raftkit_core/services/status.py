@@ -270,6 +270,7 @@ async def node_status(
         millis_since_leader_contact=m.millis_since_leader_contact,
         storage=storage_status,
         snapshot_size_bytes=0 if snapshot is None else snapshot.size_bytes,
+        snapshot_id=None if snapshot is None else snapshot.snapshot_id,
         state_machine=machine.name,
         levels={
             name: LevelStatus(

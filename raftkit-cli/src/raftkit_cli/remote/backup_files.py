@@ -1,0 +1,130 @@
+"""Where backups go: a file, standard output, or a folder that keeps the newest ones. Also records the success."""
+
+from __future__ import annotations
+
+import re
+import secrets
+import sys
+import time
+from calendar import timegm
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+
+from raftkit_cli.remote.backups import Backup, Taken
+from raftkit_cli.remote.snapshot_source import Source
+from raftkit_core.errors import StorageError
+from raftkit_core.offline.archive import NewFile, translated
+from raftkit_core.offline.seed import SavedSnapshot, inspect
+from raftkit_core.offline.store import Progress, ProgressListener
+from raftkit_core.util.durable_files import sync_folder
+
+LEFTOVER_SECONDS = 3600
+"""An unfinished backup that has not grown for this long belongs to no running job."""
+_TIME = "%Y%m%dT%H%M%SZ"
+_STAMP = r"\d{8}T\d{6}Z-[0-9a-f]{6}"
+
+
+class BackupFolder:
+    """A folder that may hold backups of several clusters. Each file name contains the cluster id and a timestamp that
+    increases from one backup to the next."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+
+    def _matching(self, pattern: str) -> list[Path]:
+        with translated(self._folder, "read"):
+            return sorted(path for path in self._folder.iterdir() if re.fullmatch(pattern, path.name))
+
+    def backups(self, cluster_id: str) -> list[Path]:
+        """The backups of one cluster that have no mark, oldest first."""
+        return self._matching(rf"raftkit-{re.escape(cluster_id)}-{_STAMP}\.snapshot")
+
+    def new_file(self, cluster_id: str, mark: str | None) -> Path:
+        """Return a file name that sorts after all earlier backups, even if the clock was set back or two backups fall
+        into one second.
+
+        A doubtful backup has a ``mark``, such as ``stale``. :meth:`backups` ignores it, so it never causes a sound
+        backup to be pruned.
+        """
+        seconds = int(time.time())
+        for newest in self.backups(cluster_id)[-1:]:
+            with suppress(ValueError):
+                seconds = max(seconds, timegm(time.strptime(newest.stem.split("-")[-2], _TIME)) + 1)
+        suffix = secrets.token_hex(3) + (f"-{mark}" if mark else "")
+        return self._folder / f"raftkit-{cluster_id}-{time.strftime(_TIME, time.gmtime(seconds))}-{suffix}.snapshot"
+
+    def prune(self, cluster_id: str, keep: int, warn: Callable[[str], None]) -> list[Path]:
+        """Delete the backups that are older than the newest ``keep`` intact ones, and return them."""
+        old, intact = self.backups(cluster_id), 0
+        if len(old) <= keep:
+            return []
+        while old and intact < keep:
+            try:
+                inspect(old.pop())
+                intact += 1
+            except StorageError as error:
+                warn(f"{error.message}; it does not count as a backup")
+        return self._delete(old)
+
+    def remove_leftovers(self) -> list[Path]:
+        """Delete the unfinished files of killed runs, and return them."""
+        old = []
+        for path in self._matching(rf"\.raftkit-[\w-]+-{_STAMP}(-\w+)?\.snapshot\.\d+\.tmp"):
+            with translated(path, "read"), suppress(FileNotFoundError):
+                if time.time() - path.stat().st_mtime > LEFTOVER_SECONDS:
+                    old.append(path)
+        return self._delete(old)
+
+    def _delete(self, paths: list[Path]) -> list[Path]:
+        with translated(self._folder, "write"):
+            for path in paths:
+                path.unlink(missing_ok=True)
+            sync_folder(self._folder)
+        return paths
+
+
+async def store_backup(
+    backup: Backup, source: Source, place: BackupFolder | Path | None, progress: ProgressListener
+) -> tuple[Path | None, Taken]:
+    """Download the snapshot of ``source`` into a new file, which is returned. Without a ``place``, it goes to standard
+    output."""
+    if place is None:
+
+        def send(chunk: bytes) -> None:
+            backup.is_final = True
+            with translated(Path("standard output"), "write"):
+                sys.stdout.buffer.write(chunk)
+                sys.stdout.buffer.flush()
+
+        return None, await backup.download(source, send)
+
+    def path(mark: str | None) -> Path:
+        return place if isinstance(place, Path) else place.new_file(source.status.cluster_id or "", mark)
+
+    with NewFile(path("stale" if backup.is_stale else None)) as new:
+
+        def write(chunk: bytes) -> None:
+            new.write(chunk)
+            progress(Progress("snapshot bytes", new.size_bytes, source.status.snapshot_size_bytes))
+
+        taken = await backup.download(source, write)
+        if taken.alarm is not None:
+            new.path = path("diverged")
+        new.finish()
+    return new.path, taken
+
+
+def record_success(file: Path, cluster: str, saved: SavedSnapshot) -> None:
+    """Write the time and size of a successful backup to ``file``, as metrics for the text file collector of Prometheus'
+    node exporter."""
+    label = cluster.replace("\\", "\\\\").replace('"', '\\"')
+    metrics = {"last_success_timestamp_seconds": int(time.time()), "bytes": saved.meta.size_bytes}
+    text = "".join(
+        f'# TYPE raftkit_backup_{name} gauge\nraftkit_backup_{name}{{cluster="{label}"}} {value}\n'
+        for name, value in metrics.items()
+    )
+    scratch = file.with_name(f".{file.name}.tmp")
+    with translated(file, "write"):
+        scratch.write_text(text, encoding="utf-8")
+        scratch.replace(file)

@@ -1,0 +1,62 @@
+"""One node that builds a snapshot on request, and the address at which it answers from this host."""
+
+from __future__ import annotations
+
+import asyncio
+
+from raftkit_cli.invocation.failures import CliError
+from raftkit_core.admin.client import ClusterClient
+from raftkit_core.admin.status import NodeStatus
+from raftkit_core.errors import Unreachable
+
+POLL_SECONDS = 0.1
+TRIES = 24
+"""Requests after which an address is given up if only other nodes answer there."""
+TRIGGER_SECONDS = 2.0
+"""Behind a load balancer, a trigger may reach another node, so it is repeated this often."""
+
+
+class Source:
+    """The node that a snapshot is taken from."""
+
+    def __init__(self, client: ClusterClient, status: NodeStatus, address: str) -> None:
+        self._client = client
+        self._is_balanced = False
+        """Whether other nodes have answered at the address too."""
+        self.status = status
+        self.address = address
+
+    @classmethod
+    async def at(cls, client: ClusterClient, address: str, node: str, cluster_id: str | None) -> Source:
+        """Return the member ``node`` of the cluster ``cluster_id``. Raises: Unreachable if it is not at ``address``."""
+        for tries in range(TRIES):
+            status = await client.status_of(address)
+            if (status.id, status.cluster_id) == (node, cluster_id):
+                source = cls(client, status, address)
+                source._is_balanced = tries > 0
+                return source
+        raise Unreachable(f"{node} is not the node that answers at {address}", outcome="not_applied")
+
+    async def refresh(self) -> None:
+        await asyncio.sleep(POLL_SECONDS)
+        again = await self.at(self._client, self.address, self.status.id, self.status.cluster_id)
+        self.status, self._is_balanced = again.status, self._is_balanced or again._is_balanced
+
+    async def build_snapshot(self, wait_s: float) -> None:
+        """Wait until the node has a snapshot of everything that it has applied, and trigger one if necessary."""
+        goal, now = self.status.applied, asyncio.get_running_loop().time
+        if goal is None:
+            raise CliError("NOT_FOUND", f"{self.status.id} has applied nothing yet", hint="raftkit status")
+        deadline, asked_at = now() + wait_s, None
+        while self.status.snapshot is None or self.status.snapshot < goal:
+            space = self.status.space
+            if space.needed_bytes and space.free_bytes is not None and space.free_bytes < (space.state_bytes or 0):
+                raise CliError("NO_SPACE", f"{self.status.id} {space.describe_disk()}", hint="name another: --node ID")
+            if now() >= deadline:
+                message = f"{self.status.id} wrote no snapshot within {wait_s:.3g} s"
+                raise CliError("TIMEOUT", message, hint="raftkit status")
+            if asked_at is None or (self._is_balanced and now() - asked_at > TRIGGER_SECONDS):
+                for _ in range(len(self.status.members) if self._is_balanced else 1):
+                    await self._client.trigger_snapshot(self.address)
+                asked_at = now()
+            await self.refresh()
