@@ -5,6 +5,9 @@ from __future__ import annotations
 import configparser
 import os
 import re
+import shlex
+import shutil
+import signal
 import subprocess
 from pathlib import Path
 from typing import Any
@@ -46,6 +49,44 @@ def test_the_unit_waits_for_ready_and_gives_a_node_time_to_close(raftkit: Any) -
     assert service["ExecStart"] == "/opt/raftkit/bin/raftkit node run -c /var/lib/raftkit/raftkit.toml"
 
 
+def _setting(name: str) -> str:
+    return Path("n1/raftkit.service").read_text().partition(f"\n{name}=")[2].partition("\n")[0]
+
+
+@pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="needs systemd-analyze")
+@pytest.mark.parametrize("folder", ["bin", "my tools", "100%n $HOME;ü"])
+def test_systemd_finds_the_programs_of_the_unit(raftkit: Any, folder: str) -> None:
+    program = Path(folder, "raftkit").resolve()
+    program.parent.mkdir()
+    program.touch(0o755)
+    raftkit("node", "init", "n1=10.0.0.1", "--program", str(program))
+    done = subprocess.run(["systemd-analyze", "verify", "n1/raftkit.service"], capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+    assert "raftkit.service" not in done.stderr
+
+
+@pytest.mark.parametrize("program", ["bin/raftkit", "-raftkit", "/opt/", "/it's/raftkit", "/a\\b", "/a\nUser=root"])
+def test_a_program_that_systemd_cannot_run_creates_no_files(raftkit: Any, program: str) -> None:
+    assert "--program" in raftkit.json("node", "init", "n1=10.0.0.1", f"--program={program}", code=9)["error"]["hint"]
+    assert not list(Path().iterdir())
+
+
+@pytest.mark.skipif(os.name != "posix", reason="needs a shell")
+def test_a_reload_sends_sighup_with_nothing_but_a_shell(raftkit: Any) -> None:
+    raftkit("node", "init", "n1=10.0.0.1")
+    with subprocess.Popen(["sleep", "60"]) as node:
+        command = shlex.split(_setting("ExecReload").replace("${MAINPID}", str(node.pid)))
+        assert command[0] == "/bin/sh"
+        subprocess.run(command, env={"PATH": "/nowhere"}, check=True)
+    assert node.returncode == -signal.SIGHUP
+
+
+@pytest.mark.parametrize(("address", "granted"), [("10.0.0.1", ""), ("https://n1.example", "CAP_NET_BIND_SERVICE")])
+def test_the_service_may_listen_on_its_port(raftkit: Any, address: str, granted: str) -> None:
+    raftkit("node", "init", f"n1={address}")
+    assert _setting("AmbientCapabilities") == _setting("CapabilityBoundingSet") == granted
+
+
 def test_with_autopilot_all_known_nodes_are_seeds_and_none_begins_a_cluster(raftkit: Any) -> None:
     notes = raftkit("node", "init", "n1=10.0.0.1", "n2=10.0.0.2", "--autopilot").stderr
     assert "--expect 2" in notes
@@ -78,8 +119,8 @@ def test_contradictory_flags_for_joining_start_nothing(raftkit: Any, words: list
 def test_the_install_script_enables_a_unit_that_runs_the_installed_program(raftkit: Any, wheels: bool) -> None:
     """Runs the script below a folder that stands in for /, with programs that only record their calls."""
     root = Path.cwd()
-    raftkit("node", "init", "raftkit=10.0.0.1", "--out", "var/lib", "--program", f"{root}/bin/own")
-    for folder in ("bin", "opt/raftkit/bin", "usr/local/bin", "etc/systemd/system"):
+    raftkit("node", "init", "raftkit=10.0.0.1", "--out", "var/lib", "--program", f"{root}/R&D tools/own")
+    for folder in ("bin", "R&D tools", "opt/raftkit/bin", "usr/local/bin", "etc/systemd/system"):
         Path(folder).mkdir(parents=True)
     if wheels:
         Path("var/lib/raftkit/dist").mkdir()
@@ -89,7 +130,7 @@ def test_the_install_script_enables_a_unit_that_runs_the_installed_program(raftk
         "bin/id",
         "bin/useradd",
         "bin/systemctl",
-        "bin/own",
+        "R&D tools/own",
         "opt/raftkit/bin/pip",
         "opt/raftkit/bin/raftkit",
     ):
@@ -100,8 +141,8 @@ def test_the_install_script_enables_a_unit_that_runs_the_installed_program(raftk
     installing = ["python3 -m", "pip install", "raftkit config"] if wheels else ["own config"]
     enabling = ["id raftkit", "useradd --system", "systemctl daemon-reload", "systemctl enable"]
     assert Path("var/lib/raftkit/calls").read_text().splitlines() == [*installing, *enabling]
-    program = "opt/raftkit/bin/raftkit" if wheels else "bin/own"
-    assert f"\nExecStart={root}/{program} node run -c " in Path("etc/systemd/system/raftkit.service").read_text()
+    program = f"{root}/opt/raftkit/bin/raftkit" if wheels else f'"{root}/R&D tools/own"'
+    assert f"\nExecStart={program} node run -c " in Path("etc/systemd/system/raftkit.service").read_text()
 
 
 def test_nothing_is_overwritten_and_no_second_cluster_begins_beside_the_first(raftkit: Any) -> None:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import re
 import shlex
+import sys
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -21,11 +23,17 @@ from raftkit_core.util.text_files import read_text
 
 HOME = "/var/lib/raftkit"
 """The node's folder on each machine. systemd makes the service's user the owner of this folder."""
+INSTALLED_PROGRAM = "/opt/raftkit/bin/raftkit"
+"""Where install.sh puts raftkit if it has the wheels."""
 USER = "raftkit"
 DEFAULT_PORT = 7401
 OPERATOR = "ops"
 STOP_SECONDS = round(LEAVE_SECONDS + 2 * SHUTDOWN_LIMIT_S)
 """Seconds until systemd kills a stopping node: its wait for a standby, and twice the time limit for its shutdown."""
+
+_PROGRAM = re.compile(r"""/[^"'\\\x00-\x1f\x7f]*[^"'\\\x00-\x1f\x7f/]|\w[\w.-]*""")
+"""What systemd accepts as a program: a bare name, or an absolute path without quotes, backslashes and control
+characters."""
 
 _CONFIG = """\
 [node]
@@ -60,15 +68,34 @@ StateDirectory=raftkit
 StateDirectoryMode=0700
 WorkingDirectory={home}
 ExecStart={program} node run -c {home}/raftkit.toml
-ExecReload=/bin/kill -HUP $MAINPID
+# The shell has kill built in; a minimal system has no /bin/kill.
+ExecReload=/bin/sh -c 'kill -HUP ${{MAINPID}}'
 # A long log is read before the node is ready.
 TimeoutStartSec=infinity
 TimeoutStopSec={stop_seconds}
 Restart=on-failure
 RestartSec=2
+UMask=0077
+CapabilityBoundingSet={capabilities}
+AmbientCapabilities={capabilities}
+LockPersonality=yes
 NoNewPrivileges=yes
+PrivateDevices=yes
 PrivateTmp=yes
+ProtectClock=yes
+ProtectControlGroups=yes
+ProtectHome=read-only
+ProtectKernelLogs=yes
+ProtectKernelModules=yes
+ProtectKernelTunables=yes
 ProtectSystem=full
+RestrictAddressFamilies=AF_INET AF_INET6 AF_NETLINK AF_UNIX
+RestrictNamespaces=yes
+RestrictRealtime=yes
+RestrictSUIDSGID=yes
+SystemCallArchitectures=native
+SystemCallErrorNumber=EPERM
+SystemCallFilter=@system-service
 
 [Install]
 WantedBy=multi-user.target
@@ -79,19 +106,20 @@ _INSTALL = """\
 # If the folder dist with raftkit's wheels is beside it, it first installs them in /opt/raftkit.
 set -eu
 program={program}
+edit=
 cd {home}
 if [ -d dist ]; then
     ls dist/raftkit_cli-*.whl >/dev/null
     umask 022
     python3 -m venv /opt/raftkit
     /opt/raftkit/bin/pip install dist/*.whl 'raftkit-cli[all]'
-    program=/opt/raftkit/bin/raftkit
+    program={installed}
     ln -sf "$program" /usr/local/bin/raftkit
+    edit="s|^ExecStart=.* node run |ExecStart=$program node run |"
 fi
 "$program" config check {home}/raftkit.toml >/dev/null
 id {user} >/dev/null 2>&1 || useradd --system {user}
-sed "s|^ExecStart=.* node run |ExecStart=$program node run |" {home}/raftkit.service \\
-    >/etc/systemd/system/raftkit.service
+sed "$edit" raftkit.service >/etc/systemd/system/raftkit.service
 systemctl daemon-reload
 systemctl enable --now raftkit
 """
@@ -137,6 +165,25 @@ def parse_machine(text: str) -> Machine:
     if not host or not is_host(host) or parts.path.strip("/") or parts.query or parts.username is not None:
         raise ConfigError(f"{text!r} is no host", hint=hint)
     return Machine(host, port or (443 if "://" in text else DEFAULT_PORT))
+
+
+def own_program() -> str:
+    """The path of this raftkit, or that of install.sh's if systemd could not run this one."""
+    path = str(Path(sys.executable).with_name("raftkit"))
+    return path if _PROGRAM.fullmatch(path) else INSTALLED_PROGRAM
+
+
+def _unit(node_id: str, machine: Machine, program: str) -> str:
+    """The text of a node's systemd unit."""
+    word = program.replace("%", "%%")
+    return _UNIT.format(
+        node_id=node_id,
+        program=f'"{word}"' if " " in word else word,
+        home=HOME,
+        user=USER,
+        stop_seconds=STOP_SECONDS,
+        capabilities="CAP_NET_BIND_SERVICE" if machine.port < 1024 else "",
+    )
 
 
 def _missing_for_joining(out: Path, others: list[Path]) -> str | None:
@@ -188,6 +235,11 @@ def write_machines(
 
     Raises: ConfigError; CliError if a folder exists already.
     """
+    if not _PROGRAM.fullmatch(program):
+        raise ConfigError(
+            f"systemd cannot run the program {program!r}",
+            hint=f"give an absolute path without quotes and backslashes: --program {INSTALLED_PROGRAM}",
+        )
     for node_id in machines:
         if (out / node_id).exists():
             raise CliError(
@@ -234,7 +286,7 @@ def write_machines(
         folder.mkdir(mode=0o700)
         for name, text in texts.items():
             write_private(folder / name, text)
-        unit = _UNIT.format(node_id=node_id, program=program, home=HOME, user=USER, stop_seconds=STOP_SECONDS)
-        (folder / "raftkit.service").write_text(unit)
-        (folder / "install.sh").write_text(_INSTALL.format(program=shlex.quote(program), home=HOME, user=USER))
+        (folder / "raftkit.service").write_text(_unit(node_id, machine, program), encoding="utf-8")
+        script = _INSTALL.format(program=shlex.quote(program), installed=INSTALLED_PROGRAM, home=HOME, user=USER)
+        (folder / "install.sh").write_text(script, encoding="utf-8")
     return written
