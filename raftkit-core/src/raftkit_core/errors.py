@@ -365,8 +365,9 @@ def rejoin_hint(node_id: str = "ID") -> str:
     """Return advice for a node whose stored data is lost or unusable. The advice says to start with an empty folder
     only if a majority of the other nodes has the data, because otherwise that could create a second cluster."""
     return (
-        f"keep the files; if a majority of the others has the data, start {node_id} with an empty folder, then: raftkit"
-        f" member rejoin {node_id}; if not, restore a backup: raftkit storage restore"
+        f"keep the files; if a majority of the others has the data, start {node_id} with an empty folder (for Redis"
+        f" also: raftkit storage erase), then: raftkit member rejoin {node_id}; if not, restore a backup: raftkit"
+        " storage restore"
     )
 
 

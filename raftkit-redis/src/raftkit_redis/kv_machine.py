@@ -130,6 +130,9 @@ class RedisKvStateMachine(KvMachineBase):
         if self._reader is not None:
             await self._reader.close()
 
+    async def erase_remote_data(self, context: AdapterContext, *, dry_run: bool) -> str | None:
+        return await KvSession(self._options, context).erase(dry_run=dry_run)
+
     async def applied_state(self) -> AppliedState:
         """Raises: StorageError or a subclass."""
         state = await self._ask(kv_scripts.STATE, [self._opened().names.records], [])

@@ -29,6 +29,7 @@ class KvKeys:
         self._start = f"{{{prefix}}}:kv"
         self.meta = f"{self._start}:meta"
         self.records = f"{self._start}:records"
+        self.pattern = f"{self._start}:*"
 
     def cells(self, generation: int) -> tuple[str, str]:
         """Return the names of the hash of values and the sorted set of keys for ``generation``, one numbered copy of
@@ -92,6 +93,15 @@ class KvSession(FencedSession):
                     verb="open",
                     hint="choose another prefix: ?prefix=NAME in the state machine's URL",
                 )
+
+    async def _all_keys(self) -> list[str]:
+        """Scan for the keys, because the list of generations in the meta hash may be damaged."""
+        keys, cursor = [self.names.meta], b"0"
+        while True:
+            cursor, found = await self._link.call("SCAN", cursor, "MATCH", self.names.pattern, "COUNT", 1000)
+            keys += (key.decode(errors="replace") for key in found)
+            if cursor == b"0":
+                return keys
 
     async def change_identity(self, blob: bytes) -> None:
         """Save the encoded record of which node and cluster this state belongs to. Raises: StorageError or a

@@ -97,6 +97,9 @@ class RedisLogStorage(RaftLogStorage):
         if self._reader is not None:
             await self._reader.close()
 
+    async def erase_remote_data(self, context: AdapterContext, *, dry_run: bool) -> str | None:
+        return await FencedSession(self._options, context, None).erase(dry_run=dry_run)
+
     # --- Changes ----------------------------------------------------------------------------------------------------
 
     async def save_identity(self, identity: StoreIdentity) -> None:

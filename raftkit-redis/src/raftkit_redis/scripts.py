@@ -101,6 +101,30 @@ return {'OK', string.format('%.0f', epoch), redis.call('HGET', KEYS[1], 'seq')}
 """
 )
 
+HOLDER = Script(
+    "holder",
+    """
+local kind = redis.call('TYPE', KEYS[1]).ok
+if kind == 'none' then return {'OK', '', '', ''} end
+if kind ~= 'hash' then return {'FOREIGN'} end
+local found = redis.call('HMGET', KEYS[1], 'owner', 'holder', 'identity', 'epoch')
+if not found[3] and not found[4] then return {'FOREIGN'} end
+return {'OK', found[1] or '', found[2] or '', found[3] or ''}
+""",
+)
+"""Reads the owner id, the holder and the identity of a log or a state machine, however damaged it is."""
+
+ERASE = Script(
+    "erase",
+    """
+-- owner seen
+if (redis.call('HGET', KEYS[1], 'owner') or '') ~= ARGV[1] then return {'HELD'} end
+redis.call('UNLINK', unpack(KEYS))
+return {'OK'}
+""",
+)
+"""Deletes all of KEYS, unless the owner has changed since the client read it."""
+
 CLAIM = Script(
     "claim",
     """

@@ -13,6 +13,7 @@ import asyncio
 import logging
 import secrets
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any, ClassVar, NamedTuple
 
 from redis import exceptions as driver
@@ -252,6 +253,51 @@ class FencedSession:
             await self._link.disconnect()
             if self._process_lock is not None:
                 self._process_lock.release()
+
+    async def erase(self, *, dry_run: bool) -> str | None:
+        """Delete all keys of the store, without opening it. Returns its location, or None if it has no keys.
+
+        Raises: as ``RaftLogStorage.erase_remote_data``.
+        """
+        location = self.options.location
+        try:
+            await self._connect_loaded()
+            response, _ = await self._link.run(scripts.HOLDER, self.keys[:1], [])
+            if response[0] != b"OK":
+                raise StorageError(f"{location} is used by another program: nothing is erased", verb="erase")
+            _, owner, holder, identity = response
+            self._check_erasable(owner.decode(errors="replace"), decode_holder(holder), identity)
+            keys = await self._all_keys()
+            if not await self._link.call("EXISTS", *keys):
+                return None
+            if not dry_run and (await self._link.run(scripts.ERASE, keys, [owner]))[0] != [b"OK"]:
+                raise self._locked(None, "another process was faster")
+            return location
+        except DRIVER_ERRORS as error:
+            raise translate(error, location=location, subject="store", verb="erase") from error
+        finally:
+            await self.close()
+
+    async def _all_keys(self) -> list[str]:
+        """The names of all keys that the store may have, beginning with the meta hash."""
+        return list(self.keys)
+
+    def _check_erasable(self, owner: str, holder: Holder | None, identity_blob: bytes) -> None:
+        """Refuse the data of another node, and that of a running one. Raises: IdentityError, StorageLocked."""
+        with suppress(StorageCorrupt):  # damaged data must be erasable
+            identity = codec.decode_identity(identity_blob)
+            check_store_identity(identity, self._context, self.options.location)
+            if identity is not None and identity.cluster != self._context.cluster:
+                raise IdentityError(
+                    f"{self.options.location} belongs to cluster {identity.cluster}, not to {self._context.cluster}",
+                    hint="check the prefix in the URL, and --cluster",
+                )
+        lock = ""
+        if self._process_lock is not None and self._process_lock.path.exists():
+            lock = self._process_lock.take()
+            if owner and not lock:  # even with takeover=true
+                raise StorageLocked(f"{self.options.location} is held by {holder}", verb="erase", hint="stop the node")
+        self._check_holder(owner, holder, this_process(self._context, lock))
 
     # --- Changes ----------------------------------------------------------------------------------------------------
 

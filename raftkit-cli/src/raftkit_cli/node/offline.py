@@ -76,10 +76,6 @@ class _Flags(dict[str, Any]):
 
 def parts_of(settings: NodeSettings, *, make_folder: bool = False) -> Parts:
     """Create the node's adapters without opening them. Raises: CliError if the folder does not exist; PluginError."""
-    from raftkit_core.clock import SystemClock
-    from raftkit_core.node.open import snapshot_storage_of
-    from raftkit_core.types.adapter import AdapterContext
-
     folder = settings.data_dir
     if make_folder:
         from raftkit_core.offline.archive import translated
@@ -92,12 +88,21 @@ def parts_of(settings: NodeSettings, *, make_folder: bool = False) -> Parts:
             f"there is no folder {folder}",
             hint=f"name the folder of node {settings.node_id}: --data-dir DIR, or its file: -c raftkit.toml",
         )
+    return adapters_of(settings, creates=make_folder)
+
+
+def adapters_of(settings: NodeSettings, *, creates: bool = False) -> Parts:
+    """Like :func:`parts_of`, but the node's folder need not exist. Raises: PluginError."""
+    from raftkit_core.clock import SystemClock
+    from raftkit_core.node.open import snapshot_storage_of
+    from raftkit_core.types.adapter import AdapterContext
+
     context = AdapterContext(
         settings.node_id,
         clock=SystemClock(),
         cluster=settings.config.cluster,
-        data_dir=folder.resolve(),
-        creates=make_folder,
+        data_dir=settings.data_dir.resolve(),
+        creates=creates,
     )
     plugins = settings.plugins
     return Parts(

@@ -15,6 +15,7 @@ from raftkit_cli.invocation.output import human_bytes
 from raftkit_cli.node.offline import (
     Meter,
     Parts,
+    adapters_of,
     check_free,
     identity_fields,
     parts_of,
@@ -316,6 +317,46 @@ def restore(invocation: Invocation, /, file: Path, dry_run: bool, **flags: Any) 
         )
 
     invocation.out.result("storage.restore", data, human)
+
+
+@storage.command("erase")
+@store_options
+@_dry_run
+@pass_invocation
+def erase(invocation: Invocation, /, dry_run: bool, **flags: Any) -> None:
+    """Delete the log and the state that a stopped node keeps on a server, such as Redis.
+
+    It also deletes damaged data, but not that of another node. It deletes no files: remove the node's folder
+    afterwards. The node then starts empty, and must rejoin its cluster.
+
+    \b
+    raftkit storage erase -c /var/lib/raftkit/raftkit.toml --yes
+    """
+    settings = settings_of(invocation, flags)
+
+    async def erase_parts(*, dry_run: bool) -> dict[str, str]:
+        parts = adapters_of(settings)
+        found = {
+            "state_machine": await parts.machine.erase_remote_data(parts.context, dry_run=dry_run),
+            "log": await parts.log.erase_remote_data(parts.context, dry_run=dry_run),
+        }
+        return {part: location for part, location in found.items() if location is not None}
+
+    found = run(erase_parts(dry_run=True))  # nothing is deleted if either part refuses
+    if found and not dry_run:
+        invocation.confirm(f"Delete the data of {settings.node_id} at {' and '.join(dict.fromkeys(found.values()))}?")
+        found = run(erase_parts(dry_run=False))
+
+    def human() -> None:
+        for part, location in found.items():
+            invocation.out.line(f"{'would delete' if dry_run else 'deleted'} the {part.replace('_', ' ')}: {location}")
+        if not found:
+            invocation.out.line(f"found no data of {settings.node_id} on a server")
+        if not dry_run and settings.data_dir.exists():
+            invocation.out.note(f"to start {settings.node_id} empty, also remove its folder {settings.data_dir}")
+
+    data = {"node": settings.node_id, "locations": found, "erased": bool(found) and not dry_run}
+    invocation.out.result("storage.erase", data, human)
 
 
 @storage.command("migrate")

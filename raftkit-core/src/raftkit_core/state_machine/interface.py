@@ -265,6 +265,10 @@ class RaftStateMachine(UsesDisk, ABC, Generic[BatchT, ResultsT]):
     async def close(self) -> None:
         """Called once after everything else. Idempotent."""
 
+    async def erase_remote_data(self, context: AdapterContext, *, dry_run: bool) -> str | None:
+        """For a machine that keeps its state on a server: like ``RaftLogStorage.erase_remote_data``."""
+        return None
+
     async def applied_state(self) -> AppliedState:
         """Return the last applied log id, the membership and raftkit's own records (see :meth:`ApplyBatch.seal`) as
         they were saved, so that the node resumes from there. Only durable machines need this method."""

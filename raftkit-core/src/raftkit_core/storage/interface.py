@@ -105,6 +105,14 @@ class RaftLogStorage(UsesDisk, ABC):
     async def close(self) -> None:
         """Release the lock, and end all threads and connections. Idempotent."""
 
+    async def erase_remote_data(self, context: AdapterContext, *, dry_run: bool) -> str | None:
+        """Delete what the store keeps on a server, even if it is damaged, and return its location. Returns None if
+        there is nothing. ``raftkit storage erase`` calls this instead of ``open``; ``context.data_dir`` may not exist.
+
+        Raises: StorageLocked while a node uses the data; IdentityError if it is another node's; StorageError.
+        """
+        return None
+
     @abstractmethod
     async def info(self) -> StorageInfo:
         """Return the store's location, size and settings. Must return quickly."""
