@@ -14,11 +14,17 @@ from raftkit_cli.node.offline import Parts, check_free, log_id_fields, parts_of,
 from raftkit_cli.subcommands.storage import back_up_parts
 
 if TYPE_CHECKING:
+    from raftkit_core.admin.status import NodeStatus
     from raftkit_core.offline.recover import Candidate, RecoveryPlan
 
 
 @click.command(cls=Subcommand, name="recover")
-@click.argument("sources", nargs=-1, required=True, metavar="SOURCE…")
+@click.argument("sources", nargs=-1, metavar="SOURCE…")
+@click.option(
+    "--choose",
+    is_flag=True,
+    help="Only print the id of the best survivor, among the running nodes and the reports of stopped ones.",
+)
 @click.option("--storage", metavar="URL", help="Where the logs live. [default: sqlite:raft.db, in each folder]")
 @click.option("--cluster", metavar="NAME", help="Name of the cluster. [default: default]")
 @click.option("--state-machine", metavar="NAME", help="The state machine. [default: kv]")
@@ -31,6 +37,7 @@ if TYPE_CHECKING:
 def recover(
     invocation: Invocation,
     sources: tuple[str, ...],
+    choose: bool,
     storage: str | None,
     cluster: str | None,
     state_machine: str | None,
@@ -46,14 +53,26 @@ def recover(
     raftkit.toml. The cluster gets a new id, so that its old nodes are refused. The other stores that you name are
     retired: no node can start on them again.
 
+    If the survivors are on different hosts, first use --choose, which changes nothing. It asks the nodes that still
+    run. For each stopped node, name a file with the output of raftkit recover SOURCE --json on its host, or - for
+    standard input.
+
     Afterwards start the survivor first, then the other nodes with empty folders. Make each of them a voter again with
     raftkit member rejoin ID. Autopilot is off in the new cluster; raftkit autopilot set does it for nodes with --join.
 
     \b
+    raftkit recover --choose n5.json
     raftkit recover n1=raftkit-data/n1
     raftkit recover n1=raftkit-data/n1 n2=raftkit-data/n2 --yes
     """
     flags = {"storage": storage, "cluster": cluster, "state_machine": state_machine}
+    if choose:
+        if backup or any(flags.values()):
+            raise click.UsageError("--choose opens no store: give the options of a store where you write its report")
+        _choose(invocation, sources)
+        return
+    if not sources:
+        raise click.UsageError("name the store of a survivor as SOURCE, or find the best survivor with --choose")
     stores = {}
     for source in sources:
         parts = _parts(invocation, source, flags)
@@ -93,6 +112,72 @@ def recover(
         )
 
     invocation.out.result("recover", data, human)
+
+
+def _choose(invocation: Invocation, reports: tuple[str, ...]) -> None:
+    """Print the id of the survivor to recover from. Raises: CliError, IdentityError."""
+    from raftkit_cli.invocation.endpoints import resolve
+    from raftkit_cli.remote.client import with_client
+    from raftkit_cli.remote.survivors import ask_nodes, read_reports, running_survivors
+    from raftkit_core.admin.health import doubt_about
+    from raftkit_core.offline.recover import choose_survivor
+
+    out, target, seconds = invocation.out, resolve(invocation), invocation.timeout_s
+    read = [read_reports(name) for name in reports]
+    survivors = [survivor for found, _ in read for survivor in found]
+    errors = [error for _, failed in read for error in failed]
+    statuses: list[NodeStatus] = []
+    if not reports or target.source != "the default":
+        addresses = [*target.endpoints, *(target.members or ())]
+        statuses, failed = with_client(
+            invocation, lambda client: ask_nodes(client, addresses, seconds), limit_s=3 * seconds
+        )
+        errors += failed
+        survivors += running_survivors(statuses, survivors)
+    for error in errors:
+        out.note(error)
+    if not survivors:
+        raise CliError(
+            "UNREACHABLE",
+            "no survivor with a log was found",
+            hint="name the running ones with -e, or the reports of stopped ones: raftkit recover --help",
+        )
+    survivors.sort(key=lambda each: each.node_id)
+    wrong = {alarm.node for status in statuses for alarm in status.diverged if alarm.is_minority}
+    best = newest = choose_survivor(survivors)
+    if sound := [each for each in survivors if each.node_id not in wrong and not each.retired]:
+        best = newest if newest.retired else choose_survivor(sound)
+    missing = sorted({voter for each in survivors for voter in each.voters} - {each.node_id for each in survivors})
+    leader = next((each.id for each in statuses if each.role == "leader" and doubt_about(each) is None), None)
+
+    for each in survivors:
+        state = "retired" if each.retired else "running" if each.is_running else "stopped"
+        out.note(f"{each.node_id}: {state}, ends at {each.last_log_id}")
+    if newest.node_id in wrong:
+        outcome = "no other survivor is sound" if best is newest else f"what it has beyond {best.last_log_id} is lost"
+        out.warn(f"{newest.node_id} has the newest log, but a majority has found its state wrong; {outcome}")
+    if missing:
+        out.warn(f"{', '.join(missing)}: not compared; if one of them still has its data, start it or name its report")
+    if leader is not None:
+        out.warn(f"{leader} leads a quorum, so the cluster needs no recovery")
+    else:
+        out.note(f"stop all survivors, then on the host of {best.node_id}: raftkit recover SOURCE")
+    data = {
+        "survivor": best.node_id,
+        "nodes": [
+            {
+                "node": each.node_id,
+                "running": each.is_running,
+                "last": log_id_fields(each.last_log_id),
+                "diverged": each.node_id in wrong,
+            }
+            for each in survivors
+        ],
+        "voters_not_looked_at": missing,
+        "leader": leader,
+        "errors": errors,
+    }
+    out.result("recover.choose", data, lambda: out.line(best.node_id))
 
 
 def _parts(invocation: Invocation, source: str, flags: dict[str, Any]) -> Parts:

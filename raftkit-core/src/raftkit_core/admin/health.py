@@ -416,8 +416,9 @@ def next_step(cluster: ClusterStatus) -> str | None:
             start += "; if all nodes have moved: raftkit storage set-addresses --help"
         if not kept:
             return start
-        stores = " ".join(f"{node_id}=FOLDER" for node_id in kept)
-        stop = f"stop {_listed(kept, 'and')}, then: raftkit recover {stores}"
+        stop = f"stop {kept[0]}, then: raftkit recover {kept[0]}=FOLDER"
+        if len(kept) > 1:
+            stop = "find the best survivor: raftkit recover --choose"
         return f"{start}; if a majority lost its data for good, {stop}"
     rejoin = [status.id for status in cluster.reachable if status.needs_rejoin or status.id in cluster.strangers]
     if by_hand := [node_id for node_id in rejoin if not cluster.rejoins_by_itself(node_id)]:

@@ -86,6 +86,8 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     term: int = 0
     leader: str | None = None
     last_log_index: int | None = None
+    last_log_id: str | None = None
+    """The last entry of the log, such as ``T3-n4.1104``. Nodes before 0.1.15 report none."""
     committed: int | None = None
     applied: int | None = None
     applied_time_ms: int = 0

@@ -12,6 +12,8 @@ that. In the other order the survivor would for a moment be a majority of one in
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Sequence
+from typing import Protocol, TypeVar
 
 import msgspec
 
@@ -30,6 +32,24 @@ from raftkit_core.types.vote import LeaderId, Vote
 RECOVERY = f"{UNFINISHED}the recovery of cluster "
 
 
+class Contender(Protocol):
+    """What ``choose_survivor`` must know of a node."""
+
+    @property
+    def node_id(self) -> NodeId: ...
+    @property
+    def cluster_id(self) -> str | None: ...
+    @property
+    def retired(self) -> str: ...
+    @property
+    def last_log_id(self) -> LogId | None: ...
+    @property
+    def committed_index(self) -> int: ...
+
+
+ContenderT = TypeVar("ContenderT", bound=Contender)
+
+
 class Candidate(msgspec.Struct, frozen=True, kw_only=True):
     """The state of one stopped node's store, from which the cluster might be recovered. If the snapshot is ahead of the
     log, ``last_log_id`` is that of the snapshot."""
@@ -44,6 +64,10 @@ class Candidate(msgspec.Struct, frozen=True, kw_only=True):
     committed: LogId | None
     membership: StoredMembership
     time_ms: int
+
+    @property
+    def committed_index(self) -> int:
+        return index_of(self.committed)
 
 
 class RecoveryPlan(msgspec.Struct, frozen=True, kw_only=True):
@@ -96,7 +120,7 @@ async def _holds(store: OfflineStore, state: LogState, log_id: LogId | None) -> 
     return found[0].log_id == log_id
 
 
-def choose_survivor(candidates: list[Candidate]) -> Candidate:
+def choose_survivor(candidates: Sequence[ContenderT]) -> ContenderT:
     """Return the store with the newest log. Logs are compared as in an election: by the term and leader of the last
     entry, then by its index. A store whose recovery was interrupted is always chosen first.
 
@@ -116,7 +140,7 @@ def choose_survivor(candidates: list[Candidate]) -> Candidate:
             "no recovery is possible from these stores: they are empty or retired",
             hint="name the stores of nodes that were members: raftkit recover ID=FOLDER …",
         )
-    return max(usable, key=lambda each: (each.last_log_id, index_of(each.committed), each.node_id))
+    return max(usable, key=lambda each: (each.last_log_id, each.committed_index, each.node_id))
 
 
 def plan_recovery(candidates: list[Candidate], *, random_hex: str) -> RecoveryPlan:

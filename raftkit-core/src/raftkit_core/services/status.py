@@ -255,6 +255,7 @@ async def node_status(
         term=m.current_term,
         leader=m.current_leader,
         last_log_index=_index(m.last_log_id),
+        last_log_id=None if m.last_log_id is None else str(m.last_log_id),
         committed=_index(m.committed),
         applied=_index(m.last_applied),
         applied_time_ms=time_ms,
