@@ -2,18 +2,29 @@
 
 from __future__ import annotations
 
+import asyncio
 from pathlib import Path
 from typing import Any
 
 import msgspec
 import pytest
 
+from raftkit_core import Config, Node, open_raft
+from raftkit_core.clock import SystemClock
+from raftkit_core.offline.store import write_log
+from raftkit_core.plugins import load_plugins
+from raftkit_core.storage.interface import LogBatch
+from raftkit_core.system.commands import SetFoundWrong
+from raftkit_core.system.machine import system_payload
+from raftkit_core.types.adapter import AdapterContext
 from raftkit_core.types.divergence import Divergence
+from raftkit_core.types.entry import Entry
+from raftkit_core.types.log_id import LogId
 
 
 def run_with_logs(cluster: Any, wrong: str | None = None, **logs: str | None) -> None:
     """Only the nodes in ``logs`` run, without a leader. Each has that last log id; None stands for an empty node."""
-    cluster.members |= {name: (type(cluster.members["n1"][0])(f"fake://{name}"), True) for name in ("n4", "n5")}
+    cluster.members |= {name: (Node(f"fake://{name}"), True) for name in ("n4", "n5")}
     cluster.leader, cluster.down, usual = None, set(cluster.members) - set(logs), cluster.status
 
     def status(node_id: str) -> Any:
@@ -78,7 +89,43 @@ def test_a_node_with_a_wrong_state_is_passed_over(raftkit: Any, cluster: Any) ->
     run_with_logs(cluster, wrong="n1", n1="T3-n1.9", n2="T3-n1.5")
     done = raftkit("recover", "--choose")
     assert done.stdout == "n2\n"
-    assert "what it has beyond T3-n1.5 is lost" in done.stderr
+    assert "entries that it has and n2 lacks are lost" in done.stderr
+
+
+@pytest.mark.parametrize(("machine", "purges"), [("kv", False), ("kv", True), ("sqlite-kv:kv.db", True)])
+def test_a_stopped_node_with_a_wrong_state_is_passed_over(
+    raftkit: Any, cluster: Any, keeper: Any, machine: str, purges: bool
+) -> None:
+    keeper.make("n1", "n2")
+    cluster.down = set(cluster.members)
+    n1, n2, recover = "raftkit-data/n1", "raftkit-data/n2", ["recover", "--state-machine", machine]
+    before = raftkit.json("recover", n1, n2)["data"]["stores"]
+    alarm = (before[1]["store_id"], Divergence("n2", "digest", 1, 2, is_minority=True))
+    asyncio.run(_append("n2", SetFoundWrong(before[1]["cluster_id"], (alarm,)), machine, purges=purges))
+    assert raftkit.json(*recover, n1, n2)["data"]["survivor"] == "n1", "although n2 has the longer log"
+    reports = "".join(raftkit(*recover, source, "--json").stdout for source in (n1, n2))
+    assert raftkit("recover", "--choose", "-", stdin=reports).stdout == "n1\n"
+    assert "the state of n2 wrong; recover from another" in raftkit(*recover, n2).stderr
+
+
+async def _append(node_id: str, command: SetFoundWrong, machine: str, *, purges: bool) -> None:
+    """Append a committed entry to the log of a stopped node. With ``purges``, the node applies and then purges it."""
+    folder, plugins = Path("raftkit-data", node_id), load_plugins()
+    context = AdapterContext(node_id, clock=SystemClock(), data_dir=folder)
+    log = plugins.log_storage("sqlite:raft.db", context)
+    await log.open(context)
+    last = (await log.read_state()).last_log_id
+    (entry,) = await log.read(last.index, last.index + 1, 0)
+    added = Entry(LogId(last.leader_id, last.index + 1), entry.time_ms, entry.kind, system_payload(command))
+    await write_log(log, LogBatch(entries=[added], committed=added.log_id))
+    await log.close()
+    if purges:
+        options = {"storage": "sqlite:raft.db", "network": "memory:alone", "state_machine": machine, "data_dir": folder}
+        async with open_raft(
+            node_id, config=Config(max_in_snapshot_log_to_keep=0, purge_batch_size=1), **options
+        ) as raft:
+            raft.trigger().snapshot()
+            await raft.wait(20).metrics(lambda metrics: metrics.purged == added.log_id, "a purge")
 
 
 def test_a_cluster_with_a_quorum_is_said_to_need_no_recovery(raftkit: Any, serving: Any) -> None:

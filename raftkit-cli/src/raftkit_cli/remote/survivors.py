@@ -30,6 +30,7 @@ class Survivor(NamedTuple):
     retired: str
     last_log_id: LogId | None
     committed_index: int
+    found_wrong: tuple[str, ...]
     voters: list[str]
     is_running: bool
 
@@ -46,6 +47,7 @@ class _Store(msgspec.Struct):
     last: _Position | None
     committed: _Position | None
     retired: str | None
+    found_wrong: tuple[str, ...] = ()
 
 
 class _Plan(msgspec.Struct):
@@ -89,6 +91,7 @@ def read_reports(name: str) -> tuple[list[Survivor], list[str]]:
             store.retired or "",
             LogId(LeaderId(store.last.term, store.last.node), store.last.index),
             -1 if store.committed is None else store.committed.index,
+            store.found_wrong,
             plan.voters_not_looked_at,
             is_running=False,
         )
@@ -133,7 +136,7 @@ def running_survivors(statuses: list[NodeStatus], stopped: list[Survivor]) -> li
             committed = -1 if status.committed is None else status.committed
             voters = [member.id for member in status.members if member.voter]
             last = parse_log_id(status.last_log_id)
-            survivors.append(Survivor(status.id, status.cluster_id, "", last, committed, voters, is_running=True))
+            survivors.append(Survivor(status.id, status.cluster_id, "", last, committed, (), voters, is_running=True))
         elif status.last_log_index is not None and all(each.node_id != status.id for each in stopped):
             raise CliError(
                 "USAGE",

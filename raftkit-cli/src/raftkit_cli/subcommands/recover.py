@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import secrets
+from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -15,7 +16,7 @@ from raftkit_cli.subcommands.storage import back_up_parts
 
 if TYPE_CHECKING:
     from raftkit_core.admin.status import NodeStatus
-    from raftkit_core.offline.recover import Candidate, RecoveryPlan
+    from raftkit_core.offline.recover import Candidate, Contender, RecoveryPlan
 
 
 @click.command(cls=Subcommand, name="recover")
@@ -120,7 +121,7 @@ def _choose(invocation: Invocation, reports: tuple[str, ...]) -> None:
     from raftkit_cli.remote.client import with_client
     from raftkit_cli.remote.survivors import ask_nodes, read_reports, running_survivors
     from raftkit_core.admin.health import doubt_about
-    from raftkit_core.offline.recover import choose_survivor
+    from raftkit_core.offline.recover import choose_survivor, found_wrong
 
     out, target, seconds = invocation.out, resolve(invocation), invocation.timeout_s
     read = [read_reports(name) for name in reports]
@@ -143,19 +144,16 @@ def _choose(invocation: Invocation, reports: tuple[str, ...]) -> None:
             hint="name the running ones with -e, or the reports of stopped ones: raftkit recover --help",
         )
     survivors.sort(key=lambda each: each.node_id)
-    wrong = {alarm.node for status in statuses for alarm in status.diverged if alarm.is_minority}
-    best = newest = choose_survivor(survivors)
-    if sound := [each for each in survivors if each.node_id not in wrong and not each.retired]:
-        best = newest if newest.retired else choose_survivor(sound)
+    alarms = [alarm.node for status in statuses for alarm in status.diverged if alarm.is_minority]
+    survivors = [each._replace(found_wrong=(*each.found_wrong, *alarms)) for each in survivors]
+    best, wrong = choose_survivor(survivors), found_wrong(survivors)
     missing = sorted({voter for each in survivors for voter in each.voters} - {each.node_id for each in survivors})
     leader = next((each.id for each in statuses if each.role == "leader" and doubt_about(each) is None), None)
 
     for each in survivors:
         state = "retired" if each.retired else "running" if each.is_running else "stopped"
         out.note(f"{each.node_id}: {state}, ends at {each.last_log_id}")
-    if newest.node_id in wrong:
-        outcome = "no other survivor is sound" if best is newest else f"what it has beyond {best.last_log_id} is lost"
-        out.warn(f"{newest.node_id} has the newest log, but a majority has found its state wrong; {outcome}")
+    _warn_of_wrong_states(invocation, survivors, best.node_id)
     if missing:
         out.warn(f"{', '.join(missing)}: not compared; if one of them still has its data, start it or name its report")
     if leader is not None:
@@ -232,6 +230,7 @@ def _fields(candidates: list[Candidate], plan: RecoveryPlan, file: Path | None) 
                 "last": log_id_fields(each.last_log_id),
                 "committed": log_id_fields(each.committed),
                 "retired": each.retired or None,
+                "found_wrong": list(each.found_wrong),
             }
             for each in candidates
         ],
@@ -245,13 +244,24 @@ def _fields(candidates: list[Candidate], plan: RecoveryPlan, file: Path | None) 
     }
 
 
+def _warn_of_wrong_states(invocation: Invocation, survivors: Sequence[Contender], chosen: str) -> None:
+    from raftkit_core.offline.recover import found_wrong
+
+    for node_id in sorted({each.node_id for each in survivors}.intersection(found_wrong(survivors))):
+        outcome = "recover from another node or restore a backup, if you can"
+        if node_id != chosen:
+            outcome = f"it is passed over, so entries that it has and {chosen} lacks are lost"
+        invocation.out.warn(f"a majority has found the state of {node_id} wrong; {outcome}")
+
+
 def _print_plan(invocation: Invocation, candidates: list[Candidate], plan: RecoveryPlan) -> None:
     """Print on stderr where each surviving node's log ends and what will be lost, before anything is changed."""
     out = invocation.out
     for each in candidates:
-        mark = "newest log" if each.node_id == plan.survivor else "older or equal"
+        mark = "the best survivor" if each.node_id == plan.survivor else "not chosen"
         ends = f"ends at {each.last_log_id}, committed {each.committed}"
         out.note(f"{each.node_id}: {ends}: {'retired' if each.retired else mark}")
+    _warn_of_wrong_states(invocation, candidates, plan.survivor)
     if plan.had_quorum:
         out.warn(
             "these stores are a majority of the voters: nothing acknowledged is lost if they just start again;"

@@ -10,7 +10,8 @@ import msgspec
 from raftkit_core.errors import StorageError
 from raftkit_core.offline.store import OfflineStore, Progress, ProgressListener, no_progress
 from raftkit_core.state_machine.interface import AppliedState, RaftStateMachine
-from raftkit_core.storage.snapshot_format import SnapshotHeader, encode_snapshot
+from raftkit_core.storage.snapshot_format import SnapshotHeader, encode_snapshot, read_snapshot
+from raftkit_core.system.commands import SetFoundWrong
 from raftkit_core.system.machine import SystemMachine
 from raftkit_core.types.adapter import AdapterContext
 from raftkit_core.types.log_id import LogId, index_of
@@ -19,10 +20,12 @@ from raftkit_core.types.snapshot import SnapshotMeta
 
 
 class Standing(msgspec.Struct, frozen=True):
-    """How far a stopped node has applied its log: the last applied log id, and the membership at that point."""
+    """How far a stopped node has applied its log: the last applied log id, and at that point the membership and the
+    record of wrong states."""
 
     applied: LogId | None
     membership: StoredMembership
+    found_wrong: SetFoundWrong = SetFoundWrong()
 
 
 async def standing_of(store: OfflineStore, machine: RaftStateMachine, context: AdapterContext) -> Standing:
@@ -30,13 +33,26 @@ async def standing_of(store: OfflineStore, machine: RaftStateMachine, context: A
     whichever is newer."""
     snapshot = await store.snapshots.current()
     found = Standing(None, StoredMembership())
+    system = SystemMachine()
     if snapshot is not None:
-        found = Standing(snapshot.last_log_id, snapshot.membership)
+        system.restore(await _system_section(store))
+        found = Standing(snapshot.last_log_id, snapshot.membership, system.found_wrong)
     if machine.durable:
         held = await applied_by(machine, _may_create(context))
         if index_of(held.applied) > index_of(found.applied):
-            found = Standing(held.applied, held.membership)
+            system.restore_records(held.records)
+            found = Standing(held.applied, held.membership, system.found_wrong)
     return found
+
+
+async def _system_section(store: OfflineStore) -> bytes:
+    """The state of the system machine in the current snapshot. Raises: StorageError, StorageCorrupt."""
+    source = await store.snapshots.source()
+    assert source is not None, "the store has a snapshot"
+    try:
+        return (await read_snapshot(source.open(0))).system
+    finally:
+        await source.close()
 
 
 async def applied_by(machine: RaftStateMachine, context: AdapterContext) -> AppliedState:

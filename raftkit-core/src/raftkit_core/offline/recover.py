@@ -45,6 +45,8 @@ class Contender(Protocol):
     def last_log_id(self) -> LogId | None: ...
     @property
     def committed_index(self) -> int: ...
+    @property
+    def found_wrong(self) -> tuple[NodeId, ...]: ...
 
 
 ContenderT = TypeVar("ContenderT", bound=Contender)
@@ -64,6 +66,8 @@ class Candidate(msgspec.Struct, frozen=True, kw_only=True):
     committed: LogId | None
     membership: StoredMembership
     time_ms: int
+    found_wrong: tuple[NodeId, ...] = ()
+    """The members whose state a majority has found wrong, according to this store."""
 
     @property
     def committed_index(self) -> int:
@@ -97,6 +101,10 @@ async def look(store: OfflineStore, standing: Standing) -> Candidate:
     last = state.last_log_id
     if snapshot is not None and not await _holds(store, state, snapshot.last_log_id):
         last = snapshot.last_log_id  # at its next start, the node would also continue from this snapshot
+    membership = max([*end.memberships, standing.membership], key=lambda each: index_of(each.log_id))
+    record = end.found_wrong or standing.found_wrong
+    stores = {node_id: node.store_id for node_id, node in membership.membership.nodes.items()}
+    alarms = record.alarms if record.cluster_id == store.identity.cluster_id else ()
     return Candidate(
         node_id=store.identity.node_id,
         location=store.location,
@@ -106,8 +114,9 @@ async def look(store: OfflineStore, standing: Standing) -> Candidate:
         vote=state.vote,
         last_log_id=last,
         committed=max_log_id(state.committed, standing.applied),
-        membership=max([*end.memberships, standing.membership], key=lambda each: index_of(each.log_id)),
+        membership=membership,
         time_ms=max(end.time_ms, 0 if snapshot is None else snapshot.time_ms),
+        found_wrong=tuple(each.node for store_id, each in alarms if stores.get(each.node, store_id) == store_id),
     )
 
 
@@ -122,7 +131,8 @@ async def _holds(store: OfflineStore, state: LogState, log_id: LogId | None) -> 
 
 def choose_survivor(candidates: Sequence[ContenderT]) -> ContenderT:
     """Return the store with the newest log. Logs are compared as in an election: by the term and leader of the last
-    entry, then by its index. A store whose recovery was interrupted is always chosen first.
+    entry, then by its index. A store whose recovery was interrupted is always chosen first. A node whose state
+    was found wrong is chosen only if there is no other.
 
     Raises: IdentityError if the stores belong to different clusters, or none is usable.
     """
@@ -140,7 +150,17 @@ def choose_survivor(candidates: Sequence[ContenderT]) -> ContenderT:
             "no recovery is possible from these stores: they are empty or retired",
             hint="name the stores of nodes that were members: raftkit recover ID=FOLDER …",
         )
-    return max(usable, key=lambda each: (each.last_log_id, each.committed_index, each.node_id))
+    wrong = found_wrong(usable)
+    return max([each for each in usable if each.node_id not in wrong] or usable, key=_rank)
+
+
+def _rank(each: Contender) -> tuple[LogId | None, int, NodeId]:
+    return each.last_log_id, each.committed_index, each.node_id
+
+
+def found_wrong(candidates: Sequence[Contender]) -> tuple[NodeId, ...]:
+    """The nodes whose state a majority has found wrong, according to the newest log."""
+    return max((each for each in candidates if each.last_log_id is not None), key=_rank).found_wrong
 
 
 def plan_recovery(candidates: list[Candidate], *, random_hex: str) -> RecoveryPlan:

@@ -9,6 +9,8 @@ import msgspec
 
 from raftkit_core.errors import IdentityError, StorageError, rejoin_hint
 from raftkit_core.storage.interface import LogBatch, RaftLogStorage, RaftSnapshotStorage
+from raftkit_core.system.commands import SetFoundWrong
+from raftkit_core.system.machine import command_in
 from raftkit_core.types.adapter import AdapterContext
 from raftkit_core.types.entry import MEMBERSHIP, Entry, decode_membership
 from raftkit_core.types.identity import StoreIdentity
@@ -151,19 +153,23 @@ async def write_log(log: RaftLogStorage, batch: LogBatch) -> None:
 
 
 class LogEnd(msgspec.Struct, frozen=True):
-    """The last two memberships in a log, and the timestamp that the leader gave the log's last entry."""
+    """The last two memberships in a log, the timestamp that the leader gave the log's last entry, and the last record
+    of wrong states."""
 
     memberships: tuple[StoredMembership, ...]
     time_ms: int
+    found_wrong: SetFoundWrong | None = None
 
 
 async def read_log_end(log: RaftLogStorage, first: int, last: LogId | None) -> LogEnd:
     """Return the :class:`LogEnd` of a log. Reads the whole log, because a membership entry may be at any index."""
     found: tuple[StoredMembership, ...] = ()
-    time_ms = 0
+    time_ms, wrong = 0, None
     async for entries in walk_log(log, first, index_of(last)):
         time_ms = entries[-1].time_ms
         for entry in entries:
             if entry.kind == MEMBERSHIP:
                 found = (*found[-1:], StoredMembership(entry.log_id, decode_membership(entry.payload)))
-    return LogEnd(found, time_ms)
+            elif (command := command_in(entry.payload, SetFoundWrong)) is not None:
+                wrong = command
+    return LogEnd(found, time_ms, wrong)

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from hashlib import sha256
-from typing import Any, assert_never
+from typing import Any, TypeVar, assert_never
 
 import msgspec
 
@@ -450,15 +450,22 @@ def _starting_with(prefix: bytes, records: Mapping[bytes, bytes]) -> dict[bytes,
 def raises_level(payload: bytes) -> bool:
     """Whether the payload is a ``RaiseLevel`` command. A quick search for the command's tag avoids decoding nearly all
     other payloads."""
-    if _RAISE not in payload:
-        return False
+    return _RAISE in payload and command_in(payload, RaiseLevel) is not None
+
+
+def command_in(payload: bytes, kind: type[_Command]) -> _Command | None:
+    """The system command in the payload of an entry, if it is of the type ``kind``."""
+    if str(kind.__struct_config__.tag).encode() not in payload:
+        return None
     try:
         envelope = decode_envelope(payload)
-        return envelope.machine == SYSTEM_MACHINE and isinstance(decode_system_command(envelope.body), RaiseLevel)
+        command = decode_system_command(envelope.body) if envelope.machine == SYSTEM_MACHINE else None
     except (msgspec.MsgspecError, ValueError, RecursionError):
-        return False
+        return None
+    return command if isinstance(command, kind) else None
 
 
+_Command = TypeVar("_Command", bound=msgspec.Struct)
 _RAISE = str(RaiseLevel.__struct_config__.tag).encode()
 
 
