@@ -43,6 +43,7 @@ from raftkit_core.types.operations import (
     AddLearner,
     ChangeMembership,
     CloseSession,
+    EditPrepared,
     Evict,
     Evicted,
     GetAutopilot,
@@ -52,6 +53,7 @@ from raftkit_core.types.operations import (
     MembershipDone,
     OpenSession,
     Operation,
+    PrepareEdit,
     ReleaseLock,
     SessionClosed,
     SessionKept,
@@ -311,6 +313,8 @@ class FakeRaft:
                 return SessionClosed(True)
             case SetAutopilot(policy):
                 return AutopilotStatus(leader=self.id, policy=policy)
+            case PrepareEdit():
+                return EditPrepared([self.id], self.index)
             case Evict():
                 return Evicted(15_000)
             case AcquireLock():
