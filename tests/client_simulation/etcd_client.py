@@ -24,6 +24,7 @@ from raftkit_core.types.keys import (
     KeyRange,
     KeyRecord,
     Lease,
+    LeaseStatus,
     PutRecord,
     RangeResult,
     Revoke,
@@ -92,6 +93,12 @@ class EtcdClient:
     async def lease_keep_alive(self, lease):
         if "TTL" not in (await self._post("lease/keepalive", {"ID": lease}))["result"]:
             raise LeaseNotFound(f"lease {lease} has no time to live")
+
+    async def lease_status(self, lease):
+        response = await self._post("lease/timetolive", {"ID": lease})
+        if (seconds := int(response.get("TTL", 0))) < 0:
+            raise LeaseNotFound(f"lease {lease} has no time to live")
+        return LeaseStatus(lease, 1000 * int(response["grantedTTL"]), 1000 * seconds)
 
     async def list_and_watch(self, prefix):
         """The list has only its revision. The watch raises ``Compacted`` if another cluster answers."""

@@ -76,6 +76,8 @@ class History:
     watches: list[Watch] = field(default_factory=list)
     faults: list[Fault] = field(default_factory=list)
     clusters: list[Founding] = field(default_factory=list)
+    options: dict[str, dict[str, Any]] = field(default_factory=dict)
+    """The arguments of each user's ``Client``. Users of the gateway have none."""
     failures: list[str] = field(default_factory=list)
     """The tracebacks of exceptions that ended the run or were logged."""
     ended: float = inf

@@ -64,7 +64,7 @@ COVERAGE = {
     "acknowledged entries": 50,
     "entries in sessions": 10,
     "ordered calls": 50,
-    "reads without a fault": 1,
+    "calls without a fault": 1,
     "successive holders": 5,
     "requests at limits": 2,
     "ids": 5,

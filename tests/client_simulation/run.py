@@ -14,7 +14,7 @@ from client_simulation.etcd_client import EtcdClient
 from client_simulation.history import History
 from client_simulation.loop import simulated_machine
 from client_simulation.rules import Violation, all_rules
-from client_simulation.rules.outcomes import SETTLING_SECONDS
+from client_simulation.rules.availability import SETTLING_SECONDS
 from client_simulation.rules.watches import DELIVERY_SECONDS
 from client_simulation.workloads.ledger import audit
 from client_simulation.world import User, World
@@ -116,13 +116,15 @@ def _start_user(world, kind, workload):
     random, urls = user.random, [host.url for host in world.cluster.hosts]
     random.shuffle(urls)
     timeout = random.choice([2, 5, 5, 10])
+    options = {"timeout": timeout, "discover": random.random() < 0.7, "lock_ttl": random.choice([4, 15, 15])}
+    if kind != "etcd":
+        world.history.options[user.name] = options
 
-    async def run():
-        options = {"timeout": timeout, "discover": random.random() < 0.7, "lock_ttl": random.choice([4, 15, 15])}
+    async def work():
         async with EtcdClient(urls, timeout) if kind == "etcd" else Client(urls, **options) as user.client:
             await workload(user)
 
-    return spawn(user.name, run())
+    return spawn(user.name, work())
 
 
 @contextmanager

@@ -142,7 +142,7 @@ async def quiet(world):
             async with world.fault("graceful_stop"):
                 await host.stop()
                 await host.start()
-        async with world.fault("break_connections"):
+        async with world.fault("reset"):
             for user in world.users:
                 for connection in world.network.connections_of(user.name):
                     connection.reset()

@@ -14,7 +14,7 @@ from client_simulation.plan import Plan
 from client_simulation.planted import PLANTED, recorded_seeds
 from client_simulation.rules import Violation, all_rules
 from client_simulation.run import judge, play
-from raftkit_core.errors import NotApplied
+from raftkit_core.errors import Compacted, LockLost, NotApplied
 
 
 def short_run(seed):
@@ -38,14 +38,17 @@ def falsifications_of_keys(history):
     expired = next(each for each in history.of("lease") if each.put.cluster == 1 and done(each.reads))
     renewed = next(each for each in history.of("lease") if each.put.cluster == 1 and each.revoked)
     foreign = next(call for call in history.having("uses") if call.cluster != call.uses.cluster)
+    at_the_end = {"called": history.ended, "returned": history.ended + 1}
     last_read = done(expired.reads)[-1]
     return {
         "nothing_fails_unexpectedly": (history, {"failures": ["a traceback"]}),
         "outcomes_are_true": (entry, {"ok": False, "error": NotApplied()}),
         "limits_are_as_stated": (entry, {"is_allowed": False}),
-        "healthy_cluster_answers": (history.of("audit")[-1], {"error": NotApplied()}),
+        "calls_outlast_the_failure_of_one_node": (get, {"user": "user1", "error": NotApplied(), **at_the_end}),
+        "locks_outlast_the_failure_of_one_node": (holds[0], {"error": LockLost(), "returned": history.ended - 1}),
+        "idle_watches_outlast_restarts": (watch, {"errors": [(history.ended + 60, Compacted())]}),
         "registers_are_linearizable": (get, {"result": replace(get.result, value=b"never written")}),
-        "order_follows_real_time": (entry, {"called": history.ended, "returned": history.ended + 1}),
+        "order_follows_real_time": (entry, at_the_end),
         "watches_are_never_silent": (watch, {"events": watch.events[:10]}),
         "watches_agree_with_writes_and_reads": (watch, {"events": watch.events[:1] + watch.events[20:]}),
         "gateway_watches_outlast_a_lost_quorum": (watch, {"errors": [(history.ended, StreamEnded())]}),

@@ -11,10 +11,12 @@ HARMLESS_FAULTS = {"hang_machine", "hang_disk", "graceful_stop", "transfer_leade
 @rule
 def leases_never_expire_early(history):
     for lease, ends in _leases_with_ends(history):
+        promises = [(call, lease.ttl) for call in [lease.grant, *lease.renewals] if call.ok]
+        promises += [(call, call.result.remaining_ms / 1000) for call in lease.statuses if call.ok]
         for time, cluster, sign in ends:
-            for renewal in lease.grant, *lease.renewals:
-                if renewal.ok and renewal.cluster <= cluster and time < renewal.called + at_least(lease.ttl):
-                    raise Violation(f"a lease of {lease.ttl} s was gone at {time:.3f}", renewal, sign)
+            for call, seconds in promises:
+                if call.cluster <= cluster and time < call.called + at_least(seconds):
+                    raise Violation(f"a lease with {seconds} s left was gone at {time:.3f}", call, sign)
         if ends:
             yield "ends of leases"
 
@@ -53,7 +55,7 @@ def _leases_with_ends(history):
             if event.value is None and event.key.startswith("lease/"):
                 deletions.setdefault(event.key, []).append((time, watch.listing.cluster, f"{watch}: {event}"))
     for lease in history.of("lease"):
-        calls = [call for call in lease.renewals if isinstance(call.error, LeaseNotFound)]
+        calls = [call for call in lease.renewals + lease.statuses if isinstance(call.error, LeaseNotFound)]
         calls += [call for call in lease.reads if call.ok and not call.result.records]
         ends = [(call.returned, call.cluster, call) for call in calls] + deletions.get(lease.key, [])
         yield (

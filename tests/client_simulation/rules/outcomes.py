@@ -3,9 +3,6 @@
 from client_simulation.rules import Violation, rule
 from raftkit_core.errors import BadCommand, BadRequest, CommandRejected, LeaseNotFound, RequestTooLarge
 
-SETTLING_SECONDS = 6
-"""After a fault, clients may still wait this long for a node or a connection that is gone."""
-
 
 @rule
 def nothing_fails_unexpectedly(history):
@@ -55,15 +52,3 @@ def limits_are_as_stated(history):
         if call.ok or is_refused:
             yield "requests at limits"
             yield f"limit: {call.limit}"
-
-
-@rule
-def healthy_cluster_answers(history):
-    """Without a fault, every read gets its result."""
-    for call in history.of("get", "audit", "length", "rings"):
-        end = min(call.returned, history.ended)
-        if call.user.startswith("etcd") or history.faults_between(call.called - SETTLING_SECONDS, end):
-            continue  # the simple client of the gateway does not retry on a connection that was dropped long ago
-        if call.error is not None:
-            raise Violation("a healthy cluster did not answer a read", call)
-        yield "reads without a fault"

@@ -50,7 +50,7 @@ def gateway_watches_outlast_a_lost_quorum(history):
         for time, error in watch.errors:
             if isinstance(error, StreamEnded) and not stops & history.faults_between(time - SILENCE_SECONDS, time):
                 raise Violation(f"a running node has ended {watch} at {time:.3f}", error)
-        if watch.listing.user.startswith("etcd"):
+        if watch.listing.user not in history.options:
             yield "watches at the gateway"
 
 

@@ -1,5 +1,7 @@
 """Puts, gets, ranges and transactions. Each workload has an *area*, a prefix under which all its keys are."""
 
+from functools import partial
+
 from raftkit_core.testing.simulation.kv_model import KvModel, RandomCommands
 from raftkit_core.types.keys import (
     DeleteRange,
@@ -17,11 +19,13 @@ from raftkit_core.types.kv import CompareAndSet, Delete, Put, Transaction, Write
 
 AREAS = ("register/", "k", "ledger/", "lease/", "bulk/")
 RESULT_TYPES = {PutRecord: PutResult, DeleteRange: DeleteResult, If: IfResult, Transaction: tuple[WriteResult, ...]}
+SESSION_TIMEOUT = 10
 CONSISTENCIES = ("linearizable", "linearizable", "lease", "stale")
 
 
 async def write(user, area, command, session=None, **details):
-    writing = (session or user.client).execute(command, RESULT_TYPES.get(type(command), WriteResult))
+    execute = partial(session.execute, timeout=SESSION_TIMEOUT) if session else user.client.execute
+    writing = execute(command, RESULT_TYPES.get(type(command), WriteResult))
     return await user.call("write", writing, area=area, command=command, **details)
 
 

@@ -35,6 +35,8 @@ async def abandon_leases(user):
         for _ in range(user.random.randrange(3)):
             await asyncio.sleep(user.random.uniform(0, lease.ttl))
             await _renew(user, lease)
+        await asyncio.sleep(user.random.uniform(0, lease.ttl))
+        lease.statuses.append(await user.call("lease_status", user.client.lease_status(lease.id), uses=lease.grant))
         await _see_it_expire(user, lease)
         grants.append(lease.grant)
 
@@ -61,7 +63,8 @@ async def _grant(user, ttl):
 
 
 def _record(user, lease_id, key, ttl, grant, put):
-    return user.begin("lease", id=lease_id, key=key, ttl=ttl, grant=grant, put=put, renewals=[], reads=[], revoked=None)
+    later = {"renewals": [], "statuses": [], "reads": [], "revoked": None}
+    return user.begin("lease", id=lease_id, key=key, ttl=ttl, grant=grant, put=put, **later)
 
 
 async def _renew(user, lease):

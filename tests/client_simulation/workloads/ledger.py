@@ -1,7 +1,7 @@
 """Each entry of the ledger is written by one call. An audit reads how often each of a user's entries was written."""
 
 from client_simulation.machines import Workshop
-from client_simulation.workloads.keys import write
+from client_simulation.workloads.keys import SESSION_TIMEOUT, write
 from raftkit_core.errors import SessionExpired
 from raftkit_core.types.keys import KeyRange, Range
 from raftkit_core.types.kv import Put
@@ -16,7 +16,8 @@ async def ledger_in_sessions(user):
     """Use each session until the cluster refuses it."""
     while True:
         await user.think(0.5)
-        opening = await user.call("open_session", user.client.open_session(user.random.choice([5, 15, 30])))
+        ttl = user.random.choice([5, 15, 30])
+        opening = await user.call("open_session", user.client.open_session(ttl), ttl=ttl)
         if not opening.ok:
             continue
         session = opening.result
@@ -35,7 +36,8 @@ async def _append(user, session, **details):
         return await write(user, "ledger/", Put(entry, b"entry"), session, entry=entry, **details)
     if user.random.random() < 0.3:
         await user.call("length", Workshop(user.client).length())
-    return await user.call("append", Workshop(session or user.client).append(entry), entry=entry, **details)
+    workshop = Workshop(session, timeout=SESSION_TIMEOUT) if session else Workshop(user.client)
+    return await user.call("append", workshop.append(entry), entry=entry, **details)
 
 
 async def audit(user, prefix=None):

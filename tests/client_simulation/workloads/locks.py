@@ -15,18 +15,17 @@ async def locks(user):
         name, lock = random.choice(
             [("lock", client.lock("a"))] * 3 + [("semaphore", client.semaphore("b", 2)), ("elect", client.elect("c"))]
         )
-        waiting = user.begin("acquire", lock=name)
+        current = user.begin("acquire", lock=name)
         try:
             async with lock as held:
-                user.end(waiting)
-                await _hold(user, name, held)
-        except RaftError:
-            if waiting.returned > user.now():
-                user.end(waiting)
+                user.end(current)
+                current = user.begin("hold", lock=name, slot=held.slot, token=held.token)
+                await _hold(user, current, held)
+        except RaftError as error:
+            current.error, current.returned = error, min(current.returned, user.now())
 
 
-async def _hold(user, name, held):
-    hold = user.begin("hold", lock=name, slot=held.slot, token=held.token)
+async def _hold(user, hold, held):
     try:
         await (user.think(3) if user.random.random() < 0.3 else asyncio.sleep(user.random.uniform(0, 3)))
         if user.world.plan.has_keys:
