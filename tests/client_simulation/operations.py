@@ -8,7 +8,7 @@ from pathlib import Path
 from client_simulation.history import Founding
 from client_simulation.scenes import names, others, victim
 from client_simulation.world import RECOVERY_SECONDS
-from raftkit_cli.remote.backups import up_to_date_source
+from raftkit_cli.remote.backups import Backup
 from raftkit_core.offline import recover as recovery
 from raftkit_core.offline.machine import standing_of
 from raftkit_core.offline.seed import inspect, seed_cluster
@@ -112,9 +112,23 @@ async def replace_data(world):
 
 async def _download(world):
     """Do what ``raftkit snapshot save`` does."""
-    source = await up_to_date_source(world.operator.client, None, RECOVERY_SECONDS)
-    await source.build_snapshot(RECOVERY_SECONDS)
-    return b"".join([chunk async for chunk in world.operator.client.read_snapshot(source.address)])
+    backup = Backup(
+        client=world.operator.client,
+        endpoints=[host.url for host in world.cluster.hosts],
+        node=None,
+        is_stale=False,
+        displaces=False,
+        wait_s=RECOVERY_SECONDS,
+        timeout_s=RECOVERY_SECONDS,
+        warn=lambda text: None,
+    )
+
+    async def store(source):
+        chunks = []
+        await backup.download(source, chunks.append)
+        return b"".join(chunks)
+
+    return await backup.take(store)
 
 
 @contextmanager
