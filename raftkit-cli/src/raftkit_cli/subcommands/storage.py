@@ -482,42 +482,93 @@ def set_addresses(invocation: Invocation, /, members: tuple[tuple[str, str], ...
 @storage.command("skip")
 @click.argument("index", type=click.IntRange(min=1))
 @store_options
+@click.option(
+    "--lost", multiple=True, metavar="ID", help="Do not wait for this member, whose data is gone. Repeatable."
+)
+@click.option("--withdraw", is_flag=True, help="Withdraw a skip that has not taken effect.")
 @_dry_run
 @pass_invocation
-def skip(invocation: Invocation, /, index: int, dry_run: bool, **flags: Any) -> None:
+def skip(
+    invocation: Invocation, /, index: int, lost: tuple[str, ...], withdraw: bool, dry_run: bool, **flags: Any
+) -> None:
     """Skip the committed command at INDEX, if applying it crashes every node.
 
-    A crashed node prints INDEX in its log output. Stop all nodes, run this for each store, then start them. All other
-    commands keep their effect. An entry that this node has ever applied cannot be skipped.
+    A crashed node prints INDEX in its log output. Stop all nodes, run this for each store, then start them. The skip
+    takes effect once every member, learners included, has confirmed that it has never applied the entry. If one has,
+    nothing is skipped. All other commands keep their effect.
+
+    Until then the nodes apply nothing from INDEX on, and log whom they wait for. Start that member, and run this for
+    its store too if it still does not confirm. Or stop a node, and run this there with --lost or --withdraw. A lost
+    member may have acknowledged the command.
 
     \b
     raftkit storage skip 1742 -c /var/lib/raftkit/raftkit.toml
+    raftkit storage skip 1742 -c /var/lib/raftkit/raftkit.toml --lost n3
     """
-    from raftkit_core.offline.skip import entry_to_skip
-    from raftkit_core.offline.skip import skip as mark
+    from raftkit_core.offline.skip import entry_to_skip, plan_skip, prepare_store, request_skip
     from raftkit_core.offline.store import open_store
     from raftkit_core.types.entry import decode_envelope
 
-    parts = parts_of(settings_of(invocation, flags))
+    if withdraw and lost:
+        raise click.UsageError("give --lost or --withdraw, not both")
+    settings = settings_of(invocation, flags)
+    if withdraw:
+        _withdraw_skip(invocation, parts_of(settings), index, dry_run)
+        return
 
-    async def work() -> str:
+    async def work(*, is_prepared: bool) -> tuple[str, list[str]]:
+        parts = parts_of(settings)
         async with open_store(parts.log, parts.snapshots, parts.context) as store:
             entry = await entry_to_skip(store, parts.machine, parts.context, index)
+            machine = parts_of(settings).machine
+            plan = await plan_skip(store, machine, parts.context, entry.log_id, set(lost), secrets.token_hex(8))
             command = _shown(decode_envelope(entry.payload).body)
-            if not dry_run:
-                invocation.confirm(f"Refuse entry {index} for good: {command}?")
-                await mark(store, entry)
-            return command
+            if is_prepared:
+                await request_skip(store, plan)
+            elif not dry_run:
+                risk = f", even if {' or '.join(plan.lost)} has acknowledged it" if lost else ""
+                invocation.confirm(f"Refuse entry {index} for good{risk}: {command}?")
+                await prepare_store(store)
+            return command, [each for each in plan.members if each != plan.requester and plan.state == "pending"]
 
-    command = run(work())
+    command, waits_for = run(work(is_prepared=False))
+    if not dry_run:
+        command, waits_for = run(work(is_prepared=True))
 
     def human() -> None:
-        invocation.out.line(f"{parts.context.node_id} {'would skip' if dry_run else 'skips'} entry {index}: {command}")
+        invocation.out.line(f"{settings.node_id} {'would skip' if dry_run else 'skips'} entry {index}: {command}")
+        if waits_for:
+            invocation.out.line(f"this takes effect once confirmed by {', '.join(waits_for)}")
         invocation.out.note(
             "nothing was changed" if dry_run else "do the same for every other store, then start the nodes"
         )
 
-    data = {"node": parts.context.node_id, "index": index, "command": command, "written": not dry_run}
+    data = {"node": settings.node_id, "index": index, "command": command, "written": not dry_run}
+    invocation.out.result("storage.skip", data | {"waits_for": waits_for}, human)
+
+
+def _withdraw_skip(invocation: Invocation, parts: Parts, index: int, dry_run: bool) -> None:
+    from raftkit_core.offline.skip import withdraw_skip
+    from raftkit_core.offline.store import open_store
+
+    async def work() -> list[str]:
+        async with open_store(parts.log, parts.snapshots, parts.context) as store:
+            return await withdraw_skip(store, index, write=not dry_run)
+
+    node_id, waits_for = parts.context.node_id, run(work())
+
+    def human() -> None:
+        if waits_for:
+            others = ", ".join(waits_for)
+            invocation.out.line(f"{node_id} {'would ask' if dry_run else 'asks'} to withdraw the skip of entry {index}")
+            invocation.out.line(f"it has confirmed the request of {others}, where the skip can still take effect")
+        else:
+            invocation.out.line(f"{node_id} {'would withdraw' if dry_run else 'withdraws'} the skip of entry {index}")
+        invocation.out.note(
+            "nothing was changed" if dry_run else "do the same for every other store, then start the nodes"
+        )
+
+    data = {"node": node_id, "index": index, "written": not dry_run, "waits_for": waits_for}
     invocation.out.result("storage.skip", data, human)
 
 

@@ -287,6 +287,9 @@ async def assemble(
     )
     try:
         await check_stored_commands(identity, storage, snapshots, machine)
+        if identity.needs_index_jump and identity.pending_skips:  # they were requested in the former cluster
+            await live_identity.save_skips([skip for skip in identity.skips or () if skip.state != "pending"])
+        worker.hold_at(min((skip.log_id.index for skip in live_identity.current.pending_skips), default=None))
         state = await recover(storage, snapshots, worker, identity)
         if identity.needs_index_jump:
             if may_jump(identity, state):

@@ -226,6 +226,8 @@ async def recover(
         held = None if position is None else log_ids.get(position.index)
         if held is not None and held != position:
             raise _contradiction(f"{what} {position}", f"the log has {held}")
+    if worker.held_index is not None and index_of(applied) < worker.held_index <= index_of(committed):
+        committed = log_ids.get(worker.held_index - 1)  # the next leader commits the rest again
     base = worker.membership
     log_sizes = await count_applied(storage, worker, log)
     replay = _Replay(worker, index_of(committed))

@@ -26,8 +26,8 @@ log = logging.getLogger("raftkit.runtime")
 
 def skip_hint(index: int) -> str:
     return (
-        "if this entry crashes every node, deploy a fix everywhere and restart; or stop all nodes and run on each:"
-        f" raftkit storage skip {index}"
+        "if the node was only slow or short of memory, give it more. If this entry crashes every node at every start,"
+        f" deploy a fix everywhere; or stop all nodes and run on each: raftkit storage skip {index}"
     )
 
 
@@ -58,6 +58,11 @@ class ReplayCheck:
         if unfinished is not None:
             log.error("node %s: its last run ended in entry %d; %s", node_id, unfinished, skip_hint(unfinished))
 
+    @property
+    def receipted(self) -> int:
+        """The last entry that has a receipt from before the restart; -1 if there is none."""
+        return self._receipted
+
     def continue_after(self, index: int) -> None:
         """Stop expecting the saved hashes up to ``index``: a snapshot at that index has replaced the state, so those
         entries are not replayed."""
@@ -86,6 +91,10 @@ class ReplayCheck:
         entry has been read, or a node that is stopped during the read would blame an entry that it never ran."""
         if start <= self._last_index and self._suspects is not None and start in self._suspects:
             self._file.begin(start)
+
+    def acquit(self) -> None:
+        """Undo :meth:`begin`: the entry failed for a reason that is not its command, such as a time-out."""
+        self._file.begin(0)
 
     def applied(self, index: int, outcome_hash: int, history: OutcomeHistory) -> None:
         """Check the batch that was just applied against the receipts from before the restart, and save a new receipt.

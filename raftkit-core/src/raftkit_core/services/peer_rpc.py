@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 
 from raftkit_core.errors import (
     IdentityError,
@@ -17,6 +17,7 @@ from raftkit_core.errors import (
 )
 from raftkit_core.runtime.other_clusters import OtherClusters, refusal
 from raftkit_core.runtime.raft_core import RaftCore
+from raftkit_core.services.skips import Skips
 from raftkit_core.services.store_identity import Identity, MemberProcesses
 from raftkit_core.storage.interface import RaftSnapshotStorage
 from raftkit_core.system.levels import ClusterLevels
@@ -43,6 +44,7 @@ from raftkit_core.types.messages import (
     VoteRequest,
     VoteResponse,
 )
+from raftkit_core.types.skips import SkipReport
 from raftkit_core.types.snapshot import is_snapshot_id
 from raftkit_core.types.vote import LeaderId, Vote
 from raftkit_core.util.cancel_scope import CancelScope
@@ -105,6 +107,8 @@ class PeerService:
         self._core: RaftCore | None = None
         self.processes: MemberProcesses
         """Set by :meth:`attach`."""
+        self.skips: Skips
+        """Set by :meth:`attach`."""
         self.other_clusters: OtherClusters
         """Set by :meth:`attach`."""
         self.on_announcement: Callable[[Announcement], Awaitable[AnnounceResponse]]
@@ -119,6 +123,7 @@ class PeerService:
         """Attach the running node, which handles the peers' requests from now on."""
         self._core = core
         self.processes = MemberProcesses(core)
+        self.skips = Skips(core, self._identity)
         self.other_clusters = OtherClusters(lambda: self._identity.current, core.clock.monotonic)
         core.peers.on_failure = self.other_clusters.call_failed
         self._identity.failed = core.fail
@@ -134,7 +139,6 @@ class PeerService:
     def local_hello(self, target: NodeId) -> HelloRequest:
         me = self._identity.current
         node = None if self._core is None else self._core.engine.effective.nodes.get(target)
-        first_index = 0 if self._core is None else self._core.engine.state.log.first_index
         return HelloRequest(
             me.cluster,
             me.cluster_id,
@@ -146,7 +150,8 @@ class PeerService:
             me.single_term_leader,
             start=self._identity.start,
             levels=self.levels.said(),
-            skipped=tuple(each for each in me.skipped or () if each.index >= first_index),
+            skipped=me.skipped or (),
+            skips=None if self._core is None else self.skips.report(),
         )
 
     def check_hello(self, target: NodeId, response: HelloResponse) -> None:
@@ -168,6 +173,8 @@ class PeerService:
             response.protocol_max,
         )
         self._hear_levels(target, response.levels)
+        if response.skips is not None and self._shares_skips(response.cluster_id):
+            self.skips.hear(target, response.skips)
 
     async def hello(self, request: HelloRequest) -> HelloResponse:
         """Answer the handshake that opens a peer's connection. A node that belongs to no cluster yet joins the cluster
@@ -203,13 +210,9 @@ class PeerService:
             elif request.target_store_id is not None:
                 await self._named_by(request, request.cluster_id, self._core)
         me = self._identity.current
-        if (
-            request.skipped
-            and self._core is not None
-            and me.cluster_id is not None
-            and request.cluster_id == me.cluster_id
-        ):
-            await self._skip_too(request.skipped, self._core)
+        if self._shares_skips(request.cluster_id):
+            self.skips.hear(request.node_id, request.skips or SkipReport(skipped=request.skipped))
+            await self.skips.save()
         return HelloResponse(
             me.cluster,
             me.cluster_id,
@@ -219,14 +222,11 @@ class PeerService:
             me.single_term_leader,
             start=self._identity.start,
             levels=self.levels.said(),
+            skips=None if self._core is None else self.skips.report(),
         )
 
-    async def _skip_too(self, log_ids: Sequence[LogId], core: RaftCore) -> None:
-        """Save the log ids of entries that an operator told a peer not to apply (``raftkit storage skip``), so that
-        this node does not apply them either. They arrive in the handshake, before the entries themselves. Entries
-        already applied here stay applied."""
-        if ahead := [each for each in log_ids if each.index > core.worker.applied_index]:
-            await core.writer.in_turn(lambda: self._identity.save_skipped(ahead))
+    def _shares_skips(self, cluster_id: str | None) -> bool:
+        return self._core is not None and cluster_id is not None and cluster_id == self._identity.current.cluster_id
 
     def _hear_levels(self, peer: NodeId, theirs: Mapping[str, CodeLevels]) -> None:
         """Record which feature versions the peer's code supports. Raises: LevelMismatch if its code cannot work with
@@ -448,6 +448,7 @@ class PeerService:
             )
         if request.meta.size_bytes <= 0:
             raise StorageCorrupt("a snapshot of unknown size is refused", subject="snapshot", verb="write")
+        self.skips.check_snapshot(request.meta.last_log_id)
         if self._receiving is not None:
             if request.vote.leader_id > self._receiving.vote.leader_id:
                 self._receiving.displace()
@@ -498,6 +499,7 @@ class PeerService:
                     )
                 await sink.write(chunk)
             reception.is_reading = False
+            self.skips.admit_snapshot(request.meta.last_log_id)
             deadline = core.clock.monotonic() + seconds_for_bytes(PEER_DEADLINE, size_bytes)
             request_id, reply = core.waiting.new_request(deadline)
             core.runner.received[request_id] = sink

@@ -21,6 +21,7 @@ from raftkit_core.types.ids import NodeId
 from raftkit_core.types.levels import StoredLevel
 from raftkit_core.types.log_id import LogId
 from raftkit_core.types.membership import StoredMembership
+from raftkit_core.types.skips import Skip
 from raftkit_core.types.vote import Vote
 
 
@@ -77,22 +78,21 @@ class Identity:
         has_risen = any(stored.level > 1 for stored in levels.values())
         await self._change(
             lambda current: msgspec.structs.replace(
-                current, levels=levels, format=STORE_FORMAT if has_risen else current.format
+                current, levels=levels, format=max(current.format, STORE_FORMAT if has_risen else 1)
             )
         )
 
     async def save_format(self) -> None:
         """Raise the storage's format number, so that older releases refuse to open it."""
-        await self._change(lambda current: msgspec.structs.replace(current, format=STORE_FORMAT))
+        await self._change(lambda current: msgspec.structs.replace(current, format=max(current.format, STORE_FORMAT)))
 
     async def save_addresses(self, addresses: StoredMembership) -> None:
         """Save the members' addresses; they are in force until the log has a newer membership."""
         await self._change(lambda current: msgspec.structs.replace(current, addresses=addresses))
 
-    async def save_skipped(self, log_ids: Sequence[LogId]) -> None:
-        """Save the log ids of entries that an operator told another member not to apply (``raftkit storage skip``).
-        This node must leave them out too, also after a restart, or its state would differ."""
-        await self._change(lambda current: current.skipping(log_ids))
+    async def save_skips(self, skips: Sequence[Skip], skipped: Sequence[LogId] = ()) -> None:
+        """Replace the requests to skip an entry with ``skips``, and add ``skipped`` to the entries that are skipped."""
+        await self._change(lambda current: current.with_skips(skips).skipping(skipped))
 
     async def index_has_jumped(self) -> None:
         await self._change(lambda current: msgspec.structs.replace(current, needs_index_jump=msgspec.UNSET))

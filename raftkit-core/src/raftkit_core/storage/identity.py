@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from raftkit_core.errors import IdentityError
 from raftkit_core.types.adapter import AdapterContext
-from raftkit_core.types.identity import STORE_FORMAT, StoreIdentity
+from raftkit_core.types.identity import PENDING_SKIP_FORMAT, STORE_FORMAT, StoreIdentity
 
 
 def check_store_identity(identity: StoreIdentity | None, context: AdapterContext, location: str) -> None:
@@ -15,10 +15,11 @@ def check_store_identity(identity: StoreIdentity | None, context: AdapterContext
     """
     if identity is None:
         return
-    if identity.format > STORE_FORMAT:
+    if identity.format > (PENDING_SKIP_FORMAT if identity.pending_skips else STORE_FORMAT):
         raise IdentityError(
             f"{location} has store format {identity.format}, this version reads up to {STORE_FORMAT}",
-            hint="open it with the newer raftkit that wrote it",
+            hint="open it with the newer raftkit that wrote it; if this version wrote it, the storage plugin has"
+            " dropped the field skips of the identity: update the plugin, and replace this node's data",
         )
     if identity.node_id != context.node_id:
         raise IdentityError(

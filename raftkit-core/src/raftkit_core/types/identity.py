@@ -11,11 +11,16 @@ from raftkit_core.types.ids import DEFAULT_GROUP, NodeId
 from raftkit_core.types.levels import StoredLevel
 from raftkit_core.types.log_id import LogId
 from raftkit_core.types.membership import StoredMembership
+from raftkit_core.types.skips import Skip
 
 STORE_FORMAT = 2
 """The newest supported format of a node's stored data. New data has format 1. It is marked as format 2 before the
 cluster enables a new feature version of a state machine, so that older releases, which would ignore that version,
 refuse to open it."""
+
+PENDING_SKIP_FORMAT = 3
+"""The format of a node's stored data for as long as it has a pending request to skip an entry. Older releases, which
+would apply the entry, refuse to open it."""
 
 
 class StoreIdentity(msgspec.Struct, frozen=True):
@@ -55,6 +60,18 @@ class StoreIdentity(msgspec.Struct, frozen=True):
     needs_index_jump: bool | UnsetType = UNSET
     """Set by a restore or a recovery. At its next start, the node advances its log index beyond the indexes that the
     former cluster used."""
+    skips: tuple[Skip, ...] | UnsetType = UNSET
+    """The requests to skip an entry that this node has made or confirmed."""
+
+    @property
+    def pending_skips(self) -> tuple[Skip, ...]:
+        return tuple(skip for skip in self.skips or () if skip.state == "pending")
+
+    def with_skips(self, skips: Iterable[Skip]) -> StoreIdentity:
+        """Return a copy of this identity with ``skips`` in place of its own, and the format that they need."""
+        changed = msgspec.structs.replace(self, skips=tuple(skips))
+        needed = PENDING_SKIP_FORMAT if changed.pending_skips else min(self.format, STORE_FORMAT)
+        return msgspec.structs.replace(changed, format=needed)
 
     def skipping(self, log_ids: Iterable[LogId]) -> StoreIdentity:
         """Return a copy of this identity that also lists ``log_ids`` as entries whose commands must be refused instead

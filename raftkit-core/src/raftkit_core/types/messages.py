@@ -11,6 +11,7 @@ from raftkit_core.types.entry import Entry
 from raftkit_core.types.ids import PROTOCOL_MAX, PROTOCOL_MIN, NodeId
 from raftkit_core.types.levels import CodeLevels
 from raftkit_core.types.log_id import LogId
+from raftkit_core.types.skips import SkipReport
 from raftkit_core.types.snapshot import SnapshotMeta
 from raftkit_core.types.vote import Vote
 
@@ -39,7 +40,8 @@ class HelloRequest(msgspec.Struct, frozen=True, array_like=True):
     levels: dict[str, CodeLevels] = {}
     skipped: tuple[LogId, ...] = ()
     """Log ids of commands that crash the state machine and that an operator has marked with ``raftkit storage skip``.
-    They are sent so that the receiver also refuses these commands instead of applying them."""
+    Release 0.1.14 sends and reads only this field, not ``skips``."""
+    skips: SkipReport | None = None
 
 
 class HelloResponse(msgspec.Struct, frozen=True, array_like=True):
@@ -56,6 +58,7 @@ class HelloResponse(msgspec.Struct, frozen=True, array_like=True):
     protocol_max: int = PROTOCOL_MAX
     start: str = ""
     levels: dict[str, CodeLevels] = {}
+    skips: SkipReport | None = None
 
 
 class AppendEntriesRequest(msgspec.Struct, frozen=True, gc=False):
