@@ -430,10 +430,9 @@ async def test_no_acknowledged_write_is_lost_among_crashes_skips_withdrawals_and
         await asyncio.sleep(3)
         stopped = {name: raft.fatal for name, raft in cluster.rafts.items() if raft.fatal is not None}
         assert all(isinstance(error, NeedsRejoin) and name in story.lost for name, error in stopped.items()), stopped
-        if "n9" in cluster.running and "n9" not in cluster.raft("n9").metrics().value.membership.membership.nodes:
-            await cluster.end("n9")
+        leader = await cluster.leader(*(each for each in VOTERS if each in cluster.running))
+        await cluster.end(*(cluster.disks.keys() - leader.metrics().value.membership.membership.nodes.keys()))
         (has_big,) = set((await cluster.has_big()).values())
-        print("RESULT", is_acknowledged, has_big, bool(cluster.skipping), bool(stopped), bool(story.withdrawn))
         assert has_big or not is_acknowledged or "n1" in story.lost
         assert not (cluster.skipping and (has_big or story.withdrawn - story.lost))
         for raft in cluster.running.values():

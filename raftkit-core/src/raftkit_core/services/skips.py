@@ -257,6 +257,8 @@ def _waiting(skip: Skip, missing: list[NodeId], responses: Mapping[NodeId, Hello
     def described(node_id: NodeId) -> str:
         if node_id not in responses:
             return f"{node_id} (does not answer)"
+        if node_id == skip.requester:
+            return f"the decision of {node_id}"
         return f"{node_id} (must be upgraded)" if responses[node_id].skips is None else node_id
 
     return (
