@@ -38,6 +38,7 @@ def kill_all(cluster):
 
 async def crash(cluster):
     """Send the command that ends every node, and follow steps 1 and 2. Returns the index of its entry."""
+    await eventually(cluster.leader)
     async with Client(cluster.addresses, timeout=30) as client:
         await client.call_command("add", {"amount": 1})
         await lead(cluster, "n1")

@@ -25,6 +25,7 @@ from raftkit_core.testing.simulation.sim_disk import SimDisk, SimLogStorage, Sim
 from raftkit_core.testing.simulation.sim_machine import DurableKv
 from raftkit_core.types.adapter import AdapterContext
 from raftkit_core.types.kv import Get, Put
+from raftkit_core.types.log_id import index_of
 from raftkit_core.types.metrics import ServerState
 
 pytestmark = pytest.mark.virtual_time
@@ -405,6 +406,9 @@ class Story:
             await action(self.random.choice(sorted(self.cluster.disks.keys() - {self.away})))
         await asyncio.sleep(self.random.choice([0, 0.005, 0.03, 0.3, 1]))
         assert not (self.cluster.skipping and self.withdrawn - self.lost), "withdrawn, and yet in effect"
+        for name, raft in self.cluster.running.items():
+            if self.cluster.disk(name).identity.pending_skips:
+                assert index_of(raft.metrics().value.last_applied) < self.cluster.index, f"{name} broke its promise"
 
 
 @pytest.mark.parametrize("seed", SEEDS)

@@ -145,7 +145,9 @@ class BackupWriter:
 
     def __init__(self, file: NewFile, header: BackupHeader) -> None:
         self._file = file
-        file.write(MAGIC + section(HEADER, msgspec.msgpack.encode(header, order="deterministic")))
+        # As plain dicts, so that the bytes do not depend on the number of fields that are not set.
+        plain = msgspec.to_builtins(header, builtin_types=(bytes,), order="deterministic")
+        file.write(MAGIC + section(HEADER, msgspec.msgpack.encode(plain)))
 
     def entries(self, entries: Sequence[Entry]) -> None:
         self._file.write(section(ENTRIES, msgspec.msgpack.encode(entries)))
