@@ -101,6 +101,7 @@ async def check(seed, monkeypatch, has_added=False):
         if snapshot is not None and random.random() < 0.4:  # read the snapshot some commands after it was taken
             restored = make()
             await restored.restore(meta_at(1), snapshot)
+            assert not restored.has_other_hash, where
             snapshot = None
             for earlier in since:
                 apply(restored, earlier)

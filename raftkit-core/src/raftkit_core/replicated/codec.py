@@ -154,10 +154,10 @@ class CallCodec(MsgspecCodec):
         try:
             return super().decode_command(body)
         except Exception as error:
-            if (fire := _as_fire(body)) is not None:
-                return fire
             if body.startswith(_EXACT, 1):
                 return self._unwrapped(body, self._schema.commands, is_new=False)
+            if (fire := _as_fire(body)) is not None:
+                return fire
             if isinstance(error, BadCommand) or may_be_local(error):
                 raise
             raise BadCommand(f"the command cannot be decoded: {refusal_of(error)}") from error

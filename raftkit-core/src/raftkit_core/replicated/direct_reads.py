@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterable, Iterator
-from functools import cached_property, partial
-from types import CodeType, FrameType, FunctionType, ModuleType
+from functools import cache, cached_property, partial
+from types import CodeType, FrameType, FunctionType, MethodType, ModuleType
 from typing import Any
 
 import msgspec
@@ -35,9 +35,9 @@ def may_read_directly(function: Callable[..., Any], classes: Iterable[type]) -> 
             seen.add(id(each))
             if each is msgspec.convert or models.reads_dicts_directly(each):
                 return True
-            if isinstance(each, type | ModuleType):
+            if issubclass(type(each), type | ModuleType):
                 owners.append(each)
-            elif isinstance(each, FunctionType) and _is_searched(each.__module__):
+            elif type(each) is FunctionType and _is_searched(each.__module__):
                 names.update(own := set(_names_in(each.__code__)))
                 pending += [each.__globals__[name] for name in own if name in each.__globals__]
                 pending += [getattr(each, "__wrapped__", None), *map(_content, each.__closure__ or ())]
@@ -50,16 +50,20 @@ def may_read_directly(function: Callable[..., Any], classes: Iterable[type]) -> 
 
 
 _IMPLICIT = ("__init__", "__call__")
+_CACHED_FUNCTION = type(cache(len))
 
 
 def _unwrapped(thing: Any) -> Any:
-    if isinstance(thing, property):
+    kind = type(thing)  # isinstance() would wake a lazy object
+    if issubclass(kind, property):
         return thing.fget
-    if isinstance(thing, cached_property | partial):
+    if issubclass(kind, cached_property | partial):
         return thing.func
-    if isinstance(thing, staticmethod | classmethod):
+    if issubclass(kind, staticmethod | classmethod | MethodType):
         return thing.__func__
-    return thing.function if type(thing).__module__ == "raftkit_core.replicated.methods" else thing
+    if kind is _CACHED_FUNCTION:
+        return thing.__wrapped__
+    return thing.function if kind.__module__ == "raftkit_core.replicated.methods" else thing
 
 
 def _content(cell: Any) -> Any:
@@ -69,8 +73,8 @@ def _content(cell: Any) -> Any:
         return None
 
 
-def _is_searched(module: str | None) -> bool:
-    return (module or "").partition(".")[0] not in _NOT_SEARCHED
+def _is_searched(module: object) -> bool:
+    return str(module).partition(".")[0] not in _NOT_SEARCHED
 
 
 def _names_in(code: CodeType) -> Iterator[str]:

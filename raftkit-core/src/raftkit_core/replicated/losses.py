@@ -170,13 +170,13 @@ def _compared(record: Any) -> Iterable[str]:
 
 
 def _holds_set(value: Any) -> bool:
-    for each in objects_in(value, {}):
-        if isinstance(each, set | frozenset):
-            return True
-        is_tracked = isinstance(each, Tracked)  # objects_in() leaves out its content
-        if is_tracked and _holds_set(list(each.values() if isinstance(each, dict) else each)):
-            return True
-    return False
+    if (record := record_type(type(value))) is not None:
+        return any(_holds_set(getattr(value, name, None)) for name in _compared(record))
+    if isinstance(value, dict):
+        return any(map(_holds_set, dict.items(value)))
+    if isinstance(value, list | tuple | deque):
+        return any(map(_holds_set, value))
+    return isinstance(value, set | frozenset)
 
 
 def _in_default(given: Any, restored: defaultdict[Any, Any]) -> str | None:

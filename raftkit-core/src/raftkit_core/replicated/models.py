@@ -207,14 +207,18 @@ def parser_of(kind: Any) -> Callable[[str], Any]:
 
 def reads_dicts_directly(thing: Any) -> bool:
     """Whether ``thing`` can validate data, in a release of pydantic that bypasses the methods of a dict's subclass."""
-    kind = thing if isinstance(thing, type) else type(thing)
-    is_validator = is_model(kind) or kind.__name__ == "TypeAdapter" or hasattr(kind, "__pydantic_validator__")
-    return is_validator and _version() < (2, 12)
+    kind = thing if issubclass(type(thing), type) else type(thing)
+    is_validator = kind.__name__ == "TypeAdapter" or "__pydantic_validator__" in vars(kind)
+    return is_validator and _reads_directly()
 
 
 def is_direct_reader(function: Any) -> bool:
     """Whether the C function ``function`` is the validation of such a release."""
-    return getattr(function, "__name__", "") in ("validate_python", "validate_assignment") and _version() < (2, 12)
+    return getattr(function, "__name__", "") in ("validate_python", "validate_assignment") and _reads_directly()
+
+
+def _reads_directly() -> bool:
+    return "pydantic" in sys.modules and _version() < (2, 12)
 
 
 def _version() -> tuple[int, ...]:

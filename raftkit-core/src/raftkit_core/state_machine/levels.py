@@ -249,11 +249,13 @@ class Levels:
         gained: list[Any] = []
         best = whole = self._describe(level)
         changed = [path for path, what in known.items() if whole.paths.get(path) != what]
-        for member, place in whole.members.items():
-            if any(path.startswith(place) for path in changed):
-                tried = self._described_anew(level, [*gained, member])
+        # Of records that look alike, the last is most likely the new one. Naming its class is shorter than its places.
+        last_first = reversed(whole.members)
+        for member in sorted(last_first, key=lambda each: isinstance(each, _Widening)):
+            if any(path.startswith(whole.members[member]) for path in changed):
+                tried = self._described_anew(level, [member, *gained])
                 if distance(tried) < distance(best):
-                    gained, best = [*gained, member], tried
+                    gained, best = [member, *gained], tried
         return gained, best
 
     def _declaration(self, released: int, additions: Iterable[str]) -> str:

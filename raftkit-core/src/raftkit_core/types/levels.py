@@ -38,7 +38,7 @@ class CodeLevels(msgspec.Struct, frozen=True, array_like=True):
         return max(self.known, default=1)
 
 
-class StoredLevel(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
+class StoredLevel(msgspec.Struct, frozen=True, array_like=True):
     """A state machine's feature version and its command and state types, saved with a node's data so that a later start
     can detect incompatible code. ``places`` maps the path of each field to its type."""
 
