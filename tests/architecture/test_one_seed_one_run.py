@@ -14,8 +14,10 @@ MAY = {
     "plugins/trace.py": {"time"},  # how long hooks took, for people
     "admin/tokens.py": {"secrets", "time"},  # makes secrets and waits for a lock, at the command line
     "node/raft.py": {"random"},  # the default of an argument
-    "replicated/shapes.py": {"datetime", "uuid"},  # types of the state
-    "replicated/datatypes.py": {"datetime"},
+    "replicated/datatypes.py": {"datetime", "uuid"},  # types of the state
+    "replicated/values.py": {"datetime"},
+    "state_machine/levels.py": {"datetime", "uuid"},
+    "replicated/surroundings.py": {"random"},  # recognises calls that draw from the shared stream, and draws nothing
     "replicated/models.py": {"datetime"},
     "kv/checks.py": {"datetime"},  # recognises a timedelta that was passed for seconds
     "recipes/work_queue.py": {"time", "uuid"},  # a caller's deadline without an event loop, and the name of its call

@@ -53,6 +53,7 @@ class CallCodec(MsgspecCodec):
         self._simple = {each.call_type for each in schema.commands.values() if each.is_immutable and not schema.new_in}
         """Call types that can skip the check for unknown fields: their arguments are immutable, and the class declares
         no additions by later releases (``new_in``)."""
+        self._without_code = {each.call_type for each in schema.commands.values() if not each.has_code}
         self._machine: Any = None
 
     def bound_to(self, machine: Any) -> Self:
@@ -66,6 +67,8 @@ class CallCodec(MsgspecCodec):
         if type(command) in self._simple:
             body, decoded = self._encode_and_decode(command)
             return body if len(body) <= MAX_COMMAND_DEPTH else _limited(body), decoded
+        if type(command) in self._without_code:
+            return self.encode_in_older_form(command)
         if type(command) is Fire:
             return encode(command), command
         call = plain_call(command)

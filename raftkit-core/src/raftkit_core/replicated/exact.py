@@ -35,6 +35,7 @@ from raftkit_core.replicated.values import (
     ENCODING_ERRORS,
     PLAIN,
     POST_INIT,
+    are_plain,
     comparable,
     record_type,
     set_attribute,
@@ -68,6 +69,8 @@ def marked_data(model: Any) -> dict[str, Any]:
 
 
 def _classes_in(value: Any) -> dict[str, int]:
+    if type(value) is list and are_plain(value):
+        return {}
     found, stack, seen = dict[str, int](), [value], 0
     while stack:
         value = stack.pop()
@@ -379,19 +382,17 @@ class _Record:
         record = self.build(encoded, classes, reading)
         if not self._has_code:
             return record
-        if not reading.is_stored:
-            if reading.is_new(record):
-                record = self._validated(record, classes, reading)
-            encoded = Raw(encode(record))
-        return self.completed(record, partial(self.build, encoded, classes, STORED))
+        if reading.is_new(record):
+            record = self._validated(record, classes, reading)
+        return self.completed(record, partial(self._copied, record, classes))
+
+    def _copied(self, record: Any, classes: Classes) -> Any:
+        return self.build(Raw(encode(record)), classes, STORED)
 
     def _validated(self, record: Any, classes: Classes, reading: Reading) -> Any:
         """Run the code of a new record, so that it can refuse the record or refresh a derived field. Code that changes
         its own output again, such as a validator that hashes a password, has done its work when the record was made."""
-
-        def copied(record: Any) -> Any:
-            return self.build(Raw(encode(record)), classes, STORED)
-
+        copied = partial(self._copied, classes=classes)
         once = self.run_code(copied(record), reading)
         if (result := comparable(once)) == comparable(record):
             return record

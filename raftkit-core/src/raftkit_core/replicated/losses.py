@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict, deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 import msgspec
@@ -40,6 +40,7 @@ class Losses(Reading):
 
     def __init__(self, *, is_exact: bool = False) -> None:
         self._is_exact = is_exact
+        self._later: Callable[[], Any] | None = None
         self._given: set[tuple[Any, ...]] = set()
         """The class and the field values of each remembered record, and the class, name and value of each field."""
         self._made: dict[int, tuple[Any, dict[str, bytes | None]]] = {}
@@ -67,7 +68,14 @@ class Losses(Reading):
                 self._given.add((type(each), *(made.get(name) for name in _compared(record))))
                 self._given.update((type(each), *field) for field in made.items())
 
+    def remember_later(self, make: Callable[[], Any]) -> None:
+        """Remember the arguments that ``make`` decodes, but only if a record has to be compared with them."""
+        self._later = make
+
     def is_new(self, record: Any) -> bool:
+        if (make := self._later) is not None:
+            self._later = None
+            self.remember(make())
         names = _compared(record_type(type(record)))
         return (type(record), *(comparable(getattr(record, name, None)) for name in names)) not in self._given
 

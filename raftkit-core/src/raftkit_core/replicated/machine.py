@@ -117,7 +117,7 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine, EditableMachine):
         try:
             state.begin(True)
             if method.has_code or method.reads_directly:
-                result = self._run(state, method, command)
+                result = self._run(state, method, command, body)
             else:
                 result = method.run(state.instance, command)
             if type(result) not in PLAIN:
@@ -145,10 +145,12 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine, EditableMachine):
         refusal.__context__ = error
         raise refusal from None
 
-    def _run(self, state: State, method: Method, command: Any) -> Any:
-        """Run the method of a command in the open transaction."""
+    def _run(self, state: State, method: Method, command: Any, body: bytes | None = None) -> Any:
+        """Run the method of a command in the open transaction. ``body`` is the encoded command, if it is at hand."""
         if state.is_exact:
-            if method.has_code:
+            if method.has_code and body is not None and not method.has_models:  # msgspec mostly reads these alone
+                state.losses.remember_later(partial(self._stored_call, method.name, body))
+            elif method.has_code:
                 state.losses.remember(command)
             if method.reads_directly:
                 return run_guarded(method.run, state.instance, command)

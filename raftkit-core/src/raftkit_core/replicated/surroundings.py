@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import io
-import random
 import sys
 from collections.abc import Callable
 from functools import cache, partial
+from random import getrandbits
 from types import FrameType
 from typing import Any
 
 from raftkit_core.replicated.values import comparable
 from raftkit_core.util.profiling import in_new_thread, profiled
 
+_SHARED_STREAM = getattr(getrandbits, "__self__", None)
+"""The generator behind the functions of the module ``random``."""
 _CLOCK = "reads the clock"
 _CHANCE = "depends on chance"
 _IO = "does I/O"
@@ -31,7 +33,7 @@ def verdict_on(function: Any, caller: FrameType) -> str | None:
         return None if name in _TIMELESS else _CLOCK
     if getattr(owner, "__module__", None) == "datetime" and name in ("now", "utcnow", "today"):
         return _CLOCK
-    if owner is random._inst or name == "urandom":
+    if owner is _SHARED_STREAM or name == "urandom":
         return _CHANCE
     if isinstance(owner, io.StringIO | io.BytesIO) or name in _ON_TEXT:
         return None

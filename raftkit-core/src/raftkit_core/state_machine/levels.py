@@ -250,12 +250,19 @@ class Levels:
         best = whole = self._describe(level)
         changed = [path for path, what in known.items() if whole.paths.get(path) != what]
         # Of records that look alike, the last is most likely the new one. Naming its class is shorter than its places.
-        last_first = reversed(whole.members)
-        for member in sorted(last_first, key=lambda each: isinstance(each, _Widening)):
-            if any(path.startswith(whole.members[member]) for path in changed):
-                tried = self._described_anew(level, [member, *gained])
-                if distance(tried) < distance(best):
-                    gained, best = [member, *gained], tried
+        near = [
+            each for each in reversed(whole.members) if any(path.startswith(whole.members[each]) for path in changed)
+        ]
+        near.sort(key=lambda each: isinstance(each, _Widening))
+        while near:
+            tried = {each: self._described_anew(level, [each, *gained]) for each in near}
+            near = sorted(
+                (each for each in near if distance(tried[each]) < distance(best)),
+                key=lambda each: distance(tried[each]),
+            )
+            if near:
+                gained.insert(0, near.pop(0))
+                best = tried[gained[0]]
         return gained, best
 
     def _declaration(self, released: int, additions: Iterable[str]) -> str:
