@@ -37,3 +37,19 @@ async def test_a_job_is_cancelled_and_an_edit_prepared_only_once_all_nodes_are_u
             assert (await jobs.take()).item.email == "bob@example.org"
             assert not (await cluster.agreed()).diverged
             assert (await client.admin.prepare_edit()).nodes == ["n1", "n2", "n3"]
+
+
+async def test_0_1_14_starts_again_on_the_snapshot_that_the_only_member_has_built_at_its_stop(python_0_1_14, tmp_path):
+    with started(tmp_path, Release(python_0_1_14, SHOP)) as cluster:
+        await eventually(cluster.leader)
+        async with Client(cluster.addresses, timeout=30) as client:
+            await Shop(client).place("ann", Order(email="ann@example.org"))
+            await Shop(client).jobs.put(Order(email="bob@example.org"), delay=3600)
+            before = await Shop(client).everything()
+        for python in (TODAY, python_0_1_14):
+            await cluster.nodes["n1"].stop()
+            start(cluster, "n1", Release(python, SHOP))
+            await eventually(cluster.leader)
+            async with Client(cluster.addresses, timeout=30) as client:
+                assert await Shop(client).everything() == before
+                assert ((await client.status()).snapshot is None) == (python == TODAY)

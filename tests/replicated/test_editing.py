@@ -8,6 +8,7 @@ from raftkit_core import Config, Replicated, SnapshotPolicy, command, query
 from raftkit_core.errors import BadRequest, Diverged, NotApplied, Overloaded, RaftError, Stopped, WaitTimeout
 from raftkit_core.services.edits import STOP_SNAPSHOT_SECONDS
 from raftkit_core.storage.memory import MemorySnapshotStorage
+from raftkit_core.system.levels import ClusterLevels
 from raftkit_core.testing.cluster import memory_cluster
 
 pytestmark = pytest.mark.virtual_time
@@ -127,6 +128,18 @@ async def test_the_first_call_after_the_start_of_the_only_member_sees_the_new_le
         raft = await cluster.start("n1", machine=Next, config=Config(hold_levels=is_held))
         assert raft.machine.cluster_level == (1 if is_held else 2)
         assert is_held or await Next(raft).level() == 2
+
+
+async def test_a_program_that_always_ends_soon_gets_the_new_level_of_raftkit_a_minute_after_its_upgrade(monkeypatch):
+    monkeypatch.setattr(ClusterLevels, "to_begin_at", lambda self, founders: {"system/1": 4})
+    async with memory_cluster(1, machine=Meter) as cluster:
+        levels = []
+        for _ in range(3):
+            await Meter(cluster.raft("n1")).add()
+            await cluster.stop("n1")
+            await asyncio.sleep(25)
+            levels.append((await cluster.start("n1")).machine.system_level)
+        assert levels == [4, 4, 5]
 
 
 # --- several members --------------------------------------------------------------------------------------------------

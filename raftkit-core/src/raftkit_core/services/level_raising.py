@@ -72,8 +72,19 @@ class LevelRaising:
         if self._task is not None:
             self._task.cancel()
         await self.catch_up_alone(RAISE_SECONDS)
+        core, node = self._core, f"node {self._core.engine.config.id}"
         if self._can_record():
-            await bounded(self.record(), RAISE_SECONDS, f"node {self._core.engine.config.id}: saving its levels")
+            await bounded(self.record(), RAISE_SECONDS, f"{node}: saving its levels")
+        level = self._levels.next().get(SYSTEM_MACHINE) if core.leads_alone else None
+        if level and isinstance(core.worker.machine, HashingMachine) and self._settling_since(level) is None:
+            # A program that always ends within ``SETTLING_SECONDS`` must get the newer rules for its class too.
+            saving = core.writer.in_turn(lambda: self._identity.save_settling(level, int(core.clock.wall())))
+            await bounded(saving, RAISE_SECONDS, f"{node}: saving its levels")
+
+    def _settling_since(self, level: int | None) -> int | None:
+        """The wall-clock time from which an earlier process has waited for ``level`` of the system machine."""
+        awaited, since = self._identity.current.settling or (0, 0)
+        return since if awaited == level else None
 
     @property
     def is_behind_alone(self) -> bool:
@@ -145,7 +156,17 @@ class LevelRaising:
             levels.needed.add(SYSTEM_MACHINE)
         self._known_since = {name: self._known_since.get(name, now) for name in raised if name in levels.built_in}
         settling = {name for name, since in self._known_since.items() if now - since < SETTLING_SECONDS} - levels.needed
+        if self._has_settled_earlier(raised.get(SYSTEM_MACHINE)):
+            settling.discard(SYSTEM_MACHINE)
         return {name: level for name, level in raised.items() if name not in settling}
+
+    def _has_settled_earlier(self, level: int | None) -> bool:
+        """Whether the wait for ``level`` of the system machine, begun by an earlier process of the only member, is
+        over. During an alarm it begins anew, because the snapshot that follows would make a wrong state permanent."""
+        core, since = self._core, self._settling_since(level)
+        if since is None or not core.leads_alone or core.clock.wall() - since < SETTLING_SECONDS:
+            return False
+        return core.worker.replay_check is None or core.worker.replay_check.alarm is None
 
     async def reach_locks(self, timeout: float, level: int = LOCKS_LEVEL) -> None:
         """Leader only: raise the feature version of the system machine (raftkit's state machine for sessions and locks)

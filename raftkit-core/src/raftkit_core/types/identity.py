@@ -62,6 +62,9 @@ class StoreIdentity(msgspec.Struct, frozen=True):
     former cluster used."""
     skips: tuple[Skip, ...] | UnsetType = UNSET
     """The requests to skip an entry that this node has made or confirmed."""
+    settling: tuple[int, int] | UnsetType = UNSET
+    """A feature version of the system machine that was not enabled yet when this node stopped as its cluster's only
+    member, and the wall-clock time of the first such stop, in seconds."""
 
     @property
     def pending_skips(self) -> tuple[Skip, ...]:
