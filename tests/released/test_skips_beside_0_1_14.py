@@ -67,6 +67,10 @@ async def totals(cluster, *node_ids):
         async with Client([node.listen], discover=False, timeout=40) as client:
             return await client.call_query("read", {})
 
+    async def are_listening():
+        return (await cluster.statuses()).keys() >= set(node_ids)
+
+    await eventually(are_listening)
     return await asyncio.gather(*(total(cluster.nodes[each]) for each in node_ids))
 
 

@@ -199,6 +199,8 @@ async def test_a_skip_waits_for_a_learner_that_is_down_and_is_then_for_good(tmp_
         assert cluster.disk("n1").identity.format == 2
         with pytest.raises(ConditionFailed, match="has taken effect"):
             await cluster.withdraw("n1")
+        with pytest.raises(ConditionFailed, match="has skipped entry"):
+            await cluster.skip("n1")
 
 
 async def test_a_withdrawal_on_one_node_ends_all_requests_while_a_member_is_down(tmp_path):

@@ -33,6 +33,8 @@ async def entry_to_skip(store: OfflineStore, machine: RaftStateMachine, context:
         hint = f"its last run ended in entry {unfinished}: raftkit storage skip {unfinished}"
     standing = await standing_of(store, machine, context)
     if index <= max(index_of(standing.applied), index_of(log.last_purged), *(each.log_index for each in receipts)):
+        if any(each.index == index for each in identity.skipped or ()):
+            raise ConditionFailed(f"{identity.node_id} has skipped entry {index} already", hint="start the node")
         raise ConditionFailed(f"{identity.node_id} has applied entry {index}, and may have acknowledged it", hint=hint)
     if index > index_of(log.last_log_id):
         raise ConditionFailed(
