@@ -43,6 +43,7 @@ async def test_random_logs_replay_as_in_0_1_13_and_all_its_snapshots_open(python
             machine = machine_type(random_class(Random(seed))[0])()
             await machine.restore(meta_at(30), stream([bytes.fromhex(snapshot)]))
             assert await machine.enter_level() == await machine.enter_level(), f"seed {seed}"
+            assert not machine.has_other_hash, f"seed {seed}"
             opened += 1
     assert opened > 300
     assert "does not fit its type" in caplog.text, "0.1.13 cannot read some of them"

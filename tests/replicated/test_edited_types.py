@@ -2,6 +2,10 @@
 
 import dataclasses
 import enum
+import random
+import time
+from collections import deque
+from datetime import date, datetime
 from decimal import Decimal
 from typing import Annotated, Literal, NamedTuple
 from uuid import UUID, uuid4
@@ -14,6 +18,7 @@ from raftkit_core import Replicated, command
 from raftkit_core.errors import LevelMismatch, LevelTooLow
 from raftkit_core.recipes import WorkQueue
 from raftkit_core.replicated.machine import machine_type
+from raftkit_core.replicated.surroundings import varies
 from raftkit_core.testing import check_upgrade
 from raftkit_core.testing.cluster import memory_cluster
 from raftkit_core.testing.conformance.machine_case import chunks_of, meta_at, stream
@@ -128,6 +133,26 @@ async def test_an_edit_that_the_data_contradicts_is_refused_with_the_line_that_m
     with pytest.raises(LevelMismatch) as refused:
         await restored(machine, holding(new))
     assert line in refused.value.hint
+
+
+async def test_a_snapshot_from_before_level_5_is_checked_against_the_last_run():
+    machine, edited = machine_type(holding(NOTED))(), machine_type(holding(PLAIN))()
+    machine.system_level = edited.system_level = 4
+    machine.reset()
+    run(machine, "add", NOTED(1, "used"))
+    edited.check_edit(machine.layout, 1)
+    with pytest.raises(LevelMismatch, match="no field 'note'"):
+        await edited.restore(meta_at(1), stream(await chunks_of(machine)))
+
+
+@pytest.mark.parametrize("factory", [datetime.now, date.today, time.time, random.random, lambda: uuid4().hex])
+def test_a_factory_that_reads_the_clock_or_draws_a_number_varies(factory):
+    assert varies(factory)
+
+
+@pytest.mark.parametrize("factory", [LEFT, Decimal, deque, model(a=(list[LEFT], [LEFT()])), set])
+def test_a_factory_of_constants_does_not_vary(factory):
+    assert not varies(factory)
 
 
 class Small(WorkQueue[int]):

@@ -9,6 +9,7 @@ from collections import deque
 from contextlib import aclosing
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
+from pathlib import Path
 from typing import Annotated, Any, Literal
 from uuid import UUID
 
@@ -191,11 +192,21 @@ class Size(enum.Enum):
     SMALL = "s"
 
 
+class Left(pydantic.BaseModel):
+    count: int = 0
+
+
+class Right(pydantic.BaseModel):
+    count: int = 0
+
+
 class Odd(pydantic.BaseModel, use_enum_values=True):
     size: Size
     count: int = None
     ids: list[UUID | str] = []
     pattern: str = "a+"
+    folder: Annotated[str, pydantic.AfterValidator(lambda text: Path(text))] = ""
+    sides: list[Left] | list[Right] = []
     _compiled: Any = None
 
     def model_post_init(self, context):
@@ -231,9 +242,13 @@ class Oddities(Scripted):
     def send(self, message: Any) -> None: ...
 
 
+def odd():
+    return Odd(size=Size.SMALL, ids=[UUID(int=1), "a"], folder="a", sides=[Right()])
+
+
 def test_values_that_their_annotations_do_not_describe_survive_a_restart(monkeypatch):
     def fill(app):
-        app.odd, app.indexed, app.limited = Odd(size=Size.SMALL, ids=[UUID(int=1), "a"]), Indexed(["a"]), Limited(5)
+        app.odd, app.indexed, app.limited = odd(), Indexed(["a"]), Limited(5)
         app.anything["job"] = DEBIT
 
     replica = Replica(Oddities)
@@ -242,7 +257,7 @@ def test_values_that_their_annotations_do_not_describe_survive_a_restart(monkeyp
     monkeypatch.setitem(globals(), "LIMIT", [1])
     replica.restart()
     state = replica.machine.state
-    assert (state.odd, state.odd._compiled) == (Odd(size=Size.SMALL, ids=[UUID(int=1), "a"]), re.compile("a+"))
+    assert (state.odd, state.odd._compiled) == (odd(), re.compile("a+"))
     assert (state.indexed.names, state.indexed.first, state.limited.count) == (["a", "end"], "a", 5)
     assert state.anything["job"] == DEBIT.model_dump()
 

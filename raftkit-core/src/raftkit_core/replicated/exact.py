@@ -45,7 +45,8 @@ MARK = "<pydantic model>"
 """The key of the :class:`Mark` among the fields of a model."""
 
 Classes: TypeAlias = Mapping[str, int]
-"""How many objects of each class a value holds, by class name. Plain values, lists, dicts and models do not count."""
+"""How many objects of each class a value holds, by class name. Plain values, lists and dicts are left out. Models have
+marks of their own, so their classes are only listed, with 0."""
 
 
 class Mark(msgspec.Struct, array_like=True, gc=False):
@@ -71,7 +72,7 @@ def marked_data(model: Any) -> dict[str, Any]:
 def _classes_in(value: Any) -> dict[str, int]:
     if type(value) is list and are_plain(value):
         return {}
-    found, stack, seen = dict[str, int](), [value], 0
+    found, stack, seen, outermost = dict[str, int](), [value], 0, value
     while stack:
         value = stack.pop()
         if (kind := type(value)) in PLAIN:
@@ -79,6 +80,8 @@ def _classes_in(value: Any) -> dict[str, int]:
         name = kind.__name__
         if (record := record_type(kind)) is not None:
             if record.is_model:
+                if value is not outermost:
+                    found[name] = 0
                 continue
             stack += [getattr(value, field, None) for field in record.fields.values()]
         elif isinstance(value, dict | list | tuple | set | frozenset | deque):
@@ -145,6 +148,8 @@ class Reading:
 
 
 STORED = Reading()
+_SPARE = Reading()
+"""Reads a copy whose fields have their declared types, as validators expect them."""
 
 _Read: TypeAlias = Callable[[Raw, Classes, Reading], Any]
 _NO_CLASSES: Classes = {}
@@ -384,19 +389,20 @@ class _Record:
             return record
         if reading.is_new(record):
             record = self._validated(record, classes, reading)
-        return self.completed(record, partial(self._copied, record, classes))
+        return self.completed(record, partial(self._spare, record, classes))
 
-    def _copied(self, record: Any, classes: Classes) -> Any:
-        return self.build(Raw(encode(record)), classes, STORED)
+    def _spare(self, record: Any, classes: Classes) -> Any:
+        """Return a copy of ``record`` to run its code on."""
+        return self.build(Raw(encode(record)), classes, _SPARE)
 
     def _validated(self, record: Any, classes: Classes, reading: Reading) -> Any:
         """Run the code of a new record, so that it can refuse the record or refresh a derived field. Code that changes
         its own output again, such as a validator that hashes a password, has done its work when the record was made."""
-        copied = partial(self._copied, classes=classes)
-        once = self.run_code(copied(record), reading)
+        once = self.run_code(self._spare(record, classes), reading)
         if (result := comparable(once)) == comparable(record):
             return record
-        return copied(once) if comparable(self.run_code(copied(once), reading)) == result else record
+        is_stable = comparable(self.run_code(self._spare(once, classes), reading)) == result
+        return self.build(Raw(encode(once)), classes, STORED) if is_stable else record
 
     def run_code(self, record: Any, reading: Reading) -> Any:
         for each in getattr(record, "__attrs_attrs__", ()):
@@ -549,7 +555,7 @@ class _Model(_Record):
             else:
                 inside = mark.classes.get(name, _NO_CLASSES)
                 try:
-                    value = values[name] = read(part, inside, reading)
+                    value = values[name] = read(part, inside, STORED if reading is _SPARE else reading)
                     if (inside or type(value) not in PLAIN) and mark.name and not _has_classes(value, inside):
                         misread[name] = part, None
                 except ValidationError as error:
@@ -563,7 +569,7 @@ class _Model(_Record):
             values[field.name] = models.default_for(self.kind, field.name, values)
         extra_values = {name: untyped(part) for name, part in extras.items()} if self._has_extras else None
         model = models.made(self.kind, values, given - parts.keys(), extra_values)
-        if misread:
+        if misread and reading is not _SPARE:
             self._let_pydantic_read(model, misread, mark, reading)
         return model
 

@@ -70,6 +70,8 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine, EditableMachine):
         self._mistakes: set[tuple[str, type[BaseException]]] = set()
         self._failed_timers: set[tuple[str, str | None]] = set()
         self._added_fields = self._levels.newer_fields(1)
+        self._edit: Edit | None = None
+        """How this code differs from that of the node's last run, until the first snapshot is loaded."""
         self.codec = self.codec.bound_to(self)
         self._methods = self.schema.methods_by_type
         self._freeing = {name for name, method in self.schema.commands.items() if method.frees_space}
@@ -367,6 +369,7 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine, EditableMachine):
         self._state = state
 
     async def enter_level(self) -> int:
+        self._edit = None
         await self._load(self.snapshot())
         return int(await digest_of(with_checkpoints(self._digested())), 16) & MASK
 
@@ -381,12 +384,13 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine, EditableMachine):
 
     async def restore(self, meta: SnapshotMeta, chunks: AsyncIterator[bytes]) -> None:
         """See :meth:`RaftStateMachine.restore`. Raises: StorageCorrupt, LevelMismatch; the state is then unchanged."""
-        await self._load(chunks)
+        edit, self._edit = self._edit, None
+        await self._load(chunks, edit)
         self.log_index, self.time_ms = max(index_of(meta.last_log_id), 0), meta.time_ms
 
-    async def _load(self, chunks: AsyncIterator[bytes]) -> None:
+    async def _load(self, chunks: AsyncIterator[bytes], edit: Edit | None = None) -> None:
         state, timers = self._empty_state(), Timers(self._freeing)
-        self.has_other_hash = not await load_snapshot(self.schema, state, timers, chunks)
+        self.has_other_hash = not await load_snapshot(self.schema, state, timers, chunks, edit)
         self._state, self.timers = state, timers
 
     # --- edits of the class -----------------------------------------------------------------------------------------
@@ -397,7 +401,7 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine, EditableMachine):
 
     def check_edit(self, layout: bytes, level: int) -> Callable[[bytes, str], None] | None:
         check_defaults(self.schema, self._levels, level)
-        edit = Edit(self.schema, layout)
+        edit = self._edit = Edit(self.schema, layout)
         return partial(self._check_command, edit) if edit.changes_commands else None
 
     def _check_command(self, edit: Edit, body: bytes, where: str) -> None:

@@ -52,13 +52,15 @@ def frames_of_snapshot(schema: Schema, state: State | LegacyState, timers: Timer
 
 
 async def load_snapshot(
-    schema: Schema, state: State | LegacyState, timers: Timers, chunks: AsyncIterator[bytes]
+    schema: Schema, state: State | LegacyState, timers: Timers, chunks: AsyncIterator[bytes], edit: Edit | None
 ) -> bool:
     """Fill an empty ``state`` and ``timers``. Return False if the state has another hash than the snapshot says.
 
+    ``edit`` checks a snapshot without a header, which a node has if it crashed just after level 5 was reached.
+
     Raises: LevelMismatch if the class has been edited so that the data does not fit; StorageCorrupt.
     """
-    loader = _Loader(schema, state, timers)
+    loader = _Loader(schema, state, timers, edit)
     try:
         await read_frames(chunks, loader.take)
         if loader.header is None and not loader.loaded and schema.attributes.keys() - schema.hidden_at(1):
@@ -99,26 +101,26 @@ async def load_snapshot(
 
 
 class _Loader:
-    def __init__(self, schema: Schema, state: State | LegacyState, timers: Timers) -> None:
+    def __init__(self, schema: Schema, state: State | LegacyState, timers: Timers, edit: Edit | None) -> None:
         self._schema = schema
         self._state = state
         self._timers = timers
         self.header: Header | None = None
-        self.edit: Edit | None = None
+        self.edit = edit
         self.loaded: dict[str, str | None] = {}
         """For each attribute so far, why its value does not fit its type; None if it fits."""
 
     def take(self, name: str, encoded: msgspec.Raw) -> None:
         if name == HEADER_FRAME:
             self.header = msgspec.msgpack.decode(encoded, type=Header)
-            if self.header.layout != encoded_layout(self._schema):
-                self.edit = Edit(self._schema, self.header.layout)
+            is_edited = self.header.layout != encoded_layout(self._schema)
+            self.edit = Edit(self._schema, self.header.layout) if is_edited else None
         elif name == TIMERS_FRAME and self.edit is not None and self.edit.changes_commands:
             timers = [
                 msgspec.structs.replace(each, body=self.edit.call(each.method, each.body, "a pending timer"))
                 for each in msgspec.msgpack.decode(encoded, type=list[Timer])
             ]
-            self._timers.load(name, msgspec.msgpack.encode(timers))
+            self._timers.load(name, encoded if self.header is None else msgspec.msgpack.encode(timers))
         elif name.startswith("<"):
             self._timers.load(name, encoded)
         elif (part := self._part(name, encoded)) is not None:
@@ -129,8 +131,11 @@ class _Loader:
     def _part(self, name: str, encoded: msgspec.Raw) -> bytes | msgspec.Raw | None:
         """Return what to load of a frame of the attribute ``name``."""
         header, is_known = self.header, name in self._schema.attributes
-        if header is not None and name in header.unassigned:
+        if header is None:  # an unknown attribute comes from a newer release and is still unused
+            is_kept = self.edit is None or self.edit.attribute(name, encoded) is not None
+            return encoded if is_known and is_kept else None
+        if name in header.unassigned:
             return None
-        if header is None or self.edit is None or (is_known and name in header.misfits):
-            return encoded if is_known else None  # an unknown attribute comes from a newer release and is still unused
+        if self.edit is None or (is_known and name in header.misfits):
+            return encoded if is_known else None
         return self.edit.attribute(name, encoded)

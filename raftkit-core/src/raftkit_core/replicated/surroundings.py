@@ -71,6 +71,6 @@ def _varies(factory: Callable[..., Any]) -> bool:
         function(*args, **kwargs)  # the first call may import or cache something
         with profiled(on_event):
             first = function(*args, **kwargs)
-        return any(verdicts) or comparable(first) != comparable(factory())
+        return not {_CLOCK, _CHANCE, _IO}.isdisjoint(verdicts) or comparable(first) != comparable(factory())
     except Exception:  # it may need the other fields of a pydantic model
         return True

@@ -104,7 +104,7 @@ class Levels:
         self._infos: dict[str, Any] = {}
         self._widenings: dict[_Widening, int] = {}
         """The schema of each feature level, cached because it takes milliseconds to compute."""
-        self._enters_metadata = False
+        self._enters_metadata = self._is_editable = False
         self._detailed: Levels | None = None
         self._new: dict[Any, int] = {}
         """For each type and enum member that a later version of the machine added, the number of that version (its
@@ -141,7 +141,9 @@ class Levels:
         }
         optional = getattr(machine.codec, "optional_types", ())
         type_info = getattr(machine.codec, "type_info", inspect.type_info)
-        return cls(machine.name, types, machine.new_in, machine.oldest_level, optional, type_info)
+        levels = cls(machine.name, types, machine.new_in, machine.oldest_level, optional, type_info)
+        levels._is_editable = isinstance(machine, EditableMachine)
+        return levels
 
     def with_annotated_types(self) -> Levels:
         """Return levels whose schemas look through ``Annotated[…, Meta(description=…)]``, and describe
@@ -191,10 +193,10 @@ class Levels:
         """Check that this code is new enough to apply the log of a cluster that runs version ``level`` of the machine.
         Raises: LevelMismatch."""
         if level > self.newest:
+            back = f"; to take it back on all nodes, keep its level: new_in = {self._declaration(level - 1, [])}"
             raise LevelMismatch(
                 f"{self.name} is at level {level}, this code knows up to {self.newest}",
-                hint="start the newer code that the cluster runs; to take it back on all nodes, keep its level:"
-                f" new_in = {self._declaration(level - 1, [])}",
+                hint="start the newer code that the cluster runs" + back * self._is_editable,
             )
 
     # --- descriptions -----------------------------------------------------------------------------------------------
