@@ -72,6 +72,7 @@ class _Report(msgspec.Struct):
 def read_reports(name: str) -> tuple[list[Survivor], list[str]]:
     """Read the file ``name``, or standard input for ``-``, with one report in each line. Returns the survivors, and the
     errors of the stores that could not be read. Raises: CliError."""
+    shown = "standard input" if name == "-" else name
     try:
         text = decode_text(read_stream(sys.stdin.buffer, FILE_BYTES_MAX)) if name == "-" else read_text(Path(name))
         reports = msgspec.json.Decoder(_Report).decode_lines(text)
@@ -79,11 +80,11 @@ def read_reports(name: str) -> tuple[list[Survivor], list[str]]:
             raise ValueError("it is empty")
     except (OSError, ValueError, msgspec.DecodeError) as error:
         raise CliError(
-            "USAGE", f"{name} is no report: {error}", hint=f"write one on each stopped node: {REPORT} > FILE"
+            "USAGE", f"{shown} is no report: {error}", hint=f"write one on each stopped node: {REPORT} > FILE"
         ) from None
     plans = [report.data for report in reports if report.data is not None]
     if done := [plan.survivor for plan in plans if plan.applied]:
-        raise CliError("USAGE", f"{name} says that {done[0]} was recovered already", hint=f"start {done[0]}")
+        raise CliError("USAGE", f"{shown} says that {done[0]} was recovered already", hint=f"start {done[0]}")
     survivors = [
         Survivor(
             store.node,
@@ -99,7 +100,7 @@ def read_reports(name: str) -> tuple[list[Survivor], list[str]]:
         for store in plan.stores
         if store.last is not None
     ]
-    return survivors, [f"{name}: {report.error.message}" for report in reports if report.error is not None]
+    return survivors, [f"{shown}: {report.error.message}" for report in reports if report.error is not None]
 
 
 async def ask_nodes(

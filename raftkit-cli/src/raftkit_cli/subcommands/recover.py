@@ -258,9 +258,9 @@ def _print_plan(invocation: Invocation, candidates: list[Candidate], plan: Recov
     """Print on stderr where each surviving node's log ends and what will be lost, before anything is changed."""
     out = invocation.out
     for each in candidates:
-        mark = "the best survivor" if each.node_id == plan.survivor else "not chosen"
+        mark = ": the best of these" if each.node_id == plan.survivor and len(candidates) > 1 else ""
         ends = f"ends at {each.last_log_id}, committed {each.committed}"
-        out.note(f"{each.node_id}: {ends}: {'retired' if each.retired else mark}")
+        out.note(f"{each.node_id}: {ends}{': retired' if each.retired else mark}")
     _warn_of_wrong_states(invocation, candidates, plan.survivor)
     if plan.had_quorum:
         out.warn(
