@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 from machines import Machines, commands, section
+from redis_servers import BINARIES, NO_SERVER, STRICT, RedisServer
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(600)]
 
@@ -28,3 +29,35 @@ def test_the_commands_of_the_page_work(page: str, tmp_path: Path) -> None:
     with Machines(tmp_path) as machines:
         machines.read(section("three-machines.md", "Set up"))
         machines.read(section(page))
+
+
+@pytest.mark.skipif(not BINARIES, reason=NO_SERVER)
+def test_with_redis_a_nodes_data_is_replaced_and_a_lost_majority_recovered(tmp_path: Path) -> None:
+    def typed(place: str, *lines: str) -> str:
+        return f"On {place}:\n\n```console\n" + "".join(f"$ {line}\n" for line in lines) + "```\n\n"
+
+    (tmp_path / "redis").mkdir()
+    server = RedisServer(next(iter(BINARIES.values())), tmp_path / "redis", dict(STRICT))
+    server.start()
+    try:
+        with Machines(tmp_path) as machines:
+            first, _, rest = section("three-machines.md", "Set up").partition("\n2. ")
+            machines.read(first)
+            where = f"127.0.0.1:{server.port}/0"
+            for node in ("n1", "n2", "n3"):
+                with (machines.homes[node] / "raftkit.toml").open("a") as settings:
+                    settings.write(
+                        f'[storage]\nurl = "redis://{where}"\n[state_machine]\nname = "redis-kv://{where}"\n'
+                    )
+            machines.read(rest)
+            store = server.command("HGET", "{raftkit:default/default/n3}:meta", "identity")
+            machines.read(section("members.md", "Replace a node's data"))
+            assert server.command("HGET", "{raftkit:default/default/n3}:meta", "identity") not in (store, None)
+
+            stop, report = "systemctl stop raftkit", "raftkit recover raftkit.toml --json > ../admin/n1.json"
+            machines.read(typed("n1", stop, report) + typed("", "raftkit kv put newest 1") + typed("n2", stop))
+            machines.read(typed("", 'test "$(raftkit recover --choose n1.json)" = n3'))
+            machines.read(section("members.md", "A lost majority").replace("on n4", "on n3"))
+            machines.read(typed("", "raftkit --timeout 30s kv get newest"))
+    finally:
+        server.stop()
