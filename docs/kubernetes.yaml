@@ -1,10 +1,17 @@
 # Three nodes of raftkit, one for each pod. See containers.md: two commands begin the cluster and turn autopilot on.
 apiVersion: v1
 kind: Service
-metadata: {name: raftkit}
+metadata: {name: raftkit} # gives each pod its name
 spec:
   clusterIP: None
   publishNotReadyAddresses: true # no node is ready before it has found the others
+  selector: {app: raftkit}
+  ports: [{port: 7401}]
+---
+apiVersion: v1
+kind: Service
+metadata: {name: raftkit-client} # for programs: only the pods that are ready
+spec:
   selector: {app: raftkit}
   ports: [{port: 7401}]
 ---
@@ -21,30 +28,49 @@ metadata: {name: raftkit}
 spec:
   serviceName: raftkit
   replicas: 3
-  podManagementPolicy: Parallel # the first pod alone never becomes ready: cluster init needs all three
+  podManagementPolicy: Parallel # the first pod alone never becomes ready: it needs a quorum
+  updateStrategy: {type: OnDelete, rollingUpdate: null} # a rolling update ignores the budget; use kubernetes-update.sh
   selector: {matchLabels: {app: raftkit}}
   template:
     metadata: {labels: {app: raftkit}}
     spec:
       terminationGracePeriodSeconds: 60
-      securityContext: {runAsNonRoot: true, runAsUser: 54321, runAsGroup: 54321, fsGroup: 54321}
+      automountServiceAccountToken: false
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 54321
+        runAsGroup: 54321
+        fsGroup: 54321
+        seccompProfile: {type: RuntimeDefault}
+      affinity:
+        podAntiAffinity: # never two pods on one host
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - {topologyKey: kubernetes.io/hostname, labelSelector: {matchLabels: {app: raftkit}}}
+      topologySpreadConstraints: # different zones, if there are any
+        - topologyKey: topology.kubernetes.io/zone
+          maxSkew: 1
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector: {matchLabels: {app: raftkit}}
       containers:
         - name: raftkit
           image: raftkit # yours, built from the Containerfile
-          env: [{name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}]
+          env:
+            - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+            - {name: NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
           # The name of the Service, in --join, resolves to the addresses of all pods.
           args:
             - node
             - run
             - --id=$(POD)
             - --data-dir=/data/node
-            - --network=https://0.0.0.0:7401?advertise=https://$(POD).raftkit:7401
+            - --network=https://0.0.0.0:7401?advertise=https://$(POD).raftkit.$(NAMESPACE).svc:7401
             - --join=https://raftkit:7401
             - --ca=/secrets/ca.pem
-            - --cert=/secrets/$(POD).pem
-            - --key=/secrets/$(POD).key
             - --tokens=/secrets/tokens
+            - --cert=/identity/node.pem
+            - --key=/identity/node.key
           ports: [{containerPort: 7401}]
+          resources: {requests: {cpu: 250m, memory: 512Mi}}
           # /v1 answers 503 until the node has read its data, and needs no leader. The start may take 30 minutes.
           startupProbe: {httpGet: {path: /v1, port: 7401, scheme: HTTPS}, periodSeconds: 2, failureThreshold: 900}
           livenessProbe: {httpGet: {path: /livez, port: 7401, scheme: HTTPS}, timeoutSeconds: 5}
@@ -54,8 +80,16 @@ spec:
           volumeMounts:
             - {name: data, mountPath: /data}
             - {name: secrets, mountPath: /secrets, readOnly: true}
+            # A pod sees only its own key.
+            - {name: identities, mountPath: /identity/node.pem, subPathExpr: $(POD).pem, readOnly: true}
+            - {name: identities, mountPath: /identity/node.key, subPathExpr: $(POD).key, readOnly: true}
       volumes:
-        - {name: secrets, secret: {secretName: raftkit, defaultMode: 0440}}
+        - name: secrets
+          secret:
+            secretName: raftkit
+            defaultMode: 0440
+            items: [{key: ca.pem, path: ca.pem}, {key: tokens, path: tokens}]
+        - {name: identities, secret: {secretName: raftkit, defaultMode: 0440}}
   volumeClaimTemplates:
     - metadata: {name: data}
       spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 10Gi}}}

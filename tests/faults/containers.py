@@ -14,6 +14,7 @@ import signal
 import subprocess
 import sys
 import tempfile
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from types import TracebackType
 
@@ -21,24 +22,30 @@ import namespaces
 from namespaces import Namespaces
 
 USER = 54321
+PATH = f"{Path(sys.executable).parent}:/usr/bin:/bin"
+RAFTKIT = (sys.executable, "-m", "raftkit_cli")
 
 SETUP = f"""
 set -e
-root=$1 data=$2 secrets=$3 hosts=$4 name=$5 needed=$6; shift 6
+root=$1 data=$2 files=$3 hosts=$4 name=$5 needed=$6; shift 6
 hostname "$name"
 mount -t tmpfs tmpfs "$root"
 for path in /usr /bin /sbin /lib /lib64 /etc $needed; do
   if [ -L "$path" ]; then cp -d "$path" "$root$path"
   elif [ -d "$path" ]; then mkdir -p "$root$path"; mount -o bind,ro "$path" "$root$path"; fi
 done
-mkdir -p "$root/proc" "$root/dev" "$root/data" "$root/secrets"
+mkdir -p "$root/proc" "$root/dev" "$root/data"
 mount -t proc proc "$root/proc"
 mount --rbind /dev "$root/dev"
 mount --bind "$data" "$root/data"
-mount -o bind,ro "$secrets" "$root/secrets"
+for pair in $files; do
+  source=${{pair%:*}} target=$root${{pair#*:}}
+  if [ -d "$source" ]; then mkdir -p "$target"; else mkdir -p "${{target%/*}}"; touch "$target"; fi
+  mount -o bind,ro "$source" "$target"
+done
 mount --bind "$hosts" "$root/etc/hosts"
 mount -o remount,ro "$root"
-exec chroot --userspec={USER}:{USER} --groups= "$root" env -i PATH=/usr/bin:/bin "$@"
+exec chroot --userspec={USER}:{USER} --groups= "$root" env -i PATH="{PATH}" "$@"
 """
 
 
@@ -60,12 +67,12 @@ def why_not() -> str | None:
 class Container:
     """A container that is started again and again, each time as a new one with the same ``/data``."""
 
-    def __init__(self, network: Namespaces, name: str, folder: Path, *, hosts: Path, secret_files: Path) -> None:
+    def __init__(self, network: Namespaces, name: str, folder: Path, *, hosts: Path) -> None:
         self.name = name
         self.log = folder / f"{name}.log"
         self._network = network
         self._root, self._data = folder / f"{name}-root", folder / f"{name}-data"
-        self._hosts, self._secrets = hosts, secret_files
+        self._hosts = hosts
         self._process: subprocess.Popen[bytes] | None = None
         for made in (self._root, self._data):
             made.mkdir()
@@ -73,15 +80,22 @@ class Container:
         os.chown(self._data, 0, USER)
         self._data.chmod(0o2775)
 
-    def start(self, *arguments: str, host: str | None = None) -> None:
-        """Start ``raftkit`` with these arguments in a new container."""
+    def start(
+        self,
+        *arguments: str,
+        host: str | None = None,
+        program: Sequence[str] = RAFTKIT,
+        files: Mapping[str, Path] | None = None,
+    ) -> None:
+        """Start ``program`` with these arguments in a new container. ``files`` are mounted read-only, by their path in
+        the container."""
         assert self._process is None, f"{self.name} runs already"
         needed = {sys.prefix, sys.base_prefix, *(path for path in sys.path if os.path.isdir(path))}
         needed |= {str(Path(__file__).resolve().parents[2])}
         setup = [
             self._root,
             self._data,
-            self._secrets,
+            " ".join(f"{source}:{target}" for target, source in (files or {}).items()),
             self._hosts,
             host or secrets.token_hex(6),
             " ".join(sorted(needed)),
@@ -92,12 +106,22 @@ class Container:
                     *self._network.inside(self.name),
                     *("unshare", "--mount", "--pid", "--uts", "--fork"),
                     *("sh", "-c", SETUP, "sh", *map(str, setup)),
-                    *(sys.executable, "-m", "raftkit_cli", *arguments),
+                    *(*program, *arguments),
                 ],
                 stdout=log,
                 stderr=log,
                 stdin=subprocess.DEVNULL,
             )
+
+    def entrance(self) -> list[str] | None:
+        """The command prefix that runs a program in this container; None until it has started, and after it ended."""
+        if self._process is None or self._process.poll() is not None:
+            return None
+        for child in _children(self._process):
+            if Path(f"/proc/{child}/root/data").exists() and Path(f"/proc/{child}").stat().st_uid == USER:
+                flags = f"--target={child} --mount --net --pid --uts --root --wd --setuid={USER} --setgid={USER}"
+                return ["nsenter", *flags.split(), "env", "-i", f"PATH={PATH}"]
+        return None
 
     def stop(self, *, kill: bool = False) -> int:
         """Stop process 1 with SIGTERM, as a container runtime does, or with SIGKILL if ``kill``. Returns its exit
@@ -124,5 +148,11 @@ class Container:
 
 def _signal_children(process: subprocess.Popen[bytes], number: int) -> None:
     """Signal process 1 of the container. ``unshare --kill-child`` cannot end it, because it has changed its user."""
-    for child in Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text().split():
-        os.kill(int(child), number)
+    for child in _children(process):
+        os.kill(child, number)
+
+
+def _children(process: subprocess.Popen[bytes]) -> list[int]:
+    if process.poll() is not None:
+        return []
+    return [int(child) for child in Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text().split()]

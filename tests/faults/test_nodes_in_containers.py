@@ -43,10 +43,7 @@ class Machines:
         self.secrets.mkdir()
         self.hosts = folder / "hosts"
         self.hosts.write_text("127.0.0.1 localhost\n")
-        self.nodes = {
-            name: Container(network, name, folder, hosts=self.hosts, secret_files=self.secrets)
-            for name in network.names
-        }
+        self.nodes = {name: Container(network, name, folder, hosts=self.hosts) for name in network.names}
 
     def raftkit(self, *arguments: str, at: str = HUB) -> subprocess.CompletedProcess[str]:
         names = ["unshare", "--mount", "sh", "-c", 'mount --bind "$0" /etc/hosts; exec "$@"', str(self.hosts)]
@@ -139,12 +136,13 @@ def _pod_arguments(name: str) -> list[str]:
     """Return the manifest's ``args`` as Kubernetes passes them to pod ``name``."""
     block = re.search(r"\n( +)args:\n((?:\1  - .*\n)+)", (DOCS / "kubernetes.yaml").read_text())
     assert block is not None
-    return [line.strip().removeprefix("- ").replace("$(POD)", name) for line in block[2].splitlines()]
+    lines = block[2].replace("$(POD)", name).replace("$(NAMESPACE)", "default").splitlines()
+    return [line.strip().removeprefix("- ") for line in lines]
 
 
 @pytest.mark.parametrize("machines", [[*PODS, ADDED]], indirect=True, ids=["three pods and one more"])
 def test_a_stateful_set_starts_serves_and_is_updated_pod_by_pod(machines: Machines) -> None:
-    names = {name: f"{name}.raftkit" for name in (*PODS, ADDED)}
+    names = {name: f"{name}.raftkit.default.svc" for name in (*PODS, ADDED)}
     hosts = [word for host in names.values() for word in ("--host", host)]
     assert machines.raftkit("certs", "dev", *names, *hosts, "--out", "secrets").returncode == 0
     made = machines.raftkit("token", "new", "ops", "--role", "admin", "--tokens", "secrets/tokens")
@@ -164,7 +162,8 @@ def test_a_stateful_set_starts_serves_and_is_updated_pod_by_pod(machines: Machin
             for host in (names[each], "raftkit")
         ]
         machines.hosts.write_text("127.0.0.1 localhost\n" + "".join(known))
-        machines.nodes[name].start(*_pod_arguments(name), host=name)
+        own = {f"/identity/node.{end}": machines.secrets / f"{name}.{end}" for end in ("pem", "key")}
+        machines.nodes[name].start(*_pod_arguments(name), host=name, files={"/secrets": machines.secrets, **own})
 
     def until_ready(name: str) -> None:
         machines.eventually(lambda: machines.probe(name, "/readyz") == 200)
