@@ -18,7 +18,8 @@ from msgspec import Raw, inspect
 from raftkit_core.errors import LevelMismatch
 from raftkit_core.replicated.annotations import class_of
 from raftkit_core.replicated.datatypes import is_array, limits_of, members_of, python_type, type_info, types_in
-from raftkit_core.replicated.exact import Reader, Reading, default_of, encode, untyped
+from raftkit_core.replicated.exact import encode, untyped
+from raftkit_core.replicated.readers import Reader, Reading, default_of
 from raftkit_core.replicated.schema import Schema
 from raftkit_core.replicated.surroundings import varies
 from raftkit_core.replicated.values import ENCODING_ERRORS, is_scalar

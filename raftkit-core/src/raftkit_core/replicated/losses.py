@@ -9,8 +9,9 @@ from typing import Any
 import msgspec
 
 from raftkit_core.replicated.datatypes import decode
-from raftkit_core.replicated.exact import MARK, Mark, Reading, runs_code
+from raftkit_core.replicated.exact import MARK, Mark
 from raftkit_core.replicated.models import depends_on_surroundings, field_of
+from raftkit_core.replicated.readers import Reading, runs_code
 from raftkit_core.replicated.values import ENCODING_ERRORS as ENCODING_ERRORS
 from raftkit_core.replicated.values import (
     PLAIN,

@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 from msgspec import inspect
 
-from raftkit_core.replicated import exact
+from raftkit_core.replicated import exact, readers
 from raftkit_core.replicated.annotations import class_of
 from raftkit_core.replicated.datatypes import (
     ADDED_TYPES,
@@ -56,7 +56,7 @@ class Shape:
         self.info = info
         self.is_exact = is_exact
         self.encode = exact.encode if is_exact else encode
-        self._reader = exact.Reader(info) if is_exact and exact.has_code(info) else None
+        self._reader = readers.Reader(info) if is_exact and readers.has_code(info) else None
         self._decode: Callable[..., Any] = self._reader.read if self._reader else decoder(python_type(info)).decode
         inside, members = list(types_in(info)), members_of(info)
         self.has_added_types = contains(info, ADDED_TYPES)
@@ -133,10 +133,10 @@ class Shape:
         except MemoryError:
             raise
         except Exception:
-            if self.is_exact or not exact.has_code(self.info):
+            if self.is_exact or not readers.has_code(self.info):
                 raise
         # A validator has become stricter, or a date has passed. Release 0.1.14 does not start on such data.
-        return self._with_defaults(with_stack_headroom(exact.Reader(self.info).read, encoded)), None
+        return self._with_defaults(with_stack_headroom(readers.Reader(self.info).read, encoded)), None
 
     def _decode_or_misfit(self, encoded: bytes | msgspec.Raw) -> tuple[Any, str | None]:
         try:
