@@ -3,10 +3,12 @@
 import asyncio
 import dataclasses
 import enum
+import itertools
+import os
 import re
 import time
 from collections import deque
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from pathlib import Path
@@ -21,8 +23,8 @@ from msgspec import convert as checked
 from test_ordinary_python import Replica, Scripted
 from test_over_http import node
 
-from raftkit_core import Config, Replicated, command, open_raft, query
-from raftkit_core.errors import BadCommand, CommandRejected, LevelTooLow
+from raftkit_core import Config, Replicated, SnapshotPolicy, command, open_raft, query
+from raftkit_core.errors import BadCommand, CommandRejected, LevelTooLow, RaftError
 from raftkit_core.recipes import WorkQueue
 from raftkit_core.replicated import codec
 from raftkit_core.replicated.description import call_from_json, describe_methods
@@ -31,6 +33,7 @@ from raftkit_core.services import level_raising
 from raftkit_core.testing import rehearse
 from raftkit_core.testing.cluster import memory_cluster
 from raftkit_core.testing.conformance.machine_case import chunks_of, meta_at, stream
+from raftkit_core.testing.simulation.simulation import Simulation
 from raftkit_core.types.session import SessionSerial
 from raftkit_http import Client
 
@@ -63,6 +66,10 @@ class Bank(Replicated, name="bank/1"):
     def add(self, job: Job) -> Job:
         self.jobs.append(job)
         return job
+
+    @command
+    def add_later(self, job: Job) -> None:
+        self.after(seconds=1).add(job)
 
     @query
     def like(self, job: Job) -> list[Job]:
@@ -129,6 +136,42 @@ async def test_a_retry_is_recognised_across_the_rise_of_the_level_and_nothing_is
             await Bank(raft).add(DEBIT)
         for raft in cluster.rafts.values():
             assert (await Bank(raft).like(CREDIT), await Bank(raft).like(DEBIT)) == ([CREDIT], [DEBIT] * 3)
+
+
+FIRST, COUNT = map(int, os.environ.get("UPGRADE_SEEDS", "0:1").split(":"))
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("seed", range(FIRST, FIRST + COUNT))
+async def test_nodes_stay_alike_while_level_5_rises_under_faults(seed, monkeypatch):
+    """The simulator continuously checks that no divergence alarm is raised."""
+    monkeypatch.setattr(level_raising, "SETTLING_SECONDS", 1.0)
+    config = Config(snapshot_policy=SnapshotPolicy.LogsSinceLast(25), max_in_snapshot_log_to_keep=0, purge_batch_size=1)
+    acknowledged = []
+
+    async def write():
+        for cents in itertools.count():
+            job = Job(payload=(Credit, Debit)[cents % 2](cents=cents))
+            with suppress(RaftError):
+                acknowledged.append(await Bank(sim, timeout=1).add(job))
+                assert acknowledged[-1] == job
+                await Bank(sim, timeout=1).add_later(Job(payload=Credit(cents=-1)))
+            await asyncio.sleep(0.1)
+
+    async with Simulation(seed, machine=Bank, config=msgspec.structs.replace(config, hold_levels=True)) as sim:
+        await sim.settle()
+        writing, sim.config = asyncio.ensure_future(write()), config
+        for node_id in sim.ids:
+            await sim.disturb(1)
+            await sim.restart(node_id)
+        await sim.disturb(2)
+        await sim.eventually(lambda: writing.done() or any(each.payload.kind == "debit" for each in acknowledged), "5")
+        assert writing.cancel(), writing.exception()
+        await asyncio.wait([writing])
+        await asyncio.sleep(2)
+        await sim.settle()
+        sim.check_states()
+        assert all(each in sim.machine(node_id).state.jobs for each in acknowledged for node_id in sim.ids)
 
 
 class Visit(pydantic.BaseModel):
