@@ -118,7 +118,8 @@ class Container:
         if self._process is None or self._process.poll() is not None:
             return None
         for child in _children(self._process):
-            if Path(f"/proc/{child}/root/data").exists() and Path(f"/proc/{child}").stat().st_uid == USER:
+            process = Path(f"/proc/{child}")
+            if (process / "root" / "data").exists() and process.stat().st_uid == USER:
                 flags = f"--target={child} --mount --net --pid --uts --root --wd --setuid={USER} --setgid={USER}"
                 return ["nsenter", *flags.split(), "env", "-i", f"PATH={PATH}"]
         return None
