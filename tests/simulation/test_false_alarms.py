@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from raftkit_core.testing.simulation import engine_run
-from raftkit_core.testing.simulation.runtime_run import run_seed
+from raftkit_core.testing.simulation.runtime_run import run, run_seed
+from raftkit_core.testing.simulation.runtime_scenario import RuntimeScenario
+from raftkit_core.testing.simulation.script import LEADER, RuntimeAction
 
 
 def test_retiring_a_copied_store_whose_stopped_original_lacked_entries_is_no_violation() -> None:
@@ -16,3 +18,12 @@ def test_an_old_release_may_refuse_a_level_that_only_its_own_node_committed() ->
 
 def test_a_vote_request_may_leave_after_its_sender_has_learned_of_its_removal() -> None:
     assert engine_run.run_seed(28124586).violation is None
+
+
+def test_a_state_machine_that_hangs_when_its_node_is_wiped_applies_nothing_afterwards() -> None:
+    actions = [
+        RuntimeAction(0.1, "hang_machine", LEADER, for_s=2.0),
+        RuntimeAction(0.2, "put", LEADER, client="c1", key="k", value="v"),
+        RuntimeAction(0.5, "wipe", LEADER, for_s=3.0),
+    ]
+    assert run(RuntimeScenario(seed=1, voters=3, actions=actions, seconds=2.5, ends_early=True)).violation is None

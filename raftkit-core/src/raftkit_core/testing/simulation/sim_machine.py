@@ -46,6 +46,7 @@ class WatchedMachine:
         """The last index that this observer saw the state machine apply."""
         self.hangs_until = 0.0
         """The time of the event loop until which the state machine applies nothing, like one whose database hangs."""
+        self.has_crashed = False
         self._under_way = False
         self._observer = observer
         self._levels = Levels.of(machine)
@@ -70,6 +71,8 @@ class WatchedMachine:
 
     async def _apply_after_the_hang(self, batch: ApplyBatch) -> Sequence[Any]:
         await asyncio.sleep(self.hangs_until - asyncio.get_running_loop().time())
+        if self.has_crashed:
+            raise StorageError(f"{self.node} crashed while its state machine hung", subject="state machine")
         results = self._apply(batch)
         return results if isinstance(results, Sequence) else await results
 

@@ -245,6 +245,7 @@ class SimProcesses:
         life = self._by_node.pop(node_id)
         self.sim.loop.thaw(node_id)
         life.network.crash(reset=reset)
+        life.machine.has_crashed = True
         if life.raft is not None:
             life.raft.fail(Stopped(f"{node_id} crashed"))
             self._bury(life.raft)
