@@ -251,3 +251,18 @@ async def test_a_short_disk_is_compacted_without_a_pause_once_half_the_data_is_d
         await leader.write_many([Delete("b"), Delete("c")])
         await asyncio.sleep(3)
         assert disks.used("n1") - disks.others["n1"] < 250_000
+
+
+async def test_a_leader_without_space_for_the_snapshot_that_a_peer_needs_keeps_serving(disks):
+    config = Config(max_in_snapshot_log_to_keep=0, purge_batch_size=1)
+    async with memory_cluster(1, snapshots=disks.snapshots, machine=DurableKv, config=config) as cluster:
+        leader = cluster.raft("n1")
+        leader.trigger().purge_log((await leader.kv_put("a", b"1")).revision)
+        disks.others["n1"] = disks.total
+        await asyncio.sleep(7)
+        learner = await cluster.start("n2")
+        await leader.add_learner("n2", cluster.address("n2"), blocking=False)
+        await asyncio.sleep(3)
+        assert ((await leader.kv_get("a")).value, learner.metrics().value.last_applied) == (b"1", None)
+        disks.others.clear()
+        await cluster.eventually(lambda: len(learner.machine) == 1, "the snapshot")
