@@ -22,11 +22,12 @@ from raftkit_core.testing.simulation.faults import FaultPlayer
 from raftkit_core.testing.simulation.report import SeedReport, Violation
 from raftkit_core.testing.simulation.runtime_scenario import RuntimeScenario, plan
 from raftkit_core.testing.simulation.script import LEADER, RuntimeAction, Weather
-from raftkit_core.testing.simulation.sim_autopilot import AUTOPILOT_ACTIONS, SimAutopilot
+from raftkit_core.testing.simulation.sim_autopilot import SimAutopilot
 from raftkit_core.testing.simulation.sim_checks import rule_of
 from raftkit_core.testing.simulation.sim_keys import KEY_OPERATIONS, SimKeys
 from raftkit_core.testing.simulation.sim_locks import LOCK_SECONDS
 from raftkit_core.testing.simulation.sim_machine import RELEASES, DurableKv
+from raftkit_core.testing.simulation.sim_soundness import SimSoundness
 from raftkit_core.testing.simulation.sim_timers import Alarms, SimTimers
 from raftkit_core.testing.simulation.simulation import Simulation
 from raftkit_core.testing.virtual_time import VirtualDeadlock, VirtualTimeLoop
@@ -79,6 +80,8 @@ class RuntimeRun:
         self.timers = SimTimers(self.sim) if scenario.machine == "timers" else None
         self.keys = SimKeys(self.sim) if any(action.kind in KEY_OPERATIONS for action in scenario.actions) else None
         self.autopilot = SimAutopilot(self.sim, self.player) if scenario.autopilot else None
+        if scenario.profile == "soundness":
+            self.autopilot = SimSoundness(self.sim, self.player, is_durable=scenario.machine == "durable-kv")
         self._values: dict[str, str | None] = {}
 
     def _prepare(self) -> None:
@@ -120,7 +123,7 @@ class RuntimeRun:
         self.player.weather = self.scenario.weather
         self.player.set_weather()
         await self._act()
-        if self.scenario.ends_early:
+        if self.scenario.ends_early or (isinstance(self.autopilot, SimSoundness) and not self.autopilot.can_recover):
             await self._calm_down()
             await asyncio.sleep(CALM_SECONDS)
         else:
@@ -155,7 +158,7 @@ class RuntimeRun:
         for action in faults:
             await self._until(began + action.at_s)
             sim.require_unbroken()
-            (self.autopilot if self.autopilot and action.kind in AUTOPILOT_ACTIONS else self.player).do(action)
+            (self.autopilot if self.autopilot and action.kind in self.autopilot.plays else self.player).do(action)
         await self._until(began + self.scenario.seconds)
         sim.require_unbroken()
 

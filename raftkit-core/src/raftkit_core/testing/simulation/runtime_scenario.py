@@ -71,6 +71,7 @@ PROFILES = (
     "timers",
     "leases",
     "autopilot",
+    "soundness",
 )
 """The names of the fault mixes from which a scenario can be generated.
 
@@ -81,7 +82,8 @@ release of the state machine. In ``locks`` clients increment counters under lock
 leadership is transferred. In ``rejoins`` a voter is down while two others rejoin with empty disks, and then the three
 must elect a leader (missed_rejoin.py). In ``timers`` clients schedule and cancel timers (sim_timers.py). In
 ``leases`` they hold leases, run conditional transactions, and read and watch ranges (sim_keys.py). In ``autopilot``
-no operator helps, while nodes die, flap, leave and lose their disks, and the policy changes (sim_autopilot.py).
+no operator helps, while nodes die, flap, leave and lose their disks, and the policy changes (sim_autopilot.py). In
+``soundness`` they also get wrong states, full disks and hanging state machines (sim_soundness.py).
 """
 
 _ROTATION = ("swarm", "staged", "network", "staged", "disk", "staged", "swarm", "staged", "members")
@@ -96,6 +98,7 @@ _DISK = {"slow_disk": 0.15, "hang_disk": 0.08, "full_disk": 0.04, "failing_disk"
 _CALLS = {"transfer": 0.12, "elect": 0.05, "snapshot": 0.1, "purge": 0.05}
 _MEMBERS = {"add": 0.12, "remove": 0.08, "swap": 0.1}
 _UNATTENDED = {"leave": 0.12, "lose_disk": 0.15, "flap_node": 0.06, "set_policy": 0.2, "partition": 0.08, "cut": 0.08}
+_UNSOUND = {"misconfigure": 0.06, "mend": 0.05, "tamper": 0.04, "fill_disk": 0.08, "hang_machine": 0.06}
 _ALL = {**_NETWORK, **_PROCESS, **_DISK, **_CALLS, **_MEMBERS}
 _RATES: dict[str, dict[str, float]] = {
     "network": {**_NETWORK, "crash": 0.05, **_CALLS},
@@ -108,6 +111,7 @@ _RATES: dict[str, dict[str, float]] = {
     "timers": {**_NETWORK, **_PROCESS, **_CALLS, "hang_disk": 0.05, "wipe": 0.05, "snapshot": 0.3, "purge": 0.2},
     "leases": {**_NETWORK, **_PROCESS, **_CALLS, "isolate": 0.25, "slow_disk": 0.2, "wipe": 0.05, "snapshot": 0.3},
     "autopilot": {**_UNATTENDED, "crash": 0.15, "power_loss": 0.1, "hang_disk": 0.08, "pause": 0.05, "transfer": 0.08},
+    "soundness": {**_UNATTENDED, **_UNSOUND, "crash": 0.12, "hang_disk": 0.08, "full_disk": 0.03, "transfer": 0.1},
     "staged": {},
     "rejoins": {"transfer": 0.2, "elect": 0.3, "snapshot": 0.3, "purge": 0.2},
 }
@@ -128,8 +132,11 @@ def plan(seed: int, profile: str = "mixed", *, seconds: float = 10.0) -> Runtime
     draw = Random(f"runtime plan {profile} {seed}")
     rotation = _BURST_ROTATION if profile == "bursts" else _ROTATION
     kind = rotation[seed % len(rotation)] if profile in ("mixed", "bursts") else profile
-    busy = _plan_autopilot(draw, seed, seconds) if kind == "autopilot" else _plan(draw, seed, profile, kind, seconds)
-    return _with_quiet_periods(busy, kind)
+    if kind == "soundness":  # it writes all the time, to show which nodes are wrong
+        return _plan_autopilot(draw, seed, kind, seconds)
+    if kind == "autopilot":
+        return _with_quiet_periods(_plan_autopilot(draw, seed, kind, seconds), kind)
+    return _with_quiet_periods(_plan(draw, seed, profile, kind, seconds), kind)
 
 
 def _with_quiet_periods(scenario: RuntimeScenario, kind: str) -> RuntimeScenario:
@@ -215,11 +222,17 @@ def _plan(draw: Random, seed: int, profile: str, kind: str, seconds: float) -> R
     )
 
 
-def _plan_autopilot(draw: Random, seed: int, seconds: float) -> RuntimeScenario:
+def _plan_autopilot(draw: Random, seed: int, kind: str, seconds: float) -> RuntimeScenario:
     """Autopilot acts only after seconds. So the faults last longer, and few clients and heartbeats keep a run cheap."""
     spares = draw.choice((0, 1, 2, 2, 2, 3))
-    faults, _, disks = plan_faults(draw, "autopilot", [f"n{number}" for number in range(1, 4 + spares)], seconds)
-    actions = [msgspec.structs.replace(each, for_s=round(draw.uniform(0.2, 7.0), 3)) for each in faults]
+    longest_s, settings = 7.0, {}
+    if kind == "soundness":  # a quota makes the nodes measure their space
+        seconds, longest_s = 3 * seconds, 12.0
+        settings = {"on_divergence": draw.choice(("auto", "alarm")), "max_state_bytes": 2**40}
+    faults, _, disks = plan_faults(draw, kind, [f"n{number}" for number in range(1, 4 + spares)], seconds)
+    if kind == "soundness":  # with too many faults at once, nothing is committed or compared
+        faults = [each for each in faults if each.kind in _UNSOUND or draw.random() < 0.4]
+    actions = [msgspec.structs.replace(each, for_s=round(draw.uniform(0.2, longest_s), 3)) for each in faults]
     actions = [_shortened(each) if each.kind in _NETWORK or each.kind == "pause" else each for each in actions]
     return RuntimeScenario(
         seed=seed,
@@ -227,7 +240,7 @@ def _plan_autopilot(draw: Random, seed: int, seconds: float) -> RuntimeScenario:
         spares=spares,
         actions=sorted(actions + _operations(draw, seconds, _FEW_OPERATIONS, busy=1.0), key=lambda each: each.at_s),
         seconds=seconds,
-        profile="autopilot",
+        profile=kind,
         weather=_some_weather(draw) if draw.random() < 0.2 else Weather(),
         disks=disks,
         machine=_machine(draw, "autopilot"),
@@ -236,6 +249,7 @@ def _plan_autopilot(draw: Random, seed: int, seconds: float) -> RuntimeScenario:
             "single_term_leader": draw.random() < 0.25,
             "snapshot_every": draw.choice((10, 200)),
             "max_in_snapshot_log_to_keep": 0,
+            **settings,
         },
         autopilot=True,
         quiet=True,

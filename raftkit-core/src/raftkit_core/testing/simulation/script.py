@@ -18,6 +18,8 @@ LEADER = "@leader"
 """Stands for the node that leads at the time of the action."""
 FOLLOWER = "@follower"
 """Stands for a node that is not the leader at the time of the action."""
+ANY_NODE = "@any"
+"""Stands for every node."""
 Ending = Literal["all", "core_dead", "core_mute", "core_deaf"]
 """Which nodes must recover after the faults: all nodes, or only a quorum (the "core").
 
@@ -102,6 +104,7 @@ RuntimeActionKind = Literal[
     "set_timer", "cancel_timer", "read_time",
     "hold_lease", "renew_lease", "put_ttl", "change_keys", "read_range", "watch_range",
     "lose_disk", "leave", "flap_node", "set_policy",
+    "misconfigure", "mend", "tamper", "fill_disk",
 ]  # fmt: skip
 
 

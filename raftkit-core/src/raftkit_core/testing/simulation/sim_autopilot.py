@@ -30,7 +30,6 @@ from raftkit_core.types.ids import NodeId
 from raftkit_core.types.log_id import index_of
 from raftkit_core.types.membership import Membership, StoredMembership
 
-AUTOPILOT_ACTIONS = frozenset({"lose_disk", "leave", "flap_node", "set_policy"})
 SAMPLE_SECONDS = 0.1
 GOAL_SECONDS = 40.0
 """Seconds after the faults within which autopilot must have reached its goal (rule V50)."""
@@ -39,7 +38,7 @@ QUIET_SECONDS = 2.0
 
 
 class SimAutopilot:
-    """Starts every node with ``join``, plays the actions in ``AUTOPILOT_ACTIONS``, and checks rule V50."""
+    """Starts every node with ``join``, plays the actions in ``plays``, and checks rule V50."""
 
     def __init__(self, sim: SimCluster, operator: SimOperator) -> None:
         self._sim = sim
@@ -50,6 +49,12 @@ class SimAutopilot:
         if len(sim.ids) > len(sim.voters) and random.random() < 0.2:
             self._tags[sim.ids[-1]]["vote"] = "never"
         self.judge = AutopilotJudge(sim)
+        self.plays: dict[str, Callable[[NodeId, RuntimeAction], Coroutine[Any, Any, None]]] = {
+            "lose_disk": self._lose_disk,
+            "leave": self._leave,
+            "flap_node": self._flap,
+            "set_policy": self._change_policy,
+        }
 
     def prepare(self) -> None:
         """Give all nodes one seed name, which resolves to all of them. Call this before they start."""
@@ -69,8 +74,7 @@ class SimAutopilot:
         sim = self._sim
         node = action.node if action.node != LEADER else sim.leader_now() or sim.ids[action.pick % len(sim.ids)]
         sim.trace.seen(f"action.{action.kind}")
-        plays = {"lose_disk": self._lose_disk, "leave": self._leave, "flap_node": self._flap}
-        self._operator.spawn(plays.get(action.kind, self._change_policy)(node, action), f"{action.kind} {node}")
+        self._operator.spawn(self.plays[action.kind](node, action), f"{action.kind} {node}")
 
     async def _lose_disk(self, node: NodeId, action: RuntimeAction) -> None:
         if self._may_lose(node):
@@ -86,7 +90,7 @@ class SimAutopilot:
         held += [sim.effective(each) for each in sim.running]
         newer = [each.membership for each in held if index_of(each.log_id) > index_of(committed.log_id)]
         return all(
-            members.is_quorum(each for each in members.nodes if each != node and _is_intact(sim, members, each))
+            members.is_quorum(each for each in members.nodes if each != node and is_intact(sim, members, each))
             for members in (committed.membership, *newer)
         )
 
@@ -159,7 +163,7 @@ class SimAutopilot:
         if policy is None or members.is_joint:
             return "autopilot is off, or a change is under way"
         for node in sim.ids:
-            if node not in sim.running or node not in members.nodes or not _is_intact(sim, members, node):
+            if node not in sim.running or node not in members.nodes or not is_intact(sim, members, node):
                 return f"{node} is no running member"
             if sim.raft(node).joining is not None:
                 return f"{node} is not ready"
@@ -269,7 +273,7 @@ class AutopilotJudge:
             return
         old, new = before.configs[-1], after.configs[-1]
         demoted = [voter for voter in old if voter not in new]
-        if len(new) < min(len(old), self.policy.voters) and any(_is_intact(sim, before, each) for each in demoted):
+        if len(new) < min(len(old), self.policy.voters) and any(is_intact(sim, before, each) for each in demoted):
             sim.oracle.breach("S73", leader, f"reduces the voters {old} to {new}, although {demoted} kept their data")
         sim.trace.seen(f"autopilot.{_kind_of(before, after)}")
 
@@ -314,7 +318,7 @@ class AutopilotJudge:
         return sum(map(counts, voters)) - (len(voters) // 2 + 1)
 
 
-def _is_intact(sim: SimCluster, members: Membership, node: NodeId) -> bool:
+def is_intact(sim: SimCluster, members: Membership, node: NodeId) -> bool:
     """Whether the disk of ``node`` still has the store that ``members`` records."""
     identity = sim.disk(node).identity
     return identity is not None and identity.store_id == members.nodes[node].store_id

@@ -17,6 +17,7 @@ from raftkit_core.testing.inside import Inside
 from raftkit_core.testing.linearizability import DurableWrite, Finding, History, Report, judge
 from raftkit_core.testing.linearizability.history import text_of
 from raftkit_core.testing.simulation.invariants import InvariantBroken
+from raftkit_core.testing.simulation.script import ANY_NODE
 from raftkit_core.testing.simulation.sim_cluster import SimCluster
 from raftkit_core.types.entry import decode_envelope
 from raftkit_core.types.ids import NodeId
@@ -150,7 +151,8 @@ class PeriodicChecks:
             if life.machine.is_at(index_of(inside.applied)):
                 self.sim.oracle.sessions.locks.check_table(node_id, index_of(inside.applied), inside.places)
             for alarm in inside.alarms:
-                if self.sim.oracle.diverged is None or (alarm.is_minority and alarm.node != self.sim.oracle.diverged):
+                diverged = self.sim.oracle.diverged
+                if diverged is None or (alarm.is_minority and diverged not in (alarm.node, ANY_NODE)):
                     self.sim.oracle.breach("S40", node_id, f"says that {alarm}")
             if len(inside.queued) > MAX_QUEUED or inside.machine_jobs > JOBS_KEPT + JOBS_BESIDES:
                 self.sim.oracle.breach("S29", node_id, "a queue is longer than its bound")

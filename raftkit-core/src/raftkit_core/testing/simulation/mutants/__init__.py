@@ -17,6 +17,7 @@ from raftkit_core.testing.simulation.mutants import memberships as memberships
 from raftkit_core.testing.simulation.mutants import reads as reads
 from raftkit_core.testing.simulation.mutants import sessions as sessions
 from raftkit_core.testing.simulation.mutants import snapshots as snapshots
+from raftkit_core.testing.simulation.mutants import soundness as soundness
 from raftkit_core.testing.simulation.mutants import timers as timers
 from raftkit_core.testing.simulation.mutants.mutant import MUTANTS as MUTANTS
 from raftkit_core.testing.simulation.mutants.mutant import Mutant as Mutant
