@@ -22,8 +22,8 @@ from raftkit_core.testing.simulation.script import RuntimeAction
 from raftkit_core.testing.simulation.sim_cluster import SimCluster
 from raftkit_core.types.entry import NORMAL, decode_envelope, decode_membership, first_levels
 from raftkit_core.types.ids import NodeId
-from raftkit_core.types.keys import ExpireLeases, IfResult, KeyChange, ListLeases, Range, Revoke
-from raftkit_core.types.kv import KV_MACHINE
+from raftkit_core.types.keys import Compare, ExpireLeases, If, IfResult, KeyChange, ListLeases, Range, Revoke
+from raftkit_core.types.kv import KV_MACHINE, Put
 from raftkit_core.types.log_id import index_of
 
 KEY_OPERATIONS = frozenset({"hold_lease", "renew_lease", "put_ttl", "change_keys", "read_range", "watch_range"})
@@ -130,7 +130,8 @@ class SimKeys:
                 done = await raft.kv_put(random.choice(KEYS), b"ttl", ttl=ttl, timeout=timeout)
                 self._rely(self._model.id_base + done.revision, sent_at, ttl)
             elif action.kind == "change_keys":
-                written = await raft.write(commands.command(), timeout=timeout)
+                command = commands.command() if action.pick % 50 else _compare_after_put(random.choice(KEYS))
+                written = await raft.write(command, timeout=timeout)
                 self._acknowledged = max(self._acknowledged, written.log_id.index)
             elif action.kind == "read_range":
                 await self._read(raft, commands.range(), timeout)
@@ -234,3 +235,8 @@ class SimKeys:
             records = {record.key: record for record in machine.query(Range()).records}
             if records != self._model.records or machine.query(ListLeases()):
                 sim.oracle.breach("S60", node, f"ends with {records}, not {self._model.records}")
+
+
+def _compare_after_put(key: str) -> If:
+    """A nested comparison that must not see the put before it. Random commands hardly ever have one."""
+    return If(then=[Put(key, b"nested"), If([Compare(key, "value", "==", b"nested")])])
