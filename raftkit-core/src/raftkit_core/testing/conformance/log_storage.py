@@ -45,6 +45,7 @@ from raftkit_core.types.adapter import AdapterContext
 from raftkit_core.types.entry import BLANK, MEMBERSHIP, NORMAL, Entries, Entry
 from raftkit_core.types.identity import STORE_FORMAT, StoreIdentity
 from raftkit_core.types.log_id import LogId, index_of
+from raftkit_core.types.skips import Skip
 from raftkit_core.types.vote import LeaderId
 
 AT_ONCE_S = 4.0
@@ -151,6 +152,11 @@ class LogStorageConformance(LogBatchCases, LogDurabilityCases, LogShapeCases, Lo
             machine="kv/1",
             largest_lease_ms=700,
             retired="moved",
+            needs_rejoin="its data was replaced",
+            skipped=(log_id(1, 7),),
+            needs_index_jump=True,
+            skips=(Skip(log_id(2, 9), "n2", id="5c" * 8, lost=("n3",)),),
+            settling=(5, 1_700_000_000),
         )
         async with opened(opener) as storage:
             await storage.save_identity(full)
