@@ -251,7 +251,7 @@ class MembershipChanges:
             peer = (m.replication or {}).get(node_id)
             return peer is not None and peer.matching is not None and peer.lag <= threshold
 
-        latest = await self._wait(timeout).metrics(caught_up, f"{node_id}, which is a member now, to catch up")
+        latest = await self._wait(timeout).metrics(caught_up, f"the new member {node_id} to catch up")
         if latest.state is not ServerState.LEADER:
             raise ForwardToLeader(f"{self._id} lost leadership while {node_id} was catching up")
         if node_id not in latest.membership.membership.nodes:
