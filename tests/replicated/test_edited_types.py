@@ -74,6 +74,7 @@ Colour, Red = enum.Enum("Colour", {"RED": 1, "BLUE": 2}), enum.Enum("Colour", {"
 NOTED, PLAIN = record(("a", int), ("note", str, "")), record(("a", int))
 SPARSE, PAIR = struct(("a", int, 1), omit_defaults=True), NamedTuple("Item", [("a", int), ("b", int)])
 TAGGED = record(("a", int), ("tags", set[str], dataclasses.field(default_factory=lambda: {*"abcdef"})))
+EITHER = model(a=(int, ...), id=(UUID | str, str(UUID(int=1))))
 LEFT, RIGHT, CHECKED = model("Left", a=(int, 0)), model("Right", a=(int, 0)), model(a=(int, pydantic.Field(gt=5)))
 
 
@@ -124,6 +125,7 @@ async def test_an_edit_that_the_data_fits_keeps_values_and_timers(old, value, ne
         (SPARSE, SPARSE(), struct(("a", int, 2), omit_defaults=True), "`a: int = 1` in Item"),
         (PAIR, PAIR(1, 2), NamedTuple("Item", [("b", int), ("a", int)]), "the new order of the fields"),
         (LEFT | RIGHT, RIGHT(), LEFT, "Left | Right"),
+        (EITHER, EITHER(a=1, id=UUID(int=1)), PLAIN, "`id: UUID | str = "),
     ],
 )
 async def test_an_edit_that_the_data_contradicts_is_refused_with_the_line_that_mends_it(method, old, value, new, line):

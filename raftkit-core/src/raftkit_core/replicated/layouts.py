@@ -17,8 +17,16 @@ from msgspec import Raw, inspect
 
 from raftkit_core.errors import LevelMismatch
 from raftkit_core.replicated.annotations import class_of
-from raftkit_core.replicated.datatypes import is_array, limits_of, members_of, python_type, type_info, types_in
-from raftkit_core.replicated.exact import encode, untyped
+from raftkit_core.replicated.datatypes import (
+    ModelType,
+    is_array,
+    limits_of,
+    members_of,
+    python_type,
+    type_info,
+    types_in,
+)
+from raftkit_core.replicated.exact import Mark, classes_in, encode, untyped
 from raftkit_core.replicated.readers import Reader, Reading, default_of
 from raftkit_core.replicated.schema import Schema
 from raftkit_core.replicated.surroundings import varies
@@ -36,6 +44,8 @@ class RecordLayout(msgspec.Struct, array_like=True):
     """The encoded names, in order."""
     defaults: dict[str, bytes]
     """The encoded default of each field whose default is always the same."""
+    classes: dict[str, dict[str, int]]
+    """For a model, the classes in each default, as in a ``Mark``."""
 
 
 class Layout(msgspec.Struct, array_like=True):
@@ -79,7 +89,13 @@ def _describe(root: Any, records: list[RecordLayout]) -> list[tuple[str, str]]:
         elif hasattr(info, "fields"):
             kind = class_of(info.cls)
             lines += [(kind.__name__, line) for line in (_class_line(info), *map(_field_line, info.fields))]
-            record = RecordLayout(kind.__name__, [each.encode_name for each in info.fields], dict(_defaults(info)))
+            defaults = dict(_defaults(info))
+            classes = {
+                each.name: classes_in(default_of(each))
+                for each in info.fields
+                if isinstance(info, ModelType) and each.name in defaults
+            }
+            record = RecordLayout(kind.__name__, [each.encode_name for each in info.fields], defaults, classes)
             if record not in records:
                 records.append(record)
     return lines
@@ -219,11 +235,11 @@ class Edit(Reading):
             raise _Loss(f"{data!r:.60} would become {value!r:.60}")
         return value
 
-    def check_fields(self, info: Any, stored_name: str, unknown: Mapping[Any, Raw], missing: Sequence[Any]) -> None:
+    def check_fields(self, info: Any, mark: Mark, unknown: Mapping[Any, Raw], missing: Sequence[Any]) -> None:
         name, fields = class_of(info.cls).__name__, [each.encode_name for each in info.fields]
-        same = [each for each in self._stored.records if each.name == (stored_name or name)]
-        if stored_name not in ("", name) and any(each.name == name for each in self._stored.records):
-            raise _Loss(f"a {stored_name} would become a {name}")
+        same = [each for each in self._stored.records if each.name == (mark.name or name)]
+        if mark.name not in ("", name) and any(each.name == name for each in self._stored.records):
+            raise _Loss(f"a {mark.name} would become a {name}")
         # If the class has been renamed, its former name is one that this code lacks.
         known = {each.name for each in self._own.records}
         before = same or [each for each in self._stored.records if each.name not in known]
@@ -231,8 +247,8 @@ class Edit(Reading):
             if moved := [each for at, each in enumerate(record.fields) if each in fields and fields.index(each) != at]:
                 raise _Loss(f"{name}.{moved[0]} has another position, and {name} is stored as an array")
         for key, encoded in unknown.items():
-            had = [each.defaults.get(field) for each in before if (field := _field_at(each, key)) is not None]
-            if not had or not all(each is not None and _is_same(encoded, each) for each in had):
+            had = [(each, field) for each in before if (field := _field_at(each, key)) is not None]
+            if not had or not all(_is_default(each, field, encoded, mark) for each, field in had):
                 raise _Loss(f"{name} has no field {key!r}, in which a value is stored")
         for field in missing:
             if has_varying_default(field):
@@ -265,6 +281,13 @@ def _field_at(record: RecordLayout, key: str | int) -> str | None:
     if isinstance(key, int):
         return record.fields[key] if key < len(record.fields) else None
     return key if key in record.fields else None
+
+
+def _is_default(record: RecordLayout, field: str, encoded: Raw, mark: Mark) -> bool:
+    if field not in record.defaults or not _is_same(encoded, record.defaults[field]):
+        return False
+    # Members of a union may look alike, as a UUID and its text do.
+    return not mark.name or field in mark.unset or mark.classes.get(field, {}) == record.classes.get(field, {})
 
 
 def _is_same(encoded: Raw, default: bytes) -> bool:

@@ -44,8 +44,8 @@ class Reading:
     is_stored = True
     """Whether the value has been validated before."""
 
-    def check_fields(self, info: Any, stored_name: str, unknown: Mapping[Any, Raw], missing: Sequence[Any]) -> None:
-        """Check a record of the type ``info``, which was stored from the class ``stored_name`` if that is known. The
+    def check_fields(self, info: Any, mark: Mark, unknown: Mapping[Any, Raw], missing: Sequence[Any]) -> None:
+        """Check a record of the type ``info``, whose ``mark`` is empty unless it was stored from a model. The
         type lacks the ``unknown`` fields, given by name or position, and the data lacks the ``missing`` ones."""
 
     def scalar(self, decode: Callable[[Raw], Any], encoded: Raw) -> Any:
@@ -67,6 +67,7 @@ _SPARE = Reading()
 
 _Read: TypeAlias = Callable[[Raw, Classes, Reading], Any]
 _NO_CLASSES: Classes = {}
+_NO_MARK = Mark("", (), {})
 _by_name = msgspec.msgpack.Decoder(dict[str, Raw]).decode
 _by_position = msgspec.msgpack.Decoder(list[Raw]).decode
 _mark_of = msgspec.msgpack.Decoder(Mark).decode
@@ -353,7 +354,7 @@ class _Record:
             tag = None if self._tag is None else parts.pop(self.info.tag_field, self._tag)
         if tag != self._tag:
             raise ValidationError(f"Invalid tag {None if tag is None else untyped(tag)!r}")
-        parts.pop(MARK, None)  # the class was a model, or the caller's is
+        mark = _mark_of(parts.pop(MARK)) if MARK in parts else _NO_MARK  # the class was a model, or the caller's is
         values, missing = {}, []
         for field, read in zip(self.info.fields, self.readers, strict=True):
             if (part := parts.pop(field.encode_name, None)) is None:
@@ -363,16 +364,16 @@ class _Record:
                 values[field.name] = read(part, classes, reading)
             except ValidationError as error:
                 raise self.error_in(field.name, error) from error
-        self.check_fields("", parts, missing, reading)
+        self.check_fields(mark, parts, missing, reading)
         if isinstance(self.info, inspect.TypedDictType):
             return values
         return _made(self.kind, {field.name: values.get(field.name, _UNREAD) for field in self.info.fields}, missing)
 
-    def check_fields(self, stored_name: str, unknown: dict[Any, Raw], missing: list[Any], reading: Reading) -> None:
+    def check_fields(self, mark: Mark, unknown: dict[Any, Raw], missing: list[Any], reading: Reading) -> None:
         for field in missing:
             if field.required:
                 raise ValidationError(f"{self.kind.__name__} lacks the required field `{field.name}`")
-        reading.check_fields(self.info, stored_name, unknown, missing)
+        reading.check_fields(self.info, mark, unknown, missing)
 
     def error_in(self, name: str, error: Exception) -> ValidationError:
         return ValidationError(f"{self.kind.__name__}.{name}: {error}")
@@ -455,7 +456,7 @@ class _Model(_Record):
 
     def build(self, encoded: Raw, classes: Classes, reading: Reading) -> Any:
         parts = _by_name(encoded)
-        mark = _mark_of(parts.pop(MARK)) if MARK in parts else Mark("", (), {})
+        mark = _mark_of(parts.pop(MARK)) if MARK in parts else _NO_MARK
         given = parts.keys() - mark.unset
         values, missing = dict[str, Any](), []
         misread: dict[str, tuple[Raw, Exception | None]] = {}
@@ -478,7 +479,7 @@ class _Model(_Record):
                         misread[name] = part, error
         extras = {name: parts.pop(name) for name in list(parts) if name in given} if self._has_extras else {}
         misread |= {name: (part, None) for name, part in extras.items() if name in mark.classes}
-        self.check_fields(mark.name, parts, missing, reading)
+        self.check_fields(mark, parts, missing, reading)
         for field in missing:
             values[field.name] = models.default_for(self.kind, field.name, values)
         extra_values = {name: untyped(part) for name, part in extras.items()} if self._has_extras else None
