@@ -78,8 +78,10 @@ class OpeningRaft:
         try:
             asyncio.get_running_loop()
         except RuntimeError:
-            return SyncRaft(self._start)
-        raise ConfigError("this program has an event loop", hint="async with open_raft(…) as raft: …")
+            pass  # starting in here would put this error on top of the traceback of every refused start
+        else:
+            raise ConfigError("this program has an event loop", hint="async with open_raft(…) as raft: …")
+        return SyncRaft(self._start)
 
     def __enter__(self) -> SyncRaft:
         self._sync = self.result()
