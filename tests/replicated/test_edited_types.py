@@ -71,6 +71,10 @@ def counted():
 
 
 Colour, Red = enum.Enum("Colour", {"RED": 1, "BLUE": 2}), enum.Enum("Colour", {"RED": 1})
+Longer, Shifted = enum.Enum("Colour", "RED BLUE GREEN"), enum.Enum("Colour", "GREEN RED BLUE")
+Reworded, Shade = enum.Enum("Colour", "PINK BLUE"), enum.Enum("Shade", "GREEN RED BLUE")
+Rights, MoreRights = enum.Flag("Rights", "READ WRITE"), enum.Flag("Rights", "LIST READ WRITE")
+PAINTED = model(colour=(Colour, Colour.RED))
 NOTED, PLAIN = record(("a", int), ("note", str, "")), record(("a", int))
 SPARSE, PAIR = struct(("a", int, 1), omit_defaults=True), NamedTuple("Item", [("a", int), ("b", int)])
 TAGGED = record(("a", int), ("tags", set[str], dataclasses.field(default_factory=lambda: {*"abcdef"})))
@@ -88,6 +92,8 @@ LEFT, RIGHT, CHECKED = model("Left", a=(int, 0)), model("Right", a=(int, 0)), mo
         (float, 2.0, int, 2),
         (int, 2, Decimal, Decimal(2)),
         (Colour, Colour.RED, Red, Red.RED),
+        (Colour, Colour.BLUE, Longer, Longer.BLUE),
+        (Colour, Colour.RED, Reworded, Reworded.PINK),
         (PLAIN, PLAIN(1), NOTED, NOTED(1)),
         (NOTED, NOTED(1), PLAIN, PLAIN(1)),
         (TAGGED, TAGGED(1), PLAIN, PLAIN(1)),
@@ -118,6 +124,11 @@ async def test_an_edit_that_the_data_fits_keeps_values_and_timers(old, value, ne
         (list[int], [1, 1], set[int], "list[int]"),
         (int, 1, Annotated[int, msgspec.Meta(gt=1)], "int"),
         (Colour, Colour.BLUE, Red, "`BLUE = 2` in Colour"),
+        (Colour, Colour.BLUE, Shifted, "`BLUE = 2` in Colour, and give RED another value"),
+        (Shifted, Shifted.GREEN, Colour, "`GREEN = 1` in Colour"),
+        (Colour | None, Colour.RED, Shade | None, "`RED = 1` in Shade"),
+        (Rights, Rights.READ | Rights.WRITE, MoreRights, "`READ = 1` in Rights"),
+        (PAINTED, PAINTED(), model(colour=(Shifted, Shifted.GREEN)), "`RED = 1` in Colour"),
         (NOTED, NOTED(1, "used"), PLAIN, "`note: str = ''` in Item"),
         (PLAIN, PLAIN(1), record(("a", int), ("b", int)), "give a new field a default, or take back `b: int`"),
         (PLAIN, PLAIN(1), record(("a", int), ("id", UUID, dataclasses.field(default_factory=uuid4))), "UUID | None ="),
@@ -126,6 +137,7 @@ async def test_an_edit_that_the_data_fits_keeps_values_and_timers(old, value, ne
         (PAIR, PAIR(1, 2), NamedTuple("Item", [("b", int), ("a", int)]), "the new order of the fields"),
         (LEFT | RIGHT, RIGHT(), LEFT, "Left | Right"),
         (EITHER, EITHER(a=1, id=UUID(int=1)), PLAIN, "`id: UUID | str = "),
+        (LEFT | RIGHT, RIGHT(), LEFT, "`class Right`;"),
     ],
 )
 async def test_an_edit_that_the_data_contradicts_is_refused_with_the_line_that_mends_it(method, old, value, new, line):

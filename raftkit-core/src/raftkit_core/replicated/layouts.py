@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from enum import Enum
+from enum import Enum, Flag
 from functools import cache
 from typing import Any
 
@@ -174,6 +174,7 @@ class Edit(Reading):
         self.changed = {name for name, lines in stored.lines.items() if self._own.lines.get(name) != lines}
         """The attributes and commands that are gone or have other types."""
         self._readers: dict[str, Reader] = {}
+        self._shifts: dict[type[Enum], dict[str, str]] = {}
 
     @property
     def changes_commands(self) -> bool:
@@ -233,7 +234,23 @@ class Edit(Reading):
             value = decode(Raw(encode(int(data))))  # a change from int to float is taken back
         if encode(value) != bytes(encoded) and (data := untyped(encoded)) != value and str(data) != str(value):
             raise _Loss(f"{data!r:.60} would become {value!r:.60}")
+        if isinstance(value, Enum):
+            self.check_member(value)
         return value
+
+    def check_member(self, member: Enum) -> None:
+        kind = type(member)
+        if kind not in self._shifts:
+            self._shifts[kind] = _shifts(kind, self._stored, self._own)
+        for each in member if isinstance(member, Flag) else [member]:
+            if (former := self._shifts[kind].get(each._name_)) is not None:
+                loss = _Loss(
+                    f"{kind.__name__}.{former} would become {kind.__name__}.{each.name}, which has its value now"
+                )
+                loss.remedy = (
+                    f"put back `{former} = {each.value!r}` in {kind.__name__}, and give {each.name} another value"
+                )
+                raise loss
 
     def check_fields(self, info: Any, mark: Mark, unknown: Mapping[Any, Raw], missing: Sequence[Any]) -> None:
         name, fields = class_of(info.cls).__name__, [each.encode_name for each in info.fields]
@@ -256,6 +273,34 @@ class Edit(Reading):
             defaults = [each.defaults[field.encode_name] for each in before if field.encode_name in each.defaults]
             if defaults and not any(_is_same(Raw(encode(default_of(field))), each) for each in defaults):
                 raise _Loss(f"{name}.{field.name} was left out at its default, which is now another")
+
+
+def _shifts(kind: type[Enum], stored: Layout, own: Layout) -> dict[str, str]:
+    """For each member that has taken over the value of another, as happens with ``auto()``, return the other's name. A
+    member that is only renamed is no such case."""
+    before, now = _enum_members(stored), _enum_members(own)
+    renamed = [pair for name, pairs in before.items() if name not in now for pair in pairs]
+    pairs = before.get(kind.__name__, renamed)
+    values = {name: repr(each.value) for name, each in kind.__members__.items()}
+    names = {name for name, _ in pairs}
+    return {
+        each.name: former
+        for each in kind
+        for former, value in pairs
+        if value == values[each.name] != values.get(former)
+        and (each.name, value) not in pairs
+        and (former in values or each.name in names)
+    }
+
+
+def _enum_members(layout: Layout) -> dict[str, list[tuple[str, str]]]:
+    """For each name of an enum, return the names and the spelled values of its members."""
+    members: dict[str, list[tuple[str, str]]] = {}
+    for owner, line in dict.fromkeys(each for lines in layout.lines.values() for each in lines):
+        name, _, value = line.partition(" = ")
+        if name.isidentifier():
+            members.setdefault(owner, []).append((name, value))
+    return members
 
 
 def check_defaults(schema: Schema, levels: Levels, level: int) -> None:
@@ -304,5 +349,9 @@ def _is_same(encoded: Raw, default: bytes) -> bool:
 
 def _only_in(lines: Sequence[tuple[str, str]], others: Sequence[tuple[str, str]]) -> str:
     texts = {line for _, line in others}
-    found = dict.fromkeys(f"`{line}` in {owner}" for owner, line in lines if line not in texts)
+    found = dict.fromkeys(
+        f"`{line.removesuffix('()')}`" if line.startswith("class ") else f"`{line}` in {owner}"
+        for owner, line in lines
+        if line not in texts
+    )
     return ", ".join([*found][:SHOWN_LINES] + ["…"] * (len(found) > SHOWN_LINES))

@@ -11,6 +11,7 @@ import copy
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
+from enum import Enum
 from functools import cache, partial
 from typing import Any, TypeAlias
 
@@ -47,6 +48,9 @@ class Reading:
     def check_fields(self, info: Any, mark: Mark, unknown: Mapping[Any, Raw], missing: Sequence[Any]) -> None:
         """Check a record of the type ``info``, whose ``mark`` is empty unless it was stored from a model. The
         type lacks the ``unknown`` fields, given by name or position, and the data lacks the ``missing`` ones."""
+
+    def check_member(self, member: Enum) -> None:
+        """Check the member of an enum that a stored value has become."""
 
     def scalar(self, decode: Callable[[Raw], Any], encoded: Raw) -> Any:
         """Decode a value that is neither a record nor a collection. Only a thorough reader always calls this."""
@@ -467,6 +471,8 @@ class _Model(_Record):
                 values[name] = _UNREAD
             elif name not in given and part == self._defaults.get(name):
                 values[name] = default_of(field)  # pydantic does not check that a default fits its type
+                if isinstance(field.default, Enum):
+                    reading.check_member(field.default)
             else:
                 inside = mark.classes.get(name, _NO_CLASSES)
                 try:
