@@ -189,11 +189,12 @@ async def test_new_attributes_and_fields_with_simple_defaults_change_no_outcome(
     assert await balance(tmp_path, New) == (100, [])
 
 
-async def test_a_replay_that_differs_with_the_same_code_is_an_alarm(tmp_path, monkeypatch):
+async def test_a_replay_that_differs_with_the_same_code_is_an_alarm(tmp_path, monkeypatch, caplog):
     await pay(tmp_path)
     monkeypatch.setattr(Account, "limit", 80)
     alarm = "the replay of n1 differs from what it had acknowledged, in entry 3"
     assert await balance(tmp_path, Account) == await balance(tmp_path, Account) == (19, [alarm])
+    assert "is unchanged, so a command depends on something outside the state" in caplog.text
 
 
 async def test_the_alarm_of_a_replay_outlasts_an_orderly_stop_and_ends_when_its_cause_is_undone(tmp_path, monkeypatch):

@@ -126,6 +126,11 @@ class ReplayCheck:
             log.warning("%s; it goes on with the new outcome", found)
             self._forget()
         elif receipt.code_hash in (self._code.hash, machine.code_hash):
+            log.warning(
+                "the code of %s is unchanged, so a command depends on something outside the state, such as the clock or"
+                " uuid4(), perhaps in the default of a field; raftkit_core.testing.rehearse names the method",
+                machine.name,
+            )
             self.alarm = found
             self._expected.clear()
         else:
