@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from itertools import cycle
 from typing import Any
 
 import pytest
@@ -10,7 +11,7 @@ from msgspec.structs import replace
 
 from raftkit_cli.cluster.serving import until_served
 from raftkit_core.admin.status import OtherCluster, PeerStatus
-from raftkit_core.errors import QuorumNotEnough
+from raftkit_core.errors import QuorumNotEnough, QuorumWouldBeLost
 from raftkit_core.types.membership import Node
 from raftkit_core.types.soundness import Vitals
 
@@ -69,6 +70,23 @@ def test_the_plan_of_a_change_names_the_voters_that_are_down(raftkit: Any, clust
     lines = raftkit("member", "remove", "n3", "--dry-run").stderr.splitlines()
     assert "before: 3 voters (n1, n2, n3), quorum 2, tolerates 1 failed in total; down already: n3" in lines
     assert "after : 2 voters (n1, n2), quorum 2, tolerates 0 failed in total" in lines
+
+
+def test_a_learner_that_has_gone_silent_has_not_caught_up(raftkit: Any, cluster: Any) -> None:
+    usual, reasons = cluster.status, cycle(["no route", "no answer"])
+    cluster.status = lambda asked: replace(
+        usual(asked), replication={"n4": PeerStatus(matching=cluster.index, last_error=next(reasons))}
+    )
+    result = raftkit("member", "add", "n4", "fake://n4", "--voter", "--wait", "300ms")
+    assert (result.exit_code, cluster.members["n4"][1]) == (124, False)
+    notes = [line for line in result.stderr.splitlines() if line.startswith("n4: no contact")]
+    assert len(notes) == len(set(notes)) > 0
+
+
+def test_a_refused_promotion_says_that_the_learner_was_added(raftkit: Any, cluster: Any) -> None:
+    cluster.refusals["change_membership"] = QuorumWouldBeLost("silent: n3, n4", hint="--force")
+    error = raftkit.json("member", "add", "n4", "fake://n4", "--voter", code=8)["error"]
+    assert error["hint"] == "n4 was added as a learner; start the silent nodes, then: raftkit member promote n4"
 
 
 def test_a_member_that_the_leader_cannot_reach_is_not_healthy(raftkit: Any, cluster: Any) -> None:

@@ -16,7 +16,7 @@ from raftkit_cli.invocation.options import Duration, Invocation, SubcommandGroup
 from raftkit_cli.remote.client import with_client
 from raftkit_cli.remote.cluster_status import PER_NODE_S, leader_view, warn_about
 from raftkit_cli.remote.member_changes import MemberChanges
-from raftkit_core.errors import MembershipChanged, RPCError
+from raftkit_core.errors import MembershipChanged, QuorumWouldBeLost, RPCError
 
 if TYPE_CHECKING:
     from raftkit_core.admin.client import ClusterClient
@@ -133,6 +133,9 @@ def _promote_added(invocation: Invocation, changes: MemberChanges, node: str) ->
     except MembershipChanged as error:
         hint = f"{node} was added as a learner; check raftkit member list, then: raftkit member promote {node}"
         raise MembershipChanged(error.message, hint=hint) from error
+    except QuorumWouldBeLost as error:
+        hint = f"{node} was added as a learner; start the silent nodes, then: raftkit member promote {node}"
+        raise QuorumWouldBeLost(error.message, hint=hint) from error
 
 
 def _leader_status(invocation: Invocation) -> NodeStatus:
@@ -154,9 +157,10 @@ def _make(
 
 
 async def _catch_up(invocation: Invocation, client: ClusterClient, node: str, wait_s: float) -> None:
-    """Wait until a learner has caught up, and print its progress."""
+    """Wait until a learner has caught up, and print its progress. One that the leader cannot reach has not caught up,
+    however few entries it lacks."""
     printed_lag: int | None = None
-    contact: str | None = None
+    printed_reasons: set[str] = set()
     loop = asyncio.get_running_loop()
     deadline = loop.time() + wait_s
     while True:
@@ -167,18 +171,20 @@ async def _catch_up(invocation: Invocation, client: ClusterClient, node: str, wa
         except (CliError, RPCError) as error:
             # Keep waiting: an election may be under way, and the node has already been added.
             peer, lost = None, error.message
-        if peer is not None and peer.matching is not None:
+        if peer is not None and peer.matching is not None and lost is None:
             behind = max(0, (status.last_log_index or 0) - peer.matching)
             if behind != printed_lag:
                 invocation.out.note(f"{node}: {behind} entries behind {status.id} ({peer.state})")
                 printed_lag = behind
             if behind <= CAUGHT_UP_ENTRIES:
                 return
-        elif lost != contact:
-            contact = lost
-            invocation.out.note(f"{node}: no contact yet" + (f" ({contact})" if contact else ""))
+        elif lost is not None and lost not in printed_reasons:
+            printed_reasons.add(lost)
+            invocation.out.note(f"{node}: no contact ({lost})")
         if loop.time() >= deadline:
-            behind_text = "was not reached" if printed_lag is None else f"is {printed_lag} entries behind"
+            behind_text = "was not reached"
+            if printed_lag is not None:
+                behind_text = f"is {printed_lag} entries behind" if lost is None else "is no longer reached"
             raise CliError(
                 "TIMEOUT",
                 f"{node} is a learner, but {behind_text} after {wait_s:g} s",
