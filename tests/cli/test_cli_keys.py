@@ -170,6 +170,11 @@ def test_a_bad_line_is_named_before_anything_is_written(run, line: bytes, messag
     assert message in refused.stderr
 
 
+def test_the_output_of_a_failed_export_is_named_as_such(run) -> None:
+    refused = run("kv", "import", "-", stdin=run("--json", "kv", "export").stdout)
+    assert (refused.exit_code, "line 1 is an error message" in refused.stderr) == (2, True)
+
+
 def test_an_import_splits_what_the_cluster_does_not_take_at_once(run) -> None:
     lines = "".join(f'{{"key": "{number}", "value": "{"v" * 30_000}"}}\n' for number in range(5))
     assert run("kv", "import", "-", stdin=lines).exit_code == 0

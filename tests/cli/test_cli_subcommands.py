@@ -417,6 +417,7 @@ def test_kv_watch_prints_changes_as_they_come_and_ends_with_what_ended_it(raftki
     result = raftkit("kv", "watch", "a/", "--from", "5")
     assert result.stdout == "      21  put     a/1  one\n      23  delete  a/gone\n"
     assert result.exit_code == 8
+    assert "raftkit kv watch --list" in result.stderr
     assert "COMPACTED" in result.stderr
 
 

@@ -10,7 +10,7 @@ import aiohttp
 import pytest
 from library_nodes import cluster
 
-from raftkit_core.errors import BadRequest, Compacted, LeaseNotFound, RaftError, TooManyKeys
+from raftkit_core.errors import BadRequest, Compacted, LeaseNotFound, QuorumNotEnough, RaftError, TooManyKeys
 from raftkit_core.types.keys import Compare, DeleteRange, If, KeyRange, PutRecord, Range, RangeResult
 from raftkit_core.types.kv import Delete, Put
 from raftkit_http import Client, SyncClient
@@ -71,6 +71,15 @@ async def test_pages_at_one_revision_hide_later_changes(tmp_path: Path) -> None:
         with pytest.raises(Compacted) as refused:
             await client.kv_range("a", revision=first.revision)
         assert (await client.kv_range("a", revision=refused.value.oldest - 1)).records == first.records
+
+
+async def test_a_stale_read_of_a_later_revision_says_why_it_needs_a_leader(tmp_path: Path) -> None:
+    async with cluster(tmp_path, 2, machine="kv") as nodes, Client([nodes.urls["n1"]], discover=False) as client:
+        await client.kv_put("a", b"1")
+        await nodes.stop("n2")
+        with pytest.raises(QuorumNotEnough, match="n1 has not reached revision 999") as refused:
+            await client.kv_range(revision=999, consistency="stale", timeout=0.5)
+        assert "stale" not in refused.value.hint
 
 
 async def test_every_client_gets_what_an_embedded_node_gets(tmp_path: Path) -> None:

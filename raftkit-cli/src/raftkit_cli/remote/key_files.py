@@ -25,6 +25,7 @@ CHUNK_CHARACTERS = 64 * 1024
 
 _ETCD_START = re.compile(r'\s*\{\s*"(header|kvs|count|more)"\s*:')
 _LIST_START = re.compile(r'\s*\{\s*"schema"\s*:\s*"raftkit\.kv\.list/1"')
+_ERROR_START = re.compile(r'\s*\{\s*"schema"\s*:\s*"raftkit\.[^"]*"\s*,\s*"ok"\s*:\s*false')
 _BLANKS = re.compile(r"[\s\ufeff]*")
 
 
@@ -88,6 +89,8 @@ def read_items(text: TextIO, *, empty_values: bool = False) -> Iterator[Item]:
     """Yield the keys of a file. With ``empty_values``, a key without a value has an empty one. Raises: BadItem."""
     source = _Source(text)
     start = source.ahead()
+    if _ERROR_START.match(start):
+        raise BadItem(f"line {source.line_number} is an error message: the command that wrote it has failed")
     read = _etcd_items if _ETCD_START.match(start) else _listed_items if _LIST_START.match(start) else _line_items
     yield from read(source, empty_values)
 

@@ -35,7 +35,7 @@ from raftkit_cli.remote.key_ranges import (
     record_calls,
     warn_if_mixed,
 )
-from raftkit_core.errors import NotFound, PreconditionFailed
+from raftkit_core.errors import Compacted, NotFound, PreconditionFailed
 from raftkit_core.types.ids import MAX_ENTRY_BYTES
 from raftkit_core.types.keys import (
     MAX_LEASE_TTL_MS,
@@ -570,7 +570,8 @@ def watch(invocation: Invocation, prefix: str, from_revision: int | None, limit:
     """Show changes of the keys that begin with PREFIX, as they happen, in order and without gaps.
 
     If a node fails, the watch continues on another node. With --json each change is a document on a line of its own.
-    Exit 8 if no node still has the changes since REVISION; then begin again with --list.
+    Exit 8 if no node still has the changes since REVISION, or if the cluster was built anew; then begin again with
+    --list. Exit 4 if no node serves the watch for --timeout; a longer one outlasts a restart or a loss of the quorum.
     """
     if lists and from_revision is not None:
         raise click.UsageError("give --list or --from, not both")
@@ -595,7 +596,11 @@ def watch(invocation: Invocation, prefix: str, from_revision: int | None, limit:
                         return
 
     invocation.is_endless = True
-    with_client(invocation, work, limit_s=FOREVER_S)
+    try:
+        with_client(invocation, work, limit_s=FOREVER_S)
+    except Compacted as error:
+        hint = "changes were missed; begin again with the present keys: raftkit kv watch --list"
+        raise Compacted(error.message, hint=hint, oldest=error.oldest) from error
 
 
 def _show_event(invocation: Invocation, event: KvEvent) -> None:

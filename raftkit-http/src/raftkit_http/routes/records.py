@@ -10,7 +10,7 @@ from aiohttp import web
 from msgspec.structs import replace
 
 from raftkit_core.config import ReadPolicy
-from raftkit_core.errors import BadRequest, TooManyKeys
+from raftkit_core.errors import BadRequest, QuorumNotEnough, TooManyKeys
 from raftkit_core.types.keys import (
     MAX_KEYS_AT_ONCE,
     DeleteResult,
@@ -59,7 +59,15 @@ async def post_range(call: Call) -> web.Response:
     )
     # Another node may have served the first page. If this one lags behind that, it must catch up, not refuse.
     is_ahead = body.revision is not None and body.revision > (call.raft.metrics().value.applied_index or 0)
-    await confirm_position(call, ReadPolicy.READ_INDEX if is_ahead else ReadPolicy(body.consistency))
+    try:
+        await confirm_position(call, ReadPolicy.READ_INDEX if is_ahead else ReadPolicy(body.consistency))
+    except QuorumNotEnough as error:
+        if not is_ahead:
+            raise
+        raise QuorumNotEnough(
+            f"{call.raft.id} has not reached revision {body.revision}, and {error.message}",
+            hint="ask another node, or read without a revision; or look at: raftkit status",
+        ) from error
     async with call.api.listing:
         call.require_response_budget()
         result = await call.raft.kv_range(
