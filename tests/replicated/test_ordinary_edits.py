@@ -135,6 +135,7 @@ async def running(folder, edit):
         patch.setattr(sys, "dont_write_bytecode", True)
         for name, source in sources.items():
             (folder / f"{name}.py").write_text(source)
+            patch.delitem(sys.modules, name, raising=False)  # other tests have modules of these names
         patch.syspath_prepend(folder)
         try:
             module = importlib.import_module("ledger")

@@ -196,6 +196,7 @@ CONSTANT = {
     "watch_range",
     "transfer_leader",
     "vote",
+    "vitals",
     "wait",
     "wait_for_recovery",
     "with_raft_state",

@@ -68,15 +68,18 @@ class LevelRaising:
         self._task = asyncio.ensure_future(self._run())
 
     async def close(self) -> None:
-        """End the task, and do what a program that ran for less than a heartbeat interval has left undone."""
+        """End the task. For a replicated class, do what a program that ran for less than a heartbeat interval has left
+        undone. Other state machines may hang, and must not delay the stop."""
         if self._task is not None:
             self._task.cancel()
+        if not isinstance(self._core.worker.machine, HashingMachine):
+            return
         await self.catch_up_alone(RAISE_SECONDS)
         core, node = self._core, f"node {self._core.engine.config.id}"
         if self._can_record():
             await bounded(self.record(), RAISE_SECONDS, f"{node}: saving its levels")
         level = self._levels.next().get(SYSTEM_MACHINE) if core.leads_alone else None
-        if level and isinstance(core.worker.machine, HashingMachine) and self._settling_since(level) is None:
+        if level and self._settling_since(level) is None:
             # A program that always ends within ``SETTLING_SECONDS`` must get the newer rules for its class too.
             saving = core.writer.in_turn(lambda: self._identity.save_settling(level, int(core.clock.wall())))
             await bounded(saving, RAISE_SECONDS, f"{node}: saving its levels")

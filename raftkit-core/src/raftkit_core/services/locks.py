@@ -26,8 +26,8 @@ are above any that a former cluster can have issued. Clusters that release 0.1.1
 WITHOUT_CLOCK = 2**40
 """The amount by which the base of fencing tokens is raised if the wall clock gives no higher base than the current
 one."""
-CLOCK_TOKEN_MAX = 7 * 2**50
-"""The largest token taken from the wall clock. Tokens must stay below 2**53 to be exact in JSON."""
+MAX_BASE = 7 * 2**50
+"""The largest base taken from the wall clock. Tokens must stay below 2**53 to be exact in JSON."""
 CONFIRM_SECONDS = 5.0
 """Timeout for confirming with the leader that this node's state is current, before it reports on locks."""
 
@@ -120,7 +120,7 @@ class LockService:
         system, core = self._core.worker.system, self._core
         if self._are_tokens_raised() or system.level(SYSTEM_MACHINE) < LOCKS_LEVEL:
             return True
-        base = min(int(core.clock.wall() * TOKENS_PER_SECOND), CLOCK_TOKEN_MAX) - core.worker.applied_index
+        base = min(int(core.clock.wall() * TOKENS_PER_SECOND), MAX_BASE) - core.worker.applied_index
         if base <= system.tokens.base:
             base = system.tokens.base + WITHOUT_CLOCK
         raising = RaiseTokens(self._cluster_id() or "", base)
