@@ -301,3 +301,14 @@ def test_an_entry_is_blamed_only_once_it_has_been_read_and_begun(tmp_path):
         assert file.read() == ([], None)
         check.begin(4)
         assert file.read() == ([], 4)
+
+
+def test_an_entry_that_has_ended_during_an_alarm_is_not_blamed(tmp_path):
+    identity = SimpleNamespace(group="default", store_id="s", cluster_id="c", skipped=None)
+    with closing(receipts.ReceiptFile(tmp_path, lambda: identity)) as file:
+        check = ReplayCheck("n1", file, None, accepted="", last_index=9)
+        check.set_outvoted(True)
+        check.batch_stop(4, 10, 100)
+        check.begin(4)
+        check.applied(4, 0, None)
+        assert file.read() == ([], None)

@@ -93,7 +93,7 @@ class ReplayCheck:
             self._file.begin(start)
 
     def acquit(self) -> None:
-        """Undo :meth:`begin`: the entry failed for a reason that is not its command, such as a time-out."""
+        """Undo :meth:`begin`: the entry has ended, or failed for a reason other than its command (a time-out)."""
         self._file.begin(0)
 
     def applied(self, index: int, outcome_hash: int, history: OutcomeHistory) -> None:
@@ -111,6 +111,8 @@ class ReplayCheck:
         # as differing.
         if index > self._receipted and not self._is_outvoted and self.alarm is None:
             self._file.add(index, outcome_hash, self._code.hash)
+        elif self._suspects is not None and index in self._suspects:
+            self.acquit()  # no receipt shows that the entry has ended
 
     def _differs(self, receipt: Receipt) -> None:
         found = Divergence(self._node_id, REPLAY, self._matched + 1, receipt.log_index)

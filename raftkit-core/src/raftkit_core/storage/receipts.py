@@ -68,7 +68,7 @@ class ReceiptFile:
         self._slot = max(found, key=found.__getitem__, default=0)
         receipts = sorted(found.values())
         settled = [each.log_index for each in receipts[-1:]] + [each.index for each in self._identity().skipped or ()]
-        return receipts, begun.log_index if begun is not None and begun.log_index > max(settled, default=-1) else None
+        return receipts, begun.log_index if begun is not None and begun.log_index > max(settled, default=0) else None
 
     def add(self, index: int, outcome_hash: int, code_hash: int) -> None:
         self._slot = self._slot % RING_RECORDS + 1
