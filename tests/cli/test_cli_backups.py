@@ -11,7 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from raftkit_cli.remote import backups, snapshot_source
-from raftkit_core.errors import NetworkError, Unreachable
+from raftkit_core.errors import Diverged, NetworkError, Unreachable
 from raftkit_core.types.divergence import Divergence
 from raftkit_core.types.soundness import Vitals
 
@@ -117,6 +117,22 @@ def test_a_state_that_a_majority_found_wrong_is_saved_only_for_inspection(raftki
     served.down |= {"n2", "n3"}
     save(raftkit, "--keep 1", code=4)
     assert names() == before
+
+
+def test_a_node_that_withholds_its_wrong_state_is_not_made_to_build_a_snapshot(
+    raftkit, served, client_class, monkeypatch
+):
+    async def read_snapshot(self, address):
+        raise Diverged("it does not answer from that state")
+        yield
+
+    async def build_snapshot(self, wait_s):
+        pytest.fail("a restart could no longer mend the node")
+
+    monkeypatch.setattr(client_class, "read_snapshot", read_snapshot)
+    monkeypatch.setattr(snapshot_source.Source, "build_snapshot", build_snapshot)
+    alarm(served, "n1", is_minority=True)
+    assert 'on_divergence = "alarm"' in save(raftkit, "--node n1 --stale", code=5)["error"]["hint"]
 
 
 @pytest.mark.parametrize(("words", "node"), [("", "n1"), ("--node n2", "n2")])

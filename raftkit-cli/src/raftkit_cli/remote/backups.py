@@ -18,7 +18,7 @@ from raftkit_cli.remote.snapshot_source import POLL_SECONDS, Source
 from raftkit_core.admin.client import ClusterClient
 from raftkit_core.admin.health import ClusterStatus
 from raftkit_core.admin.status import NodeStatus
-from raftkit_core.errors import AccessDenied, RaftError, StorageError, Unreachable
+from raftkit_core.errors import AccessDenied, Diverged, NotFound, RaftError, StorageError, Unreachable
 from raftkit_core.offline.seed import SavedSnapshot, SnapshotCheck
 from raftkit_core.types.divergence import Divergence
 from raftkit_core.types.log_id import index_of
@@ -148,17 +148,27 @@ class Backup:
         cluster.answers[node] = cluster.answers.get(node) or status
         alarm = next((each for each in cluster.diverged if each.node == node), None)
         if _is_wrong(cluster, node) and not (self.is_stale and self.node == node):
-            hint = f"reach another node; to inspect this state: raftkit snapshot save FILE --stale --node {node}"
-            raise CliError("DIVERGED", str(alarm), hint=hint)
+            raise CliError("DIVERGED", str(alarm), hint=f"reach another node; {_how_to_inspect(node)}")
         return alarm
 
     async def _prepare(self, cluster: ClusterStatus, node: str, deadline: float) -> Source:
         source = await locate(self.client, cluster, node, self.endpoints, self.timeout_s)
-        self._alarm_about(cluster, source.status)
+        if self._alarm_about(cluster, source.status) is not None:
+            await self._check_gives_state(source)
         if not self.is_stale:
             await self._catch_up(source, cluster.leader_status)
         await source.build_snapshot(max(0.0, deadline - _now()))
         return source
+
+    async def _check_gives_state(self, source: Source) -> None:
+        """Fail before a node builds a snapshot that it would not hand out. Once a wrong state is in a snapshot, a
+        restart with mended code no longer corrects it."""
+        try:
+            with suppress(NotFound):
+                async with aclosing(self.client.read_snapshot(source.address)) as chunks:
+                    await anext(chunks, None)
+        except Diverged as error:
+            raise CliError("DIVERGED", error.message, hint=_how_to_inspect(source.status.id)) from None
 
     async def _catch_up(self, source: Source, leader: NodeStatus | None) -> None:
         """Wait until the node has applied the log of ``leader``, which has every acknowledged write."""
@@ -259,6 +269,13 @@ async def _staggered(
 
 def _is_wrong(cluster: ClusterStatus, node: str) -> bool:
     return any(flaw.kind == "diverged" for flaw in cluster.flaws(node))
+
+
+def _how_to_inspect(node: str) -> str:
+    return (
+        f'to inspect this state, run {node} with on_divergence = "alarm", then:'
+        f" raftkit snapshot save FILE --stale --node {node}"
+    )
 
 
 def _outdated(problem: str) -> CliError:
