@@ -164,4 +164,5 @@ def test_a_voter_can_be_stopped_only_if_a_majority_of_sound_voters_remains(raftk
     assert refused.exit_code == 5
     assert "1 of 3 voters would be sound, 2 needed; n3 stores or applies nothing" in refused.stderr
     assert [raftkit("health", "--can-stop", node_id).exit_code for node_id in ("n3", "n9")] == [0, 3]
+    assert raftkit("health", "--can-stop", "n1", "--can-stop", "n3").exit_code == 2
     assert [node["flaws"] for node in raftkit.json("status")["data"]["nodes"]] == [[], [], ["stalled"]]

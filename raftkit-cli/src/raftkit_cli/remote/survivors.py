@@ -116,7 +116,7 @@ async def ask_nodes(
             async with asyncio.timeout(seconds):
                 status = await client.status_of(address)
         except RaftError as error:
-            errors.append(f"{address}: {error.message}")
+            errors.append(error.message if address in error.message else f"{address}: {error.message}")
         except TimeoutError:
             errors.append(f"{address}: no answer within {seconds:g} s")
         else:

@@ -35,11 +35,12 @@ _CODES = {
 @click.option(
     "--can-stop",
     metavar="ID",
+    multiple=True,  # to refuse a second one; otherwise the answer would silently be about the last
     shell_complete=members,
     help="Would a majority of sound voters remain without this node?",
 )
 @pass_invocation
-def health(invocation: Invocation, only_node: bool, can_stop: str | None) -> None:
+def health(invocation: Invocation, only_node: bool, can_stop: tuple[str, ...]) -> None:
     """Whether the cluster is healthy, as an exit status.
 
     \b
@@ -53,10 +54,12 @@ def health(invocation: Invocation, only_node: bool, can_stop: str | None) -> Non
 
     To restart the nodes in turn: until raftkit health --can-stop n1; do sleep 1; done
     """
-    if can_stop is not None:
+    if can_stop:
         if only_node:
             raise click.UsageError("give --node or --can-stop, not both")
-        _show_can_stop(invocation, can_stop)
+        if len(can_stop) > 1:
+            raise click.UsageError("--can-stop is about one node: stop that one, then ask about the next")
+        _show_can_stop(invocation, can_stop[0])
         return
     if only_node:
         _show_node(invocation)

@@ -155,7 +155,7 @@ def _choose(invocation: Invocation, reports: tuple[str, ...]) -> None:
         out.note(f"{each.node_id}: {state}, ends at {each.last_log_id}")
     _warn_of_wrong_states(invocation, survivors, best.node_id)
     if missing:
-        out.warn(f"{', '.join(missing)}: not compared; if one of them still has its data, start it or name its report")
+        out.warn(f"{', '.join(missing)}: not compared; if such a node still has its data, start it or name its report")
     if leader is not None:
         out.warn(f"{leader} leads a quorum, so the cluster needs no recovery")
     else:

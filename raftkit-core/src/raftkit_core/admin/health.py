@@ -442,7 +442,7 @@ def _step_after_divergence(alarms: list[Divergence]) -> str:
     page = 'see "Divergence" in the manual'
     for alarm in alarms:
         if alarm.is_minority:
-            return f"fix the cause, then replace the data of {alarm.node}: raftkit member rejoin {alarm.node}; {page}"
+            return f"fix the cause and restart {alarm.node}; if it still differs, replace its data; {page}"
     if all(alarm.check == REPLAY for alarm in alarms):
         return f"a command depends on more than its arguments and the state; {page}"
     return f"no majority agrees: start the missing nodes, or choose the node whose state shall stand; {page}"
