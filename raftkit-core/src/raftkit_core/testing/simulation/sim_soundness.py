@@ -50,7 +50,9 @@ class SimSoundness(SimAutopilot):
         super().__init__(sim, operator)
         self.judge = SoundnessJudge(sim)
         self._is_durable = is_durable
-        self._misconfigured = {node for node in sim.ids[len(sim.voters) :] if self._random.random() < 0.4}
+        spares = sim.ids[len(sim.voters) :]
+        self._misconfigured = {node for node in spares if self._random.random() < 0.4}
+        self.judge.full = {node: None for node in spares if self._random.random() < 0.25}
         self.plays |= {
             "misconfigure": partial(self._configure, is_wrong=True),
             "mend": partial(self._configure, is_wrong=False),
@@ -120,6 +122,7 @@ class SimSoundness(SimAutopilot):
     async def check_ending(self) -> None:
         """V50, while an operator mends the settings and replaces the data of wrong nodes, one after the other."""
         self._misconfigured.clear()
+        self.judge.full.clear()
         replacing = asyncio.ensure_future(self._replace_wrong_data())
         try:
             await super().check_ending()
