@@ -9,6 +9,7 @@ from piloted import CONFIG, Piloted
 
 from raftkit_core import Replicated, command, query
 from raftkit_core.errors import ChangeMembershipError
+from raftkit_core.services.divergence.comparison import Comparison
 from raftkit_core.services.divergence.verdicts import judge
 from raftkit_core.testing.inside import Inside
 from raftkit_core.types.divergence import OUTCOMES, Divergence
@@ -81,6 +82,26 @@ async def test_a_wrong_standby_is_never_promoted_also_not_before_it_was_compared
         cluster.steps_of.clear()
         await cluster.lose_disk("n4")
         await cluster.becomes("n1 n2 n4", "n3")
+
+
+async def test_a_slow_comparison_does_not_pass_an_alarm_on_to_the_store_that_replaced_the_wrong_one(monkeypatch):
+    async def slowly(*arguments):
+        await released.wait()
+        return await judge_outcomes(*arguments)
+
+    released, judge_outcomes = asyncio.Event(), Comparison._judge_outcomes
+    async with Tallies(n4=1000) as cluster:
+        await cluster.join("n4")
+        await cluster.until(lambda: cluster.wrong("n2") == {"n4"})
+        monkeypatch.setattr(Comparison, "_judge_outcomes", slowly)
+        await asyncio.sleep(3)
+        cluster.steps_of.clear()
+        await cluster.lose_disk("n4")
+        await cluster.until(lambda: cluster.raft("n4").joining is None)
+        released.set()
+        for _ in range(100):
+            await asyncio.sleep(0.05)
+            assert [cluster.wrong(node) for node in cluster.rafts] == [set()] * 4
 
 
 async def test_a_wrong_leader_hands_over_and_an_emptied_node_gets_the_right_state():

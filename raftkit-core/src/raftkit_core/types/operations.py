@@ -155,14 +155,15 @@ class CompareState(msgspec.Struct, frozen=True, array_like=True, tag="compare_st
     differ. Result: :class:`StateReport`.
 
     If ``digest_index`` is given, the member also computes a hash of its whole state at that index. If ``alarms`` is
-    given, the member adopts it as the cluster's list of divergence alarms. ``is_cluster_full`` says whether the leader
-    refuses writes for lack of space.
+    given, the member adopts it as the cluster's list of divergence alarms. They concern the members' ``stores`` as they
+    were when the comparison began. ``is_cluster_full`` says whether the leader refuses writes for lack of space.
     """
 
     index: int
     digest_index: int | None = None
     alarms: list[Divergence] | None = None
     is_cluster_full: bool | None = None
+    stores: dict[NodeId, str | None] | None = None
 
 
 class StateReport(msgspec.Struct, frozen=True, array_like=True):

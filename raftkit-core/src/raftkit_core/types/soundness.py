@@ -21,6 +21,8 @@ class Vitals(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Whether it has been in contact with the leader, or as leader with a quorum, within an election timeout."""
     is_stalled: bool = False
     """Whether its storage or its state machine has had work for ``storage_stall_timeout_ms``, and finished none."""
+    waits_for_skip: bool = False
+    """Whether it holds entries back until the members have agreed on a ``raftkit storage skip``."""
     is_behind: bool = False
     """Whether it lacks entries that were committed ``storage_stall_timeout_ms`` ago, or before its start."""
     divergence: Divergence | None = None
@@ -44,7 +46,9 @@ def flaws(vitals: Vitals) -> list[Flaw]:
         found.append(Flaw("unreachable", "is not in contact with a leader"))
     if vitals.divergence is not None and vitals.divergence.is_minority:
         found.append(Flaw("diverged", "has a state that differs from the majority's"))
-    if vitals.is_stalled:
+    if vitals.is_stalled and vitals.waits_for_skip:
+        found.append(Flaw("stalled", "applies nothing until all members have confirmed a skip"))
+    elif vitals.is_stalled:
         found.append(Flaw("stalled", "stores or applies nothing: its disk or its state machine hangs"))
     spare_bytes = vitals.space.spare_disk_bytes
     if spare_bytes is not None and spare_bytes <= 0 and not vitals.is_cluster_full:

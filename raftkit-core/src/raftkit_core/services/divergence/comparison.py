@@ -145,7 +145,7 @@ class Comparison:
         if engine.is_leader:
             outdated = [node for node, report in reports.items() if report.alarms != verdict]
             await asyncio.gather(
-                self._ask_all(outdated, CompareState(-1, alarms=verdict)), self._record(verdict, stores)
+                self._ask_all(outdated, CompareState(-1, alarms=verdict, stores=stores)), self._record(verdict, stores)
             )
 
     async def _record(self, verdict: list[Divergence], stores: Mapping[NodeId, str | None]) -> None:

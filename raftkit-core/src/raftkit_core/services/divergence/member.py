@@ -69,9 +69,15 @@ class Member:
         return [each for each in self._of_present_stores(record.alarms) if each.node in nodes]
 
     def _of_present_stores(self, alarms: Iterable[tuple[str | None, Divergence]]) -> list[Divergence]:
-        """Leave out the alarms about members whose data was replaced since."""
-        nodes = self._core.engine.effective.nodes
-        return [each for store_id, each in alarms if each.node not in nodes or nodes[each.node].store_id == store_id]
+        """Leave out the alarms about members whose data was replaced since. A node that catches up may still know a
+        membership with its own former store."""
+        nodes, own = self._core.engine.effective.nodes, (None, self._identity.current.store_id)
+        return [
+            each
+            for store_id, each in alarms
+            if (each.node not in nodes or nodes[each.node].store_id == store_id)
+            and (each.node != self._id or store_id in own)
+        ]
 
     def found_wrong(self, node: NodeId) -> Divergence | None:
         """The alarm of ``node`` if a majority has found its state wrong."""
@@ -84,6 +90,7 @@ class Member:
         return Vitals(
             is_reachable=is_heard and core.fatal is None,
             is_stalled=core.contact.catch_up.is_stalled(now),
+            waits_for_skip=core.worker.held_index is not None,
             is_behind=core.contact.catch_up.is_behind(now),
             divergence=self.found_wrong(self._id),
             space=self._space.latest,
@@ -100,7 +107,7 @@ class Member:
         self._core.check_running()
         worker = self._core.worker
         if request.alarms is not None:
-            stores = {node_id: node.store_id for node_id, node in self._core.engine.effective.nodes.items()}
+            stores = request.stores or {id: node.store_id for id, node in self._core.engine.effective.nodes.items()}
             self._received = [(stores.get(each.node), each) for each in request.alarms]
             self.act_on_alarms()
         if request.is_cluster_full is not None:
