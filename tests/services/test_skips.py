@@ -27,6 +27,7 @@ from raftkit_core.types.adapter import AdapterContext
 from raftkit_core.types.kv import Get, Put
 from raftkit_core.types.log_id import index_of
 from raftkit_core.types.metrics import ServerState
+from raftkit_core.types.soundness import flaws
 
 pytestmark = pytest.mark.virtual_time
 
@@ -193,6 +194,8 @@ async def test_a_skip_waits_for_a_learner_that_is_down_and_is_then_for_good(tmp_
         await cluster.start(*VOTERS)
         assert await cluster.waits()
         assert "waits for n4 (does not answer)" in caplog.text
+        await asyncio.sleep(3)
+        assert flaws(cluster.raft("n1").vitals())[0].text == "applies nothing until all members have confirmed a skip"
         assert cluster.disk("n1").identity.format == 3, "older releases refuse the store"
         await cluster.start("n4")
         assert await cluster.has_big() == dict.fromkeys(cluster.disks, False)

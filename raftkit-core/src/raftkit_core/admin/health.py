@@ -431,6 +431,8 @@ def next_step(cluster: ClusterStatus) -> str | None:
         return "delete data or enlarge the disk"
     if cluster.cut_off:
         return f"check the network and the certificates between {cluster.leader} and {_listed(cluster.cut_off, 'and')}"
+    if waiting := [status.id for status in cluster.reachable if status.vitals.waits_for_skip]:
+        return f"read in the log of {waiting[0]} what the request to skip an entry waits for"
     if hanging := [status.id for status in cluster.reachable if status.vitals.is_stalled]:
         return f"check the disk and the state machine of {_listed(hanging, 'and')}"
     if any(status.space.is_quota_low for status in cluster.reachable):
