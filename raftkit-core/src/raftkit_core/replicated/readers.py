@@ -431,10 +431,10 @@ class _Model(_Record):
     def __init__(self, info: Any) -> None:
         super().__init__(info)
         self._has_extras = self.kind.model_config.get("extra") == "allow"
-        self._defaults: dict[str, Raw] = {}
+        self._defaults: dict[str, tuple[Raw, Classes]] = {}
         for field in info.fields:
             with suppress(*ENCODING_ERRORS):  # most likely it has no default
-                self._defaults[field.name] = Raw(encode(field.default))
+                self._defaults[field.name] = Raw(encode(field.default)), classes_in(field.default)
         self._has_choices = {field.name for field in info.fields if _has_choices(field.type)}
 
     def read(self, encoded: Raw, classes: Classes, reading: Reading) -> Any:
@@ -469,7 +469,7 @@ class _Model(_Record):
             if (part := parts.pop(name, None)) is None:
                 missing.append(field)
                 values[name] = _UNREAD
-            elif name not in given and part == self._defaults.get(name):
+            elif name not in given and (part, mark.classes.get(name, _NO_CLASSES)) == self._defaults.get(name):
                 values[name] = default_of(field)  # pydantic does not check that a default fits its type
                 if isinstance(field.default, Enum):
                     reading.check_member(field.default)
