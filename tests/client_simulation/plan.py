@@ -76,7 +76,7 @@ COVERAGE_OF_KEYS = {
     "pages compared with a watch": 1,
     "changes delivered in time": 50,
     "watches at the gateway": 1,
-    "stale reads": 1,
+    "ranges": 20,
     "fenced writes": 3,
     "ends of leases": 5,
     "expired leases": 5,

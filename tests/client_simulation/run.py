@@ -101,6 +101,7 @@ async def _play(world):
 
 
 async def _play_scenes(world):
+    await asyncio.sleep(4)  # by then users have ids that a later cluster must refuse
     for scene in world.plan.scenes:
         await world.sleep(*world.random.choice([(0, 1), (2, 8), (2, 8)]))
         await scene(world)

@@ -59,8 +59,7 @@ def empty_nodes_do_not_answer(history):
     for call in history.of("range"):
         if call.ok and not call.result.revision:
             raise Violation("a node without any state has answered a read", call)
-        if call.consistency == "stale":
-            yield "stale reads"
+        yield "ranges"
 
 
 def position(call):

@@ -31,5 +31,5 @@ async def jobs(user):
         take.owns, take.issued = take.result.item, ("receipt", take.result.receipt)
         takes.append(take)
         await asyncio.sleep(random.uniform(0, 3))
-        for each in [take, random.choice(takes)] if random.random() < 0.8 else []:
+        for each in [random.choice(takes), take, takes[0]] if random.random() < 0.8 else [takes[0]]:
             await user.call("ack", queue.ack(each.result.receipt), uses=each)
