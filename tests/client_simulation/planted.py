@@ -52,7 +52,7 @@ PLANTED = {
     "until_hangs_after_a_failover": PlantedFault(
         (WatchedQueries, "reached", _wait_without_asking_for_the_time),
         "waits_are_never_silent",
-        lambda plan: not plan.has_keys and scenes.quiet in plan.scenes,
+        lambda plan: not plan.has_keys and plan.scenes[0] is scenes.quiet,
     ),
     "discarded_entry_keeps_its_time": PlantedFault(
         (LogTimes, "truncate", lambda self, since: None),
@@ -62,7 +62,7 @@ PLANTED = {
     "rebuilt_cluster_reuses_lease_ids": PlantedFault(
         (SystemMachine, "choose_id_base", lambda self, membership: None),
         "ids_are_issued_once",
-        lambda plan: plan.has_keys and operations.rebuild in plan.scenes,
+        lambda plan: plan.has_keys and operations.rebuild in plan.scenes[2:-2],
     ),
     "lease_expires_while_the_machine_hangs": PlantedFault(
         (LeaseService, "keep", _renew_only_after_the_wait),

@@ -137,15 +137,17 @@ async def quiet_users(world):
 async def quiet(world):
     """Nobody writes for minutes. Early on, watches and waits must move away from the followers, without an election."""
     async with quiet_users(world):
-        await world.sleep(5, 20)
+        await world.sleep(18, 24)  # until the timers have fired, whose entries would wake a wait
         for host in others(world, world.cluster.leader):
             async with world.fault("graceful_stop"):
                 await host.stop()
                 await host.start()
         async with world.fault("reset"):
-            for user in world.users:
-                for connection in world.network.connections_of(user.name):
-                    connection.reset()
+            for _ in range(4):
+                await world.sleep(0.3, 1)
+                for user in world.users:
+                    for connection in world.network.connections_of(user.name):
+                        connection.reset()
         await asyncio.sleep(world.plan.quiet_seconds)
 
 

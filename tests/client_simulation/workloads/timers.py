@@ -34,7 +34,7 @@ async def deadlines_while_quiet(user):
     """Be the only one who needs the time."""
     while True:
         await user.world.is_quiet.wait()
-        await _wait_for_the_time(user, 30)
+        await _wait_for_the_time(user, 35)
         await user.world.is_busy.wait()
 
 
