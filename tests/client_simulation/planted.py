@@ -67,7 +67,7 @@ PLANTED = {
     "lease_expires_while_the_machine_hangs": PlantedFault(
         (LeaseService, "keep", _renew_only_after_the_wait),
         "renewed_leases_survive",
-        lambda plan: scenes.hang_machine in plan.scenes,
+        lambda plan: plan.scenes[:2] == [scenes.hang_machine] * 2,
     ),
 }
 

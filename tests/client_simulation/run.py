@@ -8,14 +8,13 @@ from collections import Counter
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 
-from client_simulation.rules.availability import SETTLING_SECONDS
-
 from client_simulation import operations
 from client_simulation.cluster import spawn
 from client_simulation.etcd_client import EtcdClient
 from client_simulation.history import History
 from client_simulation.loop import simulated_machine
 from client_simulation.rules import Violation, all_rules
+from client_simulation.rules.availability import SETTLING_SECONDS
 from client_simulation.rules.watches import DELIVERY_SECONDS
 from client_simulation.workloads.ledger import audit
 from client_simulation.world import User, World
