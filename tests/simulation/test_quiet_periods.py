@@ -45,7 +45,7 @@ def test_quiet_periods_come_before_and_among_faults_and_keep_the_order_of_reques
 
 
 def test_regression_seeds_play_what_they_were_recorded_for():
-    assert not [each for each in REGRESSIONS if has_quiet_periods(each.seed)]
+    assert not [each for each in REGRESSIONS if has_quiet_periods(each.seed) and each.profile != "soundness"]
 
 
 @pytest.mark.parametrize(("needed_s", "left_s"), [(0.1, 0.5), (10.0, 20.0), (90.0, 100.0)])

@@ -57,6 +57,8 @@ class Comparison:
         self._agreed_index: int | None = None
         """The log index at which the last comparison found all members in contact equal; None if it did not."""
         self._idle_until = 0.0
+        self._proposed: set[tuple[str | None, Divergence]] | None = None
+        """The record of wrong nodes that this node has proposed last, unless it has applied it."""
         self._findings: dict[tuple[NodeId, str | None], Finding] = {}
         """What this leadership has learned of each member, by its id and the id of its store."""
         self._task: asyncio.Task[None] | None = None
@@ -158,9 +160,13 @@ class Comparison:
         before = system.found_wrong.alarms if system.found_wrong.cluster_id == cluster_id else ()
         former = [(store_id, each) for store_id, each in before if each.node not in stores][-FORMER_MEMBERS_MAX:]
         wrong = [(stores[each.node], each) for each in verdict if each.is_minority and each.node in stores]
-        if {*former, *wrong} != set(before):
+        record = {*former, *wrong}
+        # The last proposal may be committed but not applied here, if this node's state machine hangs.
+        if record != set(before) or self._proposed not in (None, record):
+            self._proposed = record
             with suppress(RaftError):  # the next comparison tries again
                 await core.propose(system_payload(SetFoundWrong(cluster_id, (*former, *wrong))), ASK_SECONDS)
+                self._proposed = None
 
     async def _judge_outcomes(
         self, alarms: Alarms, reports: Mapping[NodeId, StateReport]

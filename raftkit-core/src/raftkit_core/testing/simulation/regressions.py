@@ -41,4 +41,7 @@ REGRESSIONS = (
     ),
     Regression("runtime", 1336, "a node that had begun to leave was left running", "autopilot", seconds=10.0),
     Regression("runtime", 358033, "a copy was made while its cut-off original still wrote", "stores", seconds=60.0),
+    Regression(
+        "runtime", 40000241, "a hanging leader left a mended node on record as wrong", "soundness", seconds=10.0
+    ),
 )
