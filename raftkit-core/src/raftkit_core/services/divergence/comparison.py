@@ -138,10 +138,13 @@ class Comparison:
         alarms, agree = await self._judge_outcomes(alarms, reports)
         alarms = self._judge_digests(alarms, reports)
         verdict = [alarms[key] for key in sorted(alarms)]
-        self._findings = {key: self._findings.get(key, Finding()) for key in stores.items()}
-        for node in reports.keys() & stores.keys():
-            agreed_before = self._findings[node, stores[node]].agrees
-            self._findings[node, stores[node]] = Finding(reports[node].vitals, agree.get(node, agreed_before))
+        earlier, self._findings = self._findings, {}
+        for node, store_id in stores.items():
+            before = earlier.get((node, store_id), Finding())
+            if node in reports:
+                self._findings[node, store_id] = Finding(reports[node].vitals, agree.get(node, before.agrees))
+            else:  # it may answer heartbeats all the same, and must not be promoted on an old report
+                self._findings[node, store_id] = Finding(before.vitals, agrees=False)
         is_quiet = not verdict and not any(flaws(each.vitals) for each in reports.values())
         self._agreed_index = index if is_quiet and len(_hashes_at(index, reports)) == len(nodes) else None
         if engine.is_leader:

@@ -39,6 +39,7 @@ REGRESSIONS = (
     Regression(
         "runtime", 914030, "a state was compared while a durable machine took over a snapshot", "upgrades", seconds=10.0
     ),
+    Regression("runtime", 41000098, "a hanging standby was promoted on an old report", "soundness", seconds=10.0),
     Regression("runtime", 1336, "a node that had begun to leave was left running", "autopilot", seconds=10.0),
     Regression("runtime", 358033, "a copy was made while its cut-off original still wrote", "stores", seconds=60.0),
     Regression(
