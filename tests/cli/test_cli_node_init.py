@@ -74,7 +74,8 @@ def test_a_program_that_systemd_cannot_run_creates_no_files(raftkit: Any, progra
 @pytest.mark.skipif(os.name != "posix", reason="needs a shell")
 def test_a_reload_sends_sighup_with_nothing_but_a_shell(raftkit: Any) -> None:
     raftkit("node", "init", "n1=10.0.0.1")
-    with subprocess.Popen(["sleep", "60"]) as node:
+    # Under nohup, a child would inherit that the signal is ignored.
+    with subprocess.Popen(["sleep", "60"], preexec_fn=lambda: signal.signal(signal.SIGHUP, signal.SIG_DFL)) as node:
         command = shlex.split(_setting("ExecReload").replace("${MAINPID}", str(node.pid)))
         assert command[0] == "/bin/sh"
         subprocess.run(command, env={"PATH": "/nowhere"}, check=True)

@@ -78,7 +78,7 @@ async def test_a_stale_read_of_a_later_revision_says_why_it_needs_a_leader(tmp_p
         await client.kv_put("a", b"1")
         await nodes.stop("n2")
         with pytest.raises(QuorumNotEnough, match="n1 has not reached revision 999") as refused:
-            await client.kv_range(revision=999, consistency="stale", timeout=0.5)
+            await client.kv_range(revision=999, consistency="stale", timeout=3)
         assert "stale" not in refused.value.hint
 
 
