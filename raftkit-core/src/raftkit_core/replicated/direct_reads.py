@@ -98,11 +98,12 @@ def _run_guarded(outer: Callable[..., Any] | None, function: Callable[..., Any],
         if event == "return" and isinstance(subject, LendingDict):
             handed_out[id(subject)] = subject
         elif event == "c_call" and (subject is msgspec.convert or models.is_direct_reader(subject)):
+            local = object()  # whether the argument of getrefcount() counts depends on the version of Python
             for each in handed_out.values():
                 # The profiler does not see the arguments. But a dict that the method no longer holds is not among
-                # them, and copying it would cost its size. Its own references are from its parent, handed_out, this
-                # loop, the call below and, once it is touched, the transaction.
-                if sys.getrefcount(each) > 4 + bool(each.before):
+                # them, and copying it would cost its size. Beyond the references of a local variable, it has those
+                # from its parent, from handed_out and, once it is touched, from the transaction.
+                if sys.getrefcount(each) > sys.getrefcount(local) + 2 + bool(each.before):
                     _lend_all(each)
         if outer is not None:
             outer(frame, event, subject)
