@@ -222,12 +222,27 @@ _IMPORTANT_WITH_AUTOPILOT = (
     "snapshot.installed",
     "healed",
 )
+_IMPORTANT_WITH_SOUNDNESS = (
+    "action.fill_disk",
+    "action.hang_disk",
+    "action.hang_machine",
+    "action.misconfigure",
+    "action.tamper",
+    "autopilot.rebind",
+    "autopilot.swap",
+    "snapshot.installed",
+    "soundness.found_wrong",
+    "soundness.recorded",
+    "soundness.cleared",
+    "soundness.promoted",
+)
 _IMPORTANT_IN_PROFILE: dict[frozenset[str], tuple[str, ...]] = {
     frozenset({"locks"}): _IMPORTANT_WITH_LOCKS,
     frozenset({"rejoins"}): _IMPORTANT_WITH_REJOINS,
     frozenset({"timers"}): _IMPORTANT_WITH_TIMERS,
     frozenset({"leases"}): _IMPORTANT_WITH_LEASES,
     frozenset({"autopilot"}): _IMPORTANT_WITH_AUTOPILOT,
+    frozenset({"soundness"}): _IMPORTANT_WITH_SOUNDNESS,
 }
 HARNESSES: dict[str, Harness] = {
     "engine": Harness(
