@@ -15,7 +15,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from hashlib import sha256
-from typing import Any, TypeVar, assert_never
+from operator import attrgetter
+from typing import Any, NamedTuple, TypeVar, assert_never
 
 import msgspec
 
@@ -93,21 +94,6 @@ TIME_RECORD = b"time"
 LEVEL_RECORD = b"level/"
 """Key prefix of the stored records that contain each state machine's feature version."""
 
-TOKENS_RECORD = b"tokens"
-"""Key of the stored record that contains the number that is added to a log index to form a fencing token."""
-
-ID_BASE_RECORD = b"ids"
-"""Key of the stored record that contains the number that is added to a log index to form an id, such as a lease's."""
-
-WALL_RECORD = b"wall"
-"""Key of the stored record that contains the offset from entry timestamps (cluster time) to wall-clock time."""
-
-AUTOPILOT_RECORD = b"autopilot"
-"""Key of the stored record that contains the policy of autopilot and the barred ids."""
-
-FOUND_WRONG_RECORD = b"wrong"
-"""Key of the stored record that contains the members whose state a majority has found wrong."""
-
 OUTCOMES_RECORD = b"outcomes"
 """Key of the stored record that contains the running hash of what each applied entry did. Nodes compare the hash to
 detect that their states differ."""
@@ -143,28 +129,47 @@ class Tokens(msgspec.Struct, frozen=True, array_like=True):
     base: int = 0
 
 
+class _Single(NamedTuple):
+    """An attribute of the system machine that is stored as one record. A change must replace its value. There is no
+    record while the value equals ``initial``."""
+
+    attribute: str
+    key: bytes
+    type: Any
+    initial: Any
+
+    def record(self, value: Any) -> bytes | None:
+        return None if value == self.initial else msgspec.msgpack.encode(value)
+
+
+_SINGLES = (
+    _Single("tokens", b"tokens", Tokens, Tokens()),
+    _Single("id_base", b"ids", int, 0),
+    _Single("_wall_offset_ms", b"wall", int, None),
+    _Single("autopilot", b"autopilot", AutopilotState, AutopilotState()),
+    _Single("found_wrong", b"wrong", SetFoundWrong, SetFoundWrong()),
+)
+_singles_of = attrgetter(*(each.attribute for each in _SINGLES))
+
+
 class SystemMachine:
     """The replicated state of sessions, locks and feature versions. ``time_ms`` is the cluster time of the last
     entry."""
 
+    time_ms: int
+    tokens: Tokens
+    id_base: int
+    """The number that is added to a log index to form an id, such as a lease's."""
+    _wall_offset_ms: int | None
+    """The offset from cluster time to wall-clock time."""
+    autopilot: AutopilotState
+    found_wrong: SetFoundWrong
+    """The members whose state a majority has found wrong."""
+    outcome_hash: int
+    """A running CRC-32 of what each applied entry did; see :mod:`.outcomes`."""
+
     def __init__(self) -> None:
-        self.time_ms = 0
-        self._sealed_time_ms = 0
-        self.sessions = Sessions()
-        self.places = LockTable()
-        self.tokens = Tokens()
-        self.id_base = self._sealed_id_base = 0
-        self._levels: dict[str, Reached] = {}
-        self._is_level_sealed = True
-        self._are_tokens_sealed = True
-        self._wall_offset_ms: int | None = None
-        self._is_wall_sealed = True
-        self.autopilot = self._sealed_autopilot = AutopilotState()
-        self.found_wrong = self._sealed_found_wrong = SetFoundWrong()
-        self.hashes_outcomes = False
-        self.outcome_hash = self._sealed_hash = 0
-        """A running CRC-32 of what each applied entry did. Nodes compare it to detect that their states differ; see
-        :mod:`.outcomes`."""
+        self._replace(0, {})
 
     def observe(self, time_ms: int) -> None:
         """Advance cluster time, the replicated clock, to the timestamp of an applied entry. The clock never goes
@@ -179,8 +184,7 @@ class SystemMachine:
         """Record that the entry at ``index`` enables the feature version ``level`` of ``machine``. Does nothing if that
         version or a newer one is enabled already."""
         if level > self.level(machine):
-            self._levels[machine] = Reached(level, index)
-            self._is_level_sealed = False
+            self._levels = self._levels | {machine: Reached(level, index)}
             self.hashes_outcomes = self.level(SYSTEM_MACHINE) >= OUTCOMES_LEVEL
 
     def choose_id_base(self, membership: Membership) -> None:
@@ -230,7 +234,7 @@ class SystemMachine:
         if isinstance(command, SetFoundWrong) and self.level(SYSTEM_MACHINE) < FOUND_WRONG_LEVEL:
             return _unknown(log_id)
         if isinstance(command, NoteWallClock):
-            self._wall_offset_ms, self._is_wall_sealed = command.wall_ms - time_ms, False
+            self._wall_offset_ms = command.wall_ms - time_ms
         self.places.wall_ms = 0 if self._wall_offset_ms is None else time_ms + self._wall_offset_ms
         result = self._apply_command(log_id, command, once)
         if self.places.news.names:
@@ -252,7 +256,7 @@ class SystemMachine:
                 self.autopilot = self.autopilot.after(command)
                 return None
             case SetFoundWrong():
-                self.found_wrong = command
+                self.found_wrong = command if command.alarms else SetFoundWrong()
                 return None
             case CloseSession():
                 return self._end(log_id, [command.session]) == 1
@@ -268,7 +272,6 @@ class SystemMachine:
             case RaiseTokens():
                 if command.cluster != self.tokens.cluster:
                     self.tokens = Tokens(command.cluster, max(self.tokens.base + TOKENS_APART, command.base))
-                    self._are_tokens_sealed = False
                 return self.tokens.base
             case _:
                 assert_never(command)
@@ -314,24 +317,13 @@ class SystemMachine:
         if self.outcome_hash != self._sealed_hash:
             self._sealed_hash = self.outcome_hash
             changes += self._outcome_records().items()
-        if not self._is_level_sealed:
-            self._is_level_sealed = True
+        if self._levels is not self._sealed_levels:
+            self._sealed_levels = self._levels
             changes += self._level_records().items()
-        if not self._are_tokens_sealed:
-            self._are_tokens_sealed = True
-            changes += self._token_records().items()
-        if self.id_base != self._sealed_id_base:
-            self._sealed_id_base = self.id_base
-            changes += self._id_base_records().items()
-        if not self._is_wall_sealed:
-            self._is_wall_sealed = True
-            changes += self._wall_records().items()
-        if self.autopilot is not self._sealed_autopilot:
-            self._sealed_autopilot = self.autopilot
-            changes.append((AUTOPILOT_RECORD, self._autopilot_records().get(AUTOPILOT_RECORD)))
-        if self.found_wrong is not self._sealed_found_wrong:
-            self._sealed_found_wrong = self.found_wrong
-            changes.append((FOUND_WRONG_RECORD, self._found_wrong_records().get(FOUND_WRONG_RECORD)))
+        if (singles := _singles_of(self)) != self._sealed_singles:
+            compared = zip(_SINGLES, singles, self._sealed_singles, strict=True)
+            changes += [(each.key, each.record(value)) for each, value, sealed in compared if value != sealed]
+            self._sealed_singles = singles
         return changes
 
     def drop_changes(self) -> None:
@@ -340,33 +332,11 @@ class SystemMachine:
         self.sessions.drop_changes()
         self.places.drop_changes()
 
-    def _token_records(self) -> dict[bytes, bytes]:
-        return {TOKENS_RECORD: msgspec.msgpack.encode(self.tokens)} if self.tokens.cluster else {}
-
-    def _id_base_records(self) -> dict[bytes, bytes]:
-        return {ID_BASE_RECORD: msgspec.msgpack.encode(self.id_base)} if self.id_base else {}
-
-    def _wall_records(self) -> dict[bytes, bytes]:
-        return {} if self._wall_offset_ms is None else {WALL_RECORD: msgspec.msgpack.encode(self._wall_offset_ms)}
-
-    def _autopilot_records(self) -> dict[bytes, bytes]:
-        return {} if self.autopilot == AutopilotState() else {AUTOPILOT_RECORD: msgspec.msgpack.encode(self.autopilot)}
-
-    def _found_wrong_records(self) -> dict[bytes, bytes]:
-        return {FOUND_WRONG_RECORD: msgspec.msgpack.encode(self.found_wrong)} if self.found_wrong.alarms else {}
-
     def _records(self) -> dict[bytes, bytes]:
         """The state as key-value records, without the record for cluster time."""
+        singles = {each.key: record for each in _SINGLES if (record := each.record(getattr(self, each.attribute)))}
         return (
-            self.sessions.records()
-            | self.places.records()
-            | self._level_records()
-            | self._token_records()
-            | self._id_base_records()
-            | self._wall_records()
-            | self._autopilot_records()
-            | self._found_wrong_records()
-            | self._outcome_records()
+            self.sessions.records() | self.places.records() | self._level_records() | singles | self._outcome_records()
         )
 
     def _outcome_records(self) -> dict[bytes, bytes]:
@@ -403,8 +373,7 @@ class SystemMachine:
         levels = _starting_with(LEVEL_RECORD, records)
         places = _starting_with(LOCK_RECORD, records)
         sessions = _starting_with(SESSION_RECORD, records) | _starting_with(RESULT_RECORD, records)
-        single = {TOKENS_RECORD, ID_BASE_RECORD, WALL_RECORD, OUTCOMES_RECORD, AUTOPILOT_RECORD, FOUND_WRONG_RECORD}
-        known = levels.keys() | places.keys() | sessions.keys() | single
+        known = {*levels, *places, *sessions, OUTCOMES_RECORD, *(each.key for each in _SINGLES)}
         unknown = [key for key in records if key not in known]
         if unknown:
             raise StorageCorrupt(
@@ -416,23 +385,16 @@ class SystemMachine:
         reached = {
             str(key[len(LEVEL_RECORD) :], "utf-8", "replace"): _decode(value, Reached) for key, value in levels.items()
         }
-        tokens = _decode(records[TOKENS_RECORD], Tokens) if TOKENS_RECORD in records else Tokens()
-        id_base = _decode(records[ID_BASE_RECORD], int) if ID_BASE_RECORD in records else 0
-        wall_offset_ms = _decode(records[WALL_RECORD], int) if WALL_RECORD in records else None
-        outcome_hash = _decode(records[OUTCOMES_RECORD], int) if OUTCOMES_RECORD in records else 0
-        autopilot = (
-            _decode(records[AUTOPILOT_RECORD], AutopilotState) if AUTOPILOT_RECORD in records else AutopilotState()
+        singles = tuple(
+            _decode(records[each.key], each.type) if each.key in records else each.initial for each in _SINGLES
         )
-        wrong = records.get(FOUND_WRONG_RECORD)
-        found_wrong = SetFoundWrong() if wrong is None else _decode(wrong, SetFoundWrong)
-        restored = Sessions.from_records(sessions), LockTable.from_records(places)
-        self.sessions, self.places = restored
-        self._levels, self._is_level_sealed = reached, True
-        self.tokens, self._are_tokens_sealed = tokens, True
-        self.id_base = self._sealed_id_base = id_base
-        self._wall_offset_ms, self._is_wall_sealed = wall_offset_ms, True
-        self.autopilot = self._sealed_autopilot = autopilot
-        self.found_wrong = self._sealed_found_wrong = found_wrong
+        outcome_hash = _decode(records[OUTCOMES_RECORD], int) if OUTCOMES_RECORD in records else 0
+        self.sessions, self.places = Sessions.from_records(sessions), LockTable.from_records(places)
+        self._levels: dict[str, Reached] = reached
+        self._sealed_levels = reached
+        for each, value in zip(_SINGLES, singles, strict=True):
+            setattr(self, each.attribute, value)
+        self._sealed_singles = singles
         self.time_ms = self._sealed_time_ms = time_ms
         self.hashes_outcomes = self.level(SYSTEM_MACHINE) >= OUTCOMES_LEVEL
         self.outcome_hash = self._sealed_hash = outcome_hash
