@@ -202,6 +202,10 @@ class NodeCollector(Collector):
         yield counter("snapshots", "Snapshots built or received.", counters.snapshots)
         yield counter("storage_stalls", "Log writes that took too long.", counters.storage_stalls)
         yield counter("plugin_stalls", "How often plugin code held the node up.", counters.plugin_stalls)
+        slow = CounterMetricFamily("raftkit_slow_commands", "Commands that took over 0.25 s.", labels=["command"])
+        for command, count in sorted(figures.slow_commands.items()):
+            slow.add_metric([command], count)
+        yield slow
         yield counter("autopilot_steps", "Membership changes that autopilot began here.", counters.autopilot_steps)
         yield counter("announcements_refused", "Announcements refused as leader.", counters.announcements_refused)
         yield counter("proposals_committed", "Commands applied on this node.", figures.applied_commands)
