@@ -1,0 +1,73 @@
+"""The internal interface of a state machine whose commands run on the leader only.
+
+The log then carries each command's *effect*: its changes, and its result or refusal. The leader computes effects on a
+*working copy*, which is ahead of the committed state by the effects that are appended and not yet applied.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Mapping
+from math import inf
+from typing import Any, ClassVar, Protocol
+
+from raftkit_core.errors import CommandRejected
+
+MAX_EFFECT_BYTES = 8 * 1024 * 1024
+"""Size limit of an effect. ``max_entry_bytes`` limits only the call."""
+
+
+class WorkingCopy(Protocol):
+    """After :meth:`run`, and perhaps :meth:`reject`, the leader calls :meth:`keep` or :meth:`undo`, or drops the
+    copy."""
+
+    def run(self, command: Any, log_index: int, time_ms: int) -> bytes:
+        """Run a decoded command, and return its effect, which is never empty. A refusal is an effect too.
+
+        This may be called in another thread. If it takes long, the event loop meanwhile applies entries, answers
+        queries and builds snapshots, and the leader may drop the copy. None of that may harm the committed state or
+        this copy. Raises: only what must stop the node, such as MemoryError.
+        """
+
+    def reject(self, error: CommandRejected) -> bytes:
+        """Take back the changes of the last command, and return the effect that refuses it with ``error``."""
+
+    def keep(self) -> None:
+        """Let later commands see the last effect."""
+
+    def undo(self) -> None:
+        """Return to the state before the last command."""
+
+
+class EffectMachine(ABC):
+    """A state machine that can run its commands on the leader only."""
+
+    leader_runs_from: ClassVar[float] = inf
+    """The machine's level from which it does so. The methods below are called only if this is finite."""
+
+    @property
+    @abstractmethod
+    def stored_types(self) -> Mapping[str, str]:
+        """The types of the state by path; never empty. An addition adds paths, and changes no other path."""
+
+    @abstractmethod
+    def check_stored_types(self, recorded: Mapping[str, str]) -> None:
+        """Raises: LevelMismatch unless this code has the ``recorded`` types, and otherwise only harmless additions."""
+
+    @abstractmethod
+    def working_copy(self) -> WorkingCopy:
+        """Return a copy of the committed state, without a step that grows with the data."""
+
+    @abstractmethod
+    def decode_effect(self, effect: bytes) -> Any:
+        """Return the value that reaches ``apply`` as a command. This must not fail, nor take long for a large effect:
+        ``apply`` does such work in steps."""
+
+    @abstractmethod
+    def name_of(self, command: Any) -> str:
+        """The name of a decoded command, for messages and for telling slow commands from quick ones."""
+
+
+def leader_runs_from(machine: object) -> float:
+    """The level from which only the leader runs the commands of ``machine``; infinite if every node always does."""
+    return machine.leader_runs_from if isinstance(machine, EffectMachine) else inf
