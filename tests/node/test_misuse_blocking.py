@@ -94,14 +94,16 @@ async def test_a_blocking_plugin_is_reported_with_the_duration(blocks: str, capl
         await asyncio.sleep(0.05)
         armed = True
         with caplog.at_level(logging.WARNING, "raftkit.runtime"):
-            await raft.client_write(Put("a", b"1"))
+            index = (await raft.client_write(Put("a", b"1"))).log_id.index
             await raft.read(Get("a"))
             await raft.read(reader)
             raft.trigger().snapshot()
             await asyncio.sleep(1)
         assert told.told == [(expected, 0.4)]
+        named = f" with the command Put of entry {index}: split it into smaller commands"
+        advice = named if blocks == "apply" else ": it must not block"
         assert [text for text in caplog.messages if "n1: " in text and "blocked" in text] == [
-            f"node n1: {expected} blocked the event loop for 400 ms: it must not block"
+            f"node n1: {expected} blocked the event loop for 400 ms{advice}"
         ], "said once, and not again without a name"
         await raft.client_write(Put("after", b"1"))
 

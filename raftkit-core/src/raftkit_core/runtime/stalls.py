@@ -176,6 +176,15 @@ class StallDetector:
             self._has_reported = True
             self._report(name, seconds, f"{name} blocked the event loop for {seconds * 1000:.0f} ms: it must not block")
 
+    def slow_command(self, machine: object, command: str, index: int, seconds: float) -> None:
+        """Report that the command of the entry ``index`` alone has blocked the event loop for ``seconds``."""
+        name = _name(machine, "apply")
+        self._has_reported = True
+        self.figures.slow_commands[command] += 1
+        text = f"{name} blocked the event loop for {seconds * 1000:.0f} ms with the command {command} of entry {index}"
+        self._log(f"{name} {command}", f"{text}: split it into smaller commands")
+        self._instruments.on_plugin_stall(name, seconds)
+
     def unfinished(self, plugin: object, method: str, seconds: float) -> None:
         """Report that ``plugin.method`` has not finished after ``seconds``. The caller must report each call only
         once."""

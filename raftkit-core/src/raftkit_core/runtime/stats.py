@@ -7,6 +7,7 @@ grow, and cover the time since the node started.
 from __future__ import annotations
 
 from bisect import bisect_right
+from collections import Counter
 from collections.abc import Callable
 
 BOUNDS = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
@@ -72,6 +73,8 @@ class NodeStats:
         self.call_errors: dict[tuple[str, str], int] = {}
         self.applied_commands = 0
         """Number of state machine commands applied here."""
+        self.slow_commands: Counter[str] = Counter()
+        """How often a single command has blocked the event loop, by its name."""
         self.dropped_log_lines: Callable[[], int] = lambda: 0
         """Returns the number of lines that the process has dropped from its output. ``raftkit node run`` sets it."""
 

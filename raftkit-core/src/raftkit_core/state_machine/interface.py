@@ -195,7 +195,11 @@ class ApplyBatch(Protocol):
 
 
 def commands_of(batch: ApplyBatch) -> Iterable[tuple[int, int, Any]]:
-    """Index, cluster time and command of each entry of ``batch``."""
+    """Index, cluster time and command of each entry of ``batch``. The node may end the batch early while the result is
+    iterated, so iterate it once, and to its end."""
+    timed: Iterable[tuple[int, int, Any]] | None = getattr(batch, "timed_commands", None)
+    if timed is not None:
+        return timed
     entries = batch.entries
     if type(entries) is AppliedEntries:
         return entries.with_positions()
@@ -321,6 +325,11 @@ class RaftStateMachine(UsesDisk, ABC, Generic[BatchT, ResultsT]):
         """Whether ``command`` only removes data. Such a command is accepted even while other commands are refused with
         ``NoSpace``."""
         return False
+
+    def name_of_command(self, command: Any) -> str:
+        """Return the name under which the log and the metrics report ``command`` if it was slow. It is called right
+        after ``apply``. Each name becomes a label of a metric, so it must not contain arguments."""
+        return type(command).__name__
 
     def next_due_ms(self) -> int | None:
         """For a machine with timers: the cluster time at which the earliest one is due; None if there is none.

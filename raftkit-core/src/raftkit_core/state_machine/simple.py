@@ -33,7 +33,7 @@ from typing import Any, ClassVar
 import msgspec
 
 from raftkit_core.errors import CommandRejected, StorageCorrupt
-from raftkit_core.state_machine.interface import ApplyBatch, MsgspecCodec, RaftStateMachine
+from raftkit_core.state_machine.interface import ApplyBatch, MsgspecCodec, RaftStateMachine, commands_of
 from raftkit_core.state_machine.levels import Levels
 from raftkit_core.state_machine.nesting import with_stack_headroom
 from raftkit_core.state_machine.state_parts import encoded_parts
@@ -128,10 +128,9 @@ class SimpleStateMachine(RaftStateMachine[Any, Any]):
     def _apply_batch(self, batch: ApplyBatch) -> Sequence[Any]:
         results: list[Any] = []
         apply_command = type(self)._apply_command
-        for entry in batch.entries:
-            self.log_index, self.time_ms = entry.log_id.index, entry.time_ms
+        for self.log_index, self.time_ms, command in commands_of(batch):
             try:
-                results.append(apply_command(self, entry.command))
+                results.append(apply_command(self, command))
             except CommandRejected as refusal:
                 results.append(refusal.with_traceback(None))
         return results
@@ -147,8 +146,14 @@ def _batch_or_command(plain: Callable[[Any, Any], Any]) -> Callable[[Any, Any], 
         return plain(self, command)
 
     apply.__doc__ = plain.__doc__
+    apply.is_one_by_one = True  # type: ignore[attr-defined]
     apply.__isabstractmethod__ = getattr(plain, "__isabstractmethod__", False)  # type: ignore[attr-defined]
     return apply
+
+
+def applies_one_by_one(machine: RaftStateMachine) -> bool:
+    """Whether ``machine.apply`` takes the commands of a batch from ``commands_of``, and applies each at once."""
+    return hasattr(machine.apply, "is_one_by_one")
 
 
 __all__ = ["SimpleStateMachine"]
