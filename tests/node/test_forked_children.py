@@ -134,7 +134,7 @@ from raftkit_sqlite import SqliteLogStorage
 async def main():
     storage = SqliteLogStorage(sys.argv[1])
     await storage.open(context())
-    lock = storage._store.lock._fd
+    lock = storage._store.lock.descriptor
     heir = subprocess.Popen([sys.executable, "-c", "import time; time.sleep(600)"], pass_fds=[lock])
     print(heir.pid, flush=True)
     sys.stdin.read()

@@ -112,17 +112,17 @@ def test_a_lock_proves_across_containers_that_a_holder_is_gone(tmp_path: Path) -
     """Containers have their own host names and process ids, so only the file lock can prove it."""
     pytest.importorskip("fcntl")
     former, later = ProcessLock(tmp_path / "lock"), ProcessLock(tmp_path / "lock")
-    held = former.take()
+    held = former.take("n1")
     holder = msgspec.structs.replace(this_process(CONTEXT, held), host="4f1c", pid=1, pid_space="pid:[1]")
     assert held
-    assert not is_known_dead(holder, this_process(CONTEXT, later.take()))
+    assert not is_known_dead(holder, this_process(CONTEXT, later.take("n1")))
     former.release()
-    me = this_process(CONTEXT, later.take())
+    me = this_process(CONTEXT, later.take("n1"))
     assert is_known_dead(holder, me)
     assert not is_known_dead(msgspec.structs.replace(holder, boot_id="another"), me), "a clone on another machine"
-    shutil.copy(tmp_path / "lock", tmp_path / "copy")
+    shutil.copy(tmp_path / "lock.lock", tmp_path / "copy.lock")
     copy = ProcessLock(tmp_path / "copy")
-    assert not is_known_dead(holder, this_process(CONTEXT, copy.take()))
+    assert not is_known_dead(holder, this_process(CONTEXT, copy.take("n1")))
     for lock in (later, copy):
         lock.release()
 

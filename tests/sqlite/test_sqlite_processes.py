@@ -16,9 +16,9 @@ import pytest
 
 from raftkit_core.errors import IdentityError, StorageCorrupt, StorageLocked
 from raftkit_core.storage.interface import LogBatch
+from raftkit_core.storage.lock import service_in
 from raftkit_core.testing.conformance.log_storage import context, entries, opened, read_all, vote, write
 from raftkit_sqlite import SqliteLogStorage
-from raftkit_sqlite.lock import service_in
 
 PRELUDE = """
 import asyncio, os, sys

@@ -88,7 +88,7 @@ class FencedSession:
         self._context = context
         self._high_water_mark = high_water_mark
         folder, name = context.data_dir, safe_name(f"{options.group}{self.role}")
-        self._process_lock = None if folder is None else ProcessLock(folder / f"redis-{name}.lock")
+        self._process_lock = None if folder is None else ProcessLock(folder / f"redis-{name}")
         self._link = RedisLink(options, f"raftkit:{context.node_id}{self.role}")
 
     # --- Opening and closing ----------------------------------------------------------------------------------------
@@ -143,7 +143,9 @@ class FencedSession:
         self.facts = facts
 
     async def _claim(self, response: list[Any]) -> StoreIdentity | None:
-        me = this_process(self._context, "" if self._process_lock is None else self._process_lock.take())
+        me = this_process(
+            self._context, "" if self._process_lock is None else self._process_lock.take(self._context.node_id)
+        )
         seen = self._parse_peek(response, me)
         if self._high_water_mark is not None:
             self._high_water_mark.check(seen.record, self.options.location)
@@ -294,7 +296,7 @@ class FencedSession:
                 )
         lock = ""
         if self._process_lock is not None and self._process_lock.path.exists():
-            lock = self._process_lock.take()
+            lock = self._process_lock.take(self._context.node_id)
             if owner and not lock:  # even with takeover=true
                 raise StorageLocked(f"{self.options.location} is held by {holder}", verb="erase", hint="stop the node")
         self._check_holder(owner, holder, this_process(self._context, lock))

@@ -10,17 +10,17 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import errno
 import hashlib
 import os
 import shutil
 import stat
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from typing import TypeVar
 from weakref import WeakSet
 
-from raftkit_core.errors import StorageCorrupt, StorageError, StorageFull, StorageLocked
+from raftkit_core.errors import StorageCorrupt, StorageError, StorageLocked
+from raftkit_core.storage.guard import StoreGuard
 from raftkit_core.storage.interface import RaftSnapshotStorage, SnapshotSink
 from raftkit_core.storage.snapshot_format import SnapshotDecoder, check_fits, check_snapshot_id
 from raftkit_core.types.adapter import AdapterContext
@@ -361,19 +361,8 @@ def _is_own_file(path: Path) -> bool:
         return False
 
 
-@contextlib.contextmanager
-def _translated(verb: str, path: Path) -> Iterator[None]:
-    try:
-        yield
-    except OSError as error:
-        message = f"cannot {verb} {path}: {error.strerror or error}"
-        if error.errno in (errno.ENOSPC, errno.EDQUOT):
-            raise StorageFull(
-                message, subject="snapshot", verb=verb, hint="free space on that disk, then restart the node"
-            ) from error
-        raise StorageError(
-            message, subject="snapshot", verb=verb, hint="check that the folder exists and is writable by this user"
-        ) from error
+def _translated(verb: str, path: Path) -> contextlib.AbstractContextManager[None]:
+    return StoreGuard(path, subject="snapshot").translating(verb)
 
 
 __all__ = ["in_thread", "make_durable_folder", "sync_folder"]

@@ -1,0 +1,119 @@
+"""Turns the errors of the operating system and of database drivers into raftkit's, and ends a handle whose write has
+failed."""
+
+from __future__ import annotations
+
+import errno
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import msgspec
+
+from raftkit_core.errors import StorageCorrupt, StorageError, StorageFull, StorageLocked
+
+
+class StoreGuard:
+    """Wraps the calls that one handle makes to its files or its database.
+
+    ``location`` appears in messages, so it must not contain a password. ``subject`` says what is stored there, such as
+    ``log`` or ``state machine``. ``OSError`` and ``sqlite3.Error`` are always translated. ``driver_errors`` adds the
+    exception classes of another driver. All other exceptions pass unchanged.
+    """
+
+    def __init__(self, location: Path | str, *, subject: str, driver_errors: tuple[type[Exception], ...] = ()) -> None:
+        self.location = location
+        self.subject = subject
+        self.failure: BaseException | None = None
+        """The error of the first failed write."""
+        self._driver_errors = driver_errors
+
+    @contextmanager
+    def translating(self, verb: str) -> Iterator[None]:
+        """Pass the errors of the block through :func:`translate_error`. ``verb`` says what the block does, such as
+        ``open`` or ``read``. Stored bytes that msgspec cannot decode are reported as damage."""
+        try:
+            yield
+        except Exception as error:
+            if isinstance(error, msgspec.DecodeError) and verb != "write":
+                raise damage_error(self.location, subject=self.subject, verb=verb, what=str(error)) from error
+            if not isinstance(error, (OSError, *self._driver_errors)) and not _is_from_sqlite(error):
+                raise
+            raise translate_error(error, self.location, subject=self.subject, verb=verb) from error
+
+    @contextmanager
+    def writing(self) -> Iterator[None]:
+        """Like :meth:`translating`, for a write. If the block ends with any exception, every later one raises
+        StorageError without running, because a disk may report success after it has lost a write."""
+        self.check_writable()
+        try:
+            with self.translating("write"):
+                yield
+        except BaseException as error:
+            self.failure = error
+            raise
+
+    def check_writable(self) -> None:
+        """Raises: StorageError if a write has failed."""
+        if self.failure is not None:
+            raise StorageError(
+                f"{self.location}: an earlier write failed, nothing more is written: {self.failure}",
+                subject=getattr(self.failure, "subject", self.subject),
+                hint=getattr(self.failure, "hint", None),
+            ) from self.failure
+
+
+def translate_error(error: Exception, location: Path | str, *, subject: str, verb: str) -> StorageError:
+    """Return the typed error, with a hint, for an error of the operating system or a database driver. It recognises a
+    full disk, missing rights, and the result codes of ``sqlite3``."""
+    if isinstance(error, StorageError):
+        return error
+    name = str(getattr(error, "sqlite_errorname", type(error).__name__))
+    reason = f"{getattr(error, 'strerror', None) or error} ({name})"
+    text = f"{location}: cannot {verb} the {subject}: {reason}"
+    # The name of an extended result code, such as SQLITE_IOERR_FSYNC, begins with the name of its primary code.
+    cause = error.errno if isinstance(error, OSError) else "_".join(name.split("_")[:2])
+    if cause in (errno.ENOSPC, errno.EDQUOT, "SQLITE_FULL"):
+        hint = f"free space on the disk of {location}, then restart the node"
+        return StorageFull(text, subject=subject, verb=verb, hint=hint)
+    if cause in ("SQLITE_CORRUPT", "SQLITE_NOTADB"):
+        return damage_error(location, subject=subject, verb=verb, what=reason)
+    if cause in ("SQLITE_BUSY", "SQLITE_LOCKED") and verb == "open":
+        return StorageLocked(
+            f"{location} is held by another SQLite connection that is not a raftkit node",
+            subject=subject,
+            verb=verb,
+            hint=f"close the program that has it open; find it with: fuser {location}",
+        )
+    if cause in _NO_ACCESS:
+        hint = f"check that this user may write {location} and its folder"
+    elif cause in (errno.EIO, errno.EFBIG, errno.EMFILE, "SQLITE_IOERR"):
+        hint = "look at the system log for disk errors and limits, then restart the node"
+    else:
+        hint = "check the disk or server that holds it, then restart the node"
+    return StorageError(text, subject=subject, verb=verb, hint=hint)
+
+
+def damage_error(location: Path | str, *, subject: str, verb: str, what: str) -> StorageCorrupt:
+    """Return the error for damaged data, with advice. ``what`` describes the damage."""
+    return StorageCorrupt(
+        f"{location}: the {subject} is damaged: {what}",
+        subject=subject,
+        verb=verb,
+        hint="do not delete the file and start again under this name: remove the node from the cluster, "
+        "then let it join again as a learner with an empty folder",
+    )
+
+
+def _is_from_sqlite(error: Exception) -> bool:
+    """Does not import sqlite3, which some builds of Python lack."""
+    return isinstance(error, getattr(sys.modules.get("sqlite3"), "Error", ()))
+
+
+_NO_ACCESS = {
+    *(errno.EACCES, errno.EPERM, errno.EROFS, errno.ENOENT, errno.ENOTDIR, errno.EEXIST),
+    *("SQLITE_CANTOPEN", "SQLITE_READONLY", "SQLITE_PERM"),
+}
+
+__all__ = ["StoreGuard", "damage_error", "translate_error"]

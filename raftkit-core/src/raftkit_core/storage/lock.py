@@ -1,0 +1,236 @@
+"""Keeps a second process out of a store, with an OS lock on a small file beside it. The lock file names its holder.
+
+The kernel releases the lock when the holder ends for any reason, so there are no stale locks. The lock file is not
+deleted on release, unless it was just created and the store then failed to open.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import socket
+import sys
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from raftkit_core.errors import StorageError, StorageLocked
+from raftkit_core.types.ids import NodeId
+from raftkit_core.util.durable_files import read_at, sync_data, write_at
+from raftkit_core.util.forks import close_in_children
+
+LOCK_SUFFIX = ".lock"
+NAME_WAIT_S = 0.2
+"""Seconds that a process which failed to get the lock waits for the winning process to write its name into the lock
+file."""
+_LOCK_BYTE = 1 << 30
+"""On Windows a locked byte cannot be read, so lock one far behind the holder's name."""
+_RECORD_BYTES = 512
+"""The record is padded to one sector, so that an update is atomic and does not change the file's size."""
+
+
+class Holder(msgspec.Struct, frozen=True):
+    """The process that has the lock. The lock file is one JSON object with these fields and the notes."""
+
+    node: NodeId
+    pid: int
+    host: str
+
+    def __str__(self) -> str:
+        return f"node {self.node}, process {self.pid} on {self.host}"
+
+
+class StoreLock:
+    """An exclusive lock on the file or folder ``store``, held until :meth:`release` or the end of the process.
+
+    The lock file is ``store`` with ``.lock`` appended, and its folder must exist. The methods block, and any thread may
+    call them. The lock also keeps out a second handle in the same process. Forked children do not inherit it.
+    """
+
+    def __init__(self, store: Path) -> None:
+        self.path = store.with_name(store.name + LOCK_SUFFIX)
+        self.descriptor: int | None = None
+        """The open lock file while the lock is held."""
+        self.notes: dict[str, Any] = {}
+        """What this or an earlier holder has passed to :meth:`save_notes`."""
+        self._store = store
+        self._holder: Holder | None = None
+        self._is_new = False
+
+    def acquire(self, node_id: NodeId) -> None:
+        """Take the lock or fail, without waiting for its release. It works on a full disk if the lock file exists.
+
+        Raises: StorageLocked (naming the holder), StorageError (the lock file cannot be created).
+        """
+        close_in_children(self)
+        self.descriptor = self._locked_file(node_id)
+        self._holder = Holder(node_id, os.getpid(), socket.gethostname())
+        before = _read_record(self.descriptor)
+        self.save_notes({name: value for name, value in before.items() if name not in Holder.__struct_fields__})
+
+    def save_notes(self, notes: dict[str, Any], *, sync: bool = False) -> None:
+        """Keep a little JSON data (about 200 bytes) in the lock file for the next holder, also across a crash. With
+        ``sync`` it survives a power loss too. If it cannot be written, the next holder finds no notes."""
+        fd = self.descriptor
+        if fd is None or self._holder is None:
+            return
+        self.notes = notes
+        content = msgspec.json.encode(msgspec.structs.asdict(self._holder) | notes).ljust(_RECORD_BYTES)
+        with suppress(OSError):
+            try:
+                write_at(fd, content, 0)
+                os.ftruncate(fd, len(content))
+            except OSError:
+                os.ftruncate(fd, 0)
+            if sync:
+                sync_data(fd)
+
+    def _locked_file(self, node_id: NodeId) -> int:
+        while True:
+            try:
+                self._is_new = not self.path.exists()
+                fd = os.open(self.path, os.O_RDWR | os.O_CREAT, 0o600)
+            except OSError as error:
+                raise StorageError(
+                    f"cannot create the lock file {self.path}: {error.strerror or error}",
+                    verb="open",
+                    hint=f"check that {self.path.parent} exists and that this user may write there",
+                ) from error
+            try:
+                _lock(fd)
+            except OSError as error:
+                try:
+                    raise self._refusal(fd, node_id) from error
+                finally:
+                    os.close(fd)
+            if _is_file_at(fd, self.path):
+                return fd
+            os.close(fd)  # another process has removed this file meanwhile
+
+    def release(self, *, withdraw: bool = False) -> None:
+        """Release the lock. Idempotent. ``withdraw`` also removes the lock file if this lock created it."""
+        fd, self.descriptor = self.descriptor, None
+        if fd is None:
+            return
+        try:
+            if withdraw and self._is_new:
+                with suppress(OSError):  # Windows cannot remove an open file
+                    self.path.unlink()
+            if not self.notes:
+                with suppress(OSError):
+                    os.ftruncate(fd, 0)
+        finally:
+            self._holder = None
+            _unlock(fd)
+            os.close(fd)
+
+    def close_in_child(self) -> None:
+        """Close the lock file in a forked child, without unlocking it. The child shares the parent's lock, so unlocking
+        would unlock the parent's store."""
+        fd, self.descriptor = self.descriptor, None
+        if fd is not None:
+            os.close(fd)
+
+    def _refusal(self, fd: int, node_id: NodeId) -> StorageLocked:
+        deadline = time.monotonic() + NAME_WAIT_S
+        while (holder := _read_holder(fd)) is None and time.monotonic() < deadline:
+            time.sleep(0.01)
+        if holder is None:
+            return StorageLocked(
+                f"{self._store} is held by an unknown process",
+                verb="open",
+                hint=f"find it with: fuser {self.path}",
+            )
+        living = _processes_with(self.path) if holder.host == socket.gethostname() else set()
+        if holder.pid not in living and living - {os.getpid()}:
+            named = " ".join(map(str, sorted(living - {os.getpid()})))
+            return StorageLocked(
+                f"{self._store} is held by process {named}, a child of {holder}, which has ended",
+                verb="open",
+                hint=f"stop that process (kill {named})",
+            )
+        service = _service_of(holder.pid) if holder.pid in living else None
+        # Do not suggest stopping a service that also runs this process, such as a CI runner: it is not the node's own
+        # service.
+        is_own = service in (None, _service_of(os.getpid()))
+        command = f"kill {holder.pid} on {holder.host}" if is_own else f"systemctl stop {service}"
+        another = "" if holder.node == node_id else ", or give this node a data folder of its own"
+        return StorageLocked(
+            f"{self._store} is held by {holder}", verb="open", hint=f"stop that process first ({command}){another}"
+        )
+
+
+def _read_record(fd: int) -> dict[str, Any]:
+    try:
+        return msgspec.json.decode(read_at(fd, 4096, 0), type=dict[str, Any])
+    except (OSError, ValueError, RecursionError):
+        return {}
+
+
+def _read_holder(fd: int) -> Holder | None:
+    try:
+        return msgspec.convert(_read_record(fd), Holder)
+    except msgspec.ValidationError:
+        return None
+
+
+def _service_of(pid: int) -> str | None:
+    """The systemd service that runs a process of this machine; None if there is none, or it is unknown."""
+    try:
+        return service_in(Path(f"/proc/{pid}/cgroup").read_text())
+    except (OSError, ValueError):
+        return None
+
+
+def service_in(cgroups: str) -> str | None:
+    """Return the name of the systemd system service in ``cgroups``, the text of ``/proc/PID/cgroup``, or None."""
+    found = _SERVICE.search(cgroups)
+    return None if found is None else found[1]
+
+
+_SERVICE = re.compile(r":/system\.slice/(?:[^/\n]+\.slice/)*([^/\n]+)\.service$", re.MULTILINE)
+
+
+def _is_file_at(fd: int, path: Path) -> bool:
+    try:
+        return os.path.samestat(os.fstat(fd), path.stat())
+    except FileNotFoundError:
+        return False
+
+
+def _processes_with(path: Path) -> set[int]:
+    """Processes that have ``path`` open and are visible to this user. Works only on Linux."""
+    target = str(path.resolve())
+    found: set[int] = set()
+    for link in Path("/proc").glob("[0-9]*/fd/*"):
+        with suppress(OSError):
+            if os.readlink(link) == target:
+                found.add(int(link.parts[2]))
+    return found
+
+
+if sys.platform == "win32":
+    import msvcrt
+
+    def _lock(fd: int) -> None:
+        os.lseek(fd, _LOCK_BYTE, os.SEEK_SET)
+        msvcrt.locking(fd, msvcrt.LK_NBLCK, 1)
+
+    def _unlock(fd: int) -> None:
+        os.lseek(fd, _LOCK_BYTE, os.SEEK_SET)
+        msvcrt.locking(fd, msvcrt.LK_UNLCK, 1)
+
+else:
+    import fcntl
+
+    def _lock(fd: int) -> None:
+        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+
+    def _unlock(fd: int) -> None:
+        fcntl.flock(fd, fcntl.LOCK_UN)
+
+
+__all__ = ["StoreLock"]
