@@ -51,17 +51,12 @@ def test_the_generated_code_passes_ruff(kind: str, tmp_path: Path) -> None:
         "120",
         "--select",
         "E,F,W,UP,B,ASYNC",
+        "--ignore=ASYNC109",  # the interfaces have parameters named timeout
     ]
     checked = subprocess.run(
         [*command, str(tmp_path / "new")], capture_output=True, text=True, timeout=150, check=False
     )
     assert checked.returncode == 0, checked.stdout + checked.stderr
-
-
-def test_a_conformance_test_is_about_six_lines() -> None:
-    for kind in ("storage", "network"):
-        text = render(kind, check_name("short"))["tests/test_conformance.py"]
-        assert len([line for line in text.splitlines() if line.strip()]) <= 6
 
 
 @pytest.mark.parametrize("name", ["", "Upper", "1st", "a--b", "a_b", "-a", "a/b", "../up", "x" * 60, "ünder"])

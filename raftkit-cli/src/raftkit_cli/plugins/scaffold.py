@@ -12,7 +12,7 @@ from raftkit_cli.invocation.failures import CliError
 KINDS = ("storage", "network", "state-machine")
 TAKEN = {
     *("core", "sqlite", "redis", "rediss", "http", "https", "cli", "memory", "file", "import", "testing", "raftkit"),
-    *("kv", "sqlite-kv", "redis-kv"),
+    *("kv", "sqlite-kv", "redis-kv", "segments"),
 }
 """Names that a new plugin cannot have, because raftkit uses them for its own packages, schemes or state machines."""
 
@@ -25,7 +25,6 @@ _FILES: dict[str, dict[str, str]] = {
         "storage/README.md": "README.md",
         "storage/init.py": "src/$module/__init__.py",
         "storage/plugin.py": "src/$module/plugin.py",
-        "storage/claim.py": "src/$module/claim.py",
         "storage/log_storage.py": "src/$module/log_storage.py",
         "storage/test_conformance.py": "tests/test_conformance.py",
         "storage/test_damage.py": "tests/test_damage.py",
@@ -44,6 +43,8 @@ _FILES: dict[str, dict[str, str]] = {
         "state-machine/README.md": "README.md",
         "state-machine/init.py": "src/$module/__init__.py",
         "state-machine/plugin.py": "src/$module/plugin.py",
+        "state-machine/commands.py": "src/$module/commands.py",
+        "state-machine/accounts.py": "src/$module/accounts.py",
         "state-machine/machine.py": "src/$module/machine.py",
         "state-machine/three_nodes.py": "examples/three_nodes.py",
         "state-machine/test_conformance.py": "tests/test_conformance.py",
@@ -52,7 +53,7 @@ _FILES: dict[str, dict[str, str]] = {
 _DESCRIPTIONS = {
     "storage": "A durable Raft log for raftkit, in one file.",
     "network": "Peers of raftkit over plain TCP.",
-    "state-machine": "A replicated state machine for raftkit.",
+    "state-machine": "A durable state machine for raftkit, in one SQLite file.",
 }
 _TEST_DEPENDENCIES = {"storage": (), "network": (), "state-machine": ("raftkit-sqlite",)}
 
