@@ -15,11 +15,21 @@ from raftkit_core.errors import CommandRejected
 
 MAX_EFFECT_BYTES = 8 * 1024 * 1024
 """Size limit of an effect. ``max_entry_bytes`` limits only the call."""
+LARGE_EFFECT_BYTES = 32 * 1024
+"""A larger effect is a batch of its own, so that ``apply`` can prepare it in steps and then make it visible at once."""
 
 
 class WorkingCopy(Protocol):
     """After :meth:`run`, and perhaps :meth:`reject`, the leader calls :meth:`keep` or :meth:`undo`, or drops the
     copy."""
+
+    @property
+    def fired(self) -> Any:
+        """The timer of the last command, from before its method began; None for a call."""
+
+    @property
+    def refusal(self) -> CommandRejected | None:
+        """The refusal in the last effect."""
 
     def run(self, command: Any, log_index: int, time_ms: int) -> bytes:
         """Run a decoded command, and return its effect, which is never empty. A refusal is an effect too.
@@ -55,17 +65,13 @@ class EffectMachine(ABC):
         """Raises: LevelMismatch unless this code has the ``recorded`` types, and otherwise only harmless additions."""
 
     @abstractmethod
-    def working_copy(self) -> WorkingCopy:
-        """Return a copy of the committed state, without a step that grows with the data."""
+    async def working_copy(self) -> WorkingCopy:
+        """Return a copy of the committed state, made in short steps. No effect is applied meanwhile."""
 
     @abstractmethod
     def decode_effect(self, effect: bytes) -> Any:
         """Return the value that reaches ``apply`` as a command. This must not fail, nor take long for a large effect:
         ``apply`` does such work in steps."""
-
-    @abstractmethod
-    def name_of(self, command: Any) -> str:
-        """The name of a decoded command, for messages and for telling slow commands from quick ones."""
 
 
 def leader_runs_from(machine: object) -> float:
