@@ -69,6 +69,8 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine, EditableMachine):
         self._levels = Levels.of(self)
         self._mistakes: set[tuple[str, type[BaseException]]] = set()
         self._failed_timers: set[tuple[str, str | None]] = set()
+        self._last_fired = "timer"
+        """The method of the timer that fired last."""
         self._added_fields = self._levels.newer_fields(1)
         self._edit: Edit | None = None
         """How this code differs from that of the node's last run, until the first snapshot is loaded."""
@@ -91,6 +93,9 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine, EditableMachine):
 
     def frees_space(self, command: Any) -> bool:
         return command.key is not None if type(command) is Fire else self._methods[type(command)].frees_space
+
+    def name_of_command(self, command: Any) -> str:
+        return self._last_fired if type(command) is Fire else self._methods[type(command)].name
 
     def _apply_batch(self, batch: ApplyBatch) -> Sequence[Any]:
         results: list[Any] = []
@@ -331,7 +336,7 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine, EditableMachine):
         timer = self.timers.take(fire, self.time_ms)
         if timer is None:
             return Fired(None, None, 0)
-        removed = -timer.hashed()
+        removed, self._last_fired = -timer.hashed(), timer.method
         if fire.is_skipped:
             log.warning("%s: the timer for %s() is dropped, because its entry was skipped", self.name, timer.method)
             return Fired(timer, None, removed + REFUSED)
