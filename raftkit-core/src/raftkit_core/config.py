@@ -115,6 +115,14 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     """Maximum number of unacknowledged replication messages to one node."""
     max_entry_bytes: int = MIB
     """Maximum size of a command."""
+    max_request_values: int = 50_000
+    """Maximum number of values, such as numbers, strings and lists, in a client's request or in a call of a replicated
+    class. Together with ``max_request_objects`` it limits how long one request blocks the event loop."""
+    max_request_objects: int = 4096
+    """Maximum number of those values that contain others: records, lists and dicts, or objects and arrays in JSON."""
+    max_unsent_bytes: int = 256 * MIB
+    """Maximum total size of the large responses and watch events that clients have not read yet. Above it, reads fail
+    with ``OVERLOADED``, and watches wait. The same amount is allowed for the responses that are being built."""
     max_uncommitted_bytes: int = 64 * MIB
     """Maximum size of the entries that wait for a quorum; further writes fail with ``OVERLOADED``."""
     max_unflushed_bytes: int = 64 * MIB
@@ -231,6 +239,9 @@ _POSITIVE = (
     "max_payload_bytes",
     "max_inflight",
     "max_entry_bytes",
+    "max_request_values",
+    "max_request_objects",
+    "max_unsent_bytes",
     "max_uncommitted_bytes",
     "max_unflushed_bytes",
     "snapshot_chunk_bytes",
