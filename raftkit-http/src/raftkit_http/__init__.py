@@ -9,7 +9,7 @@
 - ``ui/`` holds the page at ``/ui``, and ``plugin.py`` registers ``http://`` and ``https://``.
 
 A kv request is authorised in ``ClientApi.guarded`` of ``api/middleware.py``: ``server/access.py`` identifies the
-caller, who must have the role that ``routes/data_routes.py`` names. Only then does the handler in ``routes/kv.py`` run.
+caller, who must have the role that the route names. Only then does its handler in ``routes/kv.py`` run.
 On a WebSocket, ``routes/websocket.py`` checks each frame as well.
 
 Names are resolved when they are first used (PEP 562), so that listing the plugin loads no aiohttp.

@@ -1,3 +1,2 @@
-"""The routes of the client API. ``data_routes`` and ``cluster_routes`` list each route with its required role and its
-handler, ``table`` joins them, and the other modules hold the handlers. :mod:`raftkit_http.api.middleware` enforces the
-roles."""
+"""The routes of the client API. Each is declared above its handler, with the role that it requires, and ``table`` joins
+them. :mod:`raftkit_http.api.middleware` enforces the roles."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from aiohttp import web
 from msgspec.structs import replace
 
-from raftkit_core.admin.status import MembershipResult
+from raftkit_core.admin.status import MembershipResult, NodeStatus
 from raftkit_core.errors import BadRequest, NotFound
 from raftkit_core.types.log_id import LogId, parse_log_id
 from raftkit_core.types.membership import AddVoterIds, Node, RemoveNodes, ReplaceAllVoters, SetNodes
@@ -42,14 +42,21 @@ from raftkit_http.protocol.schema import (
     member_list,
 )
 from raftkit_http.protocol.settings import with_port
+from raftkit_http.routes.declare import Routes
+
+route = Routes()
 
 
+@route(
+    "GET", "/v1/status", "read", "Status of this node", light=True, query=("digest",), answers={"status": NodeStatus}
+)
 async def get_status(call: Call) -> web.Response:
     status = await call.raft.status(digest=call.query.flag("digest"))
     status = replace(status, expiring_certificates=call.api.expiring_certificates())
     return success(call.request, "status", status_for(call.caller, status))
 
 
+@route("GET", "/v1/members", "read", "Members", light=True, answers={"members": MembersAnswer})
 async def get_members(call: Call) -> web.Response:
     metrics = call.raft.metrics().value
     stored = metrics.membership
@@ -65,6 +72,7 @@ async def get_members(call: Call) -> web.Response:
     return success(call.request, "members", answer)
 
 
+@route("GET", "/v1/leader", "read", "Who leads", light=True, answers={"leader": LeaderAnswer})
 async def get_leader(call: Call) -> web.Response:
     metrics = call.raft.metrics().value
     leader = metrics.current_leader
@@ -72,6 +80,15 @@ async def get_leader(call: Call) -> web.Response:
     return success(call.request, "leader", LeaderAnswer(leader=leader, node=node, term=metrics.current_term))
 
 
+@route(
+    "POST",
+    "/v1/initialize",
+    "admin",
+    "Make a new cluster",
+    body=InitializeRequest,
+    example={"members": {"n1": {"peer": "http://127.0.0.1:7401"}}},
+    answers={"initialize": InitializeAnswer},
+)
 async def post_initialize(call: Call) -> web.Response:
     body = await call.json(InitializeRequest)
     members = {node_id: node.to_node() for node_id, node in sorted(body.members.items())}
@@ -83,12 +100,30 @@ async def post_initialize(call: Call) -> web.Response:
     return success(call.request, "initialize", InitializeAnswer(members=sorted(members)))
 
 
+@route(
+    "POST",
+    "/v1/members",
+    "admin",
+    "Add a learner",
+    body=AddLearnerRequest,
+    example={"id": "n4", "node": {"peer": "http://127.0.0.1:7404"}},
+    answers={"membership": MembershipResult},
+)
 async def post_member(call: Call) -> web.Response:
     body = await call.json(AddLearnerRequest)
     operation = AddLearner(body.id, body.node.to_node(), blocking=body.blocking, bind=body.bind)
     return await _membership(call, operation, _condition(body.if_membership))
 
 
+@route(
+    "POST",
+    "/v1/members/change",
+    "admin",
+    "Make exactly these the voters",
+    body=ChangeMembersRequest,
+    example={"voters": ["n1", "n4"]},
+    answers={"membership": MembershipResult},
+)
 async def post_change(call: Call) -> web.Response:
     body = await call.json(ChangeMembersRequest)
     voters = ReplaceAllVoters(tuple(sorted(set(body.voters))))
@@ -97,6 +132,15 @@ async def post_change(call: Call) -> web.Response:
     )
 
 
+@route(
+    "POST",
+    "/v1/members/promote",
+    "admin",
+    "Make learners voters",
+    body=PromoteRequest,
+    example={"ids": ["n4"]},
+    answers={"membership": MembershipResult},
+)
 async def post_promote(call: Call) -> web.Response:
     body = await call.json(PromoteRequest)
     return await _membership(
@@ -104,6 +148,17 @@ async def post_promote(call: Call) -> web.Response:
     )
 
 
+@route(
+    "POST",
+    "/v1/members/set",
+    "admin",
+    "Add what is missing and make exactly these the voters",
+    body=SetMembersRequest,
+    example={"members": {"n1": {"peer": "http://127.0.0.1:7401"}, "n5": {"peer": "http://127.0.0.1:7405"}}},
+    answers={"membership": MembershipResult},
+    about="What is missing is added and catches up first; then the voters change. It can be repeated after a"
+    " failure at any step.",
+)
 async def post_set(call: Call) -> web.Response:
     """Add the missing members, then set the voters. If a step fails, the earlier ones are not undone."""
     body = await call.json(SetMembersRequest)
@@ -133,6 +188,16 @@ def _check_address(node_id: str, given: Node, known: Node) -> None:
             )
 
 
+@route(
+    "POST",
+    "/v1/members/move",
+    "admin",
+    "Give a member another address",
+    body=MoveMemberRequest,
+    example={"id": "n1", "node": {"peer": "http://127.0.0.1:7401"}},
+    answers={"membership": MembershipResult},
+    about="The member is reached there from now on. It must be the same node, with the store it had.",
+)
 async def post_move(call: Call) -> web.Response:
     body = await call.json(MoveMemberRequest)
     known = call.raft.metrics().value.membership.membership.nodes.get(body.id)
@@ -145,6 +210,15 @@ async def post_move(call: Call) -> web.Response:
     )
 
 
+@route(
+    "POST",
+    "/v1/members/remove",
+    "admin",
+    "Remove learners",
+    body=RemoveMembersRequest,
+    example={"ids": ["n4"]},
+    answers={"membership": MembershipResult},
+)
 async def post_remove(call: Call) -> web.Response:
     body = await call.json(RemoveMembersRequest)
     return await _membership(
@@ -152,6 +226,15 @@ async def post_remove(call: Call) -> web.Response:
     )
 
 
+@route(
+    "DELETE",
+    "/v1/members/{id}",
+    "admin",
+    "Remove a learner",
+    path_example="/v1/members/n4",
+    query=("if_membership",),
+    answers={"membership": MembershipResult},
+)
 async def delete_member(call: Call) -> web.Response:
     operation = ChangeMembership(RemoveNodes((node_id_in_path(call.request),)))
     return await _membership(call, operation, _condition(call.query.text("if_membership")))
@@ -180,18 +263,47 @@ async def _membership(call: Call, operation: AddLearner | ChangeMembership, cond
     return success(call.request, "membership", result)
 
 
+@route(
+    "POST",
+    "/v1/leader/transfer",
+    "admin",
+    "Transfer leadership",
+    body=TransferRequest,
+    example={},
+    answers={"transfer": TransferAnswer},
+)
 async def post_transfer(call: Call) -> web.Response:
     body = await call.json(TransferRequest)
     done: TransferDone = await call.change(call.raft.call(TransferLeader(body.to), timeout=call.remaining))
     return success(call.request, "transfer", TransferAnswer(leader=done.leader))
 
 
+@route(
+    "POST",
+    "/v1/prepare-edit",
+    "admin",
+    "Prepare all nodes for a stop and an edit of their class",
+    body=PrepareEditRequest,
+    example={"cancel": True},
+    answers={"prepare_edit": EditPrepared},
+    about="Every member pauses commands and timers until its restart, and builds a snapshot. With cancel, they"
+    " are resumed.",
+)
 async def post_prepare_edit(call: Call) -> web.Response:
     body = await call.json(PrepareEditRequest)
     done: EditPrepared = await call.change(call.raft.call(PrepareEdit(body.cancel), timeout=call.remaining))
     return success(call.request, "prepare_edit", done)
 
 
+@route(
+    "POST",
+    "/v1/snapshot",
+    "admin",
+    "Snapshot this node",
+    body=EmptyRequest,
+    example={},
+    answers={"snapshot": SnapshotAnswer},
+)
 async def post_snapshot(call: Call) -> web.Response:
     """Trigger a snapshot on the node that received the request, and on no other node."""
     await call.json(EmptyRequest)

@@ -12,12 +12,24 @@ from raftkit_http.api.envelope import failure, success
 from raftkit_http.api.metrics import CONTENT_TYPE, Measured
 from raftkit_http.api.middleware import Call
 from raftkit_http.protocol.schema import HealthAnswer
+from raftkit_http.routes.declare import Routes
 
 STATUS_SECONDS = 1.0
 """Seconds that ``/metrics`` waits for the node's status. After that it responds without the status gauges."""
 _FLAW_ERRORS: dict[str, type[RaftError]] = {"diverged": Diverged, "full": NoSpace}
 
+route = Routes()
 
+
+@route(
+    "GET",
+    "/livez",
+    "open",
+    "Is the node alive",
+    any_host=True,
+    answers={"health": HealthAnswer},
+    about="200 while the node runs; 500 when it has stopped for good, and restarting it may help.",
+)
 async def get_livez(call: Call) -> web.Response:
     """Respond with 200 unless the node has stopped after a fatal error, in which case a restart may help."""
     problem = fatal_problem(call)
@@ -26,6 +38,15 @@ async def get_livez(call: Call) -> web.Response:
     return success(call.request, "health", HealthAnswer(node=call.raft.id, alive=True))
 
 
+@route(
+    "GET",
+    "/readyz",
+    "open",
+    "Can it serve now",
+    any_host=True,
+    answers={"health": HealthAnswer},
+    about="200 if a request sent here now can be served: a leader is known and was heard lately. Else 503.",
+)
 async def get_readyz(call: Call) -> web.Response:
     """Respond with 200 if this node can serve a request now, and is sound, so that another node may be stopped."""
     problem = fatal_problem(call) or readiness_problem(call)
@@ -73,6 +94,16 @@ def readiness_problem(call: Call) -> RaftError | None:
     return None
 
 
+@route(
+    "GET",
+    "/metrics",
+    "read",
+    "Prometheus metrics",
+    light=True,
+    any_host=True,
+    media="text/plain",
+    about="Each comes with its meaning.",
+)
 async def get_metrics(call: Call) -> web.Response:
     try:
         async with asyncio.timeout(STATUS_SECONDS):

@@ -24,15 +24,20 @@ from raftkit_http.protocol.schema import (
     JSON_TYPE,
     MAX_LIST_BYTES,
     MAX_SAFE_INT,
+    ONCE_HEADERS,
     CasValueRequest,
     KeyValueAnswer,
     KeyValueBody,
     ListAnswer,
     PutValueRequest,
+    QueryResult,
     ReadRequest,
+    TransactionAnswer,
     TransactionRequest,
+    WriteAnswer,
     expiring,
 )
+from raftkit_http.routes.declare import Routes
 from raftkit_http.routes.query import ask, query_of
 from raftkit_http.routes.write import once_of_headers, propose, require_kv
 
@@ -43,7 +48,19 @@ so that heartbeats are not delayed."""
 KEY_CHARACTER_BYTES = 6
 """The maximum number of bytes that one character of a key takes in JSON, when it is escaped."""
 
+route = Routes()
 
+
+@route(
+    "GET",
+    "/v1/kv/{key:.+}",
+    "read",
+    "A key",
+    query=("consistency",),
+    path_example="/v1/kv/greeting",
+    answers={"kv": KeyValueBody},
+    about="The response's ETag is the key's revision.",
+)
 async def get_key(call: Call) -> web.Response:
     key = key_in_path(call.request)
     answer = await read_key(call, key, call.query.consistency())
@@ -54,11 +71,32 @@ async def get_key(call: Call) -> web.Response:
     return response
 
 
+@route(
+    "GET",
+    "/v1/kv",
+    "read",
+    "List keys in order",
+    query=("prefix", "limit", "after", "consistency"),
+    answers={"kv-list": ListAnswer},
+    about="Ask again with `after` set to the last key while `more` is true. A watch from `revision` + 1 misses"
+    " nothing that is not in the list.",
+)
 async def list_keys(call: Call) -> web.Response:
     query = ListKeys(prefix=call.query.text("prefix") or "", limit=call.query.limit(), after=call.query.text("after"))
     return success(call.request, "kv-list", await read_list(call, query, call.query.consistency()))
 
 
+@route(
+    "POST",
+    "/v1/read",
+    "read",
+    "Read a key or a list, or ask the state machine",
+    body=ReadRequest,
+    example={"get": {"key": "greeting"}},
+    answers={"kv-item": KeyValueAnswer, "kv-list": ListAnswer, "query": QueryResult},
+    about="Exactly one of get, list and query. Unlike in a path, any key can be asked for, whatever is in it."
+    " `query` is for other state machines than kv, in the form that the machine defines.",
+)
 async def post_read(call: Call) -> web.Response:
     body = await call.json(ReadRequest)
     schema, data = await answer_read(call, body)
@@ -82,6 +120,21 @@ async def answer_read(call: Call, body: ReadRequest) -> tuple[str, Any]:
     return "query", await ask(call, query_of(call.raft, body.query), policy)
 
 
+@route(
+    "PUT",
+    "/v1/kv/{key:.+}",
+    "write",
+    "Set a key",
+    query=("if_revision", "ttl_ms", "lease"),
+    body=PutValueRequest,
+    example={"value": "hello"},
+    path_example="/v1/kv/greeting",
+    raw_body="*/*",
+    answers={"write": WriteAnswer},
+    headers=("If-Match", "If-None-Match", *ONCE_HEADERS),
+    about='The body is the value as it is; with Content-Type application/json it is {"value": …}. For curl: a'
+    " program writes by POST, because HTTP libraries silently repeat a PUT.",
+)
 async def put_key(call: Call) -> web.Response:
     """Write a key. The request body is the raw value, or ``{"value": …}`` with ``Content-Type: application/json``."""
     require_kv(call.raft)
@@ -95,6 +148,16 @@ async def put_key(call: Call) -> web.Response:
     return await _write_if(call, expiring(Put(key, body), ttl_ms, lease), wanted, once)
 
 
+@route(
+    "DELETE",
+    "/v1/kv/{key:.+}",
+    "write",
+    "Delete a key",
+    query=("if_revision",),
+    path_example="/v1/kv/greeting",
+    answers={"write": WriteAnswer},
+    headers=("If-Match", "If-None-Match", *ONCE_HEADERS),
+)
 async def delete_key(call: Call) -> web.Response:
     require_kv(call.raft)
     wanted = precondition(call.request, call.query)
@@ -126,6 +189,18 @@ async def _write_if(
             call.changing = False  # nothing was written
 
 
+@route(
+    "POST",
+    "/v1/kv/{key:.+}/cas",
+    "write",
+    "Set a key if it holds the expected value",
+    body=CasValueRequest,
+    example={"expected": None, "value": "first"},
+    path_example="/v1/kv/once/cas",
+    answers={"write": WriteAnswer},
+    headers=ONCE_HEADERS,
+    about="`expected` null: the key must not exist.",
+)
 async def cas_key(call: Call) -> web.Response:
     require_kv(call.raft)
     key = key_in_path(call.request, before="cas")
@@ -133,6 +208,18 @@ async def cas_key(call: Call) -> web.Response:
     return success(call.request, "write", await propose(call, body.command_for(key), once_of_headers(call.request)))
 
 
+@route(
+    "POST",
+    "/v1/transaction",
+    "write",
+    "Change several keys, all or none",
+    body=TransactionRequest,
+    example={"commands": [{"put": {"key": "done/17", "value": "ann"}}, {"delete": {"key": "open/17"}}]},
+    headers=ONCE_HEADERS,
+    answers={"transaction": TransactionAnswer},
+    about="Each command is one of put, delete and cas, each for another key. If a precondition fails, the"
+    " answer is PRECONDITION_FAILED and no key changes. All changes have the same revision.",
+)
 async def post_transaction(call: Call) -> web.Response:
     require_kv(call.raft)
     body = await call.json(TransactionRequest, limit_bytes=call.command_limit_bytes)

@@ -27,9 +27,25 @@ from raftkit_http.protocol.lock_schema import (
     PlaceLeftAnswer,
 )
 from raftkit_http.protocol.schema import MAX_SAFE_INT
+from raftkit_http.routes.declare import Routes
+from raftkit_http.routes.sessions import SESSION_EXAMPLE
 from raftkit_http.routes.write import session_ref
 
+route = Routes()
 
+
+@route(
+    "POST",
+    "/v1/places",
+    "write",
+    "Request a lock",
+    body=EnterRequest,
+    example={"session": SESSION_EXAMPLE, "serial": 1, "name": "lock/report"},
+    answers={"place-entered": EnteredAnswer},
+    about="Locks, elections and registries are made of lock requests (places). One lasts until it is"
+    " released or its session ends. Clients use the names lock/NAME, semaphore/NAME, elect/NAME and"
+    " register/NAME.",
+)
 async def post_lock_request(call: Call) -> web.Response:
     return success(call.request, "place-entered", await enter(call, await call.json(EnterRequest)))
 
@@ -63,6 +79,18 @@ async def _wait_for_grant(call: Call, place: SessionSerial, wait_ms: int) -> Ent
     return EnteredAnswer(token=0, slot=0, wait_cut_short=cut_short)
 
 
+@route(
+    "POST",
+    "/v1/places/granted",
+    "write",
+    "Wait for lock requests to be granted",
+    light=True,
+    body=GrantedRequest,
+    example={"session": SESSION_EXAMPLE, "wait_ms": 3000},
+    answers={"places-granted": GrantedAnswer},
+    about="Answers when the session has a lock request with a token above `after`, or after `wait_ms`. Let"
+    " other systems refuse requests with a smaller token than they have seen.",
+)
 async def post_granted(call: Call) -> web.Response:
     return success(call.request, "places-granted", await granted(call, await call.json(GrantedRequest)))
 
@@ -77,6 +105,15 @@ async def granted(call: Call, body: GrantedRequest) -> GrantedAnswer:
     )
 
 
+@route(
+    "POST",
+    "/v1/places/leave",
+    "write",
+    "Release a lock, or stop waiting for it",
+    body=LeaveRequest,
+    example={"session": SESSION_EXAMPLE, "place": 1},
+    answers={"place-left": PlaceLeftAnswer},
+)
 async def post_leave(call: Call) -> web.Response:
     return success(call.request, "place-left", await leave(call, await call.json(LeaveRequest)))
 
@@ -87,6 +124,17 @@ async def leave(call: Call, body: LeaveRequest) -> PlaceLeftAnswer:
     return PlaceLeftAnswer(existed=left.existed)
 
 
+@route(
+    "GET",
+    "/v1/places/{name:.+}",
+    "read",
+    "Holders of a lock, and the number of waiters",
+    light=True,
+    query=("after", "wait_ms"),
+    path_example="/v1/places/lock/report",
+    answers={"line": LineAnswer},
+    about="With `after`, a revision, and `wait_ms` it answers when the wait queue has changed since.",
+)
 async def get_line(call: Call) -> web.Response:
     after = call.query.integer("after", minimum=0, maximum=MAX_SAFE_INT - 1)
     wait_ms = call.query.integer("wait_ms", minimum=0, maximum=MAX_WAIT_MS) or 0

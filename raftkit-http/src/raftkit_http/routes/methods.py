@@ -12,11 +12,24 @@ from raftkit_core.types.methods import MethodList
 from raftkit_http.api.envelope import success
 from raftkit_http.api.middleware import Call
 from raftkit_http.protocol.results import not_json
+from raftkit_http.protocol.schema import ONCE_HEADERS, QueryResult, WriteAnswer
+from raftkit_http.routes.declare import Routes
 from raftkit_http.routes.query import ask
 from raftkit_http.routes.write import once_of_headers, propose
 from raftkit_http.server.access import NOBODY
 
+route = Routes()
 
+
+@route(
+    "GET",
+    "/v1/methods",
+    "read",
+    "List the methods of the replicated class",
+    light=True,
+    answers={"methods": MethodList},
+    about="With the JSON Schema of each parameter and result. Other state machines have no methods.",
+)
 async def get_methods(call: Call) -> web.Response:
     return success(call.request, "methods", describe_methods(call.raft.machine))
 
@@ -26,6 +39,18 @@ def visible_methods(call: Call) -> MethodList | None:
     return None if call.caller is NOBODY else describe_methods(call.raft.machine)
 
 
+@route(
+    "POST",
+    "/v1/commands/{method}",
+    "write",
+    "Call a command of the replicated class",
+    body=dict[str, Any],
+    example={"item": "bolt", "count": 3},
+    path_example="/v1/commands/add",
+    headers=ONCE_HEADERS,
+    answers={"write": WriteAnswer},
+    about="The body has the arguments by name. If the method raises, the error is COMMAND_REJECTED.",
+)
 async def post_command(call: Call) -> web.Response:
     once = once_of_headers(call.request)
     written = await propose(call, await _method_call(call, "command"), once)
@@ -35,6 +60,18 @@ async def post_command(call: Call) -> web.Response:
         raise not_json(error, is_write=True) from error
 
 
+@route(
+    "POST",
+    "/v1/queries/{method}",
+    "read",
+    "Call a query of the replicated class",
+    query=("consistency",),
+    body=dict[str, Any],
+    example={"item": "bolt"},
+    path_example="/v1/queries/count",
+    answers={"query": QueryResult},
+    about="The body has the arguments by name. If the method raises, the error is COMMAND_REJECTED.",
+)
 async def post_query(call: Call) -> web.Response:
     result = await ask(call, await _method_call(call, "query"), call.query.consistency())
     try:

@@ -17,18 +17,38 @@ from raftkit_http.api.middleware import Call
 from raftkit_http.api.redact import events_for, report_for
 from raftkit_http.protocol.printable import quoted
 from raftkit_http.protocol.schema import MAX_SAFE_INT, ClusterAnswer, ClusterNode, EventsAnswer, Quorum
+from raftkit_http.routes.declare import Routes
 
 MAX_EVENTS = 512
 SURVEY_SHARE = 0.5
 """The fraction of the request's remaining time that the other members get to report their status."""
 
+route = Routes()
 
+
+@route(
+    "GET",
+    "/v1/cluster",
+    "read",
+    "Status of every member, and the health of the cluster",
+    query=("events_after",),
+    answers={"cluster": ClusterAnswer},
+)
 async def get_cluster(call: Call) -> web.Response:
     reports = await call.raft.survey(_events_after(call), timeout=min(1.5, call.remaining * SURVEY_SHARE))
     redacted = [report_for(call.caller, report) for report in reports]
     return success(call.request, "cluster", cluster_answer(call.raft.id, redacted, await call.raft.list_places()))
 
 
+@route(
+    "GET",
+    "/v1/places",
+    "read",
+    "List holders and waiters of locks",
+    query=("prefix", "limit"),
+    answers={"places": PlacesStatus},
+    about="For display only: this node answers from what it has applied, also without a quorum.",
+)
 async def get_locks(call: Call) -> web.Response:
     call.require_response_budget()
     places = await call.raft.list_places(call.query.text("prefix") or "", limit=call.query.limit())
@@ -37,6 +57,14 @@ async def get_locks(call: Call) -> web.Response:
     return success(call.request, "places", places)
 
 
+@route(
+    "GET",
+    "/v1/events",
+    "read",
+    "Recent events of this node",
+    query=("after", "limit"),
+    answers={"events": EventsAnswer},
+)
 async def get_events(call: Call) -> web.Response:
     after = call.query.integer("after", minimum=0, maximum=MAX_SAFE_INT - 1) or 0
     limit = call.query.integer("limit", minimum=1, maximum=MAX_EVENTS) or MAX_EVENTS

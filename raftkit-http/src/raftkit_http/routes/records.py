@@ -19,6 +19,8 @@ from raftkit_core.types.keys import (
     IfOperation,
     IfResult,
     KeyRecord,
+    Lease,
+    LeaseStatus,
     OperationResult,
     PutResult,
     Range,
@@ -43,11 +45,28 @@ from raftkit_http.protocol.record_schema import (
     RangeRequest,
     RecordBody,
 )
-from raftkit_http.protocol.schema import MAX_LIST_BYTES, MAX_SAFE_INT
+from raftkit_http.protocol.schema import MAX_LIST_BYTES, MAX_SAFE_INT, ONCE_HEADERS
+from raftkit_http.routes.declare import Routes
 from raftkit_http.routes.kv import confirm_position, encoded
 from raftkit_http.routes.write import check_size, measured, once_of_headers, require_kv
 
+LEASE_EXAMPLE = 2
 
+route = Routes()
+
+
+@route(
+    "POST",
+    "/v1/range",
+    "read",
+    "Read or count keys, with their versions and leases",
+    body=RangeRequest,
+    example={"prefix": "greet", "limit": 10},
+    answers={"range": RangeAnswer},
+    about=f"A response holds at most {MAX_KEYS_AT_ONCE} records or 8 MiB. A larger range is refused with"
+    " TOO_MANY_KEYS, unless the request has `limit` or `max_bytes`; then `more` is true. With `revision`,"
+    " the keys are read as they were then; if the node no longer keeps that state, the error is COMPACTED.",
+)
 async def post_range(call: Call) -> web.Response:
     require_kv(call.raft)
     body = await call.json(RangeRequest)
@@ -82,32 +101,99 @@ async def post_range(call: Call) -> web.Response:
         return success(call.request, "range", await _range_answer(call, query, result))
 
 
+@route(
+    "POST",
+    "/v1/delete-range",
+    "write",
+    "Delete a range of keys",
+    body=DeleteRangeRequest,
+    example={"prefix": "cache/"},
+    headers=ONCE_HEADERS,
+    answers={"deleted": DeleteAnswer},
+    about=f"More than {MAX_KEYS_AT_ONCE} keys or 16 MiB are refused with TOO_MANY_KEYS. With `limit` the first"
+    " keys are deleted instead; repeat the request while `more` is true.",
+)
 async def post_delete_range(call: Call) -> web.Response:
     body = await call.json(DeleteRangeRequest)
     return success(call.request, "deleted", await _delete_answer(call, await _write(call, body.operation())))
 
 
+@route(
+    "POST",
+    "/v1/if",
+    "write",
+    "Compare keys, then run one of two lists of operations",
+    body=IfRequest,
+    example={
+        "compares": [{"key": "owner", "field": "version", "operand": 0}],
+        "then": [{"put": {"key": "owner", "value": "ann"}}, {"range": {"key": "greeting"}}],
+        "otherwise": [{"range": {"key": "owner"}}],
+    },
+    headers=ONCE_HEADERS,
+    answers={"if": IfAnswer},
+    about="A comparison that does not hold is no error: see `succeeded`. All changes have the same revision.",
+)
 async def post_if(call: Call) -> web.Response:
     command = (await call.json(IfRequest, limit_bytes=call.command_limit_bytes)).operation()
     return success(call.request, "if", await _if_answer(call, command, await _write(call, command)))
 
 
+@route(
+    "POST",
+    "/v1/leases",
+    "write",
+    "Grant a lease",
+    body=GrantRequest,
+    example={"ttl_ms": 30_000},
+    headers=ONCE_HEADERS,
+    answers={"lease": Lease},
+    about="Keys that are put with its id are deleted when it ends.",
+)
 async def post_lease(call: Call) -> web.Response:
     body = await call.json(GrantRequest)
     return success(call.request, "lease", await _write(call, Grant(body.ttl_ms)))
 
 
+@route(
+    "POST",
+    "/v1/leases/revoke",
+    "write",
+    "End a lease and delete its keys",
+    body=LeaseRequest,
+    example={"id": LEASE_EXAMPLE},
+    headers=ONCE_HEADERS,
+    answers={"deleted": DeleteAnswer},
+)
 async def post_revoke(call: Call) -> web.Response:
     body = await call.json(LeaseRequest)
     return success(call.request, "deleted", await _delete_answer(call, await _write(call, Revoke(body.id))))
 
 
+@route(
+    "POST",
+    "/v1/leases/keep-alive",
+    "write",
+    "Keep a lease alive",
+    body=LeaseRequest,
+    example={"id": LEASE_EXAMPLE},
+    answers={"lease-status": LeaseStatus},
+    about="Its time to live begins again. This writes nothing to the log.",
+)
 async def post_keep_alive(call: Call) -> web.Response:
     require_kv(call.raft)
     body = await call.json(LeaseRequest)
     return success(call.request, "lease-status", await call.raft.lease_keep_alive(body.id, timeout=call.remaining))
 
 
+@route(
+    "GET",
+    "/v1/leases/{id}",
+    "read",
+    "The remaining time of a lease",
+    query=("keys",),
+    path_example=f"/v1/leases/{LEASE_EXAMPLE}",
+    answers={"lease-status": LeaseStatus},
+)
 async def get_lease(call: Call) -> web.Response:
     require_kv(call.raft)
     text = call.request.match_info["id"]
@@ -118,6 +204,14 @@ async def get_lease(call: Call) -> web.Response:
     return success(call.request, "lease-status", status)
 
 
+@route(
+    "GET",
+    "/v1/leases",
+    "read",
+    "List leases",
+    query=("after", "limit", "consistency"),
+    answers={"leases": LeasesAnswer},
+)
 async def get_leases(call: Call) -> web.Response:
     require_kv(call.raft)
     after, limit = call.query.integer("after", minimum=0, maximum=MAX_SAFE_INT - 1) or 0, call.query.limit()

@@ -7,6 +7,7 @@ from urllib.parse import unquote
 
 from aiohttp import web
 
+from raftkit_core.admin.status import SessionsStatus
 from raftkit_core.errors import BadRequest
 from raftkit_core.types.operations import (
     CloseSession,
@@ -33,9 +34,25 @@ from raftkit_http.protocol.schema import (
     SessionClosedAnswer,
     SessionRequest,
 )
+from raftkit_http.routes.declare import Routes
 from raftkit_http.routes.write import session_ref
 
+SESSION_EXAMPLE = "00112233445566778899aabbccddeeff-42"
 
+route = Routes()
+
+
+@route(
+    "POST",
+    "/v1/sessions",
+    "write",
+    "Open a client session",
+    body=OpenSessionRequest,
+    example={"ttl_ms": 30_000},
+    headers=(OWNER_HEADER,),
+    answers={"session": SessionAnswer},
+    about="Writes that name the session and a serial of their own happen once, however often they are sent.",
+)
 async def post_session(call: Call) -> web.Response:
     body = await call.json(OpenSessionRequest)
     opened: SessionOpened = await call.change(
@@ -59,6 +76,15 @@ def _owner(call: Call) -> Owner:
     return Owner(unquote(found[2]), int(found[1]))
 
 
+@route(
+    "GET",
+    "/v1/sessions",
+    "read",
+    "List open sessions",
+    query=("after", "limit"),
+    answers={"sessions": SessionsStatus},
+    about="For display only: this node answers from what it has applied, also without a quorum.",
+)
 async def get_sessions(call: Call) -> web.Response:
     after = call.query.integer("after", minimum=0, maximum=MAX_SAFE_INT - 1) or 0
     call.require_response_budget()
@@ -68,12 +94,31 @@ async def get_sessions(call: Call) -> web.Response:
     return success(call.request, "sessions", sessions)
 
 
+@route(
+    "POST",
+    "/v1/sessions/evict",
+    "admin",
+    "Evict a session",
+    body=EvictRequest,
+    example={"id": 42},
+    answers={"session-evicted": EvictedAnswer},
+    about="Keep-alives are refused from now on. The session keeps its locks until its time to live is over.",
+)
 async def post_evict(call: Call) -> web.Response:
     body = await call.json(EvictRequest)
     evicted: Evicted = await call.change(call.raft.call(Evict(body.id), timeout=call.remaining))
     return success(call.request, "session-evicted", EvictedAnswer(id=body.id, ttl_ms=evicted.ttl_ms))
 
 
+@route(
+    "POST",
+    "/v1/sessions/keep-alive",
+    "write",
+    "Keep a session alive",
+    body=SessionRequest,
+    example={"session": SESSION_EXAMPLE},
+    answers={"session": SessionAnswer},
+)
 async def post_keep_alive(call: Call) -> web.Response:
     return success(call.request, "session", await keep_alive(call, await call.json(SessionRequest)))
 
@@ -83,6 +128,15 @@ async def keep_alive(call: Call, body: SessionRequest) -> SessionAnswer:
     return _answer(call, body.session, kept.ttl_ms)
 
 
+@route(
+    "POST",
+    "/v1/sessions/close",
+    "write",
+    "Close a session",
+    body=SessionRequest,
+    example={"session": SESSION_EXAMPLE},
+    answers={"session-closed": SessionClosedAnswer},
+)
 async def post_close(call: Call) -> web.Response:
     body = await call.json(SessionRequest)
     operation = CloseSession(session_ref(body.session))

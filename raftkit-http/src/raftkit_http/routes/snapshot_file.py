@@ -10,11 +10,23 @@ from aiohttp import web
 
 from raftkit_core.errors import NotFound, Stopped
 from raftkit_http.api.middleware import Call
+from raftkit_http.routes.declare import Routes
 
 CHUNK_TIMEOUT = 60.0
 """Seconds in which a client must read a chunk."""
 
+route = Routes()
 
+
+@route(
+    "GET",
+    "/v1/snapshot",
+    "admin",
+    "The bytes of this node's snapshot",
+    long_lived=True,
+    media="application/octet-stream",
+    about="The container raftkit-snapshot/1, with its sha256 in Raftkit-Snapshot-Sha256. 404 before there is one.",
+)
 async def get_snapshot(call: Call) -> web.StreamResponse:
     """Stream the snapshot. Its digest is sent in a header, so that the client can check that the stream is complete."""
     call.require_slot()

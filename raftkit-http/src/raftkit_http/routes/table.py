@@ -15,12 +15,25 @@ from raftkit_http.api.envelope import failure, success
 from raftkit_http.api.groups import GroupApis
 from raftkit_http.api.middleware import ApiLimits, Call, ClientApi, Route
 from raftkit_http.api.openapi import document, path_of, with_methods
-from raftkit_http.protocol import schema
 from raftkit_http.protocol.printable import quoted
 from raftkit_http.protocol.schema import JSON_TYPE, IndexAnswer, RouteAnswer
-from raftkit_http.routes import health, methods, ui
-from raftkit_http.routes.cluster_routes import cluster_routes
-from raftkit_http.routes.data_routes import data_routes
+from raftkit_http.routes import (
+    autopilot,
+    cluster,
+    health,
+    kv,
+    locks,
+    methods,
+    overview,
+    records,
+    sessions,
+    snapshot_file,
+    ui,
+    watch,
+    websocket,
+    write,
+)
+from raftkit_http.routes.declare import Routes
 from raftkit_http.server.access import Access
 
 if TYPE_CHECKING:
@@ -30,58 +43,27 @@ if TYPE_CHECKING:
 
 EVERYTHING_ELSE = "/{tail:.*}"
 
+route = Routes()
+
 
 def routes() -> list[Route]:
     """Return every route, in the order in which requests are matched against them."""
+    return [*route, *data_routes(), *cluster_routes(), *ui.route, *health.route]
+
+
+def data_routes() -> list[Route]:
+    """The routes for applications."""
     return [
-        Route("GET", "/v1", "open", "This list", get_index, answers={"index": schema.IndexAnswer}),
-        *data_routes(),
-        *cluster_routes(),
-        Route("GET", "/ui", "open", "The cluster as a page", ui.get_ui, light=True, media="text/html"),
-        Route(
-            "GET",
-            "/livez",
-            "open",
-            "Is the node alive",
-            health.get_livez,
-            any_host=True,
-            answers={"health": schema.HealthAnswer},
-            about="200 while the node runs; 500 when it has stopped for good, and restarting it may help.",
-        ),
-        Route(
-            "GET",
-            "/readyz",
-            "open",
-            "Can it serve now",
-            health.get_readyz,
-            any_host=True,
-            answers={"health": schema.HealthAnswer},
-            about="200 if a request sent here now can be served: a leader is known and was heard lately. Else 503.",
-        ),
-        Route(
-            "GET",
-            "/metrics",
-            "read",
-            "Prometheus metrics",
-            health.get_metrics,
-            light=True,
-            any_host=True,
-            media="text/plain",
-            about="Each comes with its meaning.",
-        ),
-        Route(
-            "GET",
-            "/openapi.json",
-            "open",
-            "This API as OpenAPI 3.1",
-            get_openapi,
-            light=True,
-            media=JSON_TYPE,
-            about="This document. It has the methods of a replicated class only for callers with the role read.",
-        ),
+        each for module in (write, kv, records, methods, sessions, locks, watch, websocket) for each in module.route
     ]
 
 
+def cluster_routes() -> list[Route]:
+    """The routes for operators."""
+    return [*cluster.route, *overview.route, *autopilot.route, *snapshot_file.route]
+
+
+@route("GET", "/v1", "open", "This list", answers={"index": IndexAnswer})
 async def get_index(call: Call) -> web.Response:
     listed = [
         RouteAnswer(method=route.method, path=path_of(route), summary=route.summary, role=route.role)
@@ -90,6 +72,15 @@ async def get_index(call: Call) -> web.Response:
     return success(call.request, "index", IndexAnswer(node=call.raft.id, routes=listed))
 
 
+@route(
+    "GET",
+    "/openapi.json",
+    "open",
+    "This API as OpenAPI 3.1",
+    light=True,
+    media=JSON_TYPE,
+    about="This document. It has the methods of a replicated class only for callers with the role read.",
+)
 async def get_openapi(call: Call) -> web.Response:
     described = with_methods(_openapi(), methods.visible_methods(call))
     return web.Response(

@@ -14,9 +14,12 @@ from importlib.resources import files
 from aiohttp import web
 
 from raftkit_http.api.middleware import Call
+from raftkit_http.routes.declare import Routes
 
 STYLE_MARK = "/*STYLE*/"
 SCRIPT_MARK = "/*SCRIPT*/"
+
+route = Routes()
 
 
 @cache
@@ -36,6 +39,7 @@ def _hash(text: str) -> str:
     return f"sha256-{base64.b64encode(hashlib.sha256(text.encode()).digest()).decode()}"
 
 
+@route("GET", "/ui", "open", "The cluster as a page", light=True, media="text/html")
 async def get_ui(call: Call) -> web.Response:
     body, policy = page()
     return web.Response(
