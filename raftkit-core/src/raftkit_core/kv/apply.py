@@ -10,6 +10,8 @@ import operator
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple
 
+from msgspec import UNSET, UnsetType
+
 from raftkit_core.errors import CommandRejected, LeaseNotFound, PreconditionFailed, TooManyKeys
 from raftkit_core.kv.changes import Effects, KvResults, record_after
 from raftkit_core.kv.draft import BOUNDS, Budget, Draft
@@ -34,6 +36,7 @@ from raftkit_core.types.keys import (
     Keys,
     Lease,
     OperationResult,
+    Owned,
     PutRecord,
     PutResult,
     Range,
@@ -195,11 +198,17 @@ class _Entry:
         self._level = level
         self._lease_id = id_base + index if level >= LEASE_IDS_LEVEL else index
         self._budget = Budget()
+        self._owner: str | UnsetType = UNSET
 
     async def run(self, command: RecordCommand) -> OperationResult | Lease:
         if self._level < RECORDS_LEVEL:
             raise CommandRejected(f"{type(command).__name__} needs level {RECORDS_LEVEL} of kv/1")
         match command:
+            case Owned():
+                if self._level < LEASE_IDS_LEVEL:
+                    raise CommandRejected(f"Owned needs level {LEASE_IDS_LEVEL} of kv/1")
+                self._owner = command.owner
+                return await self.run(command.command)
             case Grant():
                 return self._grant(command.ttl_ms, is_implicit=False)
             case Revoke():
@@ -306,7 +315,7 @@ class _Entry:
         return lease
 
     def _grant(self, ttl_ms: int, *, is_implicit: bool) -> Lease:
-        lease = Lease(self._lease_id, ttl_ms, is_implicit=is_implicit)
+        lease = Lease(self._lease_id, ttl_ms, is_implicit=is_implicit, owner=self._owner)
         self._draft.set_lease(lease.id, lease)
         return lease
 

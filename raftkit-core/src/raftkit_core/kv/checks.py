@@ -21,6 +21,7 @@ from raftkit_core.types.keys import (
     Grant,
     If,
     IfOperation,
+    Owned,
     PutRecord,
     RecordCommand,
 )
@@ -44,6 +45,8 @@ def check_key(key: str) -> None:
 
 def check_record_command(command: RecordCommand) -> None:
     """Check a command whose fields have the declared types. Raises: BadCommand."""
+    if isinstance(command, Owned):
+        command = command.command
     if isinstance(command, If):
         if (total := _count(command, 1)) > MAX_IF_TOTAL:
             raise BadCommand(f"the If has {total} comparisons and operations, at most {MAX_IF_TOTAL} are allowed")

@@ -23,6 +23,7 @@ from raftkit_core.types.keys import (
     IfResult,
     KeyRange,
     Lease,
+    Owned,
     PutRecord,
     PutResult,
     RecordCommand,
@@ -61,7 +62,7 @@ class KvCodec(MsgspecCodec):
     Decoding checks the field types, and then :func:`check_command` checks what the types cannot express.
     """
 
-    optional_types = (Transaction, *KV_LEVELS[RECORDS_LEVEL])
+    optional_types = (Transaction, *KV_LEVELS[RECORDS_LEVEL], Owned)
 
     def __init__(self) -> None:
         super().__init__(KvCommand | Transaction | RecordCommand, WriteResult)

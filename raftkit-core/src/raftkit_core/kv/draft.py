@@ -152,7 +152,7 @@ class Draft:
             what = f"damaged kv/1 state: the lease {record.lease} of a key is missing"
             raise StorageCorrupt(what, subject="state machine", verb="read")
         size_bytes = lease.size_bytes + sign * size_of(record)
-        self.set_lease(lease.id, Lease(lease.id, lease.ttl_ms, lease.key_count + sign, size_bytes, lease.is_implicit))
+        self.set_lease(lease.id, replace(lease, key_count=lease.key_count + sign, size_bytes=size_bytes))
 
     def set_lease(self, lease_id: int, lease: Lease | None) -> None:
         self._leases_before.setdefault(lease_id, self.leases.get(lease_id))

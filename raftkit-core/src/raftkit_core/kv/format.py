@@ -8,6 +8,8 @@ order of keys. Level 3 adds two kinds of rows with the key length 0, which older
 - ``0 (4), 2 (4), create revision (8), version (8), lease (8)`` precedes the row of a key that is not at version 1 or
   has a lease.
 
+From level 4, ``0 (4), 3 (4), owner length (8), owner (UTF-8)`` precedes the row of a lease that has an owner.
+
 So the stream depends only on the state, and a state below level 3 has the bytes that older releases give it. The stream
 may be split anywhere. Memory, SQLite and Redis machines produce the same bytes for the same state, so each can restore
 the others' snapshots. The digest is the sha256 over the stream.
@@ -18,11 +20,20 @@ from __future__ import annotations
 import struct
 from collections.abc import Iterable, Iterator
 
+from msgspec.structs import replace
+
 from raftkit_core.errors import StorageCorrupt
 from raftkit_core.kv.rules import check_revision
 from raftkit_core.kv.store import size_of
 from raftkit_core.types.ids import MAX_ENTRY_BYTES
-from raftkit_core.types.keys import MAX_BYTES_AT_ONCE, MAX_KEYS_AT_ONCE, MAX_LEASE_TTL_MS, KeyRecord, Lease
+from raftkit_core.types.keys import (
+    MAX_BYTES_AT_ONCE,
+    MAX_KEYS_AT_ONCE,
+    MAX_LEASE_TTL_MS,
+    MAX_OWNER_CHARS,
+    KeyRecord,
+    Lease,
+)
 from raftkit_core.types.kv import MAX_KEY_BYTES
 
 STREAM_CHUNK_BYTES = 256 * 1024
@@ -35,7 +46,7 @@ Row = tuple[str, bytes, int]
 _HEAD = struct.Struct(">IIQ")
 ROW_BYTES = _HEAD.size
 """Size of a row's header in bytes."""
-_LEASE_KIND, _DETAILS_KIND = 1, 2
+_LEASE_KIND, _DETAILS_KIND, _OWNER_KIND = 1, 2, 3
 _LEASE = struct.Struct(">IIQQII?")
 _DETAILS = struct.Struct(">IIQQQ")
 LEASE_BYTES = _LEASE.size
@@ -52,6 +63,26 @@ def encoded_size(record: KeyRecord) -> int:
     return ROW_BYTES + size_of(record) + (0 if is_plain(record) else DETAILS_BYTES)
 
 
+def encode_lease(lease: Lease) -> bytes:
+    """Return the bytes of ``lease`` in the stream."""
+    row = _LEASE.pack(0, _LEASE_KIND, lease.id, lease.ttl_ms, lease.key_count, lease.size_bytes, lease.is_implicit)
+    if not lease.owner:
+        return row
+    owner = lease.owner.encode()
+    return _HEAD.pack(0, _OWNER_KIND, len(owner)) + owner + row
+
+
+def _decode_lease(row: bytes) -> Lease:
+    fields = _LEASE.unpack(row[-LEASE_BYTES:])
+    if fields[:2] != (0, _LEASE_KIND):
+        raise _corrupt("an owner is not followed by its lease")
+    try:
+        owner = row[ROW_BYTES:-LEASE_BYTES].decode()
+    except UnicodeDecodeError as error:
+        raise _corrupt("the owner of a lease is not UTF-8") from error
+    return replace(Lease(*fields[2:]), owner=owner) if owner else Lease(*fields[2:])
+
+
 def encode_state(items: Iterable[Lease | KeyRecord]) -> Iterator[bytes]:
     """``items`` as chunks of at most 256 KiB. They must be leases in ascending order of ids, and then records in
     ascending order of keys. A state may be encoded in several calls."""
@@ -66,9 +97,8 @@ def encode_state(items: Iterable[Lease | KeyRecord]) -> Iterator[bytes]:
             pending += (_HEAD.pack(len(encoded), len(value), item.revision), encoded, value)
             size += ROW_BYTES + len(encoded) + len(value)
         elif isinstance(item, Lease):
-            totals = item.key_count, item.size_bytes
-            pending.append(_LEASE.pack(0, _LEASE_KIND, item.id, item.ttl_ms, *totals, item.is_implicit))
-            size += LEASE_BYTES
+            pending.append(encode_lease(item))
+            size += len(pending[-1])
         if size >= STREAM_CHUNK_BYTES:
             joined = b"".join(pending)
             whole = size - size % STREAM_CHUNK_BYTES
@@ -100,6 +130,8 @@ class _Decoder:
             start = position + ROW_BYTES
             if not key_size and value_size in (_LEASE_KIND, _DETAILS_KIND):
                 end = position + (LEASE_BYTES if value_size == _LEASE_KIND else DETAILS_BYTES)
+            elif not key_size and value_size == _OWNER_KIND and 0 < revision <= 4 * MAX_OWNER_CHARS:
+                end = start + revision + LEASE_BYTES
             elif 0 < key_size <= MAX_KEY_BYTES and value_size <= MAX_ENTRY_BYTES:
                 end = start + key_size + value_size
             else:
@@ -171,7 +203,7 @@ class StateDecoder(_Decoder):
             elif len(row) == DETAILS_BYTES:
                 self._details = _DETAILS.unpack(row)[2:]
             else:
-                yield self._checked_lease(Lease(*_LEASE.unpack(row)[2:]))
+                yield self._checked_lease(_decode_lease(row))
 
     def _checked(self, record: KeyRecord) -> KeyRecord:
         changes_since = record.revision - record.create_revision

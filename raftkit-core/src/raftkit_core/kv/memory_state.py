@@ -9,7 +9,7 @@ from weakref import WeakSet
 
 from raftkit_core.kv.apply import Update
 from raftkit_core.kv.changes import Effects
-from raftkit_core.kv.format import DETAILS_BYTES, LEASE_BYTES, ROW_BYTES, encoded_size
+from raftkit_core.kv.format import DETAILS_BYTES, ROW_BYTES, encode_lease, encoded_size
 from raftkit_core.kv.ordered_keys import OrderedKeys, count_between, keys_from
 from raftkit_core.kv.ranges import text_bounds
 from raftkit_core.kv.view import KvView
@@ -120,11 +120,11 @@ class MemoryState:
         if lease is not None:
             if lease_id not in self.by_id:
                 self.ids.add(lease_id)
-                self.size_bytes += LEASE_BYTES
+                self.size_bytes += len(encode_lease(lease))
             self.by_id[lease_id] = lease
-        elif self.by_id.pop(lease_id, None) is not None:
+        elif (ended := self.by_id.pop(lease_id, None)) is not None:
             self.ids.remove(lease_id)
-            self.size_bytes -= LEASE_BYTES
+            self.size_bytes -= len(encode_lease(ended))
 
     # --- views --------------------------------------------------------------------------------------------------------
 

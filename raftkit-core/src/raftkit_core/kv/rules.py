@@ -12,7 +12,7 @@ from typing import Any, TypeAlias
 
 from raftkit_core.errors import CommandRejected, PreconditionFailed, StorageCorrupt
 from raftkit_core.state_machine.interface import AppliedEntry
-from raftkit_core.types.keys import Compare, DeleteRange, If, Keys, PutRecord, Range
+from raftkit_core.types.keys import Compare, DeleteRange, If, Keys, Owned, PutRecord, Range
 from raftkit_core.types.kv import (
     KV_MACHINE,
     CompareAndSet,
@@ -90,6 +90,8 @@ def parts_of(command: Any) -> Iterator[Any]:
     yield command
     if isinstance(command, Transaction):
         yield from command.commands
+    elif isinstance(command, Owned):
+        yield command.command
     elif isinstance(command, If):
         yield from command.compares
         for operation in (*command.then, *command.otherwise):

@@ -23,6 +23,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple, TypeAlias
 
 import msgspec
+from msgspec.structs import astuple
 
 from raftkit_core.errors import StorageCorrupt
 from raftkit_core.kv.apply import Update
@@ -49,9 +50,18 @@ _LEASES: Span = _LEASE, _LEASE + b"\xff" * (_ID_BYTES + 1)
 SNAPSHOT_SPANS: tuple[Span, ...] = _LEASES, (b"", _KEYS_END)
 """The rows that a snapshot contains, in its order."""
 
+
+class _StoredLease(msgspec.Struct, array_like=True):
+    ttl_ms: int
+    key_count: int
+    size_bytes: int
+    is_implicit: bool
+    owner: str | msgspec.UnsetType = msgspec.UNSET
+
+
 _pack = msgspec.msgpack.Encoder().encode
 _unpack_record = msgspec.msgpack.Decoder(tuple[bytes, int, int, int, int]).decode
-_unpack_lease = msgspec.msgpack.Decoder(tuple[int, int, int, bool]).decode
+_unpack_lease = msgspec.msgpack.Decoder(_StoredLease).decode
 
 
 class Page(NamedTuple):
@@ -109,7 +119,7 @@ class KvTable(ABC):
         cells: list[Cell | None] = []
         while rest := ids[len(cells) :]:
             cells += await self.cells([_LEASE + _id(each) for each in rest])
-        return [cell and Lease(each, *_unpack_lease(cell[0])) for each, cell in zip(ids, cells, strict=True)]
+        return [cell and Lease(each, *astuple(_unpack_lease(cell[0]))) for each, cell in zip(ids, cells, strict=True)]
 
     async def scan_leases(self, after: int, limit: int) -> Sequence[Lease]:
         start: bytes | None = _LEASE + _id(after) + b"\0"
@@ -216,11 +226,12 @@ def _record_row(record: KeyRecord) -> TableRow:
 
 
 def _lease_row(lease: Lease) -> TableRow:
-    return _LEASE + _id(lease.id), _pack((lease.ttl_ms, lease.key_count, lease.size_bytes, lease.is_implicit)), 0
+    fields = lease.ttl_ms, lease.key_count, lease.size_bytes, lease.is_implicit
+    return _LEASE + _id(lease.id), _pack((*fields, lease.owner) if lease.owner else fields), 0
 
 
 def _lease_of(key: bytes, value: bytes) -> Lease:
-    return Lease(int.from_bytes(key[len(_LEASE) :], "big"), *_unpack_lease(value))
+    return Lease(int.from_bytes(key[len(_LEASE) :], "big"), *astuple(_unpack_lease(value)))
 
 
 def _leased_key(record: KeyRecord) -> bytes:

@@ -12,7 +12,8 @@ from raftkit_core.types.kv import KV_NEW_IN, Delete, Key, Put, Revision
 RECORDS_LEVEL = 3
 """The level of ``kv/1`` from which versions are counted and the commands of this module are accepted."""
 LEASE_IDS_LEVEL = 4
-"""The level of ``kv/1`` from which the id of a new lease includes the cluster's base of ids."""
+"""The level of ``kv/1`` from which the id of a new lease includes the cluster's base of ids, and a lease may have an
+owner."""
 
 MAX_KEYS_AT_ONCE = 10_000
 """Maximum number of keys that one command may delete, compare or read through ranges, and that one lease may hold."""
@@ -27,6 +28,7 @@ MAX_CHANGES_AT_ONCE = MAX_KEYS_AT_ONCE + MAX_IF_TOTAL
 """Maximum number of changes with one revision. Single keys in an :class:`If` do not count as keys of ranges."""
 MIN_LEASE_TTL_MS = 100
 MAX_LEASE_TTL_MS = 9_000_000_000_000
+MAX_OWNER_CHARS = 63
 MAX_EXPIRED_LEASES = 1000
 """Maximum number of leases in one :class:`ExpireLeases`."""
 
@@ -111,7 +113,7 @@ class Lease(msgspec.Struct, frozen=True, tag="lease", gc=False):
     """A time to live that keys can be attached to. When the lease ends, its keys are deleted.
 
     ``key_count`` and ``size_bytes`` measure its keys and their values. An implicit lease was made by a put with a time
-    to live, and also ends when it loses its last key.
+    to live, and also ends when it loses its last key. ``owner`` is set only for a lease that :class:`Owned` made.
     """
 
     id: int
@@ -119,6 +121,7 @@ class Lease(msgspec.Struct, frozen=True, tag="lease", gc=False):
     key_count: int = 0
     size_bytes: int = 0
     is_implicit: bool = False
+    owner: str | msgspec.UnsetType = msgspec.UNSET
 
 
 # --- commands ---------------------------------------------------------------------------------------------------------
@@ -220,15 +223,23 @@ class ExpireLeases(msgspec.Struct, frozen=True, tag="transaction/expire", array_
     leases: Annotated[Sequence[LeaseId], msgspec.Meta(max_length=MAX_EXPIRED_LEASES)]
 
 
-RecordCommand: TypeAlias = PutRecord | DeleteRange | If | Grant | Revoke | ExpireLeases
-"""A command that needs level 3."""
+class Owned(msgspec.Struct, frozen=True, tag="owned", array_like=True):
+    """Run ``command``, and record ``owner`` in the lease that it creates. Nodes send this for restricted access tokens;
+    the machine itself checks no rights. It needs level 4. Result: that of ``command``."""
+
+    owner: Annotated[str, msgspec.Meta(min_length=1, max_length=MAX_OWNER_CHARS)]
+    command: Grant | PutRecord
+
+
+RecordCommand: TypeAlias = PutRecord | DeleteRange | If | Grant | Revoke | ExpireLeases | Owned
+"""A command that needs at least level 3."""
 
 KV_LEVELS: dict[int, list[Any]] = {
     **KV_NEW_IN,
     RECORDS_LEVEL: [PutRecord, DeleteRange, If, Grant, Revoke, ExpireLeases],
 }
 """The ``new_in`` of a ``kv/1`` machine that supports level 3, which includes the queries of this module."""
-KV_LEVELS_4: dict[int, list[Any]] = {**KV_LEVELS, LEASE_IDS_LEVEL: []}
+KV_LEVELS_4: dict[int, list[Any]] = {**KV_LEVELS, LEASE_IDS_LEVEL: [Owned]}
 """The ``new_in`` of a ``kv/1`` machine that also passes its ``cluster_id_base`` to ``apply_entries``."""
 
 # --- results ----------------------------------------------------------------------------------------------------------
@@ -356,6 +367,7 @@ __all__ = [
     "LeaseStatus",
     "ListLeases",
     "OperationResult",
+    "Owned",
     "PutRecord",
     "PutResult",
     "Range",
