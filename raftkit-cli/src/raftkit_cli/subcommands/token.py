@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +21,28 @@ _tokens_option = click.option(
 )
 
 
+def _expiry(context: click.Context, parameter: click.Parameter, text: str | None) -> datetime | None:
+    from raftkit_core.admin.tokens import parse_expiry
+
+    try:
+        expires = None if text is None else parse_expiry(text)
+    except ValueError as error:
+        raise click.BadParameter(str(error)) from None
+    if expires is not None and expires <= datetime.now(UTC):
+        raise click.BadParameter(f"{_shown(expires)} is not in the future")
+    return expires
+
+
+def _shown(expires: datetime) -> str:
+    return f"{expires:%Y-%m-%dT%H:%M:%SZ}"
+
+
+def _rights(role: str, prefixes: Sequence[str], expires: datetime | None) -> dict[str, Any]:
+    """The rights of a token as JSON, without the restrictions that it does not have."""
+    rights = {"role": role, "prefixes": list(prefixes), "expires": expires and _shown(expires)}
+    return {name: value for name, value in rights.items() if value}
+
+
 @click.group(cls=SubcommandGroup, name="token", no_args_is_help=True)
 def token() -> None:
     """Make, list and revoke access tokens."""
@@ -26,7 +50,19 @@ def token() -> None:
 
 @token.command("new")
 @click.argument("name")
-@click.option("--role", type=click.Choice(["read", "write", "admin"]), required=True, help="What it allows.")
+@click.option(
+    "--role", type=click.Choice(["read", "write", "admin", "monitor", "backup"]), required=True, help="What it allows."
+)
+@click.option(
+    "--prefix",
+    "prefixes",
+    multiple=True,
+    help="Allow only keys, locks and methods whose names begin with this, and only its own leases and sessions."
+    " Repeatable.",
+)
+@click.option(
+    "--expires", metavar="DATE", callback=_expiry, help="Refuse it from this date or time on; UTC unless it has a zone."
+)
 @_tokens_option
 @click.option(
     "--out",
@@ -35,12 +71,23 @@ def token() -> None:
 )
 @click.option("--show", is_flag=True, help="Print the token instead of writing it to a file.")
 @pass_invocation
-def new(invocation: Invocation, /, name: str, role: Any, tokens: Path | None, out: Path | None, show: bool) -> None:
+def new(
+    invocation: Invocation,
+    /,
+    name: str,
+    role: Any,
+    prefixes: tuple[str, ...],
+    expires: datetime | None,
+    tokens: Path | None,
+    out: Path | None,
+    show: bool,
+) -> None:
     """Make a token. Nodes get its hash only; the token itself is written once and cannot be shown again.
 
     \b
     raftkit token new ops --role admin
     raftkit --token-file ops.token status
+    raftkit token new patroni --role write --prefix /service/ --expires 2031-01-31
     """
     from raftkit_core.admin.tokens import new_token, write_private
     from raftkit_core.errors import ConfigError
@@ -51,8 +98,8 @@ def new(invocation: Invocation, /, name: str, role: Any, tokens: Path | None, ou
     out = out or Path(f"{name}.token")
     if not show and out.exists():
         raise ConfigError(f"{out} is there already", hint="remove it, or name another file: --out FILE")
-    secret = new_token(path, name, role)
-    data: dict[str, Any] = {"name": name, "role": role, "tokens": str(path)}
+    secret = new_token(path, name, role, prefixes=prefixes, expires=expires)
+    data: dict[str, Any] = {"name": name, **_rights(role, prefixes, expires), "tokens": str(path)}
     if show:
         data["token"] = secret
     else:
@@ -68,7 +115,9 @@ def new(invocation: Invocation, /, name: str, role: Any, tokens: Path | None, ou
         if show:
             invocation.out.line(secret)
         else:
-            invocation.out.line(f"{out}  the token {name}, role {role}")
+            only = f", only for {' and '.join(prefixes)}" if prefixes else ""
+            until = f", until {_shown(expires)}" if expires else ""
+            invocation.out.line(f"{out}  the token {name}, role {role}{only}{until}")
         invocation.out.note(f"{path} holds its hash: name it on every node as [security] tokens, or as --tokens")
 
     invocation.out.result("token.new", data, human)
@@ -78,15 +127,22 @@ def new(invocation: Invocation, /, name: str, role: Any, tokens: Path | None, ou
 @_tokens_option
 @pass_invocation
 def list_tokens(invocation: Invocation, /, tokens: Path | None) -> None:
-    """List the name and role of each access token, but never the token itself."""
+    """List the name and rights of each access token, but never the token itself."""
     from raftkit_core.admin.tokens import read_tokens
 
     path = _tokens_file(invocation, tokens)
     known = read_tokens(path).tokens
-    data = {"tokens": str(path), "entries": [{"name": one.name, "role": one.role} for one in known]}
-    invocation.out.result(
-        "token.list", data, lambda: invocation.out.table(["NAME", "ROLE"], [[one.name, one.role] for one in known])
-    )
+    entries = [{"name": one.name, **_rights(one.role, one.prefixes, one.expires)} for one in known]
+
+    def human() -> None:
+        rows = [["NAME", "ROLE", "PREFIXES", "EXPIRES"]]
+        for one in known:
+            expires = _shown(one.expires) + (" (expired)" if one.has_expired else "") if one.expires else "-"
+            rows.append([one.name, one.role, " ".join(one.prefixes) or "-", expires])
+        width = 4 if any(one.prefixes or one.expires for one in known) else 2
+        invocation.out.table(rows[0][:width], [row[:width] for row in rows[1:]])
+
+    invocation.out.result("token.list", {"tokens": str(path), "entries": entries}, human)
 
 
 @token.command("revoke")

@@ -194,6 +194,15 @@ class ClusterStatus:
         return node is not None and node is not reporter and node.uptime_ms < OTHER_CLUSTER_MS
 
     @property
+    def token_groups(self) -> list[list[str]]:
+        """The nodes that answered, grouped by the access tokens that they accept. Older releases do not say."""
+        groups: dict[str, list[str]] = {}
+        for node in self.reachable:
+            if node.tokens_fingerprint is not None:
+                groups.setdefault(node.tokens_fingerprint, []).append(node.id)
+        return sorted(map(sorted, groups.values()))
+
+    @property
     def cut_off(self) -> list[str]:
         """Working members that answered the caller, but that the leader cannot reach."""
         leader = self.leader_status
@@ -269,6 +278,8 @@ def verdict(cluster: ClusterStatus) -> tuple[str, str]:
     """Return the state of the cluster (``healthy``, ``degraded``, ``diverged``, ``split``, ``no leader``, ``no quorum``
     or ``not initialized``) and a sentence that explains it."""
     state, sentence = _availability(cluster)
+    if len(groups := cluster.token_groups) > 1:
+        sentence += f"; the access tokens differ between {' and '.join('+'.join(group) for group in groups)}"
     if alarms := cluster.diverged:
         state = "diverged" if state in ("healthy", "degraded") else state
         sentence = "; ".join([*map(str, alarms), sentence])
@@ -437,6 +448,8 @@ def next_step(cluster: ClusterStatus) -> str | None:
         return f"check the disk and the state machine of {_listed(hanging, 'and')}"
     if any(status.space.is_quota_low for status in cluster.reachable):
         return "delete data or raise max_state_bytes"
+    if len(cluster.token_groups) > 1:
+        return "copy the same tokens file to every node; a revoked token is valid wherever the old file remains"
     return None
 
 

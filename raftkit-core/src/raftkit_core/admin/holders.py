@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from bisect import bisect_right
+from collections.abc import Callable, Iterable
 from itertools import islice
 
 from raftkit_core.admin.status import LineStatus, PlacesStatus, PlaceStatus, SessionsStatus, SessionStatus
@@ -17,9 +18,11 @@ STEP_NAMES = 2000
 STEP_LINES = 100
 
 
-async def locks_status(node_id: str, system: SystemMachine, prefix: str, limit: int, wall: float) -> PlacesStatus:
-    """Summarise the locks whose names start with ``prefix``. Other tasks run in between, so the locks may change while
-    the summary is built."""
+async def locks_status(
+    node_id: str, system: SystemMachine, prefix: str, limit: int, wall: float, only: Callable[[str], bool] | None = None
+) -> PlacesStatus:
+    """Summarise the locks whose names start with ``prefix`` and satisfy ``only``. Other tasks run in between, so the
+    locks may change while the summary is built."""
     places, sessions = system.places, system.sessions
     await checkpoint(len(places) / STEP_NAMES)
     names = places.names(prefix)
@@ -27,7 +30,7 @@ async def locks_status(node_id: str, system: SystemMachine, prefix: str, limit: 
     held = 0
     waiting: dict[str, int] = {}
     for number, name in enumerate(names, start=1):
-        if (queue := places.line(name)) is not None:
+        if (queue := places.line(name)) is not None and (only is None or only(name)):
             held += len(queue.held)
             waiting[name] = len(queue.waiting)
         if number % STEP_NAMES == 0:
@@ -46,10 +49,18 @@ async def locks_status(node_id: str, system: SystemMachine, prefix: str, limit: 
     return PlacesStatus(node=node_id, names=len(waiting), held=held, waiting=sum(waiting.values()), lines=lines)
 
 
-async def sessions_status(node_id: str, system: SystemMachine, after: int, limit: int, wall: float) -> SessionsStatus:
-    """Summarise the sessions with an id above ``after``. Other tasks may run between two sessions."""
+async def sessions_status(
+    node_id: str, system: SystemMachine, after: int, limit: int, wall: float, token: str | None = None
+) -> SessionsStatus:
+    """Summarise the sessions with an id above ``after``; with ``token``, only those of that access token. Other
+    tasks may run between two sessions."""
     found: list[SessionStatus] = []
-    for session in system.sessions.newer_than(after):
+    own = [
+        each
+        for each in system.sessions.newer_than(0)
+        if token is None or system.sessions.details(each).owner.token == token
+    ]
+    for session in own[bisect_right(own, after) :]:
         await checkpoint(1 / STEP_LINES)
         if session not in system.sessions:
             continue
@@ -72,7 +83,7 @@ async def sessions_status(node_id: str, system: SystemMachine, after: int, limit
         )
         if len(found) == limit:
             break
-    return SessionsStatus(node=node_id, total=len(system.sessions), sessions=found)
+    return SessionsStatus(node=node_id, total=len(own), sessions=found)
 
 
 def _first(places: Iterable[tuple[LockRequestId, LockRecord]], sessions: Sessions, wall: float) -> list[PlaceStatus]:

@@ -119,6 +119,8 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     autopilot: AutopilotStatus | None = None
     commands_paused: bool = False
     vitals: Vitals = Vitals()
+    tokens_fingerprint: str | None = None
+    """Equal on nodes that accept the same access tokens. None before 0.1.15, and if the node serves no clients."""
 
 
 class NodeReport(msgspec.Struct, frozen=True, kw_only=True):

@@ -3,7 +3,9 @@
 One line per token: ``NAME ROLE sha256:HEX``; ``#`` begins a comment. Deleting a line revokes its token. A token has 256
 random bits, so a single SHA-256 is safe: it cannot be guessed, and a slower hash would not help.
 
-Roles: ``read`` reads data and status, ``write`` also writes, ``admin`` also changes the cluster.
+A line may go on with ``prefix=TEXT`` (percent-encoded; several times) and ``expires=TIME``. Such a line, and one with
+the role ``monitor`` or ``backup``, begins with :data:`SINCE`. Older releases take it for a comment: they refuse that
+token, and still follow every other change of the file.
 """
 
 from __future__ import annotations
@@ -13,11 +15,13 @@ import os
 import re
 import secrets
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
+from datetime import UTC, datetime
 from hashlib import sha256
 from pathlib import Path
 from typing import Literal
+from urllib.parse import quote, unquote
 
 import msgspec
 
@@ -30,8 +34,14 @@ try:
 except ImportError:  # not a POSIX system
     fcntl = None  # type: ignore[assignment]
 
-Role = Literal["read", "write", "admin"]
+Role = Literal["read", "write", "admin", "monitor", "backup"]
+"""``monitor`` sees status and metrics, ``backup`` also saves snapshots. ``read`` sees status, metrics and data, and
+``write`` also changes data. ``admin`` may do everything."""
 
+SINCE = "#since-0.1.15"
+"""The first word of a line that older releases must ignore."""
+PREFIXES_MAX = 32
+PREFIX_BYTES_MAX = 512
 PREFIX = "raftkit_"
 """Start of every token, so that scanners for leaked secrets find them."""
 TOKENS_MAX = 1000
@@ -47,17 +57,29 @@ LOCK_POLL_SECONDS = 0.02
 """Interval between attempts to lock the file, since flock has no timeout. Only CLI commands wait here, never a node's
 event loop."""
 
+_NAME = r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}"
 _LINE = re.compile(
-    r"(?P<name>[A-Za-z0-9][A-Za-z0-9._-]{0,62})\s+(?P<role>read|write|admin)\s+sha256:(?P<hash>[0-9a-f]{64})"
+    rf"(?P<name>{_NAME})\s+(?P<role>read|write|admin|monitor|backup)"
+    r"\s+sha256:(?P<hash>[0-9a-f]{64})(?P<options>\s+(?:prefix|expires)=.*)?"
 )
 
 
 class Token(msgspec.Struct, frozen=True):
-    """One line of the file: name, role, and SHA-256 of the token."""
+    """One line of the file: name, role, and SHA-256 of the token.
+
+    A token with ``prefixes`` is restricted to the keys, locks and methods whose names begin with one of them. They are
+    sorted, and none begins with another. The token is refused from the time ``expires`` on.
+    """
 
     name: str
     role: Role
     digest: bytes
+    prefixes: tuple[str, ...] = ()
+    expires: datetime | None = None
+
+    @property
+    def has_expired(self) -> bool:
+        return self.expires is not None and time.time() >= self.expires.timestamp()
 
     def __repr__(self) -> str:
         return f"Token({self.name!r}, {self.role!r})"
@@ -69,9 +91,11 @@ class TokenTable:
     def __init__(self, tokens: tuple[Token, ...]) -> None:
         self.tokens = tokens
         self._known = frozenset(tokens)
+        self.fingerprint = sha256("\n".join(sorted(map(_line_of, tokens))).encode()).hexdigest()[:16]
+        """Equal for tables with the same tokens and rights, whatever the order of lines and the comments."""
 
     def holds(self, token: Token) -> bool:
-        """Whether exactly this token, with this role, is still valid."""
+        """Whether exactly this token, with these rights, is still valid."""
         return token in self._known
 
     def find(self, secret: str) -> Token | None:
@@ -89,24 +113,78 @@ class TokenTable:
 
 def parse_tokens(text: str, *, origin: str = "tokens") -> TokenTable:
     """Raises: ConfigError with the line number, but not its text, which may contain a secret."""
-    tokens: list[Token] = []
-    for number, line in enumerate(text.split("\n"), 1):
-        line = line.strip()
-        if not line or line.startswith("#"):
-            continue
+    lines = [(number, entry) for number, line in enumerate(text.split("\n"), 1) if line and (entry := _entry(line))]
+    if len(lines) > TOKENS_MAX:
+        raise ConfigError(f"{origin} holds {len(lines)} tokens, more than {TOKENS_MAX}")
+    tokens: dict[str, Token] = {}
+    for number, line in lines:
         match = _LINE.fullmatch(line)
         if match is None:
             raise ConfigError(
                 f"{origin} line {number} is not NAME ROLE sha256:HEX",
                 hint="raftkit token new writes such a line; the token itself does not belong into this file",
             )
-        role: Role = match["role"]  # type: ignore[assignment]  # the pattern allows no other
-        if any(token.name == match["name"] for token in tokens):
+        if match["name"] in tokens:
             raise ConfigError(f"{origin} line {number}: the token {match['name']!r} exists already")
-        tokens.append(Token(match["name"], role, bytes.fromhex(match["hash"])))
-    if len(tokens) > TOKENS_MAX:
-        raise ConfigError(f"{origin} holds {len(tokens)} tokens, more than {TOKENS_MAX}")
-    return TokenTable(tuple(tokens))
+        try:
+            tokens[match["name"]] = _token_of(match)
+        except ValueError as error:
+            raise ConfigError(f"{origin} line {number}: {error}", hint="raftkit token new writes such a line") from None
+    return TokenTable(tuple(tokens.values()))
+
+
+def _entry(line: str) -> str:
+    """Return the part of ``line`` that describes a token; "" for a comment."""
+    entry = line.strip().removeprefix(SINCE).lstrip()
+    return "" if entry.startswith("#") else entry
+
+
+def _token_of(match: re.Match[str]) -> Token:
+    """Raises: ValueError, which quotes nothing of the line."""
+    role: Role = match["role"]  # type: ignore[assignment]  # the pattern allows no other
+    prefixes, expires = [], None
+    for option in (match["options"] or "").split(maxsplit=PREFIXES_MAX + 1):
+        kind, _, value = option.partition("=")
+        if kind == "prefix":
+            prefixes.append(unquote(value, errors="surrogateescape"))
+        elif kind == "expires" and expires is None:
+            expires = parse_expiry(value)
+        else:
+            raise ValueError("only prefix=TEXT and one expires=TIME may follow the hash")
+    return Token(match["name"], role, bytes.fromhex(match["hash"]), _checked(prefixes, role), expires)
+
+
+def _line_of(token: Token) -> str:
+    options = [f"prefix={quote(prefix)}" for prefix in token.prefixes]
+    if token.expires is not None:
+        options.append(f"expires={token.expires.astimezone(UTC).isoformat()}")
+    line = " ".join([token.name, token.role, f"sha256:{token.digest.hex()}", *options])
+    return f"{SINCE} {line}" if options or token.role in ("monitor", "backup") else line
+
+
+def _checked(prefixes: Iterable[str], role: Role) -> tuple[str, ...]:
+    """Return ``prefixes`` sorted, without those that begin with another. Raises: ValueError."""
+    given = sorted(prefixes)
+    if given and role not in ("read", "write"):
+        raise ValueError(f"prefixes need the role read or write, because {role} concerns the whole cluster")
+    if len(given) > PREFIXES_MAX:
+        raise ValueError(f"a token has at most {PREFIXES_MAX} prefixes")
+    kept: list[str] = []
+    for prefix in given:
+        if not prefix.isprintable() or not 0 < len(prefix.encode()) <= PREFIX_BYTES_MAX:
+            raise ValueError(f"a prefix is 1 to {PREFIX_BYTES_MAX} bytes of printable text")
+        if not kept or not prefix.startswith(kept[-1]):
+            kept.append(prefix)
+    return tuple(kept)
+
+
+def parse_expiry(text: str) -> datetime:
+    """Parse a date or time of ISO 8601, which is in UTC unless it names a zone. Raises: ValueError."""
+    try:
+        found = datetime.fromisoformat(text)
+        return found.astimezone(UTC) if found.tzinfo else found.replace(tzinfo=UTC)
+    except (ValueError, OverflowError):
+        raise ValueError("an expiry is a date such as 2031-01-31, or a time such as 2031-01-31T18:00+01:00") from None
 
 
 def read_tokens(path: Path) -> TokenTable:
@@ -143,15 +221,20 @@ def _read(path: Path) -> str:
         raise ConfigError(f"the tokens file {path} cannot be read: {error}", hint="save it as UTF-8") from None
 
 
-def new_token(path: Path, name: str, role: Role) -> str:
+def new_token(
+    path: Path, name: str, role: Role, *, prefixes: Iterable[str] = (), expires: datetime | None = None
+) -> str:
     """Create a token, add its hash to the file at ``path`` (created with mode 0600 if missing), and return the secret.
 
-    Raises: ConfigError: the name is invalid or taken, or the file cannot be read or written.
+    Raises: ConfigError: the name is invalid or taken, the prefixes are invalid, or the file cannot be read or written.
     """
     secret = PREFIX + secrets.token_urlsafe(32)
-    line = f"{name} {role} sha256:{sha256(secret.encode()).hexdigest()}"
-    if not _LINE.fullmatch(line):
+    if not re.fullmatch(_NAME, name):
         raise ConfigError(f"{name[:80]!r} is no name for a token", hint="use 1 to 63 of A-Z a-z 0-9 . _ -")
+    try:
+        line = _line_of(Token(name, role, sha256(secret.encode()).digest(), _checked(prefixes, role), expires))
+    except ValueError as error:
+        raise ConfigError(f"the token {name} cannot be made: {error}") from None
     with changing(path):
         before = ""
         if path.exists():
@@ -169,7 +252,7 @@ def revoke_token(path: Path, name: str) -> None:
         text = _read(path)
         if not any(token.name == name for token in parse_tokens(text, origin=str(path)).tokens):
             raise ConfigError(f"{path} has no token {name[:80]!r}", hint="raftkit token list")
-        kept = "\n".join(line for line in text.split("\n") if line.split()[:1] != [name])
+        kept = "\n".join(line for line in text.split("\n") if _entry(line).split()[:1] != [name])
         _write(path, kept if kept.strip() else NO_TOKENS)
 
 

@@ -6,6 +6,8 @@ import asyncio
 from collections.abc import Callable
 from typing import TypeVar
 
+from msgspec.structs import replace
+
 from raftkit_core.admin.client import LINES_SHOWN, SESSIONS_SHOWN
 from raftkit_core.admin.holders import locks_status, sessions_status
 from raftkit_core.admin.status import NodeReport, NodeStatus, PlacesStatus, SessionsStatus
@@ -25,6 +27,7 @@ from raftkit_core.types.ids import NodeId
 from raftkit_core.types.log_id import LogId, index_of, log_id_le
 from raftkit_core.types.membership import Node
 from raftkit_core.types.metrics import NodeCounters, NodeEvent, RaftDataMetrics, RaftMetrics, RaftServerMetrics
+from raftkit_core.types.session import Owner
 from raftkit_core.types.soundness import Vitals
 
 T = TypeVar("T")
@@ -43,6 +46,8 @@ class RaftObserver:
         self._adapters = adapters
         self.machine = adapters.machine
         """The state machine; use :meth:`read` to query it."""
+        self.tokens_fingerprint: Callable[[], str | None] = lambda: None
+        """A transport that serves clients sets this to a function that returns ``NodeStatus.tokens_fingerprint``."""
         self._started_at = core.clock.monotonic()
         self._recovered_tail = core.engine.state.log.last
         self._view = NodeView(core, identity)
@@ -180,7 +185,7 @@ class RaftObserver:
         """Return the status of this node, without waiting for its queued work or its disk. With ``digest``, the status
         includes a hash of the state machine's state, for which the whole state is read."""
         self._core.check_loop()
-        return await node_status(
+        status = await node_status(
             view=self._view,
             core=self._core,
             levels=self._levels,
@@ -195,6 +200,7 @@ class RaftObserver:
             other_clusters=self._service.other_clusters.current(),
             vitals=self.vitals,
         )
+        return replace(status, tokens_fingerprint=self.tokens_fingerprint())
 
     def vitals(self) -> Vitals:
         """What this node measures of itself. It is sound if :func:`raftkit_core.types.soundness.flaws` finds none."""
@@ -228,23 +234,35 @@ class RaftObserver:
         """Number of open client sessions, as far as this node has applied the log."""
         return len(self._core.worker.system.sessions)
 
-    async def list_places(self, prefix: str = "", *, limit: int = LINES_SHOWN) -> PlacesStatus:
+    def session_owner(self, session_id: int) -> Owner | None:
+        """Who has opened a session; None unless it is open, as far as this node has applied the log."""
+        sessions = self._core.worker.system.sessions
+        return sessions.details(session_id).owner if session_id in sessions else None
+
+    async def list_places(
+        self, prefix: str = "", *, limit: int = LINES_SHOWN, only: Callable[[str], bool] | None = None
+    ) -> PlacesStatus:
         """List the holders and waiters of at most ``limit`` locks whose names start with ``prefix``, such as ``lock/``.
-        Use the result for display only, because this node may lag behind the leader. Raises: BadRequest."""
+        ``only`` further selects names. Use the result for display only, because this node may lag behind the leader.
+
+        Raises: BadRequest."""
         self._core.check_running()
         if limit < 1:
             raise BadRequest(f"limit is {limit}", hint="ask for at least 1 name")
-        return await locks_status(self.id, self._core.worker.system, prefix, limit, self._core.clock.wall())
+        return await locks_status(self.id, self._core.worker.system, prefix, limit, self._core.clock.wall(), only)
 
-    async def list_sessions(self, *, after: int = 0, limit: int = SESSIONS_SHOWN) -> SessionsStatus:
-        """At most ``limit`` open sessions with an id above ``after``. For display only: this node may lag.
+    async def list_sessions(
+        self, *, after: int = 0, limit: int = SESSIONS_SHOWN, token: str | None = None
+    ) -> SessionsStatus:
+        """At most ``limit`` open sessions with an id above ``after``; with ``token``, only those of the restricted
+        access token with that name. For display only: this node may lag.
 
         Raises: BadRequest.
         """
         self._core.check_running()
         if limit < 1:
             raise BadRequest(f"limit is {limit}", hint="ask for at least 1 session")
-        return await sessions_status(self.id, self._core.worker.system, after, limit, self._core.clock.wall())
+        return await sessions_status(self.id, self._core.worker.system, after, limit, self._core.clock.wall(), token)
 
     def check_contact(self) -> None:
         """Raise ``QuorumNotEnough`` if this node has not heard from a leader for too long. Transports call this to end

@@ -45,10 +45,25 @@ class SessionRef(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Owner(msgspec.Struct, frozen=True, array_like=True):
-    """The process that opened a session, as it reported itself. For display only; unknown fields are empty or 0."""
+    """The process that opened a session, as it reported itself. Unknown fields are empty or 0.
+
+    For a restricted access token, the node appends the token's name to ``host``, as in ``db1 (patroni)``. Only that
+    name decides anything; the rest is for display.
+    """
 
     host: Annotated[str, msgspec.Meta(max_length=MAX_HOST_CHARS)] = ""
     pid: Annotated[int, msgspec.Meta(ge=0, le=MAX_PID)] = 0
+
+    def with_token(self, name: str) -> Owner:
+        """Return this owner with the name of an access token, which has no spaces or parentheses."""
+        suffix = f" ({name})"
+        return Owner(self.host[: MAX_HOST_CHARS - len(suffix)] + suffix, self.pid)
+
+    @property
+    def token(self) -> str:
+        """The name that :meth:`with_token` has added last; "" if there is none."""
+        _, found, name = self.host.rpartition(" (")
+        return name[:-1] if found and name.endswith(")") else ""
 
 
 class SessionSerial(msgspec.Struct, frozen=True, array_like=True):

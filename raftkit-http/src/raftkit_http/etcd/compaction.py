@@ -17,6 +17,7 @@ from raftkit_http.api.middleware import Call
 from raftkit_http.etcd.failures import Code, EtcdError
 from raftkit_http.etcd.requests import CompactionRequest, read_request
 from raftkit_http.etcd.responses import applied_revision, header, json_response, message
+from raftkit_http.routes import rights
 from raftkit_http.routes.kv import confirm_position
 from raftkit_http.routes.write import require_kv
 
@@ -29,6 +30,7 @@ _compacted: WeakKeyDictionary[Raft, int] = WeakKeyDictionary()
 
 async def post_compaction(call: Call) -> web.Response:
     require_kv(call.raft)
+    rights.require_unrestricted(call, "compaction, which affects all programs")
     revision = (await read_request(call, CompactionRequest)).revision
     await confirm_position(call, ReadPolicy.READ_INDEX)
     require_uncompacted(call, revision - 1)

@@ -39,6 +39,7 @@ from raftkit_http.etcd.requests import (
 from raftkit_http.etcd.responses import Message, applied_revision, encoded, header, json_response, key_value, message
 from raftkit_http.etcd.writing import write
 from raftkit_http.protocol.schema import MAX_LIST_BYTES
+from raftkit_http.routes import rights
 from raftkit_http.routes.kv import confirm_position
 from raftkit_http.routes.write import require_kv
 
@@ -81,6 +82,7 @@ async def post_range(call: Call) -> web.Response:
     require_kv(call.raft)
     request = await read_request(call, RangeRequest)
     query = _range(request)
+    rights.require_query(call, query)
     if request.serializable:
         call.raft.check_has_state()
     else:
@@ -110,6 +112,7 @@ async def post_txn(call: Call) -> web.Response:
     if not is_read_only(command):
         call.caller.require("write")
         return await _change(call, command)
+    rights.require_query(call, command)
     await confirm_position(call, ReadPolicy.READ_INDEX)
     async with call.api.listing:
         call.require_response_budget()

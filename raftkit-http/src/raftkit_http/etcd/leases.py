@@ -14,11 +14,13 @@ from raftkit_http.etcd.requests import Empty, GrantRequest, LeaseRequest, read_r
 from raftkit_http.etcd.responses import HEADERS, encoded, header, json_response, message, stream_result
 from raftkit_http.etcd.writing import write
 from raftkit_http.protocol.schema import JSON_TYPE
+from raftkit_http.routes import rights
 from raftkit_http.routes.kv import confirm_position
 from raftkit_http.routes.write import require_kv
 
 MIN_TTL_SECONDS = 2
 """A shorter time to live is raised to this one, as etcd does with its default settings."""
+PAGE_LEASES = 1000
 
 
 async def post_grant(call: Call) -> web.Response:
@@ -43,6 +45,7 @@ async def post_keep_alive(call: Call) -> web.Response:
     require_kv(call.raft)
     request = await read_request(call, LeaseRequest)
     try:
+        await rights.require_lease(call, request.id)
         ttl = _granted_seconds((await call.raft.lease_keep_alive(request.id, timeout=call.remaining)).ttl_ms)
     except LeaseNotFound:
         ttl = 0
@@ -56,7 +59,7 @@ async def post_time_to_live(call: Call) -> web.Response:
     request = await read_request(call, LeaseRequest)
     call.require_response_budget()
     try:
-        status = await call.raft.lease_status(request.id, keys=request.keys, timeout=call.remaining)
+        status = await rights.visible_lease(call, request.id, keys=request.keys)
     except LeaseNotFound:
         return json_response(message(header=header(call.raft), ID=request.id, TTL=-1))
     return json_response(
@@ -78,7 +81,7 @@ async def post_leases(call: Call) -> web.Response:
     async with call.api.listing:
         call.require_response_budget()
         after = 0
-        while page := await call.raft.lease_list(after=after, consistency=ReadPolicy.STALE, timeout=call.remaining):
+        while page := await rights.visible_leases(call, after, PAGE_LEASES):
             leases += await encoded(message(ID=lease.id) for lease in page)
             after = page[-1].id
         return json_response(message(header=header(call.raft), leases=leases))

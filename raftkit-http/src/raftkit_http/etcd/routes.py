@@ -52,8 +52,8 @@ def _api_routes() -> list[Route]:
                 _route("POST", f"{prefix}/leases", "read", "List the leases", leases.post_leases),
             )
         ),
-        _route("POST", "/cluster/member/list", "read", "List the members", cluster.post_member_list),
-        _route("POST", "/maintenance/status", "read", "The status of this node", cluster.post_status),
+        _route("POST", "/cluster/member/list", "monitor", "List the members", cluster.post_member_list),
+        _route("POST", "/maintenance/status", "monitor", "The status of this node", cluster.post_status),
         _route("POST", "/auth/authenticate", "open", "Check a token", auth.post_authenticate),
         _route("*", "/{tail:.*}", "open", "Everything else", _refuse),
     ]

@@ -18,7 +18,7 @@ route = Routes()
 @route(
     "GET",
     "/v1/autopilot",
-    "read",
+    "monitor",
     "The policy of autopilot, and its next step or what blocks it",
     answers={"autopilot": AutopilotStatus},
 )

@@ -42,21 +42,24 @@ from raftkit_http.protocol.schema import (
     member_list,
 )
 from raftkit_http.protocol.settings import with_port
+from raftkit_http.routes import rights
 from raftkit_http.routes.declare import Routes
 
 route = Routes()
 
 
 @route(
-    "GET", "/v1/status", "read", "Status of this node", light=True, query=("digest",), answers={"status": NodeStatus}
+    "GET", "/v1/status", "monitor", "Status of this node", light=True, query=("digest",), answers={"status": NodeStatus}
 )
 async def get_status(call: Call) -> web.Response:
-    status = await call.raft.status(digest=call.query.flag("digest"))
+    if digest := call.query.flag("digest"):
+        rights.require_unrestricted(call, "the digest of the whole state")
+    status = await call.raft.status(digest=digest)
     status = replace(status, expiring_certificates=call.api.expiring_certificates())
     return success(call.request, "status", status_for(call.caller, status))
 
 
-@route("GET", "/v1/members", "read", "Members", light=True, answers={"members": MembersAnswer})
+@route("GET", "/v1/members", "monitor", "Members", light=True, answers={"members": MembersAnswer})
 async def get_members(call: Call) -> web.Response:
     metrics = call.raft.metrics().value
     stored = metrics.membership
@@ -72,7 +75,7 @@ async def get_members(call: Call) -> web.Response:
     return success(call.request, "members", answer)
 
 
-@route("GET", "/v1/leader", "read", "Who leads", light=True, answers={"leader": LeaderAnswer})
+@route("GET", "/v1/leader", "monitor", "Who leads", light=True, answers={"leader": LeaderAnswer})
 async def get_leader(call: Call) -> web.Response:
     metrics = call.raft.metrics().value
     leader = metrics.current_leader
@@ -298,7 +301,7 @@ async def post_prepare_edit(call: Call) -> web.Response:
 @route(
     "POST",
     "/v1/snapshot",
-    "admin",
+    "backup",
     "Snapshot this node",
     body=EmptyRequest,
     example={},

@@ -12,6 +12,7 @@ from raftkit_http.api.envelope import failure, success
 from raftkit_http.api.metrics import CONTENT_TYPE, Measured
 from raftkit_http.api.middleware import Call
 from raftkit_http.protocol.schema import HealthAnswer
+from raftkit_http.routes import rights
 from raftkit_http.routes.declare import Routes
 
 STATUS_SECONDS = 1.0
@@ -97,7 +98,7 @@ def readiness_problem(call: Call) -> RaftError | None:
 @route(
     "GET",
     "/metrics",
-    "read",
+    "monitor",
     "Prometheus metrics",
     light=True,
     any_host=True,
@@ -105,6 +106,7 @@ def readiness_problem(call: Call) -> RaftError | None:
     about="Each comes with its meaning.",
 )
 async def get_metrics(call: Call) -> web.Response:
+    rights.require_unrestricted(call, "the metrics of the node")
     try:
         async with asyncio.timeout(STATUS_SECONDS):
             status = await call.raft.status()

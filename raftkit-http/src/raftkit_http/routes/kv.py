@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from raftkit_core.config import ReadPolicy
 from raftkit_core.errors import BadRequest, NotFound, PreconditionFailed, RequestTooLarge
+from raftkit_core.kv.rules import bytes_of
 from raftkit_core.types.keys import MAX_LEASE_TTL_MS, MIN_LEASE_TTL_MS, KeyRecord, PutRecord
 from raftkit_core.types.kv import Delete, Get, KeyValue, ListKeys, Put
 from raftkit_core.types.session import SessionSerial
@@ -37,6 +38,7 @@ from raftkit_http.protocol.schema import (
     WriteAnswer,
     expiring,
 )
+from raftkit_http.routes import rights
 from raftkit_http.routes.declare import Routes
 from raftkit_http.routes.query import ask, query_of
 from raftkit_http.routes.write import once_of_headers, propose, require_kv
@@ -228,6 +230,7 @@ async def post_transaction(call: Call) -> web.Response:
 
 async def read_key(call: Call, key: str, policy: ReadPolicy) -> KeyValueAnswer:
     require_kv(call.raft)
+    rights.require_keys(call, key)
     await confirm_position(call, policy)
     call.require_response_budget()
     found: KeyValue | None = await call.raft.read(Get(key), ReadPolicy.STALE, timeout=call.remaining)
@@ -236,8 +239,10 @@ async def read_key(call: Call, key: str, policy: ReadPolicy) -> KeyValueAnswer:
 
 async def read_keys(call: Call, keys: Sequence[str], policy: ReadPolicy) -> list[Any]:
     """Read several keys after a single consistency check for ``policy``. Raises: RequestTooLarge if the keys and values
-    together exceed ``MAX_LIST_BYTES``."""
+    together exceed ``MAX_LIST_BYTES``; AccessDenied."""
     require_kv(call.raft)
+    for key in keys:
+        rights.require_keys(call, key)
     call.require_response_budget()
 
     found: list[KeyValue | None] = []
@@ -326,8 +331,12 @@ async def read_list(call: Call, query: ListKeys, policy: ReadPolicy) -> ListAnsw
 async def _make_list(call: Call, query: ListKeys) -> ListAnswer:
     call.require_response_budget()
     revision = call.raft.metrics().value.applied_index or 0
-    bounded = replace(query, max_bytes=MAX_LIST_BYTES)
-    found: list[KeyValue] = await call.raft.read(bounded, ReadPolicy.STALE, timeout=call.remaining)
+    found: list[KeyValue] = []
+    for part in rights.visible_lists(call, query):
+        keys_left, bytes_left = query.limit - len(found), MAX_LIST_BYTES - sum(map(bytes_of, found))
+        if keys_left > 0 and bytes_left > 0:
+            bounded = replace(part, limit=keys_left, max_bytes=bytes_left)
+            found += await call.raft.read(bounded, ReadPolicy.STALE, timeout=call.remaining)
     size = count = 0
     for item in found:
         size += KEY_CHARACTER_BYTES * len(item.key) + len(item.value)

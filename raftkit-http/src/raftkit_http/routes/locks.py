@@ -27,8 +27,9 @@ from raftkit_http.protocol.lock_schema import (
     PlaceLeftAnswer,
 )
 from raftkit_http.protocol.schema import MAX_SAFE_INT
+from raftkit_http.routes import rights
 from raftkit_http.routes.declare import Routes
-from raftkit_http.routes.sessions import SESSION_EXAMPLE
+from raftkit_http.routes.sessions import SESSION_EXAMPLE, change
 from raftkit_http.routes.write import session_ref
 
 route = Routes()
@@ -53,7 +54,7 @@ async def post_lock_request(call: Call) -> web.Response:
 async def enter(call: Call, body: EnterRequest) -> EnteredAnswer:
     once = SessionSerial(session_ref(body.session), body.serial, body.acknowledged_floor)
     operation = AcquireLock(body.to_enter(), once)
-    entered: Entered = await call.change(call.raft.call(operation, timeout=call.remaining))
+    entered: Entered = await change(call, operation)
     if entered.token == 0 and body.wait_ms:
         return await _wait_for_grant(call, once, body.wait_ms)
     return EnteredAnswer(token=entered.token, slot=entered.slot)
@@ -96,9 +97,11 @@ async def post_granted(call: Call) -> web.Response:
 
 
 async def granted(call: Call, body: GrantedRequest) -> GrantedAnswer:
+    session = session_ref(body.session)
+    await rights.require_session(call, session)
     seconds, cut_short = _wait(call, body.wait_ms)
     with call.api.waiting():
-        found = await call.raft.granted_places(session_ref(body.session), after=body.after, timeout=seconds)
+        found = await call.raft.granted_places(session, after=body.after, timeout=seconds)
     return GrantedAnswer(
         granted=[GrantedBody(place=each.place, token=each.token, slot=each.slot) for each in found],
         wait_cut_short=UNSET if found else cut_short,
@@ -120,7 +123,7 @@ async def post_leave(call: Call) -> web.Response:
 
 async def leave(call: Call, body: LeaveRequest) -> PlaceLeftAnswer:
     operation = ReleaseLock(session_ref(body.session), body.place, body.acknowledged_floor)
-    left: LockReleased = await call.change(call.raft.call(operation, timeout=call.remaining))
+    left: LockReleased = await change(call, operation)
     return PlaceLeftAnswer(existed=left.existed)
 
 
@@ -136,12 +139,14 @@ async def leave(call: Call, body: LeaveRequest) -> PlaceLeftAnswer:
     about="With `after`, a revision, and `wait_ms` it answers when the wait queue has changed since.",
 )
 async def get_line(call: Call) -> web.Response:
+    name = key_in_path(call.request)
+    rights.require_lock(call, name)
     after = call.query.integer("after", minimum=0, maximum=MAX_SAFE_INT - 1)
     wait_ms = call.query.integer("wait_ms", minimum=0, maximum=MAX_WAIT_MS) or 0
     seconds, cut_short = _wait(call, wait_ms)
     until = call.now() + seconds
     with call.api.waiting():
-        line = await call.raft.line(key_in_path(call.request), after=after, timeout=seconds)
+        line = await call.raft.line(name, after=after, timeout=seconds)
     return success(call.request, "line", LineAnswer.of(line, cut_short if call.now() >= until - 0.01 else UNSET))
 
 

@@ -6,6 +6,7 @@ from typing import Any, Literal
 
 from aiohttp import web
 
+from raftkit_core.errors import NotFound
 from raftkit_core.replicated.description import call_from_json, describe_methods
 from raftkit_core.replicated.schema import MethodCall
 from raftkit_core.types.methods import MethodList
@@ -13,10 +14,10 @@ from raftkit_http.api.envelope import success
 from raftkit_http.api.middleware import Call
 from raftkit_http.protocol.results import not_json
 from raftkit_http.protocol.schema import ONCE_HEADERS, QueryResult, WriteAnswer
+from raftkit_http.routes import rights
 from raftkit_http.routes.declare import Routes
 from raftkit_http.routes.query import ask
 from raftkit_http.routes.write import once_of_headers, propose
-from raftkit_http.server.access import NOBODY
 
 route = Routes()
 
@@ -31,12 +32,12 @@ route = Routes()
     about="With the JSON Schema of each parameter and result. Other state machines have no methods.",
 )
 async def get_methods(call: Call) -> web.Response:
-    return success(call.request, "methods", describe_methods(call.raft.machine))
+    return success(call.request, "methods", visible_methods(call))
 
 
 def visible_methods(call: Call) -> MethodList | None:
-    """The methods that a route without a role may show. None if the node has tokens and the caller has none."""
-    return None if call.caller is NOBODY else describe_methods(call.raft.machine)
+    """The methods that the caller may see; None without the role read."""
+    return rights.visible_methods(call, describe_methods(call.raft.machine)) if call.caller.allows("read") else None
 
 
 @route(
@@ -81,5 +82,12 @@ async def post_query(call: Call) -> web.Response:
 
 
 async def _method_call(call: Call, kind: Literal["command", "query"]) -> MethodCall:
+    name = call.request.match_info["method"]
+    rights.require_method(call, name)
     arguments = await call.json(dict[str, Any], limit_bytes=call.command_limit_bytes)
-    return call_from_json(call.raft.machine, kind, call.request.match_info["method"], arguments)
+    try:
+        return call_from_json(call.raft.machine, kind, name, arguments)
+    except NotFound as error:
+        if call.caller.prefixes:  # the hint may suggest a method that the caller must not see
+            error.hint = "raftkit call and GET /v1/methods list the methods"
+        raise

@@ -7,7 +7,9 @@ one origin.
 from __future__ import annotations
 
 from aiohttp import web
+from msgspec.structs import replace
 
+from raftkit_core.admin.client import LINES_SHOWN
 from raftkit_core.admin.health import ClusterStatus, contact_ms, lag_entries, next_step, verdict
 from raftkit_core.admin.status import MemberStatus, NodeReport, NodeStatus, PlacesStatus
 from raftkit_core.errors import BadRequest
@@ -17,6 +19,7 @@ from raftkit_http.api.middleware import Call
 from raftkit_http.api.redact import events_for, report_for
 from raftkit_http.protocol.printable import quoted
 from raftkit_http.protocol.schema import MAX_SAFE_INT, ClusterAnswer, ClusterNode, EventsAnswer, Quorum
+from raftkit_http.routes import rights
 from raftkit_http.routes.declare import Routes
 
 MAX_EVENTS = 512
@@ -29,7 +32,7 @@ route = Routes()
 @route(
     "GET",
     "/v1/cluster",
-    "read",
+    "monitor",
     "Status of every member, and the health of the cluster",
     query=("events_after",),
     answers={"cluster": ClusterAnswer},
@@ -37,7 +40,10 @@ route = Routes()
 async def get_cluster(call: Call) -> web.Response:
     reports = await call.raft.survey(_events_after(call), timeout=min(1.5, call.remaining * SURVEY_SHARE))
     redacted = [report_for(call.caller, report) for report in reports]
-    return success(call.request, "cluster", cluster_answer(call.raft.id, redacted, await call.raft.list_places()))
+    if call.caller.prefixes:  # events may name the methods of other programs
+        redacted = [replace(report, events=[]) for report in redacted]
+    places = await rights.visible_locks(call, "", LINES_SHOWN) if call.caller.allows("read") else None
+    return success(call.request, "cluster", cluster_answer(call.raft.id, redacted, places))
 
 
 @route(
@@ -51,7 +57,7 @@ async def get_cluster(call: Call) -> web.Response:
 )
 async def get_locks(call: Call) -> web.Response:
     call.require_response_budget()
-    places = await call.raft.list_places(call.query.text("prefix") or "", limit=call.query.limit())
+    places = await rights.visible_locks(call, call.query.text("prefix") or "", call.query.limit())
     # Check again, because other unread responses may have reached the memory limit during the await.
     call.require_response_budget()
     return success(call.request, "places", places)
@@ -60,12 +66,13 @@ async def get_locks(call: Call) -> web.Response:
 @route(
     "GET",
     "/v1/events",
-    "read",
+    "monitor",
     "Recent events of this node",
     query=("after", "limit"),
     answers={"events": EventsAnswer},
 )
 async def get_events(call: Call) -> web.Response:
+    rights.require_unrestricted(call, "the events of the node")
     after = call.query.integer("after", minimum=0, maximum=MAX_SAFE_INT - 1) or 0
     limit = call.query.integer("limit", minimum=1, maximum=MAX_EVENTS) or MAX_EVENTS
     events = events_for(call.caller, call.raft.events(after, limit))

@@ -13,6 +13,7 @@ from raftkit_http.api.middleware import Call
 from raftkit_http.protocol.printable import clean
 from raftkit_http.protocol.results import accepts_msgpack, result_fields
 from raftkit_http.protocol.schema import QueryResult
+from raftkit_http.routes import rights
 
 if TYPE_CHECKING:
     from raftkit_core import Raft
@@ -36,6 +37,7 @@ def query_of(raft: Raft, data: Any) -> Any:
 
 async def ask(call: Call, query: Any, policy: ReadPolicy) -> QueryResult:
     """Run ``query`` on the state machine and return the data of the response. Raises: as ``Raft.read``."""
+    rights.require_query(call, query)
     call.require_response_budget()
     if policy is ReadPolicy.STALE:
         call.raft.check_has_state(accept_removed=True)

@@ -46,6 +46,7 @@ from raftkit_http.protocol.record_schema import (
     RecordBody,
 )
 from raftkit_http.protocol.schema import MAX_LIST_BYTES, MAX_SAFE_INT, ONCE_HEADERS
+from raftkit_http.routes import rights
 from raftkit_http.routes.declare import Routes
 from raftkit_http.routes.kv import confirm_position, encoded
 from raftkit_http.routes.write import check_size, measured, once_of_headers, require_kv
@@ -71,6 +72,7 @@ async def post_range(call: Call) -> web.Response:
     require_kv(call.raft)
     body = await call.json(RangeRequest)
     query = body.operation()
+    rights.require_query(call, query)
     bounded = replace(
         query,
         limit=min(query.limit or MAX_KEYS_AT_ONCE, MAX_KEYS_AT_ONCE),
@@ -182,6 +184,7 @@ async def post_revoke(call: Call) -> web.Response:
 async def post_keep_alive(call: Call) -> web.Response:
     require_kv(call.raft)
     body = await call.json(LeaseRequest)
+    await rights.require_lease(call, body.id)
     return success(call.request, "lease-status", await call.raft.lease_keep_alive(body.id, timeout=call.remaining))
 
 
@@ -200,7 +203,7 @@ async def get_lease(call: Call) -> web.Response:
     if not (text.isascii() and text.isdecimal() and len(text) <= 16):
         raise BadRequest(f"the id of a lease is a number, not {quoted(text)}", hint="GET /v1/leases lists them")
     call.require_response_budget()
-    status = await call.raft.lease_status(int(text), keys=call.query.flag("keys"), timeout=call.remaining)
+    status = await rights.visible_lease(call, int(text), keys=call.query.flag("keys"))
     return success(call.request, "lease-status", status)
 
 
@@ -216,7 +219,7 @@ async def get_leases(call: Call) -> web.Response:
     require_kv(call.raft)
     after, limit = call.query.integer("after", minimum=0, maximum=MAX_SAFE_INT - 1) or 0, call.query.limit()
     await confirm_position(call, call.query.consistency())
-    leases = await call.raft.lease_list(after=after, limit=limit, consistency=ReadPolicy.STALE, timeout=call.remaining)
+    leases = await rights.visible_leases(call, after, limit)
     return success(call.request, "leases", LeasesAnswer(leases=leases, more=len(leases) == limit))
 
 

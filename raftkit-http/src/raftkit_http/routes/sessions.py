@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from typing import Any
 from urllib.parse import unquote
 
 from aiohttp import web
@@ -15,6 +16,7 @@ from raftkit_core.types.operations import (
     Evicted,
     KeepSession,
     OpenSession,
+    Operation,
     SessionClosed,
     SessionKept,
     SessionOpened,
@@ -34,6 +36,7 @@ from raftkit_http.protocol.schema import (
     SessionClosedAnswer,
     SessionRequest,
 )
+from raftkit_http.routes import rights
 from raftkit_http.routes.declare import Routes
 from raftkit_http.routes.write import session_ref
 
@@ -55,9 +58,7 @@ route = Routes()
 )
 async def post_session(call: Call) -> web.Response:
     body = await call.json(OpenSessionRequest)
-    opened: SessionOpened = await call.change(
-        call.raft.call(OpenSession(body.ttl_ms, body.nonce, _owner(call)), timeout=call.remaining)
-    )
+    opened: SessionOpened = await change(call, OpenSession(body.ttl_ms, body.nonce, _owner(call)))
     return success(call.request, "session", _answer(call, opened.session.token, opened.ttl_ms))
 
 
@@ -88,7 +89,7 @@ def _owner(call: Call) -> Owner:
 async def get_sessions(call: Call) -> web.Response:
     after = call.query.integer("after", minimum=0, maximum=MAX_SAFE_INT - 1) or 0
     call.require_response_budget()
-    sessions = await call.raft.list_sessions(after=after, limit=call.query.limit())
+    sessions = await rights.visible_sessions(call, after, call.query.limit())
     # Check again, because other unread responses may have reached the memory limit during the await.
     call.require_response_budget()
     return success(call.request, "sessions", sessions)
@@ -124,7 +125,8 @@ async def post_keep_alive(call: Call) -> web.Response:
 
 
 async def keep_alive(call: Call, body: SessionRequest) -> SessionAnswer:
-    kept: SessionKept = await call.raft.call(KeepSession(session_ref(body.session)), timeout=call.remaining)
+    operation = await rights.admit_operation(call, KeepSession(session_ref(body.session)))
+    kept: SessionKept = await call.raft.call(operation, timeout=call.remaining)
     return _answer(call, body.session, kept.ttl_ms)
 
 
@@ -139,9 +141,14 @@ async def keep_alive(call: Call, body: SessionRequest) -> SessionAnswer:
 )
 async def post_close(call: Call) -> web.Response:
     body = await call.json(SessionRequest)
-    operation = CloseSession(session_ref(body.session))
-    closed: SessionClosed = await call.change(call.raft.call(operation, timeout=call.remaining))
+    closed: SessionClosed = await change(call, CloseSession(session_ref(body.session)))
     return success(call.request, "session-closed", SessionClosedAnswer(existed=closed.existed))
+
+
+async def change(call: Call, operation: Operation) -> Any:
+    """Run an operation that changes a session or its locks, if the caller's rights allow it."""
+    admitted = await rights.admit_operation(call, operation)
+    return await call.change(call.raft.call(admitted, timeout=call.remaining))
 
 
 def _answer(call: Call, token: str, ttl_ms: int) -> SessionAnswer:

@@ -21,7 +21,7 @@ route = Routes()
 @route(
     "GET",
     "/v1/snapshot",
-    "admin",
+    "backup",
     "The bytes of this node's snapshot",
     long_lived=True,
     media="application/octet-stream",

@@ -1,12 +1,13 @@
 """Access control for clients: host names, tokens and roles, a limit on failed attempts, and an audit log.
 
 Without a tokens file everyone who can connect may do everything, so the node listens on loopback only, unless it was
-started with ``--insecure``. With a tokens file, every route that shows or changes data needs a token with its role or a
-higher one.
+started with ``--insecure``. With a tokens file, every route that shows or changes data needs a token whose role
+includes that of the route. :mod:`raftkit_http.routes.rights` has the further rules for tokens with prefixes.
 """
 
 from __future__ import annotations
 
+import asyncio
 import ipaddress
 import logging
 from collections import OrderedDict
@@ -19,7 +20,7 @@ import msgspec
 from aiohttp import hdrs, web
 
 from raftkit_core.admin.tokens import Role, Token, TokenTable, read_changed_tokens, read_tokens
-from raftkit_core.errors import AccessDenied
+from raftkit_core.errors import AccessDenied, ConfigError
 from raftkit_core.types.security import Security
 from raftkit_http.protocol.printable import clean, quoted
 from raftkit_http.protocol.tls import file_stamp, warn_if_readable
@@ -27,7 +28,7 @@ from raftkit_http.protocol.tls import file_stamp, warn_if_readable
 logger = logging.getLogger("raftkit_http.access")
 audit_log = logging.getLogger("raftkit.audit")
 
-RouteRole = Literal["open", "read", "write", "admin"]
+RouteRole = Literal["open", "monitor", "backup", "read", "write", "admin"]
 """The role that a route requires; ``open`` requires none."""
 
 FAILURES_BURST = 10
@@ -38,7 +39,7 @@ ADDRESSES_MAX = 4096
 
 
 class Unauthenticated(AccessDenied):
-    """The token is missing or unknown (HTTP 401)."""
+    """The token is missing, unknown or expired (HTTP 401)."""
 
 
 class TooManyFailures(AccessDenied):
@@ -52,16 +53,20 @@ class Caller(msgspec.Struct, frozen=True):
     name: str
     role: Role
     token: Token | None = None
+    prefixes: tuple[str, ...] = ()
+    """Those of a restricted token; empty for every other caller."""
+    turn: asyncio.Lock | None = None
+    """Only for a restricted token: held while its writes on one connection are judged, which keeps their order."""
 
     @property
     def by_token(self) -> bool:
         return self.token is not None
 
     def allows(self, role: RouteRole) -> bool:
-        return role == "open" or _RANK[self.role] >= _RANK[role]
+        return role == "open" or role in _INCLUDES[self.role]
 
     def require(self, role: RouteRole) -> None:
-        """Raises: AccessDenied unless the caller has ``role`` or a higher one."""
+        """Raises: AccessDenied unless the caller has a role that includes ``role``."""
         if not self.allows(role):
             raise AccessDenied(
                 f"the token {self.name!r} has the role {self.role}, this needs {role}",
@@ -69,9 +74,15 @@ class Caller(msgspec.Struct, frozen=True):
             )
 
 
-_RANK: dict[str, int] = {"read": 0, "write": 1, "admin": 2}
+_INCLUDES: dict[Role, set[Role]] = {
+    "monitor": {"monitor"},
+    "backup": {"monitor", "backup"},
+    "read": {"monitor", "read"},
+    "write": {"monitor", "read", "write"},
+    "admin": {"monitor", "backup", "read", "write", "admin"},
+}
 ANYONE = Caller("anyone", "admin")
-NOBODY = Caller("nobody", "read")
+NOBODY = Caller("nobody", "monitor")
 """Stands for a caller without a valid token, who may use only the routes that require no role."""
 
 
@@ -91,6 +102,8 @@ class Access:
         self._names = self._allowed.union(map(_canonical, names), ("localhost",))
         self._stamp = file_stamp(self._path)
         self._table: TokenTable | None = None
+        self._refused: tuple[object, str, str | None] | None = None
+        """The stamp of the last file whose content was refused, with the message and the hint of the error."""
         self.failures = FailureLimit("a wrong token")
         self.strangers = FailureLimit()
         """Limits how many admin requests of unknown callers are written to the audit log."""
@@ -108,7 +121,14 @@ class Access:
         stamp = file_stamp(self._path)
         if self._path is None or stamp == self._stamp:
             return False
-        table = read_changed_tokens(self._path)
+        if self._refused is not None and self._refused[0] == stamp:
+            raise ConfigError(self._refused[1], hint=self._refused[2])
+        try:
+            table = read_changed_tokens(self._path)
+        except ConfigError as error:
+            if not isinstance(error.__context__, OSError):  # such an error may end without a change of the file
+                self._refused = stamp, error.message, error.hint
+            raise
         if self._table is not None:
             gone = {token.name for token in self._table.tokens if not table.holds(token)}
             if gone:
@@ -141,10 +161,15 @@ class Access:
         """Whether clients need a token."""
         return self._table is not None
 
+    def fingerprint(self) -> str:
+        """A text that is equal on nodes that accept the same tokens."""
+        return "none" if self._table is None else self._table.fingerprint
+
     def check_secret(self, secret: str, address: str, now: float) -> None:
         """Check a token that came in a request body. Raises: AccessDenied unless it is valid."""
-        if self._table is None or self._table.find(secret) is None:
+        if self._table is None or (token := self._table.find(secret)) is None:
             raise self._refusal(address, now, is_wrong=True)
+        _require_unexpired(token)
 
     def _caller(self, request: web.Request, role: RouteRole, now: float, secret_of: Callable[[str], str]) -> Caller:
         table = self._table
@@ -153,11 +178,13 @@ class Access:
         given = request.headers.getall(hdrs.AUTHORIZATION, ())
         # Two Authorization headers are refused, because a proxy may have checked one while this node uses the other.
         header = given[0] if len(given) == 1 else ""
-        if (secret := secret_of(header)) and (token := table.find(secret)) is not None:
-            return Caller(token.name, token.role, token)
-        if role == "open":
+        token = table.find(secret_of(header))
+        if role == "open" and (token is None or token.has_expired):
             return NOBODY
-        raise self._refusal(request.remote or "", now, is_wrong=bool(header))
+        if token is None:
+            raise self._refusal(request.remote or "", now, is_wrong=bool(header))
+        _require_unexpired(token)
+        return Caller(token.name, token.role, token, token.prefixes, asyncio.Lock() if token.prefixes else None)
 
     def _refusal(self, address: str, now: float, *, is_wrong: bool) -> AccessDenied:
         """The error for a missing token, or for a wrong one, which also counts as a failure of ``address``."""
@@ -166,9 +193,12 @@ class Access:
         return Unauthenticated("a valid token is needed", hint="name its file: --token-file FILE")
 
     def require_current(self, caller: Caller) -> None:
-        """Raises: AccessDenied if the caller's token has been revoked. Call it for each request on a WebSocket or
-        another long-lived connection."""
-        if caller.token is not None and (self._table is None or not self._table.holds(caller.token)):
+        """Raises: AccessDenied if the caller's token has been revoked or has expired. Call it for each request on a
+        WebSocket or another long-lived connection."""
+        if caller.token is None:
+            return
+        _require_unexpired(caller.token)
+        if self._table is None or not self._table.holds(caller.token):
             raise Unauthenticated("the token was revoked", hint="name the file of a valid one: --token-file FILE")
 
     def _check_host(self, request: web.Request) -> None:
@@ -194,6 +224,14 @@ class Access:
         site = origin.partition("://")[2]
         if site != request.headers.get(hdrs.HOST, "") and host_of(site) not in self._allowed:
             raise AccessDenied(f"requests from pages of {quoted(origin)} are refused", hint=_to_allow(host_of(site)))
+
+
+def _require_unexpired(token: Token) -> None:
+    if token.has_expired:
+        raise Unauthenticated(
+            f"the token {token.name!r} expired at {token.expires:%Y-%m-%d %H:%M:%S} UTC",
+            hint="make a new one: raftkit token new",
+        )
 
 
 def _canonical(name: str) -> str:
@@ -250,6 +288,7 @@ class FailureLimit:
 
 
 def audit(caller: Caller, request: web.Request, status: int) -> None:
-    """Log one line for an admin request, successful or not. It contains no body and no secret."""
+    """Log one line for a request that needs the role admin or backup, successful or not. It contains no body
+    and no secret."""
     path = request.path if request.path.isprintable() else ascii(request.path)
     audit_log.info("%s from %s: %s %s %d", caller.name, request.remote, request.method, path[:200], status)
