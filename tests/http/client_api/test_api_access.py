@@ -75,7 +75,7 @@ def example(path: str) -> str:
 async def test_every_route_refuses_callers_below_its_role(api_node: Any, tmp_path: Path) -> None:
     """A new route is tested automatically. A route that needs no token must be listed in ``OPEN``."""
     assert {route.path for route in routes() if route.role == "open"} <= OPEN
-    rank = {"open": -1, "read": 0, "write": 1, "admin": 2}
+    rank = {"open": -1, "monitor": 0, "read": 0, "write": 1, "backup": 2, "admin": 2}
     assert {route.role for route in routes()} == set(rank)
     async with secured(api_node, tmp_path) as s:
         for route in routes():
