@@ -109,6 +109,7 @@ def test_every_decoder_of_the_sources_is_fuzzed_or_named_here() -> None:
         "raftkit-core/src/raftkit_core/sessions/state.py": "sessions.records",
         "raftkit-core/src/raftkit_core/system/commands.py": "system.command",
         "raftkit-core/src/raftkit_core/storage/snapshot_format.py": "snapshot.container",
+        "raftkit-core/src/raftkit_core/storage/segments/": "test_fuzz_segments.py",
         "raftkit-core/src/raftkit_core/offline/": "files an operator names, read while no node runs",
         "raftkit-core/src/raftkit_core/types/entry.py": "entry.*",
         "raftkit-core/src/raftkit_core/network/wire.py": "wire.*",

@@ -59,6 +59,9 @@ class FileForm(msgspec.Struct, frozen=True):
 LOG = FileForm(0x72667431, 1, _LOG_TABLES, "sqlite:n1.db")
 """The form of a log file. Its application id is "rft1" in ASCII."""
 
+PLACEHOLDER_FORMAT = 1000
+"""The format of the file that a segment log puts in the place of the default database, so that no release opens it."""
+
 _OURS = {0x72667431: "a raftkit log", 0x72666B31: "the state of a raftkit sqlite-kv machine"}
 
 
@@ -131,6 +134,11 @@ def check_header(path: Path, form: FileForm = LOG) -> bool:
 
 def check_format(path: Path, found: int, form: FileForm = LOG) -> None:
     """Raises: IdentityError for a format this version does not know."""
+    if found == PLACEHOLDER_FORMAT:
+        raise IdentityError(
+            f"{path} is no database: it says that the node of this folder keeps its log in segments",
+            hint="name that storage, as in --storage segments:log; raftkit storage migrate moves it to SQLite",
+        )
     if found > form.newest_format:
         raise IdentityError(
             f"{path} has format {found}, this raftkit-sqlite knows up to {form.newest_format}: "

@@ -35,6 +35,7 @@ KINDS: dict[Kind, str] = {
 PUBLISHED: dict[Kind, dict[str, str]] = {
     "storage": {
         "memory": "raftkit-core",
+        "segments": "raftkit-core",
         "import": "raftkit-core",
         "sqlite": "raftkit-sqlite",
         "redis": "raftkit-redis",

@@ -1,0 +1,90 @@
+"""Names, prepares and deletes the segment files of one folder. Everything here blocks and raises OSError."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
+from pathlib import Path
+
+from raftkit_core.errors import StorageFull
+from raftkit_core.storage.guard import StoreGuard
+from raftkit_core.util.durable_files import open_file, sync_file, sync_folder, write_at
+
+SEGMENT_BYTES_MIN = 64 * 1024
+SEGMENT_BYTES_MAX = 8 * 1024 * 1024
+"""Each segment is twice as large as the one before it, up to this size. Only a larger record makes it larger."""
+FREE_SHARE_MAX = 1 / 32
+"""On a nearly full disk, a new segment takes at most this share of the free space."""
+_ZEROS_BYTES = 1024 * 1024
+_NAME = re.compile(r"([0-9]{8,20})\.seg")
+
+
+class SegmentFiles:
+    """A new segment is filled with zeros, so that syncing a record changes no metadata and needs no free space. The
+    next segment, the *spare*, is filled in a thread while records are written to the current one."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        self._thread = ThreadPoolExecutor(1, "raftkit-segments-spare")
+        self._spare: Future[int] | None = None
+
+    def path(self, number: int) -> Path:
+        return self._folder / f"{number:08}.seg"
+
+    def numbers(self) -> list[int]:
+        """The numbers of the segment files that exist."""
+        return sorted(int(found[1]) for name in os.listdir(self._folder) if (found := _NAME.fullmatch(name)))
+
+    def has_room(self) -> bool:
+        """Whether a segment of the smallest size fits on the disk, with a wide margin."""
+        return self._affordable_bytes() >= SEGMENT_BYTES_MIN
+
+    def prepare(self, number: int, previous_bytes: int) -> None:
+        """Begin to fill the spare, unless that has begun already."""
+        if self._spare is None:
+            self._spare = self._thread.submit(self._fill, number, previous_bytes, 0)
+
+    def take(self, number: int, previous_bytes: int, needed_bytes: int) -> int:
+        """Make the file ``number`` a durable blank segment of at least ``needed_bytes``, and return its size."""
+        spare, self._spare = self._spare, None
+        if spare is not None:
+            # The disk may have had no room for the spare, and have some now.
+            with suppress(StorageFull), StoreGuard(self._folder, subject="log").translating("write"):
+                if spare.result() >= needed_bytes:
+                    return spare.result()
+        return self._fill(number, previous_bytes, needed_bytes)
+
+    def discard_spare(self, number: int) -> None:
+        spare, self._spare = self._spare, None
+        if spare is not None and spare.exception() is None:
+            self.path(number).unlink(missing_ok=True)
+
+    def close(self) -> None:
+        self._thread.shutdown()
+
+    def _affordable_bytes(self) -> int:
+        with suppress(OSError):
+            if (usage := shutil.disk_usage(self._folder)).total:  # some file systems report a size of 0
+                return min(int(usage.free * FREE_SHARE_MAX), SEGMENT_BYTES_MAX)
+        return SEGMENT_BYTES_MAX
+
+    def _fill(self, number: int, previous_bytes: int, needed_bytes: int) -> int:
+        size = max(min(2 * previous_bytes, self._affordable_bytes()), SEGMENT_BYTES_MIN, needed_bytes)
+        size += -size % SEGMENT_BYTES_MIN
+        path, zeros = self.path(number), bytes(min(size, _ZEROS_BYTES))
+        descriptor = open_file(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
+        try:
+            try:
+                for offset in range(0, size, len(zeros)):
+                    write_at(descriptor, zeros[: size - offset], offset)
+                sync_file(descriptor)
+            finally:
+                os.close(descriptor)
+            sync_folder(self._folder)
+        except OSError:
+            path.unlink(missing_ok=True)
+            raise
+        return size

@@ -1,0 +1,142 @@
+"""``segments:``: the log, vote and identity of one node in a folder of append-only files.
+
+The contract is ``raftkit_core.storage.interface``. This module runs in the event loop and keeps no log state. It passes
+each call to the log's thread, where ``SegmentStore`` runs the calls in their order, each completely, even if its caller
+is cancelled.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from queue import SimpleQueue
+from typing import Any, TypeVar
+
+from raftkit_core.errors import StorageError
+from raftkit_core.storage.interface import LogBatch, LogState, RaftLogStorage, StorageInfo
+from raftkit_core.storage.segments.store import SegmentStore
+from raftkit_core.types.adapter import AdapterContext
+from raftkit_core.types.entry import Entry
+from raftkit_core.types.identity import StoreIdentity
+
+T = TypeVar("T")
+
+
+class SegmentLogStorage(RaftLogStorage):
+    """A log in the folder ``path``; a relative path is in the node's ``data_dir``, if it has one."""
+
+    takes_columns = True
+
+    def __init__(self, path: str | Path) -> None:
+        self._given = self._folder = Path(path)
+        self._thread: _StoreThread | None = None
+        self._closing: asyncio.Task[None] | None = None
+
+    async def open(self, context: AdapterContext) -> StoreIdentity | None:
+        if self._thread is not None:
+            raise StorageError(f"{self._folder} is already open through this handle", verb="open")
+        self._folder = self._given if context.data_dir is None else context.data_dir / self._given
+        self._thread = _StoreThread(SegmentStore(self._folder, context))
+        try:
+            return await self._run(SegmentStore.open)
+        except BaseException:
+            await self.close()  # a cancelled caller must not leave a lock and a thread behind
+            raise
+
+    async def close(self) -> None:
+        thread, self._thread = self._thread, None
+        if thread is not None:
+            self._closing = asyncio.create_task(thread.close(), name=f"close {self._folder}")
+        if self._closing is not None and not self._closing.done():
+            await asyncio.shield(self._closing)
+
+    async def save_identity(self, identity: StoreIdentity) -> None:
+        await self._run(SegmentStore.save_identity, identity)
+
+    def write(self, batch: LogBatch) -> asyncio.Future[None]:
+        return self._run(SegmentStore.write, batch)
+
+    async def read_state(self) -> LogState:
+        return await self._run(lambda store: store.state)  # runs after all earlier writes
+
+    async def read(self, start: int, stop: int, max_bytes: int) -> list[Entry]:
+        return await self._run(SegmentStore.read, start, stop, max_bytes)
+
+    async def payload_bytes(self, start: int, stop: int) -> int:
+        return await self._run(SegmentStore.payload_bytes, start, stop)
+
+    async def info(self) -> StorageInfo:
+        size_bytes, details = 0, {}
+        if self._thread is not None:
+            manifest, state = self._thread.store.manifest, self._thread.store.state
+            size_bytes = manifest.active_bytes + sum(segment.size_bytes for segment in manifest.sealed)
+            details = {
+                "segments": str(len(manifest.sealed) + bool(manifest.active)),
+                "purged": str(state.last_purged or "-"),
+                "last": str(state.last_log_id or "-"),
+            }
+        durability = "every write is synced to the disk before it returns"
+        return StorageInfo("segments", str(self._folder), size_bytes, durability, details)
+
+    def local_folder(self) -> Path:
+        return self._folder
+
+    async def release_disk_space(self) -> None:
+        if self._thread is not None:
+            await self._run(SegmentStore.shrink)
+
+    def _run(self, method: Callable[..., T], *arguments: object) -> asyncio.Future[T]:
+        if self._thread is None:
+            raise StorageError(f"{self._folder} is not open", verb="open")
+        return self._thread.run(method, arguments)
+
+
+class _StoreThread:
+    """Calls the methods of ``store``. It is a daemon, so that it does not keep a failed program alive: a write that it
+    leaves unfinished was not acknowledged. The queue holds one job for each waiting caller."""
+
+    def __init__(self, store: SegmentStore) -> None:
+        self.store = store
+        self._jobs: SimpleQueue[tuple[Callable[..., Any], tuple[object, ...], asyncio.Future[Any]] | None]
+        self._jobs = SimpleQueue()
+        self._thread = threading.Thread(target=self._work, name="raftkit-segments", daemon=True)
+        self._thread.start()
+
+    def run(self, method: Callable[..., T], arguments: tuple[object, ...]) -> asyncio.Future[T]:
+        future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+        self._jobs.put((method, arguments, future))
+        return future
+
+    async def close(self) -> None:
+        closed = self.run(SegmentStore.close, ())
+        self._jobs.put(None)
+        await closed
+        self._thread.join()  # it has finished its last job
+
+    def _work(self) -> None:
+        while (job := self._jobs.get()) is not None:
+            self._run_job(*job)
+
+    def _run_job(self, method: Callable[..., Any], arguments: tuple[object, ...], future: asyncio.Future[Any]) -> None:
+        result, error = None, None
+        try:
+            result = method(self.store, *arguments)
+        except Exception as raised:
+            error = raised
+        with suppress(RuntimeError):  # the event loop is closed, so nobody waits
+            future.get_loop().call_soon_threadsafe(_settle, future, result, error)
+
+
+def _settle(future: asyncio.Future[T], result: T, error: Exception | None) -> None:
+    if future.cancelled():
+        return
+    if error is None:
+        future.set_result(result)
+    else:
+        future.set_exception(error)
+
+
+__all__ = ["SegmentLogStorage"]

@@ -1,0 +1,377 @@
+"""Reads and writes a folder of segments. Everything here blocks, and runs in the log's one thread.
+
+A batch is one record and one sync. Truncations and purges are records too, so nothing that was acknowledged is ever
+changed in place. Opening reads the manifest and the active segment, however long the log is.
+"""
+
+from __future__ import annotations
+
+import os
+import secrets
+from collections.abc import Generator, Iterator
+from contextlib import closing, contextmanager, suppress
+from io import BytesIO
+from itertools import pairwise
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from raftkit_core.errors import IdentityError, StorageCorrupt, StorageError, rejoin_hint
+from raftkit_core.storage.guard import StoreGuard, damage_error
+from raftkit_core.storage.identity import check_store_identity
+from raftkit_core.storage.interface import LogBatch, LogState
+from raftkit_core.storage.lock import StoreLock
+from raftkit_core.storage.segments.files import SEGMENT_BYTES_MIN, SegmentFiles
+from raftkit_core.storage.segments.manifest import Manifest, Segment, read_manifest, write_manifest
+from raftkit_core.storage.segments.markers import Marker, put_placeholder
+from raftkit_core.storage.segments.records import Damage, Framing, Mark, Record, encode, runs_of, stored_bytes_max
+from raftkit_core.types.adapter import AdapterContext
+from raftkit_core.types.entry import Entry, indexes_of, payload_bytes
+from raftkit_core.types.identity import StoreIdentity
+from raftkit_core.types.log_id import index_of, next_index
+from raftkit_core.util.durable_files import make_durable_folder, open_file, sync_data, sync_folder, write_at
+
+MARK_BYTES = 64 * 1024
+"""The distance between two marks. A read skips at most so many bytes of records before it finds its first entry."""
+_READ_BYTES = 256 * 1024
+
+
+class SegmentStore:
+    """The open log in ``folder``. Its methods raise StorageError. ``state`` changes only after a write is durable."""
+
+    def __init__(self, folder: Path, context: AdapterContext) -> None:
+        self.state = LogState()
+        # Every byte of the salt has several bits set, so that no head of a record is nearly blank.
+        salt = bytes(byte | 0x85 for byte in secrets.token_bytes(4))
+        self.manifest = Manifest(context.node_id, context.group, salt)
+        self._folder = folder
+        self._context = context
+        self._manifest_path = folder / "manifest"
+        self._marker = None if context.data_dir is None else Marker(context.data_dir, folder)
+        self._lock = StoreLock(self._manifest_path)
+        self._guard = StoreGuard(folder, subject="log")
+        self._files = SegmentFiles(folder)
+        # The active segment:
+        self._descriptor: int | None = None
+        self._framing = Framing(salt, 0)
+        self._end = 0
+        self._marks: list[Mark] = []
+        self._payload_bytes = 0
+
+    # --- Opening and closing ----------------------------------------------------------------------------------------
+
+    def open(self) -> StoreIdentity | None:
+        with self._guard.translating("open"):
+            if not self._folder.is_dir():
+                self._check_may_create()
+                make_durable_folder(self._folder)
+            self._lock.acquire(self._context.node_id)
+            try:
+                self._load()
+            except BaseException:
+                self._release(withdraw=True)
+                raise
+        return self.manifest.identity
+
+    def _check_may_create(self) -> None:
+        node_id, marker = self._context.node_id, self._marker
+        has_segments = self._folder.is_dir() and bool(self._files.numbers())
+        if has_segments or (marker is not None and marker.path.exists()):
+            raise StorageCorrupt(
+                f"{self._folder}: the log of {node_id} was here, but {self._manifest_path} is missing",
+                verb="open",
+                hint=f"put the whole folder back, or mount its disk; otherwise {rejoin_hint(node_id)}",
+            )
+        if not self._context.creates:
+            raise StorageError(
+                f"there is no store of {node_id} at {self._folder}",
+                verb="open",
+                hint="check --storage, --data-dir and --id: they are those of raftkit node run",
+            )
+
+    def _load(self) -> None:
+        context, is_new = self._context, not self._manifest_path.exists()
+        if is_new:
+            self._check_may_create()
+        else:
+            with self._reading(self._manifest_path, "open"):
+                self._adopt(read_manifest(self._manifest_path))
+        if context.creates and context.data_dir is not None:
+            put_placeholder(context.data_dir)
+        if is_new:
+            sync_folder(self._folder.parent)
+            self._save(self.manifest)
+        sync_folder(self._folder)  # a killed process may have replaced the manifest without this sync
+        if self.manifest.active:
+            with self._reading(self._files.path(self.manifest.active), "open"):
+                self._load_active()
+        self._check_files()
+        if context.creates:
+            self._update_marker()
+
+    def _adopt(self, found: Manifest) -> None:
+        """Refuse the log of another node or group (clause L1). A folder that was never used belongs to nobody."""
+        node_id, group = self._context.node_id, self._context.group
+        check_store_identity(found.identity, self._context, str(self._folder))
+        if found.active and (found.node_id, found.group) != (node_id, group):
+            raise IdentityError(
+                f"{self._folder} belongs to node {found.node_id}, group {found.group}; "
+                f"this is node {node_id}, group {group}",
+                hint=f"start it as node {found.node_id}, or give node {node_id} a folder of its own",
+            )
+        self.manifest = replace(found, node_id=node_id, group=group)
+
+    def _load_active(self) -> None:
+        manifest = self.manifest
+        path = self._files.path(manifest.active)
+        _check_size(path, manifest.active_bytes)
+        self._framing = Framing(manifest.salt, manifest.active)
+        content = path.read_bytes()
+        file, last = BytesIO(content), 0
+        while True:
+            try:
+                record, end = self._framing.read(file, self._end)
+            except Damage:
+                if self._end < max(manifest.synced_bytes, 1) or not self._framing.is_end(content, self._end):
+                    raise
+                break
+            last = self._end
+            self._note(record, end, sum(sum(map(len, run.payloads)) for run in record.runs))
+        self._descriptor = open_file(path, os.O_WRONLY)
+        used = max(len(content.rstrip(b"\0")), self._end)
+        if used > manifest.synced_bytes:
+            # After a crash or a failed sync, the last record may be only in the system's cache, so write it again.
+            # Also blank the remains of a torn record, which would make the next torn record look damaged.
+            write_at(self._descriptor, content[last : self._end].ljust(used - last, b"\0"), last)
+            sync_data(self._descriptor)
+
+    def _check_files(self) -> None:
+        """Check that no segment is lost, and delete what an interrupted purge or change of segments has left."""
+        manifest = self.manifest
+        needed = self._needed()
+        for segment in needed:
+            with self._reading(self._files.path(segment.number), "open") as path:
+                _check_size(path, segment.size_bytes)
+        self.manifest = replace(manifest, sealed=needed)
+        unneeded = set(self._files.numbers()) - {manifest.active, *(segment.number for segment in needed)}
+        for number in sorted(unneeded, reverse=True):
+            with self._reading(self._files.path(number), "open") as path:
+                if number > manifest.active and Framing(manifest.salt, number).has_record_after(path.read_bytes(), 0):
+                    raise Damage("it has records, but the manifest is older and does not list it")
+                path.unlink()
+        for scratch in self._folder.glob(f".{self._manifest_path.name}.*"):
+            scratch.unlink()
+
+    def close(self) -> None:
+        """Record where the log ends, so that the next opener accepts no torn record before that. Idempotent."""
+        try:
+            if self._descriptor is not None:
+                with suppress(StorageError), self._guard.writing():  # otherwise the next opener sees a crash
+                    self._files.discard_spare(self.manifest.active + 1)
+                    if self._end > self.manifest.synced_bytes:
+                        self._save(replace(self.manifest, synced_bytes=self._end))
+        finally:
+            self._release(withdraw=False)
+
+    def _release(self, *, withdraw: bool) -> None:
+        self._files.close()
+        descriptor, self._descriptor = self._descriptor, None
+        if descriptor is not None:
+            with suppress(OSError):  # everything that was acknowledged has been synced
+                os.close(descriptor)
+        self._lock.release(withdraw=withdraw)
+
+    # --- Writing ----------------------------------------------------------------------------------------------------
+
+    def save_identity(self, identity: StoreIdentity) -> None:
+        manifest = self.manifest
+        if (identity.node_id, identity.group) != (manifest.node_id, manifest.group):
+            raise IdentityError(
+                f"{self._folder} was opened for node {manifest.node_id}, group {manifest.group}; the identity to save "
+                f"is of node {identity.node_id}, group {identity.group}"
+            )
+        with self._guard.writing():
+            self._save(replace(manifest, identity=identity))
+            self._update_marker()
+
+    def _save(self, manifest: Manifest) -> None:
+        write_manifest(self._manifest_path, manifest)
+        self.manifest = manifest
+
+    def _update_marker(self) -> None:
+        """A retired store, such as one whose log has moved to another storage, may be deleted."""
+        if self._marker is not None:
+            identity = self.manifest.identity
+            self._marker.set(identity is not None and not identity.retired)
+
+    def write(self, batch: LogBatch) -> None:
+        self._guard.check_writable()
+        if batch.is_empty:
+            return
+        record = self._record_of(batch)
+        with self._guard.writing():
+            body = encode(record)
+            if self._end + stored_bytes_max(body) > self.manifest.active_bytes:
+                self._begin_segment(self.manifest.active_bytes, stored_bytes_max(body))
+            self._append(record, body, payload_bytes(batch.entries))
+            if 2 * self._end > self.manifest.active_bytes:
+                self._files.prepare(self.manifest.active + 1, self.manifest.active_bytes)
+            if batch.purge_upto is not None:
+                self._delete_purged()
+
+    def _record_of(self, batch: LogBatch) -> Record:
+        """Raises: StorageError if the entries would leave a hole."""
+        state, entries = self.state, batch.entries
+        purged, last = state.last_purged, state.last_log_id
+        since, upto = batch.truncate_since, batch.purge_upto
+        if since is not None and since <= index_of(last):
+            last = purged if since <= next_index(purged) else self.read(since - 1, since, 0)[0].log_id
+        if upto is not None and upto.index > index_of(purged):
+            purged, last = upto, upto if upto.index >= index_of(last) else last
+        for expected, index in enumerate(indexes_of(entries), next_index(last)):
+            if index != expected:
+                raise StorageError(
+                    f"{self._folder}: entry {index} cannot follow {expected - 1}: a log has no holes", subject="log"
+                )
+        if entries:
+            last = entries[-1].log_id
+        committed = batch.committed
+        if committed is None or committed.index > index_of(last):  # it may lag, but is never beyond the log (L10)
+            committed = last if index_of(state.committed) > index_of(last) else state.committed
+        return Record(state.vote if batch.vote is None else batch.vote, committed, purged, last, runs_of(entries))
+
+    def _append(self, record: Record, body: bytes, size_bytes: int) -> None:
+        assert self._descriptor is not None, "a segment has begun"
+        framed = self._framing.framed(body, self._end)
+        write_at(self._descriptor, framed, self._end)
+        sync_data(self._descriptor)
+        self._note(record, self._end + len(framed), size_bytes)
+
+    def _note(self, record: Record, end: int, size_bytes: int) -> None:
+        """Take account of the next record of the active segment, which has ``size_bytes`` of payload."""
+        marks, first = self._marks, record.first_index
+        if not marks or first != next_index(self.state.last_log_id) or self._end - marks[-1][1] >= MARK_BYTES:
+            while marks and marks[-1][0] >= first:
+                marks.pop()
+            marks.append((first, self._end))
+        self.state, self._end = record.state, end
+        self._payload_bytes += size_bytes
+
+    def _begin_segment(self, previous_bytes: int, needed_bytes: int) -> None:
+        """Seal the active segment. The next one is complete before the manifest names it, and gets batches only after
+        that. So a segment that the manifest names is never missing after a crash."""
+        state, sealed, number = self.state, self._segments(), self.manifest.active + 1
+        record = Record(state.vote, state.committed, state.last_purged, state.last_log_id, marks=self._marks)
+        body = encode(record)
+        size = self._files.take(number, previous_bytes, stored_bytes_max(body) + needed_bytes)
+        previous, self._descriptor = self._descriptor, open_file(self._files.path(number), os.O_WRONLY)
+        if previous is not None:
+            os.close(previous)
+        framing = Framing(self.manifest.salt, number)
+        framed = framing.framed(body, 0)
+        write_at(self._descriptor, framed, 0)
+        sync_data(self._descriptor)
+        self._save(replace(self.manifest, sealed=sealed, active=number, active_bytes=size, synced_bytes=len(framed)))
+        self._framing, self._end, self._marks, self._payload_bytes = framing, 0, [], 0
+        self._note(record, len(framed), 0)
+        if sealed:
+            os.truncate(self._files.path(sealed[-1].number), sealed[-1].size_bytes)
+        self._delete_purged()
+
+    def _delete_purged(self) -> None:
+        sealed, needed = self.manifest.sealed, self._needed()
+        self.manifest = replace(self.manifest, sealed=needed)
+        for segment in sealed[: len(sealed) - len(needed)]:
+            self._files.path(segment.number).unlink(missing_ok=True)
+
+    def shrink(self) -> None:
+        """Replace a large active segment by a small one, if all its entries are purged and there is room to do so."""
+        is_empty = self.state.last_log_id == self.state.last_purged
+        if is_empty and self.manifest.active_bytes > SEGMENT_BYTES_MIN and self._files.has_room():
+            with self._guard.writing():
+                self._files.discard_spare(self.manifest.active + 1)
+                self._begin_segment(0, 0)
+
+    # --- Reading ----------------------------------------------------------------------------------------------------
+
+    def read(self, start: int, stop: int, max_bytes: int) -> list[Entry]:
+        """See ``RaftLogStorage.read``."""
+        first, last = next_index(self.state.last_purged), index_of(self.state.last_log_id)
+        if start < stop and not first <= start <= last:
+            held = f"entries {first} to {last} are there" if first <= last else "the log is empty"
+            why = "is purged" if start < first else "does not exist"
+            raise StorageError(f"{self._folder}: entry {start} {why}: {held}", subject="log", verb="read")
+        found: list[Entry] = []
+        with closing(self._entries(start, min(stop, last + 1))) as entries:
+            for entry in entries:
+                max_bytes -= len(entry.payload)
+                if max_bytes >= 0 or not found:
+                    found.append(entry)
+                if max_bytes < 0:
+                    break
+        return found
+
+    def payload_bytes(self, start: int, stop: int) -> int:
+        """See ``RaftLogStorage.payload_bytes``. Reads at most the segments at the two ends of the range."""
+        return sum(
+            segment.payload_bytes
+            if start < first and end < stop
+            else sum(len(entry.payload) for entry in self._entries(first, end))
+            for segment, first, end in self._spans(start, min(stop, next_index(self.state.last_log_id)))
+        )
+
+    def _entries(self, start: int, stop: int) -> Generator[Entry, None, None]:
+        for segment, index, end in self._spans(start, stop):
+            marks = self._marks if segment.number == self.manifest.active else self._marks_of(segment.number)
+            framing = Framing(self.manifest.salt, segment.number)
+            with self._reading(self._files.path(segment.number), "read") as path, path.open("rb", _READ_BYTES) as file:
+                for (_, offset), (following, _) in pairwise([*marks, (end, 0)]):
+                    while index < (until := min(following, end)):
+                        record, offset = framing.read(file, offset)
+                        for run in record.runs:
+                            if run.first.index > index and index < until:
+                                raise Damage(f"entry {index} is missing")
+                            yield from run.entries(index, until)
+                            index = max(index, min(run.first.index + len(run.payloads), until))
+                if index < end:
+                    raise Damage(f"entry {index} is missing")
+
+    def _marks_of(self, number: int) -> list[Mark]:
+        with self._reading(self._files.path(number + 1), "read") as path, path.open("rb") as file:
+            return list(Framing(self.manifest.salt, number + 1).read(file, 0)[0].marks)
+
+    def _segments(self) -> tuple[Segment, ...]:
+        """All segments, with the active one as it is now."""
+        if not self._marks:
+            return ()
+        return (*self.manifest.sealed, Segment(self.manifest.active, self._marks[0][0], self._end, self._payload_bytes))
+
+    def _spans(self, start: int, stop: int) -> list[tuple[Segment, int, int]]:
+        """The segments that hold the entries ``[start, stop)``, each with its part of that range."""
+        spans = []
+        for segment in reversed(self._segments()):
+            if (first := max(segment.first_index, start)) < stop:
+                spans.append((segment, first, stop))
+                stop = first
+        if start < stop:
+            raise damage_error(self._folder, subject="log", verb="read", what=f"no segment holds entry {start}")
+        return spans[::-1]
+
+    def _needed(self) -> tuple[Segment, ...]:
+        """The sealed segments from the one that holds the first entry on."""
+        spans = self._spans(next_index(self.state.last_purged), next_index(self.state.last_log_id))
+        return tuple(segment for segment in self.manifest.sealed if spans and segment.number >= spans[0][0].number)
+
+    @contextmanager
+    def _reading(self, path: Path, verb: str) -> Iterator[Path]:
+        with self._guard.translating(verb):
+            try:
+                yield path
+            except (Damage, FileNotFoundError) as error:
+                what = str(error) if isinstance(error, Damage) else "this file is missing"
+                raise damage_error(path, subject="log", verb=verb, what=what) from None
+
+
+def _check_size(path: Path, size_bytes: int) -> None:
+    if (found := path.stat().st_size) < size_bytes:
+        raise Damage(f"this file was cut from {size_bytes} to {found} bytes")
