@@ -342,6 +342,7 @@ class ClientApi:
     def __init__(self, raft: Raft, limits: ApiLimits | None = None, access: Access | None = None) -> None:
         self.raft = raft
         self.access = Access() if access is None else access
+        raft.tokens_fingerprint = self.access.fingerprint
         self.limits = ApiLimits() if limits is None else limits
         self.metrics = ApiMetrics()
         self.expiring_certificates: Callable[[], list[str]] = list
@@ -412,7 +413,7 @@ class ClientApi:
             if self.closing or self.raft.is_stopping or is_surplus(request):
                 response.force_close()  # so that a proxy sends no further request on this connection
             self.metrics.request(route.path, response.status)
-            if route.role == "admin" and (
+            if route.role in ("admin", "backup") and (
                 caller is not NOBODY or self.access.strangers.take(request.remote or "", self.now())
             ):
                 audit(caller, request, response.status)
@@ -502,7 +503,7 @@ class ClientApi:
         query = Query(request, *route.query, ignores_others=route.ignores_other_query)
         limits = self.limits
         asked_ms = query.integer("timeout_ms", minimum=1, maximum=2**31)
-        usual = limits.admin_timeout if route.role == "admin" else limits.default_timeout
+        usual = limits.admin_timeout if route.role in ("admin", "backup") else limits.default_timeout
         timeout = usual if asked_ms is None else min(asked_ms / 1000, limits.max_timeout)
         return Call(
             self,

@@ -29,6 +29,7 @@ from raftkit_http.etcd.requests import WatchCreateRequest, WatchRequest, enum_va
 from raftkit_http.etcd.responses import Message, applied_revision, encoded, header, key_value, message, stream_result
 from raftkit_http.etcd.writing import write
 from raftkit_http.protocol.schema import JSON_TYPE
+from raftkit_http.routes import rights
 from raftkit_http.routes.write import require_kv
 
 _FILTERS = {"NOPUT": "PUT", "NODELETE": "DELETE"}
@@ -46,6 +47,7 @@ async def post_watch(call: Call) -> web.StreamResponse:
     if request.range_end not in (b"", NO_END) and request.range_end <= request.key:
         return await stream.serve(sender.refuse_empty_range)
     keys = keys_of(request.key or b"\0", request.range_end)  # etcd takes an empty key as the lowest one
+    rights.require_keys(call, keys)
     require_watch_slot(call)
     call.raft.check_has_state()
     try:
