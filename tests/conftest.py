@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from hypothesis import HealthCheck, settings
+from hypothesis import HealthCheck, given, settings, strategies
 
 from raftkit_core.clock import SystemClock
 from raftkit_core.system.levels import ClusterLevels
@@ -69,6 +69,8 @@ def pytest_collection() -> Iterator[Any]:
         return (yield)
     finally:
         gc.enable()
+        # At its first test, hypothesis asks the collector who refers to its generator, and fails if the owner is frozen.
+        given(strategies.none())(lambda _: None)()
         gc.collect()
         gc.freeze()
 
