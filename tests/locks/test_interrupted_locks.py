@@ -232,7 +232,7 @@ async def test_an_exception_in_the_task_that_sends_the_release_frees_the_lock(mo
 
     async with memory_cluster(1) as cluster:
         raft = await cluster.leader()
-        monkeypatch.setattr(raft._places.calls, "leave", interrupted)
+        monkeypatch.setattr(raft._services.held_locks.calls, "leave", interrupted)
         async with raft.lock("job"):
             pass
         await asyncio.sleep(1)

@@ -7,7 +7,6 @@ import asyncio
 import pytest
 
 from raftkit_core.errors import BadRequest, ConfigError, MembershipChanged, OutcomeUnknown, RaftError
-from raftkit_core.services import forwarding as operations
 from raftkit_core.testing.cluster import memory_cluster, outcome
 from raftkit_core.types.kv import Put
 from raftkit_core.types.log_id import LogId, parse_log_id
@@ -45,10 +44,10 @@ async def test_a_change_for_an_earlier_membership_changes_nothing() -> None:
         assert set(done.membership.voter_ids) == set(cluster.rafts) - {follower.id}
 
 
-async def test_a_leader_that_does_not_know_conditions_refuses_the_change(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delitem(operations.NAMES, "if_membership")
+async def test_a_leader_that_does_not_know_conditions_refuses_the_change() -> None:
     async with memory_cluster(3) as cluster:
         leader = await cluster.leader()
+        del leader._services.forwarder._kinds["if_membership"]
         follower = next(raft for raft in cluster.rafts.values() if raft is not leader)
         seen = leader.metrics().value.membership.log_id
         with pytest.raises(BadRequest, match="unknown operation"):

@@ -209,7 +209,7 @@ async def test_writes_beyond_the_bound_are_refused_before_they_are_encoded(monke
     monkeypatch.setattr(inbox, "MAX_QUEUED_BYTES", 20 * 1024)
     async with memory_cluster(1) as cluster:
         leader = await cluster.leader()
-        envelopes, encoded = leader._envelopes, []
+        envelopes, encoded = leader._writes.envelopes, []
         encode = envelopes.encode
         monkeypatch.setattr(envelopes, "encode", lambda command: encoded.append(command) or encode(command))
         done = await asyncio.gather(*(outcome(leader.write(Put("k", bytes(1000)))) for _ in range(100)))

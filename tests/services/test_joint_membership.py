@@ -134,10 +134,10 @@ async def test_a_late_second_step_does_not_undo_a_later_change(retain: bool) -> 
         leaving = next(node_id for node_id in names("123") if node_id != leader.id)
         staying = tuple(node_id for node_id in names("1234") if node_id != leaving)
         change = ReplaceAllVoters(staying)
-        first = await leader._members._change(change, retain=retain, force=False, timeout=5)
+        first = await leader._services.members._change(change, retain=retain, force=False, timeout=5)
         await leader.change_membership(AddVoterIds(("n5",)), retain=True)
         await cluster.eventually(lambda: len(voters(leader)) == 1, "the joint configuration to be left")
-        done = await leader._members._leave_joint(first, change, retain=retain, force=False, timeout=5)
+        done = await leader._services.members._leave_joint(first, change, retain=retain, force=False, timeout=5)
         assert done.membership is not None
         assert done.membership.configs == voters(leader) == ((*staying, "n5"),)
         assert (leaving in done.membership.nodes) is retain

@@ -119,4 +119,4 @@ async def test_the_number_of_remembered_open_requests_is_bounded(monkeypatch: py
         leader = await cluster.leader()
         for number in range(6):
             await leader.call(OpenSession(30_000, str(number)), timeout=5)
-        assert len(leader._sessions._openings) == 3
+        assert len(leader._services.sessions._openings) == 3

@@ -45,7 +45,7 @@ MOVED = {
     "raftkit_core.runtime.moved_cluster": "raftkit_core.services.moved_cluster",
     "raftkit_core.runtime.node_parts": "raftkit_core.node.parts",
     "raftkit_core.runtime.opening": "raftkit_core.node.parts",
-    "raftkit_core.runtime.operation_runner": "raftkit_core.services.dispatch",
+    "raftkit_core.runtime.operation_runner": "raftkit_core.services.host",
     "raftkit_core.runtime.operations": "raftkit_core.services.forwarding",
     "raftkit_core.runtime.own_places": "raftkit_core.services.local_locks",
     "raftkit_core.runtime.peer_calls": "raftkit_core.runtime.peers",
@@ -149,7 +149,6 @@ MOVED = {
     "raftkit_core.services.forwarding:PATIENCE_SECONDS_MAX": "raftkit_core.services.forwarding:ATTEMPT_SECONDS_MAX",
     "raftkit_core.services.local_locks:OwnPlaces": "raftkit_core.services.local_locks:LocalLockCalls",
     "raftkit_core.services.locks:PlaceService": "raftkit_core.services.locks:LockService",
-    "raftkit_core.services.status:Surveyor": "raftkit_core.services.status:StatusCollector",
     "raftkit_core.state_machine.nesting:with_room": "raftkit_core.state_machine.nesting:with_stack_headroom",
     "raftkit_core.system.machine:PLACES_LEVEL": "raftkit_core.system.machine:LOCKS_LEVEL",
     "raftkit_core.testing.simulation.engine_commands:RingCommands": (

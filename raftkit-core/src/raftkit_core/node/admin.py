@@ -5,10 +5,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 
+from raftkit_core.errors import NotAllowed
 from raftkit_core.node.observer import RaftObserver
-from raftkit_core.node.parts import Adapters, NodeParts
 from raftkit_core.services.controls import FullSnapshots, RuntimeConfig, Trigger
-from raftkit_core.services.membership import MEMBERSHIP_TIMEOUT, MembershipChanges
+from raftkit_core.services.membership import MEMBERSHIP_TIMEOUT
 from raftkit_core.services.moved_cluster import MovedCluster
 from raftkit_core.sessions.client import WRITE_TIMEOUT
 from raftkit_core.types.identity import PeerIdentity
@@ -30,13 +30,6 @@ from raftkit_core.types.vote import Vote
 class RaftAdmin(RaftObserver):
     """Base class of :class:`~raftkit_core.node.raft.Raft`. No call here is forwarded to the leader."""
 
-    def __init__(self, parts: NodeParts, adapters: Adapters) -> None:
-        super().__init__(parts, adapters)
-        core, identity, service = self._core, self._identity, self._service
-        self._members = MembershipChanges(core, identity, service, adapters.network, self.wait)
-        self._moved_cluster = MovedCluster(core, identity, adapters.network.canonical)
-        self._full_snapshots = FullSnapshots(core, adapters.snapshots, service)
-
     # --- the cluster ------------------------------------------------------------------------------------------------
 
     async def initialize(self, members: Mapping[NodeId, Node] | Iterable[NodeId]) -> None:
@@ -50,11 +43,12 @@ class RaftAdmin(RaftObserver):
         Raises: NotAllowed, NotInMembers, Unreachable (a member does not answer), ConfigError; NeedsRejoin if a member
         belongs to an existing cluster but has lost its stored data.
         """
-        self._check_may_begin()
-        await self._members.initialize(members)
-
-    def _check_may_begin(self) -> None:
-        """Raises: NotAllowed if this node knows of a cluster that it should join instead."""
+        if self.cluster_id is None and (found := self._services.announcer.found_cluster) is not None:
+            raise NotAllowed(
+                f"{found}, so it begins no second one",
+                hint="let it join: raftkit autopilot show; if that cluster is gone for good, restart this node",
+            )
+        await self._services.members.initialize(members)
 
     async def find_members(self, nodes: Mapping[NodeId, Node]) -> None:
         """Find the other members at the new addresses in ``nodes``, after the whole cluster has moved.
@@ -65,7 +59,7 @@ class RaftAdmin(RaftObserver):
         Raises: StoreInUse if another process answers at this node's former address and runs on this node's stored data,
         or on a copy of it.
         """
-        await self._moved_cluster.find(nodes)
+        await MovedCluster(self._core, self._identity, self._adapters.network.canonical).find(nodes)
 
     async def add_learner(
         self,
@@ -85,7 +79,7 @@ class RaftAdmin(RaftObserver):
 
         Raises: as change_membership; Unreachable if the node does not answer with its store id.
         """
-        return await self._members.add_learner(
+        return await self._services.members.add_learner(
             node_id, node, blocking=blocking, bind=bind, if_membership=if_membership, timeout=timeout
         )
 
@@ -108,7 +102,7 @@ class RaftAdmin(RaftObserver):
         Raises: ForwardToLeader, InProgress, MembershipChanged, EmptyMembership, LearnerNotFound, QuorumWouldBeLost,
         StoreIdChange, OutcomeUnknown.
         """
-        return await self._members.change_membership(
+        return await self._services.members.change_membership(
             change, retain=retain, force=force, if_membership=if_membership, timeout=timeout
         )
 
@@ -129,7 +123,9 @@ class RaftAdmin(RaftObserver):
 
         Raises: ChangeMembershipError if ``goal`` has another address for a member; as change_membership.
         """
-        return await self._members.set_members(goal, if_membership=if_membership, timeout=timeout, on_step=on_step)
+        return await self._services.members.set_members(
+            goal, if_membership=if_membership, timeout=timeout, on_step=on_step
+        )
 
     async def transfer_leader(self, to: NodeId | None = None, *, timeout: float = WRITE_TIMEOUT) -> NodeId:
         """Leader only: transfer leadership to ``to``. If ``to`` is None, try the voters that answer, the most
@@ -137,7 +133,7 @@ class RaftAdmin(RaftObserver):
 
         Raises: ForwardToLeader; TransferFailed (this node keeps leading).
         """
-        return await self._members.transfer_leader(to, timeout=timeout)
+        return await self._services.members.transfer_leader(to, timeout=timeout)
 
     def trigger(self) -> Trigger:
         """Return an object whose methods start actions on demand, such as building a snapshot. The methods return
@@ -153,7 +149,7 @@ class RaftAdmin(RaftObserver):
     async def get_snapshot(self) -> SnapshotSource | None:
         """Open this node's current snapshot for reading; return None if there is none. The result stays readable until
         it is closed."""
-        return await self._full_snapshots.published()
+        return await FullSnapshots(self._core, self._adapters.snapshots, self._service).published()
 
     async def install_full_snapshot(
         self, vote: Vote, snapshot: SnapshotSource, *, timeout: float = MEMBERSHIP_TIMEOUT
@@ -166,7 +162,7 @@ class RaftAdmin(RaftObserver):
         Raises: StorageCorrupt if the bytes are damaged; PeerBusy while another snapshot is installed; OutcomeUnknown
         after ``timeout`` seconds.
         """
-        return await self._full_snapshots.install(vote, snapshot, timeout)
+        return await FullSnapshots(self._core, self._adapters.snapshots, self._service).install(vote, snapshot, timeout)
 
     # --- server side of the RPCs, for transports --------------------------------------------------------------------
 

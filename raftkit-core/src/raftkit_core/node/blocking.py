@@ -262,7 +262,7 @@ class SyncRaft(SyncCalls):
     def shutdown(self) -> None:
         """Transfer leadership if possible, stop, and close everything. Idempotent."""
         with self._sigterm, suppress(Stopped):
-            close_locks(self._thread, self._raft._places)
+            close_locks(self._thread, self._raft._services.held_locks)
             self.run(Raft.shutdown)
         self._thread.stop()
 

@@ -13,8 +13,8 @@ from raftkit_core.kv.arguments import checked, checked_lease, checked_range
 from raftkit_core.kv.base import has_records
 from raftkit_core.kv.history import read_at
 from raftkit_core.kv.watch import ChangeRing, RangeWatch
+from raftkit_core.node.services import Services
 from raftkit_core.runtime.raft_core import RaftCore
-from raftkit_core.services.forwarding import Forwarder
 from raftkit_core.services.watch_resume import skip_unchanged
 from raftkit_core.sessions.client import WRITE_TIMEOUT
 from raftkit_core.types.keys import (
@@ -35,7 +35,7 @@ class RaftKeys(KeyCalls):
     does not support level 3 of ``kv/1``."""
 
     _core: RaftCore
-    _forwarder: Forwarder
+    _services: Services
 
     async def _query(self, query: Any, consistency: ReadPolicy, timeout: float | None) -> Any:
         raise NotImplementedError
@@ -84,7 +84,9 @@ class RaftKeys(KeyCalls):
     async def _ask_leader(self, operation: KeepLease | InspectLease, timeout: float | None) -> LeaseStatus:
         self._require_records()
         try:
-            status: LeaseStatus = await self._forwarder.call(operation, WRITE_TIMEOUT if timeout is None else timeout)
+            status: LeaseStatus = await self._services.forwarder.call(
+                operation, WRITE_TIMEOUT if timeout is None else timeout
+            )
         except BadRequest as error:  # the leader runs a release without leases, so there are none
             raise lease_not_found(operation.lease) from error
         return status

@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
 from typing import TypeVar
-
-from msgspec.structs import replace
 
 from raftkit_core.admin.client import LINES_SHOWN, SESSIONS_SHOWN
 from raftkit_core.admin.holders import locks_status, sessions_status
@@ -16,17 +13,15 @@ from raftkit_core.engine.engine import Engine
 from raftkit_core.engine.raft_state import RaftState
 from raftkit_core.errors import BadRequest, ForwardToLeader
 from raftkit_core.node.parts import Adapters, NodeParts
+from raftkit_core.node.services import Services
 from raftkit_core.runtime.events import EVENTS_KEPT
 from raftkit_core.runtime.metrics import Wait, Watch
 from raftkit_core.runtime.stats import NodeStats
-from raftkit_core.services.divergence.member import Member
-from raftkit_core.services.space import SpaceMonitor
-from raftkit_core.services.status import NodeView, node_status
-from raftkit_core.types.divergence import one_for_each_node
 from raftkit_core.types.ids import NodeId
 from raftkit_core.types.log_id import LogId, index_of, log_id_le
 from raftkit_core.types.membership import Node
 from raftkit_core.types.metrics import NodeCounters, NodeEvent, RaftDataMetrics, RaftMetrics, RaftServerMetrics
+from raftkit_core.types.operations import GetReport
 from raftkit_core.types.session import Owner
 from raftkit_core.types.soundness import Vitals
 
@@ -37,33 +32,14 @@ class RaftObserver:
     """Base class of :class:`~raftkit_core.node.raft.Raft`. Its methods use only local state and send no request to
     another node."""
 
-    def __init__(self, parts: NodeParts, adapters: Adapters) -> None:
-        core, identity, levels, service, self._events = parts
-        self._levels = levels
-        self._core = core
-        self._identity = identity
-        self._service = service
+    def __init__(self, parts: NodeParts, adapters: Adapters, services: Services) -> None:
+        self._core, self._identity, self._levels, self._service, self._events = self._parts = parts
         self._adapters = adapters
+        self._services = services
+        self._view = services.view
         self.machine = adapters.machine
         """The state machine; use :meth:`read` to query it."""
-        self.tokens_fingerprint: Callable[[], str | None] = lambda: None
-        """A transport that serves clients sets this to a function that returns ``NodeStatus.tokens_fingerprint``."""
-        self._started_at = core.clock.monotonic()
-        self._recovered_tail = core.engine.state.log.last
-        self._view = NodeView(core, identity)
-        self._metrics: Watch[RaftMetrics] = Watch(self._view.metrics, core.watchers)
-        self._data_metrics: Watch[RaftDataMetrics] = Watch(self._view.data_metrics, core.watchers)
-        self._server_metrics: Watch[RaftServerMetrics] = Watch(self._view.server_metrics, core.watchers)
-        self._space = SpaceMonitor(core, (adapters.storage, adapters.snapshots, adapters.machine), self._events)
-        self._member = Member(core, self._events, self._identity, self._space)
-        service.other_clusters.on_alarm = lambda message: self._events.add("split", message)
-        self._has_stopped = asyncio.Event()
-
-    def _ended(self) -> None:
-        self._metrics.close(self._view.metrics())
-        self._data_metrics.close(self._view.data_metrics())
-        self._server_metrics.close(self._view.server_metrics())
-        self._has_stopped.set()
+        self._recovered_tail = parts.core.engine.state.log.last
 
     @property
     def id(self) -> NodeId:
@@ -131,29 +107,25 @@ class RaftObserver:
     async def stopped(self) -> BaseException:
         """Wait until this node has stopped, and return why: ``Stopped`` after a shutdown, otherwise the error that
         stopped it."""
-        await self._has_stopped.wait()
+        await self._view.has_stopped.wait()
         assert self.fatal is not None, "a node stops for a reason"
         return self.fatal
 
     def metrics(self) -> Watch[RaftMetrics]:
         """All metrics."""
-        return self._metrics
+        return self._view.watch
 
     def data_metrics(self) -> Watch[RaftDataMetrics]:
         """The metrics that change with every write."""
-        return self._data_metrics
+        return self._view.data_watch
 
     def server_metrics(self) -> Watch[RaftServerMetrics]:
         """The metrics that change with elections and membership changes."""
-        return self._server_metrics
+        return self._view.server_watch
 
     def wait(self, timeout: float) -> Wait:
         """Wait for conditions on the metrics: ``await raft.wait(5).current_leader("n1")``."""
-        return Wait(self._metrics, timeout, self._obstacle)
-
-    def _obstacle(self) -> str | None:
-        """A likely reason why a wait has timed out, if one is known."""
-        return None
+        return self._view.wait(timeout)
 
     async def wait_for_recovery(self, timeout: float) -> LogId | None:
         """Wait until this node has applied the log entries that it had when it started, or the entries that replaced
@@ -174,7 +146,7 @@ class RaftObserver:
 
     def current_leader(self) -> NodeId | None:
         """The leader, as far as this node knows; may be outdated."""
-        return self._metrics.value.current_leader
+        return self._view.watch.value.current_leader
 
     async def is_initialized(self) -> bool:
         """Whether this node has a saved vote or a log entry, which means that it has been part of a cluster."""
@@ -185,26 +157,15 @@ class RaftObserver:
         """Return the status of this node, without waiting for its queued work or its disk. With ``digest``, the status
         includes a hash of the state machine's state, for which the whole state is read."""
         self._core.check_loop()
-        status = await node_status(
-            view=self._view,
-            core=self._core,
-            levels=self._levels,
-            identity=self._identity.current,
-            storage=self._adapters.storage,
-            machine=self.machine,
-            started_at=self._started_at,
-            digest=digest,
-            digesting=self._member.digesting,
-            diverged=one_for_each_node(self._member.alarms),
-            space=self._space.latest,
-            other_clusters=self._service.other_clusters.current(),
-            vitals=self.vitals,
-        )
-        return replace(status, tokens_fingerprint=self.tokens_fingerprint())
+        return await self._services.status.status(digest)
+
+    def report_tokens(self, fingerprint: Callable[[], str | None]) -> None:
+        """For transports that serve clients: let the status show ``fingerprint()`` as ``tokens_fingerprint``."""
+        self._services.status.tokens_fingerprint = fingerprint
 
     def vitals(self) -> Vitals:
         """What this node measures of itself. It is sound if :func:`raftkit_core.types.soundness.flaws` finds none."""
-        return self._member.vitals()
+        return self._services.member.vitals()
 
     def events(self, after: int = 0, limit: int = EVENTS_KEPT) -> list[NodeEvent]:
         """Recent events of this node: role changes, elections, membership, snapshots, stalls."""
@@ -271,7 +232,7 @@ class RaftObserver:
 
     async def report(self, events_after: int = 0) -> NodeReport:
         """Return the status and events of this node, as its contribution to the status of the whole cluster."""
-        return NodeReport(id=self.id, status=await self.status(), events=self.events(events_after))
+        return await self._services.status.report(GetReport(events_after))
 
     async def with_raft_state(self, function: Callable[[RaftState], T]) -> T:
         """Return ``function(state)`` for the state of the Raft engine. The function runs in the event loop while the

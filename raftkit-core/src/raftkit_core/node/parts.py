@@ -1,9 +1,8 @@
-"""Opens the adapters of a node (log storage, snapshot storage, state machine and network), creates and connects its
-internal components, and closes all of them in order."""
+"""Opens the adapters of a node (log storage, snapshot storage, state machine and network), and creates and connects its
+internal components."""
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, nullcontext, suppress
 from dataclasses import dataclass
@@ -15,7 +14,7 @@ from raftkit_core.clock import Clock
 from raftkit_core.config import Config
 from raftkit_core.engine.engine import Engine
 from raftkit_core.engine.engine_config import EngineConfig
-from raftkit_core.errors import IdentityError, NeedsRejoin, PluginError, RaftError, rejoin_hint
+from raftkit_core.errors import IdentityError, NeedsRejoin, PluginError, rejoin_hint
 from raftkit_core.instrument import Instruments
 from raftkit_core.network.interface import RaftNetworkFactory
 from raftkit_core.network.shared import shared_networks
@@ -30,11 +29,7 @@ from raftkit_core.runtime.replay_check import ReplayCheck
 from raftkit_core.runtime.stalls import StallDetector
 from raftkit_core.runtime.state_machine_worker import StateMachineWorker
 from raftkit_core.runtime.stored_commands import check_stored_commands
-from raftkit_core.services.edits import EditService
-from raftkit_core.services.forwarding import Forwarder
-from raftkit_core.services.membership import MembershipChanges
 from raftkit_core.services.peer_rpc import PeerService
-from raftkit_core.services.reads import LinearizableReads
 from raftkit_core.services.store_identity import Identity
 from raftkit_core.state_machine.interface import RaftStateMachine
 from raftkit_core.storage.interface import RaftLogStorage, RaftSnapshotStorage
@@ -48,7 +43,6 @@ from raftkit_core.types.identity import STORE_FORMAT, StoreIdentity
 from raftkit_core.types.ids import NodeId
 from raftkit_core.types.log_id import index_of
 from raftkit_core.types.membership import StoredMembership
-from raftkit_core.types.messages import ForwardRequest, ForwardResponse, ReadIndexRequest, ReadIndexResponse
 from raftkit_core.util.timeouts import CLOSE_SECONDS, bounded, within
 
 T = TypeVar("T")
@@ -172,63 +166,6 @@ def _retired_hint(retired: str, node_id: str) -> str:
     return rejoin_hint(node_id)
 
 
-ANSWER_SECONDS = 0.01
-"""How often a stopping node checks whether all callers have their response."""
-
-
-async def close_node(
-    core: RaftCore,
-    *,
-    group: str,
-    adapters: Adapters,
-    identity: Identity,
-    members: MembershipChanges,
-    forwarder: Forwarder,
-    reads: LinearizableReads,
-    edits: EditService,
-) -> None:
-    node = f"node {core.engine.config.id}"
-    if await _transfer_leadership(core, members) and forwarder.is_asked:
-        # Other nodes forward writes to this one until they hear from the new leader. Stay up that long to refuse those
-        # writes, so that the senders know that nothing was written. After a broken connection they could not know.
-        await asyncio.sleep(core.config.heartbeat_interval_ms / 1000)
-    forwarder.stop()
-    await _finish_writes(core, forwarder)
-    await bounded(adapters.network.stop_serving(group), CLOSE_SECONDS, f"{node}: its listener")
-    await edits.prepare_at_stop()
-    await core.shutdown()
-    await reads.close()
-    if adapters.owns_network:
-        await bounded(shared_networks().leave(adapters.network), CLOSE_SECONDS, f"{node}: its network")
-    await bounded(adapters.machine.close(), CLOSE_SECONDS, f"{node}: its state machine")
-    await bounded(adapters.snapshots.close(), CLOSE_SECONDS, f"{node}: its snapshots")
-    await bounded(identity.close(), CLOSE_SECONDS, f"{node}: its identity")
-    await bounded(adapters.storage.close(), CLOSE_SECONDS, f"{node}: its log")
-
-
-async def _transfer_leadership(core: RaftCore, members: MembershipChanges) -> bool:
-    """Transfer leadership if another voter can take it. Returns whether the transfer succeeded."""
-    with suppress(RaftError):
-        others = [voter for voter in core.engine.effective.voter_ids if voter != core.engine.config.id]
-        if others and core.fatal is None and core.engine.is_leader:
-            await members.transfer_leader(timeout=core.config.election_timeout_max_ms / 1000)
-            return True
-    return False
-
-
-async def _finish_writes(core: RaftCore, forwarder: Forwarder) -> None:
-    """Wait for pending writes before the connections close, for at most an election timeout. The next leader commits
-    this node's entries quickly, so the callers get a result instead of an unknown outcome."""
-    loop = asyncio.get_running_loop()
-    deadline = loop.time() + core.config.election_timeout_max_ms / 1000
-    waited = False
-    while (len(core.waiting) > 0 or forwarder.under_way > 0) and core.fatal is None and loop.time() < deadline:
-        waited = True
-        await asyncio.sleep(ANSWER_SECONDS)
-    if waited and core.fatal is None:
-        await asyncio.sleep(ANSWER_SECONDS)  # let the responses be sent
-
-
 class NodeParts(NamedTuple):
     """The internal components of a node, from which a ``Raft`` object is built."""
 
@@ -250,9 +187,6 @@ async def assemble(
     clock: Clock,
     entropy: Random,
     instruments: Instruments,
-    read_index: Callable[[ReadIndexRequest], Awaitable[ReadIndexResponse]],
-    forward: Callable[[ForwardRequest], Awaitable[ForwardResponse]],
-    ended: Callable[[], None],
     data_dir: Path | None = None,
 ) -> NodeParts:
     """Recover the state and create all internal components of a running node. Raises: StorageError, Fatal
@@ -311,13 +245,7 @@ async def assemble(
         lambda: engine.effective.nodes,
         is_held=config.hold_levels,
     )
-    service = PeerService(
-        identity=live_identity,
-        levels=levels,
-        snapshots=snapshots,
-        read_index=read_index,
-        forward=forward,
-    )
+    service = PeerService(identity=live_identity, levels=levels, snapshots=snapshots)
     core = RaftCore(
         config=config,
         engine=engine,
@@ -330,7 +258,6 @@ async def assemble(
         instruments=instruments,
         stalls=stalls,
         retire=live_identity.retire,
-        ended=ended,
     )
     service.attach(core)
     return NodeParts(core, live_identity, levels, service, events)

@@ -6,9 +6,10 @@ from __future__ import annotations
 import asyncio
 import logging
 
-from raftkit_core.errors import Fatal, RaftError
+from raftkit_core.errors import RaftError
+from raftkit_core.network.interface import RaftNetworkFactory
 from raftkit_core.runtime.raft_core import RaftCore
-from raftkit_core.services.forwarding import Forwarder
+from raftkit_core.services.host import ServiceHost
 from raftkit_core.types.operations import SetClientAddress
 
 log = logging.getLogger("raftkit.runtime")
@@ -21,43 +22,28 @@ does not support the request."""
 class ClientAddress:
     """Writes the client address of this node into the membership, through the leader, whenever none is there."""
 
-    def __init__(self, core: RaftCore, forwarder: Forwarder) -> None:
+    def __init__(self, host: ServiceHost, core: RaftCore, network: RaftNetworkFactory) -> None:
+        self._host = host
         self._core = core
-        self._forwarder = forwarder
-        self._task: asyncio.Task[None] | None = None
+        self._network = network
+        host.run(self._run, "client-address")
 
-    def announce(self, address: str | None) -> None:
-        """Start the background task that records ``address`` in the membership. If ``address`` is None, clients use the
-        peer address, so no task is needed."""
-        if address is not None:
-            self._task = asyncio.ensure_future(self._run(address))
-
-    def stop(self) -> None:
-        if self._task is not None:
-            self._task.cancel()
-
-    async def _run(self, address: str) -> None:
-        logged: str | None = None
-        try:
-            while True:
-                self._core.check_running()
-                known = self._known()
-                if known is None:
-                    await asyncio.sleep(await self._ask(address))
-                    continue
-                if known not in (address, logged):
-                    node_id = self._core.engine.config.id
-                    log.info(
-                        "clients of %s are sent to %s, its own setting is %s; to change that: raftkit member rejoin %s"
-                        " --client %s",
-                        *(node_id, known, address, node_id, address),
-                    )
-                logged = known
-                await asyncio.sleep(ASK_SECONDS)  # check again later: moving a member may remove its client address
-        except Fatal:
-            pass  # the node has stopped
-        except Exception as error:
-            self._core.fail(error)
+    async def _run(self) -> None:
+        address, logged = self._network.advertised().client, None
+        while address is not None and self._core.fatal is None:  # without one, clients use the peer address
+            known = self._known()
+            if known is None:
+                await asyncio.sleep(await self._ask(address))
+                continue
+            if known not in (address, logged):
+                node_id = self._core.engine.config.id
+                log.info(
+                    "clients of %s are sent to %s, its own setting is %s; to change that: raftkit member rejoin %s"
+                    " --client %s",
+                    *(node_id, known, address, node_id, address),
+                )
+            logged = known
+            await asyncio.sleep(ASK_SECONDS)  # check again later: moving a member may remove its client address
 
     def _known(self) -> str | None:
         """Return this node's client address from the committed membership; None if it has none there."""
@@ -70,7 +56,7 @@ class ClientAddress:
         engine = self._core.engine
         if engine.known_leader is not None and engine.config.id in engine.effective.nodes:
             try:
-                await self._forwarder.call(SetClientAddress(engine.config.id, address), ASK_SECONDS)
+                await self._host.call(SetClientAddress(engine.config.id, address), ASK_SECONDS)
             except RaftError as error:
                 log.debug("the address for clients of %s is not in the membership yet: %s", engine.config.id, error)
                 if not error.retryable:

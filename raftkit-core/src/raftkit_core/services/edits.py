@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 
 from raftkit_core.config import Never
 from raftkit_core.errors import (
@@ -31,7 +31,8 @@ from raftkit_core.runtime.raft_core import RaftCore
 from raftkit_core.services.cluster_time import TICK
 from raftkit_core.services.controls import Trigger
 from raftkit_core.services.divergence.member import Member
-from raftkit_core.services.forwarding import Forwarder
+from raftkit_core.services.host import ServiceHost
+from raftkit_core.services.level_raising import LevelRaising
 from raftkit_core.system.outcomes import HashingMachine
 from raftkit_core.types.ids import NodeId
 from raftkit_core.types.log_id import index_of
@@ -52,18 +53,17 @@ CANCEL_HINT = "stop all nodes and start them with the edited code; or run: raftk
 
 
 class EditService:
-    """Prepares this node for an edit, and on the leader all members. ``record_levels`` saves the types of the running
-    code with the node's data."""
+    """Prepares this node for an edit, and on the leader all members."""
 
-    def __init__(
-        self, core: RaftCore, forwarder: Forwarder, member: Member, record_levels: Callable[[], Awaitable[None]]
-    ) -> None:
+    def __init__(self, host: ServiceHost, core: RaftCore, member: Member, raising: LevelRaising) -> None:
         self._core = core
-        self._forwarder = forwarder
+        self._host = host
         self._member = member
-        self._record_levels = record_levels
+        self._raising = raising
         self._id = core.engine.config.id
         self._preparing = asyncio.Lock()
+        host.handle(PrepareEdit, self.prepare, EditPrepared)
+        host.handle(PauseCommands, self.pause, CommandsPaused)
 
     # --- the only member ----------------------------------------------------------------------------------------------
 
@@ -140,10 +140,7 @@ class EditService:
     async def _ask(self, member: NodeId, request: PauseCommands, timeout: float) -> RaftError | None:
         """Send ``request`` to ``member``, and return the error for the operator if that fails."""
         try:
-            if member == self._id:
-                await self.pause(request, timeout)
-            else:
-                await self._forwarder.ask(member, request, timeout)
+            await self._host.ask(member, request, timeout)
         except (Diverged, NoSpace, NotApplied, WaitTimeout) as error:
             return error
         except BadRequest:
@@ -187,7 +184,7 @@ class EditService:
         self._check_no_alarm()
         if not core.worker.has_snapshot_space():
             raise NoSpace(f"the disk of {self._id} has no space for a snapshot", retryable=False)
-        await self._record_levels()
+        await self._raising.record()
         trigger.snapshot()
         await self._until(lambda: state.snapshot is not None and index_of(state.snapshot.last_log_id) >= index)
         await core.external(lambda engine, now: engine.handle_trigger_purge(index, now))

@@ -6,17 +6,17 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
-from raftkit_core.admin.status import NodeReport
 from raftkit_core.errors import (
     BadRequest,
     ForwardToLeader,
     NetworkError,
     OutcomeUnknown,
     Overloaded,
+    PluginError,
     QuorumNotEnough,
     RaftError,
     RemoteError,
@@ -28,107 +28,20 @@ from raftkit_core.errors import (
 from raftkit_core.runtime.leader_contact import can_fail_over
 from raftkit_core.runtime.raft_core import RaftCore
 from raftkit_core.sessions.retry import Attempts
-from raftkit_core.types.autopilot import AutopilotStatus
 from raftkit_core.types.ids import NodeId
-from raftkit_core.types.keys import LeaseStatus
-from raftkit_core.types.locks import Entered
 from raftkit_core.types.messages import ForwardRequest, ForwardResponse
 from raftkit_core.types.operations import (
-    AcquireLock,
-    AddLearner,
-    ChangeMembership,
-    ClientAddressSet,
-    CloseSession,
-    CommandsPaused,
     CompareState,
-    EditPrepared,
-    Evict,
-    Evicted,
-    GetAutopilot,
-    GetReport,
-    IfMembership,
-    InspectLease,
-    KeepLease,
-    KeepSession,
-    LevelReached,
-    LevelsPrepared,
-    LockReleased,
     MeasureSpace,
-    MembershipDone,
-    OpenSession,
     Operation,
-    PauseCommands,
-    PrepareEdit,
-    PrepareLevels,
-    ReleaseLock,
-    RequestLevel,
-    SessionClosed,
-    SessionKept,
-    SessionOpened,
-    SetAutopilot,
-    SetClientAddress,
-    SpaceReport,
-    StateReport,
-    TransferDone,
-    TransferLeader,
     Write,
-    WriteDone,
 )
 from raftkit_core.types.vote import Vote
 from raftkit_core.util.checkpoint import checkpoint
 from raftkit_core.util.timeouts import within
 
-RESULTS: dict[type[Any], type[Any]] = {
-    Write: WriteDone,
-    AddLearner: MembershipDone,
-    ChangeMembership: MembershipDone,
-    IfMembership: MembershipDone,
-    TransferLeader: TransferDone,
-    GetReport: NodeReport,
-    CompareState: StateReport,
-    MeasureSpace: SpaceReport,
-    OpenSession: SessionOpened,
-    KeepSession: SessionKept,
-    CloseSession: SessionClosed,
-    PrepareLevels: LevelsPrepared,
-    RequestLevel: LevelReached,
-    SetClientAddress: ClientAddressSet,
-    AcquireLock: Entered,
-    ReleaseLock: LockReleased,
-    Evict: Evicted,
-    SetAutopilot: AutopilotStatus,
-    GetAutopilot: AutopilotStatus,
-    KeepLease: LeaseStatus,
-    InspectLease: LeaseStatus,
-    PrepareEdit: EditPrepared,
-    PauseCommands: CommandsPaused,
-}
-NAMES: dict[str, type[Any]] = {
-    "write": Write,
-    "add_learner": AddLearner,
-    "change_membership": ChangeMembership,
-    "if_membership": IfMembership,
-    "transfer": TransferLeader,
-    "open_session": OpenSession,
-    "keep_session": KeepSession,
-    "close_session": CloseSession,
-    "look_at": GetReport,
-    "compare_state": CompareState,
-    "measure_space": MeasureSpace,
-    "prepare_levels": PrepareLevels,
-    "request_level": RequestLevel,
-    "set_client_address": SetClientAddress,
-    "enter_place": AcquireLock,
-    "leave_place": ReleaseLock,
-    "evict": Evict,
-    "set_autopilot": SetAutopilot,
-    "get_autopilot": GetAutopilot,
-    "keep_lease": KeepLease,
-    "inspect_lease": InspectLease,
-    "prepare_edit": PrepareEdit,
-    "pause_commands": PauseCommands,
-}
-_NAME_OF = {operation: name for name, operation in NAMES.items()}
+_FORMER_NAMES: dict[object, str] = {"transfer_leader": "transfer"}
+"""The tags that differ from the name under which every release forwards the operation."""
 _encoder = msgspec.msgpack.Encoder()
 
 RETRY_SECONDS = 0.05
@@ -233,19 +146,48 @@ class Pauses:
         await checkpoint(OPERATION_SHARE)  # thousands of operations may resume at once; do not block the event loop
 
 
+class _Handler(NamedTuple):
+    name: str
+    run: Callable[[Any, float], Awaitable[Any]]
+    result: Any
+    is_idempotent: bool
+
+
 class Forwarder:
     """Runs an operation on the leader; retries until the deadline while there is none."""
 
-    def __init__(self, core: RaftCore, run: Callable[[Operation, float], Awaitable[Any]]) -> None:
+    def __init__(self, core: RaftCore) -> None:
         self._core = core
         self._leaders = LeaderWatch(core)
-        self._run = run
+        self._handlers: dict[type, _Handler] = {}
+        self._kinds: dict[str, type[Any]] = {}
         self._is_stopping = False
         self.under_way = 0
         """Number of forwarded operations without a response."""
         self._held_bytes = 0
         """Bytes of the writes that wait here for a leader or its response."""
         self._served_at = float("-inf")
+
+    def handle(
+        self, kind: type, run: Callable[[Any, float], Awaitable[Any]], result: Any, *, idempotent: bool = False
+    ) -> None:
+        """See ``ServiceHost.handle``."""
+        tag = kind.__struct_config__.tag if issubclass(kind, Operation) else None
+        name = _FORMER_NAMES.get(tag, tag)
+        if not isinstance(name, str) or name in self._kinds:
+            raise PluginError(
+                f"the operation {kind.__name__} needs a tag that no other operation of this node has",
+                hint=f'write class {kind.__name__}(msgspec.Struct, tag="SERVICE/NAME"), and list each service once',
+            )
+        self._kinds[name], self._handlers[kind] = kind, _Handler(name, run, result, idempotent)
+
+    def _handler(self, operation: Operation) -> _Handler:
+        if (handler := self._handlers.get(type(operation))) is None:
+            raise BadRequest(
+                f"unknown operation {type(operation).__name__}: no service of this node handles it",
+                hint="write a command with write(); for an operation, name its service in services",
+            )
+        return handler
 
     @property
     def is_asked(self) -> bool:
@@ -263,10 +205,8 @@ class Forwarder:
         Raises: OutcomeUnknown if a response was lost; the leader's own error; ForwardToLeader or QuorumNotEnough if no
         leader was found before the deadline.
         """
-        if isinstance(
-            operation,
-            OpenSession | KeepSession | CloseSession | ReleaseLock | Evict | KeepLease | InspectLease | GetAutopilot,
-        ):
+        handler = self._handler(operation)
+        if handler.is_idempotent:
             return await self.call_again(lambda: operation, timeout)
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout
@@ -277,7 +217,7 @@ class Forwarder:
                 began = loop.time()
                 pauses.attempt()
                 try:
-                    return await self._once(operation, max(deadline - began, 0.001), self._run)
+                    return await self._once(operation, max(deadline - began, 0.001), handler.run)
                 except (ForwardToLeader, QuorumNotEnough, Unreachable) as error:
                     if error.outcome != "not_applied" and not isinstance(error, Unreachable):
                         half_done = error  # a membership change, whose first step is committed
@@ -321,8 +261,8 @@ class Forwarder:
         """As :meth:`call`, for operations that are safe to send again after a lost response. ``make`` builds the
         operation for each attempt; ``run`` runs it if this node leads. For a session write, ``attempts`` tracks the
         failures, so that the write is reported as not applied only if no attempt can have taken effect."""
-        with self._reserve_bytes(make()):
-            return await self._call_again(make, timeout, run or self._run, attempts)
+        with self._reserve_bytes(first := make()):
+            return await self._call_again(make, timeout, run or self._handler(first).run, attempts)
 
     async def _call_again(
         self,
@@ -363,7 +303,7 @@ class Forwarder:
         except ForwardToLeader as error:
             if error.leader is None or self._core.contact.should_fail_over:
                 raise
-            return await self.ask(error.leader, operation, timeout)
+            return await self._forward(error.leader, operation, timeout)
 
     def _no_leader(self, error: RaftError) -> RaftError:
         if isinstance(error, QuorumNotEnough) or (isinstance(error, Unreachable) and error.hint is not None):
@@ -381,9 +321,14 @@ class Forwarder:
             hint="start the missing nodes, or look at: raftkit status",
         )
 
-    async def ask(self, leader: NodeId, operation: Operation, timeout: float) -> Any:
-        """Send ``operation`` to ``leader``, once. Raises: OutcomeUnknown; Unreachable; Stopped; the operation's own
+    async def ask(self, node: NodeId, operation: Operation, timeout: float) -> Any:
+        """Run ``operation`` on ``node``, once. Raises: OutcomeUnknown; Unreachable; Stopped; the operation's own
         error."""
+        if node == self._core.engine.config.id:
+            return await self._handler(operation).run(operation, timeout)
+        return await self._forward(node, operation, timeout)
+
+    async def _forward(self, leader: NodeId, operation: Operation, timeout: float) -> Any:
         if self._is_stopping:
             raise Stopped(
                 f"{self._core.engine.config.id} is shutting down; nothing was sent",
@@ -401,8 +346,8 @@ class Forwarder:
         node = self._core.engine.effective.nodes.get(leader)
         if node is None or leader == self._core.engine.config.id:
             raise ForwardToLeader("the leader is changing")
-        client = self._core.peers.get(leader, node)
-        request = ForwardRequest(_NAME_OF[type(operation)], _encoder.encode(operation), max(1, int(timeout * 1000)))
+        client, handler = self._core.peers.get(leader, node), self._handler(operation)
+        request = ForwardRequest(handler.name, _encoder.encode(operation), max(1, int(timeout * 1000)))
         try:
             sent: Awaitable[ForwardResponse] = self._core.stalls.call(client, "forward", request, timeout)
             response = await within(sent, timeout + OVERDUE_SECONDS, f"a call to {leader}")
@@ -423,20 +368,23 @@ class Forwarder:
         except RPCError as error:
             raise Unreachable(f"{leader} cannot accept it: {error.message}", outcome="not_applied") from error
         try:
-            return msgspec.msgpack.decode(response.body, type=RESULTS[type(operation)])
+            return msgspec.msgpack.decode(response.body, type=handler.result)
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
             raise OutcomeUnknown(f"{leader} sent an answer that cannot be decoded: {error}") from error
 
     async def serve(self, request: ForwardRequest) -> ForwardResponse:
         """Run an operation that another node forwarded; it is never forwarded again."""
-        operation_type = NAMES.get(request.operation)
+        operation_type = self._kinds.get(request.operation)
         if operation_type not in (CompareState, MeasureSpace):
             self._served_at = asyncio.get_running_loop().time()
         if operation_type is None:
-            raise BadRequest(f"unknown operation {request.operation!r}", hint="upgrade the older node")
+            raise BadRequest(
+                f"unknown operation {request.operation!r}",
+                hint="upgrade the older node, and give all nodes the same services",
+            )
         try:
             operation = msgspec.msgpack.decode(request.body, type=operation_type)
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
             raise BadRequest(f"operation {request.operation!r} cannot be decoded: {error}") from error
-        result = await self._run(operation, request.timeout_ms / 1000)
+        result = await self._handlers[operation_type].run(operation, request.timeout_ms / 1000)
         return ForwardResponse(_encoder.encode(result))

@@ -17,11 +17,11 @@ from raftkit_core.errors import Fatal, RaftError
 from raftkit_core.runtime.events import EventLog
 from raftkit_core.runtime.raft_core import RaftCore
 from raftkit_core.services.controls import Trigger
-from raftkit_core.services.forwarding import Forwarder
+from raftkit_core.services.host import ServiceHost
 from raftkit_core.services.store_identity import Identity
 from raftkit_core.system.commands import RaiseLevel
 from raftkit_core.system.levels import ClusterLevels
-from raftkit_core.system.machine import LOCKS_LEVEL, SYSTEM_MACHINE, system_payload
+from raftkit_core.system.machine import SYSTEM_MACHINE, system_payload
 from raftkit_core.system.outcomes import HashingMachine
 from raftkit_core.types.ids import NodeId
 from raftkit_core.types.log_id import LogId, index_of, next_index
@@ -46,15 +46,14 @@ class LevelRaising:
     code supports."""
 
     def __init__(
-        self, core: RaftCore, levels: ClusterLevels, identity: Identity, forwarder: Forwarder, events: EventLog
+        self, host: ServiceHost, core: RaftCore, levels: ClusterLevels, identity: Identity, events: EventLog
     ) -> None:
         self._core = core
         self._levels = levels
         self._identity = identity
-        self._forwarder = forwarder
+        self._host = host
         self._events = events
         self._trigger = Trigger(core)
-        self._task: asyncio.Task[None] | None = None
         self._found = core.engine.state.committed
         """Commit index at the start of this process."""
         self._found_last = core.engine.state.log.last_index
@@ -63,15 +62,13 @@ class LevelRaising:
         higher feature version."""
         self._asked = 0
         """Log index of the last ``RaiseLevel`` entry for which a snapshot was requested."""
+        host.handle(PrepareLevels, self.prepare, LevelsPrepared)
+        host.run(self._run, "levels")
+        host.on_close(self._close)
 
-    def start(self) -> None:
-        self._task = asyncio.ensure_future(self._run())
-
-    async def close(self) -> None:
-        """End the task. For a replicated class, do what a program that ran for less than a heartbeat interval has left
-        undone. Other state machines may hang, and must not delay the stop."""
-        if self._task is not None:
-            self._task.cancel()
+    async def _close(self) -> None:
+        """For a replicated class, do what a program that ran for less than a heartbeat interval has left undone. Other
+        state machines may hang, and must not delay the stop."""
         if not isinstance(self._core.worker.machine, HashingMachine):
             return
         await self.catch_up_alone(RAISE_SECONDS)
@@ -110,15 +107,10 @@ class LevelRaising:
 
     async def _run(self) -> None:
         """Once per heartbeat interval, take the next step of raising the feature versions, until no step is left."""
-        try:
-            while True:
-                if await self._is_done():
-                    return
-                await asyncio.sleep(self._core.config.heartbeat_interval_ms / 1000)
-        except Fatal:
-            pass  # the node has stopped
-        except Exception as error:
-            self._core.fail(error)
+        while self._core.fatal is None:
+            if await self._is_done():
+                return
+            await asyncio.sleep(self._core.config.heartbeat_interval_ms / 1000)
 
     async def _is_done(self) -> bool:
         levels, engine = self._levels, self._core.engine
@@ -171,7 +163,7 @@ class LevelRaising:
             return False
         return core.worker.replay_check is None or core.worker.replay_check.alarm is None
 
-    async def reach_locks(self, timeout: float, level: int = LOCKS_LEVEL) -> None:
+    async def reach_system_level(self, level: int, timeout: float) -> None:
         """Leader only: raise the feature version of the system machine (raftkit's state machine for sessions and locks)
         to ``level``, if it is lower.
 
@@ -193,21 +185,17 @@ class LevelRaising:
             if proposed is not None:
                 applied = self._core.worker.wait_applied(proposed.index)
                 await within(applied, apply_timeout, "the raise of a level")
-        except Fatal:
-            raise
         except (RaftError, TimeoutError) as error:
+            self._core.check_running()
             log.info("the cluster's level cannot rise yet: %s", error)
 
     async def _prepare(self, member: NodeId, raised: dict[str, int]) -> None:
-        request = PrepareLevels(raised)
-        if member == self._core.engine.config.id:
-            await self.prepare(request)
-        else:
+        if member != self._core.engine.config.id:
             self._levels.unprepared.add(member)
-            await self._forwarder.ask(member, request, RAISE_SECONDS)
-            self._levels.unprepared.discard(member)
+        await self._host.ask(member, PrepareLevels(raised), RAISE_SECONDS)
+        self._levels.unprepared.discard(member)
 
-    async def prepare(self, request: PrepareLevels) -> LevelsPrepared:
+    async def prepare(self, request: PrepareLevels, timeout: float) -> LevelsPrepared:
         """Write a newer format number to this node's storage before the feature versions rise, so that older releases
         refuse to open it. Raises: LevelMismatch if this code does not support the requested versions."""
         self._levels.check_known(request.levels)

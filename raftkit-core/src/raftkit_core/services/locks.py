@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
 
 from raftkit_core.config import ReadPolicy
 from raftkit_core.errors import BadRequest, NotFound, Overloaded, SessionExpired, WaitTimeout
 from raftkit_core.locks.client import SESSION_SECONDS
 from raftkit_core.runtime.index_jump import jumped_at
 from raftkit_core.runtime.raft_core import RaftCore
+from raftkit_core.services.host import ServiceHost
+from raftkit_core.services.level_raising import LevelRaising
 from raftkit_core.services.reads import LinearizableReads
 from raftkit_core.services.sessions import SessionService
+from raftkit_core.services.store_identity import Identity
 from raftkit_core.system.commands import EvictSession, Leave, RaiseTokens
 from raftkit_core.system.levels import ClusterLevels
 from raftkit_core.system.machine import EVICTION_LEVEL, LOCKS_LEVEL, SYSTEM_MACHINE, system_payload
@@ -37,20 +39,24 @@ class LockService:
 
     def __init__(
         self,
+        host: ServiceHost,
         core: RaftCore,
         reads: LinearizableReads,
         sessions: SessionService,
         levels: ClusterLevels,
-        reach_locks: Callable[[float, int], Awaitable[None]],
-        cluster_id: Callable[[], str | None],
+        raising: LevelRaising,
+        identity: Identity,
     ) -> None:
         self._core = core
         self._reads = reads
         self._sessions = sessions
         self._levels = levels
-        self._reach_locks = reach_locks
-        self._cluster_id = cluster_id
+        self._raising = raising
+        self._identity = identity
         self._first_request_at: float | None = None
+        host.handle(AcquireLock, self.enter, Entered)
+        host.handle(ReleaseLock, self.leave, LockReleased, idempotent=True)
+        host.handle(Evict, self.evict, Evicted, idempotent=True)
 
     async def enter(self, operation: AcquireLock, timeout: float) -> Entered:
         """Propose a lock request. Raises: LevelTooLow, TooManyPlaces, SessionExpired, and what a write raises."""
@@ -97,7 +103,7 @@ class LockService:
         if engine.is_leader or self._levels.lacks_system_level(engine.known_leader, level):
             self._levels.check_locks(level, must_be_reached=False)
         await self._reads.ensure(ReadPolicy.LEASE, self._left(deadline))
-        await self._reach_locks(self._left(deadline), level)
+        await self._raising.reach_system_level(level, self._left(deadline))
 
     async def evict(self, operation: Evict, timeout: float) -> Evicted:
         """Evict a session, so that it cannot be renewed. Raises: BadRequest, NotFound, LevelTooLow, and what a write
@@ -123,12 +129,12 @@ class LockService:
         base = min(int(core.clock.wall() * TOKENS_PER_SECOND), MAX_BASE) - core.worker.applied_index
         if base <= system.tokens.base:
             base = system.tokens.base + WITHOUT_CLOCK
-        raising = RaiseTokens(self._cluster_id() or "", base)
+        raising = RaiseTokens(self._identity.current.cluster_id or "", base)
         await core.propose(system_payload(raising), timeout)
         return False
 
     def _are_tokens_raised(self) -> bool:
-        return self._core.worker.system.tokens.cluster == self._cluster_id()
+        return self._core.worker.system.tokens.cluster == self._identity.current.cluster_id
 
     async def leave(self, operation: ReleaseLock, timeout: float) -> LockReleased:
         """Release or withdraw a lock request. Raises: SessionExpired for another cluster's session, LevelTooLow,

@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator,
 from contextlib import ExitStack, contextmanager
 
 import msgspec
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from raftkit_core.engine.engine import Engine
 from raftkit_core.engine.handlers.membership import next_membership
@@ -35,6 +35,7 @@ from raftkit_core.runtime.inbox import ClientWrite
 from raftkit_core.runtime.metrics import Wait
 from raftkit_core.runtime.raft_core import RaftCore
 from raftkit_core.services.forwarding import OVERDUE_SECONDS
+from raftkit_core.services.host import ServiceHost
 from raftkit_core.services.peer_rpc import PeerService
 from raftkit_core.services.store_identity import Identity
 from raftkit_core.system.levels import first_payloads
@@ -55,6 +56,16 @@ from raftkit_core.types.membership import (
 )
 from raftkit_core.types.messages import HelloResponse
 from raftkit_core.types.metrics import RaftMetrics, ServerState
+from raftkit_core.types.operations import (
+    AddLearner,
+    ChangeMembership,
+    ClientAddressSet,
+    IfMembership,
+    MembershipDone,
+    SetClientAddress,
+    TransferDone,
+    TransferLeader,
+)
 from raftkit_core.types.response import ClientWriteResponse
 from raftkit_core.util.timeouts import CLOSE_SECONDS, bounded, within
 
@@ -68,6 +79,7 @@ class MembershipChanges:
 
     def __init__(
         self,
+        host: ServiceHost,
         core: RaftCore,
         identity: Identity,
         service: PeerService,
@@ -81,6 +93,21 @@ class MembershipChanges:
         self._wait = wait
         self.before_change: Callable[[Collection[NodeId], Collection[NodeId], float], Awaitable[None]] | None = None
         """Awaited with the ids that an operator's change is about to add and to remove, and a timeout."""
+        host.handle(AddLearner, self._run_change, MembershipDone)
+        host.handle(ChangeMembership, self._run_change, MembershipDone)
+        host.handle(IfMembership, self._run_change, MembershipDone)
+        host.handle(TransferLeader, self._run_transfer, TransferDone)
+        host.handle(SetClientAddress, self._set_client_address, ClientAddressSet)
+
+    async def _run_change(self, asked: AddLearner | ChangeMembership | IfMembership, timeout: float) -> MembershipDone:
+        asked, only_if = (asked.operation, asked.log_id) if isinstance(asked, IfMembership) else (asked, None)
+        change = self.add_learner if isinstance(asked, AddLearner) else self.change_membership
+        done = await change(**asdict(asked), if_membership=only_if, timeout=timeout)
+        assert done.membership is not None, "the result of a membership entry is its membership"
+        return MembershipDone(done.log_id, done.membership)
+
+    async def _run_transfer(self, operation: TransferLeader, timeout: float) -> TransferDone:
+        return TransferDone(await self.transfer_leader(operation.to, timeout=timeout))
 
     @property
     def _id(self) -> NodeId:
@@ -465,18 +492,20 @@ class MembershipChanges:
         report_step("done")
         return done
 
-    async def set_client_address(self, node_id: NodeId, address: str, *, timeout: float) -> None:
-        """Leader only: set the client address of ``node_id``, if the membership has none.
+    async def _set_client_address(self, operation: SetClientAddress, timeout: float) -> ClientAddressSet:
+        """Leader only: set the client address of a member, if the membership has none.
 
-        Raises: as change_membership; ChangeMembershipError if ``node_id`` is no member.
+        Raises: as change_membership; ChangeMembershipError if the node is no member.
         """
         self.check_leader()
+        node_id = operation.node_id
         known = self._core.engine.effective.nodes.get(node_id)
         if known is None:
             raise ChangeMembershipError(f"{node_id} is not a member")
         if known.client is None:
-            change = SetNodes({node_id: replace(known, client=address)})
+            change = SetNodes({node_id: replace(known, client=operation.address)})
             await self._change(change, retain=True, force=False, timeout=timeout, store_ids={})
+        return ClientAddressSet()
 
     async def transfer_leader(self, to: NodeId | None = None, *, timeout: float) -> NodeId:
         """Leader only: transfer leadership to ``to``. If ``to`` is None, try the voters that answer, the most

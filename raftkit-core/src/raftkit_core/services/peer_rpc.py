@@ -89,21 +89,11 @@ class _Reception:
 class PeerService:
     """Implements :class:`raftkit_core.network.interface.RaftService` over one node."""
 
-    def __init__(
-        self,
-        *,
-        identity: Identity,
-        levels: ClusterLevels,
-        snapshots: RaftSnapshotStorage,
-        read_index: Callable[[ReadIndexRequest], Awaitable[ReadIndexResponse]],
-        forward: Callable[[ForwardRequest], Awaitable[ForwardResponse]],
-    ) -> None:
+    def __init__(self, *, identity: Identity, levels: ClusterLevels, snapshots: RaftSnapshotStorage) -> None:
         self.group = identity.current.group
         self._identity = identity
         self.levels = levels
         self._snapshots = snapshots
-        self._read_index = read_index
-        self._forward = forward
         self._core: RaftCore | None = None
         self.processes: MemberProcesses
         """Set by :meth:`attach`."""
@@ -111,8 +101,10 @@ class PeerService:
         """Set by :meth:`attach`."""
         self.other_clusters: OtherClusters
         """Set by :meth:`attach`."""
+        # The services set these handlers before the transport serves this node.
         self.on_announcement: Callable[[Announcement], Awaitable[AnnounceResponse]]
-        """Answers announcements; set before the transport serves this node."""
+        self.on_read_index: Callable[[ReadIndexRequest], Awaitable[ReadIndexResponse]]
+        self.on_forward: Callable[[ForwardRequest], Awaitable[ForwardResponse]]
         self._receiving: _Reception | None = None
         self._is_finding_offset = False
         """Whether this node is looking up how many bytes it already has of a snapshot that a leader is about to
@@ -408,11 +400,11 @@ class PeerService:
 
     def read_index(self, request: ReadIndexRequest, peer: PeerIdentity) -> Awaitable[ReadIndexResponse]:
         self._check_sender(LeaderId(0, peer.node_id), peer)
-        return self._read_index(request)
+        return self.on_read_index(request)
 
     def forward(self, request: ForwardRequest, peer: PeerIdentity) -> Awaitable[ForwardResponse]:
         self._check_sender(LeaderId(0, peer.node_id), peer)
-        return self._forward(request)
+        return self.on_forward(request)
 
     # --- snapshots --------------------------------------------------------------------------------------------------
 

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 
 from raftkit_core.config import ReadPolicy
 from raftkit_core.errors import BadRequest, ForwardToLeader, OutcomeUnknown, SessionEvicted, SessionExpired
 from raftkit_core.runtime.raft_core import RaftCore
+from raftkit_core.services.forwarding import Forwarder
 from raftkit_core.services.reads import LinearizableReads
+from raftkit_core.services.store_identity import Identity
 from raftkit_core.system.commands import CloseSession as SystemCloseSession
 from raftkit_core.system.commands import ExpireSessions, OpenOwnedSession, SystemCommand
 from raftkit_core.system.commands import OpenSession as SystemOpenSession
@@ -33,16 +34,19 @@ NONCE_CHARS_MAX = 64
 class SessionService:
     """The leader's part of client sessions. All methods raise ForwardToLeader if this node does not lead."""
 
-    def __init__(self, core: RaftCore, reads: LinearizableReads, cluster_id: Callable[[], str | None]) -> None:
+    def __init__(self, core: RaftCore, forwarder: Forwarder, reads: LinearizableReads, identity: Identity) -> None:
         self._core = core
         self._reads = reads
-        self._cluster_id = cluster_id
+        self._identity = identity
         self._openings: dict[tuple[int, OpenSession], asyncio.Future[SessionOpened]] = {}
+        forwarder.handle(OpenSession, self.open, SessionOpened, idempotent=True)
+        forwarder.handle(KeepSession, self.keep, SessionKept, idempotent=True)
+        forwarder.handle(CloseSession, self.close, SessionClosed, idempotent=True)
 
     def check(self, ref: SessionRef) -> None:
         """Raise ``SessionExpired`` for a session of another cluster, because its id may belong to another client in
         this cluster."""
-        own = self._cluster_id()
+        own = self._identity.current.cluster_id
         if own is not None and ref.cluster_id != own:
             raise SessionExpired(f"the session {ref.token} is not of this cluster, {own}")
 
@@ -119,7 +123,7 @@ class SessionService:
         if self._core.worker.system.level(SYSTEM_MACHINE) >= EVICTION_LEVEL:
             command = OpenOwnedSession(operation.ttl_ms, operation.owner, int(self._core.clock.wall() * 1000))
         done = await self._write(command, timeout)
-        cluster_id = self._cluster_id()
+        cluster_id = self._identity.current.cluster_id
         assert cluster_id is not None, "a node that commits entries belongs to a cluster"
         return SessionOpened(SessionRef(cluster_id, done.data), operation.ttl_ms)
 

@@ -14,16 +14,16 @@ from contextlib import suppress
 from pathlib import Path
 
 from raftkit_core.config import Never
-from raftkit_core.errors import Fatal
 from raftkit_core.runtime.events import EventLog
 from raftkit_core.runtime.raft_core import RaftCore
 from raftkit_core.runtime.write_limit import DISK_BYTES_PER_BYTE, NO_LIMIT, Limit
-from raftkit_core.services.forwarding import Forwarder
+from raftkit_core.services.host import ServiceHost
+from raftkit_core.services.jobs import Jobs
 from raftkit_core.types.ids import NodeId
 from raftkit_core.types.log_id import LogId, index_of
 from raftkit_core.types.operations import MeasureSpace, SpaceReport
 from raftkit_core.types.space import Space, UsesDisk
-from raftkit_core.util.timeouts import cancelled, forget, seconds_for_bytes, within
+from raftkit_core.util.timeouts import forget, seconds_for_bytes, within
 
 log = logging.getLogger("raftkit.runtime")
 
@@ -51,8 +51,12 @@ class SpaceMonitor:
     """Monitors free space in a background task, on each node that stores files or has a quota (``max_state_bytes``).
     ``latest`` is its last measurement."""
 
-    def __init__(self, core: RaftCore, adapters: Sequence[UsesDisk], events: EventLog) -> None:
+    def __init__(
+        self, host: ServiceHost, core: RaftCore, jobs: Jobs, adapters: Sequence[UsesDisk], events: EventLog
+    ) -> None:
+        self._host = host
         self._core = core
+        self._jobs = jobs
         self._adapters = adapters
         self._events = events
         self._id = core.engine.config.id
@@ -67,21 +71,16 @@ class SpaceMonitor:
         self._compact_at = 0.0
         self._compacted_bytes = 0
         """The size of the state at the last compaction."""
-        self._task: asyncio.Task[None] | None = None
         self._releasing: asyncio.Task[None] | None = None
-
-    def start(self, forwarder: Forwarder) -> None:
-        if self._folders or self._core.config.max_state_bytes:
-            self._core.write_limit.on_half_way = self._is_wanted.set
-            self._core.worker.has_snapshot_space = self._has_snapshot_space
-            self._task = asyncio.ensure_future(self._run(forwarder))
-
-    async def close(self) -> None:
-        await cancelled(self._task, self._releasing)
+        host.handle(MeasureSpace, self._measure, SpaceReport)
+        if self._folders or core.config.max_state_bytes:
+            core.write_limit.on_half_way = self._is_wanted.set
+            core.worker.has_snapshot_space = self._has_snapshot_space
+            host.run(self._run, "space")
 
     # --- this node --------------------------------------------------------------------------------------------------
 
-    async def measure(self) -> SpaceReport:
+    async def _measure(self, operation: MeasureSpace, timeout: float) -> SpaceReport:
         """Measure this node's free disk space and the size of its state now."""
         config, applied = self._core.config, self._core.worker.applied_index
         state_bytes, disk = await asyncio.gather(self._measure_state(), self._measure_disk())
@@ -157,7 +156,7 @@ class SpaceMonitor:
         if (is_worth_it or is_full) and not isinstance(core.config.snapshot_policy, Never):
             self._compact()
         if self._releasing is None or self._releasing.done():
-            self._releasing = asyncio.ensure_future(self._release())
+            self._releasing = self._jobs.spawn(self._release(), f"release-space-{self._id}")
 
     def _compact(self) -> None:
         """Replace the snapshot by a current one, and delete the whole log before it."""
@@ -187,21 +186,16 @@ class SpaceMonitor:
 
     # --- the cluster ------------------------------------------------------------------------------------------------
 
-    async def _run(self, forwarder: Forwarder) -> None:
+    async def _run(self) -> None:
         core = self._core
-        try:
-            while core.fatal is None:
-                self._is_wanted.clear()
-                seen = core.engine.state.log.last
-                await self._update(forwarder)
-                self._report_changes()
-                if self.latest.is_disk_low and self.latest.needed_bytes:
-                    self._free_space()
-                await self._pause(seen)
-        except Fatal:
-            pass  # the node has stopped
-        except Exception as error:
-            core.fail(error)
+        while core.fatal is None:
+            self._is_wanted.clear()
+            seen = core.engine.state.log.last
+            await self._update()
+            self._report_changes()
+            if self.latest.is_disk_low and self.latest.needed_bytes:
+                self._free_space()
+            await self._pause(seen)
 
     async def _pause(self, seen: LogId | None) -> None:
         await asyncio.sleep(PAUSE_SECONDS_MIN)
@@ -213,7 +207,7 @@ class SpaceMonitor:
             if self._is_wanted.is_set() or self._core.engine.state.log.last != seen or self._warning is not None:
                 return
 
-    async def _update(self, forwarder: Forwarder) -> None:
+    async def _update(self) -> None:
         """Update the limit above which writes are refused, from the free space of the voters.
 
         The limit is updated after each voter's report, so that a slow node delays nothing. A follower uses its own
@@ -223,17 +217,15 @@ class SpaceMonitor:
         voters = [node for node in core.in_contact() if core.engine.effective.is_voter(node) or node == self._id]
 
         async def update(node: NodeId) -> None:
-            self._limits[node] = await self._limit_of(node, forwarder)
+            self._limits[node] = await self._limit_of(node)
             core.write_limit.set(self._limits, voters)
 
         self._limits = {node: self._limits.get(node, self._limits.get(self._id, NO_LIMIT)) for node in voters}
         await asyncio.gather(*map(update, voters))
 
-    async def _limit_of(self, node: NodeId, forwarder: Forwarder) -> Limit:
-        if node == self._id:
-            return self._core.write_limit.limit_of(node, await self.measure())
+    async def _limit_of(self, node: NodeId) -> Limit:
         try:
-            report: SpaceReport = await forwarder.ask(node, MeasureSpace(), 2 * MEASURE_SECONDS)
+            report: SpaceReport = await self._host.ask(node, MeasureSpace(), 2 * MEASURE_SECONDS)
         except Exception as error:
             # A slow node keeps its last limit. A node of an earlier release refuses the call and counts as unlimited.
             return self._limits[node] if getattr(error, "outcome", None) == "unknown" else NO_LIMIT

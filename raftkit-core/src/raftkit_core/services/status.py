@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from functools import partial
 from importlib.metadata import PackageNotFoundError, version
 
 from raftkit_core.admin.status import (
@@ -14,19 +15,22 @@ from raftkit_core.admin.status import (
     MemberStatus,
     NodeReport,
     NodeStatus,
-    OtherCluster,
     PeerStatus,
     StorageStatus,
 )
 from raftkit_core.errors import RaftError, Stopped
+from raftkit_core.runtime.events import EventLog
+from raftkit_core.runtime.metrics import Wait, Watch
 from raftkit_core.runtime.raft_core import RaftCore
-from raftkit_core.services.forwarding import Forwarder
+from raftkit_core.services.autopilot.announcer import Announcer
+from raftkit_core.services.autopilot.driver import Autopilot
+from raftkit_core.services.divergence.member import Member
+from raftkit_core.services.host import ServiceHost
+from raftkit_core.services.peer_rpc import PeerService
 from raftkit_core.services.store_identity import Identity
-from raftkit_core.state_machine.interface import RaftStateMachine
 from raftkit_core.storage.interface import RaftLogStorage
 from raftkit_core.system.levels import ClusterLevels
-from raftkit_core.types.divergence import Divergence
-from raftkit_core.types.identity import StoreIdentity
+from raftkit_core.types.divergence import one_for_each_node
 from raftkit_core.types.ids import NodeId
 from raftkit_core.types.log_id import LogId, index_of
 from raftkit_core.types.metrics import (
@@ -38,8 +42,6 @@ from raftkit_core.types.metrics import (
 )
 from raftkit_core.types.operations import GetReport
 from raftkit_core.types.snapshot import SnapshotMeta
-from raftkit_core.types.soundness import Vitals
-from raftkit_core.types.space import Space
 from raftkit_core.util.timeouts import within
 
 
@@ -50,9 +52,28 @@ def _millis(since: float | None, now: float) -> int | None:
 class NodeView:
     """Computes metrics on request."""
 
-    def __init__(self, core: RaftCore, identity: Identity) -> None:
+    def __init__(self, core: RaftCore, identity: Identity, announcer: Announcer) -> None:
         self._core = core
-        self._identity = identity
+        self.identity = identity
+        self.announcer = announcer
+        self.watch = Watch(self.metrics, core.watchers)
+        self.data_watch = Watch(self.data_metrics, core.watchers)
+        self.server_watch = Watch(self.server_metrics, core.watchers)
+        self.has_stopped = asyncio.Event()
+        core.on_end = self._end
+
+    def _end(self) -> None:
+        self.watch.close(self.metrics())
+        self.data_watch.close(self.data_metrics())
+        self.server_watch.close(self.server_metrics())
+        self.has_stopped.set()
+
+    def wait(self, timeout: float) -> Wait:
+        return Wait(self.watch, timeout, self._obstacle)
+
+    def _obstacle(self) -> str | None:
+        """A likely reason why a wait has timed out, if one is known."""
+        return self.announcer.joining and f"the node is still joining: {self.announcer.joining}"
 
     def peers(self) -> dict[NodeId, PeerMetrics] | None:
         """Return the replication progress of every other member; None if this node does not lead."""
@@ -103,8 +124,8 @@ class NodeView:
             replication=self.peers() if running else None,
             millis_since_quorum_ack=_millis(acked, now),
             millis_since_leader_contact=_millis(state.last_contact, now),
-            cluster_id=self._identity.current.cluster_id,
-            needs_rejoin=rejoin if engine.needs_rejoin else self._identity.current.needs_rejoin or None,
+            cluster_id=self.identity.current.cluster_id,
+            needs_rejoin=rejoin if engine.needs_rejoin else self.identity.current.needs_rejoin or None,
             pending_writes=len(core.waiting),
         )
 
@@ -133,37 +154,6 @@ class NodeView:
 
 
 SURVEY_SECONDS = 1.5
-
-
-class StatusCollector:
-    """Collects reports from all members over peer connections, so that no client credentials are needed."""
-
-    def __init__(self, core: RaftCore, forwarder: Forwarder, own: Callable[[int], Awaitable[NodeReport]]) -> None:
-        self._core = core
-        self._forwarder = forwarder
-        self._own = own
-
-    async def survey(self, events_after: dict[NodeId, int], timeout: float) -> list[NodeReport]:
-        """Return a status report from each member. The report of a member that does not answer contains only the
-        error."""
-        me = self._core.engine.config.id
-        members = sorted({*self._core.engine.effective.nodes, me})
-        return list(
-            await asyncio.gather(*(self._report(member, events_after.get(member, 0), timeout) for member in members))
-        )
-
-    async def _report(self, member: NodeId, after: int, timeout: float) -> NodeReport:
-        if member == self._core.engine.config.id:
-            return await self._own(after)
-        try:
-            async with asyncio.timeout(timeout):
-                report: NodeReport = await self._forwarder.ask(member, GetReport(after), timeout)
-        except RaftError as error:
-            return NodeReport(id=member, error=error.message)
-        except TimeoutError:
-            return NodeReport(id=member, error=f"no answer within {timeout:g} s")
-        return report if report.id == member else NodeReport(id=member, error=f"answers as {report.id}")
-
 
 STORAGE_INFO_SECONDS = 0.5
 """Seconds after which the status is returned without the storage's size, so that a slow disk cannot block it."""
@@ -203,96 +193,127 @@ def toolkit_version() -> str:
         return "unknown"
 
 
-async def node_status(
-    *,
-    view: NodeView,
-    core: RaftCore,
-    levels: ClusterLevels,
-    identity: StoreIdentity,
-    storage: RaftLogStorage,
-    machine: RaftStateMachine,
-    started_at: float,
-    digest: bool,
-    digesting: asyncio.Lock,
-    diverged: list[Divergence],
-    space: Space,
-    other_clusters: list[OtherCluster],
-    vitals: Callable[[], Vitals],
-) -> NodeStatus:
-    """Build the node's status. All log positions are read at the same moment. With ``digest``, the status includes a
-    hash of the whole state at the reported applied index. The lock ``digesting`` ensures that only one such hash is
-    computed at a time."""
-    storage_status = await _storage_status(storage)
+class StatusService:
+    """Builds this node's status, and collects those of all members over peer connections, so that no client credentials
+    are needed."""
 
-    def read_state() -> tuple[RaftMetrics, SnapshotMeta | None, int]:
-        return view.metrics(), core.engine.state.snapshot, core.worker.system.time_ms
+    def __init__(
+        self,
+        host: ServiceHost,
+        core: RaftCore,
+        view: NodeView,
+        levels: ClusterLevels,
+        storage: RaftLogStorage,
+        events: EventLog,
+        peer: PeerService,
+        member: Member,
+        autopilot: Autopilot,
+    ) -> None:
+        self._host, self._core, self._view, self._levels, self._storage = host, core, view, levels, storage
+        self._events, self._peer, self._member, self._autopilot = events, peer, member, autopilot
+        self._started_at = core.clock.monotonic()
+        self.tokens_fingerprint: Callable[[], str | None] = lambda: None
+        peer.other_clusters.on_alarm = partial(events.add, "split")
+        host.handle(GetReport, self.report, NodeReport)
 
-    found = None
-    if digest:
+    async def survey(self, events_after: dict[NodeId, int], timeout: float) -> list[NodeReport]:
+        """Return a report from each member. That of a member that does not answer contains only the error."""
+        members = sorted({*self._core.engine.effective.nodes, self._core.engine.config.id})
+        return list(await asyncio.gather(*(self._ask(each, events_after.get(each, 0), timeout) for each in members)))
+
+    async def _ask(self, member: NodeId, after: int, timeout: float) -> NodeReport:
         try:
-            async with asyncio.timeout(DIGEST_SECONDS):
-                await digesting.acquire()
+            async with asyncio.timeout(None if member == self._core.engine.config.id else timeout):
+                report: NodeReport = await self._host.ask(member, GetReport(after), timeout)
+        except RaftError as error:
+            return NodeReport(id=member, error=error.message)
+        except TimeoutError:
+            return NodeReport(id=member, error=f"no answer within {timeout:g} s")
+        return report if report.id == member else NodeReport(id=member, error=f"answers as {report.id}")
+
+    async def report(self, request: GetReport, timeout: float = 0.0) -> NodeReport:
+        status = await self.status(digest=False)
+        return NodeReport(id=status.id, status=status, events=self._events.since(request.events_after))
+
+    async def status(self, digest: bool) -> NodeStatus:
+        """Build the node's status. All log positions are read at the same moment. With ``digest``, the status includes
+        a hash of the whole state at the reported applied index."""
+        core, view, machine = self._core, self._view, self._core.worker.machine
+        storage_status = await _storage_status(self._storage)
+
+        def read_state() -> tuple[RaftMetrics, SnapshotMeta | None, int]:
+            return view.metrics(), core.engine.state.snapshot, core.worker.system.time_ms
+
+        found = None
+        if digest:
             try:
                 async with asyncio.timeout(DIGEST_SECONDS):
-                    (m, snapshot, time_ms), taken = await core.worker.between_batches(
-                        lambda: (read_state(), core.stalls.timed(machine, "digest", machine.digest_in_steps))
-                    )
-                found = await within(taken, DIGEST_SECONDS, "a digest") if isinstance(taken, Awaitable) else taken
-            finally:
-                digesting.release()
-        except (TimeoutError, RaftError):
-            digest = False  # return the status without a digest
-    if not digest:
-        m, snapshot, time_ms = read_state()
-    membership = m.membership.membership
-    return NodeStatus(
-        id=m.id,
-        cluster=identity.cluster,
-        cluster_id=identity.cluster_id,
-        store_id=identity.store_id,
-        version=toolkit_version(),
-        role=m.state.value,
-        term=m.current_term,
-        leader=m.current_leader,
-        last_log_index=_index(m.last_log_id),
-        last_log_id=None if m.last_log_id is None else str(m.last_log_id),
-        committed=_index(m.committed),
-        applied=_index(m.last_applied),
-        applied_time_ms=time_ms,
-        snapshot=_index(m.snapshot),
-        purged=_index(m.purged),
-        members=[
-            MemberStatus(id=node_id, node=node, voter=membership.is_voter(node_id))
-            for node_id, node in membership.nodes.items()
-        ],
-        joint=membership.is_joint,
-        replication=None if m.replication is None else {peer: _peer(p) for peer, p in m.replication.items()},
-        millis_since_quorum_ack=m.millis_since_quorum_ack,
-        millis_since_leader_contact=m.millis_since_leader_contact,
-        storage=storage_status,
-        snapshot_size_bytes=0 if snapshot is None else snapshot.size_bytes,
-        snapshot_id=None if snapshot is None else snapshot.snapshot_id,
-        state_machine=machine.name,
-        levels={
-            name: LevelStatus(
-                level=said.reached, newest=said.newest, held=said.is_held, fingerprint=said.known[said.newest]
-            )
-            for name, said in levels.said().items()
-        },
-        digest=found,
-        diverged=diverged,
-        space=space,
-        refused_snapshot=core.refused_snapshot,
-        refuses_writes=core.write_limit.refusal if core.engine.is_leader else None,
-        fatal=m.fatal,
-        needs_rejoin=m.needs_rejoin,
-        pending_writes=m.pending_writes,
-        uptime_ms=int((core.clock.monotonic() - started_at) * 1000),
-        membership_id=None if m.membership.log_id is None else str(m.membership.log_id),
-        other_clusters=other_clusters,
-        vitals=vitals(),
-        commands_paused=core.write_limit.pause is not None,
-    )
+                    await self._member.digesting.acquire()
+                try:
+                    async with asyncio.timeout(DIGEST_SECONDS):
+                        (m, snapshot, time_ms), taken = await core.worker.between_batches(
+                            lambda: (read_state(), core.stalls.timed(machine, "digest", machine.digest_in_steps))
+                        )
+                    found = await within(taken, DIGEST_SECONDS, "a digest") if isinstance(taken, Awaitable) else taken
+                finally:
+                    self._member.digesting.release()
+            except (TimeoutError, RaftError):
+                digest = False  # return the status without a digest
+        if not digest:
+            m, snapshot, time_ms = read_state()
+        membership, identity, vitals = m.membership.membership, view.identity.current, self._member.vitals()
+        is_piloting = core.engine.is_leader and core.fatal is None and self._autopilot.store.policy is not None
+        return NodeStatus(
+            id=m.id,
+            cluster=identity.cluster,
+            cluster_id=identity.cluster_id,
+            store_id=identity.store_id,
+            version=toolkit_version(),
+            role=m.state.value,
+            term=m.current_term,
+            leader=m.current_leader,
+            last_log_index=_index(m.last_log_id),
+            last_log_id=None if m.last_log_id is None else str(m.last_log_id),
+            committed=_index(m.committed),
+            applied=_index(m.last_applied),
+            applied_time_ms=time_ms,
+            snapshot=_index(m.snapshot),
+            purged=_index(m.purged),
+            members=[
+                MemberStatus(id=node_id, node=node, voter=membership.is_voter(node_id))
+                for node_id, node in membership.nodes.items()
+            ],
+            joint=membership.is_joint,
+            replication=None if m.replication is None else {peer: _peer(p) for peer, p in m.replication.items()},
+            millis_since_quorum_ack=m.millis_since_quorum_ack,
+            millis_since_leader_contact=m.millis_since_leader_contact,
+            storage=storage_status,
+            snapshot_size_bytes=0 if snapshot is None else snapshot.size_bytes,
+            snapshot_id=None if snapshot is None else snapshot.snapshot_id,
+            state_machine=machine.name,
+            levels={
+                name: LevelStatus(
+                    level=said.reached, newest=said.newest, held=said.is_held, fingerprint=said.known[said.newest]
+                )
+                for name, said in self._levels.said().items()
+            },
+            digest=found,
+            diverged=one_for_each_node(self._member.alarms),
+            space=vitals.space,
+            refused_snapshot=core.refused_snapshot,
+            refuses_writes=core.write_limit.refusal if core.engine.is_leader else None,
+            fatal=m.fatal,
+            needs_rejoin=m.needs_rejoin,
+            pending_writes=m.pending_writes,
+            uptime_ms=int((core.clock.monotonic() - self._started_at) * 1000),
+            membership_id=None if m.membership.log_id is None else str(m.membership.log_id),
+            other_clusters=self._peer.other_clusters.current(),
+            vitals=vitals,
+            commands_paused=core.write_limit.pause is not None,
+            tokens_fingerprint=self.tokens_fingerprint(),
+            joining=view.announcer.joining,
+            autopilot=self._autopilot.status() if is_piloting else None,
+        )
 
 
 __all__ = ["toolkit_version"]

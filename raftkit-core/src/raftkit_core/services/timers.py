@@ -11,6 +11,7 @@ import logging
 from raftkit_core.errors import BadCommand, Fatal, NoSpace, RaftError
 from raftkit_core.runtime.raft_core import TICKS_PER_HEARTBEAT, RaftCore
 from raftkit_core.services.cluster_time import TICK_SECONDS, TICK_TIMEOUT, ClusterTime
+from raftkit_core.services.host import ServiceHost
 from raftkit_core.services.writes import Writes
 from raftkit_core.state_machine.interface import RaftStateMachine
 from raftkit_core.util.checkpoint import checkpoint
@@ -28,13 +29,15 @@ def has_timers(machine: RaftStateMachine) -> bool:
 class TimerService:
     """The background job that proposes due timers while this node leads."""
 
-    def __init__(self, core: RaftCore, time: ClusterTime, writes: Writes) -> None:
+    def __init__(self, host: ServiceHost, core: RaftCore, time: ClusterTime, writes: Writes) -> None:
         self._core = core
         self._machine = core.worker.machine
         self._time = time
         self._writes = writes
         self._heartbeat = core.engine.config.heartbeat_interval
         self._has_warned = False
+        if has_timers(self._machine):
+            host.run(self.run, "timers")
 
     async def run(self) -> None:
         """Run until the node stops. Raises: what the machine's timer methods raise."""

@@ -1,7 +1,5 @@
-"""Batched writes, writes from any node, and writes in a session.
-
-The plain write on the leader is ``Raft.client_write``; :mod:`.sessions` is the leader's part of sessions.
-"""
+"""Writes: on the leader, in batches, from any node, and in a session. :mod:`.sessions` is the leader's part of
+sessions."""
 
 from __future__ import annotations
 
@@ -32,6 +30,7 @@ from raftkit_core.sessions.client import WRITE_TIMEOUT, ClientSession, OpeningSe
 from raftkit_core.sessions.retry import Attempts
 from raftkit_core.state_machine.interface import RaftStateMachine, checked_encoder_of
 from raftkit_core.system.levels import ClusterLevels
+from raftkit_core.types.condition import WriteCondition
 from raftkit_core.types.entry import ENVELOPE_VERSION, Envelope, encode_body, encode_envelope, envelope_head
 from raftkit_core.types.keys import DeleteRange, Grant, If, PutRecord, Revoke
 from raftkit_core.types.kv import Delete, Transaction
@@ -161,8 +160,34 @@ class Writes:
     def __init__(self, core: RaftCore, machine: RaftStateMachine, envelopes: Envelopes, forwarder: Forwarder) -> None:
         self._core = core
         self._machine = machine
-        self._envelopes = envelopes
+        self.envelopes = envelopes
         self._forwarder = forwarder
+        forwarder.handle(Write, self._write_encoded, WriteDone)
+        forwarder.handle(RequestLevel, self._request_level, LevelReached, idempotent=True)
+
+    async def write_here(self, command: Any, timeout: float, condition: WriteCondition | None) -> ClientWriteResponse:
+        """Write on the leader; ``Raft.client_write`` describes the behaviour."""
+        if type(command) in NEWER_COMMANDS:
+            timeout = await self.reach_level(type(command), timeout)
+        payload, decoded = self.envelopes.of(command)
+        return await self._core.propose(payload, timeout, condition, decoded)
+
+    async def _write_encoded(self, operation: Write, timeout: float) -> WriteDone:
+        command = self.envelopes.decode(operation.body)  # raises for a bad command
+        body = self.envelopes.as_read_here(operation.body, command, is_once=operation.once is not None)
+        payload = self.envelopes.around(body, operation.once)
+        is_as_decoded = operation.once is None and body is operation.body
+        done = await self._core.propose(payload, timeout, command=command if is_as_decoded else None)
+        return WriteDone(done.log_id, self._machine.codec.encode_result(done.data))
+
+    async def _request_level(self, operation: RequestLevel, timeout: float) -> LevelReached:
+        engine = self._core.engine
+        if not engine.is_leader:
+            raise ForwardToLeader(f"{engine.config.id} does not lead", leader=engine.known_leader)
+        # Encode the command only as a check: this raises ``LevelTooLow`` if the cluster has not yet enabled the feature
+        # version that the command needs.
+        self.envelopes.encode(self.envelopes.decode(operation.body))
+        return LevelReached(self._core.worker.system.raised_at(self._machine.name))
 
     async def reach_level(self, command_type: type, timeout: float) -> float:
         """Ask the leader to enable the feature version that one of the ``NEWER_COMMANDS`` needs now, instead of after
@@ -170,7 +195,7 @@ class Writes:
         BadCommand, LevelTooLow, QuorumNotEnough."""
         sample = NEWER_COMMANDS[command_type]
         try:
-            self._envelopes.encode(sample)
+            self.envelopes.encode(sample)
         except LevelTooLow as error:
             if not error.retryable:
                 raise
@@ -182,7 +207,7 @@ class Writes:
         # A timeout can be ignored here: the caller's command is not written yet, and writing it checks the feature
         # version again.
         with suppress(OutcomeUnknown, TimeoutError):
-            reached: LevelReached = await self._forwarder.call_again(lambda: request, timeout / 2)
+            reached: LevelReached = await self._forwarder.call(request, timeout / 2)
             left = max(began + timeout / 2 - now(), 0.001)
             await within(self._core.worker.wait_applied(reached.index), left, "the raise of a level")
         return max(began + timeout - now(), 0.001)
@@ -200,10 +225,10 @@ class Writes:
         if type(command) in NEWER_COMMANDS:
             timeout = await self.reach_level(type(command), timeout)
         self._core.inbox.check_write_capacity()  # Refuse an overload now, before time is spent on encoding.
-        body, decoded = self._envelopes.encode(command)
+        body, decoded = self.envelopes.encode(command)
         if self._core.engine.is_leader:
             with suppress(ForwardToLeader, QuorumNotEnough):
-                return await self._core.propose(self._envelopes.around(body), timeout, command=decoded)
+                return await self._core.propose(self.envelopes.around(body), timeout, command=decoded)
         return self._response(await self._forwarder.call(Write(body), timeout))
 
     async def write_once(self, command: Any, once: Callable[[], SessionSerial], timeout: float) -> ClientWriteResponse:
@@ -211,10 +236,10 @@ class Writes:
         session and sequence number, which keep the write from being applied twice."""
         if type(command) in NEWER_COMMANDS:
             timeout = await self.reach_level(type(command), timeout)
-        body = self._envelopes.encode_once(command)
+        body = self.envelopes.encode_once(command)
 
         async def here(operation: Write, timeout: float) -> ClientWriteResponse:
-            return await self._core.propose(self._envelopes.around(operation.body, operation.once), timeout)
+            return await self._core.propose(self.envelopes.around(operation.body, operation.once), timeout)
 
         serial = once()
         attempts = Attempts(f"write {serial.serial} of the session {serial.session.id}")
@@ -293,9 +318,9 @@ class Writes:
                 await checkpoint()
             try:
                 if serial is None:
-                    payload, decoded = self._envelopes.of(command)
+                    payload, decoded = self.envelopes.of(command)
                 else:
-                    payload, decoded = self._envelopes.around(self._envelopes.encode_once(command), serial), None
+                    payload, decoded = self.envelopes.around(self.envelopes.encode_once(command), serial), None
             except RaftError as error:
                 made.append(error)
                 continue

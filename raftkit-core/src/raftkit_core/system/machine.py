@@ -157,6 +157,7 @@ class SystemMachine:
     entry."""
 
     time_ms: int
+    _levels: dict[str, Reached]
     tokens: Tokens
     id_base: int
     """The number that is added to a log index to form an id, such as a lease's."""
@@ -167,6 +168,11 @@ class SystemMachine:
     """The members whose state a majority has found wrong."""
     outcome_hash: int
     """A running CRC-32 of what each applied entry did; see :mod:`.outcomes`."""
+    # The values at the last seal.
+    _sealed_time_ms: int
+    _sealed_hash: int
+    _sealed_levels: dict[str, Reached]
+    _sealed_singles: tuple[Any, ...]
 
     def __init__(self) -> None:
         self._replace(0, {})
@@ -390,8 +396,7 @@ class SystemMachine:
         )
         outcome_hash = _decode(records[OUTCOMES_RECORD], int) if OUTCOMES_RECORD in records else 0
         self.sessions, self.places = Sessions.from_records(sessions), LockTable.from_records(places)
-        self._levels: dict[str, Reached] = reached
-        self._sealed_levels = reached
+        self._levels = self._sealed_levels = reached
         for each, value in zip(_SINGLES, singles, strict=True):
             setattr(self, each.attribute, value)
         self._sealed_singles = singles

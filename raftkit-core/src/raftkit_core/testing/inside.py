@@ -44,7 +44,7 @@ class Inside:
     @property
     def alarms(self) -> list[Divergence]:
         """The alarms that this node has recorded about nodes whose state differs from that of the others."""
-        return self._raft._member.alarms
+        return self._raft._services.member.alarms
 
     @property
     def system_state(self) -> bytes:

@@ -282,31 +282,8 @@ class CommandsPaused(msgspec.Struct, frozen=True, array_like=True):
     """Response to :class:`PauseCommands`."""
 
 
-Operation = (
-    Write
-    | AddLearner
-    | ChangeMembership
-    | IfMembership
-    | TransferLeader
-    | OpenSession
-    | KeepSession
-    | CloseSession
-    | GetReport
-    | CompareState
-    | MeasureSpace
-    | PrepareLevels
-    | RequestLevel
-    | SetClientAddress
-    | AcquireLock
-    | ReleaseLock
-    | Evict
-    | SetAutopilot
-    | GetAutopilot
-    | KeepLease
-    | InspectLease
-    | PrepareEdit
-    | PauseCommands
-)
+Operation = msgspec.Struct
+"""Any struct for which a service has registered a handler."""
 
 
 __all__ = [

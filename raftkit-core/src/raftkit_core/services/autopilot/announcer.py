@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Literal, NamedTuple, TypeVar
 
@@ -16,10 +16,11 @@ from msgspec.structs import replace
 from raftkit_core.errors import ConfigError, Fatal, RaftError, RPCTimeout, Unreachable
 from raftkit_core.network.interface import RaftNetworkFactory
 from raftkit_core.runtime.events import EventLog
-from raftkit_core.runtime.other_clusters import OtherClusters
 from raftkit_core.runtime.raft_core import RaftCore
 from raftkit_core.services.autopilot.admission import call_timeout
 from raftkit_core.services.autopilot.policy import PolicyStore
+from raftkit_core.services.host import ServiceHost
+from raftkit_core.services.peer_rpc import PeerService
 from raftkit_core.services.store_identity import Identity
 from raftkit_core.types.autopilot import (
     LEAVE_SECONDS,
@@ -84,13 +85,13 @@ class Announcer:
 
     def __init__(
         self,
+        host: ServiceHost,
         core: RaftCore,
         identity: Identity,
         network: RaftNetworkFactory,
         settings: JoinSettings,
         events: EventLog,
-        other_clusters: OtherClusters,
-        receive: Callable[[Announcement], Awaitable[AnnounceResponse]],
+        peer: PeerService,
     ) -> None:
         self._core = core
         self._engine = core.engine
@@ -98,8 +99,8 @@ class Announcer:
         self._network = network
         self._settings = settings
         self._events = events
-        self._other_clusters = other_clusters
-        self._receive = receive
+        self._other_clusters = peer.other_clusters
+        self._receive = peer.announce
         self._store = PolicyStore(core, identity)
         # A read replica with data has joined before, and the cluster never needs its vote.
         self._is_ready = not settings.seeds or (VOTE_TAG in settings.tags and not core.engine.state.is_pristine)
@@ -114,6 +115,8 @@ class Announcer:
         self._leaving: asyncio.Task[None] | None = None
         self.found_cluster: str | None = None
         """Says which cluster this process has found at its seeds while it was empty. It must then not begin one."""
+        if settings.seeds:
+            host.run(self.run, "announcer")
 
     def own_node(self) -> Node:
         """The record that this node should have in the membership."""

@@ -13,11 +13,11 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
-from raftkit_core.errors import Fatal, RaftError
+from raftkit_core.errors import RaftError
 from raftkit_core.runtime.raft_core import RaftCore
 from raftkit_core.services.divergence.member import Member
 from raftkit_core.services.divergence.verdicts import Alarms, Finding, agreeing, judge
-from raftkit_core.services.forwarding import Forwarder
+from raftkit_core.services.host import ServiceHost
 from raftkit_core.services.membership import MembershipChanges
 from raftkit_core.services.store_identity import Identity
 from raftkit_core.system.commands import SetFoundWrong
@@ -26,7 +26,6 @@ from raftkit_core.types.divergence import DIGEST, OUTCOMES, Divergence
 from raftkit_core.types.ids import NodeId
 from raftkit_core.types.operations import CompareState, StateReport
 from raftkit_core.types.soundness import flaws
-from raftkit_core.util.timeouts import cancelled
 
 PAUSE_SECONDS = 1.0
 IDLE_HEARTBEATS = 10
@@ -42,12 +41,12 @@ class Comparison:
     """A background task on each node that compares the members' states while the node leads."""
 
     def __init__(
-        self, core: RaftCore, identity: Identity, member: Member, forwarder: Forwarder, members: MembershipChanges
+        self, host: ServiceHost, core: RaftCore, identity: Identity, member: Member, members: MembershipChanges
     ) -> None:
         self._core = core
         self._identity = identity
         self._member = member
-        self._forwarder = forwarder
+        self._host = host
         self._members = members
         self._id = core.engine.config.id
         self._equal_digests: dict[NodeId, int] = {}
@@ -61,7 +60,7 @@ class Comparison:
         """The record of wrong nodes that this node has proposed last, unless it has applied it."""
         self._findings: dict[tuple[NodeId, str | None], Finding] = {}
         """What this leadership has learned of each member, by its id and the id of its store."""
-        self._task: asyncio.Task[None] | None = None
+        host.run(self._run, "comparison")
 
     def finding(self, node: NodeId) -> Finding:
         """Leader only: what is known of the state of the member ``node``."""
@@ -72,20 +71,12 @@ class Comparison:
         wrong = self._member.found_wrong(node)
         return Finding(replace(vitals, divergence=wrong, is_cluster_full=own.is_cluster_full), agrees)
 
-    def start(self) -> None:
-        self._task = asyncio.ensure_future(self._run())
-
-    async def close(self) -> None:
-        await cancelled(self._task)
-
     async def ask(self, node: NodeId, request: CompareState) -> StateReport | None:
         """Ask ``node`` for the hashes of its state; return None if the call fails. Raises: Fatal if this node has
         stopped."""
         self._core.check_running()
-        if node == self._id:
-            return await self._member.report(request, ASK_SECONDS)
         try:
-            report: StateReport = await self._forwarder.ask(node, request, ASK_SECONDS)
+            report: StateReport = await self._host.ask(node, request, ASK_SECONDS)
         except Exception:  # whatever the transport raises, a check must not stop the node
             return None
         return report
@@ -97,20 +88,15 @@ class Comparison:
 
     async def _run(self) -> None:
         core = self._core
-        try:
-            while core.fatal is None:
-                self._member.act_on_alarms()
-                await asyncio.sleep(core.engine.config.heartbeat_interval if self._must_not_lead() else PAUSE_SECONDS)
-                if not core.engine.is_leader:
-                    self._findings.clear()
-                elif core.worker.system.hashes_outcomes and not self._is_idle():
-                    await self._compare()
-                    if self._must_not_lead():
-                        await self._transfer_leadership()
-        except Fatal:
-            pass  # the node has stopped
-        except Exception as error:
-            core.fail(error)
+        while core.fatal is None:
+            self._member.act_on_alarms()
+            await asyncio.sleep(core.engine.config.heartbeat_interval if self._must_not_lead() else PAUSE_SECONDS)
+            if not core.engine.is_leader:
+                self._findings.clear()
+            elif core.worker.system.hashes_outcomes and not self._is_idle():
+                await self._compare()
+                if self._must_not_lead():
+                    await self._transfer_leadership()
 
     def _must_not_lead(self) -> bool:
         return self._core.isolated is not None or self._member.found_wrong(self._id) is not None

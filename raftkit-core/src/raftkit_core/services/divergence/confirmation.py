@@ -33,6 +33,8 @@ class Confirmation:
         self._held: deque[_Held] = deque()
         self._history = core.worker.history
         self._task: asyncio.Task[None] | None = None
+        """No job of the host, because a node that shuts down still finishes its writes."""
+        core.waiting.hold = self.hold
 
     def hold(self, future: asyncio.Future[Any], refusal: RaftError, deadline: float) -> None:
         """Fail ``future`` with ``refusal`` once a majority reports the same hash of command results as this node, which

@@ -11,6 +11,8 @@ from typing import Any
 
 from raftkit_core.runtime.events import EventLog
 from raftkit_core.runtime.raft_core import RaftCore
+from raftkit_core.services.host import ServiceHost
+from raftkit_core.services.jobs import Jobs
 from raftkit_core.services.space import SpaceMonitor
 from raftkit_core.services.store_identity import Identity
 from raftkit_core.system.outcomes import HashingMachine
@@ -19,7 +21,7 @@ from raftkit_core.types.ids import NodeId
 from raftkit_core.types.kv import KV_MACHINE
 from raftkit_core.types.operations import CompareState, StateReport
 from raftkit_core.types.soundness import Vitals
-from raftkit_core.util.timeouts import cancelled, within
+from raftkit_core.util.timeouts import within
 
 log = logging.getLogger("raftkit.runtime")
 
@@ -34,8 +36,11 @@ that index by then, it computes no hash."""
 
 
 class Member:
-    def __init__(self, core: RaftCore, events: EventLog, identity: Identity, space: SpaceMonitor) -> None:
+    def __init__(
+        self, host: ServiceHost, core: RaftCore, jobs: Jobs, events: EventLog, identity: Identity, space: SpaceMonitor
+    ) -> None:
         self._core = core
+        self._jobs = jobs
         self._identity = identity
         self._space = space
         self._is_cluster_full = False
@@ -47,10 +52,10 @@ class Member:
         self._digest: tuple[int, str] | None = None
         self._task: asyncio.Task[None] | None = None
         self._digest_due = 0.0
-        self._is_closed = False
         self.digesting = asyncio.Lock()
         """Held while the state machine computes a hash of its whole state, so that only one is computed at a time."""
         core.found_wrong, core.on_found_wrong = self.found_wrong, self.act_on_alarms
+        host.handle(CompareState, self.report, StateReport)
 
     @property
     def alarms(self) -> list[Divergence]:
@@ -112,9 +117,9 @@ class Member:
             self.act_on_alarms()
         if request.is_cluster_full is not None:
             self._is_cluster_full = request.is_cluster_full
-        if request.digest_index is not None and not self._is_closed and (self._task is None or self._task.done()):
+        if request.digest_index is not None and (self._task is None or self._task.done()):
             self._digest_due = float("inf")
-            self._task = asyncio.ensure_future(self._take_digest(request.digest_index))
+            self._task = self._jobs.spawn(self._take_digest(request.digest_index), f"digest-{self._id}")
         if worker.applied_index < request.index:
             with suppress(TimeoutError):
                 async with asyncio.timeout(timeout / 2):
@@ -168,7 +173,3 @@ class Member:
             log.warning("node %s: the alarm about the state of %s has ended", self._id, node)
             self._events.add("divergence", f"sees that the alarm about the state of {node} has ended")
         self._announced = alarms
-
-    async def close(self) -> None:
-        self._is_closed = True
-        await cancelled(self._task)

@@ -232,7 +232,7 @@ class SoundnessJudge(AutopilotJudge):
             self._knows_at.setdefault(node, sim.now)
         else:
             self._knows_at.pop(node, None)
-        space: Any = sim.raft(node)._space
+        space: Any = sim.raft(node)._services.space
         space._measure_disk = partial(self._measure_disk, node)
 
     async def _measure_disk(self, node: NodeId) -> tuple[int, int]:

@@ -1,0 +1,153 @@
+"""Builds all services of a node, and closes the node in order. Each service registers its own operations and jobs."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import NamedTuple
+
+from raftkit_core.errors import RaftError
+from raftkit_core.locks.client import LockKeeper
+from raftkit_core.network.shared import shared_networks
+from raftkit_core.node.parts import Adapters, NodeParts
+from raftkit_core.runtime.raft_core import RaftCore
+from raftkit_core.services.autopilot.announcer import Announcer, JoinSettings
+from raftkit_core.services.autopilot.driver import Autopilot
+from raftkit_core.services.client_address import ClientAddress
+from raftkit_core.services.divergence.comparison import Comparison
+from raftkit_core.services.divergence.confirmation import Confirmation
+from raftkit_core.services.divergence.member import Member
+from raftkit_core.services.edits import EditService
+from raftkit_core.services.forwarding import Forwarder
+from raftkit_core.services.host import ServiceHost
+from raftkit_core.services.jobs import Jobs
+from raftkit_core.services.leases import LeaseService
+from raftkit_core.services.level_raising import LevelRaising
+from raftkit_core.services.local_locks import LocalLockCalls
+from raftkit_core.services.locks import LockService
+from raftkit_core.services.membership import MembershipChanges
+from raftkit_core.services.reads import LinearizableReads
+from raftkit_core.services.sessions import SessionService
+from raftkit_core.services.space import SpaceMonitor
+from raftkit_core.services.status import NodeView, StatusService
+from raftkit_core.services.timers import TimerService
+from raftkit_core.services.watched_queries import WatchedQueries
+from raftkit_core.services.writes import Envelopes, HeldSessions, Writes
+from raftkit_core.sessions.client import WRITE_TIMEOUT
+from raftkit_core.system.outcomes import HashingMachine
+from raftkit_core.util.timeouts import CLOSE_SECONDS, bounded
+
+
+class Services(NamedTuple):
+    """The services to which ``Raft`` delegates. One that only has operations and jobs is not listed."""
+
+    jobs: Jobs
+    forwarder: Forwarder
+    reads: LinearizableReads
+    sessions: SessionService
+    writes: Writes
+    view: NodeView
+    member: Member
+    space: SpaceMonitor
+    raising: LevelRaising
+    locks: LockService
+    edits: EditService
+    announcer: Announcer
+    members: MembershipChanges
+    confirmation: Confirmation
+    status: StatusService
+    held_sessions: HeldSessions
+    held_locks: LockKeeper
+    watched_queries: WatchedQueries | None
+
+
+def build_services(parts: NodeParts, adapters: Adapters, lock_ttl: float, join: JoinSettings) -> Services:
+    """Build the services in the order of their dependencies."""
+    core, identity, levels, peer, events = parts
+    network, machine = adapters.network, adapters.machine
+    # The host is made of these, so they register their operations with its forwarder.
+    jobs, forwarder, reads = Jobs(core), Forwarder(core), LinearizableReads(core)
+    sessions = SessionService(core, forwarder, reads, identity)
+    envelopes = Envelopes(machine, levels, sessions, max_entry_bytes=core.config.max_entry_bytes)
+    writes = Writes(core, machine, envelopes, forwarder)
+    host = ServiceHost(jobs, forwarder)
+
+    peer.on_forward, peer.on_read_index = forwarder.serve, reads.serve_read_index
+    host.run(peer.skips.run, "skips")
+    space = SpaceMonitor(host, core, jobs, (adapters.storage, adapters.snapshots, machine), events)
+    member = Member(host, core, jobs, events, identity, space)
+    raising = LevelRaising(host, core, levels, identity, events)
+    locks = LockService(host, core, reads, sessions, levels, raising, identity)
+    edits = EditService(host, core, member, raising)
+    LeaseService(host, core, reads, envelopes)
+    TimerService(host, core, reads.time, writes)
+    ClientAddress(host, core, network)
+    announcer = Announcer(host, core, identity, network, join, events, peer)
+    view = NodeView(core, identity, announcer)
+    members = MembershipChanges(host, core, identity, peer, network, view.wait)
+    comparison = Comparison(host, core, identity, member, members)
+    confirmation = Confirmation(core, comparison.ask)
+    autopilot = Autopilot(host, core, identity, network, events, peer, reads, raising, members, comparison, announcer)
+    status = StatusService(host, core, view, levels, adapters.storage, events, peer, member, autopilot)
+    held_sessions = HeldSessions(core, forwarder, writes)
+    lock_calls = LocalLockCalls(locks, forwarder, held_sessions, WRITE_TIMEOUT)
+    held_locks = LockKeeper(lock_calls, timeout=WRITE_TIMEOUT, ttl=lock_ttl)
+    watched = WatchedQueries(core, machine, reads) if isinstance(machine, HashingMachine) else None
+    return Services(
+        *(jobs, forwarder, reads, sessions, writes, view, member, space, raising, locks, edits, announcer),
+        *(members, confirmation, status, held_sessions, held_locks, watched),
+    )
+
+
+ANSWER_SECONDS = 0.01
+"""How often a stopping node checks whether all callers have their response."""
+
+
+async def close_node(parts: NodeParts, adapters: Adapters, services: Services, closer: object) -> None:
+    """Shut a node down. ``closer`` is the task that has asked for it, which must not be cancelled for its locks."""
+    core, forwarder = parts.core, services.forwarder
+    await services.announcer.leave()
+    await services.jobs.close()
+    await services.held_locks.close(lambda caller: caller is not closer)
+    await services.held_sessions.abandon()
+    node = f"node {core.engine.config.id}"
+    if await _transfer_leadership(core, services.members) and forwarder.is_asked:
+        # Other nodes forward writes to this one until they hear from the new leader. Stay up that long to refuse those
+        # writes, so that the senders know that nothing was written. After a broken connection they could not know.
+        await asyncio.sleep(core.config.heartbeat_interval_ms / 1000)
+    forwarder.stop()
+    await _finish_writes(core, forwarder)
+    await bounded(adapters.network.stop_serving(parts.service.group), CLOSE_SECONDS, f"{node}: its listener")
+    await services.edits.prepare_at_stop()
+    await core.shutdown()
+    await services.reads.close()
+    if adapters.owns_network:
+        await bounded(shared_networks().leave(adapters.network), CLOSE_SECONDS, f"{node}: its network")
+    await bounded(adapters.machine.close(), CLOSE_SECONDS, f"{node}: its state machine")
+    await bounded(adapters.snapshots.close(), CLOSE_SECONDS, f"{node}: its snapshots")
+    await bounded(parts.identity.close(), CLOSE_SECONDS, f"{node}: its identity")
+    await bounded(adapters.storage.close(), CLOSE_SECONDS, f"{node}: its log")
+    await services.confirmation.close()
+
+
+async def _transfer_leadership(core: RaftCore, members: MembershipChanges) -> bool:
+    """Transfer leadership if another voter can take it. Returns whether the transfer succeeded."""
+    with suppress(RaftError):
+        others = [voter for voter in core.engine.effective.voter_ids if voter != core.engine.config.id]
+        if others and core.fatal is None and core.engine.is_leader:
+            await members.transfer_leader(timeout=core.config.election_timeout_max_ms / 1000)
+            return True
+    return False
+
+
+async def _finish_writes(core: RaftCore, forwarder: Forwarder) -> None:
+    """Wait for pending writes before the connections close, for at most an election timeout. The next leader commits
+    this node's entries quickly, so the callers get a result instead of an unknown outcome."""
+    loop = asyncio.get_running_loop()
+    deadline = loop.time() + core.config.election_timeout_max_ms / 1000
+    waited = False
+    while (len(core.waiting) > 0 or forwarder.under_way > 0) and core.fatal is None and loop.time() < deadline:
+        waited = True
+        await asyncio.sleep(ANSWER_SECONDS)
+    if waited and core.fatal is None:
+        await asyncio.sleep(ANSWER_SECONDS)  # let the responses be sent

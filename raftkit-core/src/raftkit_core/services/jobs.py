@@ -1,0 +1,56 @@
+"""The one owner of a node's background tasks."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import Any
+
+from raftkit_core.runtime.raft_core import RaftCore
+from raftkit_core.util.timeouts import CLOSE_SECONDS, bounded, cancelled
+
+Job = Callable[[], Coroutine[Any, Any, None]]
+
+
+class Jobs:
+    """Runs jobs between the start and the shutdown of a node. A job that fails stops the node."""
+
+    def __init__(self, core: RaftCore) -> None:
+        self._core = core
+        self._waiting: list[tuple[Job, str]] | None = []
+        """The jobs to run at the start; None afterwards."""
+        self._tasks: dict[asyncio.Task[None], None] = {}
+        self.closers: list[Callable[[], Awaitable[None]]] = []
+        self._is_closed = False
+
+    def run(self, job: Job, name: str) -> None:
+        if self._waiting is None:
+            self.spawn(job(), f"{name}-{self._core.engine.config.id}")
+        else:
+            self._waiting.append((job, name))
+
+    def start(self) -> None:
+        waiting, self._waiting = self._waiting or [], None
+        for job, name in waiting:
+            self.run(job, name)
+
+    def spawn(self, work: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
+        """Run ``work`` in a task. Once the shutdown has begun, the task is cancelled before its first step."""
+        task = asyncio.get_running_loop().create_task(work, name=name)
+        self._tasks[task] = None
+        task.add_done_callback(self.supervise)
+        if self._is_closed:
+            task.cancel()
+        return task
+
+    def supervise(self, task: asyncio.Task[Any]) -> None:
+        self._tasks.pop(task, None)
+        if not task.cancelled() and (error := task.exception()) is not None:
+            self._core.fail(error)
+
+    async def close(self) -> None:
+        """Cancel all jobs, then call the closers, last first. Whatever does not end in time is abandoned."""
+        self._is_closed = True
+        await cancelled(*self._tasks)
+        for close in reversed(self.closers):
+            await bounded(close(), 3 * CLOSE_SECONDS, f"node {self._core.engine.config.id}: a service")
