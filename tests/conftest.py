@@ -69,7 +69,7 @@ def pytest_collection() -> Iterator[Any]:
         return (yield)
     finally:
         gc.enable()
-        # At its first test, hypothesis asks the collector who refers to its generator, and fails if the owner is frozen.
+        # At its first test, hypothesis asks the collector who holds its generator. Frozen objects are not searched.
         given(strategies.none())(lambda _: None)()
         gc.collect()
         gc.freeze()
