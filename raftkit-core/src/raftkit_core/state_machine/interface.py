@@ -1,4 +1,4 @@
-"""The interface that state machines implement. Its rules are numbered M1 to M6 in :class:`RaftStateMachine`."""
+"""The interface that state machines implement. Its rules are numbered M1 to M11 in :class:`RaftStateMachine`."""
 
 from __future__ import annotations
 
@@ -230,16 +230,32 @@ class RaftStateMachine(UsesDisk, ABC, Generic[BatchT, ResultsT]):
     The two type parameters have defaults that fit every machine; only a base class with another ``apply``, such as
     ``SimpleStateMachine``, sets them.
 
-    - **M1** Deterministic: equal batches from equal states give equal states and results, in every process.
+    - **M1** Deterministic: equal batches from equal states give equal states and results, in every process, on
+      every node and at any time, however the entries are cut into batches. The codec returns what it was given, and
+      raises ``BadCommand`` for bytes that are no command.
     - **M2** ``apply`` gives exactly one result per entry of ``batch.entries``; a refusal is a ``CommandRejected`` *as a
-      result*. Any exception is Fatal for the node.
-    - **M3** ``snapshot`` is a consistent view of the moment it is called and does not block ``apply``.
+      result*, and changes nothing. Any exception is Fatal for the node.
+    - **M3** ``snapshot`` is a consistent view of the whole state at the moment it is called, and blocks neither
+      ``apply`` nor ``restore``. It yields at least one chunk, each of 1 byte to 1 MiB.
     - **M4** ``restore`` replaces the whole state or nothing. For a durable machine, that includes the applied position,
-      the membership and the records.
+      the membership and the records, also if it crashes meanwhile. The chunks may be cut anywhere; bytes that are no
+      whole snapshot raise ``StorageCorrupt``.
     - **M5** A durable machine stores data, applied position, membership and ``batch.seal(results)`` in one transaction.
-      It is durable when ``apply`` returns, and ``applied_state`` returns what was stored last.
+      It is durable when ``apply`` returns, and ``applied_state`` returns what was stored last. Indexes need 64 bits.
+      A machine that is not ``durable`` is empty when it is opened.
     - **M6** A ``kv/1`` machine that names level 3 or 4 in ``new_in`` gives the same results, changes, answers and
       snapshots as the built-in ``kv`` at that level.
+    - **M7** A digest covers all of the state that a snapshot holds, and nothing else. It is that of the moment of the
+      call; only for an ``async def digest`` does the node stop applying until it has the result.
+    - **M8** A query changes nothing. It answers from the state after a whole batch or restore, not older than the call.
+    - **M9** ``open`` of a durable machine takes an exclusive lock, which ends with ``close`` or with its process. A
+      second opener is refused at once with ``StorageLocked``, whose message names the holder's node. The state of
+      another node or group is refused with ``IdentityError`` and left untouched. Both errors have a hint. If
+      ``context.creates`` is False, ``open`` creates no store, and may raise ``StorageError`` instead.
+    - **M10** A failed write of a durable machine raises ``StorageError``, and is never a refusal. It leaves nothing of
+      its batch or restore. After a failed ``apply``, every later one raises ``StorageError`` too.
+    - **M11** ``close`` is idempotent, also before ``open``. It releases the lock of this handle only, and ends every
+      thread, file and connection. A closed durable machine raises ``StorageError`` instead of writing.
     """
 
     name: ClassVar[str]
