@@ -27,6 +27,8 @@ class StorageStatus(msgspec.Struct, frozen=True, kw_only=True):
     location: str = ""
     size_bytes: int = 0
     durability: str = ""
+    version: str = ""
+    """The version of the plugin that provides the storage; empty if the application has made it."""
 
 
 class MemberStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -102,6 +104,8 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     snapshot_size_bytes: int = 0
     snapshot_id: str | None = None
     state_machine: str = ""
+    state_machine_version: str = ""
+    """The version of the plugin that provides the state machine; empty if the application has made it."""
     levels: dict[str, LevelStatus] = {}
     digest: str | None = None
     diverged: list[Divergence] = []
