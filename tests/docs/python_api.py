@@ -67,6 +67,7 @@ PAGES = {
         "raftkit_core.storage.*",
         "raftkit_core.network.*",
         "raftkit_core.admin.client",
+        "raftkit_cli.plugin_api",
         "raftkit_core.types.*",
         "raftkit_sqlite",
         "raftkit_http.api",

@@ -60,11 +60,11 @@ def workshop(tmp_path_factory: pytest.TempPathFactory) -> Workshop:
 
 
 def test_a_storage_is_built_installed_proved_and_survives_the_demo(workshop: Workshop) -> None:
-    package = workshop.make("storage", "segments")
+    package = workshop.make("storage", "shelves")
     assert " passed" in workshop.run(workshop.python, "-m", "pytest", "-q", cwd=package)
-    assert "PASS" in workshop.raftkit("demo", "--storage", "segments:")
-    assert "raftkit-conformance 1: storage segments:check" in workshop.raftkit(
-        "plugins", "check", "segments", "-k", "_l4"
+    assert "PASS" in workshop.raftkit("demo", "--storage", "shelves:")
+    assert "raftkit-conformance 1: storage shelves:check" in workshop.raftkit(
+        "plugins", "check", "shelves", "-k", "_l4"
     )
 
 
@@ -80,3 +80,5 @@ def test_a_state_machine_is_built_installed_proved_and_its_example_runs(workshop
     told = workshop.run(workshop.python, "examples/three_nodes.py", package / "data", cwd=package)
     assert told.splitlines()[-1] == "nothing was lost"
     assert told.count("alice has 70, bob has 30") == 3
+    commands = str(package / "examples" / "commands.jsonl")
+    assert "equal states" in workshop.raftkit("demo", "--state-machine", "ledger", "--commands", commands)

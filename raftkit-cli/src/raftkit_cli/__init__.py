@@ -10,7 +10,8 @@ it is used. The subcommands are built from these folders:
 - ``demo/``, ``locks/``, ``plugins/`` and ``sim/``: the work of ``raftkit demo``, ``lock``, ``plugins`` and ``sim``.
 - ``templates/``: the packages that ``raftkit plugins new`` writes.
 
-Raft itself is in ``raftkit_core``; adapters are found through plugin hooks.
+``plugin_api.py`` is what the subcommands of plugins may use. Raft itself is in ``raftkit_core``; adapters are found
+through plugin hooks.
 """
 
 from raftkit_cli._moved import MOVED

@@ -62,7 +62,8 @@ class LocalNode(msgspec.Struct, kw_only=True):
 
 class LocalCluster(msgspec.Struct, kw_only=True):
     """The content of the state file ``cluster.json``. ``storage``, ``state_machine`` and ``etcd_api`` are passed to
-    each node as options of ``raftkit node run``."""
+    each node as options of ``raftkit node run``. ``python_path`` is the ``PYTHONPATH`` with which an ``import:`` state
+    machine was found, so that a later command can restart a node from another folder."""
 
     format: int = 1
     cluster: str
@@ -71,6 +72,7 @@ class LocalCluster(msgspec.Struct, kw_only=True):
     state_machine: str
     nodes: list[LocalNode]
     etcd_api: bool = False
+    python_path: list[str] = []
 
     @classmethod
     def plan(
@@ -90,7 +92,9 @@ class LocalCluster(msgspec.Struct, kw_only=True):
         if not serves_clients:
             for node, port in zip(nodes, free_ports(count, but_not=ports), strict=True):
                 node.peer_port = port
-        return cls(cluster=cluster, storage=storage, network=network, state_machine=state_machine, nodes=nodes)
+        planned = cls(cluster=cluster, storage=storage, network=network, state_machine=state_machine, nodes=nodes)
+        planned.python_path = _python_path() if state_machine.startswith("import:") else []
+        return planned
 
     def node(self, node_id: str) -> LocalNode:
         """Return the node with this id. Raises: CliError if there is no such node."""
@@ -212,6 +216,8 @@ class ClusterFolder:
         if tied:
             command.append("--tied")
         environment = {key: value for key, value in os.environ.items() if key not in _NOT_INHERITED}
+        if folders := dict.fromkeys([*self.cluster.python_path, *_python_path()]):
+            environment["PYTHONPATH"] = os.pathsep.join(folders)
         # Start a new session, so that Ctrl-C reaches only this process, which then stops the nodes.
         return subprocess.Popen(
             command,
@@ -233,7 +239,7 @@ class ClusterFolder:
             *("--storage", cluster.storage.replace("{id}", node.id)),
             *("--network", cluster.network_url(node)),
             *("--cluster", cluster.cluster),
-            *("--state-machine", cluster.state_machine),
+            *("--state-machine", cluster.state_machine.replace("{id}", node.id)),
             *("--initial-cluster", members),
             *(["--etcd-api"] if cluster.etcd_api else []),
         ]
@@ -311,6 +317,11 @@ _NOT_INHERITED = ("RAFTKIT_ENDPOINTS", "RAFTKIT_CONTEXT", "RAFTKIT_TOKEN_FILE", 
 
 LOG_READ_BYTES = 1024 * 1024
 """Maximum number of bytes read from a node's log at once."""
+
+
+def _python_path() -> list[str]:
+    """The folders of ``PYTHONPATH``. They are made absolute, because nodes run in the cluster's folder."""
+    return [os.path.abspath(folder) for folder in os.environ.get("PYTHONPATH", "").split(os.pathsep) if folder]
 
 
 def tail(path: Path, lines: int) -> list[str]:

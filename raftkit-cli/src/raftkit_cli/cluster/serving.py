@@ -13,6 +13,7 @@ from raftkit_cli.remote.client import make_client, run
 from raftkit_core.admin.client import ClusterClient
 from raftkit_core.admin.status import NodeStatus
 from raftkit_core.errors import RaftError
+from raftkit_core.types.kv import KV_MACHINE
 
 POLL_S = 0.05
 TAIL_LINES = 15
@@ -21,17 +22,18 @@ PROBE_KEY = "raftkit/serving"
 
 
 class Served:
-    """A leader that answered a linearizable read."""
+    """A leader that can serve requests."""
 
-    def __init__(self, leader: str, term: int) -> None:
+    def __init__(self, leader: str, term: int, *, has_keys: bool) -> None:
         self.leader = leader
         self.term = term
+        self.has_keys = has_keys
 
 
 def wait_until_served(
     invocation: Invocation, folder: ClusterFolder, started: Iterable[LocalNode], *, wait_s: float
 ) -> Served:
-    """Wait until the cluster has a leader and answers a linearizable read.
+    """Wait until the cluster has a leader that is ready. One with keys must answer a linearizable read.
 
     Raises: CliError if a started node dies, or there is no leader within ``wait_s``.
     """
@@ -58,8 +60,13 @@ async def until_served(
             # Ask the leader itself: a restarted node may still report the leader that it knew before the restart.
             status, leader = await find_leader(client)
             if leader is not None:
-                await client.kv_get(PROBE_KEY)
-                return Served(leader.id, leader.term)
+                has_keys = leader.state_machine == KV_MACHINE
+                if has_keys:
+                    await client.kv_get(PROBE_KEY)
+                else:
+                    own = next((member for member in leader.members if member.id == leader.id), None)
+                    await client.check_ready(folder.cluster.endpoints[0] if own is None else own.node.client_address)
+                return Served(leader.id, leader.term, has_keys=has_keys)
             reason = f"{status.id} knows no leader in term {status.term}"
         except RaftError as error:
             reason = error.message

@@ -8,13 +8,16 @@ from typing import Any
 class Report:
     """Results of one run. ``lost``: acknowledged keys that are missing or have another value at the end."""
 
-    def __init__(self, *, nodes: int, storage: str, network: str) -> None:
+    def __init__(self, *, nodes: int, storage: str, network: str, state_machine: str = "kv") -> None:
         self.nodes = nodes
         self.storage = storage
         self.network = network
+        self.state_machine = state_machine
         self.keys = 0
         self.acknowledged = 0
         self.lost: list[str] = []
+        self.reads_back = True
+        """False for a state machine without keys: ``lost`` then means nothing."""
         self.unknown = 0
         self.unknown_applied = 0
         self.refused = 0
@@ -51,9 +54,10 @@ class Report:
             "nodes": self.nodes,
             "storage": self.storage,
             "network": self.network,
+            "state_machine": self.state_machine,
             "keys": self.keys,
             "acknowledged": self.acknowledged,
-            "lost": len(self.lost),
+            "lost": len(self.lost) if self.reads_back else None,
             "lost_keys": self.lost[:20],
             "unknown": self.unknown,
             "unknown_applied": self.unknown_applied,

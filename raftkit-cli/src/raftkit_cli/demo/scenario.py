@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 import time
 import uuid
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from typing import Any
 
 from raftkit_cli.cluster.layout import ClusterFolder, LocalNode
 from raftkit_cli.cluster.serving import check_alive, until_answers, until_served
 from raftkit_cli.demo.report import Report
+from raftkit_cli.demo.samples import SampleWriter
 from raftkit_cli.demo.writer import Writer
 from raftkit_cli.invocation.endpoints import Target
 from raftkit_cli.invocation.failures import CliError
@@ -29,7 +31,7 @@ STEP_S = 20.0
 
 class Scenario:
     """One run of the demo on the cluster in ``folder``. ``print_step`` prints each step, and the results are written to
-    ``report``."""
+    ``report``. It writes ``commands`` if there are any, else keys."""
 
     def __init__(
         self,
@@ -40,6 +42,7 @@ class Scenario:
         *,
         is_durable: bool,
         is_tied: bool,
+        commands: Sequence[Any] = (),
     ) -> None:
         self._invocation = invocation
         self._folder = folder
@@ -47,6 +50,7 @@ class Scenario:
         self._print_step = print_step
         self._is_durable = is_durable
         self._is_tied = is_tied
+        self._commands = commands
         self._alive: list[LocalNode] = []
         """Nodes that should be running."""
 
@@ -58,6 +62,8 @@ class Scenario:
         ) as client:
             await self._elect(client)
             writer = Writer(client, report, self._check, uuid.uuid4().hex)
+            if self._commands:
+                writer, report.reads_back = SampleWriter(client, report, self._check, self._commands), False
             half = KEYS // 2
             await self._write(writer, range(half))
             self._print_step(
@@ -68,11 +74,12 @@ class Scenario:
             await self._write(writer, range(half + 2, KEYS))
             self._print_step(
                 f"writes {half + 1} to {KEYS} acknowledged   {report.unknown} with unknown outcome on the way,"
-                f" each read back and written again"
+                f" each {'read back and ' if report.reads_back else ''}written again"
             )
             if self._is_durable and killed not in self._alive:
                 await self._restart(client, killed)
-            await self._read_back(writer)
+            if report.reads_back:
+                await self._read_back(writer)
             await self._compare(client)
 
     def _check(self) -> None:
@@ -92,7 +99,7 @@ class Scenario:
         self._print_step(f"{served.leader} elected LEADER, term {served.term}: it serves")
 
     async def _write(self, writer: Writer, numbers: range) -> None:
-        self._report.keys = KEYS
+        self._report.keys = KEYS if self._report.reads_back else 0
         for number in numbers:
             await writer.write(number)
 
@@ -199,6 +206,8 @@ class Scenario:
                     "DEMO_FAILED", f"the nodes did not come to one applied index: {sorted(map(str, indexes))}"
                 )
             await asyncio.sleep(POLL_S)
+        if not any(report.digests.values()):
+            raise CliError("DEMO_FAILED", "the state machine gives no digest, so the nodes' states cannot be compared")
         if not report.digests_equal:
             raise CliError("DEMO_FAILED", f"the nodes differ at index {report.digest_index}: {report.digests}")
         names = " ".join(report.digests)

@@ -32,36 +32,43 @@ class Writer:
         If it is unknown whether a write took effect, the key is read back for the report, and then written again:
         writing the same value twice is harmless. Only a write with a response counts as acknowledged.
         """
-        key, value = f"{PREFIX}{number:04}", f"value {number} of {self._nonce}".encode()
         loop = asyncio.get_running_loop()
         while True:
             sent_at = loop.time()
             try:
-                await self._client.kv_put(key, value)
+                await self._send(number)
             except RaftError as error:
-                await self._not_acknowledged(key, value, error)
+                await self._not_acknowledged(number, error)
                 continue
             self.last_ack_at = loop.time()
-            self.acknowledged[key] = value
             self._report.acknowledged += 1
             if is_timed:
                 self._report.latencies_s.append(self.last_ack_at - sent_at)
             return
 
-    async def _not_acknowledged(self, key: str, value: bytes, error: RaftError) -> None:
+    def _item(self, number: int) -> tuple[str, bytes]:
+        return f"{PREFIX}{number:04}", f"value {number} of {self._nonce}".encode()
+
+    async def _send(self, number: int) -> None:
+        key, value = self._item(number)
+        await self._client.kv_put(key, value)
+        self.acknowledged[key] = value
+
+    async def _not_acknowledged(self, number: int, error: RaftError) -> None:
         self._check()  # if a node has died, raise an error about that node instead of handling this one
         if isinstance(error, OutcomeUnknown) or (error.outcome == "unknown" and not isinstance(error, Unreachable)):
             self._report.unknown += 1
-            if await self._is_there(key, value):
+            if await self._has_taken_effect(number):
                 self._report.unknown_applied += 1
             return
         if not error.retryable:
-            raise CliError("DEMO_FAILED", f"writing {key} failed: {error.message} [{error.code}]")
+            raise CliError("DEMO_FAILED", f"write {number + 1} failed: {error.message} [{error.code}]")
         self._report.refused += 1
         await asyncio.sleep(RETRY_S)
 
-    async def _is_there(self, key: str, value: bytes) -> bool:
+    async def _has_taken_effect(self, number: int) -> bool:
         """Whether the key has the value. Repeats the read until it succeeds, or the demo reaches its deadline."""
+        key, value = self._item(number)
         while True:
             try:
                 found = await self._client.kv_get(key)

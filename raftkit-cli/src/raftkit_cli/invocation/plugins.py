@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import click
 
 from raftkit_cli import hookspecs
-from raftkit_cli.invocation.options import Invocation
+from raftkit_cli.invocation.options import Invocation, add_shared_options
 
 if TYPE_CHECKING:
     from raftkit_core.plugins import LoadedPlugins
@@ -45,6 +45,8 @@ def load_chosen(
 def register_plugin_commands(root: click.Group, invocation: Invocation) -> None:
     """Let every plugin add its commands to ``root``. ``raftkit plugins list`` shows those that failed."""
     loaded_plugins(invocation).call_each("raftkit_register_commands", cli=root)
+    for command in root.commands.values():  # only now, because a group may get its subcommands after it was added
+        add_shared_options(command)
 
 
 def check_schemes(invocation: Invocation, *, storage: str, network: str) -> bool:
@@ -71,6 +73,19 @@ def check_schemes(invocation: Invocation, *, storage: str, network: str) -> bool
         return True
     plugins.find("clients", "http")
     return False
+
+
+def has_keys(invocation: Invocation, state_machine: str) -> bool:
+    """Whether the name or URL ``state_machine`` gives a key-value machine. This also checks, before any process is
+    started, that nodes can make it. Raises: PluginError."""
+    from pathlib import Path
+
+    from raftkit_core.clock import SystemClock
+    from raftkit_core.types.adapter import AdapterContext
+    from raftkit_core.types.kv import KV_MACHINE
+
+    context = AdapterContext("n1", clock=SystemClock(), data_dir=Path("n1"))  # a factory does no IO
+    return loaded_plugins(invocation).state_machine(state_machine.replace("{id}", "n1"), context).name == KV_MACHINE
 
 
 def _find_all(plugins: LoadedPlugins, wanted: dict[Kind, str]) -> None:

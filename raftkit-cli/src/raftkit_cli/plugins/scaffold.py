@@ -46,6 +46,7 @@ _FILES: dict[str, dict[str, str]] = {
         "state-machine/commands.py": "src/$module/commands.py",
         "state-machine/accounts.py": "src/$module/accounts.py",
         "state-machine/machine.py": "src/$module/machine.py",
+        "state-machine/commands.jsonl": "examples/commands.jsonl",
         "state-machine/three_nodes.py": "examples/three_nodes.py",
         "state-machine/test_conformance.py": "tests/test_conformance.py",
     },

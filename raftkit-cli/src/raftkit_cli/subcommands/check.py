@@ -234,15 +234,19 @@ class _Recording:
             await self._clean_up()  # also after Ctrl-C
 
     async def _discover_members(self) -> None:
-        """Find the addresses of all members, so that the clients use different nodes."""
+        """Find the addresses of all members, so that the clients use different nodes. Raises: NotFound if the
+        cluster has no keys."""
         from raftkit_core.errors import Unreachable
+        from raftkit_core.types.kv import KV_MACHINE
 
         try:
             async with make_client(self._invocation, self._target.at(self._endpoints)) as client:
-                members = (await client.status()).members
+                status = await client.status()
+                if status.state_machine != KV_MACHINE:
+                    await client.kv_get(self._workload.prefix)  # the node refuses this if it has no keys
         except Unreachable as error:
             raise told_where(error, self._target) from error
-        known = [member.node.client_address for member in members]
+        known = [member.node.client_address for member in status.members]
         self._endpoints = [*self._endpoints, *(address for address in known if address not in self._endpoints)]
 
     def _open(self, name: str) -> ClusterClient:

@@ -19,7 +19,8 @@ from raftkit_cli.demo.scenario import Scenario
 from raftkit_cli.invocation.contexts import remember_local
 from raftkit_cli.invocation.failures import CliError, Terminated
 from raftkit_cli.invocation.options import Duration, Invocation, Subcommand, pass_invocation
-from raftkit_cli.invocation.plugins import check_schemes
+from raftkit_cli.invocation.plugins import check_schemes, has_keys
+from raftkit_cli.plugins.samples import read_commands
 
 CONTEXT = "demo"
 TAIL_LINES = 12
@@ -36,6 +37,20 @@ TAIL_LINES = 12
 )
 @click.option("--network", metavar="SCHEME:", default="http:", show_default=True, help="How nodes talk.")
 @click.option(
+    "--state-machine",
+    metavar="NAME",
+    default="kv",
+    show_default=True,
+    help="As for node run; {id} stands for the node.",
+)
+@click.option(
+    "--commands",
+    "commands_file",
+    metavar="FILE",
+    type=click.Path(path_type=Path, dir_okay=False, exists=True),
+    help="What to write instead of keys: JSON, one command on each line.",
+)
+@click.option(
     "--keep",
     metavar="DIR",
     type=click.Path(path_type=Path, file_okay=False),
@@ -43,12 +58,24 @@ TAIL_LINES = 12
 )
 @click.option("--deadline", type=Duration(), default="60s", show_default=True, help="FAIL after this long.")
 @pass_invocation
-def demo(invocation: Invocation, nodes: int, storage: str, network: str, keep: Path | None, deadline: float) -> None:
+def demo(
+    invocation: Invocation,
+    nodes: int,
+    storage: str,
+    network: str,
+    state_machine: str,
+    commands_file: Path | None,
+    keep: Path | None,
+    deadline: float,
+) -> None:
     """Kill the leader of a real cluster and lose nothing.
 
     Starts real processes with durable storage, elects a leader, writes 200 keys, kills the leader with kill -9
     half-way, keeps writing through the failover, restarts the dead node, reads everything back and compares the
     state of all nodes. PASS (exit 0) only if no acknowledged write is missing; FAIL is exit 5.
+
+    A state machine without keys needs --commands. Their effects are not read back: PASS then means that all nodes,
+    the restarted one too, have the same state.
     """
     is_durable = storage.partition(":")[0] != "memory"
     if not is_durable and nodes - 1 < nodes // 2 + 1:
@@ -57,6 +84,13 @@ def demo(invocation: Invocation, nodes: int, storage: str, network: str, keep: P
             "use at least --nodes 3"
         )
     serves_clients = check_schemes(invocation, storage=storage, network=network)
+    commands = [] if commands_file is None else read_commands(commands_file)
+    if not has_keys(invocation, state_machine) and not commands:
+        raise CliError(
+            "USAGE",
+            f"the state machine {state_machine} has no keys, so the demo needs commands to write",
+            hint="add --commands FILE, with one JSON command on each line, as POST /v1/write takes them",
+        )
     path = _prepare(keep)
     cluster = LocalCluster.plan(
         cluster="demo",
@@ -64,19 +98,23 @@ def demo(invocation: Invocation, nodes: int, storage: str, network: str, keep: P
         ports=free_ports(nodes),
         storage=_storage_url(storage),
         network=network.rstrip(":/"),
-        state_machine="kv",
+        state_machine=state_machine,
         serves_clients=serves_clients,
     )
     folder = ClusterFolder(path, cluster)
-    report = Report(nodes=nodes, storage=storage, network=network)
+    report = Report(nodes=nodes, storage=storage, network=network, state_machine=state_machine)
     report.directory = None if keep is None else str(path)
     began = time.monotonic()
 
     def tell(text: str) -> None:
         invocation.out.note(f"[{time.monotonic() - began:5.2f}s] {text}")
 
-    invocation.out.note(f"Starting {nodes} nodes in {path} ({storage} storage, {network} network, kv state machine)")
-    scenario = Scenario(invocation, folder, report, tell, is_durable=is_durable, is_tied=keep is None)
+    invocation.out.note(
+        f"Starting {nodes} nodes in {path} ({storage} storage, {network} network, {state_machine} state machine)"
+    )
+    scenario = Scenario(
+        invocation, folder, report, tell, is_durable=is_durable, is_tied=keep is None, commands=commands
+    )
     is_passed = is_failed = False
     try:
         asyncio.run(_within(scenario, deadline))
@@ -172,10 +210,10 @@ def _failed(folder: ClusterFolder, report: Report, error: Exception) -> CliError
         if isinstance(error, CliError) or hasattr(error, "message")
         else f"{type(error).__name__}: {error}"
     )
-    lost = f"{len(report.lost)} of {report.acknowledged} acknowledged writes are missing"
+    lost = f"{len(report.lost)} of {report.acknowledged} acknowledged writes are missing. "
     return CliError(
         "DEMO_FAILED",
-        f"FAIL  {message}\n{lost}. Last lines of the logs:\n{tails}",
+        f"FAIL  {message}\n{lost if report.reads_back else ''}Last lines of the logs:\n{tails}",
         hint=f"the data and the whole logs stay in {folder.path}",
         data=report.as_data(),
     )
@@ -186,14 +224,15 @@ def _pass(invocation: Invocation, folder: ClusterFolder, report: Report, *, is_k
 
     def human() -> None:
         verdict = out.style("PASS", "green")
+        found = f"{len(report.lost)} lost" if report.reads_back else "equal states"
         out.line(
-            f"{verdict}  {report.acknowledged} writes acknowledged, {len(report.lost)} lost, "
+            f"{verdict}  {report.acknowledged} writes acknowledged, {found}, "
             f"{report.unknown} unknown on the way; {report.failover_s or 0:.2f} s without a leader; "
             f"{report.seconds:.1f} s in all"
         )
         if is_kept:
             out.line(f"The cluster is still running in {folder.path}:")
-            out.line("   raftkit status          raftkit kv put hello world")
+            out.line("   raftkit status" + ("          raftkit kv put hello world" if report.reads_back else ""))
             out.line(f"   raftkit local kill {report.next_leader}   raftkit local down")
 
     out.result("demo", report.as_data(), human)

@@ -22,7 +22,7 @@ from raftkit_cli.completion import local_nodes
 from raftkit_cli.invocation.contexts import forget_directory, remember_local
 from raftkit_cli.invocation.failures import CliError
 from raftkit_cli.invocation.options import Duration, Invocation, SubcommandGroup, pass_invocation
-from raftkit_cli.invocation.plugins import check_schemes
+from raftkit_cli.invocation.plugins import check_schemes, has_keys
 
 DEFAULT_NODES = 3
 DEFAULT_BASE_PORT = 7401
@@ -60,6 +60,7 @@ def local() -> None:
 )
 @click.option("--storage", metavar="URL", help="As for node run; {id} stands for the node's id. [default: sqlite]")
 @click.option("--network", metavar="SCHEME", help="Transport. [default: http]")
+@click.option("--state-machine", metavar="NAME", help="As for node run; {id} stands for the node's id. [default: kv]")
 @click.option("--cluster", metavar="NAME", help="Name of the cluster. [default: local]")
 @click.option("--etcd-api", is_flag=True, help="Also serve etcd's v3 JSON API. The cluster remembers this.")
 @click.option("--wait", type=Duration(), default="30s", show_default=True, help="How long a leader may take.")
@@ -71,6 +72,7 @@ def up(
     base_port: int | None,
     storage: str | None,
     network: str | None,
+    state_machine: str | None,
     cluster: str | None,
     etcd_api: bool,
     wait: float,
@@ -79,10 +81,19 @@ def up(
     from raftkit_cli.cluster.serving import wait_until_served
 
     path = (directory or default_dir()).absolute()
-    wanted = {"nodes": nodes, "base_port": base_port, "storage": storage, "network": network, "cluster": cluster}
+    wanted = {
+        "nodes": nodes,
+        "base_port": base_port,
+        "storage": storage,
+        "network": network,
+        "state_machine": state_machine,
+        "cluster": cluster,
+    }
     folder = ClusterFolder.load(path)
     if folder is None:
         serves_clients = check_schemes(invocation, storage=storage or "sqlite", network=network or "http")
+        if state_machine is not None:
+            has_keys(invocation, state_machine)
         folder = _new_folder(path, wanted, serves_clients=serves_clients)
     else:
         _check_same(folder, wanted)
@@ -115,9 +126,8 @@ def up(
         invocation.out.line(f"{served.leader} leads, term {served.term}. Data in {path}")
         if folder.cluster.etcd_api:
             invocation.out.line("Every address also serves etcd's v3 JSON API.")
-        invocation.out.note(
-            f"Try:   raftkit status   raftkit ui   raftkit kv put hello world   raftkit local kill {served.leader}"
-        )
+        keys = "raftkit kv put hello world   " if served.has_keys else ""
+        invocation.out.note(f"Try:   raftkit status   raftkit ui   {keys}raftkit local kill {served.leader}")
 
     invocation.out.result("local.up", data, human)
 
@@ -136,7 +146,7 @@ def _new_folder(path: Path, wanted: dict[str, Any], *, serves_clients: bool) -> 
             ports=list(range(first, first + count)),
             storage=wanted["storage"] or "sqlite:raft.db",
             network=(wanted["network"] or "http").rstrip(":/"),
-            state_machine="kv",
+            state_machine=wanted["state_machine"] or "kv",
             serves_clients=serves_clients,
         ),
     )
@@ -149,6 +159,7 @@ def _check_same(folder: ClusterFolder, wanted: dict[str, Any]) -> None:
         "base_port": folder.cluster.nodes[0].port,
         "storage": folder.cluster.storage,
         "network": folder.cluster.network,
+        "state_machine": folder.cluster.state_machine,
         "cluster": folder.cluster.cluster,
     }
     for name, value in wanted.items():

@@ -140,7 +140,10 @@ def new(invocation: Invocation, kind: str, name: str, where: Path | None) -> Non
 
 def _try_it(kind: str, name: str, folder: Path) -> list[str]:
     if kind == "state-machine":
-        return [f"python {folder}/examples/three_nodes.py"]
+        return [
+            f"python {folder}/examples/three_nodes.py",
+            f"raftkit demo --state-machine {name} --commands {folder}/examples/commands.jsonl",
+        ]
     return [f"raftkit demo --{kind} {name}:", f"raftkit plugins check {name}"]
 
 

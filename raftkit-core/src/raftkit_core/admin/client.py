@@ -151,6 +151,10 @@ class ClusterClient(LockClient, ABC):
         """Write a command of the cluster's state machine, given as JSON-like data; returns its result in the same
         form."""
 
+    async def read(self, query: Any, consistency: Consistency = "linearizable") -> Any:
+        """Run a query of the cluster's state machine, given as JSON-like data; returns its result in the same form."""
+        raise ConfigError(f"{type(self).__name__} cannot send queries", hint="talk to the cluster over http")
+
     async def list_methods(self) -> MethodList:
         """Describe the commands and queries of the replicated class that the cluster runs. Any other state machine has
         none."""

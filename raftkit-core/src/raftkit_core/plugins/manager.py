@@ -51,6 +51,7 @@ from raftkit_core.plugins.trace import TRACE_VARIABLE, Trace, trace_to_stderr
 from raftkit_core.plugins.url import AdapterUrl, did_you_mean
 from raftkit_core.state_machine.interface import RaftStateMachine
 from raftkit_core.storage.interface import RaftLogStorage, RaftSnapshotStorage
+from raftkit_core.types.adapter import set_plugin_version
 
 if TYPE_CHECKING:
     from importlib.metadata import EntryPoint
@@ -165,7 +166,11 @@ class LoadedPlugins:
         if not isinstance(url, str | AdapterUrl):
             return cast(T, make_given(url, f"{kind}={_name_of(url)}", {"context": context}, cast(type[Any], interface)))
         parsed = _parsed(url)
-        return _make(self.find(kind, parsed.scheme), interface, parsed, context)
+        found = self.find(kind, parsed.scheme)
+        adapter = _make(found, interface, parsed, context)
+        if parsed.scheme != "import":  # that scheme belongs to the core, but the adapter does not
+            set_plugin_version(adapter, next(each.version for each in self._plugins if found in each.registrations))
+        return adapter
 
     # --- Calling the other hooks ------------------------------------------------------------------------------------
 

@@ -40,4 +40,15 @@ class AdapterContext:
         self.creates = creates
 
 
+def set_plugin_version(adapter: object, version: str | None) -> None:
+    """Record the version of the plugin that has made ``adapter``. It is not looked up later, because the plugin may be
+    upgraded while the node still runs its old code."""
+    vars(adapter)["_plugin_version"] = version
+
+
+def plugin_version_of(adapter: object) -> str:
+    """Return the version of the plugin that has made ``adapter``; "" if the application has made it."""
+    return vars(adapter).get("_plugin_version") or ""
+
+
 __all__ = ["AdapterContext"]

@@ -13,7 +13,7 @@ from functools import wraps
 from typing import Any
 
 from raftkit_core.config import AnyReadPolicy, Config, chosen_policy
-from raftkit_core.errors import Fatal, LogReversion, QuorumNotEnough
+from raftkit_core.errors import ConfigError, Fatal, LogReversion, QuorumNotEnough
 from raftkit_core.kv.memory import KvStateMachine
 from raftkit_core.replicated.machine import MachineChoice, machine_maker
 from raftkit_core.services.watched_queries import comparable
@@ -55,6 +55,11 @@ class Simulation(SimCluster):
         voters: int | None = None,
         initialize: bool = True,
     ) -> None:
+        if not callable(machine):
+            raise ConfigError(
+                f"machine= takes a class or function, not {machine!r}: the simulator has no real files or servers",
+                hint="test a durable state machine with StateMachineConformance, and on real nodes of open_raft",
+            )
         ids = [f"n{number}" for number in range(1, nodes + 1)] if isinstance(nodes, int) else list(nodes)
         super().__init__(
             seed,
