@@ -23,11 +23,9 @@ from tooz import coordination
 coordinator = coordination.get_coordinator(sys.argv[1], b"holder")
 coordinator.start(start_heart=True)
 coordinator.join_group_create(b"workers")
-lock = coordinator.get_lock(b"report")
-with lock:
+with coordinator.get_lock(b"report"):
     print("held", flush=True)
     sys.stdin.readline()
-    print(lock.is_still_owner(), flush=True)
 coordinator.stop()
 """
 
@@ -41,7 +39,7 @@ def below(prefix: str) -> dict[str, str]:
 
 
 def assert_out_of_reach(port: int, token: str, own_prefix: str, prefix: str, record: dict[str, str]) -> None:
-    """``token`` can do nothing with the keys below ``prefix``, or with the lease of ``record``, which is one of them."""
+    """``token`` can do nothing with the keys below ``prefix``, or with the lease of ``record``, one of them."""
     key, lease = {"key": record["key"]}, {"ID": record["lease"]}
     for path, body in [
         ("kv/range", key),
@@ -86,7 +84,9 @@ def test_patroni_and_tooz_share_a_cluster_and_are_kept_apart(clients: Path, tmp_
                 until("the node has its state", lambda each=each: fetch(each, "/v3/lease/leases", {}, tooz))
                 assert_out_of_reach(each, tooz, "/tooz/", "/service/", primary)
                 assert_out_of_reach(each, patroni, "/service/", "/tooz/", lock)
-            assert holder.communicate("\n", timeout=60)[0] == "True\n"
+            assert fetch(port, "/v3/kv/range", below("/tooz/"), tooz)["kvs"] == [lock]
+            holder.communicate("\n", timeout=60)
+        assert holder.returncode == 0
 
         assert run_suite(clients, tmp_path, port, *TOOZ, NETRC=str(netrc)) == "65 passed, 17 skipped"
         assert leader_key(nodes, patroni)["lease"] == primary["lease"]

@@ -278,7 +278,7 @@ class FakeRaft:
     def check_contact(self):
         pass
 
-    async def list_sessions(self, *, after, limit, token):
+    async def list_sessions(self, *, after, limit):
         await self._gate()
         return SessionsStatus(node=self.id, total=0, sessions=[])
 
@@ -332,7 +332,7 @@ class FakeRaft:
         await self._gate()
         return [Granted(1, 17, 0)] if after < 17 else []
 
-    async def list_places(self, prefix: str = "", *, limit: int = 10, only=None) -> PlacesStatus:
+    async def list_places(self, prefix: str = "", *, limit: int = 10) -> PlacesStatus:
         await self._gate()
         return PlacesStatus(node=self.id, names=0, held=0, waiting=0, lines=[])
 

@@ -122,7 +122,6 @@ async def outside(node: Guarded) -> tuple[list[Any], list[Any]]:
 
 
 async def responses(folder: Path, seed: int, world: int) -> list[tuple[Any, ...]]:
-    folder.mkdir()
     async with guarded_node(Tokens(folder, PREFIXES)) as node:
         leases = [(await node.raft.write(each)).data.id for each in (Grant(LONG_MS), Owned("theirs", Grant(LONG_MS)))]
         for number, key in enumerate(OUTSIDE):  # each key exists in one world, or has another value in each
@@ -143,8 +142,10 @@ async def responses(folder: Path, seed: int, world: int) -> list[tuple[Any, ...]
 
 
 @pytest.mark.parametrize("seed", range(int(os.environ.get("RAFTKIT_RIGHTS_SEEDS", "1"))))
-async def test_random_requests_neither_see_nor_change_what_is_outside(tmp_path: Path, seed: int) -> None:
-    first, second = [await responses(tmp_path / str(world), seed, world) for world in (0, 1)]
+async def test_random_requests_neither_see_nor_change_what_is_outside(
+    tmp_path_factory: pytest.TempPathFactory, seed: int
+) -> None:
+    first, second = [await responses(tmp_path_factory.mktemp("node"), seed, world) for world in (0, 1)]
     assert first == second
     statuses = Counter(status for status, _ in first)
     assert min(statuses[200], statuses[403]) > REQUESTS / 5, statuses

@@ -19,7 +19,7 @@ from shop import Release1
 from raftkit_core.admin import tokens as tokens_module
 from raftkit_core.admin.tokens import new_token, revoke_token
 from raftkit_core.errors import AccessDenied, ConfigError, LeaseNotFound
-from raftkit_core.testing import Cluster
+from raftkit_core.testing.cluster import memory_cluster
 from raftkit_core.types.keys import Compare, DeleteRange, If, KeyRange, PutRecord, Revoke
 from raftkit_core.types.kv import Put
 from raftkit_http.server import access as access_module
@@ -46,12 +46,12 @@ async def test_owners_outlast_a_restart(tmp_path: Path, machine: str, has_snapsh
 
 async def test_a_node_that_lags_learns_the_owner_first(tmp_path: Path) -> None:
     tokens = Tokens(tmp_path)
-    async with Cluster() as cluster:
+    async with memory_cluster() as cluster:
         leader = await cluster.leader()
-        follower = next(each for each in cluster.nodes.values() if each is not leader)
+        follower = next(each for each in cluster.rafts.values() if each is not leader)
         async with guarding(leader, tokens) as first, guarding(follower, tokens) as lagging:
             await follower.read(lambda _: None)
-            cluster.isolate(follower.id)
+            cluster.hub.isolate(follower.id)
             lease = (await first.ask("theirs", "POST", "/v1/leases", {"ttl_ms": 600_000})).data["id"]
             session = (await first.ask("theirs", "POST", "/v1/sessions", {})).data["session"]
             asked = asyncio.gather(
@@ -60,7 +60,7 @@ async def test_a_node_that_lags_learns_the_owner_first(tmp_path: Path) -> None:
                 lagging.ask("theirs", "POST", "/v1/leases/keep-alive?timeout_ms=30000", {"id": lease}),
             )
             await asyncio.sleep(0.05)
-            cluster.heal()
+            cluster.hub.heal()
             assert [reply.status for reply in await asked] == [403, 403, 200]
 
 
@@ -206,9 +206,9 @@ async def test_range_deletions_and_revocations_are_audited(tmp_path: Path, caplo
 
 async def test_the_verdict_names_a_node_that_missed_a_revocation(tmp_path: Path) -> None:
     tokens = Tokens(tmp_path)
-    async with Cluster() as cluster, AsyncExitStack() as stack:
+    async with memory_cluster() as cluster, AsyncExitStack() as stack:
         await cluster.leader()
-        nodes = [await stack.enter_async_context(guarding(raft, tokens)) for raft in cluster.nodes.values()]
+        nodes = [await stack.enter_async_context(guarding(raft, tokens)) for raft in cluster.rafts.values()]
 
         async def differences() -> list[str]:
             verdict = (await nodes[0].ask("monitor", "GET", "/v1/cluster")).data["verdict"]

@@ -200,26 +200,27 @@ class RaftObserver:
         sessions = self._core.worker.system.sessions
         return sessions.details(session_id).owner if session_id in sessions else None
 
-    async def list_places(
-        self, prefix: str = "", *, limit: int = LINES_SHOWN, only: Callable[[str], bool] | None = None
-    ) -> PlacesStatus:
+    async def list_places(self, prefix: str = "", *, limit: int = LINES_SHOWN) -> PlacesStatus:
         """List the holders and waiters of at most ``limit`` locks whose names start with ``prefix``, such as ``lock/``.
-        ``only`` further selects names. Use the result for display only, because this node may lag behind the leader.
+        Use the result for display only, because this node may lag behind the leader. Raises: BadRequest."""
+        return await self.list_places_where(None, prefix, limit)
 
-        Raises: BadRequest."""
+    async def list_places_where(self, only: Callable[[str], bool] | None, prefix: str, limit: int) -> PlacesStatus:
+        """For transports: as :meth:`list_places`, with just the names that satisfy ``only``."""
         self._core.check_running()
         if limit < 1:
             raise BadRequest(f"limit is {limit}", hint="ask for at least 1 name")
         return await locks_status(self.id, self._core.worker.system, prefix, limit, self._core.clock.wall(), only)
 
-    async def list_sessions(
-        self, *, after: int = 0, limit: int = SESSIONS_SHOWN, token: str | None = None
-    ) -> SessionsStatus:
-        """At most ``limit`` open sessions with an id above ``after``; with ``token``, only those of the restricted
-        access token with that name. For display only: this node may lag.
+    async def list_sessions(self, *, after: int = 0, limit: int = SESSIONS_SHOWN) -> SessionsStatus:
+        """At most ``limit`` open sessions with an id above ``after``. For display only: this node may lag.
 
         Raises: BadRequest.
         """
+        return await self.list_sessions_of(None, after, limit)
+
+    async def list_sessions_of(self, token: str | None, after: int, limit: int) -> SessionsStatus:
+        """For transports: as :meth:`list_sessions`, with just those of the restricted access token named ``token``."""
         self._core.check_running()
         if limit < 1:
             raise BadRequest(f"limit is {limit}", hint="ask for at least 1 session")

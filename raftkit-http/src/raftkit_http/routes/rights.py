@@ -274,12 +274,15 @@ async def visible_lease(call: Call, lease_id: int, *, keys: bool) -> LeaseStatus
 
 
 async def visible_locks(call: Call, prefix: str, limit: int) -> PlacesStatus:
-    return await call.raft.list_places(prefix, limit=limit, only=lambda name: _may_lock(call, name))
+    if not call.caller.prefixes:
+        return await call.raft.list_places(prefix, limit=limit)
+    return await call.raft.list_places_where(lambda name: _may_lock(call, name), prefix, limit)
 
 
 async def visible_sessions(call: Call, after: int, limit: int) -> SessionsStatus:
-    token = call.caller.name if call.caller.prefixes else None
-    return await call.raft.list_sessions(after=after, limit=limit, token=token)
+    if not call.caller.prefixes:
+        return await call.raft.list_sessions(after=after, limit=limit)
+    return await call.raft.list_sessions_of(call.caller.name, after, limit)
 
 
 def visible_methods(call: Call, listed: MethodList) -> MethodList:
