@@ -1,16 +1,17 @@
-"""Concurrent changes of the tokens file do not undo each other."""
+"""Concurrent changes of the tokens file do not undo each other, and its lines keep a token's restrictions."""
 
 from __future__ import annotations
 
 import os
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
 
 from raftkit_core.admin import tokens as tokens_module
-from raftkit_core.admin.tokens import changing, new_token, read_tokens, revoke_token
+from raftkit_core.admin.tokens import changing, new_token, parse_tokens, read_tokens, revoke_token
 from raftkit_core.errors import ConfigError
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="POSIX locks")
@@ -53,3 +54,33 @@ def test_a_missing_folder_is_named_in_the_error(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=str(tmp_path / "none")):
         new_token(tmp_path / "none" / "tokens", "ops", "admin")
     assert os.listdir(tmp_path) == []
+
+
+def test_restrictions_are_read_back_and_revoked_with_their_line(tmp_path: Path) -> None:
+    path, expires = tmp_path / "tokens", datetime(2040, 1, 31, tzinfo=UTC)
+    secret = new_token(path, "app", "write", prefixes=["é %41#=/", "b/", "b/c"], expires=expires)
+    token = read_tokens(path).find(secret)
+    assert (token.prefixes, token.expires) == (("b/", "é %41#=/"), expires)
+    assert not parse_tokens("#" + path.read_text()).tokens, "such a line can be commented out too"
+    revoke_token(path, "app")
+    assert not read_tokens(path).tokens
+
+
+@pytest.mark.parametrize(
+    ("role", "rest"),
+    [
+        ("write", "prefix="),
+        ("write", "prefix=%ff"),
+        ("write", "prefix=a%0A"),
+        ("write", "prefix=a prefx=b"),
+        ("write", "methods=a"),
+        ("write", "expires=soon"),
+        ("write", "expires=2040-01-01 expires=2050-01-01"),
+        ("write", " ".join(f"prefix={number}/" for number in range(33))),
+        ("admin", "prefix=a"),
+        ("backup", "prefix=a"),
+    ],
+)
+def test_a_restriction_that_is_not_understood_refuses_the_file(role: str, rest: str) -> None:
+    with pytest.raises(ConfigError, match="line 1"):
+        parse_tokens(f"#since-0.1.15 app {role} sha256:{'0' * 64} {rest}")

@@ -87,6 +87,19 @@ def test_a_token_goes_to_a_file_of_the_owner_or_is_shown_once(raftkit: Any, here
     assert read_tokens(here / "tokens").find(secret) is None
 
 
+def test_a_token_gets_prefixes_and_an_expiry(raftkit: Any, here: Path) -> None:
+    new = ("token", "new", "app", "--role")
+    assert "not in the future" in raftkit(*new, "read", "--expires", "2001-01-01").stderr
+    assert "2031-01-31" in raftkit(*new, "read", "--expires", "soon").stderr
+    assert "1 to 512 bytes" in raftkit(*new, "read", "--prefix", "").stderr
+    assert "read or write" in raftkit(*new, "admin", "--prefix", "a/").stderr
+    raftkit(*new, "write", "--prefix", "b/", "--prefix", "a/", "--expires", "2140-01-31T18:00+01:00")
+    assert raftkit.json("token", "list")["data"]["entries"] == [
+        {"name": "app", "role": "write", "prefixes": ["a/", "b/"], "expires": "2140-01-31T17:00:00Z"}
+    ]
+    assert raftkit("token", "list").stdout.split()[-5:] == ["app", "write", "a/", "b/", "2140-01-31T17:00:00Z"]
+
+
 def test_an_existing_file_is_never_overwritten_by_a_token(raftkit: Any, here: Path) -> None:
     (here / "ops.token").write_text("mine")
     assert "there already" in raftkit.json("token", "new", "ops", "--role", "read", code=9)["error"]["message"]

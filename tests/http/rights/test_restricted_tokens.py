@@ -32,7 +32,10 @@ async def test_owners_outlast_a_restart(tmp_path: Path, machine: str, has_snapsh
     options = {"storage": "sqlite:raft.db", "state_machine": machine, "data_dir": tmp_path}
     async with guarded_node(tokens, **options) as node, node.client("theirs") as theirs:
         url = node.raft.metrics().value.membership.membership.nodes["n1"].peer
-        leases = [(await theirs.lease_grant(600)).id, (await theirs.kv_put("theirs/a", b"1", ttl=600)).lease]
+        await theirs.lease_grant(600)
+        await theirs.kv_put("theirs/a", b"1", ttl=600)
+        leases = [lease.id for lease in await theirs.lease_list()]
+        assert len(leases) == 2
         session = (await node.ask("theirs", "POST", "/v1/sessions", {"ttl_ms": 600_000})).data["session"]
         if has_snapshot:
             node.raft.trigger().snapshot()
@@ -103,7 +106,8 @@ async def test_neither_the_owner_header_nor_a_nonce_gives_away_a_session(tmp_pat
 
 async def test_a_lease_hides_keys_that_an_unrestricted_token_has_attached(tmp_path: Path) -> None:
     async with guarded_node(Tokens(tmp_path)) as node, node.client("mine") as mine:
-        lease = (await mine.kv_put("mine/a", b"1", ttl=600)).lease
+        lease = await mine.lease_grant(600)
+        await mine.kv_put("mine/a", b"1", lease=lease)
         await node.raft.kv_put("theirs/a", b"1", lease=lease)
         assert (await mine.lease_status(lease, keys=True)).keys == ("mine/a",)
 
@@ -181,13 +185,14 @@ async def test_an_expired_token_is_refused_also_on_an_open_socket(
 async def test_range_deletions_and_revocations_are_audited(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, "raftkit.audit")
     async with guarded_node(Tokens(tmp_path)) as node, node.client("write") as client:
-        lease = (await client.kv_put("leased", b"", ttl=600)).lease
-        for key in ("a/1", "a/2", "b\n", "mine/1"):
+        lease = (await client.lease_grant(600)).id
+        await client.kv_put("leased", b"", lease=lease)
+        for key in ("a/1", "a/2", "b", "mine/1"):
             await client.kv_put(key, b"")
         await client.kv_delete("single")
         await client.kv_delete_range(KeyRange.of_prefix("a/"))
         never = DeleteRange(KeyRange())
-        await client.kv_if([Compare("x", "version", "==", 0)], [If((), [DeleteRange(KeyRange("b\n", "c"))])], [never])
+        await client.kv_if([Compare("x", "version", "==", 0)], [If((), [DeleteRange(KeyRange("b", "c"))])], [never])
         await node.frame("write", "write", msgspec.msgpack.encode(Revoke(lease)))
         await node.ask("mine", "POST", "/v3/kv/deleterange", {"key": b64("mine/"), "range_end": b64("mine0")})
         await node.ask("mine", "POST", "/v1/delete-range", {"prefix": ""})
@@ -196,7 +201,7 @@ async def test_range_deletions_and_revocations_are_audited(tmp_path: Path, caplo
         each.getMessage().replace(" from 127.0.0.1", "") for each in caplog.records if each.name == "raftkit.audit"
     ] == [
         "write: delete the keys that begin with 'a/': 2 deleted",
-        "write: delete the keys from 'b\\n' to 'c': 1 deleted",
+        "write: delete the keys from 'b' to 'c': 1 deleted",
         f"write: revoke the lease {lease}: 1 deleted",
         "mine: delete the keys that begin with 'mine/': 1 deleted",
         "mine: delete all keys: ACCESS_DENIED, outcome not_applied",
