@@ -275,6 +275,9 @@ class FakeRaft:
         await self._gate()
         return LeaseStatus(lease, 30_000, 20_000, ("greeting",) if keys else ())
 
+    def report_tokens(self, fingerprint):
+        pass
+
     def check_contact(self):
         pass
 
