@@ -342,7 +342,7 @@ class ClientApi:
     def __init__(self, raft: Raft, limits: ApiLimits | None = None, access: Access | None = None) -> None:
         self.raft = raft
         self.access = Access() if access is None else access
-        raft.tokens_fingerprint = self.access.fingerprint
+        raft.report_tokens(self.access.fingerprint)
         self.limits = ApiLimits() if limits is None else limits
         self.metrics = ApiMetrics()
         self.expiring_certificates: Callable[[], list[str]] = list
