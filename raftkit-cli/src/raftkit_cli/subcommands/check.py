@@ -236,16 +236,19 @@ class _Recording:
     async def _discover_members(self) -> None:
         """Find the addresses of all members, so that the clients use different nodes. Raises: NotFound if the
         cluster has no keys."""
-        from raftkit_core.errors import Unreachable
+        from raftkit_core.errors import NotFound, Unreachable
         from raftkit_core.types.kv import KV_MACHINE
 
         try:
             async with make_client(self._invocation, self._target.at(self._endpoints)) as client:
                 status = await client.status()
-                if status.state_machine != KV_MACHINE:
-                    await client.kv_get(self._workload.prefix)  # the node refuses this if it has no keys
         except Unreachable as error:
             raise told_where(error, self._target) from error
+        if status.state_machine not in (KV_MACHINE, "kv", ""):  # the client of a plugin may name it loosely
+            raise NotFound(
+                f"this cluster runs the machine {status.state_machine}, which has no keys",
+                hint="this check reads and writes keys; try another state machine with raftkit demo --state-machine",
+            )
         known = [member.node.client_address for member in status.members]
         self._endpoints = [*self._endpoints, *(address for address in known if address not in self._endpoints)]
 
