@@ -1,4 +1,4 @@
-"""A fixed depth limit for new commands, and enough stack to read any command in the log.
+"""Limits on the depth and the number of values of new commands, and enough stack to read any command in the log.
 
 Python's own recursion limit depends on its version and the caller's depth. If that limit determined whether an entry
 can be decoded, one node could apply an entry that another node refuses.
@@ -9,8 +9,11 @@ from __future__ import annotations
 import sys
 import threading
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any, Final, TypeVar
 
+from raftkit_core.config import Config
+from raftkit_core.errors import RequestTooLarge
 from raftkit_core.util.loop_thread import LastingExecutor
 
 T = TypeVar("T")
@@ -73,6 +76,50 @@ def is_deeper(data: bytes, levels: int) -> bool:
             left = outer.pop()
 
 
+def check_counts(values: int, objects: int, config: Config) -> None:
+    """Raises: RequestTooLarge if a request with ``values`` values, of which ``objects`` contain others, exceeds
+    ``max_request_values`` or ``max_request_objects``."""
+    if objects > config.max_request_objects:
+        what, setting = f"{config.max_request_objects} records, lists and dicts", "max_request_objects"
+    elif values > config.max_request_values:
+        what, setting = f"{config.max_request_values} values", "max_request_values"
+    else:
+        return
+    raise RequestTooLarge(
+        f"the request has more than the {what} that {setting} allows",
+        hint=f"split it, pass bulk data as bytes, or raise {setting} and the election timeout on every node",
+    )
+
+
+def count_values(data: bytes, config: Config) -> tuple[int, int]:
+    """Count the values in MessagePack without building them, and the arrays and maps among them. The keys of maps do
+    not count. Invalid data is counted as far as it can be read, and left for its decoder to refuse.
+
+    Raises: as :func:`check_counts`, without reading the rest.
+    """
+    at, left, values, objects = 0, 1, 1, 0
+    with suppress(IndexError):
+        while left:
+            left -= 1
+            head = data[at]
+            if size := _SIZES[head]:
+                at += size
+                continue
+            items, at = _begin(data, at)
+            if head < 0xA0 or head >= 0xDC:
+                left += items
+                values += items // 2 if head < 0x90 or head >= 0xDE else items
+                objects += 1
+                check_counts(values, objects, config)
+    return values, objects
+
+
+def check_values(data: bytes, config: Config) -> None:
+    """Check MessagePack before it is decoded. Raises: as :func:`check_counts`."""
+    if len(data) > config.max_request_objects or len(data) > config.max_request_values:  # a value takes a byte or more
+        count_values(data, config)
+
+
 def _begin(data: bytes, at: int) -> tuple[int, int]:
     """Parse the MessagePack header at offset ``at``. For an array or map, return the number of items (keys and values
     both count) and the offset of the first item. For any other value, return 0 and the offset after it."""
@@ -109,3 +156,6 @@ _SIZES: Final = (
 )
 """Total size of a MessagePack value, indexed by its first byte; 0 if the first byte does not determine the size."""
 assert len(_SIZES) == 256
+
+
+__all__ = ["check_counts", "check_values", "count_values"]

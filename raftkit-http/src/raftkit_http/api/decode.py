@@ -14,8 +14,9 @@ from urllib.parse import parse_qsl, unquote_to_bytes
 import msgspec
 from aiohttp import web
 
-from raftkit_core.config import ReadPolicy
+from raftkit_core.config import Config, ReadPolicy
 from raftkit_core.errors import BadRequest, RequestTooLarge
+from raftkit_core.state_machine.nesting import check_counts
 from raftkit_core.types.ids import is_node_id
 from raftkit_core.util.checkpoint import checkpoint
 from raftkit_http.api.disconnects import IgnoreDisconnect, release_frames
@@ -29,6 +30,8 @@ MAX_DEPTH = 32
 
 MAX_PARAMETERS = 32
 """Maximum number of parameters in a query."""
+
+DEFAULT_CONFIG = Config()
 
 BODY_SECONDS = 20.0
 """Deadline for the whole body, because a slow sender occupies memory."""
@@ -112,8 +115,11 @@ def require_type(request: web.Request, *allowed: str) -> str:
     return given
 
 
-def decode_json(body: bytes, into: type[T]) -> T:
-    """Decode ``body`` strictly as ``into``. Raises: BadRequest."""
+def decode_json(body: bytes, into: type[T], config: Config = DEFAULT_CONFIG) -> T:
+    """Decode ``body`` strictly as ``into``. Raises: BadRequest; RequestTooLarge, before any value is built, if it has
+    more values than ``config`` allows."""
+    if len(body) > min(config.max_request_objects, config.max_request_values):
+        check_counts(*_count_values(body, config.max_request_values), config)
     try:
         value = msgspec.json.decode(body, type=into, strict=True)
         # Refuse duplicate field names: msgspec keeps the last value, but a proxy may have checked the first value.
@@ -125,6 +131,17 @@ def decode_json(body: bytes, into: type[T]) -> T:
     if body.count(b"{") + body.count(b"[") >= MAX_DEPTH:
         check_depth(document)
     return value
+
+
+def _count_values(body: bytes, most: int) -> tuple[int, int]:
+    """Count the values in JSON, and the arrays and objects among them. A count above ``most`` may be too low."""
+    plain = body.replace(b"\\\\", b"").replace(b'\\"', b"") if b"\\" in body else body
+    parts = plain.split(b'"', 4 * most + 1)
+    if len(parts) > 4 * most + 1:  # a value has at most four quotation marks, with those of its name
+        return most + 1, 0
+    outside = b"0".join(parts[::2]).translate(None, b" \t\r\n")
+    objects = outside.count(b"[") + outside.count(b"{")
+    return 1 + outside.count(b",") + objects - outside.count(b"[]") - outside.count(b"{}"), objects
 
 
 def _unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:

@@ -21,6 +21,7 @@ from aiohttp import web
 
 from raftkit_core import errors
 from raftkit_core.runtime.leader_contact import can_fail_over
+from raftkit_core.util.checkpoint import checkpoint
 from raftkit_http.api.byte_budget import ByteBudget
 from raftkit_http.api.decode import (
     BodyTooSlow,
@@ -66,6 +67,10 @@ LARGE_ANSWER_BYTES = 64 * 1024
 """Responses above this size count towards ``max_unsent_bytes``."""
 UNCOUNTED_BODY_BYTES = 16 * 1024
 """Bodies up to this size do not count towards ``max_received_bytes``, because ``max_requests`` limits their number."""
+DECODE_STEP_BYTES = 16 * 1024
+"""Other asyncio tasks run after this many bytes of bodies were decoded. Bodies of a sixteenth of it never wait."""
+ENCODE_STEP_BYTES = 256 * 1024
+"""Other asyncio tasks run after this many bytes of values were encoded."""
 WAIT_SHARE = 0.8
 """The fraction of its remaining time that a request may spend waiting for a lock, if the client has set a short
 deadline. The rest is left for responding."""
@@ -94,7 +99,8 @@ class ApiLimits(msgspec.Struct, frozen=True, kw_only=True):
     max_writing_bytes: int = 8 * 1024 * 1024
     """Maximum total size of the proposed writes that have no result yet. A higher limit would only increase latency."""
     max_unsent_bytes: int = 256 * 1024 * 1024
-    """Maximum total size of the large responses that clients have not read yet. Above this size, reads are refused."""
+    """Maximum total size of the large responses that clients have not read yet. Above this size, reads are refused.
+    Watches may use half of it. Reads of ranges, and writes that return values, may each reserve another half."""
     patience: float = 1.0
     """Seconds that a request waits for free bytes within ``max_received_bytes`` or ``max_writing_bytes`` before it is
     refused. A request never waits longer than half of its timeout."""
@@ -184,6 +190,7 @@ class Call:
         self._budget_wait_seconds = min(api.limits.patience, self._half_time)
         # True if the handler already runs in a task from ``ClientApi.own``, which a disconnect does not cancel.
         self._owned = owned
+        self._held: list[tuple[ByteBudget, int]] = []
 
     @property
     def remaining(self) -> float:
@@ -224,6 +231,37 @@ class Call:
                 f"too many answers of {self.raft.id} wait for clients that do not read them", hint="ask another node"
             )
 
+    async def reserve(self, size: int, *, is_write: bool = False) -> None:
+        """Call this before an operation that may return ``size`` bytes of keys and values. It waits until they fit into
+        memory, and counts them until :meth:`release`. A read of at most one value does not wait, so that it is never
+        queued behind large ones. Raises: Overloaded."""
+        if size > (0 if is_write else self.raft.config.max_entry_bytes):
+            budget = self.api.returning if is_write else self.api.reading
+            if not budget.take_next(self.host, size):
+                await budget.wait(self.host, size, WAIT_SHARE * self.remaining)
+            self._held.append((budget, size))
+        if size:
+            self.require_response_budget()
+
+    async def admit_value(self, size: int) -> None:
+        """Call this between reading a single value and encoding it. Many such reads may end at the same moment, so
+        large values are counted until :meth:`release`, and encoded in turn. Raises: Overloaded."""
+        if size > UNCOUNTED_BODY_BYTES:
+            self.require_response_budget()
+            self.api.unsent.occupy(self.host, size)
+            self._held.append((self.api.unsent, size))
+            await checkpoint(size / ENCODE_STEP_BYTES, line="values")
+
+    @property
+    def held_bytes(self) -> int:
+        return sum(size for _, size in self._held)
+
+    def release(self) -> None:
+        """Release the bytes that the request has held in any budget."""
+        while self._held:
+            budget, size = self._held.pop()
+            budget.release(self.host, size)
+
     async def change(self, operation: Coroutine[Any, Any, T]) -> T:
         """Run ``operation``, which changes the cluster's state, to its end, even if the client disconnects."""
         self.changing = True
@@ -251,6 +289,7 @@ class Call:
         if self._owned:
             budget.occupy(self.host, size)
         else:
+            await _take_turn(size)  # encoding the command may take as long as decoding it
             if budget.is_crowded and self.remaining < self._half_time:
                 raise errors.Overloaded(
                     "half of the time was over before the write could begin, and others are under way",
@@ -280,12 +319,13 @@ class Call:
     async def json(self, into: type[T], *, limit_bytes: int = SMALL_BODY_BYTES) -> T:
         """Decode the JSON body strictly as ``into``. An empty body means ``{}``."""
         require_type(self.request, JSON_TYPE)
-        return decode_json(await self.body(limit_bytes) or b"{}", into)
+        return decode_json(await self.body(limit_bytes) or b"{}", into, self.raft.config)
 
     async def body(self, limit_bytes: int) -> bytes:
         """Read the body. Raises: as :func:`read_body`."""
         body = await read_body(self.request, limit_bytes)
         self.body_bytes = len(body)
+        await _take_turn(len(body))
         return body
 
     def to_receive(self) -> int:
@@ -298,6 +338,12 @@ class Call:
     @property
     def command_limit_bytes(self) -> int:
         return command_limit_bytes(self.raft)
+
+
+async def _take_turn(body_bytes: int) -> None:
+    """Wait before work on a body that is not small, so that many such bodies do not make one long loop iteration."""
+    if body_bytes > DECODE_STEP_BYTES // 16:
+        await checkpoint(body_bytes / DECODE_STEP_BYTES, line="bodies")
 
 
 def command_limit_bytes(raft: Raft) -> int:
@@ -343,7 +389,7 @@ class ClientApi:
         self.raft = raft
         self.access = Access() if access is None else access
         raft.report_tokens(self.access.fingerprint)
-        self.limits = ApiLimits() if limits is None else limits
+        self.limits = ApiLimits(max_unsent_bytes=raft.config.max_unsent_bytes) if limits is None else limits
         self.metrics = ApiMetrics()
         self.expiring_certificates: Callable[[], list[str]] = list
         self.timeouts = Timeouts()
@@ -353,10 +399,14 @@ class ClientApi:
         """For each WebSocket, the function that closes it once all further requests are refused."""
         self.watches: set[asyncio.Task[None]] = set()
         self.listing = asyncio.Lock()
-        """Held while a list of keys is built, so that only one list at a time takes memory."""
         self.received = ByteBudget(self.limits.max_received_bytes, "being received")
         self.writing = ByteBudget(self.limits.max_writing_bytes, "being written")
         self.unsent = ByteBudget(self.limits.max_unsent_bytes, "waiting to be read")
+        # Writes have their own budget, because without a quorum they hold it until their deadline.
+        self.reading = ByteBudget(self.limits.max_unsent_bytes // 2, "reserved for reads of ranges")
+        self.returning = ByteBudget(self.limits.max_unsent_bytes // 2, "reserved for the results of writes")
+        self.watching = ByteBudget(self.limits.max_unsent_bytes // 2, "waiting to be read from watches")
+        """The part of ``unsent`` that large events may take, so that slow watchers cannot cause refusals of reads."""
         self.requests = RunningRequests(self)
         self._waiting = 0
         self.changes: set[asyncio.Future[Any]] = set()
@@ -365,8 +415,8 @@ class ClientApi:
     def share_budget(self, other: ClientApi) -> None:
         """Share the memory limits and their counters with ``other``, which serves another Raft group in the same
         process, so that the limits apply to both groups together."""
-        self.listing, self.received = other.listing, other.received
-        self.writing, self.unsent = other.writing, other.unsent
+        self.received, self.writing, self.unsent = other.received, other.writing, other.unsent
+        self.reading, self.returning, self.watching = other.reading, other.returning, other.watching
 
     def own(self, operation: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Run ``operation`` in a task that is cancelled only by :meth:`close`."""
@@ -477,6 +527,9 @@ class ClientApi:
         except Exception as error:
             log.exception("%s %s failed", route.method, route.path)
             return route.failure(request, error, caller=caller, status=status_of(error))
+        finally:
+            if call is not None:
+                call.release()
 
     async def _stream(self, route: Route, call: Call) -> web.StreamResponse:
         """Run a long-lived handler. If it fails after the header was sent, close the connection: an error document

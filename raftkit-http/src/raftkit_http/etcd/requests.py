@@ -13,8 +13,9 @@ from typing import Annotated, Any, TypeVar
 
 import msgspec
 
-from raftkit_core.errors import BadRequest
-from raftkit_http.api.decode import decode_json
+from raftkit_core.config import Config
+from raftkit_core.errors import BadRequest, RequestTooLarge
+from raftkit_http.api.decode import DEFAULT_CONFIG, decode_json
 from raftkit_http.api.middleware import Call
 from raftkit_http.etcd.failures import TOO_MANY_OPERATIONS, invalid
 from raftkit_http.protocol.printable import clean, quoted
@@ -30,6 +31,8 @@ Int64 = Annotated[int, msgspec.Meta(ge=-(2**63), le=2**63 - 1)]
 Enum = int | str
 
 _WORD_BOUNDARY = re.compile(r"(?<=[a-z])(?=[A-Z])")
+_NAME_CHARS = 24
+"""Only this much of a field's name is read. Every known name is shorter."""
 _BASE64_FIELDS = frozenset(("key", "range_end", "value"))
 
 
@@ -132,19 +135,20 @@ async def read_request(call: Call, into: type[T], limit_bytes: int = SMALL_REQUE
 
     As in etcd, the body may have any ``Content-Type``. Requests from web pages are refused by the check of ``Origin``.
     """
-    return decode_request(await call.body(limit_bytes), into)
+    return decode_request(await call.body(limit_bytes), into, call.raft.config)
 
 
-def decode_request(body: bytes, into: type[T]) -> T:
+def decode_request(body: bytes, into: type[T], config: Config = DEFAULT_CONFIG) -> T:
     """Decode ``body``; an empty one means ``{}``. Raises: BadRequest."""
     if body.count(b",") > MAX_FIELDS:  # base64 has no commas
         raise invalid(TOO_MANY_OPERATIONS)
     try:
-        return msgspec.convert(_normalised(decode_json(body or b"{}", Any)), into, strict=False)
+        return msgspec.convert(_normalised(decode_json(body or b"{}", Any, config)), into, strict=False)
     except msgspec.ValidationError as error:
         raise BadRequest(f"the request is not valid: {clean(str(error))}") from error
     except BadRequest as error:
-        raise BadRequest(error.message, hint="send one JSON object in each HTTP request") from error
+        hint = error.hint if isinstance(error, RequestTooLarge) else "send one JSON object in each HTTP request"
+        raise BadRequest(error.message, hint=hint) from error
 
 
 def _normalised(document: Any, field: str = "") -> Any:
@@ -155,7 +159,7 @@ def _normalised(document: Any, field: str = "") -> Any:
     if isinstance(document, list):
         return [_normalised(item) for item in document]
     if isinstance(document, dict):
-        fields = ((_WORD_BOUNDARY.sub("_", name).lower(), value) for name, value in document.items())
+        fields = ((_WORD_BOUNDARY.sub("_", name[:_NAME_CHARS]).lower(), value) for name, value in document.items())
         return {name: _normalised(value, name) for name, value in fields if value is not None}
     return document
 

@@ -18,9 +18,8 @@ from aiohttp import web
 from raftkit_core.errors import Compacted, RaftError
 from raftkit_core.kv.watch import RangeWatch
 from raftkit_core.types.keys import If, KeyChange, Keys
-from raftkit_core.util.checkpoint import checkpoint
 from raftkit_http.api.middleware import Call
-from raftkit_http.api.streams import POLL_SECONDS, STREAM_HEADERS, WRITE_BYTES, Stream, require_watch_slot
+from raftkit_http.api.streams import EVENT_BYTES, POLL_SECONDS, STREAM_HEADERS, WRITE_BYTES, Stream, require_watch_slot
 from raftkit_http.etcd.compaction import require_uncompacted
 from raftkit_http.etcd.contact import require_leader_if_asked
 from raftkit_http.etcd.failures import stream_failure, unsupported
@@ -115,9 +114,10 @@ class _Sender:
             changes = await watch.take(timeout=min(left, POLL_SECONDS))
             call.api.access.require_current(call.caller)
             if shown := [change for change in changes if _type_of(change) not in self._hidden]:
-                await checkpoint(1 / 4, line="watches")  # all watches may wake up at once
-                for part in _parts(shown):
-                    await self._send(part[-1].revision, events=await encoded(map(self._event, part)))
+                async with self._stream.holding(sum(map(self._size_of, shown))):
+                    for part in self._parts(shown):
+                        document = self._document(part[-1].revision, events=await encoded(map(self._event, part)))
+                        await self._stream.send(document)
                 return
             if self._stream.is_gone:
                 return
@@ -129,6 +129,22 @@ class _Sender:
         # Clients resume after the reported revision. So a node that has not reached the watch's start reports none.
         if self._request.progress_notify and watch.position <= applied_revision(call.raft):
             await self._send(watch.position)
+
+    def _size_of(self, change: KeyChange) -> int:
+        records = (change.record, change.previous if self._request.prev_kv else None)
+        return EVENT_BYTES + len(change.key) + sum(len(each.value) for each in records if each is not None)
+
+    def _parts(self, changes: list[KeyChange]) -> Iterator[list[KeyChange]]:
+        """Split ``changes`` between revisions, into parts of about ``WRITE_BYTES``."""
+        part: list[KeyChange] = []
+        size = 0
+        for change in changes:
+            if size >= WRITE_BYTES and change.revision != part[-1].revision:
+                yield part
+                part, size = [], 0
+            part.append(change)
+            size += self._size_of(change)
+        yield part
 
     def _event(self, change: KeyChange) -> Message:
         previous = key_value(change.previous) if self._request.prev_kv else None
@@ -143,24 +159,12 @@ class _Sender:
         await self._send(0, canceled=True, compact_revision=oldest)
 
     async def _send(self, revision: int | None, **fields: Any) -> None:
+        await self._stream.send(self._document(revision, **fields))
+
+    def _document(self, revision: int | None, **fields: Any) -> bytes:
         fields = {"header": header(self._call.raft, revision), "watch_id": self._request.watch_id} | fields
-        document = stream_result(message(**fields))
-        with self._call.api.sending(self._call.host, len(document)):
-            await self._stream.send(document)
+        return stream_result(message(**fields))
 
 
 def _type_of(change: KeyChange) -> str:
     return "DELETE" if change.record is None else "PUT"
-
-
-def _parts(changes: list[KeyChange]) -> Iterator[list[KeyChange]]:
-    """Split ``changes`` between revisions, into parts with about ``WRITE_BYTES`` of keys and values."""
-    part: list[KeyChange] = []
-    size = 0
-    for change in changes:
-        if size >= WRITE_BYTES and change.revision != part[-1].revision:
-            yield part
-            part, size = [], 0
-        part.append(change)
-        size += len(change.key) + sum(len(each.value) for each in (change.record, change.previous) if each is not None)
-    yield part

@@ -7,8 +7,8 @@ _LENGTH_MAX = 300
 
 def clean(text: str) -> str:
     """``text`` without control characters, and not longer than 300 characters."""
-    text = "".join(char if char.isprintable() else "\N{REPLACEMENT CHARACTER}" for char in text)
-    return text if len(text) <= _LENGTH_MAX else text[:_LENGTH_MAX] + "…"
+    shown = "".join(char if char.isprintable() else "\N{REPLACEMENT CHARACTER}" for char in text[:_LENGTH_MAX])
+    return shown if len(text) <= _LENGTH_MAX else shown + "…"
 
 
 def quoted(text: str) -> str:
