@@ -1,0 +1,48 @@
+"""A replicated class with the arguments that cost a node the most. Its methods do next to nothing."""
+
+import dataclasses
+
+import pydantic
+
+from raftkit_core import Replicated, command, query
+
+
+class Model(pydantic.BaseModel):
+    id: int
+    name: str
+
+
+Wide = pydantic.create_model("Wide", **{f"f{number}": (int, ...) for number in range(11)})
+
+
+@dataclasses.dataclass
+class Record:
+    id: int
+    name: str
+
+
+class Loaded(Replicated, name="loaded/1"):
+    models: dict[int, Model]
+    wide: dict[int, Wide]
+    records: dict[int, Record]
+    numbers: dict[str, int]
+
+    @command
+    def put_models(self, rows: list[Model]) -> None:
+        self.models.update(enumerate(rows))
+
+    @command
+    def put_wide(self, rows: list[Wide]) -> None:
+        self.wide.update(enumerate(rows))
+
+    @command
+    def put_records(self, rows: list[Record]) -> None:
+        self.records.update(enumerate(rows))
+
+    @command
+    def put_numbers(self, rows: dict[str, int]) -> None:
+        self.numbers.update(rows)
+
+    @query
+    def count(self, rows: list[Model]) -> int:
+        return len(rows)
