@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import nullcontext
 from typing import Literal
 
 from aiohttp import web
@@ -24,6 +23,7 @@ from raftkit_core.types.keys import (
     RangeResult,
 )
 from raftkit_http.api.middleware import Call
+from raftkit_http.api.result_size import most_result_bytes
 from raftkit_http.etcd.compaction import require_applied, require_uncompacted
 from raftkit_http.etcd.failures import Code, EtcdError, invalid, unsupported
 from raftkit_http.etcd.requests import (
@@ -91,11 +91,11 @@ async def post_range(call: Call) -> web.Response:
     if revision is not None:
         require_applied(call, revision)
         require_uncompacted(call, revision)
-    async with nullcontext() if isinstance(query.keys, str) else call.api.listing:
-        call.require_response_budget()
-        result = await _read_whole(call, query, revision)
-        # As in etcd, the header has the current revision, also if an earlier one was read.
-        return await _respond(call, result, result.revision if revision is None else applied_revision(call.raft))
+    await call.reserve(min(most_result_bytes(query, call.raft.config), MAX_LIST_BYTES))
+    result = await _read_whole(call, query, revision)
+    await call.admit_value(len(result.records[0].value) if result.records else 0)
+    # As in etcd, the header has the current revision, also if an earlier one was read.
+    return await _respond(call, result, result.revision if revision is None else applied_revision(call.raft))
 
 
 async def post_put(call: Call) -> web.Response:
@@ -114,16 +114,14 @@ async def post_txn(call: Call) -> web.Response:
         return await _change(call, command)
     rights.require_query(call, command)
     await confirm_position(call, ReadPolicy.READ_INDEX)
-    async with call.api.listing:
-        call.require_response_budget()
-        applied = applied_revision(call.raft)  # the machine's revision is lower if the last entries were not for it
-        result: IfResult = await call.raft.read(command, ReadPolicy.STALE, timeout=call.remaining)
-        return await _respond(call, result, max(result.revision, applied))
+    await call.reserve(most_result_bytes(command, call.raft.config))
+    applied = applied_revision(call.raft)  # the machine's revision is lower if the last entries were not for it
+    result: IfResult = await call.raft.read(command, ReadPolicy.STALE, timeout=call.remaining)
+    return await _respond(call, result, max(result.revision, applied))
 
 
 async def _change(call: Call, command: PutRecord | DeleteRange | If) -> web.Response:
-    if isinstance(command, If) or command.previous:
-        call.require_response_budget()
+    await call.reserve(most_result_bytes(command, call.raft.config), is_write=True)
     result: Result = await write(call, command)
     return await _respond(call, result, result.revision - 1)
 

@@ -7,13 +7,13 @@ from aiohttp import web
 
 from raftkit_core.config import ReadPolicy
 from raftkit_core.errors import LeaseNotFound
-from raftkit_core.types.keys import MAX_LEASE_TTL_MS, DeleteResult, Grant, Lease, Revoke
+from raftkit_core.types.keys import MAX_BYTES_AT_ONCE, MAX_LEASE_TTL_MS, DeleteResult, Grant, Lease, Revoke
 from raftkit_http.api.middleware import Call
 from raftkit_http.etcd.failures import Code, EtcdError, unsupported
 from raftkit_http.etcd.requests import Empty, GrantRequest, LeaseRequest, read_request
 from raftkit_http.etcd.responses import HEADERS, encoded, header, json_response, message, stream_result
 from raftkit_http.etcd.writing import write
-from raftkit_http.protocol.schema import JSON_TYPE
+from raftkit_http.protocol.schema import JSON_TYPE, MAX_LIST_BYTES
 from raftkit_http.routes import rights
 from raftkit_http.routes.kv import confirm_position
 from raftkit_http.routes.write import require_kv
@@ -57,7 +57,7 @@ async def post_time_to_live(call: Call) -> web.Response:
     """Describe a lease. ``TTL`` is -1 if it does not exist."""
     require_kv(call.raft)
     request = await read_request(call, LeaseRequest)
-    call.require_response_budget()
+    await call.reserve(MAX_BYTES_AT_ONCE if request.keys else 0)
     try:
         status = await rights.visible_lease(call, request.id, keys=request.keys)
     except LeaseNotFound:
@@ -78,13 +78,12 @@ async def post_leases(call: Call) -> web.Response:
     await read_request(call, Empty)
     leases: list[msgspec.Raw] = []
     await confirm_position(call, ReadPolicy.READ_INDEX)
-    async with call.api.listing:
-        call.require_response_budget()
-        after = 0
-        while page := await rights.visible_leases(call, after, PAGE_LEASES):
-            leases += await encoded(message(ID=lease.id) for lease in page)
-            after = page[-1].id
-        return json_response(message(header=header(call.raft), leases=leases))
+    await call.reserve(MAX_LIST_BYTES)
+    after = 0
+    while page := await rights.visible_leases(call, after, PAGE_LEASES):
+        leases += await encoded(message(ID=lease.id) for lease in page)
+        after = page[-1].id
+    return json_response(message(header=header(call.raft), leases=leases))
 
 
 def _granted_seconds(ttl_ms: int) -> int:

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from raftkit_core.config import ReadPolicy
 from raftkit_core.errors import BadRequest, NotFound, PreconditionFailed, RequestTooLarge
 from raftkit_core.kv.rules import bytes_of
-from raftkit_core.types.keys import MAX_LEASE_TTL_MS, MIN_LEASE_TTL_MS, KeyRecord, PutRecord
+from raftkit_core.types.keys import MAX_LEASE_TTL_MS, MIN_LEASE_TTL_MS, PutRecord
 from raftkit_core.types.kv import Delete, Get, KeyValue, ListKeys, Put
 from raftkit_core.types.session import SessionSerial
 from raftkit_core.util.checkpoint import checkpoint
@@ -146,7 +146,7 @@ async def put_key(call: Call) -> web.Response:
     lease = call.query.integer("lease", minimum=0, maximum=MAX_SAFE_INT - 1)
     body = await call.body(call.command_limit_bytes)
     if call.request.content_type == JSON_TYPE:
-        body = decode_json(body, PutValueRequest).value_bytes()
+        body = decode_json(body, PutValueRequest, call.raft.config).value_bytes()
     return await _write_if(call, expiring(Put(key, body), ttl_ms, lease), wanted, once)
 
 
@@ -234,6 +234,7 @@ async def read_key(call: Call, key: str, policy: ReadPolicy) -> KeyValueAnswer:
     await confirm_position(call, policy)
     call.require_response_budget()
     found: KeyValue | None = await call.raft.read(Get(key), ReadPolicy.STALE, timeout=call.remaining)
+    await call.admit_value(0 if found is None else len(found.value))
     return KeyValueAnswer(item=None if found is None else KeyValueBody.of(found))
 
 
@@ -272,6 +273,8 @@ async def read_keys(call: Call, keys: Sequence[str], policy: ReadPolicy) -> list
         if is_enough(await first):
             return
         for key in others:
+            if found[-1] is not None:  # a durable machine has made a copy of the value
+                await call.admit_value(len(found[-1].value))
             item = machine.query(Get(key))
             if is_enough(await item if isinstance(item, Awaitable) else item):
                 return
@@ -288,8 +291,8 @@ async def read_keys(call: Call, keys: Sequence[str], policy: ReadPolicy) -> list
         return await encoded(call, found, KeyValueBody.of)
 
 
-async def encoded(call: Call, found: Sequence[KeyValue | KeyRecord | None], body_of: Callable[[Any], Any]) -> list[Any]:
-    """Encode keys and their values for the response. Other asyncio tasks may run after every ``STEP_ITEMS`` items or
+async def encoded(call: Call, found: Sequence[Any], body_of: Callable[[Any], Any]) -> list[Any]:
+    """Encode the items of a long list for the response. Other asyncio tasks may run after every ``STEP_ITEMS`` items or
     ``STEP_BYTES`` bytes."""
     items: list[Any] = []
     size = 0
@@ -300,8 +303,8 @@ async def encoded(call: Call, found: Sequence[KeyValue | KeyRecord | None], body
         if item is None:
             items.append(None)
         else:
-            size += len(item.value)
             items.append(msgspec.Raw(call.encode(body_of(item))))
+            size += len(items[-1])
     return items
 
 
@@ -322,14 +325,9 @@ async def read_list(call: Call, query: ListKeys, policy: ReadPolicy) -> ListAnsw
     """Read a page of keys. The page ends early once it reaches ``MAX_LIST_BYTES``."""
     require_kv(call.raft)
     await confirm_position(call, policy)
-    async with call.api.listing:
-        if call.request.transport is None:
-            raise BadRequest("the client has left")
-        return await _make_list(call, query)
-
-
-async def _make_list(call: Call, query: ListKeys) -> ListAnswer:
-    call.require_response_budget()
+    await call.reserve(MAX_LIST_BYTES)
+    if call.request.transport is None:
+        raise BadRequest("the client has left")
     revision = call.raft.metrics().value.applied_index or 0
     found: list[KeyValue] = []
     for part in rights.visible_lists(call, query):

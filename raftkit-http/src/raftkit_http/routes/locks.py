@@ -6,9 +6,10 @@ import asyncio
 
 from aiohttp import web
 from msgspec import UNSET
+from msgspec.structs import replace
 
 from raftkit_core.errors import RaftError, SessionExpired
-from raftkit_core.types.locks import Entered
+from raftkit_core.types.locks import MAX_VALUE_BYTES, Entered
 from raftkit_core.types.operations import AcquireLock, LockReleased, ReleaseLock
 from raftkit_core.types.session import SessionSerial
 from raftkit_http.api.decode import key_in_path
@@ -22,6 +23,7 @@ from raftkit_http.protocol.lock_schema import (
     GrantedAnswer,
     GrantedBody,
     GrantedRequest,
+    HolderBody,
     LeaveRequest,
     LineAnswer,
     PlaceLeftAnswer,
@@ -29,6 +31,7 @@ from raftkit_http.protocol.lock_schema import (
 from raftkit_http.protocol.schema import MAX_SAFE_INT
 from raftkit_http.routes import rights
 from raftkit_http.routes.declare import Routes
+from raftkit_http.routes.kv import encoded
 from raftkit_http.routes.sessions import SESSION_EXAMPLE, change
 from raftkit_http.routes.write import session_ref
 
@@ -147,7 +150,9 @@ async def get_line(call: Call) -> web.Response:
     until = call.now() + seconds
     with call.api.waiting():
         line = await call.raft.line(name, after=after, timeout=seconds)
-    return success(call.request, "line", LineAnswer.of(line, cut_short if call.now() >= until - 0.01 else UNSET))
+    answer = LineAnswer.of(replace(line, holders=[]), cut_short if call.now() >= until - 0.01 else UNSET)
+    await call.reserve(len(line.holders) * MAX_VALUE_BYTES)
+    return success(call.request, "line", replace(answer, holders=await encoded(call, line.holders, HolderBody.of)))
 
 
 def _wait(call: Call, wait_ms: int) -> tuple[float, CutShort]:

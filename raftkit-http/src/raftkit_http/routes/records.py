@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from raftkit_core.config import ReadPolicy
 from raftkit_core.errors import BadRequest, QuorumNotEnough, TooManyKeys
 from raftkit_core.types.keys import (
+    MAX_BYTES_AT_ONCE,
     MAX_KEYS_AT_ONCE,
     DeleteResult,
     Grant,
@@ -30,6 +31,7 @@ from raftkit_core.types.keys import (
 )
 from raftkit_http.api.envelope import success
 from raftkit_http.api.middleware import Call
+from raftkit_http.api.result_size import most_result_bytes
 from raftkit_http.protocol.printable import quoted
 from raftkit_http.protocol.record_schema import (
     DeleteAnswer,
@@ -89,18 +91,18 @@ async def post_range(call: Call) -> web.Response:
             f"{call.raft.id} has not reached revision {body.revision}, and {error.message}",
             hint="ask another node, or read without a revision; or look at: raftkit status",
         ) from error
-    async with call.api.listing:
-        call.require_response_budget()
-        result = await call.raft.kv_range(
-            bounded, revision=body.revision, consistency=ReadPolicy.STALE, timeout=call.remaining
+    await call.reserve(most_result_bytes(bounded, call.raft.config))
+    result = await call.raft.kv_range(
+        bounded, revision=body.revision, consistency=ReadPolicy.STALE, timeout=call.remaining
+    )
+    if result.more and query.limit is None and query.max_bytes is None and not query.count_only:
+        raise TooManyKeys(
+            f"the range has {result.count} keys, and one response holds at most {MAX_KEYS_AT_ONCE} records or"
+            f" {MAX_LIST_BYTES} bytes",
+            hint="give a limit, and continue after the last key while `more` is true",
         )
-        if result.more and query.limit is None and query.max_bytes is None and not query.count_only:
-            raise TooManyKeys(
-                f"the range has {result.count} keys, and one response holds at most {MAX_KEYS_AT_ONCE} records or"
-                f" {MAX_LIST_BYTES} bytes",
-                hint="give a limit, and continue after the last key while `more` is true",
-            )
-        return success(call.request, "range", await _range_answer(call, query, result))
+    await call.admit_value(len(result.records[0].value) if result.records else 0)
+    return success(call.request, "range", await _range_answer(call, query, result))
 
 
 @route(
@@ -202,9 +204,9 @@ async def get_lease(call: Call) -> web.Response:
     text = call.request.match_info["id"]
     if not (text.isascii() and text.isdecimal() and len(text) <= 16):
         raise BadRequest(f"the id of a lease is a number, not {quoted(text)}", hint="GET /v1/leases lists them")
-    call.require_response_budget()
+    await call.reserve(MAX_BYTES_AT_ONCE if call.query.flag("keys") else 0)
     status = await rights.visible_lease(call, int(text), keys=call.query.flag("keys"))
-    return success(call.request, "lease-status", status)
+    return success(call.request, "lease-status", replace(status, keys=await encoded(call, status.keys, str)))
 
 
 @route(
@@ -228,7 +230,7 @@ async def _write(call: Call, command: RecordCommand) -> Any:
     require_kv(call.raft)
     once = once_of_headers(call.request)
     check_size(call.raft, call.raft.machine.codec.encode_command(command))
-    call.require_response_budget()
+    await call.reserve(most_result_bytes(command, call.raft.config), is_write=True)
     return (await call.write(lambda: measured(call, command, once))).data
 
 
