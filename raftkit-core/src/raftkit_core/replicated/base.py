@@ -7,7 +7,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from functools import cached_property
 from types import FunctionType
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
 from raftkit_core.config import AnyReadPolicy, chosen_policy
 from raftkit_core.errors import ConfigError
@@ -15,6 +15,7 @@ from raftkit_core.replicated.calls import Connection, Reach
 from raftkit_core.replicated.context import NEWER_NAMES, Context
 from raftkit_core.replicated.methods import MarkedMethod
 from raftkit_core.replicated.schema import Schema
+from raftkit_core.replicated.stored_types import stored_types_of
 
 
 class Replicated(Context):
@@ -44,6 +45,10 @@ class Replicated(Context):
     ``new_in`` maps each feature level (a version number of the class) to the commands, parameters and attributes that
     it added, as in ``{2: ["rename", "add.note", "stock"]}``; ``oldest_level`` is the lowest feature level that this
     release still supports.
+
+    With ``run_on="leader"``, only the leader runs a command, and the log carries what it has changed. Methods may then
+    read the clock, and may change in any release without ``new_in``. A class that has data already switches at a new
+    level, as in ``run_on="leader", since=2``. The default, ``run_on="all"``, runs each command on every node.
     """
 
     __raftkit__: ClassVar[Schema]
@@ -54,6 +59,8 @@ class Replicated(Context):
         name: str | None = None,
         new_in: Mapping[int, Sequence[Any]] | None = None,
         oldest_level: int | None = None,
+        run_on: Literal["leader", "all"] | None = None,
+        since: int | None = None,
         **more: Any,
     ) -> None:
         super().__init_subclass__(**more)
@@ -74,8 +81,11 @@ class Replicated(Context):
             name=name or (before.name if before is not None else f"{cls.__name__}/1"),
             new_in=new_in if new_in is not None else (before.given_new_in if before is not None else {}),
             oldest_level=oldest_level or (before.oldest_level if before is not None else 1),
+            leader_runs_from=_leader_runs_from(cls, run_on, since, before),
             names=sys._getframe(1).f_locals,
         )
+        if schema.leader_runs_from is not None:
+            stored_types_of(schema)
         for each, descriptor in schema.descriptors.items():
             setattr(cls, each, descriptor)
 
@@ -132,6 +142,20 @@ class Replicated(Context):
             vars(self).pop(name, None)  # the node may have cleared the cached value already
         else:
             super().__delattr__(name)
+
+
+def _leader_runs_from(cls: type, run_on: object, since: int | None, before: Schema | None) -> int | None:
+    """Return the level from which only the leader runs the commands; None for none. Raises: ConfigError."""
+    inherited = None if before is None else before.leader_runs_from
+    if run_on not in ("leader", "all", None):
+        raise ConfigError(f"{cls.__name__} has run_on={run_on!r}", hint='write run_on="leader", or run_on="all"')
+    is_on_leader = inherited is not None if run_on is None else run_on == "leader"
+    if since is not None and (not is_on_leader or type(since) is not int or since < 1):
+        raise ConfigError(
+            f"{cls.__name__} has since={since!r}",
+            hint='name the level from which the leader runs the commands, as in run_on="leader", since=2',
+        )
+    return (since or inherited or 1) if is_on_leader else None
 
 
 def _evaluate_annotations(cls: type) -> None:

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import partial, reduce
 from operator import or_
-from typing import Any, Self
+from typing import Any, NamedTuple, Self
 from zlib import crc32
 
 import msgspec
@@ -15,6 +15,7 @@ import msgspec
 from raftkit_core.errors import BadCommand, LevelTooLow
 from raftkit_core.replicated import datatypes, exact
 from raftkit_core.replicated.losses import ENCODING_ERRORS, Request, unknown_field
+from raftkit_core.replicated.readers import STORED, Reading
 from raftkit_core.replicated.refusals import may_be_local, refusal_of
 from raftkit_core.replicated.schema import (
     Exact,
@@ -24,6 +25,7 @@ from raftkit_core.replicated.schema import (
     aligned,
     encode_call,
     encode_with,
+    encode_wrapped,
     plain_call,
 )
 from raftkit_core.replicated.timers import Fire
@@ -31,6 +33,8 @@ from raftkit_core.replicated.values import encode
 from raftkit_core.state_machine.interface import MsgspecCodec
 from raftkit_core.state_machine.nesting import MAX_COMMAND_DEPTH, is_deeper, with_stack_headroom
 from raftkit_core.system.machine import VALUES_LEVEL
+
+_REQUEST = Request()
 
 
 class CallCodec(MsgspecCodec):
@@ -62,6 +66,10 @@ class CallCodec(MsgspecCodec):
         bound = copy.copy(self)
         bound._machine = machine
         return bound
+
+    @property
+    def runs_on_leader(self) -> bool:
+        return False
 
     def encode_checked(self, command: Any) -> tuple[bytes, Any]:
         if type(command) in self._simple:
@@ -110,11 +118,19 @@ class CallCodec(MsgspecCodec):
         with _as_bad_command():
             return with_stack_headroom(method.reader.read, body)
 
-    def _validated(self, method: Method, body: bytes) -> Any:
-        """Decode and validate a call in the form of ``exact``. Raises: BadCommand."""
+    def _validated(self, method: Method, body: bytes, used: bytes = b"", reading: Reading = _REQUEST) -> Any:
+        """Decode and validate a call in the form of ``exact``. If the call lists its ``used`` fields, this class may
+        lack the others. Raises: BadCommand."""
         with _as_bad_command():
-            call = with_stack_headroom(lambda body: method.reader.read(body, Request()), body)
-        return self._whole(body, call, exact.encode)
+            try:
+                call = with_stack_headroom(lambda body: method.reader.read(body, reading), body)
+            except msgspec.ValidationError:
+                if not used:
+                    raise
+                call = with_stack_headroom(lambda body: method.thorough_reader.read(body, reading), body)
+        if used and with_stack_headroom(exact.encode, call) == body:
+            return call
+        return self._whole(used or body, call, exact.encode)
 
     def named(self, body: bytes) -> tuple[str, bytes]:
         """Return the name of the method that a command calls, or "", and the call without its wrapper."""
@@ -135,8 +151,8 @@ class CallCodec(MsgspecCodec):
         if (method := methods.get(name)) is None:
             raise BadCommand(f"the call cannot be decoded: {self._schema.name} has no such method: {name!r:.80}")
         if is_new:
-            call = self._validated(method, inner)
-        if not method.marked.is_query:  # every node must get what the log has
+            call = self._validated(method, inner, _decode_exact(body).used)
+        if not method.marked.is_query and not (is_new and self.runs_on_leader):  # nodes must get what the log has
             call = self.decode_exact(method, inner)
         return method.exact_type(call) if method.exact_type and _decode_exact(body).is_wrapped else call
 
@@ -218,6 +234,76 @@ class CallCodec(MsgspecCodec):
                 " nothing was done",
                 hint="pass only what the class declares; if a newer release adds it, upgrade all nodes first",
             )
+
+
+class Passed(NamedTuple):
+    """A client's call that a node passes on to the leader as it is."""
+
+    body: bytes
+
+
+class LeaderCallCodec(CallCodec):
+    """Codec of a class whose commands run on the leader, at least from some level on.
+
+    From that level on, calls do not enter the log. They have only the arguments that were passed, and only the leader
+    decodes them, because other nodes may run another release.
+    """
+
+    @property
+    def runs_on_leader(self) -> bool:
+        return self._machine is not None and bool(self._machine.runs_on_leader)
+
+    @property
+    def _passes_calls(self) -> bool:
+        """The first calls of a new cluster may arrive before its first entry is applied."""
+        return self._schema.leader_runs_from == 1 or self.runs_on_leader
+
+    def encode_checked(self, command: Any) -> tuple[bytes, Any]:
+        if type(command) is Passed:
+            return command.body, None
+        if not isinstance(command, MethodCall):
+            return super().encode_checked(command)
+        call = plain_call(command)
+        if self._passes_calls:
+            is_wrapped = call is not command
+            if is_wrapped or call.__lists_used__:
+                return _limited(encode_wrapped(call, is_wrapped=is_wrapped)), None
+            return _limited(encode_with(encode, aligned(call))), None
+        if (method := self._schema.commands.get(type(call).__name__)) is not None:
+            filled = method.with_defaults(call)
+            command = filled if call is command else type(command)(filled)
+        return super().encode_checked(command)
+
+    def decode_request(self, body: bytes) -> Any:
+        if not self._passes_calls or _as_fire(body) is not None:
+            return super().decode_request(body)
+        with _as_bad_command():
+            with_stack_headroom(_decode_exact if body.startswith(_EXACT, 1) else _decode_name, body)
+        return Passed(_limited(body))
+
+    def decode_command(self, body: bytes) -> Any:
+        """On the leader, decode and validate a call. Raises: BadCommand, also for an unknown parameter."""
+        if not self._passes_calls:
+            return super().decode_command(body)
+        if body.startswith(_EXACT, 1):
+            return self._unwrapped(body, self._schema.commands, is_new=True)
+        command = super().decode_command(body)
+        return command if type(command) is Fire else self._whole(body, command)
+
+    def decode_timer(self, body: bytes) -> Any:
+        """Decode the call of a timer, whose arguments have been validated. Raises: BadCommand."""
+        name, inner = self.named(body)
+        if (method := self._schema.commands.get(name)) is None:
+            raise BadCommand(f"this release has no command {name}()")
+        return self._validated(method, inner, _decode_exact(body).used if body.startswith(_EXACT, 1) else b"", STORED)
+
+    def check_of(self, body: bytes) -> int | None:
+        if not body.startswith(_EXACT, 1):
+            return None
+        call = _decode_exact(body)
+        if not self._passes_calls:
+            return call.check
+        return crc32(self._schema.name.encode() + b"\x00" + (call.used or bytes(call.call)))
 
 
 def _limited(body: bytes) -> bytes:

@@ -42,6 +42,8 @@ class Transaction(Protocol):
 
     is_open: bool
     is_command: bool
+    is_working_copy: bool
+    """Whether this is the leader's working copy, which shares containers with the committed state."""
     unsorted: list[StateDict]
     """Dicts whose key order is wrong, because the current rollback re-inserted removed keys at the end."""
     savepoints: list[Backup]
@@ -54,6 +56,9 @@ class Transaction(Protocol):
     def enlist(self, container: Container) -> None:
         """Register ``container`` before the current call first touches it, so that its changes are committed or rolled
         back when the call ends."""
+
+    def own(self, parent: StateDict, key: Any, container: Any) -> Any:
+        """Return ``container``, which is ``parent[key]``, as one that this transaction may change."""
 
     def refuse_change(self) -> None:
         """Raises: ConfigError, because the state may change only in a command."""
@@ -271,7 +276,11 @@ class LendingDict(StateDict):
 
     def __getitem__(self, key: Any) -> Any:
         value, transaction = dict.__getitem__(self, key), self.transaction
-        if type(value) in PLAIN or isinstance(value, Tracked) or not transaction.is_open:
+        if type(value) in PLAIN:
+            return value
+        if isinstance(value, Tracked):
+            return transaction.own(self, key, value) if transaction.is_working_copy else value
+        if not transaction.is_open:
             return value
         if self.before.get(key, value) is value and key in self:
             lent = transaction.lend(self.entries.value_at(key), value)

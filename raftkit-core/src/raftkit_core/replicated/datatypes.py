@@ -314,6 +314,8 @@ def encodable(value: Any) -> Any:
         return models.data_of(value, with_unset=False)
     if models.stored_type(type(value)) is str:
         return str(value)
+    if type(value) is models.Unread:
+        return value.data
     raise TypeError(f"Encoding objects of type {type(value).__name__} is unsupported")
 
 

@@ -48,6 +48,8 @@ def marked_data(model: Any) -> dict[str, Any]:
 def classes_in(value: Any) -> dict[str, int]:
     if type(value) is list and are_plain(value):
         return {}
+    if type(value) is models.Unread:
+        return dict(value.classes)
     found, stack, seen, outermost = dict[str, int](), [value], 0, value
     while stack:
         value = stack.pop()
@@ -75,6 +77,8 @@ COLLECTIONS = frozenset(("tuple", "set", "frozenset", "deque", "defaultdict", "C
 
 
 def _encodable(value: Any) -> Any:
+    if type(value) is models.Unread:
+        return Raw(value.encoded)
     return marked_data(value) if models.is_model(type(value)) else datatypes.encodable(value)
 
 

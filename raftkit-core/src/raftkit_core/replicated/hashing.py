@@ -12,9 +12,9 @@ Nodes of different releases compare these sums, so any change to the computation
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
-from itertools import repeat
+from itertools import islice, repeat
 from operator import methodcaller
 from typing import Any, TypeAlias
 from zlib import crc32
@@ -40,7 +40,7 @@ def seed_below(seed: int, key: Any, newer: NewerFields) -> int:
 def entry_hash(seed: int, key: Any, value: Any, newer: NewerFields) -> int:
     """Return the hash of one dict entry. To hash an item of a set, pass it as ``key`` with the value None."""
     if isinstance(value, Tracked):
-        return sum(partial_hashes(value, newer, committed))
+        return sum(partial_hashes(value, newer))
     # A CRC is linear; its square keeps two changes from cancelling each other in the sum.
     return crc32(with_stack_headroom(partial(_encoded, newer), (key, value)), seed) ** 2
 
@@ -82,7 +82,7 @@ def _deque_hashes(seed: int, items: list[Any], newer: NewerFields) -> Iterator[i
     yield neighbours_hash(seed, left, 0)
 
 
-def partial_hashes(container: Any, newer: NewerFields, content: Content) -> Iterator[int]:
+def partial_hashes(container: Any, newer: NewerFields, content: Content = committed) -> Iterator[int]:
     """Yield numbers whose sum is the hash of ``container``, so that it can be computed in short steps."""
     seed = container.seed
     yield seed**2
@@ -91,9 +91,16 @@ def partial_hashes(container: Any, newer: NewerFields, content: Content) -> Iter
         yield 0 if container.maxlen is None else crc32(encode(container.maxlen), seed) ** 2
         yield from _deque_hashes(seed, all_keys, newer)
         return
-    for start in range(0, len(all_keys), STEP_ENTRIES):
-        keys = all_keys[start : start + STEP_ENTRIES]
-        values = [None] * len(keys) if all_values is None else all_values[start : start + STEP_ENTRIES]
+    yield from entry_hashes(seed, all_keys, repeat(None) if all_values is None else all_values, newer, content)
+
+
+def entry_hashes(
+    seed: int, all_keys: Iterable[Any], all_values: Iterable[Any], newer: NewerFields, content: Content = committed
+) -> Iterator[int]:
+    """Yield numbers whose sum is that of :func:`entry_hash` over the keys and their values."""
+    all_keys, all_values = iter(all_keys), iter(all_values)
+    while keys := list(islice(all_keys, STEP_ENTRIES)):
+        values = list(islice(all_values, len(keys)))
         pairs = zip(keys, values, strict=True)
         if are_plain(keys) and are_plain(values):
             yield _plain_hash(seed, pairs)

@@ -27,9 +27,8 @@ from raftkit_core.replicated.datatypes import (
     types_in,
 )
 from raftkit_core.replicated.exact import Mark, classes_in, encode, untyped
-from raftkit_core.replicated.readers import Reader, Reading, default_of
+from raftkit_core.replicated.readers import Reader, Reading, default_of, has_varying_default
 from raftkit_core.replicated.schema import Schema
-from raftkit_core.replicated.surroundings import varies
 from raftkit_core.replicated.values import ENCODING_ERRORS, is_scalar
 from raftkit_core.state_machine.levels import Levels
 from raftkit_core.state_machine.nesting import with_stack_headroom
@@ -48,7 +47,7 @@ class RecordLayout(msgspec.Struct, array_like=True):
     """For a model, the classes in each default, as in a ``Mark``."""
 
 
-class Layout(msgspec.Struct, array_like=True):
+class Layout(msgspec.Struct, array_like=True, omit_defaults=True):
     """The stored types of a replicated class."""
 
     lines: dict[str, list[tuple[str, str]]]
@@ -57,6 +56,7 @@ class Layout(msgspec.Struct, array_like=True):
     records: list[RecordLayout]
     firsts: dict[str, bytes]
     """The encoded initial value of each attribute."""
+    leader_runs_from: int | None = None
 
 
 @cache
@@ -66,7 +66,7 @@ def encoded_layout(schema: Schema) -> bytes:
 
 @cache
 def layout_of(schema: Schema) -> Layout:
-    layout, owner = Layout({}, [], {}), schema.owner.__name__
+    layout, owner = Layout({}, [], {}, schema.leader_runs_from), schema.owner.__name__
     for name, attribute in schema.attributes.items():
         first = f" = {_shown(attribute.initial)}" if is_scalar(attribute.initial) else ""
         layout.lines[name] = [(owner, f"{name}: {_spelled(attribute.shape.info)}{first}")]
@@ -110,10 +110,6 @@ def _defaults(info: Any) -> Iterator[tuple[str, bytes]]:
 
 def _encoded_default(value: Any) -> bytes:
     return encode({_SET: sorted(map(encode, value))} if isinstance(value, set | frozenset) else value)
-
-
-def has_varying_default(field: Any) -> bool:
-    return field.default_factory is not msgspec.NODEFAULT and varies(field.default_factory)
 
 
 def _class_line(info: Any) -> str:
@@ -167,8 +163,9 @@ class _Loss(ValueError):
 class Edit(Reading):
     """Compares the class ``schema`` with data that code with another layout has written."""
 
-    def __init__(self, schema: Schema, encoded_layout: bytes) -> None:
+    def __init__(self, schema: Schema, encoded_layout: bytes, *, is_bare: bool = False) -> None:
         self._schema = schema
+        self._is_bare = is_bare
         self._stored = stored = msgspec.msgpack.decode(encoded_layout, type=Layout)
         self._own = layout_of(schema)
         self.changed = {name for name, lines in stored.lines.items() if self._own.lines.get(name) != lines}
@@ -178,7 +175,19 @@ class Edit(Reading):
 
     @property
     def changes_commands(self) -> bool:
-        return bool(self.changed - self._stored.firsts.keys())
+        """Whether stored calls must be checked. If the leader runs the commands, only it decodes calls."""
+        return not self._is_bare and bool(self.changed - self._stored.firsts.keys())
+
+    def check_mode(self, level: int) -> None:
+        """Raises: LevelMismatch if the edit changes where the commands have run, up to the cluster's ``level``."""
+        stored, own = self._stored.leader_runs_from, self._own.leader_runs_from
+        if stored != own and min(stored or own or 0, own or stored or 0) <= level:
+            was_on_leader = stored is not None and stored <= level
+            raise LevelMismatch(
+                f"{self._schema.name} has run its commands on {'the leader' if was_on_leader else 'every node'}",
+                hint=f'declare the class with run_on="leader", since={stored if was_on_leader else level + 1};'
+                " nothing was changed",
+            )
 
     def attribute(self, name: str, part: Raw) -> bytes | Raw | None:
         """Return a part of a stored attribute as this code stores it; None if it holds nothing, and this code has no
@@ -206,7 +215,7 @@ class Edit(Reading):
 
     def _converted(self, name: str, info: Any, encoded: bytes | Raw, where: str) -> bytes:
         if name not in self._readers:
-            self._readers[name] = Reader(info, is_thorough=True)
+            self._readers[name] = Reader(info, is_thorough=True, is_bare=self._is_bare)
         try:
             return with_stack_headroom(lambda encoded: encode(self._readers[name].read(encoded, self)), encoded)
         except ENCODING_ERRORS as error:

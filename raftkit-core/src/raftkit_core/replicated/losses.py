@@ -4,14 +4,15 @@ from __future__ import annotations
 
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Mapping
+from functools import lru_cache
 from typing import Any
 
 import msgspec
 
-from raftkit_core.replicated.datatypes import decode
+from raftkit_core.replicated.datatypes import decode, is_array, type_info
 from raftkit_core.replicated.exact import MARK, Mark
 from raftkit_core.replicated.models import depends_on_surroundings, field_of
-from raftkit_core.replicated.readers import Reading, runs_code
+from raftkit_core.replicated.readers import Reading, constant_defaults, runs_code
 from raftkit_core.replicated.values import ENCODING_ERRORS as ENCODING_ERRORS
 from raftkit_core.replicated.values import (
     PLAIN,
@@ -135,6 +136,8 @@ class Losses(Reading):
             return f"a {kind} would be restored as a {type(restored).__name__}; use a union of tagged structs"
         kept = attributes_of(restored, other)
         for name, value in attributes_of(given, record).items():
+            if value is None and name == "__pydantic_private__":  # a bare model, moved with its container
+                continue
             loss = self.find(value, kept[name]) if name in kept else "it is no declared field, so it would be lost"
             if loss is None:
                 continue
@@ -213,6 +216,50 @@ def _is_converted(given: Any, restored: Any) -> bool:
         return False
 
 
+def used_data(value: Any) -> Any:
+    """Return ``value`` as it is encoded, but without the fields that have their defaults. A release that adds such a
+    field thus gives the same data."""
+    if type(value) in PLAIN:
+        return value
+    if (record := record_type(type(value))) is None:
+        if isinstance(value, dict):
+            return {key if type(key) in PLAIN else _as_key(key): used_data(each) for key, each in value.items()}
+        if isinstance(value, set | frozenset):
+            return sorted(map(used_data, value), key=encode)
+        return list(map(used_data, value)) if isinstance(value, list | tuple | deque) else value
+    kind: Any = type(value)
+    positions, defaults = _positions_and_defaults(kind)
+    given = value.model_fields_set if record.is_model else record.fields.values()
+    fields = {encoded: (name, getattr(value, name, msgspec.UNSET)) for encoded, name in record.fields.items()}
+    data = {
+        encoded: used_data(each)
+        for encoded, (name, each) in fields.items()
+        if each is not msgspec.UNSET and (each != defaults[name] if name in defaults else name in given)
+    }
+    if positions:
+        last = max((at for at, encoded in enumerate(positions) if encoded in data), default=-1)
+        items = [used_data(fields[encoded][1]) for encoded in positions[: last + 1]]
+        return items if record.tag is None else [record.tag, *items]
+    if record.is_model:
+        data |= used_data(value.model_extra or {})
+    return data if record.tag is None else {record.tag_field: record.tag, **data}
+
+
+def _as_key(key: Any) -> Any:
+    data = used_data(key)
+    return tuple(map(_as_key, data)) if isinstance(data, list) else key if isinstance(data, dict) else data
+
+
+@lru_cache(4096)
+def _positions_and_defaults(kind: Any) -> tuple[list[str], dict[str, Any]]:
+    """Return the encoded names of the fields if the record is an array, and its constant defaults."""
+    try:
+        info = type_info(kind)
+    except (TypeError, NameError):  # an undeclared type in a value of the type Any
+        return [], {}
+    return [field.encode_name for field in info.fields] * is_array(info), constant_defaults(info)
+
+
 def unknown_field(data: Any, decoded: Any) -> str | None:
     """Compare the untyped ``data`` with ``decoded``, its typed form. Return the path of a field that decoding dropped
     because the type does not declare it; None if there is no such field."""
@@ -238,6 +285,8 @@ def unknown_field(data: Any, decoded: Any) -> str | None:
             decoded = (record.tag,) * (record.tag is not None) + msgspec.structs.astuple(decoded)
             if len(data) > len(decoded):
                 return str(len(decoded))
+        if isinstance(decoded, tuple) and len(data) > len(decoded):  # a named tuple
+            return str(len(decoded))
         if isinstance(decoded, list | tuple | deque):
             pairs = zip(range(len(data)), data, decoded, strict=False)
         elif isinstance(decoded, set | frozenset) and decoded and not are_plain(data):

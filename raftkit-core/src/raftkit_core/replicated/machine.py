@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import copy
 import logging
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
+import threading
+from collections.abc import AsyncIterator, Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cache, partial
 from itertools import chain
+from math import inf
 from types import FrameType
 from typing import Any, ClassVar, NamedTuple, TypeAlias
 from zlib import crc32
@@ -15,19 +17,23 @@ from zlib import crc32
 from raftkit_core.errors import BadCommand, CommandRejected, RaftError
 from raftkit_core.replicated import exact
 from raftkit_core.replicated.base import Replicated
-from raftkit_core.replicated.codec import CallCodec
+from raftkit_core.replicated.codec import CallCodec, LeaderCallCodec
 from raftkit_core.replicated.datatypes import all_fields, to_builtins, with_sorted_sets
 from raftkit_core.replicated.direct_reads import run_guarded
+from raftkit_core.replicated.effects import decode_effect, hash_changes, make_changes
 from raftkit_core.replicated.frames import chunks_of
 from raftkit_core.replicated.layouts import Edit, check_defaults, encoded_layout
 from raftkit_core.replicated.legacy import LegacyState
 from raftkit_core.replicated.losses import ENCODING_ERRORS
 from raftkit_core.replicated.refusals import attributes_of, may_be_local, refusal_of
-from raftkit_core.replicated.schema import Method, MethodCall, Schema, plain_call
+from raftkit_core.replicated.schema import Method, MethodCall, Schema, encode_wrapped, passed_arguments, plain_call
 from raftkit_core.replicated.snapshots import frames_of_snapshot, load_snapshot
 from raftkit_core.replicated.state import State
+from raftkit_core.replicated.stored_types import stored_types_of
 from raftkit_core.replicated.timers import Fire, Timer, Timers
 from raftkit_core.replicated.values import PLAIN, POST_INIT, canonical, encode
+from raftkit_core.replicated.working_copy import Unapplied, WorkingCopy
+from raftkit_core.state_machine.effects import EffectMachine
 from raftkit_core.state_machine.interface import ApplyBatch, RaftStateMachine, commands_of
 from raftkit_core.state_machine.levels import EditableMachine, Levels
 from raftkit_core.state_machine.nesting import with_stack_headroom
@@ -36,7 +42,7 @@ from raftkit_core.system.machine import VALUES_LEVEL
 from raftkit_core.system.outcomes import MASK, MAY_BE_LOCAL, OUTCOMES_LEVEL, REFUSED, HashingMachine
 from raftkit_core.types.log_id import index_of
 from raftkit_core.types.snapshot import SnapshotMeta
-from raftkit_core.util.checkpoint import with_checkpoints
+from raftkit_core.util.checkpoint import checkpoint, with_checkpoints
 from raftkit_core.util.digest import digest_of
 from raftkit_core.util.escaping import escape_traceback, escaped
 from raftkit_core.util.profiling import in_new_thread, profiled
@@ -279,11 +285,7 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine, EditableMachine):
         does not have its declared type."""
         state = self._transaction("after")
         try:
-            if state.is_exact and not (method := self.schema.commands[name]).is_immutable:
-                call = method.shape.restored(state.in_order(call), None, state.losses)[0]
-                body = self.codec.encode_exact(call)
-            else:
-                body, call = self.codec.encode_in_older_form(state.in_order(call))
+            body, call = self._timer_body(state, self.schema.commands[name], state.in_order(call))
         except (BadCommand, *ENCODING_ERRORS) as error:
             raise TypeError(f"{name}() cannot be scheduled: {error}") from error
         if self.cluster_level < self._levels.newest and (needed := self._levels.needed(call)) > self.cluster_level:
@@ -295,6 +297,13 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine, EditableMachine):
         encoded_key = encode(number) if key is None else self._encoded_key(key)
         call_hash = crc32(self._canonical(call))
         self.timers.add(state, Timer(encoded_key, self.time_ms + delay_ms, number, name, body, call_hash, period_ms))
+
+    def _timer_body(self, state: State, method: Method, call: MethodCall) -> tuple[bytes, MethodCall]:
+        """Return the encoded call of a timer, and the call as it will run."""
+        if state.is_exact and not method.is_immutable:
+            call = method.shape.restored(call, None, state.losses)[0]
+            return self.codec.encode_exact(call), call
+        return self.codec.encode_in_older_form(call)
 
     def cancel_timer(self, key: Any) -> bool:
         return self.timers.cancel(self._transaction("cancel_timer"), self._encoded_key(key))
@@ -343,12 +352,15 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine, EditableMachine):
         try:
             return Fired(timer, None, removed + self._apply(self._stored_call(timer.method, timer.body))[1])
         except (CommandRejected, BadCommand) as refusal:
-            # No caller learns of this failure, so log the first one of each kind.
-            kind = timer.method, getattr(refusal, "raised", None)
-            level = logging.DEBUG if kind in self._failed_timers else logging.WARNING
-            self._failed_timers.add(kind)
-            log.log(level, "%s: the timer for %s() failed: %s", self.name, timer.method, escaped(refusal.message))
+            self.report_timer(timer, refusal, "failed")
             return Fired(timer, refusal, removed + REFUSED)
+
+    def report_timer(self, timer: Timer, refusal: RaftError, fate: str) -> None:
+        """No caller learns of a timer's failure, so log the first one of each kind as a warning."""
+        kind = timer.method, getattr(refusal, "raised", None)
+        level = logging.DEBUG if kind in self._failed_timers else logging.WARNING
+        self._failed_timers.add(kind)
+        log.log(level, "%s: the timer for %s() %s: %s", self.name, timer.method, fate, escaped(refusal.message))
 
     # --- state ------------------------------------------------------------------------------------------------------
 
@@ -406,7 +418,8 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine, EditableMachine):
 
     def check_edit(self, layout: bytes, level: int) -> Callable[[bytes, str], None] | None:
         check_defaults(self.schema, self._levels, level)
-        edit = self._edit = Edit(self.schema, layout)
+        edit = self._edit = Edit(self.schema, layout, is_bare=level >= (self.schema.leader_runs_from or inf))
+        edit.check_mode(level)
         return partial(self._check_command, edit) if edit.changes_commands else None
 
     def _check_command(self, edit: Edit, body: bytes, where: str) -> None:
@@ -422,13 +435,122 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine, EditableMachine):
         return chain(self._state.digested(), [self.timers.digested()])
 
 
+class EncodedEffect(NamedTuple):
+    data: bytes
+
+
+class LeaderMachine(ReplicatedMachine, EffectMachine):
+    """The state machine of a class with ``run_on="leader"``. Below the class's level ``since``, it follows the rules of
+    its base class."""
+
+    codec: LeaderCallCodec
+
+    def __init__(self, state_class: type[State] = State) -> None:
+        self._unapplied = Unapplied(threading.Lock())
+        super().__init__(state_class)
+
+    @property
+    def runs_on_leader(self) -> bool:
+        return self.cluster_level >= self.leader_runs_from and self.system_level >= VALUES_LEVEL
+
+    @property
+    def stored_types(self) -> Mapping[str, str]:
+        return stored_types_of(self.schema).paths
+
+    def check_stored_types(self, recorded: Mapping[str, str]) -> None:
+        stored_types_of(self.schema).check(recorded)
+
+    def _empty_state(self) -> State | LegacyState:
+        if not self.runs_on_leader:
+            return super()._empty_state()
+        self._unapplied = Unapplied(self._unapplied.lock)
+        defaults = stored_types_of(self.schema).defaults
+        return self._state_class(self.schema, self, defaults, is_exact=True, is_bare=True)
+
+    # --- on the leader ------------------------------------------------------------------------------------------------
+
+    async def working_copy(self) -> WorkingCopy:
+        self._unapplied = Unapplied(self._unapplied.lock)
+        made = WorkingCopy(self, self._unapplied)
+        for _ in made.copy_large():
+            await checkpoint()
+        return made
+
+    def run_call(self, call: MethodCall) -> Any:
+        """Run a call on the working copy, and return its result. Raises: as :meth:`apply`."""
+        return self._apply(call)[0]
+
+    def _stored_call(self, name: str, body: bytes) -> Any:
+        return self.codec.decode_timer(body) if self.runs_on_leader else super()._stored_call(name, body)
+
+    def _timer_body(self, state: State, method: Method, call: MethodCall) -> tuple[bytes, MethodCall]:
+        if not state.is_bare:
+            return super()._timer_body(state, method, method.with_defaults(call))
+        checked = method.shape.restored(method.with_defaults(call), None, state.losses)[0]
+        call = method.sent_type(**{name: getattr(checked, name) for name in passed_arguments(call)})
+        return encode_wrapped(call) if call.__lists_used__ else exact.encode(call), call
+
+    def _run_query(self, method: Method, query: Any) -> Any:
+        with self._unapplied.lock:
+            return super()._run_query(method, query)
+
+    def name_of_command(self, command: Any) -> str:
+        return "effect" if type(command) is EncodedEffect else super().name_of_command(command)
+
+    # --- on every node ------------------------------------------------------------------------------------------------
+
+    def decode_effect(self, effect: bytes) -> EncodedEffect:
+        return EncodedEffect(effect)
+
+    def _apply_batch(self, batch: ApplyBatch) -> Any:
+        """Return the results, or an awaitable of them if an effect takes several steps."""
+        if not self.runs_on_leader:
+            return super()._apply_batch(batch)
+        results: list[Any] = []
+        steps = self._applying(batch, results)
+        for _ in steps:
+            return self._finished(steps, results)
+        return results
+
+    async def _finished(self, steps: Iterator[None], results: list[Any]) -> list[Any]:
+        await checkpoint()
+        for _ in steps:
+            await checkpoint()
+        return results
+
+    def _applying(self, batch: ApplyBatch, results: list[Any]) -> Generator[None]:
+        state: Any = self._state
+        outcomes = self.outcomes = []
+        for log_index, time_ms, command in commands_of(batch):
+            unapplied = self._unapplied
+            effect = own = unapplied.take(command.data)
+            for effect in () if own else decode_effect(state, command.data):
+                if effect is None:
+                    yield
+            assert effect is not None
+            for change in hash_changes(state, effect.changes):
+                if change is None:
+                    yield
+            assert change is not None
+            make_changes(state, effect.changes)
+            state.hash += change
+            if effect.timers or effect.last_id:
+                with unapplied.lock:
+                    change += self.timers.apply(effect.timers, effect.last_id)
+            unapplied.applied += own is not None
+            self.log_index, self.time_ms = log_index, time_ms
+            results.append(effect.refusal or effect.result)
+            outcomes.append(change & MASK if effect.refusal is None else REFUSED)
+
+
 @cache
 def machine_type(kind: Any) -> type[ReplicatedMachine]:
     """The state machine of a replicated class. Raises: ConfigError if the class has no command."""
     schema = kind.__raftkit__
+    is_on_leader = schema.leader_runs_from is not None
     found: type[ReplicatedMachine] = type(
         kind.__name__,
-        (ReplicatedMachine,),
+        (LeaderMachine if is_on_leader else ReplicatedMachine,),
         {
             "__module__": kind.__module__,
             "schema": schema,
@@ -437,7 +559,8 @@ def machine_type(kind: Any) -> type[ReplicatedMachine]:
             "query_type": schema.query_type,
             "result_type": schema.result_type,
             "state_type": schema.state_type,
-            "codec": CallCodec(schema),
+            "codec": (LeaderCallCodec if is_on_leader else CallCodec)(schema),
+            "leader_runs_from": schema.leader_runs_from or inf,
             "code_hash": schema.code_hash,
             "new_in": schema.new_in,
             "oldest_level": schema.oldest_level,

@@ -46,6 +46,19 @@ class ModelUnion(type):
         return sys.modules["pydantic"].RootModel[reduce(or_, cls.members)]
 
 
+class Unread:
+    """In a bare model, the value of a field whose class only a validator can choose. It is encoded as it was stored."""
+
+    def __init__(self, encoded: bytes, classes: Mapping[str, int], data: Any) -> None:
+        self.encoded, self.classes, self.data = encoded, classes, data
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Unread) and self.encoded == other.encoded
+
+    def __hash__(self) -> int:
+        return hash(self.encoded)
+
+
 def with_model_unions(annotation: Any) -> Any:
     """Replace each union of models in ``annotation`` by a class that stands for it."""
     inner = unwrapped(annotation)[0]

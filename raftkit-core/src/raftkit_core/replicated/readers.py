@@ -2,7 +2,8 @@
 
 A reader builds each record from its fields, so validators and ``__post_init__`` can neither change nor refuse a stored
 value. They still run on a spare copy where a record may have attributes that are no fields, because those are not
-stored. A :class:`Reading` adds the checks for a value that is not stored yet, or that other code has stored.
+stored. A *bare* reader does without those attributes, and runs no code of the application at all. A :class:`Reading`
+adds the checks for a value that is not stored yet, or that other code has stored.
 """
 
 from __future__ import annotations
@@ -30,6 +31,7 @@ from raftkit_core.replicated.datatypes import (
     types_in,
 )
 from raftkit_core.replicated.exact import COLLECTIONS, MARK, Classes, Mark, classes_in, encode, untyped, without_marks
+from raftkit_core.replicated.surroundings import varies
 from raftkit_core.replicated.values import (
     ENCODING_ERRORS,
     PLAIN,
@@ -96,11 +98,11 @@ class Reader:
     """Reads the values of one type. It leaves to msgspec what holds no code of the application, unless it
     ``is_thorough``, so that a :class:`Reading` sees every part."""
 
-    def __init__(self, info: Any, *, is_thorough: bool = False) -> None:
-        self._is_thorough = is_thorough
+    def __init__(self, info: Any, *, is_thorough: bool = False, is_bare: bool = False) -> None:
+        self._is_thorough, self._is_bare = is_thorough, is_bare
         self._records: dict[int, _Read] = {}
         self._read = self.reader_of(info)
-        is_native = not (is_thorough or contains(info, ModelType))
+        is_native = not (is_thorough or contains(info, ModelType) or (is_bare and has_code(info)))
         self._decode = datatypes.decoder(python_type(info)).decode if is_native else None
 
     def read(self, encoded: bytes | Raw, reading: Reading = STORED) -> Any:
@@ -120,7 +122,7 @@ class Reader:
         (info,) = members
         if hasattr(info, "fields"):
             if id(info) not in self._records:
-                record = (_Model if isinstance(info, ModelType) else _Record)(info)
+                record = (_Model if isinstance(info, ModelType) else _Record)(info, self._is_bare)
                 self._records[id(info)] = record.read  # first, because a record may refer to itself
                 record.readers = [self.reader_of(field.type) for field in info.fields]
             return self._records[id(info)]
@@ -294,8 +296,16 @@ def _fitting(readers: list[_Read], encoded: Raw, classes: Classes, reading: Read
 class _Record:
     """Reads a struct, dataclass, attrs object, named tuple or typed dict."""
 
-    def __init__(self, info: Any) -> None:
+    def __init__(self, info: Any, is_bare: bool) -> None:
         self.info = info
+        self._is_bare = is_bare
+        constants = constant_defaults(info) if is_bare else {}
+        self._coded_defaults = {
+            field.name: (Raw(encode(constants[field.name])), classes_in(constants[field.name]))
+            for field in info.fields
+            if type(constants.get(field.name)) not in PLAIN and has_code(field.type)
+        }
+        """For a bare reader, the encoded defaults that hold records with code, which making them would run."""
         self.kind = class_of(info.cls)
         self.readers: list[_Read] = []
         self._has_code = isinstance(info, ModelType) or runs_code(self.kind)
@@ -304,7 +314,7 @@ class _Record:
 
     def read(self, encoded: Raw, classes: Classes, reading: Reading) -> Any:
         record = self.build(encoded, classes, reading)
-        if not self._has_code:
+        if self._is_bare or not self._has_code:
             return record
         if reading.is_new(record):
             record = self._validated(record, classes, reading)
@@ -371,7 +381,16 @@ class _Record:
         self.check_fields(mark, parts, missing, reading)
         if isinstance(self.info, inspect.TypedDictType):
             return values
+        if self._coded_defaults:
+            missing = self._with_coded_defaults(values, missing)
         return _made(self.kind, {field.name: values.get(field.name, _UNREAD) for field in self.info.fields}, missing)
+
+    def _with_coded_defaults(self, values: dict[str, Any], missing: list[Any]) -> list[Any]:
+        """Add the values of those ``missing`` fields that have such a default, and return the others."""
+        for field, read in zip(self.info.fields, self.readers, strict=True):
+            if field.name in self._coded_defaults and any(field is each for each in missing):
+                values[field.name] = read(*self._coded_defaults[field.name], STORED)
+        return [field for field in missing if field.name not in self._coded_defaults]
 
     def check_fields(self, mark: Mark, unknown: dict[Any, Raw], missing: list[Any], reading: Reading) -> None:
         for field in missing:
@@ -393,6 +412,16 @@ def default_of(field: Any) -> Any:
     if field.default is msgspec.NODEFAULT:
         return msgspec.UNSET
     return field.default if type(field.default) in PLAIN else copy.deepcopy(field.default)
+
+
+def has_varying_default(field: Any) -> bool:
+    return field.default_factory is not msgspec.NODEFAULT and varies(field.default_factory)
+
+
+def constant_defaults(info: Any) -> dict[str, Any]:
+    """Return the defaults of a record's fields by name, except those that may differ from process to process."""
+    found = {each.name: default_of(each) for each in info.fields if not each.required and not has_varying_default(each)}
+    return {name: each for name, each in found.items() if each is not msgspec.UNSET and comparable(each) is not None}
 
 
 def _made(kind: Any, values: dict[str, Any], missing: list[Any]) -> Any:
@@ -428,17 +457,17 @@ class _Excusing(Reading):
 
 
 class _Model(_Record):
-    def __init__(self, info: Any) -> None:
-        super().__init__(info)
+    def __init__(self, info: Any, is_bare: bool) -> None:
+        super().__init__(info, is_bare)
         self._has_extras = self.kind.model_config.get("extra") == "allow"
         self._defaults: dict[str, tuple[Raw, Classes]] = {}
-        for field in info.fields:
+        for field in (each for each in info.fields if each.name not in self._coded_defaults):
             with suppress(*ENCODING_ERRORS):  # most likely it has no default
                 self._defaults[field.name] = Raw(encode(field.default)), classes_in(field.default)
         self._has_choices = {field.name for field in info.fields if _has_choices(field.type)}
 
     def read(self, encoded: Raw, classes: Classes, reading: Reading) -> Any:
-        is_validated = reading is STORED or not reading.is_stored
+        is_validated = (reading is STORED or not reading.is_stored) and not self._is_bare
         if is_validated and MARK not in _by_name(encoded):  # the form of an earlier level, or a dict for a model
             try:
                 return datatypes.decode(without_marks(bytes(encoded)), self.kind)
@@ -486,11 +515,16 @@ class _Model(_Record):
         extras = {name: parts.pop(name) for name in list(parts) if name in given} if self._has_extras else {}
         misread |= {name: (part, None) for name, part in extras.items() if name in mark.classes}
         self.check_fields(mark, parts, missing, reading)
-        for field in missing:
+        for field in self._with_coded_defaults(values, missing) if missing else ():
             values[field.name] = models.default_for(self.kind, field.name, values)
         extra_values = {name: untyped(part) for name, part in extras.items()} if self._has_extras else None
         model = models.made(self.kind, values, given - parts.keys(), extra_values)
-        if misread and reading is not _SPARE:
+        if misread and self._is_bare:
+            for name, (part, _) in misread.items():
+                inside = mark.classes.get(name, _NO_CLASSES)
+                value = models.Unread(bytes(part), inside, untyped(part)) if inside else untyped(part)
+                (values if name in values else model.model_extra)[name] = value
+        elif misread and reading is not _SPARE:
             self._let_pydantic_read(model, misread, mark, reading)
         return model
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 from collections import defaultdict, deque
 from collections.abc import Callable
-from functools import partial
+from functools import cached_property, partial
 from typing import Any
 
 import msgspec
@@ -50,27 +50,35 @@ class Shape:
 
     ``first`` is the initial value. If it is a ``defaultdict`` or another subclass of dict, later values behave like
     that class too. With ``is_exact``, values have the form of ``exact``, as from level 5 of the system machine on.
+
+    With ``is_bare``, commands run on the leader. Committed records are then *bare*: they are made without running their
+    code, so they have only their fields. The copies that methods get are complete.
     """
 
-    def __init__(self, info: Any, first: Any = None, depth: int = 0, *, is_exact: bool = False) -> None:
+    def __init__(
+        self, info: Any, first: Any = None, depth: int = 0, *, is_exact: bool = False, is_bare: bool = False
+    ) -> None:
         self.info = info
-        self.is_exact = is_exact
+        self.is_exact, self.is_bare = is_exact, is_bare
         self.encode = exact.encode if is_exact else encode
         self._reader = readers.Reader(info) if is_exact and readers.has_code(info) else None
         self._decode: Callable[..., Any] = self._reader.read if self._reader else decoder(python_type(info)).decode
+        self._bare_reader = readers.Reader(info, is_bare=True) if is_bare and self._reader else None
         inside, members = list(types_in(info)), members_of(info)
         self.has_added_types = contains(info, ADDED_TYPES)
         """Whether the type needs ``datatypes``. Releases up to 0.1.13 refuse such a type."""
         self.plain_types = plain_types(info)
         self.is_immutable = is_immutable(info)
-        self.is_frozen = all(map(_is_frozen, inside))
+        self.is_frozen = all(map(_is_frozen, inside)) and self._bare_reader is None
         """Whether queries may read values of this type without a copy. That holds for immutable types, including frozen
         structs and dataclasses, although ``object.__setattr__`` can still change those."""
         self.has_code = self._reader is not None or any(map(_has_post_init, inside))
         """Whether records in the type have code that ``Losses`` must reckon with."""
         is_list = [type(each) for each in members] == [inspect.ListType]
         self._has_immutable_items = is_list and is_immutable(members[0].item_type)
-        self._has_frozen_items = is_list and all(map(_is_frozen, types_in(members[0].item_type)))
+        self._has_frozen_items = (
+            is_list and all(map(_is_frozen, types_in(members[0].item_type))) and self._bare_reader is None
+        )
         mapping = next((each for each in members if isinstance(each, MappingType)), None)
         self.default_factory: Callable[[], Any] | None = None
         self.has_given_default = type(first) is defaultdict and first.default_factory is not None
@@ -90,12 +98,12 @@ class Shape:
                 each = inspect.type_info(dict)
             if isinstance(each, inspect.DictType):
                 sample = self.default_factory() if self.default_factory and self.has_given_default else None
-                values = Shape(each.value_type, sample, depth + 1, is_exact=is_exact)
+                values = Shape(each.value_type, sample, depth + 1, is_exact=is_exact, is_bare=is_bare)
                 self.tracked[getattr(each, "kind", dict)] = Entries(each, each.key_type, values, self)
             elif isinstance(each, inspect.SetType):
                 self.tracked[set] = Entries(each, each.item_type, self, self)
             elif isinstance(each, DequeType):
-                items = Shape(each.item_type, None, TRACKED_DEPTH, is_exact=is_exact)
+                items = Shape(each.item_type, None, TRACKED_DEPTH, is_exact=is_exact, is_bare=is_bare)
                 self.tracked[deque] = Entries(each, inspect.IntType(), items, self)
         if self.has_given_default and defaultdict in self.tracked:
             plain_decode = self._decode
@@ -140,7 +148,7 @@ class Shape:
 
     def _decode_or_misfit(self, encoded: bytes | msgspec.Raw) -> tuple[Any, str | None]:
         try:
-            return with_stack_headroom(self._decode, encoded), None
+            return with_stack_headroom(self._bare_reader.read if self._bare_reader else self._decode, encoded), None
         except msgspec.ValidationError as error:
             data = msgspec.msgpack.decode(encoded)
             if self.has_added_types or _member_for(self.info, data) is None:
@@ -176,12 +184,14 @@ class Shape:
             encoded = exact.without_marks(encoded)
         if is_deeper(encoded, MAX_COMMAND_DEPTH):
             raise ValueError(f"it is nested deeper than {MAX_COMMAND_DEPTH} levels")
+        is_same = self._reader is not None and before is not None and self.encode(before) == encoded
         try:
             if self._reader is None:
                 restored = self._decode(encoded)
+            elif is_same:
+                restored = with_stack_headroom(self._decode, encoded) if self.is_bare else before
             else:
-                is_same = before is not None and self.encode(before) == encoded
-                restored = before if is_same else with_stack_headroom(lambda data: self._decode(data, losses), encoded)
+                restored = with_stack_headroom(lambda data: self._decode(data, losses), encoded)
         except msgspec.ValidationError:
             if before is not None and encode(canonical(before, {})) == encode(canonical(value, {})):
                 return before, len(encoded)  # an old ill-typed value that the command did not change; see decode()
@@ -191,6 +201,8 @@ class Shape:
             loss = with_stack_headroom(partial(Losses().find, restored), self._decode(again))
         if loss is not None:
             raise ValueError(loss)
+        if self._bare_reader is not None:
+            restored = before if is_same else with_stack_headroom(self._bare_reader.read, self.encode(restored))
         return restored, len(encoded)
 
 
@@ -214,11 +226,41 @@ class Entries:
     def restored_key(self, key: Any, losses: Losses) -> Any:
         """Return ``key`` as a node would restore it from a snapshot. Raises: one of ENCODING_ERRORS."""
         (restored,), _ = self._keys.restored([key], None, losses)
+        if self.value.is_bare:  # other nodes must find it, and methods get it without a copy
+            (bare,) = self.decode_keys(exact.encode([restored]))
+            if bare != restored or (self._keys.has_code and Losses().find(restored, bare)):
+                raise ValueError(f"the key {key!r:.60} is not equal to one that is made from its fields alone")
         return restored
+
+    def decode_keys(self, encoded: bytes | msgspec.Raw) -> frozenset[Any]:
+        """Decode a list of keys or set items in an effect."""
+        found: frozenset[Any] = self._bare_keys.decode(encoded)[0]
+        return found
+
+    def decode_items(self, encoded: msgspec.Raw, *, has_values: bool = True) -> dict[Any, Any]:
+        """Decode a dict with some of the keys in an effect. Unless it ``has_values``, those are None."""
+        found: dict[Any, Any] = (self._bare_items if has_values else self._bare_ordered_keys).decode(encoded)[0]
+        return found
+
+    @cached_property
+    def _bare_keys(self) -> Shape:
+        return _bare(self._keys.info)
+
+    @cached_property
+    def _bare_ordered_keys(self) -> Shape:
+        return _bare(inspect.DictType(self._keys.info.item_type, inspect.NoneType()))
+
+    @cached_property
+    def _bare_items(self) -> Shape:
+        return _bare(inspect.DictType(self._keys.info.item_type, self.value.info))
 
     def check_length(self, length: int) -> None:
         """Raises: msgspec.ValidationError if ``length`` is outside the type's ``min_length`` and ``max_length``."""
         check_length(self._info, length)
+
+
+def _bare(info: Any) -> Shape:
+    return Shape(info, None, TRACKED_DEPTH, is_exact=True, is_bare=True)
 
 
 # --- types as msgspec describes them ----------------------------------------------------------------------------------

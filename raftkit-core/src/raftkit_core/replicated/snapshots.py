@@ -114,7 +114,8 @@ class _Loader:
         if name == HEADER_FRAME:
             self.header = msgspec.msgpack.decode(encoded, type=Header)
             is_edited = self.header.layout != encoded_layout(self._schema)
-            self.edit = Edit(self._schema, self.header.layout) if is_edited else None
+            is_bare = isinstance(self._state, State) and self._state.is_bare
+            self.edit = Edit(self._schema, self.header.layout, is_bare=is_bare) if is_edited else None
         elif name == TIMERS_FRAME and self.edit is not None and self.edit.changes_commands:
             timers = [
                 msgspec.structs.replace(each, body=self.edit.call(each.method, each.body, "a pending timer"))

@@ -54,6 +54,8 @@ log = logging.getLogger("raftkit")
 LARGE_BYTES = 64 * 1024
 LARGE_ITEMS = 10_000
 """A warning is logged if every call that uses a value must copy more than this many bytes or items."""
+LARGE_LOGGED_BYTES = 16 * 1024
+"""Replaces ``LARGE_BYTES`` if commands run on the leader, because each change then logs the whole value."""
 SORTED_AT_ONCE = 1000
 """A rollback re-inserts removed keys at the end of their dict. A dict with at most this many keys gets its original
 order back at once. A larger dict is reordered when its order is next needed."""
@@ -78,15 +80,22 @@ class State:
 
     ``newer`` lists the fields that belong to a newer feature level (version of the class) than the cluster runs. It
     must not change, because each container stores a hash of its path that was computed with it. With
-    ``is_exact``, the rules of level 5 of the system machine apply.
+    ``is_exact``, the rules of level 5 of the system machine apply. With ``is_bare``, commands run on the leader; see
+    ``Shape``.
     """
 
     set_type = StateSet
+    is_working_copy = False
 
-    def __init__(self, schema: Schema, machine: Any, newer: NewerFields, *, is_exact: bool) -> None:
-        self.is_exact = is_exact
+    def __init__(
+        self, schema: Schema, machine: Any, newer: NewerFields, *, is_exact: bool, is_bare: bool = False
+    ) -> None:
+        self.is_exact, self.is_bare = is_exact, is_bare
         self.encode = exact.encode if is_exact else encode
-        self.shapes = {name: each.exact_shape if is_exact else each.shape for name, each in schema.attributes.items()}
+        self.shapes = {
+            name: each.bare_shape if is_bare else each.exact_shape if is_exact else each.shape
+            for name, each in schema.attributes.items()
+        }
         self.hash = 0
         """The hash of all attributes: that of the loaded state, plus the change of each command since."""
         self.unassigned: set[str] = set()
@@ -96,14 +105,14 @@ class State:
         self._has_code = schema.has_code if is_exact else schema.has_post_init
         self._schema = schema
         self._machine = machine
-        self._newer = newer
+        self.newer = newer
         self.newer_names = sorted(name for fields in newer.values() for name in fields)
         self.instance: Any = object.__new__(schema.owner)
         """The object that methods run on."""
         self._caches: dict[str, Any] = self.instance.__dict__
         self._caches["_raftkit"] = self
-        self._root = LendingDict.empty(self, _Attributes(self.shapes), (), 0)
-        dict.update(self._root, dict.fromkeys(schema.attributes))
+        self.root = LendingDict.empty(self, _Attributes(self.shapes), (), 0)
+        dict.update(self.root, dict.fromkeys(schema.attributes))
         self._views: list[ref[View]] = []
         self._constants: dict[str, Any] = {}
         """Values of the cached properties that do not read the state."""
@@ -127,12 +136,12 @@ class State:
 
     def get(self, name: str) -> Any:
         self._was_read = True
-        value = _get(self._root, name)
-        return value if type(value) in _SHARED else self._root[name]
+        value = _get(self.root, name)
+        return value if type(value) in _SHARED else self.root[name]
 
     def set(self, name: str, value: Any) -> None:
-        if value is not _get(self._root, name) or (self.is_command and name in self.unassigned):
-            self._root[name] = value
+        if value is not _get(self.root, name) or (self.is_command and name in self.unassigned):
+            self.root[name] = value
 
     @property
     def machine(self) -> Any:
@@ -194,10 +203,24 @@ class State:
 
     def enlist(self, container: Container) -> None:
         if self._views and self.is_command:
-            for reference in self._views[:]:
-                if (view := reference()) is not None:
-                    view.keep(container)
+            self.keep_for_views(container)
         self._touched.append(container)
+
+    def keep_for_views(self, container: Container) -> None:
+        """Let the snapshots and digests in progress save ``container``, which is about to change."""
+        for reference in self._views[:]:
+            if (view := reference()) is not None:
+                view.keep(container)
+
+    def own(self, parent: StateDict, key: Any, container: Any) -> Any:
+        return container
+
+    def container_at(self, path: Sequence[Any]) -> Any:
+        """Return the container at ``path``; None if there is none."""
+        found: Any = self.root
+        for key in path:
+            found = _get(found, key) if isinstance(found, StateDict) else None
+        return found if isinstance(found, Tracked) else None
 
     def refuse_change(self) -> None:
         raise ConfigError("the state changes in a command only", hint="mark the method that changes it with @command")
@@ -234,8 +257,8 @@ class State:
         for write in writes:
             write()
         self.hash += change
-        if self.unassigned and self._root.before:
-            self.unassigned.difference_update(self._root.before)
+        if self.unassigned and self.root.before:
+            self.unassigned.difference_update(self.root.before)
         for container in self._touched:
             container.commit()
         self._touched.clear()
@@ -259,7 +282,7 @@ class State:
         if len(self._touched) > 1:
             self._touched.sort(key=lambda each: len(each.path))  # parents before the containers nested in them
         for container in self._touched:
-            found: Any = self._root
+            found: Any = self.root
             for key in container.path:
                 found = _get(found, key) if isinstance(found, StateDict) else None
                 if self._rekeyed and id(found) in self._rekeyed:
@@ -296,11 +319,11 @@ class State:
                         self._rekeyed[id(old)] = old
                     new = self._restored(container, new_key, new, old)
                     writes.append(partial(dict.__setitem__, container, key, new))
-                    change += entry_hash(seed, new_key, new, self._newer)
+                    change += entry_hash(seed, new_key, new, self.newer)
                 if type(old) in PLAIN and type(key) in exact:
                     change -= crc32(encode((key, old)), seed) ** 2
                 elif old is not ABSENT:
-                    change -= entry_hash(seed, key, old, self._newer)
+                    change -= entry_hash(seed, key, old, self.newer)
             if stored:
                 writes.append(partial(container.replace_added, stored))
             if entries.has_length_limit and change:
@@ -323,11 +346,16 @@ class State:
             restored = {self._restored_key(container, item) for item in touched}
             new = [item for item in restored if item in container.before or item not in container]
             old = [item for item, was_there in container.before.items() if was_there]
-            container.entries.check_length(len(container) - len(touched) + len(new))
+            kept = len(container) - len(touched)
+            container.entries.check_length(kept + len(new))
             writes.append(partial(container.replace_touched, new))
-            return items_hash(container.seed, new, self._newer) - items_hash(container.seed, old, self._newer)
+            return self._set_change(container, old, new, kept)
         except ENCODING_ERRORS as error:
             raise self._unfit(container.path[0], error) from error
+
+    def _set_change(self, container: StateSet, old: list[Any], new: list[Any], kept: int) -> int:
+        """Return the change of the hash when ``new`` replaces ``old``, and ``kept`` other items stay."""
+        return items_hash(container.seed, new, self.newer) - items_hash(container.seed, old, self.newer)
 
     def _prepare_deque(self, container: StateDeque, writes: list[Callable[[], Any]]) -> int:
         shape, seed, stored = container.entries.value, container.seed, {}
@@ -340,7 +368,7 @@ class State:
                     continue
                 if new is not ABSENT and type(new) not in shape.plain_types:
                     new = stored[position] = shape.restored(self.in_order(new), None, self.losses)[0]
-                marks[position] = item_mark(old, self._newer), item_mark(new, self._newer)
+                marks[position] = item_mark(old, self.newer), item_mark(new, self.newer)
         except ENCODING_ERRORS as error:
             raise self._unfit(container.path[0], error) from error
         writes.append(partial(container.replace_items, stored))
@@ -348,7 +376,7 @@ class State:
         for left in {position - step for position in marks for step in (0, 1)}:
             for position in (left, left + 1):
                 if position not in marks:
-                    marks[position] = (item_mark(container.item_at(position), self._newer),) * 2
+                    marks[position] = (item_mark(container.item_at(position), self.newer),) * 2
             (old_left, new_left), (old_right, new_right) = marks[left], marks[left + 1]
             change += neighbours_hash(seed, new_left, new_right) - neighbours_hash(seed, old_left, old_right)
         return change
@@ -361,7 +389,7 @@ class State:
         before = None if old is ABSENT or isinstance(old, Tracked) else old
         value, size_bytes = container.entries.value_at(key).restored(self.in_order(value), before, self.losses)
         value = self._adopted(container, key, value)
-        if size_bytes > LARGE_BYTES and type(value) not in _SHARED:
+        if size_bytes > (LARGE_LOGGED_BYTES if self.is_bare else LARGE_BYTES) and type(value) not in _SHARED:
             self._warn(
                 (*container.path, key)[0], "keep what grows in a deque, dict or set, such as deque[T] for a list"
             )
@@ -374,7 +402,8 @@ class State:
         if name not in self._warned:
             self._warned.add(name)
             owner = self._schema.owner.__name__
-            log.warning("%s.%s has a large value, and each call that uses it copies all of it; %s", owner, name, remedy)
+            cost = "each call that uses it copies all of it" + ", and each change logs all of it" * self.is_bare
+            log.warning("%s.%s has a large value, and %s; %s", owner, name, cost, remedy)
 
     def _restore_constants(self) -> list[str]:
         """Undo changes to the values that are not part of the state and must stay constant. Return the names of those
@@ -403,25 +432,28 @@ class State:
         while stack:
             for each in objects_in(stack.pop(), seen):
                 if isinstance(each, StateDict):
-                    stack.append(list(dict.values(each.in_order())))
+                    stack.append(self._values_in(each))
                 elif isinstance(each, StateDeque):
                     stack.append(list(deque.__iter__(each)))
                 else:
                     align(each)
         return value
 
+    def _values_in(self, container: StateDict) -> list[Any]:
+        return list(dict.values(container.in_order()))
+
     # --- the state as a whole ---------------------------------------------------------------------------------------
 
     def load(self, name: str, part: Any) -> None:
         """Load the decoded value of an attribute from a snapshot. A large collection arrives in several slices, and
         each further ``part`` is added to the earlier ones."""
-        held = _get(self._root, name)
+        held = _get(self.root, name)
         if isinstance(held, Tracked):
             self._fill(held, part)
         elif isinstance(held, dict | list) and isinstance(part, dict | list):
             (held.update if isinstance(held, dict) else held.extend)(part)
         else:
-            dict.__setitem__(self._root, name, self._adopted(self._root, name, part))
+            dict.__setitem__(self.root, name, self._adopted(self.root, name, part))
 
     def load_first(self, name: str) -> None:
         """Give an attribute its initial value."""
@@ -439,13 +471,13 @@ class State:
         return {
             name
             for name, each in self._schema.attributes.items()
-            if is_scalar(each.initial) and is_scalar(value := _get(self._root, name))
+            if is_scalar(each.initial) and is_scalar(value := _get(self.root, name))
             if encode(value) == encode(self._first(name))
         }
 
     def hashes(self) -> Iterator[int]:
         """Yield numbers whose sum is the hash of all attributes, as they are now."""
-        return partial_hashes(self._root, self._newer, self._view().content)
+        return partial_hashes(self.root, self.newer, self._view().content)
 
     def _adopted(self, parent: StateDict, key: Any, value: Any) -> Any:
         """Convert the dicts, sets and deques in ``value`` to containers that track their changes, so that it can be
@@ -453,7 +485,7 @@ class State:
         entries = parent.entries.value_at(key).tracked.get(type(value))
         if entries is None:
             return value
-        location = (*parent.path, key), seed_below(parent.seed, key, self._newer)
+        location = (*parent.path, key), seed_below(parent.seed, key, self.newer)
         container: Container
         if type(value) is set:
             container = self.set_type.empty(self, entries, *location)
@@ -472,21 +504,26 @@ class State:
             set.update(container, content)
         elif isinstance(container, StateDeque):
             container.load(content)
-        elif not container.entries.value.tracked:
-            dict.update(container, content)
         else:
-            for key, value in content.items():
-                if isinstance(held := _get(container, key), Tracked):
-                    self._fill(held, value)
-                else:
-                    dict.__setitem__(container, key, self._adopted(container, key, value))
+            self.fill_dict(container, container, content)
+
+    def fill_dict(self, parent: StateDict, target: dict[Any, Any], content: dict[Any, Any]) -> None:
+        """As :meth:`_fill`, but add to ``target`` what is meant for ``parent``."""
+        if parent.path and not parent.entries.value.tracked:
+            dict.update(target, content)
+            return
+        for key, value in content.items():
+            if isinstance(held := _get(target, key), Tracked):
+                self._fill(held, value)
+            else:
+                dict.__setitem__(target, key, self._adopted(parent, key, value))
 
     def values(self) -> dict[str, Any]:
         """Return the value of each attribute by name. The caller must not change the values."""
-        return dict(dict.items(self.in_order(self._root)))
+        return dict(dict.items(self.in_order(self.root)))
 
     def _view(self) -> View:
-        view = View(self._root, self.encode)
+        view = View(self.root, self.encode)
         self._views.append(ref(view, self._views.remove))
         return view
 
@@ -500,12 +537,15 @@ class State:
 
         Two kinds of attribute affect the hash only once they differ from their initial value: those that belong to a
         newer feature level (version of the class) than the cluster runs, and those whose initial value passes
-        ``is_simple_default``. Nodes whose class lacks such an attribute therefore compute the same hash.
+        ``is_simple_default``. Nodes whose class lacks such an attribute therefore compute the same hash. If commands
+        run on the leader, that holds for all attributes.
         """
         hidden = self._schema.hidden_at(self._machine.cluster_level)
-        hidden |= {name for name, each in self._schema.attributes.items() if is_simple_default(each.initial)}
+        hidden |= {
+            name for name, each in self._schema.attributes.items() if self.is_bare or is_simple_default(each.initial)
+        }
         firsts = [
-            -entry_hash(0, name, self._adopted(self._root, name, self._first(name)), self._newer) for name in hidden
+            -entry_hash(0, name, self._adopted(self.root, name, self._first(name)), self.newer) for name in hidden
         ]
         return _summed(chain(firsts, self.hashes()))
 

@@ -7,7 +7,7 @@ due time, and runs its command. So a timer fires once however many such entries 
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from functools import partial
 from heapq import merge
 from itertools import chain, islice, takewhile
@@ -109,7 +109,7 @@ class _View:
         """For each key, the first timer that was removed since that moment."""
 
     def __iter__(self) -> Iterator[Timer]:
-        for key in map(_key_at, chain.from_iterable(self._positions)):
+        for key in map(key_at, chain.from_iterable(self._positions)):
             yield self.removed.get(key) or self._table[key]
 
 
@@ -134,7 +134,14 @@ class Timers:
     # --- within a method ----------------------------------------------------------------------------------------------
 
     def get(self, key: bytes) -> Timer | None:
-        return self._changes[key] if key in self._changes else self._timers.get(key)
+        return self._changes[key] if key in self._changes else self._kept(key)
+
+    def _kept(self, key: bytes) -> Timer | None:
+        return self._timers.get(key)
+
+    @property
+    def count(self) -> int:
+        return self._timers.count
 
     def new_id(self, transaction: Transaction, log_index: int) -> int:
         """Return an id above all earlier ones. It is at least ``log_index``, which jumps ahead after a restore from a
@@ -152,7 +159,7 @@ class Timers:
                 f"the timer for {timer.method}() takes {size_bytes} bytes, MAX_TIMER_BYTES is {MAX_TIMER_BYTES}",
                 hint="keep the data in an attribute, and pass its id",
             )
-        if self._timers.count + self._added >= MAX_TIMERS and self.get(timer.key) is None:
+        if self.count + self._added >= MAX_TIMERS and self.get(timer.key) is None:
             raise CommandRejected(
                 f"there are too many timers, MAX_TIMERS is {MAX_TIMERS}",
                 hint="cancel timers that are no longer needed, or let one timer handle many items",
@@ -167,10 +174,10 @@ class Timers:
 
     def _change(self, transaction: Transaction, key: bytes, timer: Timer | None) -> None:
         if transaction.savepoints:
-            transaction.undo_steps.append(partial(self._set, key, self.get(key)))
-        self._set(key, timer)
+            transaction.undo_steps.append(partial(self.set, key, self.get(key)))
+        self.set(key, timer)
 
-    def _set(self, key: bytes, timer: Timer | None) -> None:
+    def set(self, key: bytes, timer: Timer | None) -> None:
         self.has_changes = True
         self._added += (timer is not None) - (self.get(key) is not None)
         self._changes[key] = timer
@@ -188,6 +195,11 @@ class Timers:
         self._last_id = max(self._last_id, self._new_last_id)
         self.roll_back()
         return self._hash + self._last_id - before
+
+    def apply(self, changes: Iterable[tuple[bytes, Timer | None]], last_id: int) -> int:
+        """As :meth:`commit`, for the changes of a command that the leader has run."""
+        self._changes, self._new_last_id = dict(changes), last_id
+        return self.commit()
 
     def roll_back(self) -> None:
         self.has_changes, self._changes, self._added, self._new_last_id = False, {}, 0, 0
@@ -211,7 +223,7 @@ class Timers:
 
     def earliest(self) -> Timer | None:
         firsts = [first for order in (self._freeing_order, self._other_order) for first in _first_of(order)]
-        return self._timers[_key_at(min(firsts))] if firsts else None
+        return self._timers[key_at(min(firsts))] if firsts else None
 
     def due(self, time_ms: int, limit: int, has_space: bool) -> Sequence[Fire]:
         """Return a command for each of the first ``limit`` timers that are due at ``time_ms``."""
@@ -219,7 +231,7 @@ class Timers:
         if has_space:
             positions = iter(merge(positions, self._other_order.iterate_from("")))
         due = islice(takewhile(f"{time_ms + 1:016x}".__gt__, positions), limit)
-        return [Fire(None if has_space else _key_at(position)) for position in due]
+        return [Fire(None if has_space else key_at(position)) for position in due]
 
     def take(self, fire: Fire, time_ms: int) -> Timer | None:
         """Remove and return the timer that ``fire`` refers to, if it is due at ``time_ms``. A timer that repeats is
@@ -273,5 +285,5 @@ def _first_of(order: OrderedKeys[str]) -> Iterator[str]:
     return islice(order.iterate_from(""), 1)
 
 
-def _key_at(position: str) -> bytes:
+def key_at(position: str) -> bytes:
     return position[2 * _DIGITS :].encode("latin-1")

@@ -3,7 +3,7 @@ commands."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from itertools import groupby, islice
 from typing import Any
 
@@ -100,9 +100,12 @@ class View:
 
     def _parts_of_dict(self, container: StateDict) -> Iterator[bytes]:
         if not container.entries.value.tracked or not self._length(container):
-            yield from parts_of(self._items(container), self._encode_items)
-            return
-        for is_large, items in groupby(self._items(container), lambda item: self._is_large(item[1])):
+            return parts_of(self._items(container), self._encode_items)
+        return self.parts_of_items(self._items(container))
+
+    def parts_of_items(self, all_items: Iterable[tuple[Any, Any]]) -> Iterator[bytes]:
+        """Encode keys and values as several dicts. A large container is split, and has its key in each of its parts."""
+        for is_large, items in groupby(all_items, lambda item: self._is_large(item[1])):
             if is_large:
                 yield from (self._encode({key: msgspec.Raw(part)}) for key, each in items for part in self._parts(each))
             else:

@@ -1,0 +1,168 @@
+"""Describes the stored types of a class whose commands run on the leader, and decides what is a harmless addition.
+
+A description has a path for each attribute, field, member of an enum or union, and value of a ``Literal``. It leaves
+out what stored data does not depend on: the names of classes, their code, and the limits that pydantic checks.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Mapping
+from enum import Enum
+from functools import cache
+from typing import Any
+from zlib import crc32
+
+import msgspec
+from msgspec import inspect
+
+from raftkit_core.errors import ConfigError, LevelMismatch
+from raftkit_core.replicated import exact
+from raftkit_core.replicated.annotations import class_of
+from raftkit_core.replicated.datatypes import ModelType, ParsedType, is_array, limits_of, members_of, types_in
+from raftkit_core.replicated.readers import Reader, constant_defaults, has_code
+from raftkit_core.replicated.schema import Schema
+from raftkit_core.replicated.values import NewerFields, canonical, encode, is_scalar
+
+_REQUIRED, _VARYING = "a required field", "a field whose default varies"
+_KINDS: dict[type, str] = {ModelType: "a model", inspect.TypedDictType: "a TypedDict"}
+_KEEP = (
+    "stored types may only grow: put it back, add a new attribute or field, and move the data with a command;"
+    " a roll-back keeps the added types"
+)
+
+
+class StoredTypes:
+    """Raises: ConfigError for a type that cannot be restored without running its code."""
+
+    def __init__(self, schema: Schema) -> None:
+        self._name = schema.name
+        self.defaults: NewerFields = _defaults_in(schema)
+        """The constant defaults of all stored records. Hashes omit a field that has its default, so an addition
+        changes no hash."""
+        self.paths: dict[str, str] = {}
+        self._records: dict[str, str] = {}
+        """The path of the record that each field belongs to."""
+        self._around: dict[int, str] = {}
+        for name, attribute in schema.attributes.items():
+            shape = attribute.bare_shape
+            first = shape.decode(exact.encode(attribute.initial))[0]
+            whole = ", stored whole" if isinstance(first, dict) and not shape.tracked else ""
+            self.paths[name] = f"an attribute that begins as {self._shown(first)}{whole}"
+            self._describe(name, shape.info)
+
+    def check(self, recorded: Mapping[str, str]) -> None:
+        """Raises: LevelMismatch unless this class has the ``recorded`` types, and otherwise only harmless additions."""
+        for path, what in sorted(recorded.items()):
+            if path not in self.paths:
+                raise LevelMismatch(f"{self._name} stores {path}, {what}, which this code lacks", hint=_KEEP)
+            if self.paths[path] != what:
+                raise LevelMismatch(f"{self._name} stores {path} as {what}, not as {self.paths[path]}", hint=_KEEP)
+        for path, record in self._records.items():
+            if path not in recorded and record in recorded and self.paths[path].startswith((_REQUIRED, _VARYING)):
+                raise LevelMismatch(
+                    f"{self._name}: {path} is new and {self.paths[path]}, so stored records would have no value for it",
+                    hint="give it a constant or empty default, such as None",
+                )
+
+    def _describe(self, place: str, info: Any) -> None:
+        members = members_of(info)
+        has_choice = sum(hasattr(each, "fields") and getattr(each, "tag", None) is None for each in members) > 1
+        for each in members:
+            if isinstance(each, inspect.LiteralType):
+                self.paths.update(dict.fromkeys([f"{place}={value!r}" for value in each.values], "a Literal value"))
+            elif isinstance(each, inspect.EnumType):
+                for member in each.cls:  # with auto(), a member that is inserted takes the number of another
+                    name = f" named {member.name}" if isinstance(member.value, int) else ""
+                    self.paths[f"{place}={member.value!r}"] = f"an enum member{name}"
+            elif hasattr(each, "fields"):
+                label = getattr(each, "tag", None) or (class_of(each.cls).__name__ if has_choice else None)
+                self._describe_record(place if label is None else f"{place}<{label}>", each)
+            else:
+                self._describe_other(place, each)
+
+    def _describe_other(self, place: str, info: Any) -> None:
+        kind = type(info).__name__.removesuffix("Type").lower()
+        if isinstance(info, ParsedType):
+            kind = class_of(info.annotation).__name__
+        limits = ", ".join(f"{name}={limit!r}" for name, limit in limits_of(info).items())
+        items = getattr(info, "item_types", None)
+        path = f"{place}:{kind}{'' if items is None else len(items)}{limits and f'({limits})'}"
+        self.paths[path] = "a type"
+        for at, each in enumerate(items or ()):
+            self._describe(f"{path}[{at}]", each)
+        if isinstance(info, inspect.DictType):
+            _check_key(place, info.key_type)
+            self._describe(f"{path}[key]", info.key_type)
+            self._describe(f"{path}[]", info.value_type)
+        elif isinstance(info, inspect.CollectionType):
+            if isinstance(info, inspect.SetType | inspect.FrozenSetType):
+                _check_key(place, info.item_type)
+            self._describe(f"{path}[]", info.item_type)
+
+    def _describe_record(self, place: str, info: Any) -> None:
+        path = f"{place}:record"
+        if id(info) in self._around:
+            self.paths[path] = f"the record at {self._around[id(info)]}"
+            return
+        kind = _KINDS.get(type(info), "a record")
+        tag = "" if getattr(info, "tag", None) is None else f" with its tag in {info.tag_field}"
+        has_extras = getattr(info.cls, "model_config", {}).get("extra") == "allow"
+        self.paths[path] = f"{kind}{' as an array' * is_array(info)}{tag}{' with extra fields' * has_extras}"
+        self._around[id(info)] = path
+        constants = self.defaults.get(class_of(info.cls), {})
+        for position, field in enumerate(info.fields):
+            if field.name in constants:
+                what = f"a field with the default {self._shown(constants[field.name])}"
+            elif field.default_factory is msgspec.NODEFAULT:
+                what = _REQUIRED if field.required else "an optional field"
+            else:
+                what = _VARYING
+            inner = f"{place}.{field.encode_name}"
+            self.paths[inner], self._records[inner] = what + f" at position {position}" * is_array(info), path
+            self._describe(inner, field.type)
+        del self._around[id(info)]
+
+    def _shown(self, value: Any) -> str:
+        if is_scalar(value):
+            return repr(value.value if isinstance(value, Enum) else value)
+        if isinstance(value, list | dict | set | frozenset | tuple | deque) and not value:
+            return "empty" if getattr(value, "maxlen", None) is None else f"empty with maxlen {value.maxlen}"  # type: ignore[union-attr]
+        keys = [*value] if isinstance(value, dict) else []  # their order is a part of the state
+        return f"a value with the checksum {crc32(encode(canonical([value, keys], self.defaults))):08x}"
+
+
+stored_types_of = cache(StoredTypes)
+
+
+def _defaults_in(schema: Schema) -> NewerFields:
+    found: dict[type, dict[str, Any]] = {}
+    for attribute in schema.attributes.values():
+        for info in types_in(attribute.shape.info):
+            if hasattr(info, "fields") and (constants := constant_defaults(info)):
+                found[class_of(info.cls)] = {
+                    field.name: _as_stored(field.type, constants[field.name])
+                    for field in info.fields
+                    if field.name in constants
+                }
+    return found
+
+
+def _as_stored(info: Any, value: Any) -> Any:
+    return Reader(info, is_bare=True).read(exact.encode(value)) if has_code(info) and not is_scalar(value) else value
+
+
+def _check_key(place: str, info: Any) -> None:
+    """Methods get keys and set items as they are stored, and every node must find them by their fields."""
+    for kind in (class_of(each.cls) for each in types_in(info) if hasattr(each, "fields")):
+        is_struct_without_eq = not getattr(getattr(kind, "__struct_config__", None), "eq", True)
+        if kind.__eq__ is object.__eq__ or is_struct_without_eq:
+            problem, remedy = "is compared by identity", "make it frozen, and leave eq=True"
+        elif getattr(kind, "__private_attributes__", None):
+            problem, remedy = "has private attributes, which only its code can set", "make them properties"
+        else:
+            continue
+        raise ConfigError(
+            f"{place.partition(':')[0]} cannot be restored: {kind.__name__} is a key or a set item, and {problem}",
+            hint=remedy,
+        )

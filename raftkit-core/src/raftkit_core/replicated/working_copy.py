@@ -1,0 +1,424 @@
+"""The leader's working copy: the committed state, plus the effects that the leader has appended and not yet applied.
+
+The copy shares all values with the committed state. It also shares each container until a command uses it. Until then
+no effect of this leader has changed that container, so it is still right. The copies of small containers are given back
+when their effects have been applied.
+
+A command may run in another thread, while the event loop answers queries and applies earlier effects. Both hold
+``Unapplied.lock`` while they change what the working copy reads.
+"""
+
+from __future__ import annotations
+
+import copy
+import logging
+import threading
+from collections import OrderedDict, deque
+from collections.abc import Callable, Iterator
+from heapq import merge
+from itertools import groupby, islice
+from typing import Any
+
+import msgspec
+
+from raftkit_core.errors import BadCommand, CommandRejected
+from raftkit_core.replicated.containers import ABSENT, Container, StateDict, StateSet
+from raftkit_core.replicated.deques import StateDeque
+from raftkit_core.replicated.effects import (
+    ADD,
+    CLEAR,
+    MOVE,
+    REMOVE,
+    REPLACE,
+    WINDOW,
+    Change,
+    Effect,
+    Step,
+    decode_result,
+    encode_change,
+    encode_effect,
+)
+from raftkit_core.replicated.refusals import refusal_of
+from raftkit_core.replicated.state import State
+from raftkit_core.replicated.timers import Fire, Timer, Timers, key_at
+from raftkit_core.replicated.values import ENCODING_ERRORS, PLAIN, Tracked, encode
+from raftkit_core.state_machine.nesting import with_stack_headroom
+from raftkit_core.system.outcomes import MAY_BE_LOCAL
+
+log = logging.getLogger("raftkit")
+
+STEP_ITEMS = 20_000
+"""A container with more items is copied in steps before the first command, and its copy is never given back."""
+KEPT_COPIES = 64
+"""The number of smaller containers whose copies are kept, although their effects have been applied."""
+PUT_OFF_MS = 5000
+"""The delay of a timer whose call this release cannot decode."""
+
+_NONE = encode(None)
+_get = dict.get
+
+
+class Unapplied:
+    """The effects of a working copy that the committed state has not applied yet. The leader applies them as they were
+    made, so that it keeps each value once."""
+
+    def __init__(self, lock: threading.Lock) -> None:
+        self.lock = lock
+        self.effects: deque[tuple[bytes, Effect]] = deque()
+        self.kept = self.applied = 0
+        """The numbers of effects so far."""
+
+    def take(self, encoded: bytes) -> Effect | None:
+        """Return the effect that is about to be applied, if it is the next of these."""
+        if self.effects and self.effects[0][0] == encoded:
+            return self.effects.popleft()[1]
+        self.effects.clear()  # another leader's effect has come between
+        return None
+
+
+class WorkingCopy:
+    """Implements ``state_machine.effects.WorkingCopy``. Exhaust :meth:`copy_large` before the first command."""
+
+    def __init__(self, machine: Any, unapplied: Unapplied) -> None:
+        self._unapplied = unapplied
+        self._machine = copy.copy(machine)
+        self._state = self._machine._state = _WorkingState(machine._state, self._machine, unapplied)
+        self._timers = self._machine.timers = _WorkingTimers(machine.timers, unapplied)
+        self.copy_large = self._state.copy_large
+        self.fired: Timer | None = None
+        self.refusal: CommandRejected | None = None
+        self._made: tuple[bytes, Effect]
+
+    def __del__(self) -> None:
+        dict.clear(self._state.root)  # frees the copies now; the state is in a cycle of references
+
+    def run(self, command: Any, log_index: int, time_ms: int) -> bytes:
+        machine = self._machine
+        machine.log_index, machine.time_ms, self.fired = log_index, time_ms, None
+        self._state.give_back()
+        self._timers.give_back()
+        if type(command) is Fire and (command := self._take_timer(command, time_ms)) is None:
+            return self._effect()
+        try:
+            result = machine.run_call(command)
+        except CommandRejected as refusal:
+            return self.reject(refusal)
+        except BaseException:
+            self.undo()
+            raise
+        if result is None or self.fired is not None:
+            return self._effect()
+        try:
+            encoded = with_stack_headroom(encode, result)
+            return self._effect(encoded, result if type(result) in PLAIN else decode_result(encoded))
+        except (*ENCODING_ERRORS, RecursionError) as error:
+            return self.reject(refusal_of(TypeError(f"the result cannot be encoded: {error}")))
+
+    def _take_timer(self, fire: Fire, time_ms: int) -> Any:
+        """Remove the timer that is due, and return its call; None if nothing is to run."""
+        timer = self._timers.earliest() if fire.key is None else self._timers.get(fire.key)
+        if timer is None or (timer.due_ms > time_ms and not fire.is_skipped):
+            return None
+        self.fired, successor, call = timer, None, None
+        if not fire.is_skipped:
+            try:
+                call = self._machine.codec.decode_timer(timer.body)
+                successor = timer.repeated(time_ms) if timer.period_ms else None
+            except BadCommand as error:  # another release has scheduled it, and may lead again
+                self._machine.report_timer(timer, error, "is put off")
+                successor = msgspec.structs.replace(timer, due_ms=time_ms + PUT_OFF_MS)
+        self._timers.taken = timer.key, successor
+        self._timers.roll_back()
+        return call
+
+    def reject(self, error: CommandRejected) -> bytes:
+        self._state.roll_back()
+        self._timers.roll_back()
+        if error.hint == MAY_BE_LOCAL:
+            error.hint = None  # the refusal is in the log, so no other node has to confirm it
+        if self.fired is not None:
+            self._machine.report_timer(self.fired, error, "failed")
+        return self._effect(refusal=error.with_traceback(None))
+
+    def _effect(self, encoded: bytes = _NONE, result: Any = None, refusal: CommandRejected | None = None) -> bytes:
+        self.refusal = refusal
+        effect = Effect(self._state.changes, *self._timers.changes(), result, None if self.fired else refusal)
+        self._made = encode_effect(self._state.encoded_changes, encoded, effect), effect
+        return self._made[0]
+
+    def keep(self) -> None:
+        self._unapplied.effects.append(self._made)
+        self._unapplied.kept += 1
+        self._state.keep()
+        self._timers.keep()
+
+    def undo(self) -> None:
+        self._timers.taken = None
+        self._state.roll_back()
+        self._timers.roll_back()
+
+
+class _WorkingState(State):
+    """Its :meth:`commit` only checks and records a command's changes. They can be rolled back until :meth:`keep`."""
+
+    is_working_copy = True
+
+    def __init__(self, committed: State, machine: Any, unapplied: Unapplied) -> None:
+        super().__init__(machine.schema, machine, committed.newer, is_exact=True, is_bare=True)
+        dict.update(self.root, dict.items(committed.root))
+        self._committed = committed
+        self._unapplied = unapplied
+        self._warned = committed._warned
+        self._is_nested = any(each.value.tracked for shape in self.shapes.values() for each in shape.tracked.values())
+        self._used: OrderedDict[tuple[Any, ...], int] = OrderedDict()
+        """The path of each copied container below an attribute, with the number of the last effect that may have
+        changed it. The least recently used is first."""
+        self._writes: list[Callable[[], Any]] = []
+        self.changes: list[Change] = []
+        self.encoded_changes: list[Any] = []
+
+    # --- copies of containers -----------------------------------------------------------------------------------------
+
+    def get(self, name: str) -> Any:
+        self._was_read = True
+        return self.root[name]
+
+    def own(self, parent: StateDict, key: Any, container: Any) -> Any:
+        if container.transaction is not self:
+            with self._unapplied.lock:
+                *_, container = _copied(container, self)
+            dict.__setitem__(parent, key, container)
+        if parent.path:
+            self._used[container.path] = self._unapplied.kept + 1
+            self._used.move_to_end(container.path)
+        return container
+
+    def copy_large(self) -> Iterator[None]:
+        """Copy the large containers, and yield after each step."""
+        stack: list[StateDict] = [self._committed.root]
+        while stack:
+            values = iter(dict.values(stack.pop()))
+            seen = 0
+            while step := list(islice(values, STEP_ITEMS)):
+                for each in step:
+                    if isinstance(each, Tracked) and len(each) > STEP_ITEMS:  # type: ignore[arg-type]
+                        yield from self._copy_in_steps(each)
+                    if isinstance(each, StateDict) and each.entries.value.tracked:
+                        stack.append(each)
+                seen += len(step)
+                if seen >= STEP_ITEMS or not len(stack) % 256:
+                    yield
+
+    def _copy_in_steps(self, shared: Any) -> Iterator[None]:
+        for own in _copied(shared, self):  # noqa: B007
+            yield
+        parent = self.root
+        for key in shared.path[:-1]:
+            parent = parent[key]
+        dict.__setitem__(parent, shared.path[-1], own)
+
+    def give_back(self) -> None:
+        """Share the least recently used containers again, if the committed state has caught up with them."""
+        used, applied = self._used, self._unapplied.applied
+        for _ in range(min(len(used) - KEPT_COPIES, 256)):
+            path, number = next(iter(used.items()))
+            if number > applied:
+                return
+            del used[path]
+            own = self.container_at(path)
+            if own is not None and own.transaction is self and len(own) <= STEP_ITEMS and not self._holds_copies(own):
+                dict.__setitem__(self.container_at(path[:-1]), path[-1], self._committed.container_at(path))
+                if len(path) > 2:
+                    used.setdefault(path[:-1], applied)
+
+    def _holds_copies(self, container: Any) -> bool:
+        values = dict.values(container) if isinstance(container, dict) and container.entries.value.tracked else ()  # type: ignore[attr-defined]
+        return any(isinstance(each, Tracked) and each.transaction is self for each in values)  # type: ignore[attr-defined]
+
+    def in_order(self, value: Any) -> Any:
+        """As in ``State``. Shared containers in ``value`` are copied too, because a query may be using them."""
+        self._has_unsorted |= self._is_nested
+        return super().in_order(value)
+
+    def _values_in(self, container: StateDict) -> list[Any]:
+        items = list(dict.items(container.in_order()))
+        return [self.own(container, key, each) if isinstance(each, Tracked) else each for key, each in items]
+
+    def _adopted(self, parent: StateDict, key: Any, value: Any) -> Any:
+        """A new container belongs to the committed state, which gets it with the effect. Until then it is shared."""
+        return self._committed._adopted(parent, key, value)
+
+    # --- the end of a command -----------------------------------------------------------------------------------------
+
+    def commit(self) -> int:
+        return self.prepare(self._writes)
+
+    def keep(self) -> None:
+        for write in self._writes:
+            write()
+        for container in self._touched:
+            container.commit()
+        self._touched.clear()
+        self._writes, self.changes, self.encoded_changes = [], [], []
+
+    def roll_back(self) -> None:
+        super().roll_back()
+        self._writes, self.changes, self.encoded_changes = [], [], []
+
+    def _record(self, container: Container, steps: list[Step]) -> int:
+        if steps:
+            self.encoded_changes.append(encode_change(container, steps))
+            self.changes.append((container.path, steps))
+        return 0
+
+    def _prepare_dict(self, container: StateDict, writes: list[Callable[[], Any]]) -> int:
+        entries, key = container.entries, None
+        removed, moved, replaced, values = list[Any](), set[Any](), dict[Any, Any](), dict[Any, Any]()
+        try:
+            stored = self._stored_keys(container) if container.added else {}
+            for key, old in container.before.items():
+                new, is_added = _get(container, key, ABSENT), key in stored
+                if new is ABSENT:
+                    if old is not ABSENT:
+                        removed.append(key)
+                    continue
+                if new is old:
+                    if not is_added:
+                        continue
+                    if stored[key] is key or self.encode(stored[key]) == self.encode(key):
+                        moved.add(key)
+                        continue
+                    self._rekeyed[id(old)] = old
+                if type(new) not in entries.value_at(key).plain_types:
+                    new = values[key] = self._unless_same(
+                        self._restored(container, stored.get(key, key), new, old), old
+                    )
+                if is_added and old is not ABSENT:
+                    removed.append(key)
+                elif not is_added and new is not old:
+                    replaced[key] = new
+            steps: list[Step] = []
+            if removed:
+                steps.append((CLEAR, None) if len(container) == len(stored) and not moved else (REMOVE, removed))
+            if replaced:
+                steps.append((REPLACE, replaced))
+            for is_moved, keys in groupby(stored, moved.__contains__) if stored else ():
+                if is_moved:
+                    steps.append((MOVE, dict.fromkeys(map(stored.get, keys))))
+                else:
+                    steps.append((ADD, {stored[each]: values.get(each, _get(container, each)) for each in keys}))
+            if values:
+                writes.append(lambda: dict.update(container, values))
+            if stored and not entries.exact_keys.issuperset(map(type, stored)):
+                writes.append(lambda: container.replace_added(stored))
+            if entries.has_length_limit and steps:
+                entries.check_length(len(container))
+            return self._record(container, steps)
+        except ENCODING_ERRORS as error:
+            raise self._unfit((*container.path, key)[0], error) from error
+
+    def _unless_same(self, new: Any, old: Any) -> Any:
+        """Return ``old`` if the command has only read it."""
+        is_comparable = type(new) is type(old) and not isinstance(old, Tracked)
+        return old if is_comparable and (new is old or self._encoded(new) == self._encoded(old)) else new
+
+    def _encoded(self, value: Any) -> bytes:
+        return with_stack_headroom(self.encode, value)
+
+    def _set_change(self, container: StateSet, old: list[Any], new: list[Any], kept: int) -> int:
+        steps: list[Step] = [(REMOVE, old) if kept else (CLEAR, None)] if old else []
+        return self._record(container, [*steps, (ADD, new)] if new else steps)
+
+    def _prepare_deque(self, container: StateDeque, writes: list[Callable[[], Any]]) -> int:
+        shape, stored, items = container.entries.value, dict[int, Any](), dict[int, Any]()
+        try:
+            for position, old in container.before.items():
+                new = container.item_at(position)
+                if new is not old and new is not ABSENT:
+                    if type(new) not in shape.plain_types:
+                        new = shape.restored(self.in_order(new), None, self.losses)[0]
+                        new = stored[position] = self._unless_same(new, old)
+                    if new is not old:
+                        items[position] = new
+            writes.append(lambda: container.replace_items(stored))
+            window = [container.first, len(container)]
+            is_same = not items and window == [0, container.committed_length]
+            return self._record(container, [] if is_same else [(REPLACE, items), (WINDOW, window)])
+        except ENCODING_ERRORS as error:
+            raise self._unfit(container.path[0], error) from error
+
+
+def _copied(shared: Any, owner: State) -> Iterator[Any]:
+    """Copy a committed container for ``owner``. Yield the copy after each step."""
+    place = owner, shared.entries, shared.path, shared.seed
+    own: Any
+    add: Any
+    items: Iterator[Any]
+    if isinstance(shared, deque):
+        own, add, items = StateDeque.empty(*place, shared.maxlen), StateDeque.load, deque.__iter__(shared)
+    elif isinstance(shared, set):
+        own, add, items = StateSet.empty(*place), set.update, iter(shared)
+    else:
+        own, add, items = type(shared).empty(*place), dict.update, iter(dict.items(shared))
+    for _ in range(0, len(shared) + 1, STEP_ITEMS):
+        add(own, islice(items, STEP_ITEMS))
+        yield own
+
+
+class _WorkingTimers(Timers):
+    """Holds only the timers that unapplied effects have set, and finds all others in the committed ones."""
+
+    def __init__(self, committed: Timers, unapplied: Unapplied) -> None:
+        super().__init__(())
+        self._committed = committed
+        self._unapplied = unapplied
+        self._last_id, self._count = committed._last_id, committed.count
+        self._changed: OrderedDict[bytes, int] = OrderedDict()
+        """The keys that unapplied effects have set or removed, each with the number of the last such effect."""
+        self._start = ""
+        """A position before which all committed timers have changed."""
+        self.taken: tuple[bytes, Timer | None] | None = None
+        """The key of the timer that fires, and what takes its place. This change stays if its command is refused."""
+
+    @property
+    def count(self) -> int:
+        return self._count
+
+    def _kept(self, key: bytes) -> Timer | None:
+        return self._timers.get(key) if key in self._changed else self._committed.get(key)
+
+    def earliest(self) -> Timer | None:
+        committed = self._committed
+        with self._unapplied.lock:
+            orders = committed._freeing_order, committed._other_order
+            for self._start in merge(*(each.iterate_from(self._start) for each in orders)):
+                if (key := key_at(self._start)) not in self._changed:
+                    return min(filter(None, (committed.get(key), super().earliest())), key=Timer.position)
+        return super().earliest()
+
+    def changes(self) -> tuple[list[tuple[bytes, Timer | None]], int]:
+        return list(self._changes.items()), self._new_last_id
+
+    def commit(self) -> int:
+        return 0
+
+    def roll_back(self) -> None:
+        super().roll_back()
+        if self.taken is not None:
+            self.set(*self.taken)
+
+    def keep(self) -> None:
+        if not self.has_changes:
+            return
+        self.taken = None
+        for key, timer in self._changes.items():
+            self._changed[key] = self._unapplied.kept
+            self._changed.move_to_end(key)
+            if timer is not None:
+                self._start = min(self._start, timer.position())
+        self._count += self._added
+        super().commit()
+
+    def give_back(self) -> None:
+        while self._changed and next(iter(self._changed.values())) <= self._unapplied.applied:
+            self._remove(self._changed.popitem(last=False)[0])
