@@ -131,9 +131,11 @@ class NodeCollector(Collector):
         status = self.status
         if status is None:
             return
-        plugins = GaugeMetricFamily("raftkit_plugin_info", "What this node runs.", labels=["kind", "name", "version"])
-        plugins.add_metric(["storage", status.storage.adapter, status.version], 1)
-        plugins.add_metric(["state_machine", status.state_machine, status.version], 1)
+        about = "What this node runs, and the version of the package that provides it."
+        plugins = GaugeMetricFamily("raftkit_plugin_info", about, labels=["kind", "name", "version"])
+        plugins.add_metric(["core", "raftkit-core", status.version], 1)
+        plugins.add_metric(["storage", status.storage.adapter, status.storage.version], 1)
+        plugins.add_metric(["state_machine", status.state_machine, status.state_machine_version], 1)
         yield plugins
         cluster = GaugeMetricFamily("raftkit_cluster_info", "This node's cluster.", labels=["name", "cluster_id"])
         if status.cluster_id is not None:
