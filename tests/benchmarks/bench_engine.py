@@ -94,7 +94,7 @@ class Harness:
         peer, leader = self.engines[order.target], self.leader
         self._timed(peer.handle_append_entries, request, 1, self.now)
         answer = self._answer(order.target)
-        sent = (order.session, order.target, order.epoch, order.seq, order.sent_at)
+        sent = (order.period, order.target, order.epoch, order.seq, order.sent_at)
         self._timed(leader.on_replication_progress, *sent, answer, self.now)
         self.carry_out("n1", self._timed(leader.take_commands))
 
@@ -103,7 +103,7 @@ class Harness:
             request = HeartbeatRequest(order.vote, matching, order.leader_commit, 500)
             self._timed(self.engines[target].handle_heartbeat, request, 1, self.now)
             answer = self._answer(target)
-            sent = (order.session, target, order.seq, order.sent_at)
+            sent = (order.period, target, order.seq, order.sent_at)
             self._timed(self.leader.on_heartbeat_response, *sent, answer, self.now)
 
     def _answer(self, id: str) -> Any:

@@ -38,8 +38,8 @@ async def _wait_without_asking_for_the_time(self, watched):
 
 
 async def _renew_only_after_the_wait(self, operation, timeout):
-    timers = await self._timers_with(operation.lease, timeout)
-    timers.renew(operation.lease, self._core.clock.monotonic())
+    timers = (await self._term_with(operation.lease, timeout)).timers
+    timers.renew(operation.lease, self._host.now())
     return LeaseStatus(operation.lease, timers.ttl_ms(operation.lease), timers.ttl_ms(operation.lease))
 
 

@@ -46,14 +46,14 @@ def answer(
     epoch: int | None = None,
     seq: int = 1,
     sent_at: float = 0.0,
-    session: int | None = None,
+    period: int | None = None,
 ) -> list[Command]:
     """Deliver the response of ``peer`` to an append request."""
     progress = engine.progress
     assert progress is not None
     epoch = progress[peer].epoch if epoch is None else epoch
-    session = engine.session if session is None else session
-    engine.on_replication_progress(session, peer, epoch, seq, sent_at, response, now)
+    period = engine.period if period is None else period
+    engine.on_replication_progress(period, peer, epoch, seq, sent_at, response, now)
     return engine.take_commands()
 
 

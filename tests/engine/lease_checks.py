@@ -27,7 +27,7 @@ def leading(members: Membership = THREE, **settings: object) -> Engine:
 def heard(engine: Engine, peer: str, *, seq: int = 0, sent_at: float, now: float | None = None) -> list[Command]:
     """``peer`` answers a heartbeat that was sent at ``sent_at``."""
     now = sent_at if now is None else now
-    engine.on_heartbeat_response(engine.session, peer, seq, sent_at, Success(store_of(peer), None), now)
+    engine.on_heartbeat_response(engine.period, peer, seq, sent_at, Success(store_of(peer), None), now)
     return engine.take_commands()
 
 

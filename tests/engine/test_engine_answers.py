@@ -20,7 +20,7 @@ def test_a_response_of_an_earlier_epoch_counts_as_contact_but_not_as_progress() 
     progress = engine.progress
     assert progress is not None
     epoch = progress["n2"].epoch
-    engine.on_replication_failed(engine.session, "n2", epoch, 0.0)
+    engine.on_replication_failed(engine.period, "n2", epoch, 0.0)
     engine.take_commands()
     assert answer(engine, "n2", Success(store_of("n2"), log_id(1, "n1", 2)), epoch=epoch, sent_at=7.0) == []
     assert progress["n2"].matching == BLANK
@@ -31,8 +31,8 @@ def test_a_response_of_an_earlier_epoch_counts_as_contact_but_not_as_progress() 
 def test_a_response_of_an_earlier_leadership_is_dropped() -> None:
     engine = leading()
     write(engine)
-    assert answer(engine, "n2", Success(store_of("n2"), log_id(1, "n1", 2)), session=engine.session - 1) == []
-    assert answer(engine, "n2", HigherVote(store_of("n2"), vote(9, "n3")), session=engine.session - 1) == []
+    assert answer(engine, "n2", Success(store_of("n2"), log_id(1, "n1", 2)), period=engine.period - 1) == []
+    assert answer(engine, "n2", HigherVote(store_of("n2"), vote(9, "n3")), period=engine.period - 1) == []
     assert engine.is_leader
 
 
@@ -43,9 +43,9 @@ def test_a_failure_probes_again_after_matching_and_only_once_per_epoch() -> None
     progress = engine.progress
     assert progress is not None
     epoch = progress["n2"].epoch
-    engine.on_replication_failed(engine.session, "n2", epoch, 0.0)
+    engine.on_replication_failed(engine.period, "n2", epoch, 0.0)
     assert targets(engine.take_commands()) == {"n2": (BLANK, 3)}
-    engine.on_replication_failed(engine.session, "n2", epoch, 0.0)
+    engine.on_replication_failed(engine.period, "n2", epoch, 0.0)
     assert engine.take_commands() == []
 
 
@@ -60,7 +60,7 @@ def test_a_busy_peer_keeps_its_progress_and_is_probed_only_after_the_back_off() 
     assert progress is not None
     assert (progress["n2"].matching, len(progress["n2"].inflight)) == (BLANK, 1)
     assert engine.acked_at("n2") == 3.0
-    engine.on_replication_failed(engine.session, "n2", progress["n2"].epoch, 0.0)
+    engine.on_replication_failed(engine.period, "n2", progress["n2"].epoch, 0.0)
     assert targets(engine.take_commands()) == {"n2": (BLANK, 2)}
 
 
@@ -87,7 +87,7 @@ def test_a_probe_conflict_at_an_acknowledged_entry_is_evidence_of_lost_data() ->
     engine = leading()
     progress = engine.progress
     assert progress is not None
-    engine.on_replication_failed(engine.session, "n2", progress["n2"].epoch, 0.0)
+    engine.on_replication_failed(engine.period, "n2", progress["n2"].epoch, 0.0)
     engine.take_commands()
     assert answer(engine, "n2", Conflict(store_of("n2"), 1, None)) == []
     assert progress["n2"].state is ProgressState.REVERTED
@@ -97,7 +97,7 @@ def test_a_probe_conflict_at_an_acknowledged_entry_is_evidence_of_lost_data() ->
 def test_a_heartbeat_conflict_is_evidence_of_lost_data() -> None:
     """An idle cluster must notice a peer that lost its log."""
     engine = leading()
-    engine.on_heartbeat_response(engine.session, "n2", 9, 1.0, Conflict(store_of("n2"), 1, None), 1.0)
+    engine.on_heartbeat_response(engine.period, "n2", 9, 1.0, Conflict(store_of("n2"), 1, None), 1.0)
     progress = engine.progress
     assert progress is not None
     assert progress["n2"].state is ProgressState.REVERTED
@@ -108,7 +108,7 @@ def test_acks_of_a_reverted_peer_count_for_no_further_commit() -> None:
     write(engine)
     ack(engine, "n2", 2)
     assert engine.state.committed == BLANK
-    engine.on_heartbeat_response(engine.session, "n2", 9, 1.0, Conflict(store_of("n2"), 2, None), 1.0)
+    engine.on_heartbeat_response(engine.period, "n2", 9, 1.0, Conflict(store_of("n2"), 2, None), 1.0)
     engine.take_commands()
     flush(engine)
     assert engine.state.committed == BLANK, "n2 no longer holds entry 2: the leader alone is no quorum"
@@ -122,7 +122,7 @@ def test_an_unbound_peer_that_lost_its_log_starts_over() -> None:
     elect(engine)
     flush(engine)
     ack(engine, "n2", 1)
-    engine.on_heartbeat_response(engine.session, "n2", 9, 1.0, Conflict("other", 1, None), 1.0)
+    engine.on_heartbeat_response(engine.period, "n2", 9, 1.0, Conflict("other", 1, None), 1.0)
     progress = engine.progress
     assert progress is not None
     assert (progress["n2"].state, progress["n2"].matching) == (ProgressState.PROBE, None)

@@ -172,7 +172,7 @@ def acked(engine: Engine, peer: str, index: int, *, now: float = 0.0) -> list[ob
     progress = engine.progress
     assert progress is not None
     response = Success(store_of(peer), engine.log_id_at(index))
-    engine.on_replication_progress(engine.session, peer, progress[peer].epoch, 0, now, response, now)
+    engine.on_replication_progress(engine.period, peer, progress[peer].epoch, 0, now, response, now)
     return list(engine.take_commands())
 
 

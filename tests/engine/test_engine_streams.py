@@ -263,7 +263,7 @@ def test_a_failing_peer_does_not_delay_a_purge() -> None:
     assert engine.take_commands() == []
     progress = engine.progress
     assert progress is not None
-    engine.on_replication_failed(engine.session, "n3", progress["n3"].epoch, 1.0)
+    engine.on_replication_failed(engine.period, "n3", progress["n3"].epoch, 1.0)
     probe, purge = engine.take_commands()
     assert targets([probe]) == {"n3": (log_id(1, "n1", 4), 4)}
     assert purge == PurgeLog(engine.state.io.last_io, log_id(1, "n1", 4))

@@ -35,7 +35,7 @@ def ack(engine: Engine, peer: str, index: int, *, sent_at: float = 10.0, now: fl
     progress = engine.progress
     assert progress is not None
     engine.on_replication_progress(
-        engine.session, peer, progress[peer].epoch, 0, sent_at, Success(store_of(peer), engine.log_id_at(index)), now
+        engine.period, peer, progress[peer].epoch, 0, sent_at, Success(store_of(peer), engine.log_id_at(index)), now
     )
     return engine.take_commands()
 
@@ -317,7 +317,7 @@ def test_leadership_can_be_given_up_without_writing_anything() -> None:
     engine = leading()
     engine.handle_step_down("maintenance", 10.1)
     assert engine.take_commands() == [QuitLeader(1, "maintenance")]
-    assert (engine.is_leader, engine.vote, engine.session) == (False, vote(1, committed=True), 0)
+    assert (engine.is_leader, engine.vote, engine.period) == (False, vote(1, committed=True), 0)
 
 
 @pytest.mark.claim("api-internal-2")

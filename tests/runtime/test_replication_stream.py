@@ -81,7 +81,7 @@ class Stage:
         self.writer.attach(lambda io_id: None, self.failures.append)
         self.writer.start_at(0, 0)
         self.stream = ReplicationStream(
-            session=1,
+            period=1,
             target="n2",
             network=self.peer,  # type: ignore[arg-type]
             writer=self.writer,
@@ -89,7 +89,7 @@ class Stage:
             stalls=StallDetector(),
             requests=RequestCache(),
             answered=lambda command, response: self.answers.append(response),
-            epoch_failed=lambda session, target, epoch: self.failed_epochs.append(epoch),
+            epoch_failed=lambda period, target, epoch: self.failed_epochs.append(epoch),
             failed=self.failures.append,
             lease_ms=500,
             max_payload_bytes=1000,

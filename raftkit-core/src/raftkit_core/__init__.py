@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from raftkit_core.replicated.methods import command, query
     from raftkit_core.replicated.parts import Part
     from raftkit_core.replicated.procedures import procedure
-    from raftkit_core.services.controls import LeadershipTerm
+    from raftkit_core.services.leadership import LeadershipTerm
     from raftkit_core.types.autopilot import AutopilotPolicy
     from raftkit_core.types.condition import WriteCondition
     from raftkit_core.types.log_id import LogId
@@ -96,7 +96,7 @@ _HOMES = {
     "ChangeMembers": "types.membership",
     "Config": "config",
     "LeaderId": "types.vote",
-    "LeadershipTerm": "services.controls",
+    "LeadershipTerm": "services.leadership",
     "LogId": "types.log_id",
     "Membership": "types.membership",
     "Node": "types.membership",

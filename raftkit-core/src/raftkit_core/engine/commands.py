@@ -89,7 +89,7 @@ class Replicate(msgspec.Struct, frozen=True, gc=False):
     """
 
     when: IoId
-    session: int
+    period: int
     target: NodeId
     epoch: int
     seq: int
@@ -105,7 +105,7 @@ class ReplicateSnapshot(msgspec.Struct, frozen=True):
     """Send the current snapshot to ``target`` (``RaftNetwork.install_snapshot``)."""
 
     when: IoId
-    session: int
+    period: int
     target: NodeId
     epoch: int
     seq: int
@@ -118,7 +118,7 @@ class SendHeartbeat(msgspec.Struct, frozen=True):
     log is known to match the leader's."""
 
     when: IoId
-    session: int
+    period: int
     peers: tuple[tuple[NodeId, LogId | None], ...]
     seq: int
     sent_at: float
@@ -137,7 +137,7 @@ class ReplicateCommitted(msgspec.Struct, frozen=True, gc=False):
     """
 
     when: ClassVar[IoId] = 0
-    session: int
+    period: int
 
 
 class ConfirmRead(SendHeartbeat, frozen=True):
@@ -148,7 +148,7 @@ class SendTransferLeader(msgspec.Struct, frozen=True):
     """Ask ``target`` to start a campaign at once (``RaftNetwork.transfer_leader``)."""
 
     when: ClassVar[IoId] = 0
-    session: int
+    period: int
     target: NodeId
     request: TransferLeaderRequest
 
@@ -157,16 +157,16 @@ class RebuildReplicationStreams(msgspec.Struct, frozen=True):
     """Open a replication stream to each of ``targets`` and close all others, without waiting for a peer."""
 
     when: ClassVar[IoId] = 0
-    session: int
+    period: int
     targets: tuple[tuple[NodeId, Node], ...]
 
 
 class BecomeLeader(msgspec.Struct, frozen=True, gc=False):
-    """This node has won an election. ``vote`` contains its term and node id. ``session`` numbers this leadership, so
+    """This node has won an election. ``vote`` contains its term and node id. ``period`` numbers this leadership, so
     that late responses to an earlier one can be dropped."""
 
     when: ClassVar[IoId] = 0
-    session: int
+    period: int
     vote: Vote
 
 
@@ -174,7 +174,7 @@ class QuitLeader(msgspec.Struct, frozen=True, gc=False):
     """This node is no longer leader: close the replication streams and cancel the snapshot transfers."""
 
     when: ClassVar[IoId] = 0
-    session: int
+    period: int
     reason: str
 
 

@@ -52,8 +52,8 @@ class EngineParts:
         "installing",
         "leader",
         "output",
+        "periods",
         "seen_greater_log",
-        "sessions",
         "snapshot_wanted",
         "state",
         "term_hint",
@@ -70,7 +70,7 @@ class EngineParts:
         self._view = View(state.membership.effective, config)
         self.leader: Leader | None = None
         self.candidate: Candidate | None = None
-        self.sessions = 0
+        self.periods = 0
         self.seen_greater_log = False
         """Whether the last campaign found a node with a longer log. If so, this node waits longer before its next
         campaign."""

@@ -42,9 +42,9 @@ class LeaseTimers:
     def renew(self, lease_id: int, now: float) -> None:
         self._timers[lease_id] = now, self.ttl_ms(lease_id)
 
-    def restart_all(self, now: float) -> None:
-        """Give every lease its full time to live again."""
-        self._restarted_at = now
+    def restart_all(self, since: float) -> None:
+        """Give every lease at least its full time to live from ``since`` on."""
+        self._restarted_at = max(self._restarted_at, since)
 
     def ttl_ms(self, lease_id: int) -> int:
         return self._timers[lease_id][1]
@@ -52,6 +52,10 @@ class LeaseTimers:
     def deadline(self, lease_id: int) -> float:
         renewed_at, ttl_ms = self._timers[lease_id]
         return max(renewed_at, self._restarted_at) + ttl_ms / 1000
+
+    def seconds_to_next(self, now: float) -> float | None:
+        """No lease is due before this time has passed; None if there is no lease."""
+        return self._order[0][0] - now if self._timers and self._order else None
 
     def collect_due(self, now: float, kept: Container[int] = ()) -> bool:
         """Add leases whose time is over to ``expiring``, up to as many as one entry may expire. Those in ``kept`` are

@@ -14,7 +14,7 @@ from raftkit_core.locks.blocking import close_locks
 from raftkit_core.node.raft import Raft
 from raftkit_core.node.sigterm import handled_by
 from raftkit_core.runtime.metrics import Wait
-from raftkit_core.services.controls import LeadershipTerm
+from raftkit_core.services.leadership import LeadershipTerm
 from raftkit_core.services.writes import Session
 from raftkit_core.sessions.client import WRITE_TIMEOUT, ClientSession
 from raftkit_core.types.kv import Get, KeyList, KeyValue, KvCommand, KvEvent, ListKeys, Transaction, WriteResult

@@ -70,7 +70,7 @@ def build_services(parts: NodeParts, adapters: Adapters, lock_ttl: float, join: 
     sessions = SessionService(core, forwarder, reads, identity)
     envelopes = Envelopes(machine, levels, sessions, max_entry_bytes=core.config.max_entry_bytes)
     writes = Writes(core, machine, envelopes, forwarder)
-    host = ServiceHost(jobs, forwarder)
+    host = ServiceHost(core, jobs, forwarder, reads, writes)
 
     peer.on_forward, peer.on_read_index = forwarder.serve, reads.serve_read_index
     host.run(peer.skips.run, "skips")
@@ -79,8 +79,8 @@ def build_services(parts: NodeParts, adapters: Adapters, lock_ttl: float, join: 
     raising = LevelRaising(host, core, levels, identity, events)
     locks = LockService(host, core, reads, sessions, levels, raising, identity)
     edits = EditService(host, core, member, raising)
-    LeaseService(host, core, reads, envelopes)
-    TimerService(host, core, reads.time, writes)
+    LeaseService(host)
+    TimerService(host)
     ClientAddress(host, core, network)
     announcer = Announcer(host, core, identity, network, join, events, peer)
     view = NodeView(core, identity, announcer)

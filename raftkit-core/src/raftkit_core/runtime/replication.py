@@ -42,7 +42,7 @@ LOST_BEFORE_SHRINKING = 2
 class Outgoing(msgspec.Struct, frozen=True, gc=False):
     """One append request, with what each stream needs to know when it sends it."""
 
-    session: int
+    period: int
     start: int
     stop: int
     request: AppendEntriesRequest
@@ -70,7 +70,7 @@ class RequestCache:
             newest is not None
             and newest.start == start
             and newest.stop == stop
-            and newest.session == command.session
+            and newest.period == command.period
             and newest.request.leader_commit == command.leader_commit
         ):
             return newest
@@ -91,7 +91,7 @@ class RequestCache:
         request = AppendEntriesRequest(command.vote, prev, sent, command.leader_commit, lease_ms)
         timeout = base_timeout + size_bytes / (1024 * 1024)
         newest = self._newest = Outgoing(
-            command.session, start, stop, request, last, index_of(last), size_bytes, timeout
+            command.period, start, stop, request, last, index_of(last), size_bytes, timeout
         )
         return newest
 
@@ -105,7 +105,7 @@ class ReplicationStream:
     def __init__(
         self,
         *,
-        session: int,
+        period: int,
         target: NodeId,
         network: RaftNetwork,
         writer: LogWriter,
@@ -120,7 +120,7 @@ class ReplicationStream:
         max_bytes_inflight: int,
         base_timeout: float,
     ) -> None:
-        self.session = session
+        self.period = period
         """The number by which the engine identifies the period of leadership that this stream belongs to."""
         self.target = target
         self.network = network
@@ -294,7 +294,7 @@ class ReplicationStream:
 
         def report() -> None:
             self._timers.pop(timer, None)
-            self._on_failure(self.session, self.target, epoch)
+            self._on_failure(self.period, self.target, epoch)
 
         timer = loop.call_later(delay, report)
         self._timers[timer] = None

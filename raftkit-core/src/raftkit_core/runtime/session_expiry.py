@@ -22,6 +22,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from raftkit_core.engine.engine import Engine
+from raftkit_core.runtime.leading import Leading
 from raftkit_core.system.commands import ExpireSessions, NoteWallClock
 from raftkit_core.system.machine import EVICTION_LEVEL, SYSTEM_MACHINE, SystemMachine, system_payload
 from raftkit_core.types.log_id import LogId, index_of
@@ -46,11 +47,12 @@ class _Inherited(NamedTuple):
 class SessionKeeper:
     """Session deadlines on the leader; does nothing on other nodes."""
 
-    def __init__(self, system: SystemMachine) -> None:
+    def __init__(self, system: SystemMachine, leading: Leading) -> None:
         self._system = system
+        self._leading = leading
         self._leadership = 0
-        self._is_granted = False
-        self._checked_at = float("-inf")
+        self._since: float | None = None
+        """The start of the steady leadership in which the deadlines were set; None if they do not count."""
         self._newest = 0
         self._deadlines: dict[int, float] = {}
         self._order: list[tuple[float, int]] = []
@@ -68,7 +70,7 @@ class SessionKeeper:
 
     def pass_on(self, leadership: int, request: TransferLeaderRequest, now: float) -> TransferLeaderRequest:
         """Add the sessions' remaining times to live to a leadership transfer request."""
-        if leadership != self._leadership or not self._is_granted:
+        if leadership != self._leadership or self._since is None:
             return request
         self._passed_on = leadership, index_of(request.last_log_id)
         sessions = self._system.sessions
@@ -87,9 +89,9 @@ class SessionKeeper:
         election that the request starts."""
         self._inherited = _Inherited(request, now)
 
-    def _inherited_deadlines(self, engine: Engine, noop: LogId, now: float) -> dict[int, float]:
+    def _inherited_deadlines(self, engine: Engine, now: float) -> dict[int, float]:
         inherited, self._inherited = self._inherited, None
-        if inherited is None:
+        if inherited is None or (noop := engine.noop_log_id) is None:
             return {}
         request, at = inherited
         is_that_election = noop.term == request.vote.term + 1 and now - at < engine.config.election_timeout_max
@@ -98,7 +100,7 @@ class SessionKeeper:
         return {known: at + left_ms / 1000 for known, left_ms in request.sessions_left_ms.items()}
 
     def needs_wall_clock(self, engine: Engine) -> bool:
-        return engine.session not in (0, self._noted) and self._system.level(SYSTEM_MACHINE) >= EVICTION_LEVEL
+        return engine.period not in (0, self._noted) and self._system.level(SYSTEM_MACHINE) >= EVICTION_LEVEL
 
     def note_wall_clock(self, engine: Engine, wall: Callable[[], float], now: float) -> None:
         """Propose an entry with this node's wall-clock time, once each time that it becomes leader. The ages of locks
@@ -106,33 +108,25 @@ class SessionKeeper:
         if self.needs_wall_clock(engine):
             payload = system_payload(NoteWallClock(int(wall() * 1000)))
             if isinstance(engine.handle_client_write([payload], now), LogId):
-                self._noted = engine.session
+                self._noted = engine.period
 
     def expiry_of(self, session_id: int) -> LogId | None:
         """The entry in this leader's log that expires the session; None if there is none."""
         return self._expiring.get(session_id)
 
-    def follow(self, engine: Engine, applied: LogId | None, now: float) -> bool:
+    def follow(self, engine: Engine, now: float) -> bool:
         """Update the session deadlines after changes of this node's role and of the open sessions. Returns whether this
         node may expire sessions now."""
-        checked_at, self._checked_at = self._checked_at, now
-        if engine.session != self._leadership:
-            self._leadership = engine.session
-            self._is_granted = False
+        if engine.period != self._leadership:
+            self._leadership, self._since = engine.period, None
             self._expiring.clear()
-        noop = engine.noop_log_id
-        if noop is None or index_of(applied) < noop.index:
-            return False
-        if now >= engine.quorum_lease_until(now):
-            self._is_granted = False
+        before, self._since = self._since, self._leading.follow(now)
+        if self._since is None:
             return False
         inherited: dict[int, float] = {}
-        if not self._is_granted or now - checked_at >= engine.config.leader_lease:
-            # Restart all deadlines, also after a long gap between calls: the lease of a single voter stays valid while
-            # its process is paused, so it does not reveal the pause.
-            self._is_granted = True
+        if self._since != before:
             self._newest = 0
-            inherited = self._inherited_deadlines(engine, noop, now)
+            inherited = self._inherited_deadlines(engine, now)
             self._deadlines.clear()
             self._order.clear()
             self._forget_expired()
@@ -154,18 +148,18 @@ class SessionKeeper:
         if session_id in self._deadlines and session_id in self._system.sessions and not self.is_evicted(session_id):
             self._deadlines[session_id] = now + self._system.sessions.ttl_ms(session_id) / 1000
 
-    def expire(self, engine: Engine, applied: LogId | None, now: float) -> None:
+    def expire(self, engine: Engine, now: float) -> None:
         """Propose the expiry of sessions whose clients were silent for their time to live."""
-        due = self.due(engine, applied, now)
+        due = self.due(engine, now)
         if due:
             first = engine.handle_client_write([system_payload(ExpireSessions(due))], now)
             if isinstance(first, LogId):
                 self.proposed(due, first)
 
-    def due(self, engine: Engine, applied: LogId | None, now: float) -> tuple[int, ...]:
+    def due(self, engine: Engine, now: float) -> tuple[int, ...]:
         """The sessions to expire now. Later calls return a session again until it is passed to :meth:`proposed` or
         :meth:`renew`."""
-        if not self.follow(engine, applied, now):
+        if not self.follow(engine, now):
             return ()
         sessions, heap = self._system.sessions, self._order
         if len(heap) > 2 * len(sessions) + 64:

@@ -2,25 +2,56 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
 from typing import Any, TypeVar
 
 import msgspec
 
+from raftkit_core.config import ReadPolicy
+from raftkit_core.errors import Fatal, ForwardToLeader, RaftError
+from raftkit_core.runtime.raft_core import RaftCore
 from raftkit_core.services.forwarding import Forwarder
 from raftkit_core.services.jobs import Job, Jobs
+from raftkit_core.services.leadership import Leadership
+from raftkit_core.services.reads import LinearizableReads
+from raftkit_core.services.writes import Writes
 from raftkit_core.sessions.client import WRITE_TIMEOUT
 from raftkit_core.types.ids import NodeId
+from raftkit_core.types.log_id import index_of
+from raftkit_core.util.timeouts import cancelled
+
+log = logging.getLogger("raftkit.runtime")
 
 Op = TypeVar("Op", bound=msgspec.Struct)
+T = TypeVar("T")
+LeaderJob = Callable[[Leadership], Coroutine[Any, Any, None]]
 
 
 class ServiceHost:
-    """What a service gets of its node. Times are in seconds."""
+    """What a service gets of its node. A service is a class or function that takes the host, and registers its
+    operations and jobs with it. Times are in seconds."""
 
-    def __init__(self, jobs: Jobs, forwarder: Forwarder) -> None:
-        self._jobs = jobs
-        self._forwarder = forwarder
+    def __init__(
+        self, core: RaftCore, jobs: Jobs, forwarder: Forwarder, reads: LinearizableReads, writes: Writes
+    ) -> None:
+        self._core, self._jobs, self._forwarder, self._reads, self._writes = core, jobs, forwarder, reads, writes
+        self.node_id = core.engine.config.id
+        self.config = core.config
+        self.machine = core.worker.machine
+        """The state machine. Read its state through a leadership, or with :meth:`inspect`."""
+
+    @property
+    def level(self) -> int:
+        """The feature version of the state machine, as far as this node has applied the log."""
+        return self._core.worker.system.level(self.machine.name)
+
+    def now(self) -> float:
+        """The time on this node's monotonic clock."""
+        return self._core.clock.monotonic()
 
     def handle(
         self, kind: type[Op], handler: Callable[[Op, float], Awaitable[Any]], result: Any, *, idempotent: bool = False
@@ -37,6 +68,36 @@ class ServiceHost:
         """Run ``job()`` on this node, from its start until its shutdown. If the job fails, the node stops."""
         self._jobs.run(job, name)
 
+    def while_leading(self, job: LeaderJob, name: str) -> None:
+        """Run ``job(leadership)`` anew in each period in which this node leads, and cancel it at the period's end.
+
+        If it raises a ``RaftError``, as any write may, it starts again after a heartbeat interval. Any other error
+        stops the node.
+        """
+        self._jobs.run(partial(self._follow_periods, job, name), f"{name}-periods")
+
+    async def _follow_periods(self, job: LeaderJob, name: str) -> None:
+        core = self._core
+        while core.fatal is None:
+            core.leading.follow(self.now())
+            changed, task = core.leading.changed, None
+            if core.engine.is_leader:
+                task = self._jobs.spawn(self._lead(job, name), f"{name}-{self.node_id}")
+            await changed.wait()
+            await cancelled(task)
+
+    async def _lead(self, job: LeaderJob, name: str) -> None:
+        core, logged = self._core, None
+        await core.worker.wait_applied(index_of(core.engine.noop_log_id))
+        while core.leading.is_ready and core.fatal is None:
+            try:
+                return await job(Leadership(core, self._reads, self._writes))
+            except RaftError as error:
+                if not isinstance(error, Fatal) and not error.retryable and error.code != logged:
+                    log.warning("node %s starts its job %s again: %s", self.node_id, name, error)
+                    logged = error.code
+            await asyncio.sleep(core.engine.config.heartbeat_interval)
+
     def on_close(self, close: Callable[[], Awaitable[None]]) -> None:
         """Await ``close()`` at the shutdown, for at most 15 s. The jobs have ended then, but the node still runs."""
         self._jobs.closers.append(close)
@@ -51,3 +112,35 @@ class ServiceHost:
         Raises: Unreachable; OutcomeUnknown; ForwardToLeader if ``node`` is no member; the operation's own errors.
         """
         return await self._forwarder.ask(node, operation, timeout)
+
+    async def leadership(self, timeout: float = WRITE_TIMEOUT) -> Leadership:
+        """Confirm, by its lease or a quorum, that this node leads and has applied all that is committed. A handler
+        that must run on the leader begins with this.
+
+        Raises: ForwardToLeader, QuorumNotEnough, WaitTimeout; Diverged if this node's state is not trusted.
+        """
+        period = self._core.engine.period
+        await self._reads.ensure(ReadPolicy.LEASE, timeout)
+        self._core.check_readable()
+        if period == 0 or self._core.engine.period != period:
+            raise ForwardToLeader(f"{self.node_id} lost leadership meanwhile")
+        return Leadership(self._core, self._reads, self._writes)
+
+    async def inspect(self, function: Callable[[Any], T]) -> T:
+        """Return ``function(machine)``, called while no entry is being applied. The state may lag behind the leader's.
+        This waits as long as the state machine is busy. Raises: Diverged, Overloaded."""
+        self._core.check_readable()
+        return await self._core.worker.between_batches(partial(function, self.machine))
+
+    @contextmanager
+    def on_applied(self, callback: Callable[[Sequence[Any]], object]) -> Iterator[None]:
+        """Within the ``with`` block, call ``callback(results)`` whenever this node has applied a batch of entries, with
+        what the state machine has returned. It must be quick, such as setting an event, and change nothing."""
+        self._core.result_watchers.append(callback)
+        try:
+            yield
+        finally:
+            self._core.result_watchers.remove(callback)
+
+
+__all__ = ["ServiceHost"]

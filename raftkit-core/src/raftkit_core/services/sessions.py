@@ -67,7 +67,7 @@ class SessionService:
             raise BadRequest(f"a session lives {MIN_TTL_MS} to {MAX_TTL_MS} ms, not {operation.ttl_ms}")
         if len(operation.nonce) > NONCE_CHARS_MAX:
             raise BadRequest(f"a nonce has {NONCE_CHARS_MAX} characters at most")
-        leadership = self._core.engine.session
+        leadership = self._core.engine.period
         if not operation.nonce or leadership == 0:
             return await self._open(operation, timeout)
         key = (leadership, operation)
@@ -149,14 +149,14 @@ class SessionService:
     async def _confirm_open(self, session_id: int, timeout: float) -> None:
         core, loop = self._core, asyncio.get_running_loop()
         deadline = loop.time() + timeout
-        leadership = core.engine.session
+        leadership = core.engine.period
         await self._reads.ensure(ReadPolicy.LEASE, timeout)
         while True:
             now = core.clock.monotonic()
             core.check_running()
-            if leadership == 0 or core.engine.session != leadership:
+            if leadership == 0 or core.engine.period != leadership:
                 raise ForwardToLeader(f"{core.engine.config.id} lost leadership meanwhile")
-            core.sessions.follow(core.engine, core.worker.applied, now)
+            core.sessions.follow(core.engine, now)
             if session_id not in core.worker.system.sessions:
                 raise SessionExpired(f"the session {session_id} is not open")
             if core.sessions.is_evicted(session_id):

@@ -23,7 +23,7 @@ from raftkit_core.types.ids import NodeId
 from raftkit_core.types.log_id import LogId, index_of
 from raftkit_core.types.operations import MeasureSpace, SpaceReport
 from raftkit_core.types.space import Space, UsesDisk
-from raftkit_core.util.timeouts import forget, seconds_for_bytes, within
+from raftkit_core.util.timeouts import forget, seconds_for_bytes, until_set, within
 
 log = logging.getLogger("raftkit.runtime")
 
@@ -201,9 +201,7 @@ class SpaceMonitor:
         await asyncio.sleep(PAUSE_SECONDS_MIN)
         idle_seconds = max(IDLE_SECONDS, IDLE_HEARTBEATS * self._core.engine.config.heartbeat_interval)
         for _ in range(round(idle_seconds / PAUSE_SECONDS)):
-            with suppress(TimeoutError):
-                async with asyncio.timeout(PAUSE_SECONDS):
-                    await self._is_wanted.wait()
+            await until_set(self._is_wanted, PAUSE_SECONDS)
             if self._is_wanted.is_set() or self._core.engine.state.log.last != seen or self._warning is not None:
                 return
 

@@ -259,7 +259,9 @@ class Writes:
             return ClientWriteResponse(done.log_id, self._machine.codec.decode_result(done.body))
         return done
 
-    async def append_commands(self, commands: Iterable[Any], timeout: float) -> list[ClientWriteResponse | RaftError]:
+    async def append_commands(
+        self, commands: Iterable[Any], timeout: float, condition: WriteCondition | None = None
+    ) -> list[ClientWriteResponse | RaftError]:
         """Write ``commands`` in one append, in order, on the leader; returns each one's result or error."""
         commands = list(commands)
         for command_type in _newer_types(commands):
@@ -268,7 +270,7 @@ class Writes:
         for payload in made:
             if isinstance(payload, RaftError):
                 raise payload
-        return await self._append([payload for payload in made if not isinstance(payload, RaftError)], timeout)
+        return await self._append([each for each in made if not isinstance(each, RaftError)], timeout, condition)
 
     async def write_many(
         self, commands: Sequence[Any], serials: Sequence[SessionSerial] | None, timeout: float
@@ -328,9 +330,11 @@ class Writes:
             made.append((payload, decoded))
         return made
 
-    async def _append(self, made: Sequence[tuple[bytes, Any]], timeout: float) -> list[ClientWriteResponse | RaftError]:
+    async def _append(
+        self, made: Sequence[tuple[bytes, Any]], timeout: float, condition: WriteCondition | None = None
+    ) -> list[ClientWriteResponse | RaftError]:
         """Append payloads, each with its decoded command if known."""
-        futures = self._propose(made, timeout)
+        futures = self._propose(made, timeout, condition)
         results: list[ClientWriteResponse | RaftError] = []
         try:
             for future in futures:
@@ -345,10 +349,12 @@ class Writes:
                 future.cancel()
         return results
 
-    def _propose(self, made: Sequence[tuple[bytes, Any]], timeout: float) -> list[asyncio.Future[Any]]:
+    def _propose(
+        self, made: Sequence[tuple[bytes, Any]], timeout: float, condition: WriteCondition | None
+    ) -> list[asyncio.Future[Any]]:
         """Queue payloads as one request. Raises: Overloaded, Fatal."""
         if len(made) <= 1:
-            return [self._core.propose(payload, timeout, command=command) for payload, command in made]
+            return [self._core.propose(payload, timeout, condition, command) for payload, command in made]
         payloads, commands = [payload for payload, _ in made], [command for _, command in made]
         size_bytes = sum(map(len, payloads))
         size_bytes_max = self._core.config.max_uncommitted_bytes
@@ -359,7 +365,8 @@ class Writes:
             )
         loop = asyncio.get_running_loop()
         futures: list[asyncio.Future[Any]] = [asyncio.Future(loop=loop) for _ in payloads]
-        self._core.put(ClientWrite(payloads, commands, futures, [timeout] * len(futures), self._core.clock.monotonic()))
+        now = self._core.clock.monotonic()
+        self._core.put(ClientWrite(payloads, commands, futures, [timeout] * len(futures), now, condition))
         return futures
 
     async def _outcome(

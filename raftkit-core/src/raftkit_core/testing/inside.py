@@ -78,7 +78,7 @@ class Inside:
         the leader.
         """
         keeper = self._core.sessions
-        is_counting = keeper._is_granted and keeper._leadership == self.engine.session
+        is_counting = keeper._since is not None and keeper._leadership == self.engine.period
         return [known for known, at in keeper._deadlines.items() if at <= now] if is_counting else []
 
     def overdue(self, since: float) -> int:

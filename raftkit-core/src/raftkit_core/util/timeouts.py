@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable
+from contextlib import suppress
 from typing import Any, TypeVar
 
 from raftkit_core.errors import PluginError
@@ -77,3 +78,10 @@ async def cancelled(*tasks: asyncio.Task[Any] | None) -> None:
     """Cancel ``tasks``, and wait a bounded time for their end."""
     if running := [task for task in tasks if task is not None and task.cancel()]:
         await asyncio.wait(running, timeout=CLOSE_SECONDS)
+
+
+async def until_set(event: asyncio.Event, seconds: float | None) -> None:
+    """Wait until ``event`` is set, but at most ``seconds``."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(seconds):
+            await event.wait()

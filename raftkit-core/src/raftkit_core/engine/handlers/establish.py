@@ -158,19 +158,19 @@ class EstablishHandler:
         assert parts.leader is None, "a leader does not campaign"
         parts.candidate = None
         parts.seen_greater_log = False
-        parts.sessions += 1
+        parts.periods += 1
         vote = candidate.vote.as_committed()
         vote_io = self._vote.save(vote, now)
         noop = LogId(vote.leader_id, state.log.last_index + 1)
         parts.leader = Leader(
             vote=vote,
             vote_io=vote_io,
-            session=parts.sessions,
+            period=parts.periods,
             noop_log_id=noop,
             now=now,
             base_time_ms=state.last_time_ms,
         )
-        parts.output.push(BecomeLeader(parts.sessions, vote))
+        parts.output.push(BecomeLeader(parts.periods, vote))
         self._server_state.refresh()
         self._replication.rebuild(now)
         self._leader.append(BLANK, [b""], now)

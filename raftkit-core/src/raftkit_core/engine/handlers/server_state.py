@@ -27,7 +27,7 @@ class ServerStateHandler:
             # Restart the election timer, which ran out long ago. Otherwise this node would campaign against its
             # successor at once.
             parts.redraw_election_timeout(now)
-            parts.output.push(QuitLeader(leader.session, reason))
+            parts.output.push(QuitLeader(leader.period, reason))
             for read in leader.reads:
                 parts.output.push(Respond(0, read.request_id, forward_to_leader(parts)))
             transfer = leader.transfer

@@ -74,7 +74,7 @@ class TransferHandler:
             return
         transfer.sent = True
         self._parts.output.push(
-            SendTransferLeader(leader.session, transfer.target, TransferLeaderRequest(leader.vote, last))
+            SendTransferLeader(leader.period, transfer.target, TransferLeaderRequest(leader.vote, last))
         )
 
     def on_response(self, leader: Leader, target: NodeId, response: TransferLeaderResponse | None, now: float) -> None:

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from msgspec.structs import replace
 
 from raftkit_core.engine.engine import Engine
+from raftkit_core.runtime.leading import Leading
 from raftkit_core.services.autopilot.planner import Observation
 from raftkit_core.services.divergence.verdicts import Finding
 from raftkit_core.types.ids import NodeId
@@ -40,19 +41,20 @@ class HealthTracker:
     def __init__(
         self,
         engine: Engine,
+        leading: Leading,
         snapshot_progress: Callable[[NodeId], object],
         finding: Callable[[NodeId], Finding],
         lag_seconds: float,
     ) -> None:
         self._engine = engine
+        self._leading = leading
         self._finding = finding
         self._lag_seconds = lag_seconds
         self._snapshot_progress = snapshot_progress
         self._timeout = engine.config.election_timeout_max
         self.interval = min(self._timeout / 2, 1.0)
         """Seconds within which :meth:`observe` must be called again."""
-        self._leadership: LogId | None = None
-        self._observed_at = float("-inf")
+        self._since: float | None = None
         self._histories: dict[NodeId, _History] = {}
         self._commits: deque[tuple[float, int]] = deque()
         """Recent commit indexes, each with the time at which it was seen."""
@@ -60,10 +62,10 @@ class HealthTracker:
     def observe(self, now: float) -> dict[NodeId, Observation]:
         """Leader only: update the timers, and return an observation of every member."""
         engine = self._engine
-        if self._must_restart(now):
+        before, self._since = self._since, self._leading.follow(now)
+        if self._since is None or self._since != before:
             self._histories.clear()
             self._commits.clear()
-        self._leadership, self._observed_at = engine.noop_log_id, now
         stored = engine.state.membership.effective
         known, self._histories = self._histories, {}
         for member, node in stored.membership.nodes.items():
@@ -73,10 +75,6 @@ class HealthTracker:
             self._histories[member] = history
         due = self._due_index(now)
         return {member: self._observe(member, history, due, now) for member, history in self._histories.items()}
-
-    def _must_restart(self, now: float) -> bool:
-        was_paused = now - self._observed_at > self.interval + self._timeout
-        return was_paused or self._engine.noop_log_id != self._leadership or not self._engine.hears_leader(now)
 
     def _due_index(self, now: float) -> int:
         commits = self._commits

@@ -10,7 +10,6 @@ from raftkit_core.system.commands import SetBarred, SetPolicy
 from raftkit_core.system.machine import AUTOPILOT_LEVEL, SYSTEM_MACHINE, system_payload
 from raftkit_core.types.autopilot import AutopilotPolicy
 from raftkit_core.types.ids import NodeId
-from raftkit_core.types.log_id import LogId
 
 
 class PolicyStore:
@@ -21,8 +20,8 @@ class PolicyStore:
         self._identity = identity
         self._writes = 0
         """Number of this node's writes that wait for their result."""
-        self._written: tuple[LogId | None, int] = (None, -1)
-        """The leadership, named by its first entry, and the end of the log when the last write here ended."""
+        self._written = (0, -1)
+        """The period as leader, and the end of the log when the last write here ended."""
 
     @property
     def policy(self) -> AutopilotPolicy | None:
@@ -43,11 +42,9 @@ class PolicyStore:
     @property
     def is_current(self) -> bool:
         """Leader only: whether the log has no change of this state that is still to be applied."""
-        first = self._core.engine.noop_log_id
-        if first is None or self._writes:
-            return False
-        leadership, index = self._written
-        return self._core.worker.applied_index >= (index if leadership == first else first.index)
+        period, index = self._written
+        is_applied = period != self._core.engine.period or self._core.worker.applied_index >= index
+        return self._core.leading.is_ready and is_applied and not self._writes
 
     async def set_policy(self, policy: AutopilotPolicy | None, timeout: float) -> None:
         """Leader only. Raises: what a write raises."""
@@ -69,4 +66,4 @@ class PolicyStore:
             await self._core.propose(system_payload(command), timeout)
         finally:
             self._writes -= 1
-            self._written = (self._core.engine.noop_log_id, self._core.engine.state.log.last_index)
+            self._written = (self._core.engine.period, self._core.engine.state.log.last_index)

@@ -18,6 +18,7 @@ from raftkit_core.runtime.raft_core import RaftCore
 from raftkit_core.services.divergence.member import Member
 from raftkit_core.services.divergence.verdicts import Alarms, Finding, agreeing, judge
 from raftkit_core.services.host import ServiceHost
+from raftkit_core.services.leadership import Leadership
 from raftkit_core.services.membership import MembershipChanges
 from raftkit_core.services.store_identity import Identity
 from raftkit_core.system.commands import SetFoundWrong
@@ -38,7 +39,7 @@ SEARCH_SECONDS = 0.5
 
 
 class Comparison:
-    """A background task on each node that compares the members' states while the node leads."""
+    """The leader's job that compares the members' states."""
 
     def __init__(
         self, host: ServiceHost, core: RaftCore, identity: Identity, member: Member, members: MembershipChanges
@@ -60,7 +61,7 @@ class Comparison:
         """The record of wrong nodes that this node has proposed last, unless it has applied it."""
         self._findings: dict[tuple[NodeId, str | None], Finding] = {}
         """What this leadership has learned of each member, by its id and the id of its store."""
-        host.run(self._run, "comparison")
+        host.while_leading(self._run, "comparison")
 
     def finding(self, node: NodeId) -> Finding:
         """Leader only: what is known of the state of the member ``node``."""
@@ -86,17 +87,17 @@ class Comparison:
         reports = await asyncio.gather(*(self.ask(node, request) for node in asked))
         return {node: report for node, report in zip(asked, reports, strict=True) if report is not None}
 
-    async def _run(self) -> None:
+    async def _run(self, leadership: Leadership) -> None:
         core = self._core
-        while core.fatal is None:
-            self._member.act_on_alarms()
-            await asyncio.sleep(core.engine.config.heartbeat_interval if self._must_not_lead() else PAUSE_SECONDS)
-            if not core.engine.is_leader:
-                self._findings.clear()
-            elif core.worker.system.hashes_outcomes and not self._is_idle():
-                await self._compare()
-                if self._must_not_lead():
-                    await self._transfer_leadership()
+        try:
+            while True:
+                await asyncio.sleep(core.engine.config.heartbeat_interval if self._must_not_lead() else PAUSE_SECONDS)
+                if core.worker.system.hashes_outcomes and not self._is_idle():
+                    await self._compare()
+                    if self._must_not_lead():
+                        await self._transfer_leadership()
+        finally:
+            self._findings, self._agreed_index = {}, None
 
     def _must_not_lead(self) -> bool:
         return self._core.isolated is not None or self._member.found_wrong(self._id) is not None
@@ -142,9 +143,9 @@ class Comparison:
     async def _record(self, verdict: list[Divergence], stores: Mapping[NodeId, str | None]) -> None:
         """Write to the log who was found wrong, if that has changed. A former member stays on record for a while,
         because it may come back with its data."""
-        core, noop = self._core, self._core.engine.noop_log_id
+        core = self._core
         system, cluster_id = core.worker.system, self._identity.current.cluster_id or ""
-        if noop is None or core.worker.applied_index < noop.index or system.level(SYSTEM_MACHINE) < FOUND_WRONG_LEVEL:
+        if system.level(SYSTEM_MACHINE) < FOUND_WRONG_LEVEL:
             return
         before = system.found_wrong.alarms if system.found_wrong.cluster_id == cluster_id else ()
         former = [(store_id, each) for store_id, each in before if each.node not in stores][-FORMER_MEMBERS_MAX:]

@@ -30,6 +30,7 @@ DIGEST_SHARE = 1 / 500
 hashes, within ``DIGEST_PAUSE_MIN`` and ``DIGEST_PAUSE_MAX``."""
 DIGEST_PAUSE_MIN, DIGEST_PAUSE_MAX = 1.5, 3600.0
 DIGEST_SECONDS = 600.0
+ALARMS_SECONDS = 1.0
 REACH_SECONDS = 2.0
 """Seconds that a node waits to reach the log index at which the leader wants a hash of its state. If it has not applied
 that index by then, it computes no hash."""
@@ -56,6 +57,13 @@ class Member:
         """Held while the state machine computes a hash of its whole state, so that only one is computed at a time."""
         core.found_wrong, core.on_found_wrong = self.found_wrong, self.act_on_alarms
         host.handle(CompareState, self.report, StateReport)
+        host.run(self._follow_alarms, "alarms")
+
+    async def _follow_alarms(self) -> None:
+        """An alarm also begins or ends without a message, with a replay or a change of the members."""
+        while self._core.fatal is None:
+            self.act_on_alarms()
+            await asyncio.sleep(ALARMS_SECONDS)
 
     @property
     def alarms(self) -> list[Divergence]:

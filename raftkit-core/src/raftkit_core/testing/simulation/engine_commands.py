@@ -99,7 +99,7 @@ class HarnessCommands:
                 self.harness.invariants.leading(each, command.vote)
                 self._requests.replicate_snapshot(each, command)
             case SendHeartbeat() | ConfirmRead():
-                if command.session == engine.session:
+                if command.period == engine.period:
                     self.harness.invariants.leading(each, command.vote)
                     self._requests.heartbeat(each, command)
             case SendTransferLeader():

@@ -153,7 +153,7 @@ class HarnessRequests:
 
             def on_response(me: Engine, response: Any, target: NodeId = target) -> None:
                 me.on_heartbeat_response(
-                    command.session, target, command.seq, command.sent_at, response, self.harness.clock(each)
+                    command.period, target, command.seq, command.sent_at, response, self.harness.clock(each)
                 )
 
             self._wires.call(each, target, request, handle, on_response)
@@ -163,7 +163,7 @@ class HarnessRequests:
         prev, start = command.prev_log_id, index_of(command.prev_log_id) + 1
 
         def on_failure(me: Engine) -> None:
-            me.on_replication_failed(command.session, command.target, command.epoch, self.harness.clock(each))
+            me.on_replication_failed(command.period, command.target, command.epoch, self.harness.clock(each))
 
         while True:
             stop = min(command.last_index + 1, start + MAX_ENTRIES)
@@ -183,7 +183,7 @@ class HarnessRequests:
 
             def on_response(me: Engine, response: Any) -> None:
                 me.on_replication_progress(
-                    command.session,
+                    command.period,
                     command.target,
                     command.epoch,
                     command.seq,
@@ -214,7 +214,7 @@ class HarnessRequests:
             request,
             lambda peer, request_id, now: peer.handle_install_snapshot(request, request_id, now),
             lambda me, response: me.on_snapshot_sent(
-                command.session,
+                command.period,
                 command.target,
                 command.epoch,
                 command.seq,
@@ -224,7 +224,7 @@ class HarnessRequests:
                 self.harness.clock(each),
             ),
             lambda me: me.on_replication_failed(
-                command.session, command.target, command.epoch, self.harness.clock(each)
+                command.period, command.target, command.epoch, self.harness.clock(each)
             ),
         )
 
@@ -235,7 +235,7 @@ class HarnessRequests:
             command.request,
             lambda peer, rid, now: peer.handle_transfer_request(command.request, rid, now),
             lambda me, response: me.on_transfer_response(
-                command.session, command.target, response, self.harness.clock(each)
+                command.period, command.target, response, self.harness.clock(each)
             ),
-            lambda me: me.on_transfer_response(command.session, command.target, None, self.harness.clock(each)),
+            lambda me: me.on_transfer_response(command.period, command.target, None, self.harness.clock(each)),
         )

@@ -294,14 +294,14 @@ def _(patch: Patch) -> None:
         original(self, request, request_id, now)
 
     def answered(
-        self: Engine, session: int, target: str, epoch: int, seq: int, sent_at: float, response: Any, now: float
+        self: Engine, period: int, target: str, epoch: int, seq: int, sent_at: float, response: Any, now: float
     ) -> None:
         entry = None if self.progress is None else self.progress.get(target)
         if entry is not None and isinstance(response, Success) and entry.inflight:
             last = self.log_id_at(entry.inflight[0].last_index)
             if last is not None and index_of(last) > index_of(response.matching):
                 response = Success(response.store_id, last)
-        progress(self, session, target, epoch, seq, sent_at, response, now)
+        progress(self, period, target, epoch, seq, sent_at, response, now)
 
     progress = Engine.on_replication_progress
     patch.set(Engine, "handle_append_entries", handle)

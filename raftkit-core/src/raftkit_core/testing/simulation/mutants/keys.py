@@ -15,7 +15,7 @@ from raftkit_core.kv.lease_timers import LeaseTimers
 from raftkit_core.kv.memory_state import MemoryState
 from raftkit_core.node.keys import RaftKeys
 from raftkit_core.services import watch_resume
-from raftkit_core.services.leases import LeaseService
+from raftkit_core.services.leases import LeaseService, _Term
 from raftkit_core.testing.simulation.mutants.mutant import Harm, Patch, mutant
 from raftkit_core.types.keys import If, KeyChange, KeyRecord, Lease, LeaseStatus, RangeResult
 from raftkit_core.types.operations import KeepLease
@@ -34,33 +34,33 @@ def _(patch: Patch) -> None:
 
 @_planted("keep-alive-at-a-deposed-leader", "A leader renews a lease without confirming that it still leads.")
 def _(patch: Patch) -> None:
-    original = LeaseService._timers_with
+    original = LeaseService._term_with
 
-    async def timers_with(self: LeaseService, lease_id: int, timeout: float) -> LeaseTimers:
+    async def term_with(self: LeaseService, lease_id: int, timeout: float) -> _Term:
         term = self._term
         if term is not None and lease_id in term.timers and lease_id not in term.timers.expiring:
-            return term.timers
+            return term
         return await original(self, lease_id, timeout)
 
-    patch.set(LeaseService, "_timers_with", timers_with)
+    patch.set(LeaseService, "_term_with", term_with)
 
 
 @_planted("keep-alive-during-the-expiry", "A lease is renewed although its expiry is already in the log.")
 def _(patch: Patch) -> None:
-    original = LeaseService._timers_with
+    original = LeaseService._term_with
 
-    async def timers_with(self: LeaseService, lease_id: int, timeout: float) -> LeaseTimers:
+    async def term_with(self: LeaseService, lease_id: int, timeout: float) -> _Term:
         if self._term is not None and lease_id in self._term.timers.expiring:
-            return self._term.timers
+            return self._term
         return await original(self, lease_id, timeout)
 
-    patch.set(LeaseService, "_timers_with", timers_with)
+    patch.set(LeaseService, "_term_with", term_with)
 
 
 @_planted("lease-expires-while-the-machine-hangs", "A keep-alive counts only once the leader can respond to it.")
 def _(patch: Patch) -> None:
     async def keep(self: LeaseService, operation: KeepLease, timeout: float) -> LeaseStatus:
-        await self._timers_with(operation.lease, timeout)
+        await self._term_with(operation.lease, timeout)
         return await original(self, operation, timeout)
 
     original: Callable[..., Awaitable[LeaseStatus]] = patch.set(LeaseService, "keep", keep)
@@ -72,10 +72,9 @@ def _(patch: Patch) -> None:
 def _(patch: Patch) -> None:
     original = LeaseService._load
 
-    async def load(self: LeaseService) -> None:
-        await original(self)
-        if self._term is not None:
-            self._term.timers.expiring.update(dict.fromkeys(self._term.timers._timers))
+    async def load(self: LeaseService, term: _Term) -> None:
+        await original(self, term)
+        term.timers.expiring.update(dict.fromkeys(term.timers._timers))
 
     patch.set(LeaseService, "_load", load)
 

@@ -186,9 +186,9 @@ def _(patch: Patch) -> None:
 def _(patch: Patch) -> None:
     original = ReplicationHandler._entry_of
 
-    def entry_of(self: ReplicationHandler, session: int, target: str, response: Any) -> ProgressEntry | None:
+    def entry_of(self: ReplicationHandler, period: int, target: str, response: Any) -> ProgressEntry | None:
         leader = self._parts.leader
-        return original(self, 0 if leader is None else leader.session, target, response)
+        return original(self, 0 if leader is None else leader.period, target, response)
 
     patch.set(ReplicationHandler, "_entry_of", entry_of)
 
@@ -255,10 +255,10 @@ def _(patch: Patch) -> None:
 def _(patch: Patch) -> None:
     original = ReplicationHandler.on_append_response
 
-    def on_append(self: Any, session: int, target: str, epoch: int, *rest: Any) -> None:
+    def on_append(self: Any, period: int, target: str, epoch: int, *rest: Any) -> None:
         leader = self._parts.leader
         entry = None if leader is None else leader.progress.get(target)
-        original(self, session, target, epoch if entry is None else entry.epoch, *rest)
+        original(self, period, target, epoch if entry is None else entry.epoch, *rest)
 
     patch.set(ReplicationHandler, "on_append_response", on_append)
 
@@ -292,15 +292,15 @@ def _(patch: Patch) -> None:
     original = ReplicationHandler.on_heartbeat_response
 
     def on_heartbeat(
-        self: ReplicationHandler, session: int, target: str, seq: int, sent_at: float, response: Any, now: float
+        self: ReplicationHandler, period: int, target: str, seq: int, sent_at: float, response: Any, now: float
     ) -> None:
-        entry = self._entry_of(session, target, response)
+        entry = self._entry_of(period, target, response)
         if entry is not None and isinstance(response, Success) and entry.state is ProgressState.PIPELINE:
             entry.ack(self._parts.state.log.last)
             leader = self._parts.leader
             assert leader is not None
             self.try_commit(leader, now)
-        original(self, session, target, seq, sent_at, response, now)
+        original(self, period, target, seq, sent_at, response, now)
 
     patch.set(ReplicationHandler, "on_heartbeat_response", on_heartbeat)
 
@@ -440,7 +440,7 @@ def _(patch: Patch) -> None:
     "After a failed request the leader sends nothing more to that peer.",
 )
 def _(patch: Patch) -> None:
-    def on_failure(self: ReplicationHandler, session: int, target: str, epoch: int, now: float) -> None:
+    def on_failure(self: ReplicationHandler, period: int, target: str, epoch: int, now: float) -> None:
         pass
 
     patch.set(ReplicationHandler, "on_failure", on_failure)

@@ -269,9 +269,9 @@ def _(patch: Patch) -> None:
 def _(patch: Patch) -> None:
     original = SessionKeeper.follow
 
-    def follow(self: SessionKeeper, engine: Engine, applied: LogId | None, now: float) -> bool:
+    def follow(self: SessionKeeper, engine: Engine, now: float) -> bool:
         before = dict(self._deadlines)
-        granted = original(self, engine, applied, now)
+        granted = original(self, engine, now)
         if granted:
             for session_id in self._deadlines:
                 self._deadlines[session_id] = before.get(session_id, self._deadlines[session_id])
@@ -292,7 +292,7 @@ def _(patch: Patch) -> None:
         core, session_id = self._core, operation.session.id
         if not core.engine.is_leader:
             await self._reads.ensure(ReadPolicy.LEASE, timeout)
-        core.sessions.follow(core.engine, core.worker.applied, core.clock.monotonic())
+        core.sessions.follow(core.engine, core.clock.monotonic())
         if session_id not in core.worker.system.sessions:
             raise SessionExpired(f"the session {session_id} is not open")
         core.sessions.renew(session_id, core.clock.monotonic())
@@ -405,4 +405,4 @@ def _(patch: Patch) -> None:
     "Sessions without keep-alives never end.",
 )
 def _(patch: Patch) -> None:
-    patch.set(SessionKeeper, "due", lambda self, engine, applied, now: ())
+    patch.set(SessionKeeper, "due", lambda self, engine, now: ())

@@ -10,9 +10,11 @@ from raftkit_core.engine.log_times import LogTimes
 from raftkit_core.replicated.machine import Fired, ReplicatedMachine
 from raftkit_core.replicated.timers import Fire, Timer, Timers
 from raftkit_core.services import reads
+from raftkit_core.services.leadership import Leadership
 from raftkit_core.services.timers import TimerService
 from raftkit_core.services.watched_queries import WatchedQueries
 from raftkit_core.testing.simulation.mutants.mutant import Harm, Patch, mutant
+from raftkit_core.types.log_id import index_of
 
 Plant = Callable[[Patch], None]
 
@@ -68,11 +70,11 @@ def _(patch: Patch) -> None:
 
 @_timer_mutant("timers-stop-at-failover", "liveness", "A node fires timers only if it was the cluster's first leader.")
 def _(patch: Patch) -> None:
-    def is_in_charge(self: TimerService) -> bool:
-        noop = self._core.engine.noop_log_id
-        return bool(original(self)) and noop is not None and noop.index < 2
+    async def run(self: TimerService, leadership: Leadership) -> None:
+        if index_of(leadership._core.engine.noop_log_id) < 2:
+            await original(self, leadership)
 
-    original = patch.set(TimerService, "_is_in_charge", is_in_charge)
+    original: Any = patch.set(TimerService, "_run", run)
 
 
 @_timer_mutant("ticks-never-end", "liveness", "The leader keeps writing ticks when no timer is left.")

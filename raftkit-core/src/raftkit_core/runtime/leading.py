@@ -1,0 +1,46 @@
+"""The one rule for "this node leads and is ready", and for the time since which its silence about others counts."""
+
+from __future__ import annotations
+
+import asyncio
+
+from raftkit_core.engine.engine import Engine
+from raftkit_core.runtime.state_machine_worker import StateMachineWorker
+
+
+class Leading:
+    """Follows this node's periods as leader. The loop calls :meth:`follow` at each tick and each change of role."""
+
+    def __init__(self, engine: Engine, worker: StateMachineWorker) -> None:
+        self._engine = engine
+        self._worker = worker
+        self._period = 0
+        self._checked_at = self._steady_since = float("-inf")
+        self.changed = asyncio.Event()
+        """Set, and replaced by a new event, when a period begins or ends."""
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether this node leads, and has applied everything that earlier leaders committed."""
+        first = self._engine.noop_log_id
+        return first is not None and self._worker.applied_index >= first.index
+
+    def follow(self, now: float) -> float | None:
+        """Return since when this node has been ready and has had a quorum, without a gap or a pause; None if that is
+        not so now. Before that time, the silence of a client or a member says nothing about it."""
+        engine = self._engine
+        if engine.period != self._period:
+            self._period, self._checked_at = engine.period, float("-inf")
+            self.announce()
+        if not self.is_ready or now >= engine.quorum_lease_until(now):
+            self._checked_at = float("-inf")
+            return None
+        # The lease of a single voter stays valid while its process is paused, so only the gap reveals the pause.
+        if now - self._checked_at >= engine.config.leader_lease:
+            self._steady_since = now
+        self._checked_at = now
+        return self._steady_since
+
+    def announce(self) -> None:
+        self.changed.set()
+        self.changed = asyncio.Event()
