@@ -61,7 +61,8 @@ async def test_with_slow_heartbeats_an_idle_cluster_checks_its_members_as_much_l
     ask = Forwarder.ask
 
     def counted(self, node, operation, *arguments):
-        asked.append(type(operation).__name__)
+        if node != self._core.engine.config.id:
+            asked.append(type(operation).__name__)
         return ask(self, node, operation, *arguments)
 
     monkeypatch.setattr(Forwarder, "ask", counted)

@@ -184,6 +184,8 @@ CONSTANT = {
     "runtime_config",
     "server_metrics",
     "session_count",
+    "session_owner",
+    "report_tokens",
     "set_autopilot",
     "set_members",
     "shutdown",

@@ -1,8 +1,9 @@
-"""The one rule for "this node leads and is ready", and for the time since which its silence about others counts."""
+"""The one rule for "this node leads and is ready", and for the time since which the silence of others counts."""
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 
 from raftkit_core.engine.engine import Engine
 from raftkit_core.runtime.state_machine_worker import StateMachineWorker
@@ -11,9 +12,10 @@ from raftkit_core.runtime.state_machine_worker import StateMachineWorker
 class Leading:
     """Follows this node's periods as leader. The loop calls :meth:`follow` at each tick and each change of role."""
 
-    def __init__(self, engine: Engine, worker: StateMachineWorker) -> None:
+    def __init__(self, engine: Engine, worker: StateMachineWorker, is_ticking: Callable[[], bool]) -> None:
         self._engine = engine
         self._worker = worker
+        self._is_ticking = is_ticking
         self._period = 0
         self._checked_at = self._steady_since = float("-inf")
         self.changed = asyncio.Event()
@@ -32,7 +34,7 @@ class Leading:
         if engine.period != self._period:
             self._period, self._checked_at = engine.period, float("-inf")
             self.announce()
-        if not self.is_ready or now >= engine.quorum_lease_until(now):
+        if not self.is_ready or not self._is_ticking() or now >= engine.quorum_lease_until(now):
             self._checked_at = float("-inf")
             return None
         # The lease of a single voter stays valid while its process is paused, so only the gap reveals the pause.

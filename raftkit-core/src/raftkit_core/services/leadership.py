@@ -57,8 +57,7 @@ class Leadership:
         """Since when, by ``host.now()``, this node has had a quorum without a gap or a pause of its process; None if it
         has none now. Before that time, a client may have tried in vain to reach this node, so its silence proves
         nothing."""
-        core = self._core
-        return core.leading.follow(core.clock.monotonic()) if self.is_current and core.tick_enabled else None
+        return self._core.leading.follow(self._core.clock.monotonic()) if self.is_current else None
 
     def cluster_time_ms(self) -> int:
         """The cluster time that a command would get now. Raises: ForwardToLeader."""
