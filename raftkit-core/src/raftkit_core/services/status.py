@@ -28,8 +28,9 @@ from raftkit_core.services.divergence.member import Member
 from raftkit_core.services.host import ServiceHost
 from raftkit_core.services.peer_rpc import PeerService
 from raftkit_core.services.store_identity import Identity
-from raftkit_core.storage.interface import RaftLogStorage
+from raftkit_core.storage.interface import RaftLogStorage, StorageInfo
 from raftkit_core.system.levels import ClusterLevels
+from raftkit_core.types.adapter import plugin_version_of
 from raftkit_core.types.divergence import one_for_each_node
 from raftkit_core.types.ids import NodeId
 from raftkit_core.types.log_id import LogId, index_of
@@ -180,9 +181,13 @@ async def _storage_status(storage: RaftLogStorage) -> StorageStatus:
     try:
         info = await within(storage.info(), STORAGE_INFO_SECONDS, "the storage's info")
     except (TimeoutError, RaftError):
-        return StorageStatus(adapter=type(storage).__name__, durability="unknown: the storage does not answer")
+        info = StorageInfo(type(storage).__name__, "", 0, "unknown: the storage does not answer")
     return StorageStatus(
-        adapter=info.adapter, location=info.location, size_bytes=info.size_bytes, durability=info.durability
+        adapter=info.adapter,
+        location=info.location,
+        size_bytes=info.size_bytes,
+        durability=info.durability,
+        version=plugin_version_of(storage),
     )
 
 
@@ -291,6 +296,7 @@ class StatusService:
             snapshot_size_bytes=0 if snapshot is None else snapshot.size_bytes,
             snapshot_id=None if snapshot is None else snapshot.snapshot_id,
             state_machine=machine.name,
+        state_machine_version=plugin_version_of(machine),
             levels={
                 name: LevelStatus(
                     level=said.reached, newest=said.newest, held=said.is_held, fingerprint=said.known[said.newest]
