@@ -164,15 +164,16 @@ async def test_a_waiter_cancelled_at_admission_releases_its_bytes() -> None:
 
 async def test_no_list_is_made_for_a_client_that_has_left(api_node: Any) -> None:
     async with api_node() as node:
-        async with node.api.listing:
-            _, leaving = await asyncio.open_connection("127.0.0.1", node.server.port)
-            leaving.write(b"GET /v1/kv?consistency=stale HTTP/1.1\r\nHost: localhost\r\n\r\n")
-            async with asyncio.timeout(60):
-                while not node.api.requests.count:  # noqa: ASYNC110 (what is waited for is plain data)
-                    await asyncio.sleep(0.001)
-                leaving.close()
-                while node.server.listener.connections:  # noqa: ASYNC110 (what is waited for is plain data)
-                    await asyncio.sleep(0.001)
+        node.api.reading.occupy("another", 2**30)
+        _, leaving = await asyncio.open_connection("127.0.0.1", node.server.port)
+        leaving.write(b"GET /v1/kv?consistency=stale&timeout_ms=60000 HTTP/1.1\r\nHost: localhost\r\n\r\n")
+        async with asyncio.timeout(60):
+            while not node.api.requests.count:  # noqa: ASYNC110 (what is waited for is plain data)
+                await asyncio.sleep(0.001)
+            leaving.close()
+            while node.server.listener.connections:  # noqa: ASYNC110 (what is waited for is plain data)
+                await asyncio.sleep(0.001)
+        node.api.reading.release("another", 2**30)
         async with asyncio.timeout(60):
             while node.api.requests.count:  # noqa: ASYNC110 (what is waited for is plain data)
                 await asyncio.sleep(0.001)
