@@ -1,10 +1,14 @@
-"""Prints results on stdout, as a JSON document or as text, and everything else on stderr."""
+"""Prints results on stdout, as a JSON document or as text, and everything else on stderr.
+
+Any text may quote users' data. So control characters are escaped here, except in results that go to a file or a pipe.
+"""
 
 from __future__ import annotations
 
 import codecs
 import io
 import os
+import re
 import sys
 from collections.abc import Callable, Sequence
 from typing import Any, Final, TextIO
@@ -14,6 +18,8 @@ import click
 from raftkit_cli.invocation.failures import Failure
 
 _ASCII: Final = {"…": "...", "→": "->"}
+_STYLED: Final = re.compile(r"(\x1b\[3\dm\x1b\[1m[ -~]*\x1b\[0m)")
+"""What :meth:`Output.style` returns."""
 
 
 class Output:
@@ -61,28 +67,35 @@ class Output:
             self.document(document)
             return
         label = self.style("Error:", "red", sys.stderr)
-        self._echo(f"{label} {failure.message}", sys.stderr)
+        self._echo(f"{label} {failure.message}".replace("\n", "\n       "), sys.stderr)
         if failure.hint:
             self._echo(f"Try:   {failure.hint}   [{failure.label}]", sys.stderr)
         else:
             self._echo(f"       [{failure.label}]", sys.stderr)
 
     def line(self, text: str = "", *, end: str = "\n") -> None:
-        """Print a line of the result, unchanged."""
+        """Print a line of the result. A file or a pipe gets it unchanged."""
+        if is_terminal(sys.stdout):
+            text = self._harmless(text, sys.stdout)
         # Without color=True, click would remove escape sequences from users' text in a pipe.
         click.echo(text + end, file=sys.stdout, nl=False, color=True)
 
     def raw(self, content: bytes) -> None:
-        """Print the result byte for byte. Only a terminal gets a line break after it."""
-        stdout = sys.stdout.buffer
-        stdout.write(content)
-        if is_terminal(sys.stdout) and not content.endswith(b"\n"):
-            stdout.write(b"\n")
-        stdout.flush()
+        """Print the result byte for byte. A terminal gets it as text, with a line break after it."""
+        if is_terminal(sys.stdout):
+            self.line(printable_lines(content.decode(errors="backslashreplace")).removesuffix("\n"))
+        else:
+            sys.stdout.buffer.write(content)
+            sys.stdout.buffer.flush()
 
     def _echo(self, text: str, stream: TextIO) -> None:
         # click would remove colours in a pipe even with FORCE_COLOR or --color always.
-        click.echo(text, file=stream, color=self.is_coloured(stream))
+        click.echo(self._harmless(text, stream), file=stream, color=self.is_coloured(stream))
+
+    def _harmless(self, text: str, stream: TextIO) -> str:
+        """``text`` with its control characters escaped, except for the colours of :meth:`style`."""
+        parts = _STYLED.split(text) if self.is_coloured(stream) else [text]
+        return "".join(part if number % 2 else printable_lines(part) for number, part in enumerate(parts))
 
     # --- notes --------------------------------------------------------------------------------------------------
 
@@ -217,9 +230,17 @@ def beside(name: str, text: str, indent: int) -> str:
     return f"{name}\n{' ' * indent}{cut(text, columns - indent)}"
 
 
-def printable(text: str) -> str:
-    """``text`` on one line with control characters escaped, so that data cannot control the terminal."""
-    return "".join(character if character.isprintable() else repr(character)[1:-1] for character in text)
+def printable(text: str, keep: str = "") -> str:
+    """``text`` on one line with control characters escaped, so that data cannot control the terminal. The characters in
+    ``keep`` stay."""
+    if text.isprintable():
+        return text
+    return "".join(each if each.isprintable() or each in keep else repr(each)[1:-1] for each in text)
+
+
+def printable_lines(text: str) -> str:
+    """As :func:`printable`, but line breaks and tabs stay."""
+    return printable(text, keep="\n\t")
 
 
 def never_fail_to_encode(stream: TextIO) -> None:

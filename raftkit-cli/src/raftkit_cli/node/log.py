@@ -16,7 +16,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from raftkit_cli.invocation.output import Output, is_terminal
+from raftkit_cli.invocation.output import Output, is_terminal, printable, printable_lines
 from raftkit_cli.node.service_manager import ServiceManager
 
 if TYPE_CHECKING:
@@ -43,9 +43,7 @@ class NodeLog:
         """Print log records on stderr: warnings, with -v also information, with -vv everything."""
         level = {0: logging.WARNING, 1: logging.INFO}.get(self._out.verbose, logging.DEBUG)
         handler = logging.StreamHandler()
-        handler.setFormatter(
-            logging.Formatter("%(asctime)s %(levelname)s %(name)s: %(message)s", "%Y-%m-%dT%H:%M:%S%z")
-        )
+        handler.setFormatter(_Formatter("%(asctime)s %(levelname)s %(name)s: %(message)s", "%Y-%m-%dT%H:%M:%S%z"))
         if level == logging.WARNING:
             handler.addFilter(_without_known_traces)
         logging.basicConfig(level=level, handlers=[handler], force=True)
@@ -166,7 +164,17 @@ class NodeLog:
         clock = time.strftime("%H:%M:%S") if is_terminal(sys.stderr) else time.strftime("%Y-%m-%dT%H:%M:%S%z")
         if not self._out.quiet or event in ("fatal", "needs_rejoin"):
             with _ignoring_log_errors():
-                self._out.note(f"{clock} {self._node_id} {text}")
+                self._out.note(f"{clock} {self._node_id} {printable(text)}")
+
+
+class _Formatter(logging.Formatter):
+    """Escapes control characters and indents tracebacks, so that no quoted text can pass for a line of the log."""
+
+    def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802 (the name is logging's)
+        return printable(super().formatMessage(record))
+
+    def format(self, record: logging.LogRecord) -> str:
+        return printable_lines(super().format(record)).replace("\n", "\n  ")
 
 
 @lru_cache(maxsize=16)  # a running node asks for its own address many times a second

@@ -1,4 +1,4 @@
-"""Escapes lone surrogates in the text of an application's exception, so that the text can be written as UTF-8."""
+"""Escapes the text of an application's exception, so that it can be written as UTF-8 and cannot forge a log line."""
 
 from __future__ import annotations
 
@@ -12,10 +12,17 @@ def escaped(text: str) -> str:
 
 
 def escape_traceback(record: logging.LogRecord) -> bool:
-    """A logging filter that escapes the traceback of ``record`` if a handler could not write it as UTF-8."""
-    if record.exc_info:
-        with suppress(Exception):  # if formatting fails here, it also fails in the handler, which reports it
+    """A logging filter for records that may quote users' text, whichever handler an application has. It escapes control
+    characters and lone surrogates. The message stays on one line."""
+    with suppress(Exception):  # if formatting fails here, it also fails in the handler, which reports it
+        if not (message := record.getMessage()).isprintable():
+            record.msg, record.args = _printable(message), None
+        if record.exc_info:
             text = logging.Formatter().formatException(record.exc_info)
-            if escaped(text) != text:
-                record.exc_text = escaped(text)
+            if (shown := "\n".join(map(_printable, text.split("\n")))) != text:
+                record.exc_text = shown
     return True
+
+
+def _printable(text: str) -> str:
+    return "".join(character if character.isprintable() else repr(character)[1:-1] for character in text)
