@@ -28,7 +28,7 @@ from raftkit_core.replicated.wrong_types import check_delay, check_numbers
 from raftkit_core.state_machine.levels import Levels
 from raftkit_core.testing.loose_ends import LooseEnds
 from raftkit_core.testing.rehearsed_watch import RehearsedWatch
-from raftkit_core.util.profiling import profiled
+from raftkit_core.util.profiling import beside_profilers, profiled
 
 R = TypeVar("R", bound=Replicated)
 
@@ -116,16 +116,20 @@ class Rehearsal:
         self._other.log_index, self._other.time_ms = self.machine.log_index, self.machine.time_ms
         other, loose_ends = self._other, self._new_loose_ends()
         try:
-            with _sets_as(_Forwards, function), _watched(function, loose_ends) as seen:
-                result = self._apply(self.machine, body)
-            assert not seen, f"{name} {seen[0]}: nodes would differ"
+            with _sets_as(_Forwards, function):
+                result, seen = beside_profilers(
+                    _watched, partial(self._apply, self.machine, body), function, loose_ends
+                )
+            if seen:  # no assert statement, which python -O would remove
+                raise AssertionError(f"{name} {seen[0]}: nodes would differ")
             with _sets_as(_Backwards, function):
                 expected = self._apply(other, body)
         finally:
             self._other = self._copy()  # also after a failure, or the next command would be blamed for the difference
-        assert repr(result) == repr(expected), f"{name} gives {result!r} on one node and {expected!r} on another"
-        is_alike = self.machine.digest() == other.digest() and _keys(self.machine) == _keys(other)
-        assert is_alike, f"{name} leaves another state on another node"
+        if repr(result) != repr(expected):
+            raise AssertionError(f"{name} gives {result!r} on one node and {expected!r} on another")
+        if self.machine.digest() != other.digest() or _keys(self.machine) != _keys(other):
+            raise AssertionError(f"{name} leaves another state on another node")
         if not isinstance(result, CommandRejected):
             _report(name, loose_ends)
         return result
@@ -178,24 +182,28 @@ class _QueryChanged(Exception):
 # --- Non-deterministic calls ------------------------------------------------------------------------------------------
 
 
-@contextmanager
-def _watched(method: Any, loose_ends: LooseEnds) -> Iterator[list[str]]:
-    """Collect the non-deterministic calls that ``method`` makes, directly or through other functions."""
+def _watched(run: Callable[[], Any], method: Any, loose_ends: LooseEnds) -> tuple[Any, list[str]]:
+    """Return the result of ``run``, and the non-deterministic calls that ``method`` has made in it, directly or through
+    other functions. What a debugger does while it starts is left out."""
     seen: list[str] = []
+    is_in_breakpoint = False
 
     def on_call(frame: FrameType, event: str, called: Any) -> None:
+        nonlocal is_in_breakpoint
         if event == "return":
             loose_ends.note_return(frame, called)
-        elif event == "c_call" and (verdict := verdict_on(called, frame)) is not None:
+        elif called is breakpoint:
+            is_in_breakpoint = event == "c_call"
+        elif event == "c_call" and not is_in_breakpoint and (verdict := verdict_on(called, frame)) is not None:
             line = _line_of(method, frame)
             if line is not None:
                 seen.append(f"{verdict} ({called.__name__}, line {line})")
 
     with profiled(on_call):
-        yield seen
+        return run(), seen
 
 
-_HARMLESS = frozenset(("importlib", "logging", "msgspec", "raftkit_core"))
+_HARMLESS = frozenset(("importlib", "logging", "msgspec", "pdb", "raftkit_core"))
 
 
 def _line_of(method: Any, frame: FrameType | None) -> int | None:

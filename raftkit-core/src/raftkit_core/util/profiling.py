@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import gc
 import sys
+import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from contextvars import copy_context
-from types import FrameType
+from types import FrameType, FunctionType
 from typing import Any, TypeVar
 
 T = TypeVar("T")
@@ -18,6 +19,15 @@ def in_new_thread(function: Callable[..., T], *args: Any) -> T:
     """Call ``function`` in a thread of its own, which has an empty stack and its own profiler."""
     with ThreadPoolExecutor(1) as thread:
         return thread.submit(copy_context().run, function, *args).result()
+
+
+def beside_profilers(function: Callable[..., T], *args: Any) -> T:
+    """Call ``function``, which uses :func:`profiled`. If a profiler runs that could not be put back afterwards, as any
+    that is written in C, call it in a new thread."""
+    # yappi's hook is invisible to sys.getprofile(), but it also sets one for new threads.
+    if isinstance(sys.getprofile(), FunctionType | None) and threading.getprofile() is None:
+        return function(*args)
+    return in_new_thread(function, *args)
 
 
 @contextmanager
