@@ -6,6 +6,7 @@ from typing import Any, cast
 
 import pytest
 
+from raftkit_core.config import Config
 from raftkit_core.errors import BadCommand
 from raftkit_core.kv.memory import KvStateMachine
 from raftkit_core.services.writes import SHORT_BYTES, Envelopes
@@ -16,7 +17,7 @@ from raftkit_core.types.entry import ENVELOPE_VERSION, Envelope, decode_envelope
 
 def envelopes_of(machine: KvStateMachine, max_entry_bytes: int) -> Envelopes:
     levels = ClusterLevels("n1", machine, SystemMachine(), {}, lambda: (), is_held=False)
-    return Envelopes(machine, levels, cast(Any, None), max_entry_bytes=max_entry_bytes)
+    return Envelopes(machine, levels, cast(Any, None), Config(max_entry_bytes=max_entry_bytes))
 
 
 @pytest.mark.parametrize("name", ["kv/1", "m" * 40 + "/1"])

@@ -68,7 +68,7 @@ def build_services(parts: NodeParts, adapters: Adapters, lock_ttl: float, join: 
     # The host is made of these, so they register their operations with its forwarder.
     jobs, forwarder, reads = Jobs(core), Forwarder(core), LinearizableReads(core)
     sessions = SessionService(core, forwarder, reads, identity)
-    envelopes = Envelopes(machine, levels, sessions, max_entry_bytes=core.config.max_entry_bytes)
+    envelopes = Envelopes(machine, levels, sessions, core.config)
     writes = Writes(core, machine, envelopes, forwarder)
     host = ServiceHost(core, jobs, forwarder, reads, writes)
 

@@ -19,6 +19,7 @@ from raftkit_core.errors import (
     Overloaded,
     QuorumNotEnough,
     RaftError,
+    RequestTooLarge,
 )
 from raftkit_core.replicated.context import require_system_level
 from raftkit_core.replicated.machine import ReplicatedMachine
@@ -29,6 +30,7 @@ from raftkit_core.services.sessions import SessionService
 from raftkit_core.sessions.client import WRITE_TIMEOUT, ClientSession, OpeningSession, this_process
 from raftkit_core.sessions.retry import Attempts
 from raftkit_core.state_machine.interface import RaftStateMachine, checked_encoder_of
+from raftkit_core.state_machine.nesting import check_values
 from raftkit_core.system.levels import ClusterLevels
 from raftkit_core.types.condition import WriteCondition
 from raftkit_core.types.entry import ENVELOPE_VERSION, Envelope, encode_body, encode_envelope, envelope_head
@@ -52,6 +54,8 @@ from raftkit_core.types.session import SessionSerial
 from raftkit_core.util.checkpoint import checkpoint
 from raftkit_core.util.timeouts import within
 
+LONG_BYTES = 4096
+"""A forwarded command above this size is decoded in one loop iteration, and encoded in another."""
 SHORT_BYTES = 255
 STEP_COMMANDS = 1024
 STEP_BYTES = 1024 * 1024
@@ -76,22 +80,23 @@ class Envelopes:
     machine's name and, for a session write, the session id and sequence number."""
 
     def __init__(
-        self, machine: RaftStateMachine, levels: ClusterLevels, sessions: SessionService, *, max_entry_bytes: int
+        self, machine: RaftStateMachine, levels: ClusterLevels, sessions: SessionService, config: Config
     ) -> None:
+        self._config = config
+        self._is_class = isinstance(machine, ReplicatedMachine)
         self._machine_name = machine.name
         self._never_new = levels.never_new
         self._encode_unchecked = checked_encoder_of(machine.codec)
         self.encode = _checking_recipes(machine, levels.checking(self._encode_unchecked))
         """Encodes a command; returns the body and the decoded command (None if the codec does not give it). Raises:
         BadCommand, LevelTooLow."""
-        self.decode = levels.decode
         self._levels = levels
         self._head = envelope_head(machine.name)
         self._short_heads = [self._head + encode_body(bytes(size))[: -size or None] for size in range(SHORT_BYTES + 1)]
         """Precomputed bytes that precede a short encoded command in its payload, indexed by the command's size."""
         self._sessions = sessions
-        self._max_entry_bytes = max_entry_bytes
-        self._short_bytes = min(SHORT_BYTES, max_entry_bytes - len(self._head) - len(encode_body(b"")) - 1)
+        self._max_entry_bytes = config.max_entry_bytes
+        self._short_bytes = min(SHORT_BYTES, config.max_entry_bytes - len(self._head) - len(encode_body(b"")) - 1)
         """An encoded command up to this size has a precomputed prefix and cannot exceed ``max_entry_bytes``, so it
         needs no size check."""
 
@@ -102,6 +107,19 @@ class Envelopes:
         body, decoded = encode(command)
         size = len(body)
         return self._short_heads[size] + body if size <= self._short_bytes else self.around(body), decoded
+
+    def decode(self, body: bytes) -> Any:
+        """Decode a command that another program has encoded. Raises: BadCommand."""
+        self._check_values(body)
+        return self._levels.decode(body)
+
+    def _check_values(self, body: bytes) -> None:
+        """Raises: BadCommand for the call of a replicated class with so many values that it could cause an election."""
+        if self._is_class:
+            try:
+                check_values(body, self._config)
+            except RequestTooLarge as error:
+                raise BadCommand(error.message, hint=error.hint) from None
 
     def encode_once(self, command: Any) -> bytes:
         """Encode a command for a session write, leaving out newer fields that have their default value. Older and newer
@@ -133,6 +151,7 @@ class Envelopes:
                 f"the command takes {len(payload)} bytes, max_entry_bytes is {self._max_entry_bytes}",
                 hint="split it, or raise max_entry_bytes on every node",
             )
+        self._check_values(body)
         return payload
 
 
@@ -161,6 +180,8 @@ class Writes:
         self._core = core
         self._machine = machine
         self.envelopes = envelopes
+        self._in_order = asyncio.Lock()
+        """Keeps forwarded writes in order while a long one is decoded."""
         self._forwarder = forwarder
         forwarder.handle(Write, self._write_encoded, WriteDone)
         forwarder.handle(RequestLevel, self._request_level, LevelReached, idempotent=True)
@@ -173,7 +194,13 @@ class Writes:
         return await self._core.propose(payload, timeout, condition, decoded)
 
     async def _write_encoded(self, operation: Write, timeout: float) -> WriteDone:
-        command = self.envelopes.decode(operation.body)  # raises for a bad command
+        is_long = len(operation.body) > LONG_BYTES
+        async with self._in_order:
+            if is_long:
+                await checkpoint()
+            command = self.envelopes.decode(operation.body)  # raises for a bad command
+            if is_long:
+                await checkpoint()
         body = self.envelopes.as_read_here(operation.body, command, is_once=operation.once is not None)
         payload = self.envelopes.around(body, operation.once)
         is_as_decoded = operation.once is None and body is operation.body
