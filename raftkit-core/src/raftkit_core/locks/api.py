@@ -16,6 +16,7 @@ from raftkit_core.locks.exit_guard import guard, guarded_exit
 from raftkit_core.types.locks import MAX_CAPACITY, MAX_NAME_CHARS, MAX_VALUE_BYTES, Enter, Holder
 from raftkit_core.util.cancel_scope import CancelScope
 from raftkit_core.util.lasting_watch import LastingWatch
+from raftkit_core.util.loop_thread import running_loop
 
 LOCK = "lock/"
 SEMAPHORE = "semaphore/"
@@ -95,7 +96,7 @@ class Requests:
     def _end_soon(self, loop: asyncio.AbstractEventLoop, use: Use) -> None:
         use.is_ended = True
         if use.process == os.getpid() and not loop.is_closed():
-            schedule = loop.call_soon if asyncio._get_running_loop() is loop else loop.call_soon_threadsafe
+            schedule = loop.call_soon if running_loop() is loop else loop.call_soon_threadsafe
             schedule(self._end, use)
 
     def _end(self, use: Use) -> bool:

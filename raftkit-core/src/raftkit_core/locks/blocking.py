@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import os
 import threading
@@ -19,7 +18,7 @@ from raftkit_core.locks.client import Held, LockKeeper
 from raftkit_core.locks.exit_guard import guard, guarded_exit
 from raftkit_core.types.locks import Holder
 from raftkit_core.util.escaping import escape_traceback
-from raftkit_core.util.loop_thread import BlockingIterator, LoopEnded, LoopThread, is_exiting
+from raftkit_core.util.loop_thread import BlockingIterator, LoopEnded, LoopThread, is_exiting, running_loop
 
 log = logging.getLogger("raftkit")
 log.addFilter(escape_traceback)
@@ -82,7 +81,7 @@ class _SyncUse(Use):
         # A pool thread may hold a lock for one job and wait for the same lock in another job, so a second request of
         # the same thread is allowed. It is refused only in a thread that runs an event loop, where waiting would block
         # the task that holds the lock.
-        self.checks_caller = self.checks_caller and asyncio._get_running_loop() is not None
+        self.checks_caller = self.checks_caller and running_loop() is not None
 
     def check_reentry(self) -> None:
         """Raise ``LockHeld`` if this thread already holds the same lock in the current ``contextvars`` context, because

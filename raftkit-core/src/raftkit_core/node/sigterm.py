@@ -125,7 +125,7 @@ def _end_after(seconds: float) -> bool:
 
 
 _sigterm = _Sigterm()
-with suppress(RuntimeError):  # the main thread has ended already
+with suppress(RuntimeError, AttributeError):  # the main thread has ended already, or this private function is gone
     threading._register_atexit(_sigterm.main_thread_ended)  # type: ignore[attr-defined]
 atexit.register(_sigterm.end_process)
 

@@ -181,7 +181,7 @@ class LoopThread:
     @property
     def is_current(self) -> bool:
         """Whether the caller runs in this thread, and so must not wait for it."""
-        return asyncio._get_running_loop() is self._loop
+        return running_loop() is self._loop
 
     def call_soon(self, callback: Callable[[], object]) -> None:
         """Call ``callback`` in the thread, unless that has ended. Does not wait."""
@@ -405,6 +405,14 @@ def _keep_for_ever(copied: object) -> None:
         ctypes.pythonapi.Py_IncRef(ctypes.py_object(copied))
 
 
+def running_loop() -> asyncio.AbstractEventLoop | None:
+    """The event loop that runs in this thread; None if there is none."""
+    try:
+        return asyncio.get_running_loop()
+    except RuntimeError:
+        return None
+
+
 async def _cancel_others() -> None:
     others = asyncio.all_tasks() - {asyncio.current_task()}
     for task in others:
@@ -445,7 +453,7 @@ def _close_in_worker() -> None:
         close_all()
 
 
-with suppress(RuntimeError):  # the main thread has ended already
+with suppress(RuntimeError, AttributeError):  # the main thread has ended already, or this private function is gone
     threading._register_atexit(_close_in_worker)  # type: ignore[attr-defined]
 atexit.register(close_all)  # runs after all non-daemon threads, and after handlers that are registered later
 

@@ -79,6 +79,10 @@ class _ForwardingLoader:
 
 
 class _Forwarding(ModuleType):
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Serialise by name. cloudpickle does that by itself only for modules of the exact type ``ModuleType``."""
+        return import_module, (self.__name__,)
+
     def __getattr__(self, name: str) -> Any:
         home = self._home_of(name)
         if home is None:

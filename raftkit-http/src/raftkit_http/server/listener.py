@@ -29,7 +29,6 @@ import logging
 import socket
 import ssl
 import sys
-from asyncio.sslproto import SSLProtocol
 from collections.abc import Callable
 from typing import Any
 
@@ -163,13 +162,18 @@ async def _take_over(sock: socket.socket, handler: GuardedConnection, tls: ssl.S
         await loop.connect_accepted_socket(lambda: handler, sock)
         return
     limits: dict[str, Any] = {"ssl_handshake_timeout": HANDSHAKE_DEADLINE, "ssl_shutdown_timeout": 1.0}
-    if isinstance(loop, asyncio.BaseEventLoop):
+    shaken: asyncio.Future[None] = loop.create_future()
+    protocol = None
+    if not isinstance(loop, asyncio.BaseEventLoop):
+        # Use asyncio's TLS, which works with the transports of any event loop. uvloop's own TLS does not report the
+        # number of unsent bytes, so a client that reads nothing would go unnoticed.
+        with contextlib.suppress(ImportError, TypeError):  # the class is private, and may change
+            from asyncio.sslproto import SSLProtocol
+
+            protocol = SSLProtocol(loop, handler, tls, shaken, server_side=True, **limits)
+    if protocol is None:
         await loop.connect_accepted_socket(lambda: handler, sock, ssl=tls, **limits)
         return
-    # Use asyncio's TLS, which works with the transports of any event loop. uvloop's own TLS does not report the number
-    # of unsent bytes, so a client that reads nothing would go unnoticed.
-    shaken: asyncio.Future[None] = loop.create_future()
-    protocol = SSLProtocol(loop, handler, tls, shaken, server_side=True, **limits)
     transport, _ = await loop.connect_accepted_socket(lambda: protocol, sock)
     try:
         await shaken
