@@ -12,7 +12,7 @@ MAY = {
     "clock.py": {"time"},  # the one place
     "node/sigterm.py": {"time"},  # a thread that waits for the end of the program
     "plugins/trace.py": {"time"},  # how long hooks took, for people
-    "admin/tokens.py": {"secrets", "time"},  # makes secrets and waits for a lock, at the command line
+    "admin/tokens.py": {"datetime", "secrets", "time"},  # makes secrets, waits for a lock, and checks expiry dates
     "node/raft.py": {"random"},  # the default of an argument
     "replicated/datatypes.py": {"datetime", "uuid"},  # types of the state
     "replicated/values.py": {"datetime"},
