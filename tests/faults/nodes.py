@@ -30,6 +30,8 @@ from raftkit_http.client.base import HttpClusterClient
 SETTLE_S = 60.0
 """Seconds that a repaired cluster may take until it serves and all nodes agree. Generous, for busy machines."""
 
+STORAGE = os.environ.get("RAFTKIT_FAULTS_STORAGE", "sqlite:raft.db")
+"""The log storage of the nodes, unless a test names one."""
 SETTINGS = """
 [raft]
 snapshot_policy = "logs:400"
@@ -139,7 +141,7 @@ class RealCluster:
         folder: Path,
         count: int = 3,
         *,
-        storage: str = "sqlite:raft.db",
+        storage: str = STORAGE,
         machine: str = "kv",
         settings: str = SETTINGS,
         folders: dict[str, Path] | None = None,

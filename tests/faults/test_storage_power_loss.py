@@ -1,4 +1,4 @@
-"""Real SQLite and real Redis keep all acknowledged writes when a power loss discards unsynced data."""
+"""Segments, real SQLite and real Redis keep all acknowledged writes when a power loss discards unsynced data."""
 
 from __future__ import annotations
 
@@ -25,6 +25,7 @@ from raftkit_sqlite import SqliteLogStorage
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(180)]
 
 KIT = "raftkit_core.testing.conformance"
+LOGS = ("sqlite:n1.db", "segments:log")
 ROUNDS = (1, 3, 20, 60, 150)
 """The numbers of acknowledged batches after which the power is cut."""
 
@@ -81,9 +82,10 @@ def assert_holds(state: LogState, acknowledged: int) -> None:
 
 @pytest.mark.claim("fault-D5")
 @pytest.mark.parametrize("acknowledged", ROUNDS)
-def test_sqlite_keeps_what_it_acknowledged_when_the_power_fails(disk: FuseDisk, acknowledged: int) -> None:
-    last = write_until_cut("log_writer", "sqlite:n1.db", disk.mount, acknowledged, disk)
-    assert_holds(asyncio.run(state_of("sqlite:n1.db", disk.mount)), last)
+@pytest.mark.parametrize("url", LOGS)
+def test_a_log_keeps_what_it_acknowledged_when_the_power_fails(disk: FuseDisk, url: str, acknowledged: int) -> None:
+    last = write_until_cut("log_writer", url, disk.mount, acknowledged, disk)
+    assert_holds(asyncio.run(state_of(url, disk.mount)), last)
 
 
 @pytest.mark.claim("fault-D5")
@@ -193,11 +195,12 @@ def test_a_snapshot_file_that_was_published_survives(disk: FuseDisk, writes: int
 
 @pytest.mark.claim("fault-D1", "fault-D2")
 @pytest.mark.parametrize("fault", ["fail fsync 1", "fail write 1", "full"])
-def test_a_disk_error_fails_the_handle_and_keeps_acknowledged_writes(disk: FuseDisk, fault: str) -> None:
+@pytest.mark.parametrize("url", LOGS)
+def test_a_disk_error_fails_the_handle_and_keeps_acknowledged_writes(disk: FuseDisk, url: str, fault: str) -> None:
     """After a failed sync, a failed write or a full disk, SQLite would go on. The store must not (faults D1 to D3)."""
 
     async def run() -> None:
-        storage = load_plugins().log_storage("sqlite:n1.db", context(disk.mount))
+        storage = load_plugins().log_storage(url, context(disk.mount))
         await storage.open(context(disk.mount))
         await storage.save_identity(identity())
         await write(storage, LogBatch(vote=vote(1), entries=entries(1, 0, 5)))
@@ -212,7 +215,7 @@ def test_a_disk_error_fails_the_handle_and_keeps_acknowledged_writes(disk: FuseD
 
     asyncio.run(run())
     disk.lose_power()
-    state = asyncio.run(state_of("sqlite:n1.db", disk.mount))
+    state = asyncio.run(state_of(url, disk.mount))
     assert state.vote in (vote(1), vote(2))
     assert index_of(state.last_log_id) == (4 if state.vote == vote(1) else 299)
 

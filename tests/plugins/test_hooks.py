@@ -207,7 +207,7 @@ def test_a_list_of_plugins_says_what_each_provides() -> None:
     core, everything = plugins.plugins()
     assert (core.name, core.distribution, core.state) == ("core", "raftkit-core", "active")
     assert (core.storage, core.network, core.state_machine) == (
-        ["import", "memory"],
+        ["import", "memory", "segments"],
         ["import", "memory"],
         ["import", "kv"],
     )

@@ -208,7 +208,7 @@ def test_an_unknown_scheme_lists_what_is_known(site: Any, context: Any) -> None:
     site.install_storage("alpha", "alpha")
     with pytest.raises(UnknownScheme) as refused:
         site.load().log_storage("lmdb:", context)
-    assert refused.value.message == "no log storage is called 'lmdb'; known: alpha, import, memory"
+    assert refused.value.message == "no log storage is called 'lmdb'; known: alpha, import, memory, segments"
 
 
 INSTALL = "in raftkit's source folder: pip install ./raftkit-core"

@@ -1,6 +1,6 @@
 """The segment log keeps what it acknowledged through power cuts, kills, failed syncs and full disks, in any order.
 
-``RAFTKIT_POWER_CUTS=1500`` sets the number of power cuts. A failure names its seed.
+``RAFTKIT_POWER_CUTS=1500`` runs until so many power cuts have left a part of a record. A failure names its seed.
 """
 
 import errno
@@ -21,8 +21,10 @@ from raftkit_core.testing.conformance.log_case import identity
 from raftkit_core.util import durable_files
 
 SECTOR = 512
-CUTS = int(os.environ.get("RAFTKIT_POWER_CUTS", 60))
+CUTS = int(os.environ.get("RAFTKIT_POWER_CUTS", 20))
 LIVES = 12
+FAULTS = {"power cut": 3, "power cut in a record": 4, "kill": 2, "failed sync": 2, "full disk": 1}
+"""The faults that may end a life, with their weights."""
 
 
 class Ended(BaseException):
@@ -95,7 +97,10 @@ class Disk:
         return written
 
     def sync(self, descriptor):
-        fails, inode = self.is_due("failed sync"), self.inode(descriptor)
+        inode = self.inode(descriptor)
+        if self.fault == "power cut in a record" and inode in self.contents and len(self.dirty.get(inode, ())) > 1:
+            self.fault = "power cut" if self.calls_left <= 1 else self.fault
+        fails = self.is_due("failed sync")
         if not stat.S_ISDIR(os.fstat(descriptor).st_mode):
             self.contents[inode] = self.flushed(inode, 0.5 if fails else 1)
             self.dirty.pop(inode, None)
@@ -122,7 +127,7 @@ class Disk:
         for sector in chosen:
             part = cached[sector * SECTOR : (sector + 1) * SECTOR]
             content[sector * SECTOR : sector * SECTOR + len(part)] = part
-        if 0 < len(chosen) < len(dirty):
+        if old and self.has_ended and 0 < len(chosen) < len(dirty):
             self.counts["torn" if chosen == dirty[: len(chosen)] else "reordered"] += 1
         return bytes(content[:size])
 
@@ -195,7 +200,7 @@ def live(disk, random, allowed):
 
 def run(folder, cuts):
     counts, seed = Counter(), 0
-    while counts["power cut"] < cuts:
+    while counts["torn"] + counts["reordered"] < cuts:
         seed += 1
         random, allowed, root = Random(seed), [Model()], folder / str(seed)
         root.mkdir()
@@ -204,7 +209,7 @@ def run(folder, cuts):
             try:
                 for life in range(LIVES + 1):
                     if life < LIVES:
-                        disk.fault = random.choices(("power cut", "kill", "failed sync", "full disk"), (5, 2, 2, 1))[0]
+                        disk.fault = random.choices(list(FAULTS), list(FAULTS.values()))[0]
                         disk.calls_left = random.randint(1, random.choice((8, 30, 90)))
                     try:
                         live(disk, random, allowed)
@@ -273,4 +278,4 @@ BUGS = {
 def test_a_planted_bug_is_found(bug, tmp_path, monkeypatch):
     BUGS[bug](monkeypatch)
     with pytest.raises(AssertionError, match="seed"):
-        run(tmp_path, 1500)
+        run(tmp_path, 300)

@@ -38,9 +38,9 @@ class SegmentFiles:
         """The numbers of the segment files that exist."""
         return sorted(int(found[1]) for name in os.listdir(self._folder) if (found := _NAME.fullmatch(name)))
 
-    def has_room(self) -> bool:
-        """Whether a segment of the smallest size fits on the disk, with a wide margin."""
-        return self._affordable_bytes() >= SEGMENT_BYTES_MIN
+    def can_shrink(self, size_bytes: int) -> bool:
+        """Whether a segment can be smaller than ``size_bytes``, and such a one fits on the disk with a wide margin."""
+        return size_bytes > SEGMENT_BYTES_MIN and self._affordable_bytes() >= SEGMENT_BYTES_MIN
 
     def prepare(self, number: int, previous_bytes: int) -> None:
         """Begin to fill the spare, unless that has begun already."""

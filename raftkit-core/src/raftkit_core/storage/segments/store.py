@@ -21,7 +21,7 @@ from raftkit_core.storage.guard import StoreGuard, damage_error
 from raftkit_core.storage.identity import check_store_identity
 from raftkit_core.storage.interface import LogBatch, LogState
 from raftkit_core.storage.lock import StoreLock
-from raftkit_core.storage.segments.files import SEGMENT_BYTES_MIN, SegmentFiles
+from raftkit_core.storage.segments.files import SegmentFiles
 from raftkit_core.storage.segments.manifest import Manifest, Segment, read_manifest, write_manifest
 from raftkit_core.storage.segments.markers import Marker, put_placeholder
 from raftkit_core.storage.segments.records import Damage, Framing, Mark, Record, encode, runs_of, stored_bytes_max
@@ -90,14 +90,13 @@ class SegmentStore:
             )
 
     def _load(self) -> None:
-        context, is_new = self._context, not self._manifest_path.exists()
+        is_new = not self._manifest_path.exists()
         if is_new:
             self._check_may_create()
         else:
             with self._reading(self._manifest_path, "open"):
                 self._adopt(read_manifest(self._manifest_path))
-        if context.creates and context.data_dir is not None:
-            put_placeholder(context.data_dir)
+        self._put_placeholder()
         if is_new:
             sync_folder(self._folder.parent)
             self._save(self.manifest)
@@ -106,8 +105,12 @@ class SegmentStore:
             with self._reading(self._files.path(self.manifest.active), "open"):
                 self._load_active()
         self._check_files()
-        if context.creates:
+        if self._context.creates:
             self._update_marker()
+
+    def _put_placeholder(self) -> None:
+        if self._context.creates and self._context.data_dir is not None:
+            put_placeholder(self._context.data_dir)
 
     def _adopt(self, found: Manifest) -> None:
         """Refuse the log of another node or group (clause L1). A folder that was never used belongs to nobody."""
@@ -170,6 +173,7 @@ class SegmentStore:
                     self._files.discard_spare(self.manifest.active + 1)
                     if self._end > self.manifest.synced_bytes:
                         self._save(replace(self.manifest, synced_bytes=self._end))
+                    self._put_placeholder()  # the database that a migration has left there may be deleted by now
         finally:
             self._release(withdraw=False)
 
@@ -286,8 +290,7 @@ class SegmentStore:
 
     def shrink(self) -> None:
         """Replace a large active segment by a small one, if all its entries are purged and there is room to do so."""
-        is_empty = self.state.last_log_id == self.state.last_purged
-        if is_empty and self.manifest.active_bytes > SEGMENT_BYTES_MIN and self._files.has_room():
+        if self.state.last_log_id == self.state.last_purged and self._files.can_shrink(self.manifest.active_bytes):
             with self._guard.writing():
                 self._files.discard_spare(self.manifest.active + 1)
                 self._begin_segment(0, 0)

@@ -1,0 +1,82 @@
+"""The offline commands on a segment log, and its migration from and to SQLite."""
+
+import asyncio
+import shutil
+from pathlib import Path
+
+import pytest
+
+from raftkit_core import open_raft
+from raftkit_core.errors import IdentityError
+
+FOLDER = Path("raftkit-data/n1")
+SQLITE, SEGMENTS = "sqlite:raft.db", "segments:log"
+
+
+def migrate(raftkit, source, target, **options):
+    return raftkit.json("storage", "migrate", "--id", "n1", "--from", source, "--to", target, "--yes", **options)
+
+
+def verified(raftkit, storage, *words):
+    data = raftkit.json("storage", "verify", "--id", "n1", "--storage", storage, *words)["data"]
+    return data | {"location": None}
+
+
+def keys_of_a_node(storage):
+    async def run():
+        async with open_raft("n1", storage=storage, network="memory:segments", data_dir=FOLDER) as raft:
+            await raft.wait(20).current_leader("n1")
+            await raft.kv_put(storage, b"here")
+            return {each.key for each in await raft.kv_list()}
+
+    return asyncio.run(run())
+
+
+def test_a_log_moves_to_segments_and_back_and_no_node_starts_empty_meanwhile(raftkit, keeper):
+    keeper.make("n1")
+    before = verified(raftkit, SQLITE)
+    migrate(raftkit, SQLITE, SEGMENTS)
+    assert verified(raftkit, SEGMENTS) == before
+    with pytest.raises(IdentityError, match="migrated to segments:log"):
+        keys_of_a_node(SQLITE)
+    assert "already has the store" in migrate(raftkit, SEGMENTS, SQLITE, code=10)["error"]["message"]
+    (FOLDER / "raft.db").unlink()
+    keys = keys_of_a_node(SEGMENTS)
+    assert len(keys) == 4
+    with pytest.raises(IdentityError, match="keeps its log in segments"):
+        keys_of_a_node(SQLITE)
+
+    before = verified(raftkit, SEGMENTS)
+    migrate(raftkit, SEGMENTS, SQLITE)
+    assert verified(raftkit, SQLITE) == before
+    assert keys_of_a_node(SQLITE) == keys | {SQLITE}
+    with pytest.raises(IdentityError, match="migrated to sqlite"):
+        keys_of_a_node(SEGMENTS)
+    shutil.rmtree(FOLDER / "log")
+    migrate(raftkit, SQLITE, SEGMENTS)
+    assert keys_of_a_node(SEGMENTS) == keys | {SQLITE}
+
+
+def test_a_segment_log_is_backed_up_restored_recovered_and_checked(raftkit, keeper):
+    keeper.make("n1")
+    raftkit.json("storage", "backup", "sqlite.backup", "--id", "n1")
+    there = ["--data-dir", "there", "--storage", SEGMENTS]
+    raftkit.json("storage", "restore", "sqlite.backup", *there, "--yes")
+    assert verified(raftkit, SEGMENTS, *there)["log_sha256"] == verified(raftkit, SQLITE)["log_sha256"]
+    assert raftkit.json("storage", "info", "--id", "n1", *there)["data"]["adapter"] == "segments"
+    raftkit.json("storage", "backup", "segments.backup", "--id", "n1", *there)
+    assert raftkit.json("recover", "n1=there", "--storage", SEGMENTS, "--yes")["data"]["applied"]
+
+    unnamed = raftkit.json("storage", "info", "--id", "n1", "--data-dir", "there", code=10)["error"]
+    assert "--storage segments:log" in unnamed["hint"]
+    assert "belongs to node n1" in raftkit.json("storage", "info", "--id", "n2", *there, code=10)["error"]["message"]
+    max(Path("there/log").glob("*.seg")).unlink()
+    (finding,) = raftkit.json("storage", "verify", "--id", "n1", *there, code=10)["data"]["findings"]
+    assert "this file is missing" in finding["problem"]
+
+
+def test_a_look_at_a_log_that_does_not_exist_creates_nothing(raftkit):
+    FOLDER.mkdir(parents=True)
+    error = raftkit.json("storage", "info", "--id", "n1", "--storage", SEGMENTS, code=10)["error"]
+    assert "there is no store of n1" in error["message"]
+    assert not list(FOLDER.iterdir())

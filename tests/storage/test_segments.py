@@ -1,0 +1,158 @@
+"""What the segment log costs in space, reads and syncs, how it meets a full disk, and whose folders it refuses."""
+
+import errno
+import os
+import shutil
+from contextlib import closing
+from types import SimpleNamespace
+
+import pytest
+from segment_logs import abandon, files_in, held_in, make_small, store_in, write_sample
+
+from raftkit_core.errors import IdentityError, StorageError, StorageFull
+from raftkit_core.storage.interface import LogBatch
+from raftkit_core.storage.segments import files, manifest, records, store
+from raftkit_core.testing.conformance.log_case import context, entries, identity, log_id, vote
+
+PAYLOAD = b"p" * 300
+
+
+@pytest.fixture(autouse=True)
+def _small(monkeypatch):
+    make_small(monkeypatch)
+
+
+@pytest.fixture
+def log(tmp_path):
+    with closing(store_in(tmp_path)) as opened:
+        opened.open()
+        opened.save_identity(identity())
+        yield opened
+
+
+def append(log, start, stop):
+    for entry in entries(1, start, stop, PAYLOAD):
+        log.write(LogBatch(entries=[entry]))
+
+
+def sizes(data_dir):
+    return [path.stat().st_size for path in sorted(data_dir.glob("log/*.seg"))]
+
+
+def calls_of(monkeypatch, owner, name):
+    calls, function = [], getattr(owner, name)
+    monkeypatch.setattr(owner, name, lambda *arguments: (calls.append(arguments), function(*arguments))[1])
+    return calls
+
+
+def test_a_batch_is_one_write_and_one_sync_in_a_file_that_does_not_grow(log, tmp_path, monkeypatch):
+    append(log, 0, 1)
+    before, calls = sizes(tmp_path), [calls_of(monkeypatch, os, name) for name in ("pwrite", "fdatasync", "fsync")]
+    log.write(LogBatch(vote(2), None, log_id(1, 0), entries(2, 1, 5), log_id(2, 1)))
+    assert (len(calls[0]), len(calls[1] + calls[2]), sizes(tmp_path)) == (1, 1, before)
+
+
+def test_the_work_of_an_open_and_of_a_read_does_not_grow_with_the_log(log, tmp_path, monkeypatch):
+    append(log, 0, 2000)
+    abandon(log)
+    assert len(sizes(tmp_path)) > 80
+    reads = calls_of(monkeypatch, records.Framing, "read")
+    with closing(store_in(tmp_path)) as again:
+        again.open()
+        assert len(reads) < 30
+        reads.clear()
+        assert again.read(1000, 1001, 0) == entries(1, 1000, 1001, PAYLOAD)
+        assert len(reads) < 6
+        assert again.payload_bytes(3, 1990) == 1987 * len(PAYLOAD)
+        assert len(reads) < 70
+
+
+def test_a_purge_deletes_segments_and_a_shrink_the_rest(log, tmp_path):
+    append(log, 0, 200)
+    log.write(LogBatch(purge_upto=log_id(1, 189)))
+    assert len(sizes(tmp_path)) <= 3
+    log.shrink()
+    assert len(log.read(190, 200, 10**6)) == 10
+    log.write(LogBatch(purge_upto=log_id(1, 199)))
+    log.shrink()
+    assert sizes(tmp_path) == [files.SEGMENT_BYTES_MIN]
+
+
+def test_segments_stay_small_on_a_nearly_full_disk(log, tmp_path, monkeypatch):
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(total=10**9, free=50_000))
+    append(log, 0, 100)
+    assert max(sizes(tmp_path)) == files.SEGMENT_BYTES_MIN
+
+
+@pytest.fixture
+def disk(monkeypatch):
+    """While ``is_full`` is set, no file can grow."""
+    disk, pwrite = SimpleNamespace(is_full=False), os.pwrite
+
+    def write(descriptor, data, offset):
+        if disk.is_full and offset + len(data) > os.fstat(descriptor).st_size:
+            raise OSError(errno.ENOSPC, "No space left on device")
+        return pwrite(descriptor, data, offset)
+
+    monkeypatch.setattr(os, "pwrite", write)
+    return disk
+
+
+def test_on_a_full_disk_a_write_fails_but_the_log_opens_and_can_be_purged(log, disk, tmp_path):
+    append(log, 0, 100)
+    disk.is_full = True
+    with pytest.raises(StorageFull):
+        log.write(LogBatch(entries=entries(1, 100, 200, PAYLOAD)))
+    with pytest.raises(StorageError, match="earlier write failed"):
+        log.write(LogBatch(vote=vote(2)))
+    log.close()
+    with closing(store_in(tmp_path)) as again:
+        again.open()
+        again.write(LogBatch(purge_upto=log_id(1, 97)))
+    assert len(sizes(tmp_path)) <= 2
+    assert held_in(tmp_path).entries == tuple(entries(1, 98, 100, PAYLOAD))
+
+
+def test_a_disk_that_was_full_only_while_the_spare_was_filled_stops_nothing(log, disk):
+    append(log, 0, 1)
+    disk.is_full = True
+    append(log, 1, 4)
+    assert isinstance(log._files._spare.exception(), OSError)
+    disk.is_full = False
+    append(log, 4, 40)
+    assert len(log.read(0, 40, 10**6)) == 40
+
+
+def test_opening_a_closed_log_changes_no_file(tmp_path):
+    write_sample(tmp_path, is_closed=True)
+    held_in(tmp_path)
+    before = files_in(tmp_path)
+    held_in(tmp_path)
+    assert files_in(tmp_path) == before
+
+
+def test_a_database_that_is_deleted_while_the_log_is_open_is_replaced_by_the_placeholder(log, tmp_path):
+    append(log, 0, 1)
+    (tmp_path / "raft.db").unlink()
+    log.close()
+    assert b"This is no database" in (tmp_path / "raft.db").read_bytes()
+
+
+def test_a_log_without_an_identity_belongs_to_the_first_node_that_writes(tmp_path):
+    for node_id in ("n1", "n2"):
+        with closing(store.SegmentStore(tmp_path, context(node_id))) as log:
+            log.open()
+            if node_id == "n2":
+                log.write(LogBatch(vote=vote(1)))
+                with pytest.raises(IdentityError, match="the identity to save"):
+                    log.save_identity(identity("n1"))
+    with pytest.raises(IdentityError, match="belongs to node n2"):
+        store.SegmentStore(tmp_path, context("n1")).open()
+
+
+def test_a_newer_format_is_refused(tmp_path, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(manifest, "FORMAT", 2)
+        write_sample(tmp_path, is_closed=True)
+    with pytest.raises(IdentityError, match="a newer version wrote it"):
+        store_in(tmp_path).open()
