@@ -22,6 +22,14 @@ _ZEROS_BYTES = 1024 * 1024
 _NAME = re.compile(r"([0-9]{8,20})\.seg")
 
 
+def give_to_folder_owner(path: Path) -> None:
+    """If root has made the file ``path``, as in ``sudo raftkit storage skip``, let the node's user have it."""
+    if hasattr(os, "geteuid") and os.geteuid() == 0:
+        with suppress(OSError):  # some file systems have no owners
+            folder = path.parent.stat()
+            os.chown(path, folder.st_uid, folder.st_gid, follow_symlinks=False)
+
+
 class SegmentFiles:
     """A new segment is filled with zeros, so that syncing a record changes no metadata and needs no free space. The
     next segment, the *spare*, is filled in a thread while records are written to the current one."""
@@ -83,6 +91,7 @@ class SegmentFiles:
                 sync_file(descriptor)
             finally:
                 os.close(descriptor)
+            give_to_folder_owner(path)
             sync_folder(self._folder)
         except OSError:
             path.unlink(missing_ok=True)

@@ -28,7 +28,7 @@ _PLACEHOLDER = (
 def put_placeholder(data_dir: Path) -> None:
     """Write the placeholder, unless a database is in its place. Raises: OSError."""
     path = data_dir / _PLACEHOLDER_NAME
-    if not path.exists() or not path.stat().st_size:
+    if not path.exists() or (path.is_file() and not path.stat().st_size):
         make_durable_folder(data_dir)
         write_durably(path, _PLACEHOLDER)
 

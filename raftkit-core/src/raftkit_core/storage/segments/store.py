@@ -21,7 +21,7 @@ from raftkit_core.storage.guard import StoreGuard, damage_error
 from raftkit_core.storage.identity import check_store_identity
 from raftkit_core.storage.interface import LogBatch, LogState
 from raftkit_core.storage.lock import StoreLock
-from raftkit_core.storage.segments.files import SegmentFiles
+from raftkit_core.storage.segments.files import SegmentFiles, give_to_folder_owner
 from raftkit_core.storage.segments.manifest import Manifest, Segment, read_manifest, write_manifest
 from raftkit_core.storage.segments.markers import Marker, put_placeholder
 from raftkit_core.storage.segments.records import Damage, Framing, Mark, Record, encode, runs_of, stored_bytes_max
@@ -200,6 +200,7 @@ class SegmentStore:
 
     def _save(self, manifest: Manifest) -> None:
         write_manifest(self._manifest_path, manifest)
+        give_to_folder_owner(self._manifest_path)
         self.manifest = manifest
 
     def _update_marker(self) -> None:
