@@ -16,6 +16,7 @@ from guarded_nodes import Counters, Tokens, guarded_node, guarding
 from served_gateway import b64
 from shop import Release1
 
+from raftkit_cli.remote.key_ranges import Selection, count_keys
 from raftkit_core.admin import tokens as tokens_module
 from raftkit_core.admin.tokens import new_token, revoke_token
 from raftkit_core.errors import AccessDenied, ConfigError, LeaseNotFound
@@ -147,6 +148,8 @@ async def test_a_list_pages_through_several_prefixes(tmp_path: Path) -> None:
             (["b/y", "d/1"], True),
             (["d/2"], False),
         ]
+        async with node.client("mine") as mine:
+            assert await count_keys(mine, Selection(), "linearizable") == 5, "as raftkit kv list does"
 
 
 async def test_a_machine_without_keys_or_methods_is_closed_to_restricted_tokens(tmp_path: Path) -> None:
@@ -192,7 +195,7 @@ async def test_range_deletions_and_revocations_are_audited(tmp_path: Path, caplo
         await client.kv_delete("single")
         await client.kv_delete_range(KeyRange.of_prefix("a/"))
         never = DeleteRange(KeyRange())
-        await client.kv_if([Compare("x", "version", "==", 0)], [If((), [DeleteRange(KeyRange("b", "c"))])], [never])
+        await client.kv_if([Compare("x", "version", "==", 0)], [If((), [DeleteRange(KeyRange("b", "d"))])], [never])
         await node.frame("write", "write", msgspec.msgpack.encode(Revoke(lease)))
         await node.ask("mine", "POST", "/v3/kv/deleterange", {"key": b64("mine/"), "range_end": b64("mine0")})
         await node.ask("mine", "POST", "/v1/delete-range", {"prefix": ""})
@@ -201,7 +204,7 @@ async def test_range_deletions_and_revocations_are_audited(tmp_path: Path, caplo
         each.getMessage().replace(" from 127.0.0.1", "") for each in caplog.records if each.name == "raftkit.audit"
     ] == [
         "write: delete the keys that begin with 'a/': 2 deleted",
-        "write: delete the keys from 'b' to 'c': 1 deleted",
+        "write: delete the keys from 'b' to 'd': 1 deleted",
         f"write: revoke the lease {lease}: 1 deleted",
         "mine: delete the keys that begin with 'mine/': 1 deleted",
         "mine: delete all keys: ACCESS_DENIED, outcome not_applied",

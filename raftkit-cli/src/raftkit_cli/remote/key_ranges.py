@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from inspect import signature
 from typing import NamedTuple, cast
 
@@ -12,7 +12,7 @@ from raftkit_cli.invocation.output import Output
 from raftkit_cli.node.offline import Meter
 from raftkit_core.admin.client import ClusterClient, Consistency
 from raftkit_core.client.calls import KeyCalls, WriteCalls
-from raftkit_core.errors import CommandRejected, Compacted, ConfigError, LevelTooLow, TooManyKeys
+from raftkit_core.errors import AccessDenied, CommandRejected, Compacted, ConfigError, LevelTooLow, TooManyKeys
 from raftkit_core.offline.store import Progress
 from raftkit_core.types.keys import MAX_KEYS_AT_ONCE, KeyRange, KeyRecord, Range, RangeResult
 from raftkit_core.types.kv import KeyList, KeyValue
@@ -83,7 +83,8 @@ async def pages(
     """Yield the first ``limit`` (None: all) selected keys in order, as they were at ``revision``.
 
     Without a ``revision``, a page is of the same revision as the one before it if the node can still read that, and
-    else of the present. The items are records if the cluster has ranges; ``records`` insists on that.
+    else of the present. The items are records if the cluster has ranges; ``records`` insists on that. If a range
+    goes beyond the prefixes of a restricted token, the items are those of a list, which has the keys that it may see.
     """
     has_ranges, wanted = True, revision
     while limit is None or limit > 0:
@@ -91,7 +92,7 @@ async def pages(
             query = Range(keys.key_range(), limit=min(limit or MAX_KEYS_AT_ONCE, MAX_KEYS_AT_ONCE))
             try:
                 result = await read_range(client, query, consistency, wanted)
-            except (Compacted, *NO_RANGES):
+            except (AccessDenied, Compacted, *NO_RANGES):
                 if revision is not None or (wanted is None and (records or keys.needs_ranges)):
                     raise
                 has_ranges, wanted = wanted is not None, None
@@ -128,8 +129,9 @@ async def count_keys(
     """Return the number of selected keys at ``revision``. A cluster without ranges has to send them all."""
     if revision is not None:
         return (await read_range(client, Range(keys.key_range(), count_only=True), consistency, revision)).count
-    if (count := await counted_at_once(client, keys, consistency)) is not None:
-        return count
+    with suppress(AccessDenied):
+        if (count := await counted_at_once(client, keys, consistency)) is not None:
+            return count
     return sum([len(page.items) async for page in pages(client, keys, consistency)])
 
 
