@@ -88,7 +88,9 @@ def test_patroni_and_tooz_share_a_cluster_and_are_kept_apart(clients: Path, tmp_
             holder.communicate("\n", timeout=60)
         assert holder.returncode == 0
 
-        assert run_suite(clients, tmp_path, port, *TOOZ, NETRC=str(netrc)) == "65 passed, 17 skipped"
+        # The test that is left out deletes a key outside tooz's prefixes, by a method that only tests call.
+        suite = (*TOOZ[:2], f"{TOOZ[2]} and not test_watch_join_group_disappear")
+        assert run_suite(clients, tmp_path, port, *suite, NETRC=str(netrc)) == "64 passed, 17 skipped"
         assert leader_key(nodes, patroni)["lease"] == primary["lease"]
         first.crash()
         second.becomes("primary")

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import re
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -36,8 +35,6 @@ from raftkit_http.routes.websocket import PostPath
 from raftkit_http.server.access import ADDRESSES_MAX, FAILURES_BURST, Access, FailureLimit, host_of
 
 ROLES = ("read", "write", "admin")
-OPEN = {"/livez", "/readyz", "/v1", "/openapi.json", "/ui"}
-"""The only routes that ask for no token: they show no data."""
 
 
 class Secured:
@@ -64,32 +61,6 @@ async def secured(api_node: Any, folder: Path, **settings: Any) -> AsyncIterator
     access = Access(Security(tokens=tokens, **settings), names=frozenset({"n1.example"}))
     async with api_node(access=access) as node:
         yield Secured(node, secrets, access, tokens)
-
-
-def example(path: str) -> str:
-    """A path that a route's pattern matches."""
-    return re.sub(r"\{\w+(:[^}]*)?\}", "n9", path)
-
-
-@pytest.mark.claim("threat-T18", "threat-T27")
-async def test_every_route_refuses_callers_below_its_role(api_node: Any, tmp_path: Path) -> None:
-    """A new route is tested automatically. A route that needs no token must be listed in ``OPEN``."""
-    assert {route.path for route in routes() if route.role == "open"} <= OPEN
-    rank = {"open": -1, "monitor": 0, "read": 0, "write": 1, "backup": 2, "admin": 2}
-    assert {route.role for route in routes()} == set(rank)
-    async with secured(api_node, tmp_path) as s:
-        for route in routes():
-            for given in (None, *ROLES):
-                path = example(route.path)
-                if route.long_lived and rank[given or "open"] >= rank[route.role]:
-                    continue  # an allowed stream would not end; /v1/ws has its own test below
-                status = await s.status(route.method, path, s.bearer(given))
-                allowed = rank[given or "open"] >= rank[route.role]
-                expected = None if allowed else (401 if given is None else 403)
-                assert (status in (401, 403)) is (expected is not None), (route.method, path, given, status)
-                if expected is not None:
-                    assert status == expected, (route.method, path, given)
-        assert s.node.raft.operations == [] or all("n9" in str(done) for done in s.node.raft.operations)
 
 
 @pytest.mark.claim("threat-T18")

@@ -17,9 +17,11 @@ from served_gateway import b64
 from shop import Release1
 
 from raftkit_cli.remote.key_ranges import Selection, count_keys
+from raftkit_core import Replicated
 from raftkit_core.admin import tokens as tokens_module
 from raftkit_core.admin.tokens import new_token, revoke_token
 from raftkit_core.errors import AccessDenied, ConfigError, LeaseNotFound
+from raftkit_core.recipes import WorkQueue
 from raftkit_core.testing.cluster import memory_cluster
 from raftkit_core.types.keys import Compare, DeleteRange, If, KeyRange, PutRecord, Revoke
 from raftkit_core.types.kv import Put
@@ -156,6 +158,29 @@ async def test_a_machine_without_keys_or_methods_is_closed_to_restricted_tokens(
     async with guarded_node(Tokens(tmp_path), state_machine=Release1()) as node:
         sale = {"command": {"type": "sell", "item": "mine", "count": 1}}
         assert [(await node.ask(who, "POST", "/v1/write", sale)).status for who in ("mine", "write")] == [403, 200]
+
+
+class Office(Replicated):
+    mine: WorkQueue[str]
+    theirs: WorkQueue[str]
+
+
+async def test_a_prefix_allows_one_queue_and_no_receipt_of_another(tmp_path: Path) -> None:
+    async with (
+        guarded_node(Tokens(tmp_path, ("mine.",)), state_machine=Office) as node,
+        node.client("mine") as first,
+        node.client("theirs") as second,
+    ):
+        mine, theirs = Office(first), Office(second)
+        await theirs.theirs.put("secret")
+        foreign = await theirs.theirs.take()
+        job, _ = await asyncio.gather(mine.mine.take(timeout=30), mine.mine.put("own"))
+        for call in (lambda: mine.theirs.ack(foreign.receipt), mine.theirs.counts, mine.theirs.take):
+            with pytest.raises(AccessDenied):
+                await call()
+        assert not await mine.mine.ack(foreign.receipt)
+        assert await mine.mine.ack(job.receipt)
+        assert await theirs.theirs.ack(foreign.receipt)
 
 
 async def test_an_unknown_method_suggests_no_hidden_one(tmp_path: Path) -> None:
