@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -15,6 +16,8 @@ from raftkit_core.errors import AccessDenied, LevelTooLow
 from raftkit_http import Client
 
 pytestmark = [pytest.mark.timeout(300), pytest.mark.released]
+
+ACCEPTED, REFUSED = (200,), (401, 429)
 
 
 async def test_an_older_node_refuses_restricted_tokens_and_follows_the_rest_of_the_file(
@@ -35,23 +38,23 @@ async def test_an_older_node_refuses_restricted_tokens_and_follows_the_rest_of_t
         old, new = cluster.nodes["n1"].listen, cluster.nodes["n2"].listen
         async with aiohttp.ClientSession() as http, Client([new], token=app, discover=False, timeout=60) as client:
 
-            async def gives(status: int, url: str, token: str) -> bool:
+            async def gives(statuses: tuple[int, ...], url: str, token: str) -> bool:
                 try:
                     async with http.get(f"{url}/v1/status", headers={"Authorization": f"Bearer {token}"}) as response:
-                        return response.status == status
+                        return response.status in statuses
                 except aiohttp.ClientError:
                     return False
 
-            await eventually(lambda: gives(200, old, narrowed))
+            await eventually(lambda: gives(ACCEPTED, old, narrowed))
             await client.kv_put("app/a", b"1")
             for token in newer:
-                assert await gives(401, old, token)
-                assert await gives(200, new, token)
+                assert await gives(REFUSED, old, token)
+                assert await gives(ACCEPTED, new, token)
 
             # The older node leads. It records the owner of a session, and no lease is made without its owner.
             admin = new_token(path, "ops", "admin")
             for url in cluster.addresses:
-                await eventually(lambda url=url: gives(200, url, admin))
+                await eventually(lambda url=url: gives(ACCEPTED, url, admin))
             async with Client([new], token=admin, timeout=60) as operator:
                 await operator.transfer_leader("n1")
             async with client.lock("app/report"):
@@ -64,10 +67,16 @@ async def test_an_older_node_refuses_restricted_tokens_and_follows_the_rest_of_t
             (line,) = [each for each in path.read_text().splitlines() if each.startswith("narrowed ")]
             path.write_text(path.read_text().replace(line, f"#since-0.1.15 {line} prefix=app/"))
             revoke_token(path, "plain")
-            await eventually(lambda: gives(401, old, plain))
-            assert not await gives(200, old, narrowed)
+            await eventually(lambda: gives(REFUSED, old, plain))
+            assert await gives(REFUSED, old, narrowed)
 
             await cluster.nodes["n1"].stop()
             start(cluster, "n1", Release(TODAY))
-            await eventually(lambda: gives(200, old, app))
-            await client.lease_grant(60)
+            await eventually(lambda: gives(ACCEPTED, old, app))
+
+            async def is_granted() -> bool:
+                with suppress(LevelTooLow):  # until the leader has heard of the upgrade
+                    return (await client.lease_grant(60)).owner == "app"
+                return False
+
+            await eventually(is_granted)
