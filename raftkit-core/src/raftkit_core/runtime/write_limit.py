@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from math import inf
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from raftkit_core.engine.engine import Engine
 from raftkit_core.errors import NoSpace, RaftError
@@ -38,6 +38,14 @@ class Limit(NamedTuple):
 NO_LIMIT = Limit(inf)
 
 
+class Quota(NamedTuple):
+    """A service's own limit. While ``is_used_up()``, each new command that ``needs`` it is refused with ``error()``."""
+
+    is_used_up: Callable[[], bool]
+    needs: Callable[[Any], bool]
+    error: Callable[[], RaftError]
+
+
 class WriteLimit:
     """The limit on log growth of one node. It has no effect until :meth:`set` is called."""
 
@@ -51,6 +59,9 @@ class WriteLimit:
         """Called when half of the reported space is used up, so that it is measured again."""
         self.pause: Callable[[], RaftError] | None = None
         """While this is set, every new command of the application is refused with the error that it returns."""
+        self.quotas: list[Quota] = []
+        self._refusing: Quota | None = None
+        """The quota that the last call of :meth:`refused` has named commands for."""
 
     def limit_of(self, node: NodeId, report: SpaceReport) -> Limit:
         """Compute the limit on log growth from the space report of ``node``. Entries that the node had not applied at
@@ -92,6 +103,11 @@ class WriteLimit:
         if self.pause is not None and self._engine.is_leader:
             paused = [self._new_command(payload) is not None for payload in payloads]
             return paused if any(paused) else None
+        for quota in self.quotas:
+            if quota.is_used_up() and any(needing := [self._needs(quota, payload) for payload in payloads]):
+                self._refusing = quota
+                return needing
+        self._refusing = None
         total = self._engine.state.log_sizes.total
         if total + self._engine.config.max_uncommitted_bytes < self._half_way:
             return None
@@ -107,8 +123,17 @@ class WriteLimit:
     def error(self) -> RaftError:
         if self.pause is not None:
             return self.pause()
+        if self._refusing is not None:
+            return self._refusing.error()
         rest = "" if self._limit.is_used_up else ", and this write with those in progress may take more than the rest"
         return NoSpace(f"there is no space for this write: {self._limit.reason}{rest}", hint=self._limit.hint)
+
+    def _needs(self, quota: Quota, payload: bytes) -> bool:
+        body = self._new_command(payload)
+        try:
+            return body is not None and quota.needs(self._machine.codec.decode_command(body))
+        except Exception:  # as in `_always_passes`
+            return True
 
     def _always_passes(self, payload: bytes) -> bool:
         """Whether ``payload`` is accepted even without space: it is no new command, or one that frees space."""
