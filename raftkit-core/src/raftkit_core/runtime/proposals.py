@@ -15,6 +15,7 @@ from raftkit_core.engine.engine import Engine
 from raftkit_core.errors import OutcomeUnknown, Overloaded, RaftError
 from raftkit_core.runtime.batches import Batch, Duplicate
 from raftkit_core.runtime.inbox import ClientWrite, Inbox, refuse
+from raftkit_core.runtime.leader_runs import LeaderRuns
 from raftkit_core.runtime.pending import WaitingClients
 from raftkit_core.runtime.write_limit import WriteLimit
 from raftkit_core.types.log_id import LogId
@@ -31,7 +32,10 @@ write that does not arrive alone resets ``_alone`` to 0."""
 class ClientWrites:
     """Proposes the client writes of one node and resolves their futures."""
 
-    def __init__(self, engine: Engine, inbox: Inbox, waiting: WaitingClients, limit: WriteLimit) -> None:
+    def __init__(
+        self, engine: Engine, inbox: Inbox, waiting: WaitingClients, limit: WriteLimit, runs: LeaderRuns | None = None
+    ) -> None:
+        self._runs = runs
         self._engine = engine
         self._inbox = inbox
         self._waiting = waiting
@@ -55,6 +59,11 @@ class ClientWrites:
             writes = [timely for write in writes if (timely := _in_time(write, now)) is not None]
             if not writes:
                 return
+        if self._runs is not None and self._runs.is_on:
+            is_single = len(writes) == 1 and len(writes[0].payloads) == 1
+            self._alone = self._alone + 1 if is_single and not self._waiting.writers else 0
+            if not (writes := self._runs.take_calls(writes, now)):
+                return
         payloads = writes[0].payloads
         if len(writes) > 1:
             payloads = list(chain.from_iterable([write.payloads for write in writes]))
@@ -65,6 +74,8 @@ class ClientWrites:
         first = self._engine.handle_client_write(payloads, now, writes[0].condition)
         if isinstance(first, LogId):
             self._waiting.wait_for_all(first, writes)
+            if self._runs is not None:
+                self._runs.note_appended(first, payloads)
             return
         refusal = first
         parts = _parts(writes) if isinstance(refusal, Overloaded) else []

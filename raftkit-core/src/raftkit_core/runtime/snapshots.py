@@ -15,6 +15,7 @@ from raftkit_core.engine.commands import ReplicateSnapshot
 from raftkit_core.errors import Fatal, StorageCorrupt, StorageError
 from raftkit_core.runtime.replication import ReplicationStream
 from raftkit_core.runtime.stalls import Busy, StallDetector, timed_chunks
+from raftkit_core.state_machine.effects import effect_machine
 from raftkit_core.state_machine.interface import RaftStateMachine
 from raftkit_core.state_machine.levels import Levels
 from raftkit_core.storage.interface import RaftSnapshotStorage
@@ -139,6 +140,8 @@ async def restore(
         decoded = SystemMachine()
         decoded.restore(reader.system)
         Levels.of(machine).check(decoded.level(machine.name))
+        if decoded.stored_types and (effects := effect_machine(machine)) is not None:
+            effects.check_stored_types(decoded.stored_types)
         if isinstance(machine, HashingMachine):
             machine.system_level, machine.cluster_level = decoded.level(SYSTEM_MACHINE), decoded.level(machine.name)
         await stalls.call(machine, "restore_all", source.meta, reader.machine_chunks(), decoded.records())

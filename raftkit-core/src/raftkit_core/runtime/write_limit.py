@@ -101,7 +101,7 @@ class WriteLimit:
     def refused(self, payloads: Sequence[bytes]) -> list[bool] | None:
         """For each of ``payloads`` whether it must be refused; None if all may be appended."""
         if self.pause is not None and self._engine.is_leader:
-            paused = [self._new_command(payload) is not None for payload in payloads]
+            paused = list(map(self.is_paused_for, payloads))
             return paused if any(paused) else None
         for quota in self.quotas:
             if quota.is_used_up() and any(needing := [self._needs(quota, payload) for payload in payloads]):
@@ -119,6 +119,16 @@ class WriteLimit:
             refused.append(total + len(payload) > self._limit.total_bytes and not self._always_passes(payload))
             total += 0 if refused[-1] else len(payload)
         return refused if any(refused) else None
+
+    def is_paused_for(self, payload: bytes) -> bool:
+        return self.pause is not None and self._new_command(payload) is not None
+
+    def allows(self, call: bytes, size_bytes: int) -> bool:
+        """Whether the log may grow by ``size_bytes``, of which the last are the effect of ``call``."""
+        total = self._engine.state.log_sizes.total + size_bytes
+        if total >= self._half_way:
+            self.on_half_way()
+        return total <= self._limit.total_bytes or self._always_passes(call)
 
     def error(self) -> RaftError:
         if self.pause is not None:

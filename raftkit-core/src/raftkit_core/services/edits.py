@@ -33,6 +33,9 @@ from raftkit_core.services.controls import Trigger
 from raftkit_core.services.divergence.member import Member
 from raftkit_core.services.host import ServiceHost
 from raftkit_core.services.level_raising import LevelRaising
+from raftkit_core.state_machine.effects import effect_machine
+from raftkit_core.system.commands import RecordTypes
+from raftkit_core.system.machine import EFFECTS_LEVEL, SYSTEM_MACHINE, system_payload
 from raftkit_core.system.outcomes import HashingMachine
 from raftkit_core.types.ids import NodeId
 from raftkit_core.types.log_id import index_of
@@ -87,7 +90,15 @@ class EditService:
     async def _compact_whole_log(self) -> None:
         engine = self._core.engine
         await self._until(lambda: engine.is_leader)
+        await self._clear_types(STOP_SNAPSHOT_SECONDS)
         await self._compact(engine.state.log.last_index)
+
+    async def _clear_types(self, timeout: float) -> None:
+        """If the leader runs the commands, let the stored data decide which edits are possible, and not the recorded
+        types. The next leader that accepts commands records its own."""
+        worker = self._core.worker
+        if effect_machine(worker.machine) and worker.system.level(SYSTEM_MACHINE) >= EFFECTS_LEVEL:
+            await self._core.propose(system_payload(RecordTypes({})), timeout)
 
     # --- the leader ---------------------------------------------------------------------------------------------------
 
@@ -119,6 +130,7 @@ class EditService:
         now = asyncio.get_running_loop().time
         deadline = now() + timeout
         await self._ask_all(members, PauseCommands(True), min(ASK_SECONDS, timeout))
+        await self._clear_types(max(deadline - now(), 0.001))
         # No member appends a command any more, so all that can still be committed precede this entry.
         index = (await self._core.propose(TICK, max(deadline - now(), 0.001))).log_id.index
         await self._ask_all(members, PauseCommands(True, index), max(deadline - now(), 0.001))

@@ -52,6 +52,7 @@ class WorkingCopy(Protocol):
 class EffectMachine(ABC):
     """A state machine that can run its commands on the leader only."""
 
+    name: ClassVar[str]
     leader_runs_from: ClassVar[float] = inf
     """The machine's level from which it does so. The methods below are called only if this is finite."""
 
@@ -74,6 +75,6 @@ class EffectMachine(ABC):
         ``apply`` does such work in steps."""
 
 
-def leader_runs_from(machine: object) -> float:
-    """The level from which only the leader runs the commands of ``machine``; infinite if every node always does."""
-    return machine.leader_runs_from if isinstance(machine, EffectMachine) else inf
+def effect_machine(machine: object) -> EffectMachine | None:
+    """Return ``machine`` if only the leader runs its commands at some level."""
+    return machine if isinstance(machine, EffectMachine) and machine.leader_runs_from < inf else None

@@ -20,6 +20,7 @@ from decimal import Decimal
 from enum import Enum
 from functools import cache
 from itertools import chain
+from math import inf
 from types import MappingProxyType, UnionType
 from typing import Any, Literal, NamedTuple, TypeAlias, Union, get_args, get_origin
 from uuid import UUID
@@ -28,11 +29,15 @@ import msgspec
 from msgspec import inspect
 
 from raftkit_core.errors import ConfigError, LevelMismatch
+from raftkit_core.state_machine.effects import effect_machine
 from raftkit_core.state_machine.interface import RaftStateMachine
 
 Description: TypeAlias = dict[str, str]
 """A schema of commands, results and state. It maps each field path, such as ``command[add].count``, to its type and
 default, such as ``int = 0``."""
+RUNS_ON_LEADER: Description = {"run_on": "leader"}
+"""The schema of every level at which only the leader runs the commands. Calls and results are then no part of the log,
+and the log itself records the stored types."""
 
 
 class Difference(NamedTuple):
@@ -106,6 +111,8 @@ class Levels:
         """The schema of each feature level, cached because it takes milliseconds to compute."""
         self._enters_metadata = self._is_editable = False
         self._detailed: Levels | None = None
+        self.leader_runs_from = inf
+        """The level from which only the leader runs the commands."""
         self._new: dict[Any, int] = {}
         """For each type and enum member that a later version of the machine added, the number of that version (its
         feature level)."""
@@ -143,6 +150,8 @@ class Levels:
         type_info = getattr(machine.codec, "type_info", inspect.type_info)
         levels = cls(machine.name, types, machine.new_in, machine.oldest_level, optional, type_info)
         levels._is_editable = isinstance(machine, EditableMachine)
+        if (effects := effect_machine(machine)) is not None:
+            levels.leader_runs_from = effects.leader_runs_from
         return levels
 
     def with_annotated_types(self) -> Levels:
@@ -291,6 +300,9 @@ class Levels:
     def _described_anew(self, level: int, left_out: Iterable[Any] = ()) -> _Describer:
         new = self._new | self._widenings | dict.fromkeys(left_out, level + 1)
         reader = _Describer(level, new, self._new_fields, self._enters_metadata)
+        if level >= self.leader_runs_from:
+            reader.paths = dict(RUNS_ON_LEADER)
+            return reader
         for root, type_ in self._types.items():
             try:
                 info = self._infos[root] = self._infos.get(root) or self._type_info(type_)

@@ -115,6 +115,13 @@ class SetFoundWrong(msgspec.Struct, frozen=True, array_like=True, tag="found_wro
     alarms: tuple[tuple[str | None, Divergence], ...] = ()
 
 
+class RecordTypes(msgspec.Struct, frozen=True, array_like=True, tag="record_types"):
+    """Record the stored types of a machine whose commands run on the leader. Only a leader with exactly these types
+    runs commands, and a node that lacks one stops. Empty ``types`` clear the record before an edit."""
+
+    types: dict[str, str]
+
+
 # The result of Enter (a lock request) is normally ``(token, slot)``: the fencing token, which is 0 while the request
 # waits, and a number from 0 that distinguishes simultaneous holders. The result is None if the lock is taken and the
 # request must not wait, and ``TooManyPlaces`` if there are too many lock requests.
@@ -132,6 +139,7 @@ SystemCommand: TypeAlias = (
     | SetPolicy
     | SetBarred
     | SetFoundWrong
+    | RecordTypes
 )
 
 _encoder = msgspec.msgpack.Encoder()

@@ -10,13 +10,18 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
+from zlib import crc32
+
+import msgspec
 
 from raftkit_core.errors import BadCommand, LevelMismatch, LevelTooLow
 from raftkit_core.kv.codec import KvCodec
+from raftkit_core.state_machine.effects import effect_machine
 from raftkit_core.state_machine.interface import MsgspecCodec, RaftStateMachine
-from raftkit_core.state_machine.levels import EditableMachine, Levels
+from raftkit_core.state_machine.levels import RUNS_ON_LEADER, EditableMachine, Levels
 from raftkit_core.system.commands import RaiseLevel
 from raftkit_core.system.machine import (
+    EFFECTS_LEVEL,
     LOCKS_LEVEL,
     SYSTEM_LEVELS,
     SYSTEM_MACHINE,
@@ -63,6 +68,7 @@ def check_stored_levels(identity: StoreIdentity, machine: RaftStateMachine) -> N
         stored = (identity.levels or {}).get(levels.name)
         if stored is not None:
             levels.check(stored.level)
+            _check_where_commands_run(levels, stored)
             if stored.layout and isinstance(machine, EditableMachine):
                 continue
             difference = _compared(levels, identity.levels or {}).difference(stored.places, stored.level)
@@ -70,6 +76,27 @@ def check_stored_levels(identity: StoreIdentity, machine: RaftStateMachine) -> N
                 later = "; more edits are possible once the earlier code has reached level 5 of system/1"
                 hint = difference.hint + later * isinstance(machine, EditableMachine)
                 raise LevelMismatch(f"{levels.name}: {difference.what}", hint=hint)
+
+
+def _check_where_commands_run(levels: Levels, stored: StoredLevel) -> None:
+    """Raises: LevelMismatch if this code has gained or lost ``run_on="leader"`` for a level that is in use."""
+    did, does = stored.places == RUNS_ON_LEADER, stored.level >= levels.leader_runs_from
+    if does and not did:
+        raise LevelMismatch(
+            f"{levels.name}: at level {stored.level} every node runs the commands, in this code only the leader",
+            hint=f"switch through a new level: run_on='leader', since={stored.level + 1}, and {stored.level + 1}: []"
+            " in new_in",
+        )
+    if did and not does:
+        raise LevelMismatch(
+            f"{levels.name}: at level {stored.level} only the leader runs the commands, in this code every node",
+            hint="keep run_on='leader' and since as they were",
+        )
+
+
+def types_summary(types: Mapping[str, str]) -> tuple[int, int]:
+    """The number of paths in stored types and their hash, as in ``CodeLevels.stored_types``."""
+    return len(types), crc32(msgspec.msgpack.encode(sorted(types.items())))
 
 
 def _compared(levels: Levels, stored: Mapping[str, StoredLevel]) -> Levels:
@@ -120,10 +147,12 @@ class ClusterLevels:
         self._known = {name: _fingerprints(levels) for name, levels in self._codes.items()}
         self._detailed = {name: _fingerprints(levels.with_annotated_types()) for name, levels in self._codes.items()}
         self._state_machine = machine
+        effects = effect_machine(machine)
+        self._stored_types = {} if effects is None else {machine.name: types_summary(effects.stored_types)}
         self.built_in = (SYSTEM_MACHINE, machine.name) if _has_kv_levels(machine) else (SYSTEM_MACHINE,)
         """The state machines whose feature versions raftkit itself defines. The cluster enables a new version of these
         only a minute after all members support it, or earlier if a caller needs it."""
-        self.needed: set[str] = set()
+        self.needed: set[str] = set() if effects is None else {SYSTEM_MACHINE}
         """The built-in state machines whose newest feature version a caller needs. The cluster enables that version
         without the usual delay."""
         self.is_typed = isinstance(machine.codec, MsgspecCodec)
@@ -152,7 +181,12 @@ class ClusterLevels:
         """The feature versions of this node, by state machine, as it reports them to a peer when they connect."""
         return {
             name: CodeLevels(
-                self._system.level(name), known, self._is_held, self._is_stored(name), self._detailed[name]
+                self._system.level(name),
+                known,
+                self._is_held,
+                self._is_stored(name),
+                self._detailed[name],
+                self._stored_types.get(name, OLDER.stored_types),
             )
             for name, known in self._known.items()
         }
@@ -289,6 +323,12 @@ class ClusterLevels:
         ``level`` of the built-in system machine."""
         return peer in self._heard and self._heard[peer].get(SYSTEM_MACHINE, OLDER).newest < level
 
+    def stored_types_of(self, node: NodeId) -> tuple[int, int]:
+        """The summary of the stored types that ``node`` reported when it last connected."""
+        if node == self._node_id:
+            return self._stored_types[self._machine.name]
+        return self._heard.get(node, {}).get(self._machine.name, OLDER).stored_types
+
     def is_at_fault(self, peer: NodeId) -> bool:
         """Whether this node must stop because its feature versions conflict with those of ``peer``.
 
@@ -380,12 +420,13 @@ class ClusterLevels:
 
     def next(self) -> dict[str, int]:
         """The state machines that can move to a newer feature version, each with the highest version that all members
-        support."""
+        support. Commands begin to run on the leader only once the system machine knows effects."""
+        knows_effects = self._system.level(SYSTEM_MACHINE) >= EFFECTS_LEVEL
         return {
             name: level
             for name, levels in self._codes.items()
             for level in range(self._system.level(name) + 1, levels.newest + 1)
-            if not self._behind(name, level)
+            if not self._behind(name, level) and (knows_effects or level < levels.leader_runs_from)
         }
 
     def _hint(self, name: str, level: int, condition: str) -> str:

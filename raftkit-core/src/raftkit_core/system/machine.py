@@ -35,6 +35,7 @@ from raftkit_core.system.commands import (
     OpenSession,
     RaiseLevel,
     RaiseTokens,
+    RecordTypes,
     SetBarred,
     SetFoundWrong,
     SetPolicy,
@@ -66,6 +67,8 @@ ID_BASE_LEVEL = VALUES_LEVEL
 """The same feature version added the base of the ids that must mean nothing in another cluster."""
 FOUND_WRONG_LEVEL = VALUES_LEVEL
 """The same feature version added the record of the members whose state was found wrong."""
+EFFECTS_LEVEL = VALUES_LEVEL
+"""The same feature version added the entries and records for commands that run on the leader."""
 
 SYSTEM_LEVELS = Levels(
     SYSTEM_MACHINE,
@@ -83,7 +86,7 @@ SYSTEM_LEVELS = Levels(
             AutopilotPolicy,
             SetBarred,
         ],
-        VALUES_LEVEL: [SetFoundWrong, Divergence],
+        VALUES_LEVEL: [SetFoundWrong, Divergence, RecordTypes],
     },
 )
 """What each feature version of the system machine added. New commands need a new version."""
@@ -148,6 +151,8 @@ _SINGLES = (
     _Single("_wall_offset_ms", b"wall", int, None),
     _Single("autopilot", b"autopilot", AutopilotState, AutopilotState()),
     _Single("found_wrong", b"wrong", SetFoundWrong, SetFoundWrong()),
+    _Single("stored_types", b"types", dict[str, str], {}),
+    _Single("last_effect", b"effect", int, 0),
 )
 _singles_of = attrgetter(*(each.attribute for each in _SINGLES))
 
@@ -166,6 +171,10 @@ class SystemMachine:
     autopilot: AutopilotState
     found_wrong: SetFoundWrong
     """The members whose state a majority has found wrong."""
+    stored_types: Mapping[str, str]
+    """The types under which the leader runs commands; see :class:`RecordTypes`."""
+    last_effect: int
+    """The index of the last applied effect of a command that the leader has run."""
     outcome_hash: int
     """A running CRC-32 of what each applied entry did; see :mod:`.outcomes`."""
     # The values at the last seal.
@@ -239,6 +248,8 @@ class SystemMachine:
             return _unknown(log_id)
         if isinstance(command, SetFoundWrong) and self.level(SYSTEM_MACHINE) < FOUND_WRONG_LEVEL:
             return _unknown(log_id)
+        if isinstance(command, RecordTypes) and self.level(SYSTEM_MACHINE) < EFFECTS_LEVEL:
+            return _unknown(log_id)
         if isinstance(command, NoteWallClock):
             self._wall_offset_ms = command.wall_ms - time_ms
         self.places.wall_ms = 0 if self._wall_offset_ms is None else time_ms + self._wall_offset_ms
@@ -263,6 +274,9 @@ class SystemMachine:
                 return None
             case SetFoundWrong():
                 self.found_wrong = command if command.alarms else SetFoundWrong()
+                return None
+            case RecordTypes():
+                self.stored_types = command.types
                 return None
             case CloseSession():
                 return self._end(log_id, [command.session]) == 1

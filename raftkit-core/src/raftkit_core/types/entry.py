@@ -271,6 +271,21 @@ class Envelope(msgspec.Struct, frozen=True, array_like=True, gc=False):
     body: bytes
 
 
+class EffectEnvelope(Envelope, frozen=True):
+    """The payload of an entry for a call that the leader has run. It also decodes as a plain :class:`Envelope`.
+
+    ``machine`` is ``EFFECTS``. ``body`` is the effect; it is empty if the leader did not run the call, because it
+    expected the session to refuse it or to know its outcome. ``base`` is the index of the effect that this one was
+    computed on. ``check`` is the checksum of the call, by which its session recognises a retry.
+    """
+
+    base: int
+    check: int
+
+
+EFFECTS = "<effect>"
+decode_effect_envelope: Callable[[bytes], EffectEnvelope] = strictly(msgspec.msgpack.Decoder(EffectEnvelope).decode)
+
 ENVELOPE_VERSION = 1
 
 _envelope_encoder = msgspec.msgpack.Encoder()

@@ -22,6 +22,8 @@ class CodeLevels(msgspec.Struct, frozen=True, array_like=True):
     is_proven: bool = False
     detailed: dict[int, str] = {}
     """As ``known``, for the schemas of ``Levels.with_annotated_types``. Releases up to 0.1.14 do not send it."""
+    stored_types: tuple[int, int] = (0, 0)
+    """The number of paths in the stored types and their hash, if the code can run commands on the leader only."""
 
     def agrees_with(self, other: CodeLevels, level: int) -> bool:
         """Whether both define ``level`` alike."""

@@ -33,7 +33,7 @@ class LeaderHandler:
         self._replication = replication
         self._server_state = server_state
 
-    def refusal(self, now: float, size_bytes: int = 0) -> RaftError | None:
+    def refusal(self, now: float, size_bytes: int = 0, condition: WriteCondition | None = None) -> RaftError | None:
         """Return the error with which a proposal of ``size_bytes`` must be refused now, or None if it may be appended.
         A refused proposal never enters the log."""
         parts = self._parts
@@ -61,7 +61,7 @@ class LeaderHandler:
                 f" {parts.config.max_uncommitted_bytes}",
                 hint="wait for earlier writes before sending more",
             )
-        return None
+        return None if condition is None else self._unmet(condition)
 
     def no_quorum(self, leader: Leader, now: float) -> QuorumNotEnough:
         """Build the error that lists the voters that respond, and says how many are needed."""
@@ -103,9 +103,7 @@ class LeaderHandler:
         self, kind: int, payloads: list[bytes], now: float, condition: WriteCondition | None = None
     ) -> LogId | RaftError:
         """Propose a batch in one append. Returns the first log id, or an error that refuses the whole batch."""
-        refusal = self.refusal(now, sum(map(len, payloads)))
-        if refusal is None and condition is not None:
-            refusal = self._unmet(condition)
+        refusal = self.refusal(now, sum(map(len, payloads)), condition)
         if refusal is not None:
             return refusal
         first = self.append(kind, payloads, now)

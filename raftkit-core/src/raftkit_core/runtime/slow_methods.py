@@ -1,0 +1,83 @@
+"""Keeps a slow command from blocking the leader's event loop, and so from causing an election.
+
+A command runs in a thread, for which the loop waits only briefly. A thread costs more than most commands, so a method
+that has often been quick runs in the loop. If it is slow after all, it may depose that leader, but no second one: calls
+that may be retries from before the election always get a thread.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable
+from concurrent.futures import Future, wait
+from contextvars import copy_context
+from math import inf
+from threading import Thread
+
+from raftkit_core.sessions.state import MAX_RESULTS
+from raftkit_core.types.entry import Envelope
+
+QUICK_SECONDS = 0.005
+QUICK_RUNS = 32
+"""A method runs in the event loop after this many runs within ``QUICK_SECONDS``."""
+PATIENCE_SECONDS = 0.05
+"""How long the event loop waits for a command's thread. A method that took longer needs ``PROBATION_RUNS`` more quick
+runs."""
+PROBATION_RUNS = 1000
+
+
+class SlowMethods:
+    """What this node knows of the speed of each method. A method is identified by the type of its calls."""
+
+    def __init__(self, now: Callable[[], float]) -> None:
+        self._now = now
+        self._quick_runs: defaultdict[type, float] = defaultdict(int)
+        self._abandoned: dict[type, Future[bytes]] = {}
+        self._first_index = 0
+        self._first_floors: dict[int, int] = {}
+        """For each session that is older than this leadership, the first floor that it acknowledged here."""
+
+    def begin_leadership(self, first_index: int) -> None:
+        self._first_index, self._first_floors = first_index, {}
+
+    def is_quick(self, method: type) -> bool:
+        return self._quick_runs[method] >= QUICK_RUNS
+
+    def may_be_carried_over(self, call: Envelope) -> bool:
+        """Whether a session may have sent ``call`` to an earlier leader."""
+        if call.session > self._first_index:
+            return False
+        return call.serial <= self._first_floors.setdefault(call.session, call.acknowledged_floor) + MAX_RESULTS
+
+    def note(self, method: type, seconds: float) -> None:
+        if seconds <= QUICK_SECONDS:
+            self._quick_runs[method] += 1
+        elif seconds > PATIENCE_SECONDS:
+            self._quick_runs[method] = min(self._quick_runs[method], -PROBATION_RUNS)
+
+    def note_too_slow(self, method: type, thread: Future[bytes] | None) -> None:
+        """Never again run ``method`` in the event loop. ``thread`` is its run, which cannot be stopped."""
+        self._quick_runs[method] = -inf
+        if thread is not None:
+            self._abandoned[method] = thread
+
+    def still_runs(self, method: type) -> bool:
+        """Whether a run of ``method`` that was too slow has not ended yet."""
+        return method in self._abandoned and not self._abandoned[method].done()
+
+    def in_thread(self, run: Callable[[], bytes]) -> Future[bytes]:
+        """Start ``run`` in a thread, and wait for it up to ``PATIENCE_SECONDS`` on the node's clock. Virtual time
+        stands still meanwhile, so simulations stay deterministic."""
+        result: Future[bytes] = Future()
+
+        def work() -> None:
+            try:
+                result.set_result(run())
+            except BaseException as error:
+                result.set_exception(error)
+
+        until = self._now() + PATIENCE_SECONDS
+        Thread(target=copy_context().run, args=(work,), name="raftkit-command", daemon=True).start()
+        while not wait([result], PATIENCE_SECONDS / 5).done and self._now() < until:
+            pass
+        return result

@@ -1,0 +1,122 @@
+"""Moves a cluster whose leader runs the commands to new stored types.
+
+The log records the stored types, and only a leader with exactly these runs commands. A leader with additions hands
+over to a voter that lacks them, so that the voter need not stop and the deploy can still be taken back. If no such
+voter can lead, the leader records its own types.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import Counter
+from contextlib import suppress
+
+from raftkit_core.errors import RaftError, TransferFailed
+from raftkit_core.runtime.events import EventLog
+from raftkit_core.runtime.views import WriteLimitView
+from raftkit_core.services.host import ServiceHost
+from raftkit_core.services.membership import MembershipChanges
+from raftkit_core.state_machine.effects import effect_machine
+from raftkit_core.system.commands import RecordTypes
+from raftkit_core.system.levels import ClusterLevels
+from raftkit_core.system.machine import EFFECTS_LEVEL, SYSTEM_MACHINE, system_payload
+from raftkit_core.types.condition import WriteCondition
+from raftkit_core.types.ids import NodeId
+from raftkit_core.types.log_id import LogId
+
+log = logging.getLogger("raftkit.runtime")
+
+HANDOVERS_MAX = 2
+"""A voter counts as unable to lead after this many failed handovers in a row."""
+
+
+class TypeRecording:
+    """The background job that records this node's stored types, or hands over, while it leads with other types."""
+
+    def __init__(
+        self,
+        host: ServiceHost,
+        core: WriteLimitView,
+        levels: ClusterLevels,
+        members: MembershipChanges,
+        events: EventLog,
+    ) -> None:
+        self._core, self._engine, self._system = core, core.engine, core.worker.system
+        self._levels = levels
+        self._members = members
+        self._events = events
+        self._failed: Counter[NodeId] = Counter()
+        if (effects := effect_machine(core.worker.machine)) is not None:
+            self._effects = effects
+            host.run(self._run, "stored-types")  # not only while leading: it must learn how a handover has ended
+
+    async def _run(self) -> None:
+        core, engine = self._core, self._engine
+        leadership, since = None, 0.0
+        while core.fatal is None:
+            is_recorded = self._system.stored_types == self._effects.stored_types
+            noop, now = engine.noop_log_id, core.clock.monotonic()
+            if noop != leadership:
+                leadership, since = noop, now
+            if noop is not None and not is_recorded and self._may_record():
+                with suppress(RaftError):
+                    await self._step(noop, has_waited=now - since > engine.config.election_timeout_max)
+            await asyncio.sleep(engine.config.heartbeat_interval / (1 if is_recorded else 5))
+
+    def _may_record(self) -> bool:
+        core, level = self._core, self._system.level
+        is_on = level(core.worker.machine.name) >= self._effects.leader_runs_from
+        is_current = core.leading.is_ready and core.write_limit.pause is None
+        return is_on and is_current and level(SYSTEM_MACHINE) >= EFFECTS_LEVEL
+
+    async def _step(self, noop: LogId, *, has_waited: bool) -> None:
+        lacking = [voter for voter in self._engine.effective.voter_ids if self._lacks_types(voter)]
+        # The last leader may have left in order to stop.
+        previous = self._engine.log_id_at(noop.index - 1)
+        left = None if has_waited or previous is None else previous.leader_id.node_id
+        if targets := [voter for voter in lacking if voter != left and self._can_take_over(voter)]:
+            target = min(targets, key=self._failed.__getitem__)
+            if self._failed[target] < HANDOVERS_MAX or not self._is_quorum_without(lacking):
+                return await self._hand_over(target)
+        if not lacking or (has_waited and self._is_quorum_without(lacking)):
+            await self._record(noop, lacking)
+
+    def _lacks_types(self, node: NodeId) -> bool:
+        """Whether ``node`` may lack some of this node's types. Additions only add paths."""
+        own, theirs = self._levels.stored_types_of(self._engine.config.id), self._levels.stored_types_of(node)
+        return theirs != own and theirs[0] <= own[0]
+
+    def _can_take_over(self, node: NodeId) -> bool:
+        """Whether ``node`` answers and is sound. It must have fewer types, or it might hand back."""
+        core, count = self._core, self._levels.stored_types_of(node)[0]
+        has_fewer = max(len(self._system.stored_types), 1) <= count < len(self._effects.stored_types)
+        return has_fewer and node in core.in_contact() and core.found_wrong(node) is None
+
+    def _is_quorum_without(self, lacking: list[NodeId]) -> bool:
+        """Whether the cluster goes on if the voters ``lacking`` stop."""
+        return self._engine.effective.is_quorum(set(self._engine.effective.voter_ids) - set(lacking))
+
+    async def _hand_over(self, target: NodeId) -> None:
+        self._report(logging.INFO, f"hands over to {target}, which lacks some of its stored types")
+        try:
+            await self._members.transfer_leader(target, timeout=2 * self._engine.config.election_timeout_max)
+        except TransferFailed:
+            self._failed[target] += 1
+            await asyncio.sleep(self._engine.config.heartbeat_interval)  # sessions and locks pass meanwhile
+        else:
+            del self._failed[target]
+
+    async def _record(self, noop: LogId, lacking: list[NodeId]) -> None:
+        is_addition = bool(self._system.stored_types)
+        payload = system_payload(RecordTypes(dict(self._effects.stored_types)))
+        condition = WriteCondition(leader_id=noop.leader_id)
+        await self._core.propose(payload, self._engine.config.election_timeout_max, condition)
+        self._failed.clear()
+        if is_addition:
+            stops = f", such as that of {', '.join(lacking)}," if lacking else ""
+            self._report(logging.WARNING, f"has recorded new stored types; code without them{stops} no longer runs")
+
+    def _report(self, level: int, text: str) -> None:
+        log.log(level, "node %s %s", self._engine.config.id, text)
+        self._events.add("level", text)
