@@ -144,6 +144,9 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     max_state_bytes: int = 0
     """Quota for the size of the ``kv`` state machine's data: above it, writes other than deletes are refused. 0 means
     no quota."""
+    max_leases: int = 1_000_000
+    """Number of leases, including those of keys with a time to live, from which the leader refuses new ones with
+    ``NO_SPACE``. 0 means no limit."""
     replication_lag_threshold: int = 5000
     """A new member has caught up when it is at most this many entries behind."""
     install_snapshot_timeout_ms: int = 10000
@@ -175,6 +178,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
             "max_in_snapshot_log_bytes_to_keep",
             "disk_reserve_bytes",
             "max_state_bytes",
+            "max_leases",
             "replication_lag_threshold",
         ):
             self._require_int(name, minimum=0)
