@@ -16,8 +16,9 @@ import msgspec
 from raftkit_core.config import ReadPolicy
 from raftkit_core.errors import BadCommand, BadRequest, CommandRejected, ConfigError, RaftError, Stopped, WaitTimeout
 from raftkit_core.replicated.attributes import Unguarded
-from raftkit_core.replicated.datatypes import convert
+from raftkit_core.replicated.datatypes import convert, type_info
 from raftkit_core.replicated.exact import encode, unmarked
+from raftkit_core.replicated.readers import Reader
 from raftkit_core.replicated.schema import ExactCall, Method, MethodCall, Schema, plain_call
 from raftkit_core.replicated.values import ENCODING_ERRORS
 from raftkit_core.replicated.wrong_types import check_numbers, misfit_of
@@ -109,6 +110,9 @@ class Reach(Unguarded):
                     return with_stack_headroom(lambda data: method.result_reader.read(encode(data)), data)
             return convert(unmarked(data) if method.exact_type else data, method.result_type)
         except msgspec.ValidationError as error:
+            if self._schema.leader_runs_from is not None:  # a newer leader may have added a field to a named tuple
+                with suppress(*ENCODING_ERRORS):
+                    return Reader(type_info(method.result_type), is_thorough=True).read(encode(data))
             raise RaftError(
                 f"{method.name}() took effect, but its result cannot be read: {error}",
                 hint="return what the method declares, and run the same release of the class here and on the nodes",

@@ -301,6 +301,16 @@ class LendingDict(StateDict):
     def items(self) -> Any:
         return _Items(self) if self._is_lending() else super().items()
 
+    def __eq__(self, other: object) -> bool:
+        if self.entries.value.is_compared_as_copy:
+            return dict(self.items()) == (dict(other.items()) if isinstance(other, LendingDict) else other)
+        return dict.__eq__(self, other)
+
+    def __ne__(self, other: object) -> bool:
+        return not self == other
+
+    __hash__ = None  # type: ignore[assignment]
+
     def _is_lending(self) -> bool:
         return self.transaction.is_command or (self.transaction.is_open and not self.entries.value.is_frozen)
 

@@ -125,6 +125,24 @@ class StateDeque(deque[Any], Tracked):
         items = deque.__reversed__(self)
         return items if self.entries.value.is_immutable else map(self._lent, count(len(self) - 1, -1), items)
 
+    def _compared(self) -> deque[Any]:
+        return deque(self) if self.entries.value.is_compared_as_copy else self
+
+    def __contains__(self, item: object) -> bool:
+        return deque.__contains__(self._compared(), item)
+
+    def index(self, item: Any, /, *bounds: int) -> int:
+        return deque.index(self._compared(), item, *bounds)
+
+    def count(self, item: Any, /) -> int:
+        return deque.count(self._compared(), item)
+
+    def __eq__(self, other: object) -> bool:
+        return deque.__eq__(self._compared(), other._compared() if isinstance(other, StateDeque) else other)
+
+    def __ne__(self, other: object) -> bool:
+        return not self == other
+
     def __repr__(self) -> str:
         return repr(deque(deque.__iter__(self), self.maxlen))
 

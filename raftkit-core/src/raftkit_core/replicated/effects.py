@@ -7,7 +7,7 @@ changes nothing, and then makes all changes at once. No code of the application 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from functools import partial
 from itertools import islice, repeat
 from typing import Any, NamedTuple, TypeAlias
@@ -20,11 +20,12 @@ from raftkit_core.replicated import exact
 from raftkit_core.replicated.containers import ABSENT, StateDict
 from raftkit_core.replicated.deques import StateDeque
 from raftkit_core.replicated.frames import FIRST_ITEMS, parts_of
-from raftkit_core.replicated.hashing import STEP_ENTRIES, entry_hashes, item_mark, neighbours_hash, partial_hashes
+from raftkit_core.replicated.hashing import entry_hashes, item_mark, neighbours_hash, partial_hashes
 from raftkit_core.replicated.state import State
 from raftkit_core.replicated.timers import Timer
 from raftkit_core.replicated.values import NewerFields, are_plain
 from raftkit_core.replicated.view import View
+from raftkit_core.state_machine.effects import LARGE_EFFECT_BYTES
 from raftkit_core.state_machine.nesting import with_stack_headroom
 
 CLEAR, REMOVE, REPLACE, ADD, MOVE, WINDOW = range(6)
@@ -106,7 +107,7 @@ def decode_effect(state: State, encoded: bytes) -> Iterator[Effect | None]:
         for (action, found), (_, parts) in zip(steps, encoded_steps, strict=True):
             for part in parts:
                 _add_part(state, container, action, found, part)
-                if len(encoded) > STEP_ENTRIES * 16:
+                if len(encoded) > LARGE_EFFECT_BYTES:
                     yield None
         changes.append((container.path, steps))
     refusal: Any = None if data.refusal is None else from_info(data.refusal)
@@ -183,7 +184,10 @@ def _dropped(container: StateDeque, first: int, length: int) -> tuple[int, int]:
     return (start, len(container) - end) if start < end else (len(container), 0)
 
 
-def make_changes(state: State, changes: list[Change]) -> None:
+def make_changes(state: State, changes: list[Change]) -> int:
+    """Return the hash of the initial values that have been replaced. They may differ from release to release, so they
+    must not count in what nodes compare."""
+    initial = 0
     for path, steps in changes:
         container = state.container_at(path)
         state.keep_for_views(container)
@@ -197,13 +201,15 @@ def make_changes(state: State, changes: list[Change]) -> None:
             elif not is_dict:
                 (set.update if action == ADD else set.difference_update)(container, data)
             elif action == REMOVE:
-                _repeat(dict.pop, container, data, repeat(None))
+                deque(map(dict.pop, repeat(container), data, repeat(None)), 0)
             elif action == MOVE:
                 dict.update(container, [(key, dict.pop(container, key)) for key in data])
             else:
+                if not path and (names := state.unassigned.intersection(data)):
+                    initial = sum(entry_hashes(0, names, map(_get, repeat(container), names), state.newer))
+                    state.unassigned -= names
                 dict.update(container, data)
-                if not path:
-                    state.unassigned.difference_update(data)
+    return initial
 
 
 def _change_deque(container: StateDeque, steps: list[Step]) -> None:
@@ -218,7 +224,3 @@ def _change_deque(container: StateDeque, steps: list[Step]) -> None:
             deque.__setitem__(container, position - start, item)
     deque.extendleft(container, map(items.__getitem__, range(start - 1, first - 1, -1)))
     container.load(map(items.__getitem__, range(end, first + length)))
-
-
-def _repeat(method: Callable[..., Any], container: Any, *arguments: Any) -> None:
-    deque(map(method, repeat(container), *arguments), 0)

@@ -90,6 +90,11 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine, EditableMachine):
         """The instance of the replicated class on which this node runs commands and queries."""
         return self._state.instance
 
+    @property
+    def runs_on_leader(self) -> bool:
+        """Whether the cluster has reached the level from which only the leader runs the commands."""
+        return self.cluster_level >= (self.schema.leader_runs_from or inf) and self.system_level >= VALUES_LEVEL
+
     # --- commands and queries ---------------------------------------------------------------------------------------
 
     def apply(self, command: Any) -> Any:
@@ -450,10 +455,6 @@ class LeaderMachine(ReplicatedMachine, EffectMachine):
         super().__init__(state_class)
 
     @property
-    def runs_on_leader(self) -> bool:
-        return self.cluster_level >= self.leader_runs_from and self.system_level >= VALUES_LEVEL
-
-    @property
     def stored_types(self) -> Mapping[str, str]:
         return stored_types_of(self.schema).paths
 
@@ -532,8 +533,8 @@ class LeaderMachine(ReplicatedMachine, EffectMachine):
                 if change is None:
                     yield
             assert change is not None
-            make_changes(state, effect.changes)
             state.hash += change
+            change += make_changes(state, effect.changes)
             if effect.timers or effect.last_id:
                 with unapplied.lock:
                     change += self.timers.apply(effect.timers, effect.last_id)

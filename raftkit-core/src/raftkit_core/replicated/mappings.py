@@ -79,12 +79,7 @@ class StateOrderedDict(_StandIn):
     def __eq__(self, other: object) -> bool:
         if isinstance(other, OrderedDict | StateOrderedDict) and not all(map(eq, self, other)):
             return False
-        return dict.__eq__(self, other)
-
-    def __ne__(self, other: object) -> bool:
-        return not self == other
-
-    __hash__ = None  # type: ignore[assignment]
+        return super().__eq__(other)
 
 
 STATE_MAPPINGS: dict[type, type[StateDict]] = {

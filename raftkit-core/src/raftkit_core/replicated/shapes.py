@@ -72,6 +72,10 @@ class Shape:
         self.is_frozen = all(map(_is_frozen, inside)) and self._bare_reader is None
         """Whether queries may read values of this type without a copy. That holds for immutable types, including frozen
         structs and dataclasses, although ``object.__setattr__`` can still change those."""
+        self.is_compared_as_copy = is_bare and any(
+            getattr(each.cls, "__private_attributes__", None) for each in inside if hasattr(each, "fields")
+        )
+        """Whether a bare value differs from an equal complete one, because pydantic compares private attributes."""
         self.has_code = self._reader is not None or any(map(_has_post_init, inside))
         """Whether records in the type have code that ``Losses`` must reckon with."""
         is_list = [type(each) for each in members] == [inspect.ListType]

@@ -538,12 +538,14 @@ class State:
         Two kinds of attribute affect the hash only once they differ from their initial value: those that belong to a
         newer feature level (version of the class) than the cluster runs, and those whose initial value passes
         ``is_simple_default``. Nodes whose class lacks such an attribute therefore compute the same hash. If commands
-        run on the leader, that holds for all attributes.
+        run on the leader, that holds for all attributes, and a scalar one counts once a command has assigned it.
         """
         hidden = self._schema.hidden_at(self._machine.cluster_level)
-        hidden |= {
-            name for name, each in self._schema.attributes.items() if self.is_bare or is_simple_default(each.initial)
-        }
+        hidden |= {name for name, each in self._schema.attributes.items() if is_simple_default(each.initial)}
+        if self.is_bare:
+            hidden = self.unassigned | {
+                name for name, each in self._schema.attributes.items() if not is_scalar(each.initial)
+            }
         firsts = [
             -entry_hash(0, name, self._adopted(self.root, name, self._first(name)), self.newer) for name in hidden
         ]

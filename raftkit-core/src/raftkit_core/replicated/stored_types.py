@@ -48,7 +48,8 @@ class StoredTypes:
             shape = attribute.bare_shape
             first = shape.decode(exact.encode(attribute.initial))[0]
             whole = ", stored whole" if isinstance(first, dict) and not shape.tracked else ""
-            self.paths[name] = f"an attribute that begins as {self._shown(first)}{whole}"
+            begins = "a scalar" if is_scalar(attribute.initial) else self._shown(first)  # see State.unassigned
+            self.paths[name] = f"an attribute that begins as {begins}{whole}"
             self._describe(name, shape.info)
 
     def check(self, recorded: Mapping[str, str]) -> None:

@@ -269,10 +269,13 @@ class Timers:
                     raise ValueError("two timers have the same key")
                 self._insert(timer)
 
+    def __iter__(self) -> Iterator[Timer]:
+        return iter(self._view())
+
     def copy(self) -> Timers:
         other = Timers(self._freeing)
         other._last_id = self._last_id
-        for timer in self._view():
+        for timer in self:
             other._insert(timer)
         return other
 

@@ -166,6 +166,7 @@ class _WorkingState(State):
     def __init__(self, committed: State, machine: Any, unapplied: Unapplied) -> None:
         super().__init__(machine.schema, machine, committed.newer, is_exact=True, is_bare=True)
         dict.update(self.root, dict.items(committed.root))
+        self.unassigned = committed.unassigned.copy()
         self._committed = committed
         self._unapplied = unapplied
         self._warned = committed._warned
@@ -256,6 +257,7 @@ class _WorkingState(State):
     def keep(self) -> None:
         for write in self._writes:
             write()
+        self.unassigned.difference_update(self.root.before)
         for container in self._touched:
             container.commit()
         self._touched.clear()
@@ -282,6 +284,8 @@ class _WorkingState(State):
                     if old is not ABSENT:
                         removed.append(key)
                     continue
+                if not container.path and key in self.unassigned:  # the other nodes may have another initial value
+                    old = ABSENT
                 if new is old:
                     if not is_added:
                         continue
@@ -411,14 +415,15 @@ class _WorkingTimers(Timers):
         if not self.has_changes:
             return
         self.taken = None
-        for key, timer in self._changes.items():
+        for key in self._changes:
             self._changed[key] = self._unapplied.kept
             self._changed.move_to_end(key)
-            if timer is not None:
-                self._start = min(self._start, timer.position())
         self._count += self._added
         super().commit()
 
     def give_back(self) -> None:
         while self._changed and next(iter(self._changed.values())) <= self._unapplied.applied:
-            self._remove(self._changed.popitem(last=False)[0])
+            key, _ = self._changed.popitem(last=False)
+            if (timer := self._timers.get(key)) is not None:
+                self._start = min(self._start, timer.position())
+                self._remove(key)

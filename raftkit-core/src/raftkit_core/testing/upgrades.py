@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any, TypeAlias, TypeVar, overload
 
 from raftkit_core.clock import SystemClock
-from raftkit_core.errors import CommandRejected
+from raftkit_core.errors import BadCommand, CommandRejected, LevelMismatch
 from raftkit_core.replicated.base import Replicated
-from raftkit_core.replicated.machine import machine_maker
+from raftkit_core.replicated.layouts import Edit
+from raftkit_core.replicated.machine import LeaderMachine, ReplicatedMachine, machine_maker
+from raftkit_core.replicated.timers import Timer
 from raftkit_core.state_machine.interface import AppliedEntry, RaftStateMachine
 from raftkit_core.state_machine.levels import Levels
 from raftkit_core.system.outcomes import HashingMachine
@@ -42,15 +45,76 @@ def check_upgrade(old: Any, new: Any, commands: Any) -> None:
     pass a function instead. It gets an object of ``old``, and must call its methods and take their results. Timers that
     it fires with ``advance`` are compared too.
 
+    If ``old`` has ``run_on="leader"``, its methods may change freely. The check is then that ``new`` has all its stored
+    types and only harmless additions, restores its state, and can run the timers that it has scheduled.
+
     Call this from a plain test function, without a running event loop. Raises: AssertionError, naming what differs.
     """
     if callable(commands):
-        rehearsal = Rehearsal(old)
+        rehearsal = _Recording(old)
         commands(old(rehearsal))
+        if isinstance(rehearsal.machine, LeaderMachine):
+            asyncio.run(_check_on_leader(rehearsal.machine, machine_maker(new), rehearsal.timers))
+            return
         entries = rehearsal.entries
     else:
         entries = [(index * 10, command) for index, command in enumerate(commands, start=1)]
     asyncio.run(_check(machine_maker(old), machine_maker(new), entries))
+
+
+class _Recording(Rehearsal):
+    """Remembers the timers that commands have scheduled."""
+
+    def __init__(self, kind: type[Replicated]) -> None:
+        super().__init__(kind)
+        self.timers: set[Timer] = set()
+
+    def write(self, command: Any, *, timeout: float = 0.0) -> Any:
+        result = super().write(command)
+        self.timers.update(self.machine.timers)
+        return result
+
+
+async def _check_on_leader(older: LeaderMachine, new: Make, timers: set[Timer]) -> None:
+    newer = await _opened(new, older.cluster_level)
+    _check_name_and_level(older, newer)
+    assert isinstance(newer, LeaderMachine), f'{older.name} runs its commands on the leader: keep run_on="leader"'
+    with _as_assertion():
+        newer.check_stored_types(older.stored_types)
+        await _check_snapshot("newer", older, newer, 0)
+        await _check_snapshot("older", newer, await _opened(type(older), older.cluster_level), 0)
+    for timer in {*timers, *older.timers}:
+        try:
+            newer.codec.decode_timer(timer.body)
+        except BadCommand as error:
+            raise AssertionError(
+                f"the newer code cannot run a timer for {timer.method}(): {error.message};"
+                " keep the command and its parameters until no such timer is pending"
+            ) from error
+
+
+@contextmanager
+def _as_assertion() -> Iterator[None]:
+    try:
+        yield
+    except LevelMismatch as error:
+        raise AssertionError(f"{error.message}; {error.hint}") from error
+
+
+def _check_name_and_level(older: RaftStateMachine[Any, Any], newer: RaftStateMachine[Any, Any]) -> None:
+    level = older.cluster_level
+    assert older.name == newer.name, f"name was {older.name}, and is {newer.name}: it never changes"
+    if isinstance(older, ReplicatedMachine) and isinstance(newer, ReplicatedMachine):
+        with _as_assertion():
+            Edit(newer.schema, older.layout).check_mode(level)
+    assert level <= Levels.of(newer).newest, f"the older code knows level {level}, the newer {Levels.of(newer).newest}"
+
+
+async def _check_snapshot(
+    what: str, source: RaftStateMachine[Any, Any], taker: RaftStateMachine[Any, Any], index: int
+) -> None:
+    await taker.restore_all(meta_at(index), stream(await chunks_of(source)), {})
+    assert await fingerprint(taker) == await fingerprint(source), f"the {what} code restores another state"
 
 
 async def _check(old: Make, new: Make, entries: Sequence[tuple[int, Any]]) -> None:
@@ -58,8 +122,7 @@ async def _check(old: Make, new: Make, entries: Sequence[tuple[int, Any]]) -> No
     older = await _opened(old)
     level = older.cluster_level
     newer = await _opened(new, level)
-    assert older.name == newer.name, f"name was {older.name}, and is {newer.name}: it never changes"
-    assert level <= Levels.of(newer).newest, f"the older code knows level {level}, the newer {Levels.of(newer).newest}"
+    _check_name_and_level(older, newer)
     before, after = (Levels.of(machine).with_annotated_types() for machine in (older, newer))
     difference = after.difference(before.description(level), level)
     assert difference is None, f"{difference.what}; {difference.hint}"
@@ -70,8 +133,7 @@ async def _check(old: Make, new: Make, entries: Sequence[tuple[int, Any]]) -> No
         assert await fingerprint(older) == await fingerprint(newer), f"the states differ after {command}"
     for what, source, make in (("newer", older, new), ("older", newer, old)):
         taker = await _opened(make, level)
-        await taker.restore_all(meta_at(len(entries)), stream(await chunks_of(source)), {})
-        assert await fingerprint(taker) == await fingerprint(source), f"the {what} code restores another state"
+        await _check_snapshot(what, source, taker, len(entries))
         await taker.close()
     await older.close()
     await newer.close()
