@@ -40,7 +40,8 @@ def rehearse(kind: type[R], *, step_ms: int = 1000, level: int | None = None) ->
     Each command runs on two copies of the state. It raises an AssertionError that names the method if it reads the
     clock, draws random numbers or does I/O, or if the copies end up different. They differ if the method depends on the
     order of a set; this is not detected for set literals such as ``{a, b}``. A method also fails if it forgets
-    the ``.result()`` of a query that it calls, or calls no command on ``after(…)``.
+    the ``.result()`` of a query that it calls, or calls no command on ``after(…)``. A class with ``run_on="leader"``
+    need not be deterministic, so its commands run once, and only these last two checks apply.
 
     Each command's timestamp is ``step_ms`` later than the previous one, and timers that become due meanwhile fire
     first. :func:`advance` and ``until`` also move the clock. ``level`` is the feature version that methods read from
@@ -115,6 +116,12 @@ class Rehearsal:
         self.machine.log_index = len(self.entries)
         self._other.log_index, self._other.time_ms = self.machine.log_index, self.machine.time_ms
         other, loose_ends = self._other, self._new_loose_ends()
+        if self.machine.runs_on_leader:
+            with _watched(function, loose_ends):
+                result = self._apply(self.machine, body)
+            if not isinstance(result, CommandRejected):
+                _report(name, loose_ends)
+            return result
         try:
             with _sets_as(_Forwards, function):
                 result, seen = beside_profilers(
