@@ -30,6 +30,7 @@ from raftkit_core.services.reads import LinearizableReads
 from raftkit_core.services.sessions import SessionService
 from raftkit_core.services.space import SpaceMonitor
 from raftkit_core.services.status import NodeView, StatusService
+from raftkit_core.services.stored_types import TypeRecording
 from raftkit_core.services.timers import TimerService
 from raftkit_core.services.watched_queries import WatchedQueries
 from raftkit_core.services.writes import Envelopes, HeldSessions, Writes
@@ -86,6 +87,7 @@ def build_services(parts: NodeParts, adapters: Adapters, lock_ttl: float, join: 
     view = NodeView(core, identity, announcer)
     members = MembershipChanges(host, core, identity, peer, network, view.wait)
     comparison = Comparison(host, core, identity, member, members)
+    TypeRecording(host, core, levels, members, events)
     confirmation = Confirmation(core, comparison.ask)
     autopilot = Autopilot(host, core, identity, network, events, peer, reads, raising, members, comparison, announcer)
     status = StatusService(host, core, view, levels, adapters.storage, events, peer, member, autopilot)
