@@ -34,7 +34,7 @@ from raftkit_core.state_machine.nesting import check_values
 from raftkit_core.system.levels import ClusterLevels
 from raftkit_core.types.condition import WriteCondition
 from raftkit_core.types.entry import ENVELOPE_VERSION, Envelope, encode_body, encode_envelope, envelope_head
-from raftkit_core.types.keys import DeleteRange, Grant, If, PutRecord, Revoke
+from raftkit_core.types.keys import DeleteRange, Grant, If, Owned, PutRecord, Revoke
 from raftkit_core.types.kv import Delete, Transaction
 from raftkit_core.types.locks import Enter, Entered
 from raftkit_core.types.operations import (
@@ -69,6 +69,7 @@ NEWER_COMMANDS: dict[type, Any] = {
         If(),
         Grant(1000),
         Revoke(0),
+        Owned("owner", Grant(1000)),
     )
 }
 """The commands that ``kv/1`` has only from some feature version on. Each has a sample for checking whether the cluster
