@@ -29,8 +29,8 @@ class RowSnapshot(AsyncIterator[bytes]):
     when the snapshot is read, closed or dropped. It ends the transaction or connection behind ``rows``.
     """
 
-    def __init__(self, rows: Iterable[Any], guard: StoreGuard, release: Callable[[], object]) -> None:
-        self._release: Callable[[], object] | None = release
+    def __init__(self, rows: Iterable[Any], guard: StoreGuard, release: Callable[[], object] | None = None) -> None:
+        self._release: Callable[[], object] | None = release or (lambda: None)
         self._lock = threading.Lock()
         self._rows = iter(rows)
         self._guard = guard
