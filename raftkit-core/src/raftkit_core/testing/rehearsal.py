@@ -117,8 +117,7 @@ class Rehearsal:
         self._other.log_index, self._other.time_ms = self.machine.log_index, self.machine.time_ms
         other, loose_ends = self._other, self._new_loose_ends()
         if self.machine.runs_on_leader:
-            with _watched(function, loose_ends):
-                result = self._apply(self.machine, body)
+            result, _ = beside_profilers(_watched, partial(self._apply, self.machine, body), function, loose_ends)
             if not isinstance(result, CommandRejected):
                 _report(name, loose_ends)
             return result
