@@ -3,11 +3,11 @@
 A request passes through these modules in order:
 
 - ``groups`` selects the API of the request's Raft group.
-- ``middleware`` authorises the request with :mod:`raftkit_http.server.access`, applies the limits (``byte_budget``)
-  and the deadline (``timeouts``), and calls the handler.
+- ``middleware`` authorises the request with :mod:`raftkit_http.server.access`, applies the limits (``byte_budget``,
+  ``result_size``) and the deadline (``timeouts``), and calls the handler.
 - ``decode`` reads and checks the path, the query and the body for the handler.
 - ``envelope`` encodes the result or the error, ``redact`` hides details from callers that are not admins, and
-  ``sending`` sends large responses.
+  ``deferred`` and ``sending`` encode and send large responses in steps.
 
 Besides, ``metrics`` collects ``/metrics``, ``openapi`` builds ``/openapi.json``, and ``starting`` serves probes while a
 node starts. Nothing here decides anything about consensus: every handler calls a method of ``Raft``.

@@ -14,7 +14,8 @@ from urllib.parse import parse_qsl, unquote_to_bytes
 import msgspec
 from aiohttp import web
 
-from raftkit_core.config import Config, ReadPolicy
+from raftkit_core import Config
+from raftkit_core.config import ReadPolicy
 from raftkit_core.errors import BadRequest, RequestTooLarge
 from raftkit_core.state_machine.nesting import check_counts
 from raftkit_core.types.ids import is_node_id

@@ -6,7 +6,6 @@ A client that sends ``Accept: application/msgpack`` gets the same document in Me
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any
 
 import msgspec
@@ -15,7 +14,9 @@ from aiohttp import web
 from raftkit_core import errors
 from raftkit_core.errors import ErrorInfo, RaftError
 from raftkit_core.types.membership import Node
+from raftkit_http.api.deferred import Encoding
 from raftkit_http.api.redact import info_for
+from raftkit_http.api.sending import response_of
 from raftkit_http.protocol.schema import JSON_TYPE, MSGPACK_TYPE
 from raftkit_http.server.access import NOBODY, Caller
 
@@ -120,10 +121,6 @@ class Failure(msgspec.Struct, frozen=True):
     error: ErrorBody
 
 
-_json = msgspec.json.Encoder()
-_msgpack = msgspec.msgpack.Encoder()
-
-
 def status_of(error: BaseException) -> int:
     """Return the HTTP status of an error. If a method of a replicated state machine class raised the exception, the
     command counts as rejected and gets 409. Any other exception that is not a RaftError gets 500."""
@@ -151,15 +148,8 @@ def failure(
     return _response(request, body, status, headers)
 
 
-def encoder_for(request: web.Request) -> Callable[[Any], bytes]:
-    """Return the encoder, JSON or MessagePack, of the format that ``request`` asks for. Handlers use it to encode the
-    items of a large response in advance, and embed them as :class:`msgspec.Raw`."""
-    return _msgpack.encode if request.headers.get("Accept") == MSGPACK_TYPE else _json.encode
-
-
 def _response(request: web.Request, document: Success | Failure, status: int, headers: dict[str, str]) -> web.Response:
-    headers = {"Cache-Control": "no-store", "X-Content-Type-Options": "nosniff"} | headers
-    if request.headers.get("Accept") == MSGPACK_TYPE:
-        return web.Response(body=_msgpack.encode(document), status=status, headers=headers, content_type=MSGPACK_TYPE)
-    body = _json.encode(document) + b"\n"
-    return web.Response(body=body, status=status, headers=headers, content_type=JSON_TYPE, charset="utf-8")
+    as_msgpack = request.headers.get("Accept") == MSGPACK_TYPE
+    media = MSGPACK_TYPE if as_msgpack else f"{JSON_TYPE}; charset=utf-8"
+    headers = {"Cache-Control": "no-store", "X-Content-Type-Options": "nosniff", "Content-Type": media} | headers
+    return response_of(Encoding(document, as_msgpack=as_msgpack, end=b"" if as_msgpack else b"\n"), status, headers)

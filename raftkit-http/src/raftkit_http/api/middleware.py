@@ -33,9 +33,9 @@ from raftkit_http.api.decode import (
     require_type,
 )
 from raftkit_http.api.disconnects import release_frames
-from raftkit_http.api.envelope import encoder_for, failure, status_of
+from raftkit_http.api.envelope import failure, status_of
 from raftkit_http.api.metrics import ApiMetrics
-from raftkit_http.api.sending import refuse_body, send_in_pieces
+from raftkit_http.api.sending import DeferredResponse, refuse_body, send_in_pieces
 from raftkit_http.api.timeouts import Timeout, Timeouts
 from raftkit_http.protocol.frames import abort
 from raftkit_http.protocol.schema import FAILOVER_HEADER, JSON_TYPE
@@ -177,9 +177,8 @@ class Call:
         self.begun: web.StreamResponse | None = None
         """The response, once its header has been sent. After that no error response is possible."""
         self.host = request.remote or ""
-        self.encode = encoder_for(request)
-        """Encodes a value in the format of the response, JSON or MessagePack, so that a large response can be encoded
-        item by item."""
+        is_msgpack = request.headers.get("Accept") == "application/msgpack"
+        self.encode = msgspec.msgpack.encode if is_msgpack else msgspec.json.encode
         self.body_bytes = 0
         """Size of the body, once it has been read."""
         self.now = api.now
@@ -240,6 +239,8 @@ class Call:
             if not budget.take_next(self.host, size):
                 await budget.wait(self.host, size, WAIT_SHARE * self.remaining)
             self._held.append((budget, size))
+            if not is_write:
+                await checkpoint(1 / 2, line="ranges")  # many reads may be confirmed at the same moment
         if size:
             self.require_response_budget()
 
@@ -398,7 +399,6 @@ class ClientApi:
         self.socket_closers: set[Callable[[], Awaitable[None]]] = set()
         """For each WebSocket, the function that closes it once all further requests are refused."""
         self.watches: set[asyncio.Task[None]] = set()
-        self.listing = asyncio.Lock()
         self.received = ByteBudget(self.limits.max_received_bytes, "being received")
         self.writing = ByteBudget(self.limits.max_writing_bytes, "being written")
         self.unsent = ByteBudget(self.limits.max_unsent_bytes, "waiting to be read")
@@ -468,7 +468,10 @@ class ClientApi:
             ):
                 audit(caller, request, response.status)
             body = response.body if isinstance(response, web.Response) else None
-            if isinstance(body, bytes) and len(body) > LARGE_ANSWER_BYTES:
+            if isinstance(response, DeferredResponse):
+                with self.sending(request.remote or "", response.encoding.size):
+                    response = await send_in_pieces(request, response, response.encoding)
+            elif isinstance(body, bytes) and len(body) > LARGE_ANSWER_BYTES:
                 with self.sending(request.remote or "", len(body)):
                     response = await send_in_pieces(request, response, body)
             elif isinstance(response, web.Response) and response.status == 503 and request.can_read_body:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftkit_core.config import Config
+from raftkit_core import Config
 from raftkit_core.types.keys import MAX_BYTES_AT_ONCE, DeleteRange, If, PutRecord, Range
 
 

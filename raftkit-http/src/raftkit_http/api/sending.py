@@ -2,30 +2,58 @@
 
 from __future__ import annotations
 
-from aiohttp import web
+from collections.abc import AsyncGenerator, Mapping
+from contextlib import aclosing
+
+from aiohttp import hdrs, web
 
 from raftkit_core.util.checkpoint import checkpoint
 from raftkit_http.api.decode import discard_body
+from raftkit_http.api.deferred import Encoding
 from raftkit_http.api.disconnects import IgnoreDisconnect
 
 PIECE_BYTES = 1024 * 1024
 """A large response is written in pieces of this size, and other asyncio tasks may run between two pieces."""
 
 
-async def send_in_pieces(request: web.Request, response: web.StreamResponse, body: bytes) -> web.StreamResponse:
+class DeferredResponse(web.Response):
+    """A response whose body is encoded while it is sent."""
+
+    def __init__(self, encoding: Encoding, status: int, headers: Mapping[str, str]) -> None:
+        super().__init__(status=status, headers=headers)
+        self.encoding = encoding
+
+
+def response_of(encoding: Encoding, status: int, headers: Mapping[str, str]) -> web.Response:
+    if encoding.is_large:
+        return DeferredResponse(encoding, status, headers)
+    return web.Response(body=encoding.at_once(), status=status, headers=headers)
+
+
+async def send_in_pieces(
+    request: web.Request, response: web.StreamResponse, body: bytes | Encoding
+) -> web.StreamResponse:
     """Send ``response`` with ``body``, as fast as the client reads. aiohttp does not send the returned response a
     second time."""
     sent = web.StreamResponse(status=response.status, headers=response.headers)
-    sent.content_length = len(body)
+    if isinstance(body, bytes):
+        sent.content_length = len(body)
     if response.keep_alive is False:
         sent.force_close()
     with IgnoreDisconnect():
         await sent.prepare(request)
-        for start in range(0, len(body), PIECE_BYTES):
-            await checkpoint()
-            await sent.write(memoryview(body)[start : start + PIECE_BYTES])
+        if request.method != hdrs.METH_HEAD:
+            async with aclosing(_pieces(body) if isinstance(body, bytes) else body.pieces()) as pieces:
+                async for piece in pieces:
+                    await sent.write(piece)
         await sent.write_eof()
     return sent
+
+
+async def _pieces(body: bytes) -> AsyncGenerator[memoryview]:
+    for start in range(0, len(body), PIECE_BYTES):
+        await checkpoint()
+        yield memoryview(body)[start : start + PIECE_BYTES]
 
 
 async def refuse_body(request: web.Request, response: web.Response, limit_bytes: int) -> None:

@@ -13,7 +13,7 @@ from typing import Annotated, Any, TypeVar
 
 import msgspec
 
-from raftkit_core.config import Config
+from raftkit_core import Config
 from raftkit_core.errors import BadRequest, RequestTooLarge
 from raftkit_http.api.decode import DEFAULT_CONFIG, decode_json
 from raftkit_http.api.middleware import Call

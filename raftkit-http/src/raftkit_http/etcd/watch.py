@@ -18,14 +18,15 @@ from aiohttp import web
 from raftkit_core.errors import Compacted, RaftError
 from raftkit_core.kv.watch import RangeWatch
 from raftkit_core.types.keys import If, KeyChange, Keys
+from raftkit_http.api.deferred import ITEM_BYTES, Encoding, deferred_list
 from raftkit_http.api.middleware import Call
-from raftkit_http.api.streams import EVENT_BYTES, POLL_SECONDS, STREAM_HEADERS, WRITE_BYTES, Stream, require_watch_slot
+from raftkit_http.api.streams import POLL_SECONDS, STREAM_HEADERS, WRITE_BYTES, Stream, require_watch_slot
 from raftkit_http.etcd.compaction import require_uncompacted
 from raftkit_http.etcd.contact import require_leader_if_asked
 from raftkit_http.etcd.failures import stream_failure, unsupported
 from raftkit_http.etcd.keys import NO_END, keys_of
 from raftkit_http.etcd.requests import WatchCreateRequest, WatchRequest, enum_value, read_request
-from raftkit_http.etcd.responses import Message, applied_revision, encoded, header, key_value, message, stream_result
+from raftkit_http.etcd.responses import Message, applied_revision, header, key_value, message
 from raftkit_http.etcd.writing import write
 from raftkit_http.protocol.schema import JSON_TYPE
 from raftkit_http.routes import rights
@@ -116,8 +117,7 @@ class _Sender:
             if shown := [change for change in changes if _type_of(change) not in self._hidden]:
                 async with self._stream.holding(sum(map(self._size_of, shown))):
                     for part in self._parts(shown):
-                        document = self._document(part[-1].revision, events=await encoded(map(self._event, part)))
-                        await self._stream.send(document)
+                        await self._send(part[-1].revision, events=deferred_list(part, self._event, self._size_of))
                 return
             if self._stream.is_gone:
                 return
@@ -132,7 +132,7 @@ class _Sender:
 
     def _size_of(self, change: KeyChange) -> int:
         records = (change.record, change.previous if self._request.prev_kv else None)
-        return EVENT_BYTES + len(change.key) + sum(len(each.value) for each in records if each is not None)
+        return ITEM_BYTES + len(change.key) + sum(len(each.value) for each in records if each is not None)
 
     def _parts(self, changes: list[KeyChange]) -> Iterator[list[KeyChange]]:
         """Split ``changes`` between revisions, into parts of about ``WRITE_BYTES``."""
@@ -159,11 +159,8 @@ class _Sender:
         await self._send(0, canceled=True, compact_revision=oldest)
 
     async def _send(self, revision: int | None, **fields: Any) -> None:
-        await self._stream.send(self._document(revision, **fields))
-
-    def _document(self, revision: int | None, **fields: Any) -> bytes:
         fields = {"header": header(self._call.raft, revision), "watch_id": self._request.watch_id} | fields
-        return stream_result(message(**fields))
+        await self._stream.send(await Encoding({"result": message(**fields)}, end=b"\n").in_steps())
 
 
 def _type_of(change: KeyChange) -> str:
