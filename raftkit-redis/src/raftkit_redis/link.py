@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 from redis import exceptions as driver
@@ -23,6 +23,8 @@ from raftkit_redis.scripts import Script
 logger = logging.getLogger("raftkit.redis")
 
 Argument = bytes | str | int
+_SEND_BYTES = 1024 * 1024
+"""A larger request is sent in pieces of about this size, because copying it all at once would block the event loop."""
 
 
 class RedisLink:
@@ -102,16 +104,12 @@ class RedisLink:
 
         Raises: the driver's connection errors, TimeoutError after ``timeout_s``. The connection is then closed.
         """
-        connection = self._connection
-        if connection is None or not connection.is_connected:
-            # Raise instead of letting redis-py reconnect silently, which would bypass the check of the server's
-            # settings and data.
-            raise driver.ConnectionError("not connected")
+        connection = self._connected()
         responses: list[Any] = []
         try:
             async with asyncio.timeout(timeout_s):
-                packed = connection.pack_commands(commands)
-                await connection.send_packed_command(packed, check_health=False)
+                for piece in _pieces(connection.pack_commands(commands)):
+                    await self._connected().send_packed_command(piece, check_health=False)
                 for _ in commands:
                     try:
                         responses.append(await connection.read_response())
@@ -121,6 +119,13 @@ class RedisLink:
             await self.disconnect()
             raise
         return responses
+
+    def _connected(self) -> Any:
+        if self._connection is None or not self._connection.is_connected:
+            # Raise instead of letting redis-py reconnect silently, which would bypass the check of the server's
+            # settings and data.
+            raise driver.ConnectionError("not connected")
+        return self._connection
 
     async def run(
         self,
@@ -143,3 +148,12 @@ class RedisLink:
         if isinstance(responses[0], Exception):
             raise responses[0]
         return responses[0], responses[1:]
+
+
+def _pieces(packed: list[bytes]) -> Iterator[list[bytes]]:
+    start = size_bytes = 0
+    for stop, part in enumerate(packed, 1):
+        size_bytes += len(part)
+        if size_bytes >= _SEND_BYTES or stop == len(packed):
+            yield packed[start:stop]
+            start, size_bytes = stop, 0
