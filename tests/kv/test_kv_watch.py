@@ -183,7 +183,7 @@ async def test_a_cancelled_reader_is_removed_from_the_waiters() -> None:
     for reader in readers:
         reader.cancel()
     await asyncio.gather(*readers, return_exceptions=True)
-    assert ring._waiters == []
+    assert not ring._waiters
 
 
 async def test_closing_ends_every_reader_with_stopped() -> None:
@@ -201,7 +201,8 @@ async def test_the_cache_of_decoded_batches_is_bounded() -> None:
         feed(ring, Put("a", b""), size=10_000)
     tracemalloc.start()
     try:
-        count = len(await KvWatch(ring, "", 1).take())
+        watch = KvWatch(ring, "", 1)
+        count = len(await watch.take()) + len(await watch.take())
         kept_bytes, _ = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()

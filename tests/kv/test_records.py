@@ -4,28 +4,26 @@ from __future__ import annotations
 
 import hashlib
 import struct
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import Sequence
 from random import Random
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from kv_applying import CODEC, MIB, Applying, log_of, outcome, payload
 
 from raftkit_core.errors import BadCommand, BadRequest, CommandRejected, Compacted, StorageCorrupt, TooManyKeys
 from raftkit_core.kv import draft
 from raftkit_core.kv.apply import apply_commands
-from raftkit_core.kv.codec import KvCodec, batch_length
+from raftkit_core.kv.codec import batch_length
 from raftkit_core.kv.format import RowDecoder, StateDecoder, encode_rows, encode_state
 from raftkit_core.kv.memory import KvStateMachine
 from raftkit_core.kv.memory_state import MemoryState
 from raftkit_core.kv.ranges import text_bounds
 from raftkit_core.kv.store import run_now
-from raftkit_core.kv.watch import ChangeRing, KvWatch, RangeWatch
-from raftkit_core.state_machine.interface import AppliedEntries
+from raftkit_core.kv.watch import KvWatch, RangeWatch
 from raftkit_core.testing.simulation.kv_model import ALL_MODEL_KEYS, KvModel, RandomCommands, matches, read
-from raftkit_core.types.entry import NORMAL, Entries, Entry, encode_body, entries_of, envelope_head
 from raftkit_core.types.keys import (
     ALL_KEYS,
     KV_LEVELS,
@@ -47,50 +45,7 @@ from raftkit_core.types.keys import (
     Range,
     Revoke,
 )
-from raftkit_core.types.kv import KV_MACHINE, KV_NEW_IN, Delete, Put, Transaction
-from raftkit_core.types.log_id import LogId
-from raftkit_core.types.vote import LeaderId
-
-CODEC = KvCodec()
-LEADER = LeaderId(1, "n1")
-MIB = 1024 * 1024
-
-
-def payload(command: Any) -> bytes:
-    return envelope_head(KV_MACHINE) + encode_body(CODEC.encode_command(command))
-
-
-def log_of(first: int, commands: Sequence[Any]) -> Entries:
-    return entries_of([Entry(LogId(LEADER, at), NORMAL, 0, payload(each)) for at, each in enumerate(commands, first)])
-
-
-class Applying:
-    """A memory machine with a watch buffer, fed as a node would."""
-
-    def __init__(self, level: int = 3) -> None:
-        self.machine, self.ring, self.index = KvStateMachine(), ChangeRing(), 0
-        self.machine.cluster_level = level
-
-    def __call__(self, *commands: Any) -> list[Any]:
-        log = log_of(self.index + 1, commands)
-        self.index += len(commands)
-        results = self.machine.apply(SimpleNamespace(entries=AppliedEntries(log, list(commands))))
-        self.ring.feed(log, log, results)
-        return list(results)
-
-    def fill(self, count: int, value: bytes = b"", lease: int = 0) -> None:
-        """Store the keys k00000, k00001 and so on, without watch events."""
-        commands = [PutRecord(f"k{n:05}", value, lease) if lease else Put(f"k{n:05}", value) for n in range(count)]
-        state = self.machine._contents
-        state.store(run_now(apply_commands(state, range(self.index + 1, self.index + 1 + count), commands, 3)))
-        self.index += count
-
-    async def restore(self, chunks: AsyncIterator[bytes]) -> None:
-        await self.machine.restore(SimpleNamespace(last_log_id=LogId(LEADER, self.index)), chunks)
-
-
-def outcome(result: Any) -> Any:
-    return type(result) if isinstance(result, Exception) else result
+from raftkit_core.types.kv import KV_NEW_IN, Delete, Put, Transaction
 
 
 class Stingy:

@@ -17,6 +17,7 @@ from raftkit_core.types.keys import Grant, KeyRange, PutRecord, Range, Revoke
 from raftkit_core.types.kv import Delete, Get, ListKeys, Put
 from raftkit_redis.kv_machine import RedisKvStateMachine
 from raftkit_redis.kv_session import VIEWS_MAX
+from raftkit_redis.kv_view import CurrentRows, StateChanged
 
 
 def make(store: Any, *options: str, node_id: str = "n1") -> RedisKvStateMachine:
@@ -288,3 +289,44 @@ async def test_a_view_counts_the_keys_of_its_moment(store: Any) -> None:
         assert [await view.count(keys) for keys in (KeyRange(), KeyRange(b"k000100", b"k001450"))] == [1500, 1350]
         await view.aclose()
         assert (await machine.query(Range(count_only=True))).count == 400
+
+
+async def test_a_short_query_gets_a_view_while_long_ones_wait_for_theirs(store: Any, monkeypatch: Any) -> None:
+    async def changed(*_: Any) -> Any:
+        raise StateChanged
+
+    async def read_long(table: Any) -> None:
+        for _ in range(100):
+            await table.records(["a"])
+        await may_end.wait()
+
+    may_end = asyncio.Event()
+    async with opened(store) as machine:
+        await apply(machine, batch_of(1, [Put("a", b"1")]))
+        monkeypatch.setattr(CurrentRows, "_ask", changed)  # as under constant writes
+        long_ones = asyncio.gather(*(machine._read(read_long) for _ in range(VIEWS_MAX)))
+        await asyncio.sleep(0)
+        async with asyncio.timeout(30):
+            assert (await machine.query(Range())).count == 1
+        may_end.set()
+        await long_ones
+
+
+async def test_a_descending_page_reads_only_the_end_of_its_range(store: Any, monkeypatch: Any) -> None:
+    async def page(rows: Any, *arguments: Any) -> Any:
+        found = await read_page(rows, *arguments)
+        read.extend(found.rows)
+        return found
+
+    read, read_page = [], CurrentRows.page
+    monkeypatch.setattr(CurrentRows, "page", page)
+    async with opened(store) as machine:
+        await apply(machine, batch_of(1, [Put(f"k{number:03}", b"") for number in range(500)]))
+        result = await machine.query(Range(KeyRange("k", "k400"), limit=2, descending=True))
+        assert ([each.key for each in result.records], result.count, len(read)) == (["k399", "k398"], 400, 16)
+
+
+async def test_a_batch_that_is_sent_in_pieces_arrives_whole(store: Any) -> None:
+    async with opened(store) as machine:
+        await apply(machine, batch_of(1, [Put(f"k{number}", b"%d" % number * 700_000) for number in range(5)]))
+        assert [each.value for each in await machine.query(ListKeys())] == [b"%d" % n * 700_000 for n in range(5)]

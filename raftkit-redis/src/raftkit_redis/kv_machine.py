@@ -11,6 +11,8 @@ from __future__ import annotations
 import asyncio
 import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from math import inf
 from typing import Any, TypeVar
 
 from msgspec.structs import replace
@@ -30,10 +32,11 @@ from raftkit_core.types.keys import KV_LEVELS_4, RECORDS_LEVEL, IfResult, RangeR
 from raftkit_core.types.kv import KV_MACHINE, Get, KeyValue, ListKeys
 from raftkit_core.types.log_id import index_of
 from raftkit_core.types.snapshot import SnapshotMeta
+from raftkit_core.util.checkpoint import checkpoint
 from raftkit_core.util.digest import digest_of
 from raftkit_redis import codec, kv_scripts
 from raftkit_redis.kv_session import VIEWS_MAX, KvSession
-from raftkit_redis.kv_view import CurrentRows, StateChanged, View
+from raftkit_redis.kv_view import CurrentRows, StateChanged, TooManyReads, View
 from raftkit_redis.link import Argument
 from raftkit_redis.options import RedisOptions
 from raftkit_redis.reader import FencedReader
@@ -46,6 +49,8 @@ _LOAD_ROWS = 5000
 """Number of rows at which that script is sent, however small they are."""
 _DECODE_BYTES = 64 * 1024
 """Bytes of a snapshot that are decoded at a time before other asyncio tasks may run."""
+_SHORT_READS = 8
+"""A query that needs more round trips than this counts as long."""
 _SUBJECT = "state machine"
 
 T = TypeVar("T")
@@ -75,6 +80,8 @@ class RedisKvStateMachine(KvMachineBase):
         self._free_slots = list(range(VIEWS_MAX))
         self._query_views = asyncio.Semaphore(VIEWS_MAX // 2)
         """Makes queries wait for a view instead of failing, and leaves slots for snapshots and digests."""
+        self._long_queries = asyncio.Semaphore(VIEWS_MAX // 2 - 1)
+        """Leaves one of those views to short queries, which thus never wait for a long one."""
         self._views: dict[int, int] = {}
         """For each open view (a point-in-time reader), maps its slot number to the generation (copy of the state) that
         it reads."""
@@ -161,7 +168,7 @@ class RedisKvStateMachine(KvMachineBase):
             update = await apply_entries(self._current_rows(), batch.entries, self.cluster_level, self.cluster_id_base)
             records = batch.seal(update.results)
             removed, stored = changes_of(update)
-            put = _encoded(stored)
+            put = await _encoded(stored)
             gone = [key for key, value in records if value is None]
             kept = [part for key, value in records if value is not None for part in _record(key, value)]
             views = [slot for slot, generation in self._views.items() if generation == self._generation]
@@ -206,7 +213,8 @@ class RedisKvStateMachine(KvMachineBase):
     async def _read(self, read: Callable[[KvTable], Awaitable[T]]) -> tuple[T, int]:
         """Run ``read`` on one unchanging state. Returns its result and the applied index of that state.
 
-        Most queries finish between two batches, so first try without a view.
+        Most queries finish between two batches, so first try without a view. Only a query that proves to be long takes
+        one of the views for long queries.
         """
         rows = self._current_rows()
         try:
@@ -215,9 +223,16 @@ class RedisKvStateMachine(KvMachineBase):
             pass
         else:
             return found, self._applied if rows.applied is None else rows.applied
+        with suppress(TooManyReads):
+            return await self._read_view(read, _SHORT_READS)
+        async with self._long_queries:
+            return await self._read_view(read, inf)
+
+    async def _read_view(self, read: Callable[[KvTable], Awaitable[T]], most_reads: float) -> tuple[T, int]:
         async with self._query_views:
             async with self._lock:
                 view, applied = self.snapshot(), self._applied
+            view.reads_left = most_reads
             try:
                 return await read(view), applied
             finally:
@@ -313,7 +328,7 @@ class RedisKvStateMachine(KvMachineBase):
             has_level_3 = False
             async for rows in _decoded(chunks, index_of(meta.last_log_id)):
                 has_level_3 |= needs_level_3(rows)
-                await uncancelled(self._load(generation, _encoded(rows)))
+                await uncancelled(self._load(generation, await _encoded(rows)))
             await uncancelled(self._switch(generation, meta, records, has_level_3))
         except BaseException:
             if self._failure is None and not self._is_closed:
@@ -435,9 +450,17 @@ def _at_revision(result: Any, revision: int) -> Any:
     return replace(result, revision=revision) if isinstance(result, RangeResult) else result
 
 
-def _encoded(rows: Iterable[TableRow]) -> list[Argument]:
+async def _encoded(rows: Iterable[TableRow]) -> list[Argument]:
     """Return the key and the cell of each row, in one flat list."""
-    return [part for key, value, revision in rows for part in (key, codec.encode_cell(key, value, revision))]
+    encoded: list[Argument] = []
+    size_bytes = 0
+    for key, value, revision in rows:
+        if size_bytes > 2 * LOAD_BYTES:
+            size_bytes = 0
+            await checkpoint()
+        encoded += key, codec.encode_cell(key, value, revision)
+        size_bytes += len(value)
+    return encoded
 
 
 def _format(has_level_3: bool) -> Argument:

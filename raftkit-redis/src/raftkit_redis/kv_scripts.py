@@ -172,6 +172,16 @@ return answer(count + redis.call('ZLEXCOUNT', KEYS[3], first, '(' .. stop), stop
 )
 """Counts the rows at the start of a range. Returns their number, and the key before which the count stopped."""
 
+KEY_FROM_END = Script(
+    "kv-key-from-end",
+    _READ
+    + """
+-- owner, start, end, keys to skip
+return answer(redis.call('ZREVRANGEBYLEX', KEYS[3], '(' .. ARGV[3], '[' .. ARGV[2], 'LIMIT', ARGV[4], 1))
+""",
+)
+"""Returns a key near the end of a range of the current state, also for a view, in a list that may be empty."""
+
 KEYS_IN = Script(
     "kv-keys-in",
     _READ

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from math import inf
 from typing import Any
 
 import msgspec
@@ -30,6 +31,10 @@ _unpack_cells = msgspec.msgpack.Decoder(list[bytes]).decode
 
 class StateChanged(Exception):
     """A batch or a restore has changed the state that :class:`CurrentRows` was reading."""
+
+
+class TooManyReads(Exception):
+    """A :class:`View` has used up its ``reads_left``."""
 
 
 class _Rows(KvTable):
@@ -65,6 +70,10 @@ class _Rows(KvTable):
             _, _, count, start = await self._ask(kv_scripts.COUNT, [start, end, PAGE_ROWS])
             total += count
         return total
+
+    async def key_from_end(self, span: Span, position: int) -> bytes | None:
+        _, _, found = await self._ask(kv_scripts.KEY_FROM_END, [*span, position - 1])
+        return bytes(found[0]) if found else None
 
 
 class CurrentRows(_Rows):
@@ -119,6 +128,7 @@ class View(_Rows, AsyncIterator[bytes]):
         self._ready: deque[bytes] = deque()
         self._unread = deque(SNAPSHOT_SPANS)
         self._is_open = True
+        self.reads_left = inf
 
     async def __anext__(self) -> bytes:
         while not self._ready and self._unread and self._is_open:
@@ -133,6 +143,9 @@ class View(_Rows, AsyncIterator[bytes]):
         raise StopAsyncIteration
 
     async def _ask(self, script: Script, arguments: Sequence[Argument]) -> list[Any]:
+        self.reads_left -= 1
+        if self.reads_left < 0:
+            raise TooManyReads
         if self._begun is not None:
             await self._begun()
             self._begun = None

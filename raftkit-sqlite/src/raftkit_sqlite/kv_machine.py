@@ -156,8 +156,9 @@ class SqliteKvStateMachine(KvMachineBase):
         try:
             # A batch or a restore may have been committed a moment ago, so only the view knows what it shows.
             position = await view.read(store.read_position)
-            view.generation = position.generation
-            return await answer(view, query, max(index_of(position.applied), 0))
+            view.generation, view.index = position.generation, max(index_of(position.applied), 0)
+            view.counts = store.counts.get(position.generation)
+            return await answer(view, query, view.index)
         finally:
             await view.aclose()
 

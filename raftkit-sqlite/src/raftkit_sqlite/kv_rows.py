@@ -20,6 +20,8 @@ _SUBJECT = "state machine"
 _HEAD = struct.Struct(">QI")
 _KEYS_AT_ONCE = 64
 """Number of keys that one statement looks up."""
+_SMALL_BYTES = 64 * 1024
+"""Larger values are read one at a time, so that a read can stop at its limit."""
 
 _BESIDE = "SELECT i.key, r.key FROM {{table}} i LEFT JOIN {{table}} r ON r.rowid = i.rowid WHERE i.key {}"
 _NEIGHBOURS = (
@@ -49,18 +51,17 @@ class Rows(KvTable):
         return None
 
     async def cells(self, keys: Sequence[bytes]) -> Sequence[Cell | None]:
-        found: dict[bytes, Cell] = {}
-        done = size_bytes = 0
-        while size_bytes < CELLS_BYTES and (part := keys[done : done + _KEYS_AT_ONCE]):
-            done += len(part)
-            for key, value, revision in self._select(f"WHERE key IN ({','.join('?' * len(part))})", part):
-                found[key] = value, revision
-                size_bytes += len(value)
-        keys = keys[:done]
-        for key in keys:
-            if key not in found:
-                self._check_around(key)
-        return [found.get(key) for key in keys]
+        found: list[Cell | None] = []
+        size_bytes = 0
+        while part := keys[len(found) : len(found) + _KEYS_AT_ONCE]:
+            where = f"WHERE key IN ({','.join('?' * len(part))}) AND length(value) <= {_SMALL_BYTES}"
+            small = {key: (value, revision) for key, value, revision in self._select(where, part)}
+            for key in part:
+                found.append(cell := small.get(key) or self.cell(key))
+                size_bytes += len(cell[0]) if cell else 0
+                if size_bytes >= CELLS_BYTES:
+                    return found
+        return found
 
     async def page(self, span: Span, limit: int, max_bytes: int) -> Page:
         rows: list[TableRow] = []
@@ -80,6 +81,22 @@ class Rows(KvTable):
         self._check_around(*span)
         select = f"SELECT count(*) FROM {self._table} WHERE key >= ? AND key < ?"
         return int(self._connection.execute(select, span).fetchall()[0][0])
+
+    async def key_from_start(self, span: Span, skipped: int) -> bytes | None:
+        """Return the key of ``span`` that follows its first ``skipped`` keys; None if there is none."""
+        return self._key_at(span, "ASC", skipped)
+
+    async def key_from_end(self, span: Span, position: int) -> bytes | None:
+        return self._key_at(span, "DESC", position - 1)
+
+    def _key_at(self, span: Span, order: str, offset: int) -> bytes | None:
+        self._check_around(*span)
+        select = f"SELECT key FROM {self._table} WHERE key >= ? AND key < ? ORDER BY key {order} LIMIT 1 OFFSET ?"
+        for (key,) in self._connection.execute(select, (*span, offset)).fetchall():
+            if type(key) is not bytes or not span[0] <= key < span[1]:
+                raise corrupt(self._path, subject=_SUBJECT, verb="read", what=f"its index is damaged at {key!r}")
+            return key
+        return None
 
     async def keys_in(self, spans: Sequence[Span]) -> Sequence[Sequence[bytes]]:
         # The index is not checked here, because the caller knows how many keys there must be.

@@ -33,6 +33,7 @@ from raftkit_core.types.membership import StoredMembership
 from raftkit_core.types.snapshot import SnapshotMeta
 from raftkit_sqlite import schema
 from raftkit_sqlite.file_session import FileSession
+from raftkit_sqlite.kv_counts import RangeCounts
 from raftkit_sqlite.kv_rows import Rows
 from raftkit_sqlite.records import meta_checksum
 from raftkit_sqlite.translate import corrupt
@@ -109,6 +110,8 @@ class KvSession(FileSession):
     def __init__(self, path: Path, options: SqliteKvOptions, context: AdapterContext) -> None:
         super().__init__(path, context)
         self.position = Position()
+        self.counts: dict[int, RangeCounts] = {}
+        """The remembered counts of the current generation, under its number."""
         self._options = options
         self._store = KvStore(context.node_id, context.group, context.cluster)
         self._loading: int | None = None
@@ -147,6 +150,7 @@ class KvSession(FileSession):
                 raise corrupt(self._path, subject=_SUBJECT, verb="open", what="; ".join(answer))
         (self._format,) = connection.execute("PRAGMA user_version").fetchone()
         self.position = self.read_position(connection)
+        self.counts = {self.position.generation: RangeCounts()}
         connection.execute(f"SELECT 1 FROM {table_of(self.position.generation)} LIMIT 1").fetchall()
         self.drop_unused(connection)
 
@@ -212,6 +216,7 @@ class KvSession(FileSession):
             nonlocal results
             update = run_now(apply_entries(rows, batch.entries, level, id_base))
             results = update.results
+            self.counts[after.generation].note(update, batch.last_log_id.index)
             removed, stored = changes_of(update)
             if level >= RECORDS_LEVEL:
                 self._raise_format(connection)
@@ -281,6 +286,7 @@ class KvSession(FileSession):
 
         self._transaction(connection, body, subject=_SUBJECT)
         self.position, self._loading = after, None
+        self.counts = {after.generation: RangeCounts()}
 
     def settle(self, connection: sqlite3.Connection) -> None:
         """If a restore is unfinished, turn sync-on-commit back on and drop the table that the restore was filling."""

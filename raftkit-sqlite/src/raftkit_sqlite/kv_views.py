@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import sqlite3
 from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 from urllib.parse import quote
@@ -20,12 +21,14 @@ from raftkit_core.kv.rules import Cell
 from raftkit_core.kv.store import run_now
 from raftkit_core.kv.table import SNAPSHOT_SPANS, KvTable, Page, Span, item_of
 from raftkit_core.util.loop_thread import LastingExecutor
+from raftkit_sqlite.kv_counts import Count, RangeCounts
 from raftkit_sqlite.kv_rows import Rows
 from raftkit_sqlite.kv_session import table_of
 from raftkit_sqlite.translate import translate
 
 _BUSY_S = 0.1
 _IDLE_CONNECTIONS = 2
+_COUNT_ROWS = 20_000
 
 Result = TypeVar("Result")
 
@@ -108,6 +111,9 @@ class View(KvTable, AsyncIterator[bytes]):
     def __init__(self, readers: Readers, generation: int) -> None:
         self._readers = readers
         self.generation = generation
+        self.counts: RangeCounts | None = None
+        self.index = 0
+        """The applied index that the view shows. It must be set if ``counts`` is."""
         self._chunks: Generator[bytes, None, None] = _nothing()
         self._connection: sqlite3.Connection | None = None
         try:
@@ -133,7 +139,25 @@ class View(KvTable, AsyncIterator[bytes]):
         return await self._read_rows(lambda rows: rows.page(span, limit, max_bytes))
 
     async def count_rows(self, span: Span) -> int:
-        return await self._read_rows(lambda rows: rows.count_rows(span))
+        if self.counts is None:
+            return await self._count(span)
+        if (around := self.counts.take_around(span, self.index)) is None:
+            rows = await self._count(span)
+        else:
+            left_out = (around.span[0], span[0]) if around.span[0] < span[0] else (span[1], around.span[1])
+            rows = around.rows - await self._count(left_out)
+        self.counts.remember(Count(span, rows, self.index))
+        return rows
+
+    async def _count(self, span: Span) -> int:
+        """Count in steps, between which the thread serves other reads."""
+        (start, end), total = span, 0
+        while later := await self._read_rows(partial(Rows.key_from_start, span=(start, end), skipped=_COUNT_ROWS)):
+            start, total = later, total + _COUNT_ROWS
+        return total + await self._read_rows(lambda rows: rows.count_rows((start, end)))
+
+    async def key_from_end(self, span: Span, position: int) -> bytes | None:
+        return await self._read_rows(lambda rows: rows.key_from_end(span, position))
 
     async def _read_rows(self, read: Callable[[Rows], Coroutine[Any, Any, Result]]) -> Result:
         path, table = self._readers.path, table_of(self.generation)

@@ -146,7 +146,7 @@ async def test_a_disconnected_reader_is_noticed_on_an_idle_watch(api_node: Any) 
             assert len(node.api.watches) == 1
             response.close()
         await no_watches(node)
-        assert node.raft.changes._waiters == []
+        assert not node.raft.changes._waiters
 
 
 async def test_an_event_source_resumes_after_compacted_revisions(api_node: Any) -> None:

@@ -17,9 +17,10 @@ from raftkit_core.kv.changes import Effects, KvResults, record_after
 from raftkit_core.kv.draft import BOUNDS, Budget, Draft
 from raftkit_core.kv.ranges import Selection
 from raftkit_core.kv.rules import Cells, commands_in, decide, decide_all, named_keys, parts_of, shown
-from raftkit_core.kv.store import KvReader, size_of
+from raftkit_core.kv.store import KvReader
 from raftkit_core.state_machine.interface import AppliedEntries, AppliedEntry
 from raftkit_core.types.keys import (
+    KEPT_VALUES_LEVEL,
     LEASE_IDS_LEVEL,
     MAX_KEYS_AT_ONCE,
     RECORDS_LEVEL,
@@ -61,7 +62,8 @@ class Update(NamedTuple):
     records: dict[str, tuple[KeyRecord | None, KeyRecord | None]]
     """For each changed key, the record that is stored and the one to store instead; None means absent.
 
-    The stored record lacks its value if :meth:`KvReader.records` had to be asked again for it and no result needs it.
+    The stored record lacks its value if it was not in the first answer of :meth:`KvReader.records` and no result
+    needs it.
     """
     leases: dict[int, Lease | None]
     """The leases to store, by id; None for one to delete, which may never have been stored."""
@@ -84,14 +86,14 @@ async def apply_commands(
 ) -> Update:
     """As :func:`apply_entries`, for ``commands`` at the log indexes ``indexes``."""
     draft = Draft(reader)
-    await draft.load(*_named(commands))
+    await draft.prefetch(*_named(commands))
     results = KvResults()
     effects = results.effects = Effects(level, [], leases=draft.changed_leases, without_values=draft.without_values)
     records = draft.records
     for index, command in zip(indexes, commands, strict=True):
         if type(command) is Put and command.if_revision is None:
             key = command.key
-            before = records[key]
+            before = records[key] if key in records else await draft.get(key)
             if before is None or not before.lease:  # the usual case, which cannot fail and needs no undo
                 draft.replace(key, before, record_after(key, command.value, index, before, level))
                 results.append(WriteResult(index, 0 if before is None else before.revision))
@@ -100,7 +102,7 @@ async def apply_commands(
                 continue
         try:
             if type(command) in _VALUE_COMMANDS:
-                result = _write_values(draft, command, index, level)
+                result = await _write_values(draft, command, index, level)
             else:
                 result = await _Entry(draft, index, level, id_base).run(command)
             changes = draft.commit()
@@ -116,61 +118,45 @@ async def apply_commands(
     return Update(results, changed, draft.changed_leases)
 
 
-def _named(commands: Iterable[Any]) -> tuple[list[str], list[int], set[str]]:
-    """Return the single keys and the leases that ``commands`` name, so that the store can read them in one go, and
-    the keys whose value a result may depend on."""
+def _named(commands: Iterable[Any]) -> tuple[list[str], list[int]]:
+    """Return the single keys and the leases that ``commands`` name, so that the store can read them in one go."""
     keys: list[str] = []
     leases: list[int] = []
-    valued: set[str] = set()
     for command in commands:
         if type(command) is Transaction:
             keys += [each.key for each in command.commands]
-            valued.update([each.key for each in command.commands if type(each) is CompareAndSet])
         elif type(command) in _VALUE_COMMANDS:
             keys.append(command.key)
-            if type(command) is CompareAndSet:
-                valued.add(command.key)
         else:
             for part in parts_of(command):
                 if type(key := named_keys(part)) is str:
                     keys.append(key)
-                    if _reads_value(part):
-                        valued.add(key)
                 if type(part) in (PutRecord, Revoke) and part.lease:
                     leases.append(part.lease)
                 elif type(part) is ExpireLeases:
                     leases += part.leases
-    return keys, leases, valued
-
-
-def _reads_value(part: Any) -> bool:
-    match part:
-        case Compare():
-            return part.field == "value"
-        case PutRecord():
-            return part.previous or part.value is None
-        case DeleteRange():
-            return part.previous
-        case _:
-            return type(part) is Range
+    return keys, leases
 
 
 async def read_if(reader: KvReader, command: If, revision: int) -> IfResult:
     """Run an :class:`If` that has no writes on the state of ``reader``, which is at the log index ``revision``."""
     draft = Draft(reader)
-    await draft.load(*_named([command]))
+    await draft.prefetch(*_named([command]))
     result = await _Entry(draft, revision, RECORDS_LEVEL).run(command)
     assert isinstance(result, IfResult), "the result of an If"
     return result
 
 
-def _write_values(draft: Draft, command: KvCommand | Transaction, index: int, level: int) -> Any:
+async def _write_values(draft: Draft, command: KvCommand | Transaction, index: int, level: int) -> Any:
     """Run a command of level 1 or 2, and return its result or refusal. Such a put detaches the key from its lease."""
     records = draft.records
-    cells: Cells = {
-        each.key: None if (record := records[each.key]) is None else (record.value, record.revision)
-        for each in commands_in(command)
-    }
+    cells: Cells = {}
+    for each in commands_in(command):
+        record = records[each.key] if each.key in records else await draft.get(each.key)
+        if record is not None and type(each) is CompareAndSet and each.expected is not None:
+            cells[each.key] = await draft.value_to_compare(record, each.expected), record.revision
+        else:
+            cells[each.key] = None if record is None else (b"", record.revision)
     result: Any
     if isinstance(command, Transaction):
         result, changed = decide_all(command, index, cells)
@@ -223,45 +209,49 @@ class _Entry:
 
     # --- single keys --------------------------------------------------------------------------------------------------
 
-    def _require_revision(self, key: str, revision: int | None) -> None:
+    async def _require_revision(self, key: str, revision: int | None) -> None:
         if revision is not None:
-            record = self._draft.records[key]
+            record = await self._draft.get(key)
             result, _ = decide(Delete(key, revision), self._index, None if record is None else (b"", record.revision))
             if isinstance(result, PreconditionFailed):
                 raise result
 
-    def _put(self, put: PutRecord) -> PutResult:
-        before, value, lease = self._draft.records[put.key], put.value, put.lease
-        if value is None or lease is None:
-            if before is None:
-                raise PreconditionFailed(f"key {shown(put.key)} does not exist")
-            value, lease = before.value if value is None else value, before.lease if lease is None else lease
+    async def _put(self, put: PutRecord) -> PutResult:
+        before, value, lease = await self._draft.get(put.key), put.value, put.lease
+        if before is None and (value is None or lease is None):
+            raise PreconditionFailed(f"key {shown(put.key)} does not exist")
+        if lease is None:
+            lease = before.lease if before else 0
         if lease:
             self._lease(lease)
-        self._require_revision(put.key, put.if_revision)
+        await self._require_revision(put.key, put.if_revision)
+        if before is not None and (put.previous or (value is None and self._level >= KEPT_VALUES_LEVEL)):
+            before = await self._spend(before)
+        if value is None:
+            value = (await self._draft.with_value(before)).value if before else b""
         if put.ttl_ms:
             lease = self._grant(put.ttl_ms, is_implicit=True).id
         self._draft.set(put.key, record_after(put.key, value, self._index, before, self._level, lease), self._index)
-        if before is None:
-            return PutResult(self._index, 0, lease)
-        return PutResult(self._index, before.revision, lease, self._spend(before) if put.previous else None)
+        return PutResult(self._index, before.revision if before else 0, lease, before if put.previous else None)
 
     # --- ranges and conditions ----------------------------------------------------------------------------------------
 
-    def _spend(self, record: KeyRecord) -> KeyRecord:
-        if not self._budget.spend(1, size_of(record)):
+    async def _spend(self, record: KeyRecord) -> KeyRecord:
+        """Count ``record`` against the budget, and only then return it with its value."""
+        if not self._budget.spend(1, self._draft.size_of(record)):
             raise _too_many()
-        return record
+        return await self._draft.with_value(record)
 
     async def _fetch(self, keys: Keys, *, is_returned: bool) -> list[KeyRecord]:
-        """Return all records of ``keys``. A single key counts against the budget only if the result has it."""
+        """Return all records of ``keys``. A single key counts against the budget, and is sure to have its value, only
+        if the result has it."""
         if isinstance(keys, KeyRange):
             records, more = await self._draft.scan(keys, self._budget)
             if more:
                 raise _too_many()
             return records
-        record = self._draft.records[keys]
-        return [] if record is None else [self._spend(record) if is_returned else record]
+        record = await self._draft.get(keys)
+        return [] if record is None else [await self._spend(record) if is_returned else record]
 
     async def _delete(self, delete: DeleteRange) -> DeleteResult:
         if delete.limit is not None and isinstance(delete.keys, KeyRange):
@@ -276,6 +266,8 @@ class _Entry:
         holds, records = _OPERATORS[compare.operator], await self._fetch(compare.keys, is_returned=False)
         if not records:
             return compare.field != "value" and holds(0, compare.operand)
+        if isinstance(compare.operand, bytes) and len(records) == 1:
+            return holds(await self._draft.value_to_compare(records[0], compare.operand), compare.operand)
         return all(holds(getattr(record, compare.field), compare.operand) for record in records)
 
     async def _decide(self, command: If) -> _Branch:
@@ -289,13 +281,13 @@ class _Entry:
     async def _operate(self, operation: IfOperation | _Branch) -> OperationResult:
         match operation:
             case PutRecord():
-                return self._put(operation)
+                return await self._put(operation)
             case Put():
-                return self._put(PutRecord(operation.key, operation.value, if_revision=operation.if_revision))
+                return await self._put(PutRecord(operation.key, operation.value, if_revision=operation.if_revision))
             case DeleteRange():
                 return await self._delete(operation)
             case Delete():
-                self._require_revision(operation.key, operation.if_revision)
+                await self._require_revision(operation.key, operation.if_revision)
                 return await self._delete(DeleteRange(operation.key))
             case Range():
                 records, selection = await self._fetch(operation.keys, is_returned=True), Selection(operation)

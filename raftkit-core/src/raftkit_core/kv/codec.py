@@ -18,6 +18,7 @@ from raftkit_core.types.entry import decode_envelope
 from raftkit_core.types.keys import (
     KV_LEVELS,
     RECORDS_LEVEL,
+    DeleteRange,
     DeleteResult,
     ExpireLeases,
     IfResult,
@@ -26,6 +27,7 @@ from raftkit_core.types.keys import (
     Owned,
     PutRecord,
     PutResult,
+    Range,
     RecordCommand,
     Revoke,
 )
@@ -44,12 +46,18 @@ _CERTAINLY_SHORT = MAX_KEY_BYTES // 4
 """A key with at most this many characters cannot exceed ``MAX_KEY_BYTES`` in UTF-8, so its size needs no check."""
 _TRANSACTION_TAG = b"transaction"
 """The start of the tag of every command that may touch several keys, so that one search finds them all."""
+_PUT_RECORD_TAG = b"put_record"
 _TAGGED_RESULT = msgspec.msgpack.encode("type")
 """What follows the first byte of a result of level 3."""
 _SHORTEST_BYTES = len(msgspec.msgpack.encode(Put("k", b"")))
 _SINGLE = frozenset((Put, Delete, CompareAndSet))
 _PART_COST = 4
 """How many plain commands one comparison or operation of level 3 counts for in a batch."""
+_VALUE_COST = 64
+"""The same for an operation that returns a stored value, which stays in memory until the batch has ended. One that
+keeps the value counts twice, because the value is written again."""
+_RANGES_BEHIND_OTHERS = 4
+"""A command with more ranges begins a batch, because each range passes over the keys that its batch has deleted."""
 BATCH_COMMANDS = 2048
 """Maximum number of commands applied in one batch, including those inside transactions. The limit bounds how long one
 batch blocks the event loop."""
@@ -134,30 +142,42 @@ _decode_record_command = msgspec.msgpack.Decoder(RecordCommand).decode
 def batch_length(payloads: Sequence[bytes], size_bytes: int) -> int:
     """Return how many of the first ``payloads``, which have ``size_bytes`` in all, fit into one batch.
 
-    Transactions must not take the batch beyond ``BATCH_COMMANDS`` commands. They are not decoded, so their size is
-    estimated, and never too low. A command on a range or a lease may touch more keys than that, so it ends the batch.
+    Transactions must not take the batch beyond ``BATCH_COMMANDS`` commands. Those of level 2 are not decoded, so their
+    size is estimated, and never too low. A command on a range or a lease may touch more keys, so it ends the batch.
     """
-    if len(payloads) > 1 and _TRANSACTION_TAG in b"".join(payloads):
+    if len(payloads) > 1 and _may_cost_more(b"".join(payloads)):
         commands = 0
         for position, payload in enumerate(payloads):
-            cost = _cost_of(payload) if _TRANSACTION_TAG in payload else 1
-            if cost is None:
-                return position + 1
+            cost, ranges = _cost_of(payload) if _may_cost_more(payload) else (1, 0)
             commands += cost
-            if commands > BATCH_COMMANDS:
+            if position and (commands > BATCH_COMMANDS or ranges > _RANGES_BEHIND_OTHERS):
                 return position
+            if ranges:
+                return position + 1
     return len(payloads)
 
 
-def _cost_of(payload: bytes) -> int | None:
-    """Return how many plain commands ``payload`` counts for at most; None if that depends on the state."""
+def _may_cost_more(payload: bytes) -> bool:
+    return _TRANSACTION_TAG in payload or _PUT_RECORD_TAG in payload
+
+
+def _cost_of(payload: bytes) -> tuple[int, int]:
+    """Return how many plain commands ``payload`` counts for at most, and how often it names a range or ends leases."""
     try:
-        parts = list(parts_of(_decode_record_command(decode_envelope(payload).body)))
+        command = _decode_record_command(decode_envelope(payload).body)
     except DECODE_ERRORS:
-        return min(MAX_TRANSACTION_COMMANDS, len(payload) // _SHORTEST_BYTES)
-    if any(isinstance(part, Revoke | ExpireLeases) or isinstance(named_keys(part), KeyRange) for part in parts):
-        return None
-    return min(_PART_COST * len(parts), BATCH_COMMANDS)
+        return min(MAX_TRANSACTION_COMMANDS, len(payload) // _SHORTEST_BYTES), 0
+    if type(command) is PutRecord:
+        return _value_cost(command) or 1, 0
+    parts = list(parts_of(command))
+    ranges = sum(isinstance(part, Revoke | ExpireLeases) or isinstance(named_keys(part), KeyRange) for part in parts)
+    return sum(_value_cost(part) or _PART_COST for part in parts), ranges
+
+
+def _value_cost(part: Any) -> int:
+    if type(part) is PutRecord and part.value is None:
+        return 2 * _VALUE_COST
+    return _VALUE_COST if type(part) is Range or (type(part) in (PutRecord, DeleteRange) and part.previous) else 0
 
 
 def check_command(command: KvCommand | Transaction | RecordCommand) -> None:

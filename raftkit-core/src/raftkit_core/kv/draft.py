@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_left, insort
-from collections.abc import Container, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 
 from msgspec.structs import replace
 
@@ -12,7 +12,8 @@ from raftkit_core.kv.ranges import text_bounds
 from raftkit_core.kv.store import KvReader, size_of
 from raftkit_core.types.keys import MAX_BYTES_AT_ONCE, MAX_KEYS_AT_ONCE, KeyChange, KeyRange, KeyRecord, Lease
 
-PAGE_KEYS = 2000
+FIRST_PAGE_KEYS, PAGE_KEYS = 16, 2000
+"""The pages of a scan grow, because it may end at its first key."""
 SMALL_VALUE_BYTES = 4096
 """Values up to this size are always kept, since a batch of them takes little memory."""
 BOUNDS = f"{MAX_KEYS_AT_ONCE} keys or {MAX_BYTES_AT_ONCE >> 20} MiB"
@@ -40,7 +41,9 @@ class Draft:
     """Reads through to ``reader``, and keeps all changes in memory. The changes of an entry end with :meth:`commit` or
     :meth:`undo`.
 
-    A key or lease must be loaded before it is read or changed. Loading a record also loads its lease.
+    A key or lease must be loaded before it is read or changed. Loading a record also loads its lease. A batch may name
+    gigabytes of values, so only the store's first answer is kept whole. Later records are loaded when an operation
+    reaches them, and lose their large values; :meth:`size_of` and :meth:`with_value` make up for that.
     """
 
     def __init__(self, reader: KvReader) -> None:
@@ -54,6 +57,10 @@ class Draft:
         self.changed_leases: dict[int, Lease | None] = {}
         self.without_values: dict[str, int] = {}
         """The key and revision of each record that was loaded without its value."""
+        self._dropped_bytes: dict[str, int] = {}
+        """The sizes of those values."""
+        self._named: list[str] = []
+        """The single keys that the batch names, in its order."""
         self._created: list[str] = []
         """The changed keys that the machine does not have, sorted. Only :meth:`scan` adds ``_unsorted`` to them."""
         self._unsorted: list[str] = []
@@ -63,23 +70,59 @@ class Draft:
 
     # --- reading ------------------------------------------------------------------------------------------------------
 
-    async def load(self, keys: Iterable[str], leases: Iterable[int] = (), valued: Container[str] | None = None) -> None:
-        """Load ``keys`` and ``leases``. If ``valued`` is given, only its keys and those with a lease need their values.
-        The others lose them unless they are in the store's first answer."""
-        missing = [key for key in dict.fromkeys(keys) if key not in self.records]
-        loaded: list[KeyRecord | None] = []
-        while len(loaded) < len(missing):
-            found = await self._reader.records(missing[len(loaded) :])
-            assert found, "a store answers for at least one key"
-            loaded += [self._slim(each, valued) for each in found] if loaded and valued is not None else found
-        self.records.update(zip(missing, loaded, strict=True))
-        await self._load_leases(loaded, leases)
+    async def prefetch(self, keys: Iterable[str], leases: Iterable[int]) -> None:
+        """Load ``leases``, and as many of ``keys`` as the store gives in one answer."""
+        named = self._named = list(dict.fromkeys(keys))
+        found = await self._reader.records(named) if named else ()
+        self.records.update(zip(named, found, strict=False))
+        await self._load_leases(found, leases)
 
-    def _slim(self, record: KeyRecord | None, valued: Container[str]) -> KeyRecord | None:
-        if record is None or record.lease or record.key in valued or len(record.value) <= SMALL_VALUE_BYTES:
-            return record
-        self.without_values[record.key] = record.revision
-        return replace(record, value=b"")
+    async def get(self, key: str) -> KeyRecord | None:
+        """Return the record of one of the keys that :meth:`prefetch` was given. It may lack its value."""
+        if key not in self.records:
+            await self._load([each for each in self._named[self._named.index(key) :] if each not in self.records])
+        return self.records[key]
+
+    async def _load(self, keys: Sequence[str], *, keeps_values: bool = False) -> int:
+        """Load the first of ``keys``, as many as the store gives in one answer. Returns their number."""
+        found = await self._reader.records(keys)
+        assert found, "a store answers for at least one key"
+        for key, record in zip(keys, found, strict=False):
+            if record is not None and not keeps_values and len(record.value) > SMALL_VALUE_BYTES:
+                self.without_values[key], self._dropped_bytes[key] = record.revision, len(record.value)
+                record = replace(record, value=b"")
+            self.records[key] = record
+        await self._load_leases(found)
+        return len(found)
+
+    def _lacks_value(self, record: KeyRecord) -> bool:
+        return self.without_values.get(record.key) == record.revision
+
+    def size_of(self, record: KeyRecord) -> int:
+        """Return the size of ``record`` with its value."""
+        return size_of(record) + (self._dropped_bytes[record.key] if self._lacks_value(record) else 0)
+
+    async def with_value(self, record: KeyRecord) -> KeyRecord:
+        """Return the current ``record`` of a key with its value, which then stays in memory."""
+        if self._lacks_value(record):
+            record = await self._read_again(record)
+            self._keep(record)
+        return record
+
+    async def value_to_compare(self, record: KeyRecord, operand: bytes) -> bytes:
+        """Return as much of the value of the current ``record`` as decides a comparison with ``operand``."""
+        if self._lacks_value(record):
+            return (await self._read_again(record)).value[: len(operand) + 1]
+        return record.value
+
+    async def _read_again(self, record: KeyRecord) -> KeyRecord:
+        (stored,) = await self._reader.records([record.key])
+        assert stored is not None, "the store does not change during a batch"
+        return stored
+
+    def _keep(self, stored: KeyRecord) -> None:
+        self.records[stored.key] = stored
+        self.without_values.pop(stored.key, None)
 
     async def _load_leases(self, records: Sequence[KeyRecord | None], others: Iterable[int] = ()) -> None:
         named = dict.fromkeys([*others, *(record.lease for record in records if record is not None and record.lease)])
@@ -96,22 +139,25 @@ class Draft:
         low, high = text_bounds(keys)
         created = self._created[bisect_left(self._created, low) : bisect_left(self._created, high)]
         found: list[KeyRecord] = []
+        page_keys = FIRST_PAGE_KEYS
         while low < high:
-            page = await self._reader.scan(keys, min(PAGE_KEYS, limit - len(found) + 16))
+            page = await self._reader.scan(keys, min(page_keys, limit - len(found) + FIRST_PAGE_KEYS))
+            page_keys = min(4 * page_keys, PAGE_KEYS)
             await self._load_leases(page)
             end = bisect_left(created, page[-1].key) if page else len(created)
-            for stored in page:
-                if stored.key not in self.stored:
-                    self.records[stored.key] = stored
+            unchanged = {stored.key: stored for stored in page if stored.key not in self.stored}
             for key in sorted([stored.key for stored in page] + created[:end]):
-                record = self.records[key]
+                record = unchanged.get(key) or self.records[key]
                 counted = record or (self._changes[key].previous if key in self._changes else None)
                 if counted is None:
                     continue
-                if (record is not None and len(found) == limit) or not budget.spend(1, size_of(counted)):
+                size_bytes = self.size_of(counted) if record is None else size_of(record)
+                if (record is not None and len(found) == limit) or not budget.spend(1, size_bytes):
                     return found, True
                 if record is not None:
                     found.append(record)
+                    if key in unchanged:
+                        self._keep(record)
             if not page:
                 break
             keys, created = keys.after(page[-1].key), created[end:]
@@ -121,7 +167,9 @@ class Draft:
         """Load and return the keys that are attached to ``leases``: lease by lease, each in ascending order."""
         rank = {lease.id: position for position, lease in enumerate(leases) if lease.key_count}
         stored = [key for keys in await self._reader.lease_keys(list(rank)) for key in keys] if rank else []
-        await self.load(stored)
+        missing = [key for key in stored if key not in self.records]
+        while missing:
+            del missing[: await self._load(missing[:PAGE_KEYS], keeps_values=True)]
         records = map(self.records.__getitem__, {*stored, *self.stored} if rank else ())
         attached = sorted((rank[each.lease], each.key) for each in records if each is not None and each.lease in rank)
         return [key for _, key in attached]
@@ -151,7 +199,7 @@ class Draft:
         if lease is None:
             what = f"damaged kv/1 state: the lease {record.lease} of a key is missing"
             raise StorageCorrupt(what, subject="state machine", verb="read")
-        size_bytes = lease.size_bytes + sign * size_of(record)
+        size_bytes = lease.size_bytes + sign * self.size_of(record)
         self.set_lease(lease.id, replace(lease, key_count=lease.key_count + sign, size_bytes=size_bytes))
 
     def set_lease(self, lease_id: int, lease: Lease | None) -> None:

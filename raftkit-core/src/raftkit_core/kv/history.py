@@ -17,7 +17,7 @@ from raftkit_core.errors import BadRequest, Compacted
 from raftkit_core.kv.queries import PAGE_KEYS
 from raftkit_core.kv.ranges import Selection, is_in_key_order
 from raftkit_core.kv.watch import ChangeRing, Replay
-from raftkit_core.types.keys import KeyRecord, Range, RangeResult
+from raftkit_core.types.keys import MAX_BYTES_AT_ONCE, KeyRecord, Range, RangeResult
 from raftkit_core.util.checkpoint import checkpoint
 
 _key = attrgetter("key")
@@ -62,7 +62,7 @@ def _unchanged_since(query: Range, revision: int) -> Range:
     """Return the query for those records of ``query`` that were last changed at ``revision`` or before."""
     query = replace(query, max_revision=min(query.max_revision or revision, revision))
     if query.keys_only and query.sort_by == "value":  # the merge needs the values, which do not count for max_bytes
-        return replace(query, keys_only=False, max_bytes=None)
+        return replace(query, keys_only=False, max_bytes=MAX_BYTES_AT_ONCE + 1)  # the merge refuses more
     return query
 
 

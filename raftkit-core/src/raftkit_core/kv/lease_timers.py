@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Container
-from heapq import heapify, heappop, heappush
+from heapq import heappop, heappush
 
 from raftkit_core.types.keys import MAX_EXPIRED_LEASES, Lease
 
@@ -19,6 +19,8 @@ class LeaseTimers:
         """For each lease, when it was last renewed, and its time to live in milliseconds."""
         self._order: list[tuple[float, int]] = []
         """A heap of ``(deadline, lease id)``. A renewal does not update it, so the real deadline may be later."""
+        self._former_order: list[tuple[float, int]] = []
+        """The rest of an earlier heap, whose living leases move to ``_order`` in steps."""
         self._restarted_at = now
         self.expiring: dict[int, None] = {}
         """The leases whose expiry may be in the log. They must not be renewed."""
@@ -60,11 +62,16 @@ class LeaseTimers:
     def collect_due(self, now: float, kept: Container[int] = ()) -> bool:
         """Add leases whose time is over to ``expiring``, up to as many as one entry may expire. Those in ``kept`` are
         renewed instead. Returns whether another call could add more."""
-        heap = self._order
-        if len(heap) > 2 * len(self._timers) + STEP_LEASES:
+        if not self._former_order and len(self._order) > 2 * len(self._timers) + STEP_LEASES:
             # Drop revoked leases, which would otherwise stay in memory until their deadline.
-            heap[:] = [each for each in heap if each[1] in self._timers]
-            heapify(heap)
+            self._former_order, self._order = self._order, []
+        heap = self._order
+        if self._former_order:
+            for each in self._former_order[-STEP_LEASES:]:
+                if each[1] in self._timers:
+                    heappush(heap, each)
+            del self._former_order[-STEP_LEASES:]
+            return True
         for _ in range(STEP_LEASES):
             if not heap or heap[0][0] > now or len(self.expiring) >= MAX_EXPIRED_LEASES:
                 return False

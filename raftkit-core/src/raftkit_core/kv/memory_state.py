@@ -10,7 +10,7 @@ from weakref import WeakSet
 from raftkit_core.kv.apply import Update
 from raftkit_core.kv.changes import Effects
 from raftkit_core.kv.format import DETAILS_BYTES, ROW_BYTES, encode_lease, encoded_size
-from raftkit_core.kv.ordered_keys import OrderedKeys, count_between, keys_from
+from raftkit_core.kv.ordered_keys import OrderedKeys, count_between, key_before, keys_from
 from raftkit_core.kv.ranges import text_bounds
 from raftkit_core.kv.view import KvView
 from raftkit_core.types.keys import RECORDS_LEVEL, KeyRange, KeyRecord, Lease
@@ -182,3 +182,6 @@ class StateView:
 
     async def count(self, keys: KeyRange) -> int:
         return count_between(self.by_key.parts, *text_bounds(keys))
+
+    async def start_of_last(self, keys: KeyRange, count: int) -> bytes:
+        return max((key_before(self.by_key.parts, text_bounds(keys)[1], count) or "").encode(), keys.start)

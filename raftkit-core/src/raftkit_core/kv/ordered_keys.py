@@ -106,6 +106,15 @@ def count_between(parts: list[list[K]], low: K, high: K) -> int:
     return sum(map(len, parts[first:last])) - skipped + taken if low < high else 0
 
 
+def key_before(parts: list[list[K]], high: K, count: int) -> K | None:
+    """Return the key of ``parts`` that is ``count`` places before ``high``; None if there are fewer."""
+    at, position = _locate(parts, high)
+    while position < count and at:
+        at -= 1
+        position += len(parts[at])
+    return parts[at][position - count] if position >= count else None
+
+
 def _locate(parts: list[list[K]], key: K) -> tuple[int, int]:
     """Return the list and the position in it of the first key that is not less than ``key``."""
     at = bisect_left(parts, key, key=itemgetter(-1))

@@ -26,7 +26,7 @@ from raftkit_core.types.keys import (
 
 RecordQuery: TypeAlias = Range | If | GetLease | ListLeases
 RECORD_QUERIES = (Range, If, GetLease, ListLeases)
-PAGE_KEYS = 1000
+FIRST_KEYS, PAGE_KEYS = 16, 1000
 
 
 def is_read_only(command: If) -> bool:
@@ -70,13 +70,29 @@ async def read_range(reader: RangeReader, query: Range, revision: int) -> RangeR
     """Answer a checked ``query`` page by page."""
     selection = Selection(query)
     rest, count = KeyRange.of(query.keys), 0
+    if query.sort_by == "key" and query.descending and hasattr(reader, "start_of_last"):
+        size = FIRST_KEYS
+        while not (selection.is_complete or selection.has_more()):
+            start = await reader.start_of_last(rest, size)
+            if start <= rest.start or (rest.end is not None and start >= rest.end):
+                break
+            count += await _select(reader, KeyRange(start, rest.end), query, selection)
+            rest, size = KeyRange(rest.start, start), min(4 * size, PAGE_KEYS)
+        if selection.has_more():
+            return selection.result(revision, count + await reader.count(rest))
+    return selection.result(revision, count + await _select(reader, rest, query, selection))
+
+
+async def _select(reader: RangeReader, rest: KeyRange, query: Range, selection: Selection) -> int:
+    """Add the records in ``rest`` to ``selection`` until it is complete. Returns the number of keys in ``rest``."""
+    count = 0
     while not selection.is_complete:
         page = await reader.scan(rest, min(PAGE_KEYS, (keys_needed(query) or count + PAGE_KEYS) - count))
         if not page:
-            return selection.result(revision, count)
+            return count
         selection.add(page)
         rest, count = rest.after(page[-1].key), count + len(page)
-    return selection.result(revision, count + await reader.count(rest))
+    return count + await reader.count(rest)
 
 
 def keys_needed(query: Range) -> int | None:

@@ -11,11 +11,12 @@ from msgspec.structs import replace
 
 from raftkit_core.errors import TooManyKeys
 from raftkit_core.kv.store import size_of
-from raftkit_core.types.keys import MAX_KEYS_AT_ONCE, KeyRange, KeyRecord, Keys, Range, RangeResult
+from raftkit_core.types.keys import MAX_BYTES_AT_ONCE, MAX_KEYS_AT_ONCE, KeyRange, KeyRecord, Keys, Range, RangeResult
 from raftkit_core.types.kv import MAX_KEY_BYTES
 
 _AFTER_ALL = chr(sys.maxunicode) * (MAX_KEY_BYTES // 4 + 1)
 """A string that sorts after every key."""
+_UNSORTED_BYTES = 1024 * 1024
 
 
 def text_bounds(keys: Keys) -> tuple[str, str]:
@@ -46,18 +47,27 @@ def has_filters(query: Range) -> bool:
 
 class Selection:
     """Filters, sorts and limits records for ``query``. It is given the records of the range page by page, in ascending
-    order of keys, and keeps only those that may be in the result."""
+    order of keys unless it sorts by descending keys. It keeps only those that may be in the result."""
 
     def __init__(self, query: Range) -> None:
         self._query = query
         self._records: list[KeyRecord] = []
         self._size_bytes = 0
         self._more = False
+        self._unsorted: list[KeyRecord] = []
+        """Records that wait until they are many, so that small pages do not each cause a sort of all records."""
+        self._unsorted_bytes = 0
 
     @property
     def is_complete(self) -> bool:
         """Whether further records cannot change the selection."""
         return self._query.count_only or (self._more and is_in_key_order(self._query))
+
+    def has_more(self) -> bool:
+        """Whether a limit leaves out some of the records that were added. Raises: TooManyKeys, as :meth:`add` does."""
+        if self._unsorted:
+            self._sort()
+        return self._more
 
     def add(self, page: Sequence[KeyRecord]) -> None:
         """Raises: TooManyKeys if too many records would have to be sorted."""
@@ -66,12 +76,26 @@ class Selection:
             return
         if has_filters(query):
             page = [record for record in page if _passes(record, query)]
+        if query.keys_only and query.sort_by != "value":
+            page = [_without_value(record) for record in page]
         if is_in_key_order(query):
-            self._take([_without_value(record) for record in page] if query.keys_only else page)
+            self._take(page)
             return
-        ordered = sorted([*self._records, *page], key=attrgetter(query.sort_by), reverse=query.descending)
-        self._records, self._size_bytes = [], 0
+        self._unsorted += page
+        self._unsorted_bytes += sum(map(size_of, page))
+        if 2 * len(self._unsorted) >= len(self._records) or self._unsorted_bytes >= _UNSORTED_BYTES:
+            self._sort()
+
+    def _sort(self) -> None:
+        query = self._query
+        ordered = sorted([*self._records, *self._unsorted], key=attrgetter(query.sort_by), reverse=query.descending)
+        self._records, self._unsorted, self._size_bytes, self._unsorted_bytes = [], [], 0, 0
         self._take(ordered)
+        if query.keys_only and query.sort_by == "value" and sum(map(size_of, self._records)) > MAX_BYTES_AT_ONCE:
+            raise TooManyKeys(
+                f"sorting these keys by value would hold more than {MAX_BYTES_AT_ONCE >> 20} MiB of values",
+                hint="give a lower limit",
+            )
         if len(self._records) > MAX_KEYS_AT_ONCE:
             raise TooManyKeys(
                 f"at most {MAX_KEYS_AT_ONCE} keys are returned in another order than by ascending key",
@@ -93,10 +117,11 @@ class Selection:
         self._more |= count < len(records)
 
     def result(self, revision: int, count: int) -> RangeResult:
-        records = self._records
-        if self._query.keys_only and not is_in_key_order(self._query):
+        """Raises: TooManyKeys, as :meth:`add` does."""
+        more, records = self.has_more(), self._records
+        if self._query.keys_only and self._query.sort_by == "value":
             records = [_without_value(record) for record in records]
-        return RangeResult(revision, tuple(records), count, self._more)
+        return RangeResult(revision, tuple(records), count, more)
 
 
 def _passes(record: KeyRecord, query: Range) -> bool:

@@ -12,7 +12,7 @@ from typing import Any, TypeAlias
 
 from raftkit_core.errors import CommandRejected, PreconditionFailed, StorageCorrupt
 from raftkit_core.state_machine.interface import AppliedEntry
-from raftkit_core.types.keys import Compare, DeleteRange, If, Keys, Owned, PutRecord, Range
+from raftkit_core.types.keys import Compare, DeleteRange, Grant, If, Keys, Owned, PutRecord, Range
 from raftkit_core.types.kv import (
     KV_MACHINE,
     CompareAndSet,
@@ -103,6 +103,10 @@ def named_keys(part: Any) -> Keys | None:
     if isinstance(part, Put | Delete | CompareAndSet | PutRecord):
         return part.key
     return part.keys if isinstance(part, DeleteRange | Range | Compare) else None
+
+
+def creates_lease(command: Any) -> bool:
+    return any(type(part) is Grant or (type(part) is PutRecord and part.ttl_ms) for part in parts_of(command))
 
 
 def keys_of(entries: Iterable[AppliedEntry]) -> dict[str, bool]:

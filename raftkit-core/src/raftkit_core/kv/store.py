@@ -15,7 +15,11 @@ T = TypeVar("T")
 
 
 class RangeReader(Protocol):
-    """The part of a :class:`KvReader` that reads ranges."""
+    """The part of a :class:`KvReader` that reads ranges.
+
+    A reader may also have ``async start_of_last(keys, count) -> bytes``, which returns where about the last ``count``
+    of ``keys`` begin, or ``keys.start`` if there are fewer. Without it, each descending page reads its whole range.
+    """
 
     async def scan(self, keys: KeyRange, limit: int) -> Sequence[KeyRecord]:
         """Return the first records in ``keys``, in ascending order: at most ``limit``, and none only if the range has
@@ -31,8 +35,8 @@ class KvReader(RangeReader, Protocol):
     async def records(self, keys: Sequence[str]) -> Sequence[KeyRecord | None]:
         """Return the record of each of ``keys``; None for a key that does not exist.
 
-        A store that must copy the values may stop early, after at least one key, and is then asked for the rest. It
-        should stop at about 16 MiB, so that a batch that replaces many large values need not hold them all.
+        A store that must copy the values may stop early, after at least one key, and is asked for the rest when they
+        are needed. It should stop at about 16 MiB, so that a batch that names many large values need not hold them all.
         """
 
     async def leases(self, ids: Sequence[int]) -> Sequence[Lease | None]:

@@ -88,6 +88,11 @@ class KvTable(ABC):
     async def count_rows(self, span: Span) -> int:
         """Return the number of rows in ``span``."""
 
+    async def key_from_end(self, span: Span, position: int) -> bytes | None:
+        """Return the key of the row that is about ``position`` rows before the end of ``span``; None if there are
+        fewer. Override this, or each page in descending order reads its whole range."""
+        return None
+
     async def keys_in(self, spans: Sequence[Span]) -> Sequence[Sequence[bytes]]:
         """Return the keys of all rows in each span. Override this if many spans can be read faster together."""
         found: list[list[bytes]] = []
@@ -114,6 +119,10 @@ class KvTable(ABC):
     async def count(self, keys: KeyRange) -> int:
         start, end = _span_of(keys.start, keys.end)
         return await self.count_rows((start, end)) if start < end else 0
+
+    async def start_of_last(self, keys: KeyRange, count: int) -> bytes:
+        start, end = _span_of(keys.start, keys.end)
+        return (start < end and await self.key_from_end((start, end), count)) or start
 
     async def leases(self, ids: Sequence[int]) -> Sequence[Lease | None]:
         cells: list[Cell | None] = []

@@ -14,6 +14,8 @@ RECORDS_LEVEL = 3
 LEASE_IDS_LEVEL = 4
 """The level of ``kv/1`` from which the id of a new lease includes the cluster's base of ids, and a lease may have an
 owner."""
+KEPT_VALUES_LEVEL = 4
+"""The level of ``kv/1`` from which a value that a :class:`PutRecord` keeps counts against ``MAX_BYTES_AT_ONCE``."""
 
 MAX_KEYS_AT_ONCE = 10_000
 """Maximum number of keys that one command may delete, compare or read through ranges, and that one lease may hold."""
