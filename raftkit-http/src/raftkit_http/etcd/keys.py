@@ -22,6 +22,7 @@ from raftkit_core.types.keys import (
     Range,
     RangeResult,
 )
+from raftkit_http.api.deferred import deferred, deferred_list
 from raftkit_http.api.middleware import Call
 from raftkit_http.api.result_size import most_result_bytes
 from raftkit_http.etcd.compaction import require_applied, require_uncompacted
@@ -36,7 +37,7 @@ from raftkit_http.etcd.requests import (
     enum_value,
     read_request,
 )
-from raftkit_http.etcd.responses import Message, applied_revision, encoded, header, json_response, key_value, message
+from raftkit_http.etcd.responses import Message, applied_revision, header, json_response, key_value, message
 from raftkit_http.etcd.writing import write
 from raftkit_http.protocol.schema import MAX_LIST_BYTES
 from raftkit_http.routes import rights
@@ -93,9 +94,9 @@ async def post_range(call: Call) -> web.Response:
         require_uncompacted(call, revision)
     await call.reserve(min(most_result_bytes(query, call.raft.config), MAX_LIST_BYTES))
     result = await _read_whole(call, query, revision)
-    await call.admit_value(len(result.records[0].value) if result.records else 0)
+    call.require_response_budget()  # again, because many reads may have ended at the same moment
     # As in etcd, the header has the current revision, also if an earlier one was read.
-    return await _respond(call, result, result.revision if revision is None else applied_revision(call.raft))
+    return _respond(call, result, result.revision if revision is None else applied_revision(call.raft))
 
 
 async def post_put(call: Call) -> web.Response:
@@ -117,13 +118,13 @@ async def post_txn(call: Call) -> web.Response:
     await call.reserve(most_result_bytes(command, call.raft.config))
     applied = applied_revision(call.raft)  # the machine's revision is lower if the last entries were not for it
     result: IfResult = await call.raft.read(command, ReadPolicy.STALE, timeout=call.remaining)
-    return await _respond(call, result, max(result.revision, applied))
+    return _respond(call, result, max(result.revision, applied))
 
 
 async def _change(call: Call, command: PutRecord | DeleteRange | If) -> web.Response:
     await call.reserve(most_result_bytes(command, call.raft.config), is_write=True)
     result: Result = await write(call, command)
-    return await _respond(call, result, result.revision - 1)
+    return _respond(call, result, result.revision - 1)
 
 
 async def _read_whole(call: Call, query: Range, revision: int | None) -> RangeResult:
@@ -230,8 +231,8 @@ def _operation(operation: RequestOp) -> Range | PutRecord | DeleteRange | If:
 # --- results to responses ---------------------------------------------------------------------------------------------
 
 
-async def _respond(call: Call, result: Result, revision_before: int) -> web.Response:
-    fields = await _Translation(revision_before).fields(result)
+def _respond(call: Call, result: Result, revision_before: int) -> web.Response:
+    fields = _Translation(revision_before).fields(result)
     return json_response({"header": header(call.raft, max(result.revision, revision_before)), **fields})
 
 
@@ -243,23 +244,23 @@ class _Translation:
         """The revision of the state after the operations so far. It advances with the first change, so that a watch
         that continues a read within a transaction does not miss the later changes of that transaction."""
 
-    async def fields(self, result: Result) -> Message:
+    def fields(self, result: Result) -> Message:
         """The fields of the response to ``result``, except its header."""
         match result:
             case RangeResult():
-                return message(kvs=await encoded(map(key_value, result.records)), more=result.more, count=result.count)
+                return message(kvs=deferred_list(result.records, key_value), more=result.more, count=result.count)
             case PutResult():
                 self._seen = result.revision
-                return message(prev_kv=key_value(result.previous))
+                return message(prev_kv=deferred(result.previous, key_value))
             case DeleteResult():
                 self._seen = result.revision if result.deleted else self._seen
-                return message(deleted=result.deleted, prev_kvs=await encoded(map(key_value, result.previous)))
+                return message(deleted=result.deleted, prev_kvs=deferred_list(result.previous, key_value))
             case IfResult():
-                responses = [await self._operation(each) for each in result.results]
+                responses = [self._operation(each) for each in result.results]
                 return message(succeeded=result.succeeded, responses=responses)
 
-    async def _operation(self, result: Result) -> Message:
+    def _operation(self, result: Result) -> Message:
         """The response to one operation of a transaction. In etcd, a nested transaction has an empty header."""
-        fields = await self.fields(result)
+        fields = self.fields(result)
         own_header = {} if isinstance(result, IfResult) else message(revision=self._seen)
         return {_RESPONSE_FIELDS[type(result)]: {"header": own_header, **fields}}

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-import msgspec
 from aiohttp import web
 
 from raftkit_core.config import ReadPolicy
 from raftkit_core.errors import LeaseNotFound
 from raftkit_core.types.keys import MAX_BYTES_AT_ONCE, MAX_LEASE_TTL_MS, DeleteResult, Grant, Lease, Revoke
+from raftkit_core.util.checkpoint import checkpoint
+from raftkit_http.api.deferred import deferred_list
 from raftkit_http.api.middleware import Call
 from raftkit_http.etcd.failures import Code, EtcdError, unsupported
 from raftkit_http.etcd.requests import Empty, GrantRequest, LeaseRequest, read_request
-from raftkit_http.etcd.responses import HEADERS, encoded, header, json_response, message, stream_result
+from raftkit_http.etcd.responses import HEADERS, header, json_response, message, stream_result
 from raftkit_http.etcd.writing import write
 from raftkit_http.protocol.schema import JSON_TYPE, MAX_LIST_BYTES
 from raftkit_http.routes import rights
@@ -68,7 +69,7 @@ async def post_time_to_live(call: Call) -> web.Response:
             ID=status.id,
             TTL=status.remaining_ms // 1000,
             grantedTTL=_granted_seconds(status.ttl_ms),
-            keys=await encoded(key.encode() for key in status.keys),
+            keys=deferred_list(status.keys, str.encode),
         )
     )
 
@@ -76,14 +77,15 @@ async def post_time_to_live(call: Call) -> web.Response:
 async def post_leases(call: Call) -> web.Response:
     require_kv(call.raft)
     await read_request(call, Empty)
-    leases: list[msgspec.Raw] = []
+    ids: list[int] = []
     await confirm_position(call, ReadPolicy.READ_INDEX)
     await call.reserve(MAX_LIST_BYTES)
     after = 0
     while page := await rights.visible_leases(call, after, PAGE_LEASES):
-        leases += await encoded(message(ID=lease.id) for lease in page)
+        ids += [lease.id for lease in page]
+        await checkpoint()
         after = page[-1].id
-    return json_response(message(header=header(call.raft), leases=leases))
+    return json_response(message(header=header(call.raft), leases=deferred_list(ids, lambda id_: message(ID=id_))))
 
 
 def _granted_seconds(ttl_ms: int) -> int:

@@ -6,7 +6,6 @@ Clients depend on the omission. Patroni, for example, takes ``"TTL": "0"`` as pr
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
@@ -14,7 +13,8 @@ import msgspec
 from aiohttp import web
 
 from raftkit_core.types.keys import KeyRecord
-from raftkit_core.util.checkpoint import checkpoint
+from raftkit_http.api.deferred import Encoding
+from raftkit_http.api.sending import response_of
 from raftkit_http.protocol.schema import JSON_TYPE
 
 if TYPE_CHECKING:
@@ -23,10 +23,6 @@ if TYPE_CHECKING:
 Message = dict[str, Any]
 
 HEADERS = {"Cache-Control": "no-store", "X-Content-Type-Options": "nosniff"}
-STEP_BYTES = 32 * 1024
-"""While a list is encoded, other asyncio tasks may run after this many bytes, so that heartbeats are not delayed."""
-
-_json = msgspec.json.Encoder()
 
 
 def message(**fields: Any) -> Message:
@@ -45,19 +41,6 @@ def key_value(record: KeyRecord | None) -> Message | None:
         value=record.value,
         lease=record.lease,
     )
-
-
-async def encoded(items: Iterable[Any]) -> list[msgspec.Raw]:
-    """Encode the items of a list that may be long, in steps."""
-    done: list[msgspec.Raw] = []
-    size = 0
-    for item in items:
-        if size >= STEP_BYTES:
-            size = 0
-            await checkpoint()
-        done.append(msgspec.Raw(_json.encode(item)))
-        size += len(done[-1])
-    return done
 
 
 @lru_cache(maxsize=256)
@@ -82,9 +65,9 @@ def header(raft: Raft, revision: int | None = None) -> Message:
 
 
 def json_response(document: Message, status: int = 200) -> web.Response:
-    return web.Response(body=_json.encode(document), status=status, headers=HEADERS, content_type=JSON_TYPE)
+    return response_of(Encoding(document), status, HEADERS | {"Content-Type": JSON_TYPE})
 
 
 def stream_result(result: Message) -> bytes:
     """One document of a streamed response."""
-    return _json.encode({"result": result}) + b"\n"
+    return msgspec.json.encode({"result": result}) + b"\n"

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Sequence
 from typing import Any
 
 import msgspec
@@ -15,8 +15,8 @@ from raftkit_core.kv.rules import bytes_of
 from raftkit_core.types.keys import MAX_LEASE_TTL_MS, MIN_LEASE_TTL_MS, PutRecord
 from raftkit_core.types.kv import Delete, Get, KeyValue, ListKeys, Put
 from raftkit_core.types.session import SessionSerial
-from raftkit_core.util.checkpoint import checkpoint
 from raftkit_http.api.decode import ANY_REVISION, AnyRevision, decode_json, key_in_path, precondition
+from raftkit_http.api.deferred import deferred_list
 from raftkit_http.api.envelope import success
 from raftkit_http.api.middleware import Call
 from raftkit_http.protocol.printable import quoted
@@ -43,10 +43,6 @@ from raftkit_http.routes.declare import Routes
 from raftkit_http.routes.query import ask, query_of
 from raftkit_http.routes.write import once_of_headers, propose, require_kv
 
-STEP_ITEMS = 100
-STEP_BYTES = 256 * 1024
-"""While values are encoded for a response, other asyncio tasks may run after this many bytes or ``STEP_ITEMS`` items,
-so that heartbeats are not delayed."""
 KEY_CHARACTER_BYTES = 6
 """The maximum number of bytes that one character of a key takes in JSON, when it is escaped."""
 
@@ -238,7 +234,7 @@ async def read_key(call: Call, key: str, policy: ReadPolicy) -> KeyValueAnswer:
     return KeyValueAnswer(item=None if found is None else KeyValueBody.of(found))
 
 
-async def read_keys(call: Call, keys: Sequence[str], policy: ReadPolicy) -> list[Any]:
+async def read_keys(call: Call, keys: Sequence[str], policy: ReadPolicy) -> Any:
     """Read several keys after a single consistency check for ``policy``. Raises: RequestTooLarge if the keys and values
     together exceed ``MAX_LIST_BYTES``; AccessDenied."""
     require_kv(call.raft)
@@ -285,27 +281,7 @@ async def read_keys(call: Call, keys: Sequence[str], policy: ReadPolicy) -> list
             f"the values of these {len(keys)} keys have more than the {MAX_LIST_BYTES} bytes that one answer takes",
             hint="ask for fewer keys at once",
         )
-    # Count the response towards ``max_unsent_bytes`` already while it is encoded. Otherwise many WebSockets that read
-    # at the same moment could all pass that limit.
-    with call.api.sending(call.host, size):
-        return await encoded(call, found, KeyValueBody.of)
-
-
-async def encoded(call: Call, found: Sequence[Any], body_of: Callable[[Any], Any]) -> list[Any]:
-    """Encode the items of a long list for the response. Other asyncio tasks may run after every ``STEP_ITEMS`` items or
-    ``STEP_BYTES`` bytes."""
-    items: list[Any] = []
-    size = 0
-    for item in found:
-        if len(items) % STEP_ITEMS == 0 or size >= STEP_BYTES:
-            size = 0
-            await checkpoint()
-        if item is None:
-            items.append(None)
-        else:
-            items.append(msgspec.Raw(call.encode(body_of(item))))
-            size += len(items[-1])
-    return items
+    return deferred_list(found, lambda item: None if item is None else KeyValueBody.of(item))
 
 
 async def confirm_position(call: Call, policy: ReadPolicy) -> None:
@@ -342,5 +318,5 @@ async def read_list(call: Call, query: ListKeys, policy: ReadPolicy) -> ListAnsw
             break
         count += 1
     more = count < len(found) or len(found) >= query.limit or size >= MAX_LIST_BYTES
-    items = await encoded(call, found[:count], KeyValueBody.of)
+    items = deferred_list(found[:count], KeyValueBody.of)
     return ListAnswer(items=items, more=more, revision=revision, cluster_id=call.raft.cluster_id or "")

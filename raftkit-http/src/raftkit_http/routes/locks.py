@@ -13,6 +13,7 @@ from raftkit_core.types.locks import MAX_VALUE_BYTES, Entered
 from raftkit_core.types.operations import AcquireLock, LockReleased, ReleaseLock
 from raftkit_core.types.session import SessionSerial
 from raftkit_http.api.decode import key_in_path
+from raftkit_http.api.deferred import deferred_list
 from raftkit_http.api.envelope import success
 from raftkit_http.api.middleware import Call
 from raftkit_http.protocol.lock_schema import (
@@ -31,7 +32,6 @@ from raftkit_http.protocol.lock_schema import (
 from raftkit_http.protocol.schema import MAX_SAFE_INT
 from raftkit_http.routes import rights
 from raftkit_http.routes.declare import Routes
-from raftkit_http.routes.kv import encoded
 from raftkit_http.routes.sessions import SESSION_EXAMPLE, change
 from raftkit_http.routes.write import session_ref
 
@@ -152,7 +152,7 @@ async def get_line(call: Call) -> web.Response:
         line = await call.raft.line(name, after=after, timeout=seconds)
     answer = LineAnswer.of(replace(line, holders=[]), cut_short if call.now() >= until - 0.01 else UNSET)
     await call.reserve(len(line.holders) * MAX_VALUE_BYTES)
-    return success(call.request, "line", replace(answer, holders=await encoded(call, line.holders, HolderBody.of)))
+    return success(call.request, "line", replace(answer, holders=deferred_list(line.holders, HolderBody.of)))
 
 
 def _wait(call: Call, wait_ms: int) -> tuple[float, CutShort]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
@@ -19,7 +18,6 @@ from raftkit_core.types.keys import (
     If,
     IfOperation,
     IfResult,
-    KeyRecord,
     Lease,
     LeaseStatus,
     OperationResult,
@@ -29,6 +27,7 @@ from raftkit_core.types.keys import (
     RecordCommand,
     Revoke,
 )
+from raftkit_http.api.deferred import deferred, deferred_list
 from raftkit_http.api.envelope import success
 from raftkit_http.api.middleware import Call
 from raftkit_http.api.result_size import most_result_bytes
@@ -50,7 +49,7 @@ from raftkit_http.protocol.record_schema import (
 from raftkit_http.protocol.schema import MAX_LIST_BYTES, MAX_SAFE_INT, ONCE_HEADERS
 from raftkit_http.routes import rights
 from raftkit_http.routes.declare import Routes
-from raftkit_http.routes.kv import confirm_position, encoded
+from raftkit_http.routes.kv import confirm_position
 from raftkit_http.routes.write import check_size, measured, once_of_headers, require_kv
 
 LEASE_EXAMPLE = 2
@@ -101,8 +100,8 @@ async def post_range(call: Call) -> web.Response:
             f" {MAX_LIST_BYTES} bytes",
             hint="give a limit, and continue after the last key while `more` is true",
         )
-    await call.admit_value(len(result.records[0].value) if result.records else 0)
-    return success(call.request, "range", await _range_answer(call, query, result))
+    call.require_response_budget()  # again, because many reads may have ended at the same moment
+    return success(call.request, "range", _range_answer(query, result))
 
 
 @route(
@@ -119,7 +118,7 @@ async def post_range(call: Call) -> web.Response:
 )
 async def post_delete_range(call: Call) -> web.Response:
     body = await call.json(DeleteRangeRequest)
-    return success(call.request, "deleted", await _delete_answer(call, await _write(call, body.operation())))
+    return success(call.request, "deleted", _delete_answer(await _write(call, body.operation())))
 
 
 @route(
@@ -139,7 +138,7 @@ async def post_delete_range(call: Call) -> web.Response:
 )
 async def post_if(call: Call) -> web.Response:
     command = (await call.json(IfRequest, limit_bytes=call.command_limit_bytes)).operation()
-    return success(call.request, "if", await _if_answer(call, command, await _write(call, command)))
+    return success(call.request, "if", _if_answer(command, await _write(call, command)))
 
 
 @route(
@@ -170,7 +169,7 @@ async def post_lease(call: Call) -> web.Response:
 )
 async def post_revoke(call: Call) -> web.Response:
     body = await call.json(LeaseRequest)
-    return success(call.request, "deleted", await _delete_answer(call, await _write(call, Revoke(body.id))))
+    return success(call.request, "deleted", _delete_answer(await _write(call, Revoke(body.id))))
 
 
 @route(
@@ -206,7 +205,7 @@ async def get_lease(call: Call) -> web.Response:
         raise BadRequest(f"the id of a lease is a number, not {quoted(text)}", hint="GET /v1/leases lists them")
     await call.reserve(MAX_BYTES_AT_ONCE if call.query.flag("keys") else 0)
     status = await rights.visible_lease(call, int(text), keys=call.query.flag("keys"))
-    return success(call.request, "lease-status", replace(status, keys=await encoded(call, status.keys, str)))
+    return success(call.request, "lease-status", replace(status, keys=deferred_list(status.keys, str)))
 
 
 @route(
@@ -234,36 +233,32 @@ async def _write(call: Call, command: RecordCommand) -> Any:
     return (await call.write(lambda: measured(call, command, once))).data
 
 
-async def _records(call: Call, records: Sequence[KeyRecord], keys_only: bool = False) -> list[Any]:
-    return await encoded(call, records, partial(RecordBody.of, keys_only=keys_only))
-
-
-async def _range_answer(call: Call, query: Range, result: RangeResult) -> RangeAnswer:
-    records = await _records(call, result.records, query.keys_only)
+def _range_answer(query: Range, result: RangeResult) -> RangeAnswer:
+    records = deferred_list(result.records, partial(RecordBody.of, keys_only=query.keys_only))
     return RangeAnswer(revision=result.revision, count=result.count, more=result.more, records=records)
 
 
-async def _delete_answer(call: Call, result: DeleteResult) -> DeleteAnswer:
-    previous = await _records(call, result.previous)
+def _delete_answer(result: DeleteResult) -> DeleteAnswer:
+    previous = deferred_list(result.previous, RecordBody.of)
     return DeleteAnswer(revision=result.revision, deleted=result.deleted, more=result.more, previous=previous)
 
 
-async def _if_answer(call: Call, command: If, result: IfResult) -> IfAnswer:
+def _if_answer(command: If, result: IfResult) -> IfAnswer:
     ran = zip(command.then if result.succeeded else command.otherwise, result.results, strict=True)
-    results = [await _operation_answer(call, operation, each) for operation, each in ran]
+    results = [_operation_answer(operation, each) for operation, each in ran]
     return IfAnswer(revision=result.revision, succeeded=result.succeeded, results=results)
 
 
-async def _operation_answer(call: Call, operation: IfOperation, result: OperationResult) -> OperationAnswer:
+def _operation_answer(operation: IfOperation, result: OperationResult) -> OperationAnswer:
     match operation, result:
         case If() as nested, IfResult() as outcome:
-            return OperationAnswer(nested=await _if_answer(call, nested, outcome))
+            return OperationAnswer(nested=_if_answer(nested, outcome))
         case Range() as query, RangeResult() as found:
-            return OperationAnswer(range=await _range_answer(call, query, found))
+            return OperationAnswer(range=_range_answer(query, found))
         case _, DeleteResult() as deleted:
-            return OperationAnswer(delete=await _delete_answer(call, deleted))
+            return OperationAnswer(delete=_delete_answer(deleted))
         case _, PutResult(revision, previous_revision, lease, replaced):
-            previous = None if replaced is None else (await _records(call, [replaced]))[0]
+            previous = deferred(replaced, RecordBody.of)
             put = PutAnswer(revision=revision, previous_revision=previous_revision, lease=lease, previous=previous)
             return OperationAnswer(put=put)
     raise AssertionError("each operation has a result of its own kind")
