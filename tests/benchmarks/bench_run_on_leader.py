@@ -1,0 +1,203 @@
+"""What ``run_on="leader"`` costs, among three durable processes.
+
+``uv run --directory tests python -m benchmarks.bench_run_on_leader rates`` compares a dict write with that of the same
+class without the option. Targets: 0.7 times its rate with 256 callers, and 0.9 times with one.
+
+``… large [ATTRIBUTE …]`` fills an attribute with a million items, hands the leadership over, and measures the new
+leader until its first command is applied. Targets: no step of the event loop above 100 ms, and at most 30 % more
+memory. It then deletes 100,000 keys in one command. Steps are in CPU time, so that other processes do not count.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import json
+import os
+import sys
+import tempfile
+import time
+from collections import deque
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from functools import partial
+from importlib.util import find_spec
+from itertools import islice
+from pathlib import Path
+from typing import Any
+
+from raftkit_core import Config, Node, Raft, Replicated, command, open_raft, query
+
+from .cluster import LIMIT_SECONDS, Program, addresses, answer_requests, leader_of, running
+from .embedded_node import Measuring, Table
+from .measure import FULL, Sample, resident_mib, with_checkpoints
+
+ITEMS, FILL_BATCH, DELETED = 1_000_000, 10_000, 100_000
+
+
+class LeaderTable(Table, run_on="leader"):
+    pass
+
+
+@dataclass
+class Order:
+    item: str
+    count: int
+
+
+class Large(Replicated, run_on="leader"):
+    texts: dict[str, int]
+    numbers: dict[int, int]
+    records: dict[int, Order]
+    groups: dict[int, set[int]]
+    members: set[int]
+    queue: deque[int]
+
+    @command
+    def fill(self, name: str, start: int, stop: int) -> None:
+        numbers = range(start, stop)
+        match name:
+            case "texts":
+                self.texts.update({f"key{each:08d}": 1 for each in numbers})
+            case "numbers":
+                self.numbers.update({each: each for each in numbers})
+            case "records":
+                self.records.update({each: Order("bolt", 1) for each in numbers})
+            case "groups":
+                for each in numbers:
+                    self.groups.setdefault(each // 5, set()).add(each)
+            case "members":
+                self.members.update(numbers)
+            case "queue":
+                self.queue.extend(numbers)
+
+    @command
+    def delete(self, count: int) -> None:
+        for key in list(islice(self.texts, count)):
+            del self.texts[key]
+
+    @query
+    def size(self) -> int:
+        return len(self.texts)
+
+
+class MeasuringSteps(Measuring):
+    def __init__(self, raft: Raft) -> None:
+        super().__init__(raft)
+        self._large = partial(Large, raft, timeout=LIMIT_SECONDS)
+
+    async def fill_attribute(self, name: str, start: int, stop: int) -> None:
+        for first in range(start, stop, FILL_BATCH):
+            await self._large().fill(name, first, min(first + FILL_BATCH, stop))
+
+    async def delete(self) -> None:
+        await self._large().delete(DELETED)
+
+    async def hand_over(self, node_id: str) -> None:
+        await self._raft.transfer_leader(node_id)
+
+    async def settle(self) -> None:
+        """Catch up, and finish a snapshot, so that the policy starts none during the measurement."""
+        await self._large().size()
+        applied = self._raft.metrics().value.last_applied
+        self._raft.trigger().snapshot()
+        await self._raft.wait(LIMIT_SECONDS).metrics(lambda now: now.snapshot and now.snapshot >= applied, "a snapshot")
+
+    async def begin(self) -> None:
+        self._longest, self._term, self._mib = 0.0, self._raft.metrics().value.current_term, resident_mib([os.getpid()])
+        self._timing = asyncio.create_task(self._time_steps())
+
+    async def _time_steps(self) -> None:
+        while True:
+            began = time.thread_time()
+            await asyncio.sleep(0)
+            self._longest = max(self._longest, time.thread_time() - began)
+
+    async def end(self) -> dict[str, float]:
+        await self._large().size()
+        self._timing.cancel()
+        elections = self._raft.metrics().value.current_term - self._term
+        return {"ms": self._longest * 1000, "from": self._mib, "to": resident_mib([os.getpid()]), "terms": elections}
+
+
+@asynccontextmanager
+async def nodes(machine: type[Replicated], **settings: Any) -> AsyncIterator[tuple[Program, ...]]:
+    members = addresses()
+    with tempfile.TemporaryDirectory(prefix="raftkit-bench-") as folder:
+        common = {"members": members, "folder": folder, "machine": machine.__name__, "settings": settings}
+        async with running(*(Program("bench_run_on_leader", node_id=name, **common) for name in members)) as programs:
+            yield programs
+
+
+async def node(node_id: str, members: dict[str, str], folder: str, machine: str, settings: dict[str, Any]) -> None:
+    async with open_raft(
+        node_id,
+        storage="sqlite:raft.db",
+        network=members[node_id],
+        state_machine=globals()[machine],
+        data_dir=Path(folder, node_id),
+        initial_cluster={name: Node(url) for name, url in members.items()},
+        config=Config(**settings),
+    ) as raft:
+        await answer_requests(MeasuringSteps(raft))
+
+
+async def rates() -> None:
+    async def call(programs: tuple[Program, ...], outstanding: int, seconds: float) -> Sample:
+        servers, leader = [each.process.pid for each in programs], await leader_of(programs)
+        return Sample(**await leader.ask("call", outstanding=outstanding, seconds=seconds, servers=servers))
+
+    async with nodes(Table) as on_all, nodes(LeaderTable) as on_leader:
+        for outstanding, target in ((256, 0.7), (1, 0.9)):
+            clusters = {"on every node": on_all, "on the leader": on_leader}
+            contenders = {who: partial(call, programs, outstanding) for who, programs in clusters.items()}
+            rows = await with_checkpoints(f"{outstanding} callers", contenders, FULL)
+            usual, leading = (row.median() for row in rows)
+            print(
+                f"{outstanding} callers: {leading.value:,.0f} / {usual.value:,.0f} per second ="
+                f" {leading.value / usual.value:.2f} (target {target});"
+                f" {leading.cpu_us:.0f} / {usual.cpu_us:.0f} µs of CPU for a call"
+            )
+
+
+async def large(name: str) -> None:
+    async with nodes(Large) as programs:
+        await (await leader_of(programs)).ask("fill_attribute", name=name, start=0, stop=ITEMS)
+        for each in programs:
+            await each.ask("settle")
+        old = await leader_of(programs)
+        new = next(each for each in programs if each is not old)
+        await new.ask("begin")
+        await old.ask("hand_over", node_id=f"n{programs.index(new) + 1}")
+        await new.ask("fill_attribute", name=name, start=ITEMS, stop=ITEMS + 1)
+        seen = await new.ask("end")
+        print(
+            f"{name}: longest step {seen['ms']:.0f} ms, memory {seen['from']:.0f} to {seen['to']:.0f} MiB"
+            f" (+{seen['to'] / seen['from'] - 1:.0%})"
+        )
+        if name == "texts":
+            for each in programs:
+                await each.ask("begin")
+            await new.ask("delete")
+            steps = [await each.ask("end") for each in (new, old)]
+            print(
+                f"deleting {DELETED:,} keys: longest step {steps[0]['ms']:.0f} ms on the leader and"
+                f" {steps[1]['ms']:.0f} ms on a follower, {steps[0]['terms']} elections"
+            )
+
+
+def main() -> None:
+    if sys.argv[1:] and sys.argv[1].startswith("{"):  # a node, started by nodes()
+        run = __import__("uvloop").run if find_spec("uvloop") else asyncio.run
+        return run(node(**json.loads(sys.argv[1])))
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("what", choices=("rates", "large"))
+    parser.add_argument("attributes", nargs="*", default=list(Large.__annotations__))
+    arguments = parser.parse_args()
+    for work in [rates] if arguments.what == "rates" else [partial(large, each) for each in arguments.attributes]:
+        asyncio.run(work())
+
+
+if __name__ == "__main__":
+    main()
