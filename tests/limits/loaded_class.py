@@ -12,7 +12,7 @@ class Model(pydantic.BaseModel):
     name: str
 
 
-Wide = pydantic.create_model("Wide", **{f"f{number}": (int, ...) for number in range(11)})
+Wide = pydantic.create_model("Wide", **{f"f{number}": (int, ...) for number in range(7)})
 
 
 @dataclasses.dataclass

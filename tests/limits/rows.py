@@ -72,7 +72,7 @@ def members(url):
 LARGE = (data.large_values,)
 LONG_KEY = "k" * MAX_KEY_BYTES
 ROWS = [{"id": number, "name": "ann"} for number in range(OBJECTS - 8)]
-WIDE_ROWS = [{f"f{field}": field for field in range(11)}] * len(ROWS)
+WIDE_ROWS = [{f"f{field}": field for field in range(7)}] * len(ROWS)
 CALLS = {
     "put_models": ROWS,
     "put_wide": WIDE_ROWS,

@@ -7,7 +7,7 @@ import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from loaded_class import Loaded
+from loaded_class import Loaded, Model
 from rows import writes
 from sending import begin, pack, session, websocket
 
@@ -90,6 +90,14 @@ async def test_a_call_with_too_many_values_is_refused_however_it_arrives():
         refused = await responses(url, [("write", body), ("read", {"query": rows}), ("read", {})])
         assert [error["code"] for _, error in refused] == ["REQUEST_TOO_LARGE", "REQUEST_TOO_LARGE", "BAD_REQUEST"]
         await Loaded(raft).put_numbers({"a": 1})
+
+
+async def test_a_pydantic_model_counts_as_one_object():
+    rows = [Model(id=number, name="ann") for number in range(100)]
+    async with served(Loaded, max_request_objects=100) as (raft, _):
+        await Loaded(raft).put_models(rows[:95])
+        with pytest.raises(BadCommand, match="max_request_objects"):
+            await Loaded(raft).put_models(rows)
 
 
 async def test_writes_keep_their_order_if_a_frame_is_split():

@@ -93,23 +93,28 @@ def check_counts(values: int, objects: int, config: Config) -> None:
 
 def count_values(data: bytes, config: Config) -> tuple[int, int]:
     """Count the values in MessagePack without building them, and the arrays and maps among them. The keys of maps do
-    not count. Invalid data is counted as far as it can be read, and left for its decoder to refuse.
+    not count, and a pydantic model is one object. Invalid data is counted as far as it can be read, and left for its decoder to refuse.
 
     Raises: as :func:`check_counts`, without reading the rest.
     """
-    at, left, values, objects = 0, 1, 1, 0
+    at, left, values, objects, free = 0, 1, 1, 0, 0
     with suppress(IndexError):
         while left:
             left -= 1
             head = data[at]
             if size := _SIZES[head]:
+                if head == _MARK[0] and data.startswith(_MARK, at):
+                    free = _MARK_OBJECTS
                 at += size
                 continue
             items, at = _begin(data, at)
             if head < 0xA0 or head >= 0xDC:
                 left += items
                 values += items // 2 if head < 0x90 or head >= 0xDE else items
-                objects += 1
+                if free:
+                    free -= 1
+                else:
+                    objects += 1
                 check_counts(values, objects, config)
     return values, objects
 
@@ -137,6 +142,9 @@ def _begin(data: bytes, at: int) -> tuple[int, int]:
     return 0, after + length + (0xC7 <= head <= 0xC9)  # an extension has a byte for its type
 
 
+_MARK: Final = b"\xb0<pydantic model>\x93"
+_MARK_OBJECTS: Final = 3
+"""How the mark begins that ``replicated/exact.py`` adds to each model, and the number of its arrays and maps."""
 _HEADS: Final = bytes([*range(0x80, 0xA0), *range(0xDC, 0xE0)])
 """MessagePack type bytes of arrays and maps. Counting them in a message gives an upper bound for its depth."""
 _LENGTHS: Final = dict(
