@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
+from itertools import pairwise
 
 import pytest
 
-from raftkit_core.util.checkpoint import checkpoint
+from raftkit_core.util.checkpoint import REST_SECONDS, checkpoint
 
 pytestmark = pytest.mark.virtual_time
 
@@ -55,3 +56,16 @@ async def test_sequential_steps_do_not_wait_behind_another_long_queue() -> None:
         await checkpoint()
     assert 10 <= sum(step.done() for step in crowd) < 50
     await asyncio.gather(*crowd)
+
+
+async def test_a_step_that_cannot_be_split_is_followed_by_a_rest() -> None:
+    loop = asyncio.get_running_loop()
+    began: list[float] = []
+
+    async def step(share: float) -> None:
+        await checkpoint(share)
+        began.append(loop.time())
+        loop.jump(0.2)
+
+    await asyncio.gather(step(8), step(1), step(1))
+    assert [later - earlier for earlier, later in pairwise(began)] == pytest.approx([0.2 + REST_SECONDS, 0.2])

@@ -195,13 +195,13 @@ class Writes:
         return await self._core.propose(payload, timeout, condition, decoded)
 
     async def _write_encoded(self, operation: Write, timeout: float) -> WriteDone:
-        is_long = len(operation.body) > LONG_BYTES
+        share = len(operation.body) / LONG_BYTES
         async with self._in_order:
-            if is_long:
-                await checkpoint()
+            if share > 1:
+                await checkpoint(share)
             command = self.envelopes.decode(operation.body)  # raises for a bad command
-            if is_long:
-                await checkpoint()
+            if share > 1:
+                await checkpoint(share)
         body = self.envelopes.as_read_here(operation.body, command, is_once=operation.once is not None)
         payload = self.envelopes.around(body, operation.once)
         is_as_decoded = operation.once is None and body is operation.body

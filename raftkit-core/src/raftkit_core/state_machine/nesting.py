@@ -93,7 +93,8 @@ def check_counts(values: int, objects: int, config: Config) -> None:
 
 def count_values(data: bytes, config: Config) -> tuple[int, int]:
     """Count the values in MessagePack without building them, and the arrays and maps among them. The keys of maps do
-    not count, and a pydantic model is one object. Invalid data is counted as far as it can be read, and left for its decoder to refuse.
+    not count, and a pydantic model is one object. Invalid data is counted as far as it can be read, and left for its
+    decoder to refuse.
 
     Raises: as :func:`check_counts`, without reading the rest.
     """

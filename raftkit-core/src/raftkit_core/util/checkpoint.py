@@ -5,6 +5,9 @@ has a time budget for such steps. Waiting tasks resume in the order of their cal
 budget. So heartbeats are sent on time, however many tasks do long work. Bulk work, such as serving watches, waits in
 its own queue, and the queues are served round robin, so a write or a new connection does not wait behind all the
 watches.
+
+A step that cannot be split, such as decoding one large call, is followed by a rest. A heartbeat takes several
+iterations, so it would otherwise wait for as many of these steps.
 """
 
 from __future__ import annotations
@@ -13,6 +16,11 @@ import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Iterable
 from weakref import WeakKeyDictionary
+
+LONG_STEP_SECONDS = 0.05
+REST_SECONDS = 0.03
+"""No step begins for ``REST_SECONDS`` after one that has asked for more than an iteration's time, and has taken more
+than ``LONG_STEP_SECONDS``."""
 
 
 class _Scheduler:
@@ -27,6 +35,8 @@ class _Scheduler:
         self._has_woken = False
         """Whether waiters were woken in this iteration. New callers must then queue, so as not to overtake them."""
         self._is_due = False
+        self._began = 0.0
+        """When the current iteration's first step was admitted."""
 
     async def take(self, share: float, line: str) -> None:
         loop = asyncio.get_running_loop()
@@ -41,12 +51,16 @@ class _Scheduler:
 
     def _schedule(self, loop: asyncio.AbstractEventLoop) -> None:
         if not self._is_due:
-            self._is_due = True
+            self._is_due, self._began = True, loop.time()
             loop.call_soon(self._next, loop)
 
     def _next(self, loop: asyncio.AbstractEventLoop) -> None:
         """Reset the time budget for a new iteration of the event loop, and wake as many waiting tasks as fit into
         it."""
+        if self._left < -1 and loop.time() - self._began > LONG_STEP_SECONDS:
+            self._left = 0.0
+            loop.call_later(REST_SECONDS, self._next, loop)
+            return
         self._is_due = False
         self._left = 1.0
         self._has_woken = False
