@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
 from raftkit_core.config import AnyReadPolicy, chosen_policy
 from raftkit_core.errors import ConfigError
+from raftkit_core.replicated import failed_timers
 from raftkit_core.replicated.calls import Connection, Reach
 from raftkit_core.replicated.context import NEWER_NAMES, Context
 from raftkit_core.replicated.methods import MarkedMethod
@@ -75,13 +76,17 @@ class Replicated(Context):
             if each in methods or (each in taken and hasattr(Replicated, each) and each not in NEWER_NAMES):
                 raise ConfigError(f"{cls.__name__}.{each} has two meanings", hint="choose another name")
         before = getattr(cls, "__raftkit__", None)
+        if (leader_runs_from := _leader_runs_from(cls, run_on, since, before)) is not None:
+            for each, method in failed_timers.METHODS.items():
+                if not hasattr(cls, each) and each not in taken:
+                    setattr(cls, each, methods.setdefault(each, method))
         cls.__raftkit__ = schema = Schema(
             cls,
             methods,
             name=name or (before.name if before is not None else f"{cls.__name__}/1"),
             new_in=new_in if new_in is not None else (before.given_new_in if before is not None else {}),
             oldest_level=oldest_level or (before.oldest_level if before is not None else 1),
-            leader_runs_from=_leader_runs_from(cls, run_on, since, before),
+            leader_runs_from=leader_runs_from,
             names=sys._getframe(1).f_locals,
         )
         if schema.leader_runs_from is not None:

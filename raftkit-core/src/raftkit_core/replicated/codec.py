@@ -13,7 +13,7 @@ from zlib import crc32
 import msgspec
 
 from raftkit_core.errors import BadCommand, LevelTooLow
-from raftkit_core.replicated import datatypes, exact
+from raftkit_core.replicated import datatypes, exact, failed_timers
 from raftkit_core.replicated.losses import ENCODING_ERRORS, Request, unknown_field
 from raftkit_core.replicated.readers import STORED, Reading
 from raftkit_core.replicated.refusals import may_be_local, refusal_of
@@ -270,6 +270,8 @@ class LeaderCallCodec(CallCodec):
                 return _limited(encode_wrapped(call, is_wrapped=is_wrapped)), None
             return _limited(encode_with(encode, aligned(call))), None
         if (method := self._schema.commands.get(type(call).__name__)) is not None:
+            if method.marked is failed_timers.METHODS["drop_timer"]:  # members with the earlier class do not know it
+                raise LevelTooLow("timers fail only once the leader runs the commands; nothing was written")
             filled = method.with_defaults(call)
             command = filled if call is command else type(command)(filled)
         return super().encode_checked(command)

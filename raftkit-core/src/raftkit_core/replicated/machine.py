@@ -477,6 +477,10 @@ class LeaderMachine(ReplicatedMachine, EffectMachine):
             await checkpoint()
         return made
 
+    def drop_timer(self, number: int) -> bool:
+        timer = self.timers.failed_timer(number)
+        return timer is not None and self.timers.cancel(self._transaction("drop_timer"), timer.key)
+
     def run_call(self, call: MethodCall) -> Any:
         """Run a call on the working copy, and return its result. Raises: as :meth:`apply`."""
         return self._apply(call)[0]

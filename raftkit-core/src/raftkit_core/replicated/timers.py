@@ -25,6 +25,8 @@ from raftkit_core.replicated.frames import frame, frames_of
 MAX_TIMERS = 2_000_000
 MAX_TIMER_BYTES = 64 * 1024
 """Size limit of a timer's encoded key and call together."""
+RETRY_MS = (60_000, 600_000, 3_600_000, 86_400_000)
+"""How long a timer is put off after each failure."""
 
 TIMERS_FRAME = "<timers>"
 LAST_ID_FRAME = "<last id>"
@@ -42,6 +44,10 @@ class Fire(msgspec.Struct, frozen=True, omit_defaults=True, tag="<timer>"):
     """Fire this timer instead of the earliest. A leader that has no space chooses the timers that free space."""
     is_skipped: bool = False
     """Remove the timer without running its command. Set for an entry that an operator has skipped."""
+    begins: bool = False
+    """Only for the leader's working copy: do not run the timer yet, but mark it as begun."""
+    failure: str = ""
+    """Only for the leader's working copy: do not run the timer, but put it off for this reason."""
 
 
 class Timer(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
@@ -58,6 +64,11 @@ class Timer(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc
     """A hash of the call that is the same on every node. ``body`` may differ, for example in the order of a set."""
     period_ms: int = 0
     """The timer repeats at this interval; 0 if it fires once."""
+    is_begun: bool = False
+    """Whether a leader has announced that it runs the command; see ``services/timer_guard.py``."""
+    failures: int = 0
+    failure: str = ""
+    """Why the leader could not run the command at the last attempt."""
 
     def position(self) -> str:
         """A string that sorts in the order of firing, and ends with the key."""
@@ -70,7 +81,13 @@ class Timer(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc
     def repeated(self, time_ms: int) -> Timer:
         """This timer at its first due time after ``time_ms``. Due times that have passed are left out."""
         periods = (time_ms - self.due_ms) // self.period_ms + 1
-        return msgspec.structs.replace(self, due_ms=self.due_ms + periods * self.period_ms)
+        due_ms = self.due_ms + periods * self.period_ms
+        return msgspec.structs.replace(self, due_ms=due_ms, is_begun=False, failures=0, failure="")
+
+    def failed(self, failure: str, time_ms: int) -> Timer:
+        """This timer, put off after an attempt that may have harmed the leader."""
+        due_ms = time_ms + RETRY_MS[min(self.failures, len(RETRY_MS) - 1)]
+        return msgspec.structs.replace(self, due_ms=due_ms, is_begun=False, failures=self.failures + 1, failure=failure)
 
 
 _decode_timers = msgspec.msgpack.Decoder(list[Timer]).decode
@@ -121,6 +138,8 @@ class Timers:
         self._timers = _Table()
         self._freeing_order, self._other_order = OrderedKeys(), OrderedKeys()
         """The positions of the timers whose commands free space, and of all others."""
+        self.failed: dict[int, Timer] = {}
+        """The timers that have a ``failure``, by number."""
         self._views: WeakSet[_View] = WeakSet()
         self._last_id = 0
         self._hash = 0
@@ -142,6 +161,9 @@ class Timers:
     @property
     def count(self) -> int:
         return self._timers.count
+
+    def failed_timer(self, number: int) -> Timer | None:
+        return self.failed.get(number)
 
     def new_id(self, transaction: Transaction, log_index: int) -> int:
         """Return an id above all earlier ones. It is at least ``log_index``, which jumps ahead after a restore from a
@@ -206,6 +228,8 @@ class Timers:
 
     def _insert(self, timer: Timer) -> None:
         self._timers.add(timer)
+        if timer.failure:
+            self.failed[timer.number] = timer
         self._order_of(timer).add(timer.position())
         self._hash += timer.hashed()
 
@@ -214,6 +238,8 @@ class Timers:
             for view in self._views or ():
                 view.removed.setdefault(key, timer)
             self._order_of(timer).remove(timer.position())
+            if timer.failure:
+                del self.failed[timer.number]
             self._hash -= timer.hashed()
 
     def _order_of(self, timer: Timer) -> OrderedKeys[str]:
@@ -227,11 +253,14 @@ class Timers:
 
     def due(self, time_ms: int, limit: int, has_space: bool) -> Sequence[Fire]:
         """Return a command for each of the first ``limit`` timers that are due at ``time_ms``."""
+        return [Fire(None if has_space else timer.key) for timer in self.due_timers(time_ms, limit, has_space)]
+
+    def due_timers(self, time_ms: int, limit: int, has_space: bool) -> list[Timer]:
         positions = self._freeing_order.iterate_from("")
         if has_space:
             positions = iter(merge(positions, self._other_order.iterate_from("")))
         due = islice(takewhile(f"{time_ms + 1:016x}".__gt__, positions), limit)
-        return [Fire(None if has_space else key_at(position)) for position in due]
+        return [self._timers[key_at(position)] for position in due]
 
     def take(self, fire: Fire, time_ms: int) -> Timer | None:
         """Remove and return the timer that ``fire`` refers to, if it is due at ``time_ms``. A timer that repeats is

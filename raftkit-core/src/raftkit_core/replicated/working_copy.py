@@ -117,16 +117,24 @@ class WorkingCopy:
     def _take_timer(self, fire: Fire, time_ms: int) -> Any:
         """Remove the timer that is due, and return its call; None if nothing is to run."""
         timer = self._timers.earliest() if fire.key is None else self._timers.get(fire.key)
-        if timer is None or (timer.due_ms > time_ms and not fire.is_skipped):
+        if timer is None or timer.due_ms > time_ms:
             return None
         self.fired, successor, call = timer, None, None
-        if not fire.is_skipped:
+        if fire.begins:
+            successor = msgspec.structs.replace(timer, is_begun=True)
+        elif fire.failure:
+            successor = timer.failed(fire.failure, time_ms)
+            text = "%s: the timer %d for %s() is put off for %d s: %s; see failed_timers() and drop_timer()"
+            seconds = (successor.due_ms - time_ms) // 1000
+            log.error(text, self._machine.name, timer.number, timer.method, seconds, fire.failure)
+        else:
             try:
                 call = self._machine.codec.decode_timer(timer.body)
                 successor = timer.repeated(time_ms) if timer.period_ms else None
             except BadCommand as error:  # another release has scheduled it, and may lead again
                 self._machine.report_timer(timer, error, "is put off")
-                successor = msgspec.structs.replace(timer, due_ms=time_ms + PUT_OFF_MS)
+                due_ms = time_ms + PUT_OFF_MS
+                successor = msgspec.structs.replace(timer, due_ms=due_ms, is_begun=False, failure=error.message)
         self._timers.taken = timer.key, successor
         self._timers.roll_back()
         return call
@@ -390,6 +398,12 @@ class _WorkingTimers(Timers):
 
     def _kept(self, key: bytes) -> Timer | None:
         return self._timers.get(key) if key in self._changed else self._committed.get(key)
+
+    def failed_timer(self, number: int) -> Timer | None:
+        """The timer with this number, if it has failed in the committed state and is still pending."""
+        found = self._committed.failed.get(number)
+        timer = None if found is None else self.get(found.key)
+        return timer if timer is not None and timer.number == number else None
 
     def earliest(self) -> Timer | None:
         committed = self._committed
