@@ -280,6 +280,8 @@ def verdict(cluster: ClusterStatus) -> tuple[str, str]:
     state, sentence = _availability(cluster)
     if len(groups := cluster.token_groups) > 1:
         sentence += f"; the access tokens differ between {' and '.join('+'.join(group) for group in groups)}"
+    if failed := (cluster.leader_status or cluster.asked).failed_timers:
+        sentence += f"; {failed} {'timer has' if failed == 1 else 'timers have'} failed: raftkit call failed_timers"
     if alarms := cluster.diverged:
         state = "diverged" if state in ("healthy", "degraded") else state
         sentence = "; ".join([*map(str, alarms), sentence])

@@ -125,6 +125,8 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     vitals: Vitals = Vitals()
     tokens_fingerprint: str | None = None
     """Equal on nodes that accept the same access tokens. None before 0.1.15, and if the node serves no clients."""
+    failed_timers: int = 0
+    """The number of timers that were put off because the leader could not run their commands."""
 
 
 class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
