@@ -47,7 +47,6 @@ from raftkit_core.types.entry import (
     ENVELOPE_VERSION,
     EffectEnvelope,
     Envelope,
-    decode_envelope,
     encode_envelope,
 )
 from raftkit_core.types.ids import NodeId
@@ -58,6 +57,8 @@ MAX_HELD = MAX_QUEUED
 STEP_SECONDS = 0.01
 STEP_BYTES = 1024 * 1024
 """Other asyncio tasks run after commands that took this time, or whose effects have this size."""
+
+_decode = msgspec.msgpack.Decoder(Envelope).decode
 
 
 class Node(Protocol):
@@ -76,13 +77,15 @@ class Node(Protocol):
     def notify(self, function: Callable[..., None], *arguments: Any) -> None: ...
 
 
-class _Call(msgspec.Struct):
+class _Call(msgspec.Struct, gc=False):
     payload: bytes
     envelope: Envelope
     future: asyncio.Future[Any]
     deadline: float
     condition: WriteCondition | None
-    verdict: Callable[[WorkingCopy], bytes] | None = None
+    is_plain: bool
+    """Whether it has no session, condition or verdict."""
+    verdict: Callable[[WorkingCopy, float], bytes] | None = None
     """Makes the effect that refuses this call, after its run was abandoned."""
 
 
@@ -130,13 +133,20 @@ class LeaderRuns:
         """Run or hold the application's calls among ``writes``, and return the other writes."""
         others, name = [], self._machine.name
         for write in writes:
-            calls = []
-            for at, payload in enumerate(write.payloads):
-                if (envelope := decode_envelope(payload)).machine == name:
-                    deadline = write.since + write.timeouts[at]
-                    calls.append(_Call(payload, envelope, write.futures[at], deadline, write.condition))
-                else:
-                    others.append(write.part(at, at + 1))
+            is_free = write.condition is None
+            calls = [
+                _Call(
+                    payload, envelope, future, write.since + timeout, write.condition, is_free and not envelope.session
+                )
+                for payload, envelope, future, timeout in zip(
+                    write.payloads, map(_decode, write.payloads), write.futures, write.timeouts, strict=True
+                )
+                if envelope.machine == name
+            ]
+            if len(calls) < len(write.payloads):
+                others += [
+                    write.part(at, at + 1) for at, each in enumerate(write.payloads) if _decode(each).machine != name
+                ]
             if calls:
                 self._hold(calls, write.since + min(write.timeouts))
         self.advance(now)
@@ -290,27 +300,60 @@ class LeaderRuns:
     # --- running calls ------------------------------------------------------------------------------------------------
 
     def _run_held(self, copy: WorkingCopy, now: float) -> None:
-        until = self._now() + STEP_SECONDS
-        while self._held:
-            call = self._held[0]
-            outcome = self._begin(copy, call, now) if self._run is None else self._resume(copy, call, self._run, now)
+        held, until = self._held, self._now() + STEP_SECONDS
+        while held:
+            if self._run is not None:
+                outcome = self._resume(copy, held[0], self._run, now)
+            elif (outcome := self._run_plain(copy, now, until)) is None:
+                outcome = self._begin(copy, held[0], now)
             if outcome is None:
                 break
-            self._held.popleft()
-            self._held_bytes -= len(call.payload)
-            if isinstance(outcome, bytes):
-                self._kept.append(call)
-                self._entries.append(outcome)
-                self._entry_bytes += len(outcome)
-            elif not call.future.done():
-                call.future.set_exception(outcome)
-                if isinstance(outcome, Overloaded):
-                    self._refuse_held(partial(Overloaded, outcome.message, hint=outcome.hint))  # none may overtake it
-            if self._held and (self._entry_bytes >= STEP_BYTES or self._now() > until):
+            self._settle(held.popleft(), outcome)
+            if held and (self._entry_bytes >= STEP_BYTES or self._now() > until):
                 self._is_pausing = True
                 asyncio.get_running_loop().call_soon(self._continue)
                 break
         self._append(now)
+
+    def _settle(self, call: _Call, outcome: bytes | RaftError) -> None:
+        self._held_bytes -= len(call.payload)
+        if isinstance(outcome, bytes):
+            self._kept.append(call)
+            self._entries.append(outcome)
+            self._entry_bytes += len(outcome)
+        elif not call.future.done():
+            call.future.set_exception(outcome)
+            if isinstance(outcome, Overloaded):  # no later call may overtake this one
+                self._refuse_held(partial(Overloaded, outcome.message, hint=outcome.hint))
+
+    def _run_plain(self, copy: WorkingCopy, now: float, until: float) -> bytes | RaftError | None:
+        """A faster :meth:`_begin` for many calls in a row that are quick and small, and have no session or condition.
+        It settles all but the last that it runs, and returns the outcome of that. None if it cannot run the next."""
+        held, kept, entries, clock = self._held, self._kept, self._entries, self._now
+        if not held[0].is_plain or not self._has_room_for_a_step(now):
+            return None
+        decode, quick = self._machine.codec.decode_command, self._slow.quick
+        (index, time_ms), began = self._place(now), clock()
+        while (call := held[0]).is_plain and not call.future.done():
+            try:
+                command = decode(call.envelope.body)
+            except Exception:
+                break
+            if type(command) not in quick:
+                break
+            effect, ended = copy.run(command, index, time_ms), clock()
+            entry = encode_envelope(EffectEnvelope(ENVELOPE_VERSION, EFFECTS, 0, 0, 0, effect, self._base, 0))
+            if ended > until or len(held) == 1 or (size_bytes := self._entry_bytes + len(entry)) > STEP_BYTES:
+                return self._finish(copy, call, command, effect, ended - began, now)
+            copy.keep()
+            kept.append(held.popleft())
+            entries.append(entry)
+            self._held_bytes -= len(call.payload)
+            self._entry_bytes, self._base, index, began = size_bytes, index, index + 1, ended
+        return None
+
+    def _has_room_for_a_step(self, now: float) -> bool:
+        return self._core.write_limit.is_far(STEP_BYTES) and self._engine.write_refusal(now, STEP_BYTES) is None
 
     def _continue(self) -> None:
         self._is_pausing = False
@@ -324,7 +367,7 @@ class LeaderRuns:
         if envelope.session and not self._forecast.admits(envelope):
             return self._entry(call, b"", now)
         if call.verdict is not None:
-            return self._keep(copy, call, call.verdict(copy), now)
+            return self._keep(copy, call, call.verdict(copy, now), now)
         try:
             command = self._machine.codec.decode_command(envelope.body)
         except MemoryError:
@@ -332,13 +375,12 @@ class LeaderRuns:
         except Exception as error:  # a validator of an argument may raise anything
             return error if isinstance(error, BadCommand) else BadCommand(f"the call cannot be decoded: {error!r}")
         method, began = type(command), self._now()
-        place = self._next_index(), self._engine.cluster_time_ms(now) or 0
+        place = self._place(now)
         if self._needs_no_thread(method, envelope):
             return self._finish(copy, call, command, copy.run(command, *place), self._now() - began, now)
         if method is not Fire and self._slow.still_runs(method):
-            return self._keep(
-                copy, call, copy.reject(self._too_slow(copy, command, "is still running an earlier call")), now
-            )
+            error = self._too_slow(copy, command, "is still running an earlier call")
+            return self._keep(copy, call, copy.reject(error), now)
         self._run = _Run(command, began, self._slow.in_thread(partial(copy.run, command, *place)))
         return self._resume(copy, call, self._run, now)
 
@@ -354,8 +396,7 @@ class LeaderRuns:
         return self._engine.write_refusal(now, 0, call.condition)
 
     def _needs_no_thread(self, method: type, call: Envelope) -> bool:
-        is_carried_over = method is Fire or (call.session and self._slow.may_be_carried_over(call))
-        return not is_carried_over and self._slow.is_quick(method)
+        return not (call.session and self._slow.may_be_carried_over(call)) and method in self._slow.quick
 
     def _resume(self, copy: WorkingCopy, call: _Call, run: _Run, now: float) -> bytes | RaftError | None:
         """As :meth:`_begin`, for a call that has begun in a thread. Other entries may have been appended since."""
@@ -377,14 +418,16 @@ class LeaderRuns:
     def _abandon(self, copy: WorkingCopy, call: _Call, run: _Run) -> None:
         """Leave ``copy`` to the thread, which cannot be stopped. The next copy refuses the call."""
         self._slow.note_too_slow(type(run.command), run.thread)
-        call.verdict = partial(_refusing, copy.fired, self._too_slow(copy, run.command, "has not finished in time"))
+        error = self._too_slow(copy, run.command, "has not finished in time")
+        call.verdict, call.is_plain = partial(self._refusing, copy.fired, error), False
         self._drop_copy()
 
     def _finish(
         self, copy: WorkingCopy, call: _Call, command: Any, effect: bytes, seconds: float, now: float
     ) -> bytes | RaftError:
         """Judge the run of ``command``, which can still be undone."""
-        self._slow.note(type(command), seconds)
+        if type(command) is not Fire:  # timers always get a thread, because the next leader would fire them again
+            self._slow.note(type(command), seconds)
         if self._is_too_slow(seconds):
             self._slow.note_too_slow(type(command), None)
             error = self._too_slow(copy, command, f"took {seconds * 1000:.0f} ms")
@@ -400,7 +443,13 @@ class LeaderRuns:
         copy.undo()
         if timer is None and not call.envelope.session:
             return error  # without an entry, which a leader that was just deposed could not commit
-        return self._keep(copy, call, _refusing(timer, error, copy), now)
+        return self._keep(copy, call, self._refusing(timer, error, copy, now), now)
+
+    def _refusing(self, timer: Any, error: CommandRejected, copy: WorkingCopy, now: float) -> bytes:
+        """The effect that refuses a call, or that puts off ``timer``, because it has no caller to tell."""
+        if timer is None:
+            return copy.reject(error)
+        return copy.run(Fire(timer.key, failure=error.message), *self._place(now))
 
     def _too_slow(self, copy: WorkingCopy, command: Any, what: str) -> CommandRejected:
         return CommandRejected(
@@ -410,9 +459,8 @@ class LeaderRuns:
         )
 
     def _name(self, copy: WorkingCopy, command: Any) -> str:
-        return (
-            str(copy.fired.method) if type(command) is Fire and copy.fired else self._machine.name_of_command(command)
-        )
+        timer = copy.fired if type(command) is Fire else None
+        return self._machine.name_of_command(command) if timer is None else str(timer.method)
 
     def _keep(self, copy: WorkingCopy, call: _Call, effect: bytes, now: float) -> bytes | RaftError:
         """Keep the last command and return its entry, or undo it if that cannot be appended."""
@@ -447,6 +495,10 @@ class LeaderRuns:
     def _next_index(self) -> int:
         return self._engine.state.log.last_index + 1 + len(self._entries)
 
+    def _place(self, now: float) -> tuple[int, int]:
+        """The index and the cluster time of the next entry."""
+        return self._next_index(), self._engine.cluster_time_ms(now) or 0
+
     def _append(self, now: float) -> None:
         if not (calls := self._kept):
             return
@@ -457,11 +509,6 @@ class LeaderRuns:
         if self._base >= first.index:
             self._in_flight.append(self._base)
         self._kept, self._entries, self._entry_bytes = [], [], 0
-
-
-def _refusing(timer: Any, error: CommandRejected, copy: WorkingCopy) -> bytes:
-    """The effect that refuses a call, or the command of ``timer``."""
-    return copy.reject(error) if timer is None else copy.run(Fire(timer.key, is_skipped=True), 0, 0)
 
 
 def _still_runs() -> RaftError:

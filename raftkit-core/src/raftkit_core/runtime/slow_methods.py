@@ -21,9 +21,7 @@ QUICK_SECONDS = 0.005
 QUICK_RUNS = 32
 """A method runs in the event loop after this many runs within ``QUICK_SECONDS``."""
 PATIENCE_SECONDS = 0.05
-"""How long the event loop waits for a command's thread. A method that took longer needs ``PROBATION_RUNS`` more quick
-runs."""
-PROBATION_RUNS = 1000
+"""How long the event loop waits for a command's thread. A method that took longer must prove itself quick again."""
 
 
 class SlowMethods:
@@ -31,6 +29,8 @@ class SlowMethods:
 
     def __init__(self, now: Callable[[], float]) -> None:
         self._now = now
+        self.quick: set[type] = set()
+        """The methods that run in the event loop."""
         self._quick_runs: defaultdict[type, float] = defaultdict(int)
         self._abandoned: dict[type, Future[bytes]] = {}
         self._first_index = 0
@@ -39,9 +39,6 @@ class SlowMethods:
 
     def begin_leadership(self, first_index: int) -> None:
         self._first_index, self._first_floors = first_index, {}
-
-    def is_quick(self, method: type) -> bool:
-        return self._quick_runs[method] >= QUICK_RUNS
 
     def may_be_carried_over(self, call: Envelope) -> bool:
         """Whether a session may have sent ``call`` to an earlier leader."""
@@ -52,12 +49,16 @@ class SlowMethods:
     def note(self, method: type, seconds: float) -> None:
         if seconds <= QUICK_SECONDS:
             self._quick_runs[method] += 1
+            if self._quick_runs[method] >= QUICK_RUNS:
+                self.quick.add(method)
         elif seconds > PATIENCE_SECONDS:
-            self._quick_runs[method] = min(self._quick_runs[method], -PROBATION_RUNS)
+            self._quick_runs[method] = min(self._quick_runs[method], 0)
+            self.quick.discard(method)
 
     def note_too_slow(self, method: type, thread: Future[bytes] | None) -> None:
         """Never again run ``method`` in the event loop. ``thread`` is its run, which cannot be stopped."""
         self._quick_runs[method] = -inf
+        self.quick.discard(method)
         if thread is not None:
             self._abandoned[method] = thread
 

@@ -123,6 +123,10 @@ class WriteLimit:
     def is_paused_for(self, payload: bytes) -> bool:
         return self.pause is not None and self._new_command(payload) is not None
 
+    def is_far(self, size_bytes: int) -> bool:
+        """Whether any commands may let the log grow by ``size_bytes``."""
+        return self.pause is None and self._engine.state.log_sizes.total + size_bytes < self._half_way
+
     def allows(self, call: bytes, size_bytes: int) -> bool:
         """Whether the log may grow by ``size_bytes``, of which the last are the effect of ``call``."""
         total = self._engine.state.log_sizes.total + size_bytes

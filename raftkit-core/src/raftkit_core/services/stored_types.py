@@ -88,10 +88,14 @@ class TypeRecording:
         return theirs != own and theirs[0] <= own[0]
 
     def _can_take_over(self, node: NodeId) -> bool:
-        """Whether ``node`` answers and is sound. It must have fewer types, or it might hand back."""
-        core, count = self._core, self._levels.stored_types_of(node)[0]
-        has_fewer = max(len(self._system.stored_types), 1) <= count < len(self._effects.stored_types)
-        return has_fewer and node in core.in_contact() and core.found_wrong(node) is None
+        """Whether ``node`` answers and is sound. It must have fewer types or those of a quorum, or it might hand
+        back."""
+        core, types_of = self._core, self._levels.stored_types_of
+        count = types_of(node)[0]
+        if count < max(len(self._system.stored_types), 1) or node not in core.in_contact() or core.found_wrong(node):
+            return False
+        others = [voter for voter in self._engine.effective.voter_ids if types_of(voter) != types_of(node)]
+        return count < len(self._effects.stored_types) or self._is_quorum_without(others)
 
     def _is_quorum_without(self, lacking: list[NodeId]) -> bool:
         """Whether the cluster goes on if the voters ``lacking`` stop."""

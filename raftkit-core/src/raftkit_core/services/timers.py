@@ -11,6 +11,7 @@ from raftkit_core.errors import NoSpace, RaftError
 from raftkit_core.services.cluster_time import TICK_SECONDS, TICK_TIMEOUT
 from raftkit_core.services.host import ServiceHost
 from raftkit_core.services.leadership import Leadership
+from raftkit_core.services.timer_guard import TimerGuard
 from raftkit_core.state_machine.interface import RaftStateMachine
 from raftkit_core.util.checkpoint import checkpoint
 from raftkit_core.util.timeouts import until_set
@@ -26,12 +27,14 @@ class TimerService:
 
     def __init__(self, host: ServiceHost) -> None:
         self._host = host
+        self._guard = TimerGuard(MAX_ROUND)
         self._heartbeat = host.config.heartbeat_interval_ms / 1000
         if type(host.machine).next_due_ms is not RaftStateMachine.next_due_ms:
             host.while_leading(self._run, "timers")
 
     async def _run(self, leadership: Leadership) -> None:
         applied, pause = asyncio.Event(), self._heartbeat * PAUSE_HEARTBEATS
+        self._guard.follow(leadership.term, leadership.cluster_time_ms())
         with self._host.on_applied(lambda results: applied.set()):
             while True:
                 applied.clear()
@@ -59,9 +62,10 @@ class TimerService:
         a round of one command, whose time is mostly that of disk and network. Slow commands then cause no election.
         """
         host, limit, single, has_space = self._host, 1, 0.0, True
+        due_commands = self._guard.due_commands
         while True:
             commands = await host.inspect(
-                lambda machine: machine.due_commands(leadership.cluster_time_ms(), limit, has_space)  # noqa: B023
+                lambda machine: due_commands(machine, leadership.cluster_time_ms(), limit, has_space)  # noqa: B023
             )
             if not commands:
                 return

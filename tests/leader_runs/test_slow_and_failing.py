@@ -1,0 +1,186 @@
+"""A slow command fails its caller and deposes no leader. A timer that fails is put off, listed, and can be dropped."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+
+import pytest
+from tills import RUNS, Till, everywhere, followers, lead, running
+
+from raftkit_core import command
+from raftkit_core.errors import CommandRejected
+from raftkit_core.replicated import timers
+from raftkit_core.runtime.slow_methods import QUICK_RUNS
+from raftkit_core.state_machine.effects import MAX_EFFECT_BYTES
+
+pytestmark = pytest.mark.virtual_time
+
+
+class World:
+    """What the methods below can reach."""
+
+    loop: asyncio.AbstractEventLoop
+    gate: threading.Event
+    in_loop: list[bool]
+    is_mended: bool
+
+
+@pytest.fixture(autouse=True)
+def _world(monkeypatch):
+    monkeypatch.setattr(timers, "RETRY_MS", (6000, 60_000))
+    World.gate, World.in_loop, World.is_mended = threading.Event(), [], False
+    yield
+    World.gate.set()
+
+
+def take(seconds):
+    """Take ``seconds`` if this blocks the event loop. In a thread, take until the test opens the gate."""
+    World.in_loop.append(is_in_loop := threading.current_thread() is threading.main_thread())
+    World.loop._virtual_now += seconds if is_in_loop else 0.06
+    if not is_in_loop:
+        World.gate.wait(30)
+
+
+class Slow(Till):
+    @command
+    def work(self, seconds: float) -> int:
+        self.count += 100
+        if seconds and not World.is_mended:
+            take(seconds)
+        return self.count
+
+    @command
+    def crash(self) -> None:
+        RUNS["crash"] += 1
+        raise MemoryError
+
+    @command
+    def grow(self) -> None:
+        self.store("large", 1 if World.is_mended else MAX_EFFECT_BYTES).result()
+
+    @command
+    def plan(self, what: str) -> None:
+        later = self.after(seconds=1)
+        later.work(3) if what == "work" else getattr(later, what)()
+        self.after(seconds=1).sell()
+
+
+def term_of(raft):
+    return raft.metrics().value.current_term
+
+
+async def finish_threads():
+    World.gate.set()
+    for thread in threading.enumerate():
+        if thread.name == "raftkit-command":
+            thread.join()
+
+
+@pytest.mark.parametrize("in_session", [False, True])
+async def test_a_method_that_is_too_slow_fails_its_caller_without_an_election(in_session):
+    World.loop = asyncio.get_running_loop()
+    async with running(machine=Slow) as (cluster, leader):
+        other, term = followers(cluster, leader)[0], term_of(leader)
+        async with other.open_session() as session:
+            slow = asyncio.ensure_future(Slow(session if in_session else other).work(3))
+            await asyncio.sleep(0.3)
+            behind = asyncio.ensure_future(Slow(other).sell())
+            assert await Slow(leader).sold() == 0
+            with pytest.raises(CommandRejected, match=r"work\(\) has not finished in time.*election_timeout_max_ms"):
+                await slow
+            await behind
+            with pytest.raises(CommandRejected, match="is still running an earlier call"):
+                await Slow(other).work(3)
+            await finish_threads()
+            assert await Slow(other).work(0) == await everywhere(cluster, "sold") == 101
+        assert (term_of(leader), World.in_loop) == (term, [False])
+
+
+async def test_a_method_that_is_slow_but_in_time_takes_effect_behind_the_entries_that_passed_it():
+    World.loop = asyncio.get_running_loop()
+    async with running(machine=Slow) as (cluster, leader):
+        slow = asyncio.ensure_future(Slow(leader).work(3))
+        await asyncio.sleep(0.1)
+        async with leader.lock("door"):
+            await finish_threads()
+            assert await slow == await everywhere(cluster, "sold") == 100
+
+
+async def test_a_slow_write_whose_session_has_closed_meanwhile_is_undone():
+    World.loop = asyncio.get_running_loop()
+    async with running(machine=Slow) as (cluster, leader):
+        session = await leader.open_session()
+        slow = asyncio.ensure_future(Slow(session).work(3))
+        await asyncio.sleep(0.1)
+        behind = asyncio.ensure_future(Slow(leader).sell())
+        await session._send_close(1)
+        await finish_threads()
+        await asyncio.gather(slow, return_exceptions=True)
+        await behind
+        assert await everywhere(cluster, "sold") == 1
+
+
+async def test_a_quick_method_that_turns_slow_blocks_one_leader_only():
+    World.loop = asyncio.get_running_loop()
+    async with running(machine=Slow) as (cluster, first):
+        for node_id in (followers(cluster, first)[0].id, first.id):
+            leader = await lead(cluster, node_id)
+            for _ in range(QUICK_RUNS):
+                await Slow(leader).work(0)
+        async with leader.open_session() as session:
+            with pytest.raises(CommandRejected, match=r"work\(\) took 3000 ms"):
+                await Slow(session).work(3)
+            await asyncio.sleep(2)
+            await lead(cluster, followers(cluster, first)[0].id)
+            with pytest.raises(CommandRejected, match="has not finished in time"):
+                await Slow(session).work(3)  # as a retry would arrive
+        assert World.in_loop == [True, False]
+        assert await everywhere(cluster, "sold") == 2 * QUICK_RUNS * 100
+
+
+@pytest.mark.parametrize(("method", "failure"), [("work", "has not finished in time"), ("grow", "MAX_EFFECT_BYTES")])
+@pytest.mark.parametrize("end", ["drop", "mend"])
+async def test_a_refused_timer_is_listed_until_it_is_dropped_or_succeeds(method, failure, end):
+    World.loop = asyncio.get_running_loop()
+    async with running(machine=Slow) as (cluster, leader):
+        slow, term = Slow(followers(cluster, leader)[0]), term_of(leader)
+        await slow.plan(method)
+        await asyncio.sleep(3)
+        (timer,) = await everywhere(cluster, "failed_timers", of=Slow)
+        assert (timer.method, await slow.sold(), term_of(leader)) == (method, 1, term)
+        assert failure in timer.failure
+        World.is_mended = True
+        if end == "drop":
+            assert [await slow.drop_timer(timer.id) for _ in range(2)] == [True, False]
+        await asyncio.sleep(6)
+        assert await slow.failed_timers() == []
+        assert (await everywhere(cluster, "sold") == 1) == (end == "drop")
+
+
+async def test_a_timer_that_ends_the_process_is_put_off_by_the_third_leader():
+    async with running(5, machine=Slow) as (cluster, leader):
+        await asyncio.sleep(2)  # the timer is none that an earlier leader may have died of
+        await Slow(leader).plan("crash")
+        await asyncio.sleep(4)
+        stopped = [node_id for node_id, raft in cluster.rafts.items() if raft.fatal]
+        assert len(stopped) == RUNS["crash"] == 2
+        for node_id in list(cluster.rafts):
+            await cluster.restart(node_id)
+        slow = Slow(await cluster.leader())
+        (timer,) = await slow.failed_timers()
+        assert "stopped while it ran crash()" in timer.failure
+        assert await slow.drop_timer(timer.id)
+        await asyncio.sleep(7)
+        assert (RUNS["crash"], await everywhere(cluster, "sold")) == (2, 1)
+
+
+async def test_a_timer_that_goes_on_ending_the_process_waits_longer_each_time():
+    async with running(machine=Slow) as (cluster, leader):
+        await Slow(leader).plan("crash")
+        for _ in range(4):
+            await asyncio.sleep(4)
+            for node_id in [node_id for node_id, raft in cluster.rafts.items() if raft.fatal]:
+                await cluster.restart(node_id)
+        (timer,) = await Slow(await cluster.leader()).failed_timers()
+        assert (RUNS["crash"], timer.due_ms // 60_000) == (2, 1)
