@@ -19,6 +19,7 @@ from raftkit_core.admin.status import (
     StorageStatus,
 )
 from raftkit_core.errors import RaftError, Stopped
+from raftkit_core.replicated.machine import ReplicatedMachine
 from raftkit_core.runtime.events import EventLog
 from raftkit_core.runtime.metrics import Wait, Watch
 from raftkit_core.runtime.raft_core import RaftCore
@@ -296,7 +297,7 @@ class StatusService:
             snapshot_size_bytes=0 if snapshot is None else snapshot.size_bytes,
             snapshot_id=None if snapshot is None else snapshot.snapshot_id,
             state_machine=machine.name,
-        state_machine_version=plugin_version_of(machine),
+            state_machine_version=plugin_version_of(machine),
             levels={
                 name: LevelStatus(
                     level=said.reached, newest=said.newest, held=said.is_held, fingerprint=said.known[said.newest]
@@ -317,6 +318,7 @@ class StatusService:
             vitals=vitals,
             commands_paused=core.write_limit.pause is not None,
             tokens_fingerprint=self.tokens_fingerprint(),
+            failed_timers=len(machine.timers.failed) if isinstance(machine, ReplicatedMachine) else 0,
             joining=view.announcer.joining,
             autopilot=self._autopilot.status() if is_piloting else None,
         )
