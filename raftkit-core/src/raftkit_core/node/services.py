@@ -13,6 +13,7 @@ from raftkit_core.node.parts import Adapters, NodeParts
 from raftkit_core.runtime.raft_core import RaftCore
 from raftkit_core.services.autopilot.announcer import Announcer, JoinSettings
 from raftkit_core.services.autopilot.driver import Autopilot
+from raftkit_core.services.autopilot.health import HealthTracker
 from raftkit_core.services.client_address import ClientAddress
 from raftkit_core.services.divergence.comparison import Comparison
 from raftkit_core.services.divergence.confirmation import Confirmation
@@ -77,6 +78,7 @@ def build_services(parts: NodeParts, adapters: Adapters, lock_ttl: float, join: 
     host.run(peer.skips.run, "skips")
     space = SpaceMonitor(host, core, jobs, (adapters.storage, adapters.snapshots, machine), events)
     member = Member(host, core, jobs, events, identity, space)
+    core.found_wrong, core.on_found_wrong = member.found_wrong, member.act_on_alarms
     raising = LevelRaising(host, core, levels, identity, events)
     locks = LockService(host, core, reads, sessions, levels, raising, identity)
     edits = EditService(host, core, member, raising)
@@ -89,7 +91,8 @@ def build_services(parts: NodeParts, adapters: Adapters, lock_ttl: float, join: 
     comparison = Comparison(host, core, identity, member, members)
     TypeRecording(host, core, levels, members, events)
     confirmation = Confirmation(core, comparison.ask)
-    autopilot = Autopilot(host, core, identity, network, events, peer, reads, raising, members, comparison, announcer)
+    health = HealthTracker(core, core.runner.snapshot_progress, comparison.finding)
+    autopilot = Autopilot(host, core, identity, network, events, peer, reads, raising, members, health, announcer)
     status = StatusService(host, core, view, levels, adapters.storage, events, peer, member, autopilot)
     held_sessions = HeldSessions(core, forwarder, writes)
     lock_calls = LocalLockCalls(locks, forwarder, held_sessions, WRITE_TIMEOUT)

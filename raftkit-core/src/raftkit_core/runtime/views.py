@@ -4,7 +4,7 @@ checker keeps it from the rest. ``RaftCore`` describes the members."""
 from __future__ import annotations
 
 from asyncio import Future
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, Protocol, TypeVar
 
 from raftkit_core.clock import Clock
@@ -40,6 +40,7 @@ class StateView(Protocol):
     leading: Leading
     contact: LeaderContact
     stalls: StallDetector
+    tick_enabled: bool
     fatal: BaseException | None
     isolated: Divergence | None
     found_wrong: Callable[[NodeId], Divergence | None]
@@ -72,7 +73,7 @@ class QueueView(LoopView, Protocol):
     def read(self, timeout: float, by_lease: bool) -> Reply[LogId]: ...
 
 
-class PeersView(StateView, Protocol):
+class PeersView(LoopView, Protocol):
     peers: PeerTable
 
 
@@ -86,3 +87,8 @@ class SessionsView(LoopView, Protocol):
 
 class WriteLimitView(LoopView, Protocol):
     write_limit: WriteLimit
+
+
+class LeaderView(StateView, Protocol):
+    lease_watchers: dict[Callable[[], None], None]
+    result_watchers: list[Callable[[Sequence[Any]], object]]

@@ -8,7 +8,7 @@ import logging
 
 from raftkit_core.errors import RaftError
 from raftkit_core.network.interface import RaftNetworkFactory
-from raftkit_core.runtime.raft_core import RaftCore
+from raftkit_core.runtime.views import StateView
 from raftkit_core.services.host import ServiceHost
 from raftkit_core.types.operations import SetClientAddress
 
@@ -22,7 +22,7 @@ does not support the request."""
 class ClientAddress:
     """Writes the client address of this node into the membership, through the leader, whenever none is there."""
 
-    def __init__(self, host: ServiceHost, core: RaftCore, network: RaftNetworkFactory) -> None:
+    def __init__(self, host: ServiceHost, core: StateView, network: RaftNetworkFactory) -> None:
         self._host = host
         self._core = core
         self._network = network

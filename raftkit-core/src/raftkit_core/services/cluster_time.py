@@ -10,7 +10,7 @@ import asyncio
 from typing import Any
 
 from raftkit_core.errors import Fatal, ForwardToLeader, QuorumNotEnough
-from raftkit_core.runtime.raft_core import RaftCore
+from raftkit_core.runtime.views import LoopView
 from raftkit_core.system.commands import ExpireSessions
 from raftkit_core.system.machine import system_payload
 
@@ -28,7 +28,7 @@ TICK = system_payload(ExpireSessions(()))
 class ClusterTime:
     """The leader's view of cluster time."""
 
-    def __init__(self, core: RaftCore) -> None:
+    def __init__(self, core: LoopView) -> None:
         self._core = core
         self._tick: asyncio.Future[Any] | None = None
         """The last proposed tick. Callers share it while it is recent enough."""

@@ -7,7 +7,7 @@ from raftkit_core.errors import (
     OutcomeUnknown,
     WaitTimeout,
 )
-from raftkit_core.runtime.raft_core import RaftCore
+from raftkit_core.runtime.views import LoopView, StateView
 from raftkit_core.services.peer_rpc import PeerService
 from raftkit_core.storage.interface import RaftSnapshotStorage
 from raftkit_core.types.identity import PeerIdentity
@@ -24,7 +24,7 @@ class Trigger:
     """Makes the node start an action now instead of on schedule: an election, heartbeat, snapshot, log purge or
     leadership transfer."""
 
-    def __init__(self, core: RaftCore) -> None:
+    def __init__(self, core: LoopView) -> None:
         self._core = core
 
     def elect(self) -> None:
@@ -50,7 +50,7 @@ class Trigger:
 class RuntimeConfig:
     """Settings that may change while the node runs."""
 
-    def __init__(self, core: RaftCore) -> None:
+    def __init__(self, core: StateView) -> None:
         self._core = core
 
     def tick(self, on: bool) -> None:
@@ -75,7 +75,7 @@ OPEN_TIMEOUT = 5.0
 class FullSnapshots:
     """Implements ``Raft.get_snapshot`` and ``Raft.install_full_snapshot``; their docstrings describe the behaviour."""
 
-    def __init__(self, core: RaftCore, snapshots: RaftSnapshotStorage, service: PeerService) -> None:
+    def __init__(self, core: StateView, snapshots: RaftSnapshotStorage, service: PeerService) -> None:
         self._core = core
         self._snapshots = snapshots
         self._service = service

@@ -27,7 +27,7 @@ from raftkit_core.errors import (
     Stopped,
     WaitTimeout,
 )
-from raftkit_core.runtime.raft_core import RaftCore
+from raftkit_core.runtime.views import WriteLimitView
 from raftkit_core.services.cluster_time import TICK
 from raftkit_core.services.controls import Trigger
 from raftkit_core.services.divergence.member import Member
@@ -58,7 +58,7 @@ CANCEL_HINT = "stop all nodes and start them with the edited code; or run: raftk
 class EditService:
     """Prepares this node for an edit, and on the leader all members."""
 
-    def __init__(self, host: ServiceHost, core: RaftCore, member: Member, raising: LevelRaising) -> None:
+    def __init__(self, host: ServiceHost, core: WriteLimitView, member: Member, raising: LevelRaising) -> None:
         self._core = core
         self._host = host
         self._member = member

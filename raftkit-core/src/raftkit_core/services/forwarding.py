@@ -26,7 +26,7 @@ from raftkit_core.errors import (
     Unreachable,
 )
 from raftkit_core.runtime.leader_contact import can_fail_over
-from raftkit_core.runtime.raft_core import RaftCore
+from raftkit_core.runtime.views import PeersView
 from raftkit_core.sessions.retry import Attempts
 from raftkit_core.types.ids import NodeId
 from raftkit_core.types.messages import ForwardRequest, ForwardResponse
@@ -61,7 +61,7 @@ PAUSE_SECONDS_MAX = 0.4
 class LeaderWatch:
     """Wakes waiting operations when a leader becomes available; one polling timer serves all of them."""
 
-    def __init__(self, core: RaftCore) -> None:
+    def __init__(self, core: PeersView) -> None:
         self._core = core
         self._waiting: dict[Vote | None, asyncio.Future[None]] = {}
         """The futures on which :meth:`changed` waits, one for each value of its ``asked``: the leader that an operation
@@ -116,7 +116,7 @@ class Pauses:
     attempt is made while there is no leader, and the pause before asking the same leader again doubles. A new leader
     ends a pause."""
 
-    def __init__(self, core: RaftCore, leaders: LeaderWatch, deadline: float) -> None:
+    def __init__(self, core: PeersView, leaders: LeaderWatch, deadline: float) -> None:
         self._core = core
         self._leaders = leaders
         self._deadline = deadline
@@ -156,7 +156,7 @@ class _Handler(NamedTuple):
 class Forwarder:
     """Runs an operation on the leader; retries until the deadline while there is none."""
 
-    def __init__(self, core: RaftCore) -> None:
+    def __init__(self, core: PeersView) -> None:
         self._core = core
         self._leaders = LeaderWatch(core)
         self._handlers: dict[type, _Handler] = {}

@@ -13,7 +13,7 @@ import msgspec
 
 from raftkit_core.config import ReadPolicy
 from raftkit_core.errors import Fatal, ForwardToLeader, RaftError
-from raftkit_core.runtime.raft_core import RaftCore
+from raftkit_core.runtime.views import LeaderView
 from raftkit_core.services.forwarding import Forwarder
 from raftkit_core.services.jobs import Job, Jobs
 from raftkit_core.services.leadership import Leadership
@@ -36,7 +36,7 @@ class ServiceHost:
     operations and jobs with it. Times are in seconds."""
 
     def __init__(
-        self, core: RaftCore, jobs: Jobs, forwarder: Forwarder, reads: LinearizableReads, writes: Writes
+        self, core: LeaderView, jobs: Jobs, forwarder: Forwarder, reads: LinearizableReads, writes: Writes
     ) -> None:
         self._core, self._jobs, self._forwarder, self._reads, self._writes = core, jobs, forwarder, reads, writes
         self.node_id = core.engine.config.id

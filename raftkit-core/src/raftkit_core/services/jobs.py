@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any
 
-from raftkit_core.runtime.raft_core import RaftCore
+from raftkit_core.runtime.views import StateView
 from raftkit_core.util.timeouts import CLOSE_SECONDS, bounded, cancelled
 
 Job = Callable[[], Coroutine[Any, Any, None]]
@@ -15,7 +15,7 @@ Job = Callable[[], Coroutine[Any, Any, None]]
 class Jobs:
     """Runs jobs between the start and the shutdown of a node. A job that fails stops the node."""
 
-    def __init__(self, core: RaftCore) -> None:
+    def __init__(self, core: StateView) -> None:
         self._core = core
         self._waiting: list[tuple[Job, str]] | None = []
         """The jobs to run at the start; None afterwards."""

@@ -18,7 +18,7 @@ from raftkit_core.errors import (
     RaftError,
 )
 from raftkit_core.runtime.metrics import Wait
-from raftkit_core.runtime.raft_core import RaftCore
+from raftkit_core.runtime.views import LeaderView
 from raftkit_core.services.reads import LinearizableReads
 from raftkit_core.services.writes import Writes
 from raftkit_core.sessions.client import WRITE_TIMEOUT
@@ -35,7 +35,7 @@ class Leadership:
     """One period in which this node leads, from when it has applied everything that earlier leaders committed. Call a
     replicated class through it as through a node: ``await Room(leadership).leave(who)``."""
 
-    def __init__(self, core: RaftCore, reads: LinearizableReads, writes: Writes) -> None:
+    def __init__(self, core: LeaderView, reads: LinearizableReads, writes: Writes) -> None:
         first = core.engine.noop_log_id
         assert first is not None, "only a leader has a leadership"
         self._core, self._reads, self._writes, self._period = core, reads, writes, core.engine.period
@@ -113,7 +113,7 @@ class LeadershipTerm(Leadership):
     """A leadership with a fencing ``token``, which grows with every new leadership in the cluster. Send it with each
     request to other systems, and let them refuse smaller tokens."""
 
-    def __init__(self, core: RaftCore, reads: LinearizableReads, writes: Writes) -> None:
+    def __init__(self, core: LeaderView, reads: LinearizableReads, writes: Writes) -> None:
         super().__init__(core, reads, writes)
         self.token = core.worker.system.tokens.base + index_of(core.engine.noop_log_id)
 
@@ -142,7 +142,7 @@ class _Watcher:
     """Cancels the body of an ``async with hold_leadership(...)`` when the leader's lease expires, or before a
     leadership transfer ends the lease."""
 
-    def __init__(self, core: RaftCore, held: LeadershipTerm) -> None:
+    def __init__(self, core: LeaderView, held: LeadershipTerm) -> None:
         self._core = core
         self._held = held
         self._cancel_scope = CancelScope()
@@ -180,7 +180,7 @@ PAUSE_SECONDS = 0.05
 
 @asynccontextmanager
 async def hold_leadership(
-    core: RaftCore,
+    core: LeaderView,
     reads: LinearizableReads,
     writes: Writes,
     wait: Wait,

@@ -15,7 +15,7 @@ from contextlib import suppress
 from raftkit_core.engine.engine import Engine
 from raftkit_core.errors import Fatal, RaftError
 from raftkit_core.runtime.events import EventLog
-from raftkit_core.runtime.raft_core import RaftCore
+from raftkit_core.runtime.views import LogView
 from raftkit_core.services.controls import Trigger
 from raftkit_core.services.host import ServiceHost
 from raftkit_core.services.store_identity import Identity
@@ -46,7 +46,7 @@ class LevelRaising:
     code supports."""
 
     def __init__(
-        self, host: ServiceHost, core: RaftCore, levels: ClusterLevels, identity: Identity, events: EventLog
+        self, host: ServiceHost, core: LogView, levels: ClusterLevels, identity: Identity, events: EventLog
     ) -> None:
         self._core = core
         self._levels = levels

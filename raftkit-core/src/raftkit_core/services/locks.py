@@ -8,7 +8,7 @@ from raftkit_core.config import ReadPolicy
 from raftkit_core.errors import BadRequest, NotFound, Overloaded, SessionExpired, WaitTimeout
 from raftkit_core.locks.client import SESSION_SECONDS
 from raftkit_core.runtime.index_jump import jumped_at
-from raftkit_core.runtime.raft_core import RaftCore
+from raftkit_core.runtime.views import SessionsView
 from raftkit_core.services.host import ServiceHost
 from raftkit_core.services.level_raising import LevelRaising
 from raftkit_core.services.reads import LinearizableReads
@@ -40,7 +40,7 @@ class LockService:
     def __init__(
         self,
         host: ServiceHost,
-        core: RaftCore,
+        core: SessionsView,
         reads: LinearizableReads,
         sessions: SessionService,
         levels: ClusterLevels,

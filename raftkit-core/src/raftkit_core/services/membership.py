@@ -33,7 +33,7 @@ from raftkit_core.errors import (
 from raftkit_core.network.interface import RaftNetworkFactory
 from raftkit_core.runtime.inbox import ClientWrite
 from raftkit_core.runtime.metrics import Wait
-from raftkit_core.runtime.raft_core import RaftCore
+from raftkit_core.runtime.views import QueueView
 from raftkit_core.services.forwarding import OVERDUE_SECONDS
 from raftkit_core.services.host import ServiceHost
 from raftkit_core.services.peer_rpc import PeerService
@@ -80,7 +80,7 @@ class MembershipChanges:
     def __init__(
         self,
         host: ServiceHost,
-        core: RaftCore,
+        core: QueueView,
         identity: Identity,
         service: PeerService,
         network: RaftNetworkFactory,

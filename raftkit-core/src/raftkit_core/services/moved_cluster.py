@@ -11,8 +11,9 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Mapping
+from typing import Protocol
 
-from raftkit_core.runtime.raft_core import RaftCore
+from raftkit_core.runtime.views import LogView, PeersView
 from raftkit_core.services.store_identity import Identity, in_use
 from raftkit_core.types.ids import NodeId
 from raftkit_core.types.membership import Membership, Node, StoredMembership
@@ -24,10 +25,14 @@ ANSWER_SECONDS = 2.0
 """Seconds to wait for a member's response to the handshake before concluding that it is not at that address."""
 
 
+class _View(LogView, PeersView, Protocol):
+    pass
+
+
 class MovedCluster:
     """Detects, on one node, that all members of its cluster have new addresses, and switches to them."""
 
-    def __init__(self, core: RaftCore, identity: Identity, canonical: Callable[[Node], Node]) -> None:
+    def __init__(self, core: _View, identity: Identity, canonical: Callable[[Node], Node]) -> None:
         self._core = core
         self._identity = identity
         self._canonical = canonical

@@ -114,7 +114,7 @@ class PeerService:
     def attach(self, core: RaftCore) -> None:
         """Attach the running node, which handles the peers' requests from now on."""
         self._core = core
-        self.processes = MemberProcesses(core)
+        self.processes = MemberProcesses(core, core.runner.reconnect)
         self.skips = Skips(core, self._identity)
         self.other_clusters = OtherClusters(lambda: self._identity.current, core.clock.monotonic)
         core.peers.on_failure = self.other_clusters.call_failed

@@ -6,7 +6,7 @@ import asyncio
 
 from raftkit_core.config import ReadPolicy
 from raftkit_core.errors import BadRequest, ForwardToLeader, OutcomeUnknown, SessionEvicted, SessionExpired
-from raftkit_core.runtime.raft_core import RaftCore
+from raftkit_core.runtime.views import SessionsView
 from raftkit_core.services.forwarding import Forwarder
 from raftkit_core.services.reads import LinearizableReads
 from raftkit_core.services.store_identity import Identity
@@ -34,7 +34,7 @@ NONCE_CHARS_MAX = 64
 class SessionService:
     """The leader's part of client sessions. All methods raise ForwardToLeader if this node does not lead."""
 
-    def __init__(self, core: RaftCore, forwarder: Forwarder, reads: LinearizableReads, identity: Identity) -> None:
+    def __init__(self, core: SessionsView, forwarder: Forwarder, reads: LinearizableReads, identity: Identity) -> None:
         self._core = core
         self._reads = reads
         self._identity = identity

@@ -19,11 +19,12 @@ import asyncio
 import logging
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
+from typing import Protocol
 
 import msgspec
 
 from raftkit_core.errors import Fatal, NeedsRejoin, PeerBusy, StorageError, rejoin_hint
-from raftkit_core.runtime.raft_core import RaftCore
+from raftkit_core.runtime.views import LogView, PeersView
 from raftkit_core.services.store_identity import Identity
 from raftkit_core.types.ids import NodeId
 from raftkit_core.types.log_id import LogId, index_of
@@ -36,10 +37,14 @@ log = logging.getLogger("raftkit.runtime")
 HELLO_SECONDS = 2.0
 
 
+class _View(LogView, PeersView, Protocol):
+    pass
+
+
 class Skips:
     """One node's part in skipping entries. Changes are made in memory first, and take effect once they are saved."""
 
-    def __init__(self, core: RaftCore, identity: Identity) -> None:
+    def __init__(self, core: _View, identity: Identity) -> None:
         self._core = core
         self._identity = identity
         self._node_id, self._store_id = identity.current.node_id, identity.current.store_id

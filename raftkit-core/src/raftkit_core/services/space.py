@@ -15,7 +15,7 @@ from pathlib import Path
 
 from raftkit_core.config import Never
 from raftkit_core.runtime.events import EventLog
-from raftkit_core.runtime.raft_core import RaftCore
+from raftkit_core.runtime.views import WriteLimitView
 from raftkit_core.runtime.write_limit import DISK_BYTES_PER_BYTE, NO_LIMIT, Limit
 from raftkit_core.services.host import ServiceHost
 from raftkit_core.services.jobs import Jobs
@@ -52,7 +52,7 @@ class SpaceMonitor:
     ``latest`` is its last measurement."""
 
     def __init__(
-        self, host: ServiceHost, core: RaftCore, jobs: Jobs, adapters: Sequence[UsesDisk], events: EventLog
+        self, host: ServiceHost, core: WriteLimitView, jobs: Jobs, adapters: Sequence[UsesDisk], events: EventLog
     ) -> None:
         self._host = host
         self._core = core

@@ -9,6 +9,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
 from importlib.metadata import PackageNotFoundError, version
+from typing import Protocol
 
 from raftkit_core.admin.status import (
     LevelStatus,
@@ -21,8 +22,8 @@ from raftkit_core.admin.status import (
 from raftkit_core.errors import RaftError, Stopped
 from raftkit_core.replicated.machine import ReplicatedMachine
 from raftkit_core.runtime.events import EventLog
-from raftkit_core.runtime.metrics import Wait, Watch
-from raftkit_core.runtime.raft_core import RaftCore
+from raftkit_core.runtime.metrics import Wait, Watch, Watchers
+from raftkit_core.runtime.views import PeersView, QueueView, WriteLimitView
 from raftkit_core.services.autopilot.announcer import Announcer
 from raftkit_core.services.autopilot.driver import Autopilot
 from raftkit_core.services.divergence.member import Member
@@ -51,10 +52,16 @@ def _millis(since: float | None, now: float) -> int | None:
     return None if since is None else max(0, int((now - since) * 1000))
 
 
+class _View(QueueView, PeersView, WriteLimitView, Protocol):
+    refused_snapshot: str | None
+    watchers: Watchers
+    on_end: Callable[[], None]
+
+
 class NodeView:
     """Computes metrics on request."""
 
-    def __init__(self, core: RaftCore, identity: Identity, announcer: Announcer) -> None:
+    def __init__(self, core: _View, identity: Identity, announcer: Announcer) -> None:
         self._core = core
         self.identity = identity
         self.announcer = announcer
@@ -206,7 +213,7 @@ class StatusService:
     def __init__(
         self,
         host: ServiceHost,
-        core: RaftCore,
+        core: _View,
         view: NodeView,
         levels: ClusterLevels,
         storage: RaftLogStorage,

@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 import msgspec
 
 from raftkit_core.errors import IdentityError, StorageError, StoreInUse
-from raftkit_core.runtime.raft_core import RaftCore
+from raftkit_core.runtime.views import PeersView
 from raftkit_core.storage.interface import RaftLogStorage
 from raftkit_core.types.identity import STORE_FORMAT, PeerIdentity, StoreIdentity
 from raftkit_core.types.ids import NodeId
@@ -151,8 +151,9 @@ class MemberProcesses:
     """Detects a second process that runs on a copy of a member's data, and refuses it as a candidate. Times are in
     seconds."""
 
-    def __init__(self, core: RaftCore) -> None:
+    def __init__(self, core: PeersView, reconnect: Callable[[NodeId], None]) -> None:
         self._core = core
+        self._reconnect = reconnect
         self._hello_timeout = core.config.election_timeout_min_ms / 2000
         """Timeout of the handshake that checks which process answers at an address: half the time that a candidate
         waits for a vote."""
@@ -200,7 +201,7 @@ class MemberProcesses:
                 raise in_use(peer.node_id, f"another process answers at {node.peer}")
             if self._at_address.get(peer.node_id) != peer.start:
                 self._at_address[peer.node_id] = peer.start
-                self._core.runner.reconnect(peer.node_id)
+                self._reconnect(peer.node_id)
         self._asked[peer.node_id] = peer
 
     def _check_leader(self, peer: PeerIdentity) -> None:

@@ -12,7 +12,7 @@ from raftkit_core.kv.codec import KvCodec
 from raftkit_core.kv.ranges import text_bounds
 from raftkit_core.kv.rules import named_keys, parts_of
 from raftkit_core.kv.watch import RING_BYTES, RING_ENTRIES, SCAN_ENTRIES
-from raftkit_core.runtime.raft_core import RaftCore
+from raftkit_core.runtime.views import LogView
 from raftkit_core.types.entry import NORMAL, Entry, decode_envelope
 from raftkit_core.types.keys import Compare, ExpireLeases, Keys, Range, Revoke
 from raftkit_core.types.kv import KV_MACHINE, Put
@@ -23,7 +23,7 @@ STEP_BYTES = 256 * 1024
 _codec = KvCodec()
 
 
-async def skip_unchanged(core: RaftCore, keys: Keys, revision: int) -> int:
+async def skip_unchanged(core: LogView, keys: Keys, revision: int) -> int:
     """Return the revision (log index) from which a watch of ``keys`` can continue.
 
     ``revision`` may be older than the buffer of recent changes. If the log shows that none of ``keys`` changed in

@@ -14,7 +14,7 @@ import msgspec
 
 from raftkit_core.config import ReadPolicy
 from raftkit_core.errors import RaftError
-from raftkit_core.runtime.raft_core import RaftCore
+from raftkit_core.runtime.views import StateView
 from raftkit_core.services.cluster_time import TICK_SECONDS
 from raftkit_core.services.reads import LinearizableReads
 from raftkit_core.system.outcomes import HashingMachine
@@ -45,7 +45,7 @@ class Watched:
 class WatchedQueries:
     """The watches on one node that wait for a new result."""
 
-    def __init__(self, core: RaftCore, machine: HashingMachine, reads: LinearizableReads) -> None:
+    def __init__(self, core: StateView, machine: HashingMachine, reads: LinearizableReads) -> None:
         self._core = core
         self._machine = machine
         self._reads = reads

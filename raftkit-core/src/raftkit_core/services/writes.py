@@ -24,7 +24,7 @@ from raftkit_core.errors import (
 from raftkit_core.replicated.context import require_system_level
 from raftkit_core.replicated.machine import ReplicatedMachine
 from raftkit_core.runtime.inbox import ClientWrite
-from raftkit_core.runtime.raft_core import RaftCore
+from raftkit_core.runtime.views import QueueView
 from raftkit_core.services.forwarding import OPERATION_SHARE, Forwarder
 from raftkit_core.services.sessions import SessionService
 from raftkit_core.sessions.client import WRITE_TIMEOUT, ClientSession, OpeningSession, this_process
@@ -177,7 +177,7 @@ def _checking_recipes(
 class Writes:
     """Writes commands from any node, leader or not."""
 
-    def __init__(self, core: RaftCore, machine: RaftStateMachine, envelopes: Envelopes, forwarder: Forwarder) -> None:
+    def __init__(self, core: QueueView, machine: RaftStateMachine, envelopes: Envelopes, forwarder: Forwarder) -> None:
         self._core = core
         self._machine = machine
         self.envelopes = envelopes
@@ -428,7 +428,7 @@ CLOSE_TIMEOUT = 2.0
 class HeldSessions:
     """Opens client sessions for the program that runs this node, and stops using them when the node ends."""
 
-    def __init__(self, core: RaftCore, forwarder: Forwarder, writes: Writes) -> None:
+    def __init__(self, core: QueueView, forwarder: Forwarder, writes: Writes) -> None:
         self._core = core
         self._forwarder = forwarder
         self._writes = writes

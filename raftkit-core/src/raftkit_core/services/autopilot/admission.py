@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from raftkit_core.errors import BadRequest, ConfigError, Overloaded, RaftError
 from raftkit_core.network.interface import RaftNetworkFactory
 from raftkit_core.runtime.events import EventLog
-from raftkit_core.runtime.raft_core import RaftCore
+from raftkit_core.runtime.views import PeersView
 from raftkit_core.services.autopilot.planner import Announced, Observation
 from raftkit_core.services.autopilot.policy import PolicyStore
 from raftkit_core.services.store_identity import Identity
@@ -38,7 +38,7 @@ TEXT_MAX = 512
 OFF = "autopilot is off; turn it on (raftkit autopilot set), or add the node by hand (raftkit member add)"
 
 
-def call_timeout(core: RaftCore) -> float:
+def call_timeout(core: PeersView) -> float:
     """Seconds to wait for a probe or a call back, each of which opens a new connection."""
     return max(core.engine.config.election_timeout_max, 1.0)
 
@@ -59,7 +59,7 @@ class Admission:
     """Decides which announcements the planner gets."""
 
     def __init__(
-        self, core: RaftCore, identity: Identity, network: RaftNetworkFactory, store: PolicyStore, events: EventLog
+        self, core: PeersView, identity: Identity, network: RaftNetworkFactory, store: PolicyStore, events: EventLog
     ) -> None:
         self._core = core
         self._identity = identity

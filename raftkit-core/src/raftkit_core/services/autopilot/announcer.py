@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from raftkit_core.errors import ConfigError, Fatal, RaftError, RPCTimeout, Unreachable
 from raftkit_core.network.interface import RaftNetworkFactory
 from raftkit_core.runtime.events import EventLog
-from raftkit_core.runtime.raft_core import RaftCore
+from raftkit_core.runtime.views import PeersView
 from raftkit_core.services.autopilot.admission import call_timeout
 from raftkit_core.services.autopilot.policy import PolicyStore
 from raftkit_core.services.host import ServiceHost
@@ -86,7 +86,7 @@ class Announcer:
     def __init__(
         self,
         host: ServiceHost,
-        core: RaftCore,
+        core: PeersView,
         identity: Identity,
         network: RaftNetworkFactory,
         settings: JoinSettings,

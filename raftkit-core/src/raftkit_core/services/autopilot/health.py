@@ -8,8 +8,7 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
-from raftkit_core.engine.engine import Engine
-from raftkit_core.runtime.leading import Leading
+from raftkit_core.runtime.views import StateView
 from raftkit_core.services.autopilot.planner import Observation
 from raftkit_core.services.divergence.verdicts import Finding
 from raftkit_core.types.ids import NodeId
@@ -32,24 +31,19 @@ class _History:
 
 class HealthTracker:
     """Measures for how long each member has been healthy, which means sound, or silent. ``finding`` gives what a member
-    has reported; a sound member holds what was committed ``lag_seconds`` ago.
+    has reported; a sound member holds what was committed the permitted lag ago.
 
     All timers restart with each leadership, while the leader has no quorum, and after a pause of its process. In those
     times, the silence of a member says nothing about that member.
     """
 
     def __init__(
-        self,
-        engine: Engine,
-        leading: Leading,
-        snapshot_progress: Callable[[NodeId], object],
-        finding: Callable[[NodeId], Finding],
-        lag_seconds: float,
+        self, core: StateView, snapshot_progress: Callable[[NodeId], object], finding: Callable[[NodeId], Finding]
     ) -> None:
-        self._engine = engine
-        self._leading = leading
+        engine = self._engine = core.engine
+        self._leading = core.leading
         self._finding = finding
-        self._lag_seconds = lag_seconds
+        self._lag_seconds = core.contact.catch_up.limit
         self._snapshot_progress = snapshot_progress
         self._timeout = engine.config.election_timeout_max
         self.interval = min(self._timeout / 2, 1.0)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from raftkit_core.runtime.raft_core import RaftCore
+from raftkit_core.runtime.views import LoopView
 from raftkit_core.services.store_identity import Identity
 from raftkit_core.system.commands import SetBarred, SetPolicy
 from raftkit_core.system.machine import AUTOPILOT_LEVEL, SYSTEM_MACHINE, system_payload
@@ -15,7 +15,7 @@ from raftkit_core.types.ids import NodeId
 class PolicyStore:
     """The policy and the barred ids, as far as this node has applied the log."""
 
-    def __init__(self, core: RaftCore, identity: Identity) -> None:
+    def __init__(self, core: LoopView, identity: Identity) -> None:
         self._core = core
         self._identity = identity
         self._writes = 0

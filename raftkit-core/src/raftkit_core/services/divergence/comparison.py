@@ -14,7 +14,7 @@ from contextlib import suppress
 from msgspec.structs import replace
 
 from raftkit_core.errors import RaftError
-from raftkit_core.runtime.raft_core import RaftCore
+from raftkit_core.runtime.views import WriteLimitView
 from raftkit_core.services.divergence.member import Member
 from raftkit_core.services.divergence.verdicts import Alarms, Finding, agreeing, judge
 from raftkit_core.services.host import ServiceHost
@@ -42,7 +42,7 @@ class Comparison:
     """The leader's job that compares the members' states."""
 
     def __init__(
-        self, host: ServiceHost, core: RaftCore, identity: Identity, member: Member, members: MembershipChanges
+        self, host: ServiceHost, core: WriteLimitView, identity: Identity, member: Member, members: MembershipChanges
     ) -> None:
         self._core = core
         self._identity = identity

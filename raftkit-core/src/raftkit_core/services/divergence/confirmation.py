@@ -10,7 +10,7 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 from raftkit_core.errors import Fatal, OutcomeUnknown, RaftError
-from raftkit_core.runtime.raft_core import RaftCore
+from raftkit_core.runtime.views import QueueView
 from raftkit_core.services.divergence.verdicts import majority_value
 from raftkit_core.types.ids import NodeId
 from raftkit_core.types.operations import CompareState, StateReport
@@ -27,7 +27,7 @@ class _Held(NamedTuple):
 
 
 class Confirmation:
-    def __init__(self, core: RaftCore, ask: Callable[[NodeId, CompareState], Awaitable[StateReport | None]]) -> None:
+    def __init__(self, core: QueueView, ask: Callable[[NodeId, CompareState], Awaitable[StateReport | None]]) -> None:
         self._core = core
         self._ask = ask
         self._held: deque[_Held] = deque()

@@ -10,7 +10,7 @@ from contextlib import suppress
 from typing import Any
 
 from raftkit_core.runtime.events import EventLog
-from raftkit_core.runtime.raft_core import RaftCore
+from raftkit_core.runtime.views import WriteLimitView
 from raftkit_core.services.host import ServiceHost
 from raftkit_core.services.jobs import Jobs
 from raftkit_core.services.space import SpaceMonitor
@@ -38,7 +38,13 @@ that index by then, it computes no hash."""
 
 class Member:
     def __init__(
-        self, host: ServiceHost, core: RaftCore, jobs: Jobs, events: EventLog, identity: Identity, space: SpaceMonitor
+        self,
+        host: ServiceHost,
+        core: WriteLimitView,
+        jobs: Jobs,
+        events: EventLog,
+        identity: Identity,
+        space: SpaceMonitor,
     ) -> None:
         self._core = core
         self._jobs = jobs
@@ -55,7 +61,6 @@ class Member:
         self._digest_due = 0.0
         self.digesting = asyncio.Lock()
         """Held while the state machine computes a hash of its whole state, so that only one is computed at a time."""
-        core.found_wrong, core.on_found_wrong = self.found_wrong, self.act_on_alarms
         host.handle(CompareState, self.report, StateReport)
         host.run(self._follow_alarms, "alarms")
 

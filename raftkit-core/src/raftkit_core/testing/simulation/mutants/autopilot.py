@@ -96,7 +96,7 @@ def _(patch: Patch) -> None:
 
 @_autopilot_mutant("forgotten-node-starts-afresh", "safety", "A node that was forgotten gives up its store.")
 def _(patch: Patch) -> None:
-    async def join(self: Announcer) -> None:
+    async def join(self: Any) -> None:
         was_member, self._reason = self._is_recorded(), ""
         await original(self)
         if was_member and "does not record" in self._reason:
