@@ -6,10 +6,10 @@ needs ``hookimpl`` imports only pluggy, not the rest of raftkit.
 
 from __future__ import annotations
 
-from importlib import import_module
 from typing import TYPE_CHECKING
 
 from raftkit_core._moved import MOVED
+from raftkit_core.util.lazy import lazy_names
 from raftkit_core.util.moved import keep_importable
 
 if TYPE_CHECKING:
@@ -25,7 +25,8 @@ if TYPE_CHECKING:
     from raftkit_core.replicated.methods import command, query
     from raftkit_core.replicated.parts import Part
     from raftkit_core.replicated.procedures import procedure
-    from raftkit_core.services.leadership import LeadershipTerm
+    from raftkit_core.services.host import ServiceHost
+    from raftkit_core.services.leadership import Leadership, LeadershipTerm
     from raftkit_core.types.autopilot import AutopilotPolicy
     from raftkit_core.types.condition import WriteCondition
     from raftkit_core.types.log_id import LogId
@@ -57,6 +58,7 @@ __all__ = [
     "ChangeMembers",
     "Config",
     "LeaderId",
+    "Leadership",
     "LeadershipTerm",
     "LogId",
     "Membership",
@@ -71,6 +73,7 @@ __all__ = [
     "ReplaceAllVoters",
     "Replicated",
     "ServerState",
+    "ServiceHost",
     "SetNodes",
     "SnapshotPolicy",
     "SyncRaft",
@@ -88,58 +91,40 @@ __all__ = [
     "testing",
 ]
 
-_HOMES = {
-    "AddNodes": "types.membership",
-    "AddVoterIds": "types.membership",
-    "AddVoters": "types.membership",
-    "AutopilotPolicy": "types.autopilot",
-    "ChangeMembers": "types.membership",
-    "Config": "config",
-    "LeaderId": "types.vote",
-    "LeadershipTerm": "services.leadership",
-    "LogId": "types.log_id",
-    "Membership": "types.membership",
-    "Node": "types.membership",
-    "OpeningRaft": "node.opening",
-    "Part": "replicated.parts",
-    "Raft": "node.raft",
-    "ReadPolicy": "config",
-    "RemoveNodes": "types.membership",
-    "RemoveVoters": "types.membership",
-    "ReplaceAllNodes": "types.membership",
-    "ReplaceAllVoters": "types.membership",
-    "Replicated": "replicated.base",
-    "ServerState": "types.metrics",
-    "SetNodes": "types.membership",
-    "SnapshotPolicy": "config",
-    "SyncRaft": "node.blocking",
-    "Vote": "types.vote",
-    "WriteCondition": "types.condition",
-    "command": "replicated.methods",
-    "hookimpl": "plugins.hookspecs",
-    "load_plugins": "plugins.manager",
-    "open_raft": "node.open",
-    "procedure": "replicated.procedures",
-    "query": "replicated.methods",
-}
 
-_MODULES = ("errors", "recipes", "testing")
+_find, __dir__ = lazy_names(
+    __name__,
+    {
+        "": "errors recipes testing",
+        ".config": "Config ReadPolicy SnapshotPolicy",
+        ".node.blocking": "SyncRaft",
+        ".node.open": "open_raft",
+        ".node.opening": "OpeningRaft",
+        ".node.raft": "Raft",
+        ".plugins.hookspecs": "hookimpl",
+        ".plugins.manager": "load_plugins",
+        ".replicated.base": "Replicated",
+        ".replicated.methods": "command query",
+        ".replicated.parts": "Part",
+        ".replicated.procedures": "procedure",
+        ".services.host": "ServiceHost",
+        ".services.leadership": "Leadership LeadershipTerm",
+        ".types.autopilot": "AutopilotPolicy",
+        ".types.condition": "WriteCondition",
+        ".types.log_id": "LogId",
+        ".types.membership": (
+            "AddNodes AddVoterIds AddVoters ChangeMembers Membership Node "
+            "RemoveNodes RemoveVoters ReplaceAllNodes ReplaceAllVoters SetNodes"
+        ),
+        ".types.metrics": "ServerState",
+        ".types.vote": "LeaderId Vote",
+    },
+)
 
 
 def __getattr__(name: str) -> object:
     if name == "__version__":
         from importlib.metadata import version
 
-        value: object = version("raftkit-core")
-    elif name in _MODULES:
-        return import_module(f"{__name__}.{name}")  # the import system sets the attribute
-    elif name in _HOMES:
-        value = getattr(import_module(f"{__name__}.{_HOMES[name]}"), name)
-    else:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    globals()[name] = value
-    return value
-
-
-def __dir__() -> list[str]:
-    return sorted({*globals(), *__all__})
+        return version("raftkit-core")
+    return _find(name)

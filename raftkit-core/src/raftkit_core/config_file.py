@@ -3,7 +3,7 @@
 ::
 
     [node]           id = "n1"  cluster = "demo"  data_dir = "data/n1"
-                     join = ["https://db:7401"]  tags = { zone = "b" }
+                     join = ["https://db:7401"]  tags = { zone = "b" }  services = ["presence"]
     [storage]        url = "sqlite:n1.db"  snapshots = "file:snapshots"
     [network]        url = "http://0.0.0.0:7401?advertise=https://n1:7401"
     [state_machine]  name = "kv"
@@ -64,6 +64,7 @@ class NodeFile(msgspec.Struct, frozen=True, kw_only=True):
     security: Security = Security()
     join: list[str] = []
     tags: dict[str, str] = {}
+    services: list[str] = []
 
     def config(self, overrides: Mapping[str, Any] | None = None) -> Config:
         """Build the ``Config`` from the section ``[raft]`` and the key ``cluster`` of ``[node]``.
@@ -96,6 +97,7 @@ class _NodeSection(msgspec.Struct, frozen=True):
     data_dir: str | None = None
     join: list[str] = []
     tags: dict[str, str] = {}
+    services: list[str] = []
 
 
 class _StorageSection(msgspec.Struct, frozen=True):
@@ -252,6 +254,7 @@ class _Reader:
             security=self._security(),
             join=node.join,
             tags=node.tags,
+            services=node.services,
         )
 
     def _check_names(self) -> None:

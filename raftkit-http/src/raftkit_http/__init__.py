@@ -17,9 +17,9 @@ Names are resolved when they are first used (PEP 562), so that listing the plugi
 
 from __future__ import annotations
 
-from importlib import import_module
 from typing import TYPE_CHECKING
 
+from raftkit_core.util.lazy import lazy_names
 from raftkit_core.util.moved import keep_importable
 from raftkit_http._moved import MOVED
 
@@ -29,25 +29,17 @@ if TYPE_CHECKING:
     from raftkit_http.client.blocking import SyncClient, SyncSession
     from raftkit_http.client.pipelined import Client, HttpSession
 
-_HOMES = {
-    "Client": "client.pipelined",
-    "HttpClusterClient": "client.base",
-    "HttpSession": "client.pipelined",
-    "SyncClient": "client.blocking",
-    "SyncSession": "client.blocking",
-    "status_of": "api.envelope",
-}
-
 keep_importable(MOVED)
 
 __all__ = ["Client", "HttpClusterClient", "HttpSession", "SyncClient", "SyncSession", "status_of"]
 
 
-def __getattr__(name: str) -> object:
-    if name not in _HOMES:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(import_module(f"{__name__}.{_HOMES[name]}"), name)
-
-
-def __dir__() -> list[str]:
-    return sorted({*globals(), *__all__})
+__getattr__, __dir__ = lazy_names(
+    __name__,
+    {
+        ".api.envelope": "status_of",
+        ".client.base": "HttpClusterClient",
+        ".client.blocking": "SyncClient SyncSession",
+        ".client.pipelined": "Client HttpSession",
+    },
+)

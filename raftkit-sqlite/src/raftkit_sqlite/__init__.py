@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from raftkit_core.util.lazy import lazy_names
 from raftkit_core.util.moved import keep_importable
 from raftkit_sqlite._moved import MOVED
 
@@ -20,22 +21,13 @@ keep_importable(MOVED)
 
 __all__ = ["SqliteKvOptions", "SqliteKvStateMachine", "SqliteLogStorage", "SqliteOptions"]
 
-_HOMES = {
-    "SqliteKvOptions": "kv_session",
-    "SqliteKvStateMachine": "kv_machine",
-    "SqliteLogStorage": "log_storage",
-    "SqliteOptions": "options",
-}
 
-
-def __getattr__(name: str) -> object:
-    home = _HOMES.get(name)
-    if home is None:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    from importlib import import_module
-
-    return getattr(import_module(f"{__name__}.{home}"), name)
-
-
-def __dir__() -> list[str]:
-    return sorted({*globals(), *__all__})
+__getattr__, __dir__ = lazy_names(
+    __name__,
+    {
+        ".kv_machine": "SqliteKvStateMachine",
+        ".kv_session": "SqliteKvOptions",
+        ".log_storage": "SqliteLogStorage",
+        ".options": "SqliteOptions",
+    },
+)

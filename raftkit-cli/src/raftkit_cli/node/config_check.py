@@ -58,7 +58,7 @@ def node_settings(settings: NodeSettings, written: frozenset[str]) -> list[Setti
     members = settings.initial_cluster
     found = [
         *_from(written, "node", id=settings.node_id, cluster=cluster, data_dir=settings.data_dir),
-        *_from(written, "node", join=settings.join, tags=settings.tags or None),
+        *_from(written, "node", join=settings.join, tags=settings.tags or None, services=settings.services),
         *_from(written, "storage", url=_masked(settings.storage), snapshots=_masked(settings.snapshots)),
         *_from(written, "network", url=_masked(settings.network)),
         *_from(written, "security", **asdict(settings.security)),
@@ -113,6 +113,8 @@ def check_node(settings: NodeSettings) -> list[str]:
         plugins.log_storage(settings.storage, context)
         snapshot_storage_of(plugins, settings.storage, settings.snapshots, context)
         plugins.state_machine(settings.state_machine, context)
+        for service in settings.services:
+            plugins.service(service)
         network = plugins.network(settings.network, context)
         for node_id, node in members.items():
             try:

@@ -30,6 +30,7 @@ class NodeSettings:
         self.storage = storage
         self.network = network
         self.state_machine = state_machine
+        self.services: list[str] = []
         self.config: Config
         self.snapshots: str | None = None
         self.initial_cluster: dict[str, Node] | None = None
@@ -78,7 +79,7 @@ class NodeSettings:
         if flags["etcd_api"]:
             settings.network = with_etcd_api(settings.network)
         settings.config = file.config({} if flags["cluster"] is None else {"cluster": flags["cluster"]})
-        settings.snapshots = file.snapshots
+        settings.snapshots, settings.services = file.snapshots, file.services
         settings.security = _security(file.security, flags)
         settings.initial_cluster = file.initial_cluster
         if flags["initial_cluster"]:

@@ -14,7 +14,7 @@ from raftkit_cli.invocation.plugins import loaded_plugins
 if TYPE_CHECKING:
     from raftkit_core.plugins import PluginInfo
 
-_KINDS = ("storage", "snapshots", "network", "clients", "state_machine")
+_KINDS = ("storage", "snapshots", "network", "clients", "state_machine", "services")
 
 
 @click.group(cls=SubcommandGroup, name="plugins", no_args_is_help=True)

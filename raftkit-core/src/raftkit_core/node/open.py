@@ -25,6 +25,7 @@ from raftkit_core.plugins import load_plugins
 from raftkit_core.plugins.manager import LoadedPlugins
 from raftkit_core.plugins.registry import AdapterChoice
 from raftkit_core.replicated.base import Replicated
+from raftkit_core.services.host import Service
 from raftkit_core.state_machine.interface import RaftStateMachine
 from raftkit_core.storage.interface import RaftLogStorage, RaftSnapshotStorage
 from raftkit_core.types.adapter import AdapterContext
@@ -61,6 +62,7 @@ async def open_raft(
     lock_ttl: float = SESSION_SECONDS,
     join: Sequence[str] | None = None,
     tags: Mapping[str, str] | None = None,
+    services: Sequence[str | Service] | None = None,
 ) -> Raft:
     """Return an object that starts a node. Use it as ``async with open_raft(…) as raft``, with ``await`` in a notebook,
     or with a plain ``with`` in a program without an event loop. See :class:`OpeningRaft`.
@@ -78,6 +80,9 @@ async def open_raft(
     whose autopilot may admit it. Such a node never initializes a cluster by itself, so ``join`` excludes
     ``initial_cluster``. ``tags`` are announced too: ``zone`` spreads the voters, and ``vote=never`` makes a read
     replica.
+
+    ``services`` add operations and jobs to the node. Each is a class or function that takes a :class:`ServiceHost`, or
+    the name under which a plugin has registered one. Give every node the same services.
 
     Raises, when it is started: ConfigError, PluginError, StorageError, IdentityError, NeedsRejoin, AddressInUse.
     """
@@ -110,6 +115,10 @@ async def open_raft(
         loaded = plugins
     else:
         loaded = load_plugins(plugins or (), allow=file.plugins_allow, disable=file.plugins_disable)
+    services = file.services if services is None else services
+    if not isinstance(services, list | tuple):
+        raise ConfigError(f"services must be a list, not {services!r}", hint=f"write services=[{services!r}]")
+    chosen = [loaded.service(each) if isinstance(each, str) else each for each in services]
     snapshot_url = _first(snapshots, file.snapshots)
     context = AdapterContext(node_id, clock=clock, cluster=config.cluster, group=group, data_dir=folder)
     paired = None if snapshot_url is not None else loaded.paired_snapshot_storage(storage, context)
@@ -145,6 +154,7 @@ async def open_raft(
         lock_ttl=lock_ttl,
         join=join,
         tags=file.tags if tags is None else tags,
+        services=chosen,
     )
     try:
         if join:

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from contextlib import suppress
+from inspect import iscoroutinefunction
 from typing import NamedTuple
 
-from raftkit_core.errors import RaftError
+from raftkit_core.errors import PluginError, RaftError
 from raftkit_core.locks.client import LockKeeper
 from raftkit_core.network.shared import shared_networks
 from raftkit_core.node.parts import Adapters, NodeParts
@@ -20,8 +22,8 @@ from raftkit_core.services.divergence.confirmation import Confirmation
 from raftkit_core.services.divergence.member import Member
 from raftkit_core.services.edits import EditService
 from raftkit_core.services.forwarding import Forwarder
-from raftkit_core.services.host import ServiceHost
-from raftkit_core.services.jobs import Jobs
+from raftkit_core.services.host import Service, ServiceHost
+from raftkit_core.services.jobs import Jobs, checked
 from raftkit_core.services.leases import LeaseService
 from raftkit_core.services.level_raising import LevelRaising
 from raftkit_core.services.local_locks import LocalLockCalls
@@ -63,8 +65,10 @@ class Services(NamedTuple):
     watched_queries: WatchedQueries | None
 
 
-def build_services(parts: NodeParts, adapters: Adapters, lock_ttl: float, join: JoinSettings) -> Services:
-    """Build the services in the order of their dependencies."""
+def build_services(
+    parts: NodeParts, adapters: Adapters, lock_ttl: float, join: JoinSettings, further: Sequence[Service]
+) -> Services:
+    """Build the services in the order of their dependencies, and last the ``further`` ones of the application."""
     core, identity, levels, peer, events = parts
     network, machine = adapters.network, adapters.machine
     # The host is made of these, so they register their operations with its forwarder.
@@ -98,6 +102,10 @@ def build_services(parts: NodeParts, adapters: Adapters, lock_ttl: float, join: 
     lock_calls = LocalLockCalls(locks, forwarder, held_sessions, WRITE_TIMEOUT)
     held_locks = LockKeeper(lock_calls, timeout=WRITE_TIMEOUT, ttl=lock_ttl)
     watched = WatchedQueries(core, machine, reads) if isinstance(machine, HashingMachine) else None
+    for service in further:
+        if iscoroutinefunction(checked(service)):
+            raise PluginError(f"{service!r} is no service", hint="pass a class, or a function without async")
+        service(host)
     return Services(
         *(jobs, forwarder, reads, sessions, writes, view, member, space, raising, locks, edits, announcer),
         *(members, confirmation, status, held_sessions, held_locks, watched),

@@ -11,8 +11,9 @@ Names are imported on first use (PEP 562), so that importing ``hookimpl`` loads 
 
 from __future__ import annotations
 
-from importlib import import_module
 from typing import TYPE_CHECKING
+
+from raftkit_core.util.lazy import lazy_names
 
 if TYPE_CHECKING:
     from raftkit_core.plugins.hookspecs import DoctorCheck, DoctorFinding, hookimpl, hookspec
@@ -21,6 +22,7 @@ if TYPE_CHECKING:
     from raftkit_core.plugins.registry import (
         ClientRegistry,
         NetworkRegistry,
+        ServiceRegistry,
         StateMachineRegistry,
         StorageRegistry,
     )
@@ -34,6 +36,7 @@ __all__ = [
     "LoadedPlugins",
     "NetworkRegistry",
     "PluginInfo",
+    "ServiceRegistry",
     "StateMachineRegistry",
     "StorageRegistry",
     "convert_options",
@@ -42,31 +45,14 @@ __all__ = [
     "load_plugins",
 ]
 
-_HOMES = {
-    "AdapterUrl": "url",
-    "ClientRegistry": "registry",
-    "DoctorCheck": "hookspecs",
-    "DoctorFinding": "hookspecs",
-    "LoadedPlugins": "manager",
-    "NetworkRegistry": "registry",
-    "PluginInfo": "plugin",
-    "StateMachineRegistry": "registry",
-    "StorageRegistry": "registry",
-    "convert_options": "url",
-    "hookimpl": "hookspecs",
-    "hookspec": "hookspecs",
-    "load_plugins": "manager",
-}
 
-
-def __getattr__(name: str) -> object:
-    home = _HOMES.get(name)
-    if home is None:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    value = getattr(import_module(f"{__name__}.{home}"), name)
-    globals()[name] = value
-    return value
-
-
-def __dir__() -> list[str]:
-    return sorted({*globals(), *__all__})
+__getattr__, __dir__ = lazy_names(
+    __name__,
+    {
+        ".hookspecs": "DoctorCheck DoctorFinding hookimpl hookspec",
+        ".manager": "LoadedPlugins load_plugins",
+        ".plugin": "PluginInfo",
+        ".registry": "ClientRegistry NetworkRegistry ServiceRegistry StateMachineRegistry StorageRegistry",
+        ".url": "AdapterUrl convert_options",
+    },
+)

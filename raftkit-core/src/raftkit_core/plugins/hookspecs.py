@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from raftkit_core.plugins.registry import (
         ClientRegistry,
         NetworkRegistry,
+        ServiceRegistry,
         StateMachineRegistry,
         StorageRegistry,
     )
@@ -84,6 +85,16 @@ def raftkit_register_state_machine(registry: StateMachineRegistry) -> None:
 
     ``factory(url, context)``, or just ``factory(context)``, makes a ``RaftStateMachine``; the url is what the user
     wrote (``bank`` or ``bank:///path?option=1``). Called once per ``load_plugins``, when this plugin is first needed.
+    """
+
+
+@hookspec
+def raftkit_register_services(registry: ServiceRegistry) -> None:
+    """Add services by name: ``registry.add("presence", Presence)``, where ``Presence(host)`` registers operations and
+    jobs with a ``ServiceHost``.
+
+    A node runs only the services that its settings list. Called once per ``load_plugins``, when this plugin is first
+    needed.
     """
 
 

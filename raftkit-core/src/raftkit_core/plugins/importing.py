@@ -25,13 +25,18 @@ def make_imported(url: AdapterUrl, context: AdapterContext, interface: type[Any]
         BrokenPlugin: the import fails, the attribute does not exist, or :func:`make_given` raises it.
         UnknownOption: there are options, and the callable does not take ``url``.
     """
-    module_name, separator, attribute = url.path.partition(":")
-    if not separator or not all(part.isidentifier() for part in f"{module_name}.{attribute}".split(".")):
-        raise BadAdapterUrl(f"{url} names no object", hint="write import:package.module:Name")
-    found = _attribute_of(_import(module_name, url), attribute, url)
+    found = imported(url)
     if isinstance(found, interface) or "url" not in _parameters(found):
         url.require_no_options()
     return make_given(found, str(url), {"url": url, "context": context}, interface)
+
+
+def imported(url: AdapterUrl) -> Any:
+    """The object that an ``import:`` URL names. Raises: BadAdapterUrl, BrokenPlugin."""
+    module_name, separator, attribute = url.path.partition(":")
+    if not separator or not all(part.isidentifier() for part in f"{module_name}.{attribute}".split(".")):
+        raise BadAdapterUrl(f"{url} names no object", hint="write import:package.module:Name")
+    return _attribute_of(_import(module_name, url), attribute, url)
 
 
 def make_given(found: Any, name: str, arguments: Mapping[str, Any], interface: type[Any]) -> Any:

@@ -10,6 +10,7 @@ import logging
 import os
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
@@ -21,7 +22,7 @@ from raftkit_core.instrument import Instrument, Instruments
 from raftkit_core.network.interface import RaftNetworkFactory
 from raftkit_core.plugins import hookspecs as core_hookspecs
 from raftkit_core.plugins.hookspecs import PROJECT, DoctorCheck
-from raftkit_core.plugins.importing import make_given
+from raftkit_core.plugins.importing import imported, make_given
 from raftkit_core.plugins.install_hints import install_hint, reinstall_hint
 from raftkit_core.plugins.plugin import (
     CORE,
@@ -44,6 +45,7 @@ from raftkit_core.plugins.registry import (
     Kind,
     NetworkRegistry,
     Registration,
+    ServiceRegistry,
     StateMachineRegistry,
     StorageRegistry,
 )
@@ -72,6 +74,7 @@ _REGISTRIES: Final[dict[str, type[AdapterRegistry]]] = {
     "raftkit_register_network": NetworkRegistry,
     "raftkit_register_clients": ClientRegistry,
     "raftkit_register_state_machine": StateMachineRegistry,
+    "raftkit_register_services": ServiceRegistry,
 }
 """The registry class for each hook that registers factories."""
 
@@ -136,6 +139,12 @@ class LoadedPlugins:
         """Create a state machine from a name alone (``kv``), or from a URL with an address and options
         (``sqlite-kv:///path``, ``import:pkg.mod:Attr``)."""
         return self._adapter("state_machine", name, context, RaftStateMachine)
+
+    def service(self, name: str) -> Callable[..., object]:
+        """Return the service that a plugin has registered as ``name``, or the one named by ``import:pkg.mod:Attr``."""
+        if name.startswith("import:"):
+            return cast(Callable[..., object], imported(_parsed(name)))
+        return partial(_make, self.find("services", name), object)
 
     def client(self, endpoints: Sequence[str], options: Mapping[str, Any] | None = None) -> ClusterClient:
         """A client of one cluster. ``HOST:PORT`` alone means ``http://HOST:PORT``. ``options`` go to the plugin.

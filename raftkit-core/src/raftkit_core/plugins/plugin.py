@@ -58,6 +58,7 @@ class PluginInfo(msgspec.Struct, frozen=True):
     clients: list[str] = []
     state_machine: list[str] = []
     hooks: list[str] = []
+    services: list[str] = []
     api: int | None = None
     """The plugin API version it was written for, once it is loaded."""
 
@@ -127,6 +128,7 @@ class Plugin:
             network=self.schemes("network"),
             clients=self.schemes("clients"),
             state_machine=self.schemes("state_machine"),
+            services=self.schemes("services"),
         )
 
     def __str__(self) -> str:

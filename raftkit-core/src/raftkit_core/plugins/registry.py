@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from raftkit_core.storage.interface import RaftLogStorage, RaftSnapshotStorage
     from raftkit_core.types.adapter import AdapterContext
 
-Kind = Literal["storage", "snapshots", "network", "clients", "state_machine"]
+Kind = Literal["storage", "snapshots", "network", "clients", "state_machine", "services"]
 
 KINDS: dict[Kind, str] = {
     "storage": "log storage",
@@ -29,6 +29,7 @@ KINDS: dict[Kind, str] = {
     "network": "network",
     "clients": "client",
     "state_machine": "state machine",
+    "services": "service",
 }
 """Each kind of adapter and its name in messages."""
 
@@ -56,6 +57,7 @@ PUBLISHED: dict[Kind, dict[str, str]] = {
         "redis-kv": "raftkit-redis",
         "rediss-kv": "raftkit-redis",
     },
+    "services": {},
 }
 """For each kind of adapter and each URL scheme, the raftkit package that provides it. Used to choose the plugin to load
 first, and to tell the user what to install."""
@@ -177,6 +179,19 @@ class StateMachineRegistry(AdapterRegistry):
                 )
             given = _without_url(given, name)
         self._add("state_machine", name, given)
+
+
+class ServiceRegistry(AdapterRegistry):
+    """Collects a plugin's services, by name."""
+
+    kind = "services"
+
+    def add(self, name: str, service: Callable[..., object]) -> None:
+        """``service(host)`` is called for each node whose settings list ``name``.
+
+        Raises: DuplicateScheme, PluginError.
+        """
+        self._add("services", name, service)
 
 
 def _without_url(factory: Callable[..., RaftStateMachine], name: str) -> StateMachineFactory:

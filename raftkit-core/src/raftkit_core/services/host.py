@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from typing import Any, TypeVar
@@ -15,7 +15,7 @@ from raftkit_core.config import ReadPolicy
 from raftkit_core.errors import Fatal, ForwardToLeader, RaftError
 from raftkit_core.runtime.views import LeaderView
 from raftkit_core.services.forwarding import Forwarder
-from raftkit_core.services.jobs import Job, Jobs
+from raftkit_core.services.jobs import Job, Jobs, checked
 from raftkit_core.services.leadership import Leadership
 from raftkit_core.services.reads import LinearizableReads
 from raftkit_core.services.writes import Writes
@@ -28,7 +28,7 @@ log = logging.getLogger("raftkit.runtime")
 
 Op = TypeVar("Op", bound=msgspec.Struct)
 T = TypeVar("T")
-LeaderJob = Callable[[Leadership], Coroutine[Any, Any, None]]
+LeaderJob = Callable[[Leadership], Awaitable[None]]
 
 
 class ServiceHost:
@@ -66,7 +66,7 @@ class ServiceHost:
 
     def run(self, job: Job, name: str) -> None:
         """Run ``job()`` on this node, from its start until its shutdown. If the job fails, the node stops."""
-        self._jobs.run(job, name)
+        self._jobs.run(checked(job), name)
 
     def while_leading(self, job: LeaderJob, name: str) -> None:
         """Run ``job(leadership)`` anew in each period in which this node leads, and cancel it at the period's end.
@@ -74,7 +74,7 @@ class ServiceHost:
         If it raises a ``RaftError``, as any write may, it starts again after a heartbeat interval. Any other error
         stops the node.
         """
-        self._jobs.run(partial(self._follow_periods, job, name), f"{name}-periods")
+        self._jobs.run(partial(self._follow_periods, checked(job), name), f"{name}-periods")
 
     async def _follow_periods(self, job: LeaderJob, name: str) -> None:
         core = self._core
@@ -100,7 +100,7 @@ class ServiceHost:
 
     def on_close(self, close: Callable[[], Awaitable[None]]) -> None:
         """Await ``close()`` at the shutdown, for at most 15 s. The jobs have ended then, but the node still runs."""
-        self._jobs.closers.append(close)
+        self._jobs.closers.append(checked(close))
 
     async def call(self, operation: msgspec.Struct, timeout: float = WRITE_TIMEOUT) -> Any:
         """As ``Raft.call``."""
@@ -143,4 +143,7 @@ class ServiceHost:
             self._core.result_watchers.remove(callback)
 
 
-__all__ = ["ServiceHost"]
+Service = Callable[[ServiceHost], object]
+"""A class or function that takes the host. It does no I/O, and is called before the node serves."""
+
+__all__ = ["Service"]

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any
+from typing import Any, TypeVar
 
+from raftkit_core.errors import PluginError
 from raftkit_core.runtime.views import StateView
 from raftkit_core.util.timeouts import CLOSE_SECONDS, bounded, cancelled
 
-Job = Callable[[], Coroutine[Any, Any, None]]
+Job = Callable[[], Awaitable[None]]
+F = TypeVar("F")
 
 
 class Jobs:
@@ -25,7 +27,7 @@ class Jobs:
 
     def run(self, job: Job, name: str) -> None:
         if self._waiting is None:
-            self.spawn(job(), f"{name}-{self._core.engine.config.id}")
+            self.spawn(_called(job), f"{name}-{self._core.engine.config.id}")
         else:
             self._waiting.append((job, name))
 
@@ -53,4 +55,15 @@ class Jobs:
         self._is_closed = True
         await cancelled(*self._tasks)
         for close in reversed(self.closers):
-            await bounded(close(), 3 * CLOSE_SECONDS, f"node {self._core.engine.config.id}: a service")
+            await bounded(_called(close), 3 * CLOSE_SECONDS, f"node {self._core.engine.config.id}: a service")
+
+
+async def _called(function: Callable[[], Awaitable[None]]) -> None:
+    await function()
+
+
+def checked(function: F) -> F:
+    """Raises: PluginError if a program has passed the result of a call, where the function itself is wanted."""
+    if not callable(function):
+        raise PluginError(f"{function!r} is no function", hint="pass the function or class itself, without calling it")
+    return function

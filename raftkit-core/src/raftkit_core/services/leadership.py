@@ -223,6 +223,3 @@ async def hold_leadership(
             f"{held.leader_id} lost its read lease in term {held.term}; the block was cancelled",
             hint="enter again: it waits until this node leads",
         ) from cancelled
-
-
-__all__ = ["Leadership"]

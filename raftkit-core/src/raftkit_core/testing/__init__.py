@@ -7,8 +7,9 @@ must be cheap.
 
 from __future__ import annotations
 
-from importlib import import_module
 from typing import TYPE_CHECKING
+
+from raftkit_core.util.lazy import lazy_names
 
 if TYPE_CHECKING:
     from raftkit_core.testing.conformance.log_storage import LogStorageConformance
@@ -40,32 +41,20 @@ __all__ = [
     "run_virtual",
 ]
 
-_HOMES = {
-    "BytesSource": "recording_service",
-    "InvariantBroken": "simulation.invariants",
-    "LogStorageConformance": "conformance.log_storage",
-    "NetworkConformance": "conformance.network",
-    "RecordingService": "recording_service",
-    "Simulation": "simulation.simulation",
-    "SnapshotStorageConformance": "conformance.snapshot_storage",
-    "StateMachineConformance": "conformance.state_machine",
-    "UnsyncedFiles": "power",
-    "VirtualTimeLoop": "virtual_time",
-    "check_upgrade": "upgrades",
-    "advance": "rehearsal",
-    "rehearse": "rehearsal",
-    "run_virtual": "virtual_time",
-}
 
-
-def __getattr__(name: str) -> object:
-    home = _HOMES.get(name)
-    if home is None:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    value = getattr(import_module(f"{__name__}.{home}"), name)
-    globals()[name] = value
-    return value
-
-
-def __dir__() -> list[str]:
-    return sorted({*globals(), *__all__})
+__getattr__, __dir__ = lazy_names(
+    __name__,
+    {
+        ".conformance.log_storage": "LogStorageConformance",
+        ".conformance.network": "NetworkConformance",
+        ".conformance.snapshot_storage": "SnapshotStorageConformance",
+        ".conformance.state_machine": "StateMachineConformance",
+        ".power": "UnsyncedFiles",
+        ".recording_service": "BytesSource RecordingService",
+        ".rehearsal": "advance rehearse",
+        ".simulation.invariants": "InvariantBroken",
+        ".simulation.simulation": "Simulation",
+        ".upgrades": "check_upgrade",
+        ".virtual_time": "VirtualTimeLoop run_virtual",
+    },
+)

@@ -22,6 +22,7 @@ from raftkit_core.kv.memory import KvStateMachine
 from raftkit_core.network.memory import MemoryHub, MemoryNetworkFactory
 from raftkit_core.node.raft import Raft
 from raftkit_core.replicated.machine import MachineChoice, machine_maker
+from raftkit_core.services.host import Service
 from raftkit_core.storage.interface import RaftLogStorage, RaftSnapshotStorage
 from raftkit_core.storage.memory import MemoryDisk, MemoryLogStorage, MemorySnapshotStorage
 from raftkit_core.testing.virtual_time import VirtualClock
@@ -38,7 +39,7 @@ class MemoryCluster:
     """A set of nodes by id, with their disks and the in-memory network (``hub``) between them.
 
     ``storage``, ``snapshots``, ``machine`` and ``network`` are factories for these components of a node. The defaults
-    are the in-memory implementations and the key-value state machine.
+    are the in-memory implementations and the key-value state machine. Every node runs the ``services``.
     """
 
     def __init__(
@@ -51,6 +52,7 @@ class MemoryCluster:
         network: Callable[[str, NodeId], MemoryNetworkFactory] = MemoryNetworkFactory,
         snapshots: Callable[[MemoryDisk], RaftSnapshotStorage] = MemorySnapshotStorage,
         clock: Clock | None = None,
+        services: Sequence[Service] = (),
     ) -> None:
         self.config = Config() if config is None else config
         self.name = f"cluster{next(_names)}"
@@ -59,6 +61,7 @@ class MemoryCluster:
         self.rafts: dict[NodeId, Raft] = {}
         """The running nodes, by id."""
         self._seed = seed
+        self._services = services
         self._storage = storage
         self._machine = machine
         self._network = network
@@ -110,6 +113,7 @@ class MemoryCluster:
             instruments=Instruments(instruments),
             join=join,
             tags=tags,
+            services=self._services,
         )
         self.rafts[node_id] = raft
         return raft

@@ -15,8 +15,9 @@ node starts. Nothing here decides anything about consensus: every handler calls 
 
 from __future__ import annotations
 
-from importlib import import_module
 from typing import TYPE_CHECKING
+
+from raftkit_core.util.lazy import lazy_names
 
 if TYPE_CHECKING:
     from raftkit_http.api.middleware import ClientApi
@@ -25,12 +26,10 @@ if TYPE_CHECKING:
 __all__ = ["ClientApi", "attach"]
 
 
-def __getattr__(name: str) -> object:
-    # Imported on first use, so that a program that uses only the client does not load the server.
-    if name not in __all__:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(import_module("raftkit_http.routes.table"), name)
-
-
-def __dir__() -> list[str]:
-    return sorted({*globals(), *__all__})
+__getattr__, __dir__ = lazy_names(
+    __name__,
+    {
+        ".middleware": "ClientApi",
+        "raftkit_http.routes.table": "attach",
+    },
+)
