@@ -94,6 +94,7 @@ def test_every_hook_is_synchronous_documented_and_implemented_here() -> None:
         "raftkit_register_storage",
         "raftkit_register_network",
         "raftkit_register_clients",
+        "raftkit_register_services",
         "raftkit_register_state_machine",
         "raftkit_instruments",
         "raftkit_doctor_checks",

@@ -362,6 +362,7 @@ def test_importing_hookimpl_loads_pluggy_and_no_heavy_modules() -> None:
         "raftkit_core.plugins",
         "raftkit_core.plugins.hookspecs",
         "raftkit_core.util",
+        "raftkit_core.util.lazy",
         "raftkit_core.util.moved",
     ]
 

@@ -1,4 +1,5 @@
-"""Every module of a release can still be imported, with its names. ``names.txt`` lists them, a module on each line."""
+"""Every module of a release can still be imported, with the names that the release offered: those in an ``__all__``,
+and those that its pages, templates and adapters import. ``names.txt`` lists them, a module on each line."""
 
 import importlib
 import subprocess

@@ -267,9 +267,7 @@ class Plugin:
 
 def node(tmp_path, **options):
     url, members = "memory:services", {"n1": Node("memory:services/n1")}
-    return open_raft(
-        "n1", storage="memory:", network=url, initial_cluster=members, plugins=[Plugin()], data_dir=tmp_path, **options
-    )
+    return open_raft("n1", storage="memory:", network=url, initial_cluster=members, plugins=[Plugin()], **options)
 
 
 async def test_a_node_runs_only_the_services_that_it_lists(tmp_path):

@@ -68,6 +68,7 @@ MOVED = {
     "raftkit_core.runtime.wait": "raftkit_core.runtime.metrics",
     "raftkit_core.runtime.waiting_clients": "raftkit_core.runtime.pending",
     "raftkit_core.runtime.writes": "raftkit_core.services.writes",
+    "raftkit_core.services.dispatch": "raftkit_core.services.host",
     "raftkit_core.state_machine.kv": "raftkit_core.kv.memory",
     "raftkit_core.state_machine.kv_base": "raftkit_core.kv.base",
     "raftkit_core.state_machine.kv_codec": "raftkit_core.kv.codec",
@@ -106,96 +107,21 @@ MOVED = {
     "raftkit_core.text_files": "raftkit_core.util.text_files",
     "raftkit_core.turns": "raftkit_core.util.checkpoint",
     "raftkit_core.types.places": "raftkit_core.types.locks",
-    "raftkit_core.admin.client:LevelStatus": "raftkit_core.admin.status:LevelStatus",
-    "raftkit_core.admin.client:LineStatus": "raftkit_core.admin.status:LineStatus",
     "raftkit_core.admin.client:MemberStatus": "raftkit_core.admin.status:MemberStatus",
     "raftkit_core.admin.client:PeerStatus": "raftkit_core.admin.status:PeerStatus",
-    "raftkit_core.admin.client:PlaceStatus": "raftkit_core.admin.status:PlaceStatus",
-    "raftkit_core.admin.client:StorageStatus": "raftkit_core.admin.status:StorageStatus",
     "raftkit_core.admin.health:Survey": "raftkit_core.admin.health:ClusterStatus",
-    "raftkit_core.admin.holders:PLACES_SHOWN": "raftkit_core.admin.holders:REQUESTS_SHOWN",
-    "raftkit_core.admin.holders:places_status": "raftkit_core.admin.holders:locks_status",
-    "raftkit_core.engine.handlers.transfer:HandOverHandler": "raftkit_core.engine.handlers.transfer:TransferHandler",
     "raftkit_core.kv.rules:digest_of": "raftkit_core.util.digest:digest_of",
-    "raftkit_core.kv.view:Cells": "raftkit_core.kv.rules:Cells",
     "raftkit_core.kv.watch:event_of": "raftkit_core.kv.changes:event_of",
-    "raftkit_core.locks.client:LOOK_SECONDS": "raftkit_core.locks.client:POLL_SECONDS",
     "raftkit_core.locks.client:PlaceCalls": "raftkit_core.locks.client:LockCalls",
     "raftkit_core.locks.client:PlaceKeeper": "raftkit_core.locks.client:LockKeeper",
-    "raftkit_core.locks.state:MAX_PLACES": "raftkit_core.locks.state:MAX_LOCK_REQUESTS",
-    "raftkit_core.locks.state:MAX_SESSION_PLACES": "raftkit_core.locks.state:MAX_SESSION_LOCK_REQUESTS",
-    "raftkit_core.locks.state:PLACE_RECORD": "raftkit_core.locks.state:LOCK_RECORD",
-    "raftkit_core.locks.state:Place": "raftkit_core.locks.state:LockRecord",
-    "raftkit_core.locks.state:PlaceId": "raftkit_core.locks.state:LockRequestId",
-    "raftkit_core.locks.state:Places": "raftkit_core.locks.state:LockTable",
     "raftkit_core.node.raft:RuntimeConfig": "raftkit_core.services.controls:RuntimeConfig",
     "raftkit_core.node.raft:Trigger": "raftkit_core.services.controls:Trigger",
-    "raftkit_core.offline.move:Place": "raftkit_core.offline.move:StoreLocation",
-    "raftkit_core.replicated.machine:FRAME_BYTES": "raftkit_core.replicated.frames:FRAME_BYTES",
-    "raftkit_core.replicated.machine:View": "raftkit_core.replicated.legacy:View",
-    "raftkit_core.replicated.state:Journal": "raftkit_core.replicated.legacy:Journal",
-    "raftkit_core.replicated.state:Keeper": "raftkit_core.replicated.legacy:Keeper",
-    "raftkit_core.replicated.state:ORDERED_KEYS": "raftkit_core.replicated.legacy:ORDERED_KEYS",
-    "raftkit_core.replicated.state:StateAttribute": "raftkit_core.replicated.legacy:StateAttribute",
-    "raftkit_core.replicated.state:may_change": "raftkit_core.replicated.legacy:may_change",
-    "raftkit_core.replicated.state:plain_kinds": "raftkit_core.replicated.legacy:plain_kinds",
-    "raftkit_core.runtime.inbox:ClientWriteResponse": "raftkit_core.types.response:ClientWriteResponse",
-    "raftkit_core.runtime.lock_waiters:PlaceWaits": "raftkit_core.runtime.lock_waiters:LockWaiters",
-    "raftkit_core.runtime.raft_core:TURN_BYTES": "raftkit_core.runtime.raft_core:ITERATION_BYTES",
     "raftkit_core.runtime.stats:NodeFigures": "raftkit_core.runtime.stats:NodeStats",
-    "raftkit_core.runtime.ticker:EXPIRED_AT_ONCE": "raftkit_core.runtime.session_expiry:EXPIRED_AT_ONCE",
-    "raftkit_core.runtime.ticker:SessionKeeper": "raftkit_core.runtime.session_expiry:SessionKeeper",
-    "raftkit_core.services.forwarding:PATIENCE_SECONDS": "raftkit_core.services.forwarding:ATTEMPT_SECONDS",
-    "raftkit_core.services.forwarding:PATIENCE_SECONDS_MAX": "raftkit_core.services.forwarding:ATTEMPT_SECONDS_MAX",
-    "raftkit_core.services.local_locks:OwnPlaces": "raftkit_core.services.local_locks:LocalLockCalls",
-    "raftkit_core.services.locks:PlaceService": "raftkit_core.services.locks:LockService",
-    "raftkit_core.state_machine.nesting:with_room": "raftkit_core.state_machine.nesting:with_stack_headroom",
-    "raftkit_core.system.machine:PLACES_LEVEL": "raftkit_core.system.machine:LOCKS_LEVEL",
-    "raftkit_core.testing.simulation.engine_commands:RingCommands": (
-        "raftkit_core.testing.simulation.engine_commands:HarnessCommands"
-    ),
-    "raftkit_core.testing.simulation.engine_environment:RingEnvironment": (
-        "raftkit_core.testing.simulation.engine_environment:HarnessEnvironment"
-    ),
-    "raftkit_core.testing.simulation.engine_harness:EngineRing": (
-        "raftkit_core.testing.simulation.engine_harness:EngineHarness"
-    ),
-    "raftkit_core.testing.simulation.engine_harness:MAX_STEPS": (
-        "raftkit_core.testing.simulation.engine_environment:MAX_STEPS"
-    ),
-    "raftkit_core.testing.simulation.engine_invariants:RingInvariants": (
-        "raftkit_core.testing.simulation.engine_invariants:HarnessInvariants"
-    ),
-    "raftkit_core.testing.simulation.engine_network:RingRequests": (
-        "raftkit_core.testing.simulation.engine_network:HarnessRequests"
-    ),
-    "raftkit_core.testing.simulation.engine_network:RingWires": (
-        "raftkit_core.testing.simulation.engine_network:HarnessWires"
-    ),
-    "raftkit_core.testing.simulation.engine_node:RingNode": "raftkit_core.testing.simulation.engine_node:HarnessNode",
-    "raftkit_core.testing.simulation.engine_storage:RingDisks": (
-        "raftkit_core.testing.simulation.engine_storage:HarnessDisks"
-    ),
-    "raftkit_core.testing.simulation.engine_storage:RingMachines": (
-        "raftkit_core.testing.simulation.engine_storage:HarnessMachines"
-    ),
-    "raftkit_core.testing.simulation.harnesses:RINGS": "raftkit_core.testing.simulation.harnesses:HARNESSES",
-    "raftkit_core.testing.simulation.harnesses:Ring": "raftkit_core.testing.simulation.harnesses:Harness",
-    "raftkit_core.testing.simulation.lock_rules:PlaceId": "raftkit_core.testing.simulation.lock_rules:LockRequestId",
-    "raftkit_core.testing.simulation.lock_rules:PlaceRules": "raftkit_core.testing.simulation.lock_rules:LockRules",
-    "raftkit_core.testing.simulation.mutants.mutant:Ring": "raftkit_core.testing.simulation.mutants.mutant:Harness",
-    "raftkit_core.testing.simulation.mutants:places": "raftkit_core.testing.simulation.mutants:locks",
-    "raftkit_core.testing.simulation.sim_locks:PATIENCE_SECONDS": (
-        "raftkit_core.testing.simulation.sim_locks:ATTEMPT_SECONDS"
-    ),
-    "raftkit_core.testing.simulation.sim_locks:SimPlaces": "raftkit_core.testing.simulation.sim_locks:SimLockCalls",
+    "raftkit_core.services.status:Surveyor": "raftkit_core.services.status:StatusService",
     "raftkit_core.testing.simulation.sim_network:RPCError": "raftkit_core.errors:RPCError",
-    "raftkit_core.testing.virtual_time:TURNS_AT_ONCE_MAX": "raftkit_core.testing.virtual_time:ITERATIONS_AT_ONCE_MAX",
     "raftkit_core.types.locks:PlaceName": "raftkit_core.types.locks:LockName",
-    "raftkit_core.types.locks:PlaceValue": "raftkit_core.types.locks:LockValue",
     "raftkit_core.types.operations:EnterPlace": "raftkit_core.types.operations:AcquireLock",
     "raftkit_core.types.operations:LeavePlace": "raftkit_core.types.operations:ReleaseLock",
-    "raftkit_core.types.operations:LookAt": "raftkit_core.types.operations:GetReport",
     "raftkit_core.types.operations:PlaceLeft": "raftkit_core.types.operations:LockReleased",
     "raftkit_core.util.cancel_scope:Interruption": "raftkit_core.util.cancel_scope:CancelScope",
     "raftkit_core.util.checkpoint:in_turns": "raftkit_core.util.checkpoint:with_checkpoints",

@@ -2,5 +2,4 @@
 
 MOVED = {
     "raftkit_redis.witness": "raftkit_redis.high_water_mark",
-    "raftkit_redis.high_water_mark:Witness": "raftkit_redis.high_water_mark:HighWaterMark",
 }

@@ -8,16 +8,12 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftkit_core.util.lazy import lazy_names
-from raftkit_core.util.moved import keep_importable
-from raftkit_sqlite._moved import MOVED
 
 if TYPE_CHECKING:
     from raftkit_sqlite.kv_machine import SqliteKvStateMachine
     from raftkit_sqlite.kv_session import SqliteKvOptions
     from raftkit_sqlite.log_storage import SqliteLogStorage
     from raftkit_sqlite.options import SqliteOptions
-
-keep_importable(MOVED)
 
 __all__ = ["SqliteKvOptions", "SqliteKvStateMachine", "SqliteLogStorage", "SqliteOptions"]
 

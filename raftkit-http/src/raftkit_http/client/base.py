@@ -26,7 +26,6 @@ from raftkit_core.client.calls import (
     WriteCalls,
     check_text,
     checked_policy,
-    kv_result,
 )
 from raftkit_core.config import AnyReadPolicy, ReadPolicy, chosen_policy, read_policy
 from raftkit_core.errors import (
@@ -66,7 +65,6 @@ from raftkit_core.types.kv import (
     KvEvent,
     ListKeys,
     Put,
-    WriteResult,
 )
 from raftkit_core.types.membership import Node
 from raftkit_core.types.methods import MethodList
@@ -769,11 +767,3 @@ def _kv_write(command: Put | Delete | CompareAndSet) -> Outgoing:
             held = {"expected": None} if expected is None else {"expected_b64": expected}
             form = {"cas": {"key": key, "value_b64": value, **held}}
     return json_post("/v1/write", form)
-
-
-def write_result(data: Any) -> WriteResult:
-    return kv_result(data, WriteResult)
-
-
-def write_results(data: Any) -> list[WriteResult]:
-    return kv_result(data, list[WriteResult])
