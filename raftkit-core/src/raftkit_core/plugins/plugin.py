@@ -58,9 +58,9 @@ class PluginInfo(msgspec.Struct, frozen=True):
     clients: list[str] = []
     state_machine: list[str] = []
     hooks: list[str] = []
-    services: list[str] = []
     api: int | None = None
     """The plugin API version it was written for, once it is loaded."""
+    services: list[str] = []
 
 
 @dataclass(eq=False, slots=True)

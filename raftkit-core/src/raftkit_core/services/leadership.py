@@ -35,6 +35,8 @@ class Leadership:
     """One period in which this node leads, from when it has applied everything that earlier leaders committed. Call a
     replicated class through it as through a node: ``await Room(leadership).leave(who)``."""
 
+    __slots__ = ("_core", "_period", "_reads", "_writes", "condition", "leader_id", "term")
+
     def __init__(self, core: LeaderView, reads: LinearizableReads, writes: Writes) -> None:
         first = core.engine.noop_log_id
         assert first is not None, "only a leader has a leadership"
@@ -112,6 +114,8 @@ class Leadership:
 class LeadershipTerm(Leadership):
     """A leadership with a fencing ``token``, which grows with every new leadership in the cluster. Send it with each
     request to other systems, and let them refuse smaller tokens."""
+
+    __slots__ = ("token",)
 
     def __init__(self, core: LeaderView, reads: LinearizableReads, writes: Writes) -> None:
         super().__init__(core, reads, writes)
