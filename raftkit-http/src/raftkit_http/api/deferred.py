@@ -39,9 +39,10 @@ class _Deferred:
         self.is_list = is_list
 
 
-def deferred_list(items: Sequence[Any], body_of: Callable[[Any], Any], size_of: Callable[[Any], int] = size_of) -> Any:
-    """Stands for the list of ``body_of(item)`` for each of ``items``."""
-    return _Deferred(items, body_of, sum(map(size_of, items)), is_list=True) if items else []
+def deferred_list(items: Sequence[Any], body_of: Callable[[Any], Any], size: int | None = None) -> Any:
+    """Stands for the list of ``body_of(item)`` for each of ``items``. ``size`` is their memory, if :func:`size_of`
+    cannot tell it."""
+    return _Deferred(items, body_of, size or sum(map(size_of, items)), is_list=True) if items else []
 
 
 def deferred(item: Any, body_of: Callable[[Any], Any]) -> Any:

@@ -177,8 +177,6 @@ class Call:
         self.begun: web.StreamResponse | None = None
         """The response, once its header has been sent. After that no error response is possible."""
         self.host = request.remote or ""
-        is_msgpack = request.headers.get("Accept") == "application/msgpack"
-        self.encode = msgspec.msgpack.encode if is_msgpack else msgspec.json.encode
         self.body_bytes = 0
         """Size of the body, once it has been read."""
         self.now = api.now

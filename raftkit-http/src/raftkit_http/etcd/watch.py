@@ -117,7 +117,9 @@ class _Sender:
             if shown := [change for change in changes if _type_of(change) not in self._hidden]:
                 async with self._stream.holding(sum(map(self._size_of, shown))):
                     for part in self._parts(shown):
-                        await self._send(part[-1].revision, events=deferred_list(part, self._event, self._size_of))
+                        await self._send(
+                            part[-1].revision, events=deferred_list(part, self._event, sum(map(self._size_of, part)))
+                        )
                 return
             if self._stream.is_gone:
                 return
