@@ -100,7 +100,6 @@ LOCK_REQUEST = Case(
 )
 OF_SESSION = Case(lambda session, **_: {"session": session}, needs=LOCKS)
 LEAVE = Case(lambda session, **_: {"session": session, "place": 1}, needs=LOCKS)
-DELETION = ("/v1/delete-range", {"prefix": "large/"})
 ETCD_OF_LEASE = on_each(lambda _: {"body": lambda lease, **_: {"ID": lease, "keys": True}})
 ETCD_REVOKE = [replace(case, deletes=True) for case in ETCD_OF_LEASE]
 ETCD_LEASES = [Case({}, needs=(data.leases,))]

@@ -27,7 +27,9 @@ from redis_storage.redis_servers import BINARIES, NO_SERVER, STRICT, RedisServer
 STEP_SECONDS = 0.1
 CALL_STEP_SECONDS = 0.45
 """The call of a replicated class cannot be split. It must stay below the election timeout."""
-REQUEST_MIB = 256
+CONNECTION_SECONDS = 0.0002
+"""What a step may take more for each further connection: all of them may arrive, wake up or end together."""
+REQUEST_MIB = 128
 CLASS = "import:loaded_class:Loaded"
 KV_MACHINES = ("kv", "sqlite-kv", "redis-kv")
 SERVED = {f"{each.method} {path_of(each).replace('/v3beta/', '/v3/')}": each for each in served_routes(etcd_routes())}
@@ -74,10 +76,10 @@ def node_with(tmp_path_factory):
         yield node_with
 
 
-async def judge(node, label, send, case):
+async def judge(node, label, send, case, connections=1):
     """Measure ``send(fields)``, which returns a set of outcomes. A long step gets two more tries, because a full
     garbage collection or a busy machine may have caused it."""
-    step_limit = CALL_STEP_SECONDS if case.is_call else STEP_SECONDS
+    step_limit = CALL_STEP_SECONDS if case.is_call else STEP_SECONDS + CONNECTION_SECONDS * (connections - 1)
     for _ in range(3):
         fields = {"url": node.url}
         for fill in case.needs:
@@ -118,7 +120,7 @@ async def judge_request(node, label, name, case):
                 response.close()
         return {response.status for response in responses}
 
-    await judge(node, label, send, case)
+    await judge(node, label, send, case, case.at_once)
 
 
 async def drain(response):

@@ -20,6 +20,7 @@ from raftkit_core.system.machine import EVICTION_LEVEL, LOCKS_LEVEL, SYSTEM_MACH
 from raftkit_core.types.locks import Entered, Granted, Holder, Line
 from raftkit_core.types.operations import AcquireLock, Evict, Evicted, LockReleased, ReleaseLock
 from raftkit_core.types.session import MAX_SERIAL, SessionRef
+from raftkit_core.util.checkpoint import checkpoint
 
 TOKENS_PER_SECOND = 2**21
 """How far fencing tokens advance per second of wall time. A fencing token is the number that a lock holder gets with
@@ -28,6 +29,8 @@ are above any that a former cluster can have issued. Clusters that release 0.1.1
 WITHOUT_CLOCK = 2**40
 """The amount by which the base of fencing tokens is raised if the wall clock gives no higher base than the current
 one."""
+STEP_HOLDERS = 1000
+"""Other asyncio tasks may run after this many holders were listed."""
 MAX_BASE = 7 * 2**50
 """The largest base taken from the wall clock. Tokens must stay below 2**53 to be exact in JSON."""
 CONFIRM_SECONDS = 5.0
@@ -187,7 +190,10 @@ class LockService:
             self._core.contact.check()
             await worker.lock_waiters.changed(name, left)
         places = worker.system.places
-        line = places.line(name)
+        if (line := places.line(name)) is not None and len(line.held) > STEP_HOLDERS // 16:
+            await checkpoint(len(line.held) / STEP_HOLDERS, line="holders")  # all observers wake up at once
+            places = worker.system.places
+            line = places.line(name)
         held = {} if line is None else line.held
         return Line(
             name=name,

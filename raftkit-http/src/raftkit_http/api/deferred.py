@@ -72,22 +72,20 @@ class Encoding:
         return b"".join(self._fragments()) if self._parts else self._rest
 
     async def in_steps(self) -> bytes:
-        return b"".join([piece async for piece in self.pieces()]) if self.is_large else self.at_once()
+        if not self.is_large:
+            return self.at_once()
+        whole = b"".join([piece async for piece in self.pieces()])
+        await checkpoint(line="values")  # sending it copies it again
+        return whole
 
     async def pieces(self) -> AsyncGenerator[bytes]:
         """Yield the encoding in pieces of about ``PIECE_BYTES``, and let other asyncio tasks run before each."""
-        piece: list[bytes] = []
-        size = 0
-        await checkpoint(line="values")
-        for fragment in self._fragments():
-            piece.append(fragment)
-            size += len(fragment) + ITEM_BYTES
-            if size >= PIECE_BYTES:
-                yield b"".join(piece)
-                piece, size = [], 0
-                await checkpoint(line="values")
-        if piece:
-            yield b"".join(piece)
+        fragments = self._fragments()
+        while True:
+            await checkpoint(line="values")
+            if not (piece := _piece_of(fragments)):
+                return
+            yield piece
 
     def _fragments(self) -> Iterator[bytes]:
         encode = _msgpack.encode if self._as_msgpack else _json.encode
@@ -104,3 +102,13 @@ class Encoding:
                 yield before + encode(part.body_of(item))
                 before = comma
             yield closing + after
+
+
+def _piece_of(fragments: Iterator[bytes]) -> bytes:
+    taken, size = [], 0
+    for fragment in fragments:
+        taken.append(fragment)
+        size += len(fragment) + ITEM_BYTES
+        if size >= PIECE_BYTES:
+            break
+    return b"".join(taken)

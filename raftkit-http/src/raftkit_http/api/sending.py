@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Mapping
+from collections.abc import Mapping
 from contextlib import aclosing
 
 from aiohttp import hdrs, web
@@ -12,7 +12,7 @@ from raftkit_http.api.decode import discard_body
 from raftkit_http.api.deferred import Encoding
 from raftkit_http.api.disconnects import IgnoreDisconnect
 
-PIECE_BYTES = 1024 * 1024
+PIECE_BYTES = 256 * 1024
 """A large response is written in pieces of this size, and other asyncio tasks may run between two pieces."""
 
 
@@ -42,18 +42,22 @@ async def send_in_pieces(
         sent.force_close()
     with IgnoreDisconnect():
         await sent.prepare(request)
-        if request.method != hdrs.METH_HEAD:
-            async with aclosing(_pieces(body) if isinstance(body, bytes) else body.pieces()) as pieces:
+        if isinstance(body, bytes):
+            await checkpoint()
+            await _write(sent, body)
+        elif request.method != hdrs.METH_HEAD:
+            async with aclosing(body.pieces()) as pieces:
                 async for piece in pieces:
-                    await sent.write(piece)
+                    await _write(sent, piece)
         await sent.write_eof()
     return sent
 
 
-async def _pieces(body: bytes) -> AsyncGenerator[memoryview]:
-    for start in range(0, len(body), PIECE_BYTES):
-        await checkpoint()
-        yield memoryview(body)[start : start + PIECE_BYTES]
+async def _write(response: web.StreamResponse, data: bytes) -> None:
+    for start in range(0, len(data), PIECE_BYTES):
+        if start:
+            await checkpoint()
+        await response.write(memoryview(data)[start : start + PIECE_BYTES])
 
 
 async def refuse_body(request: web.Request, response: web.Response, limit_bytes: int) -> None:
