@@ -250,8 +250,9 @@ class RaftStateMachine(UsesDisk, ABC, Generic[BatchT, ResultsT]):
     - **M8** A query changes nothing. It answers from the state after a whole batch or restore, not older than the call.
     - **M9** ``open`` of a durable machine takes an exclusive lock, which ends with ``close`` or with its process. A
       second opener is refused at once with ``StorageLocked``, whose message names the holder's node. The state of
-      another node or group is refused with ``IdentityError`` and left untouched. Both errors have a hint. If
-      ``context.creates`` is False, ``open`` creates no store, and may raise ``StorageError`` instead.
+      another node or group is refused with ``IdentityError`` and left untouched. Both errors have a hint. Any other
+      failure, such as unreadable data, is a ``StorageError``. If ``context.creates`` is False, ``open`` creates no
+      store, and may raise ``StorageError`` instead.
     - **M10** A failed write of a durable machine raises ``StorageError``, and is never a refusal. It leaves nothing of
       its batch or restore. After a failed ``apply``, every later one raises ``StorageError`` too.
     - **M11** ``close`` is idempotent, also before ``open``. It releases the lock of this handle only, and ends every
