@@ -223,5 +223,7 @@ __all__ = [
     "is_enough",
     "key_range",
     "keys_of",
+    "named_keys",
+    "parts_of",
     "wanted",
 ]

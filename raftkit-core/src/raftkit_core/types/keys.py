@@ -341,6 +341,7 @@ __all__ = [
     "ALL_KEYS",
     "KV_LEVELS",
     "KV_LEVELS_4",
+    "LEASE_IDS_LEVEL",
     "MAX_BYTES_AT_ONCE",
     "MAX_CHANGES_AT_ONCE",
     "MAX_IF_DEPTH",
