@@ -26,6 +26,7 @@ from raftkit_core.kv.queries import RECORD_QUERIES, RecordQuery, answer
 from raftkit_core.kv.rules import check_query
 from raftkit_core.kv.table import KvTable, TableRow, changes_of, needs_level_3, rows_of
 from raftkit_core.state_machine.interface import AppliedState, ApplyBatch
+from raftkit_core.storage.guard import StoreGuard
 from raftkit_core.types.adapter import AdapterContext
 from raftkit_core.types.identity import StoreIdentity
 from raftkit_core.types.keys import KV_LEVELS_4, RECORDS_LEVEL, IfResult, RangeResult
@@ -68,7 +69,7 @@ class RedisKvStateMachine(KvMachineBase):
         self._options = options
         self._connection: KvSession | None = None
         self._reader: FencedReader | None = None
-        self._failure: StorageError | None = None
+        self._guard = StoreGuard(options.location, subject=_SUBJECT)
         self._is_closed = False
         self._lock = asyncio.Lock()
         self._applied = -1
@@ -279,7 +280,7 @@ class RedisKvStateMachine(KvMachineBase):
 
     async def _end_views(self, slots: Sequence[int]) -> None:
         async with self._lock:
-            if not self._is_closed and self._failure is None:
+            if not self._is_closed and self._guard.failure is None:
                 await self._forget(slots)
 
     async def _end_abandoned(self) -> None:
@@ -331,7 +332,7 @@ class RedisKvStateMachine(KvMachineBase):
                 await uncancelled(self._load(generation, await _encoded(rows)))
             await uncancelled(self._switch(generation, meta, records, has_level_3))
         except BaseException:
-            if self._failure is None and not self._is_closed:
+            if self._guard.failure is None and not self._is_closed:
                 await uncancelled(self._abandon_load())
             raise
 
@@ -371,7 +372,7 @@ class RedisKvStateMachine(KvMachineBase):
     async def _abandon_load(self) -> None:
         async with self._lock:
             self._loading = None
-            if self._unused_generations() and self._failure is None and not self._is_closed:
+            if self._unused_generations() and self._guard.failure is None and not self._is_closed:
                 await self._tidy([])
 
     def _require_loading(self, generation: int) -> None:
@@ -406,19 +407,13 @@ class RedisKvStateMachine(KvMachineBase):
         return self._reader
 
     def _alive(self) -> KvSession:
-        if self._failure is not None:
-            raise type(self._failure)(
-                f"the state failed before and accepts no more writes: {self._failure.message}",
-                subject=self._failure.subject,
-                verb=self._failure.verb,
-                hint=self._failure.hint,
-            ) from self._failure
+        self._guard.check_writable()
         return self._opened()
 
     def _fail(self, error: StorageError) -> StorageError:
         """Remember the first failure, so that this object refuses all further writes."""
-        if self._failure is None:
-            self._failure = error
+        if self._guard.failure is None:
+            self._guard.failure = error
         return error
 
 

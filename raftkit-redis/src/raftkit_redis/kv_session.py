@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from raftkit_core.errors import IdentityError, StorageCorrupt, StorageError
+from raftkit_core.errors import StorageCorrupt, StorageError
+from raftkit_core.storage.identity import StoreOwner
 from raftkit_core.types.adapter import AdapterContext
 from raftkit_core.types.kv import KV_MACHINE
 from raftkit_redis import codec, kv_scripts
@@ -67,13 +68,9 @@ class KvSession(FencedSession):
             case b"OK":
                 _, form, owner, holder, identity_blob, _, _ = response
                 seen = self._seen(form, owner, holder, identity_blob, me)
-                found, wanted = seen.identity, self._context.cluster
-                if found is not None and (found.cluster, found.machine) != (wanted, KV_MACHINE):
-                    raise IdentityError(
-                        f"{location} holds the machine {found.machine} of cluster {found.cluster}; "
-                        f"this is {KV_MACHINE} of cluster {wanted}",
-                        hint="give each cluster its own prefix: ?prefix=NAME",
-                    )
+                if (found := seen.identity) is not None:
+                    stored = StoreOwner(found.node_id, found.group, found.cluster, found.machine or "")
+                    stored.check(self._context, KV_MACHINE, location)
                 return seen
             case b"NONE":
                 return Seen()

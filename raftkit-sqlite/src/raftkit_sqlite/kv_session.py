@@ -18,14 +18,14 @@ from zlib import crc32
 
 import msgspec
 
-from raftkit_core.errors import IdentityError, StorageError
+from raftkit_core.errors import StorageError
 from raftkit_core.kv.apply import apply_entries
 from raftkit_core.kv.format import StateDecoder
 from raftkit_core.kv.store import run_now
 from raftkit_core.kv.table import changes_of, needs_level_3, rows_of
 from raftkit_core.state_machine.interface import AppliedState, ApplyBatch
+from raftkit_core.storage.identity import StoreOwner
 from raftkit_core.types.adapter import AdapterContext
-from raftkit_core.types.ids import NodeId
 from raftkit_core.types.keys import RECORDS_LEVEL
 from raftkit_core.types.kv import KV_MACHINE
 from raftkit_core.types.log_id import LogId, index_of
@@ -56,12 +56,9 @@ class SqliteKvOptions(msgspec.Struct, frozen=True):
     quick_check: bool = False
 
 
-class KvStore(msgspec.Struct, frozen=True):
+class KvStore(StoreOwner, frozen=True):
     """``meta`` row ``store``: node, cluster and machine that the state belongs to."""
 
-    node_id: NodeId
-    group: str
-    cluster: str
     machine: str = KV_MACHINE
 
 
@@ -156,15 +153,10 @@ class KvSession(FileSession):
 
     def _adopt(self, connection: sqlite3.Connection, store: KvStore) -> None:
         """Refuse a file that contains another node's state. A file that was never used is assigned to this node."""
-        if store.machine != self._store.machine:
-            raise IdentityError(f"{self._path} holds the machine {store.machine}, not {self._store.machine}")
         first = {key for (key,) in connection.execute("SELECT v FROM meta WHERE k = ?", (_POSITION,))}
-        if first != {schema.encode(Position())} or connection.execute("SELECT 1 FROM records").fetchone():
-            raise IdentityError(
-                f"{self._path} belongs to node {store.node_id}, group {store.group}, cluster {store.cluster}; this is "
-                f"node {self.node_id}, group {self.group}, cluster {self._store.cluster}",
-                hint=f"start it as node {store.node_id}, or give node {self.node_id} a file of its own",
-            )
+        is_used = first != {schema.encode(Position())} or connection.execute("SELECT 1 FROM records").fetchone()
+        if is_used or store.machine != KV_MACHINE:
+            store.check(self._context, KV_MACHINE, str(self._path))
         connection.execute("BEGIN IMMEDIATE")
         connection.executemany("REPLACE INTO meta VALUES (?, ?, ?)", self._first_rows())
         connection.execute("COMMIT")
