@@ -1,27 +1,28 @@
 """A log storage in one file: the whole store is written anew at every write, then put in place of the old one.
 
 Small on purpose, and slow once the log has grown; but it keeps every clause of ``RaftLogStorage``, which the
-conformance kit proves. POSIX only, for its lock.
+conformance kit proves.
 """
 
 from __future__ import annotations
 
-import fcntl
 import hashlib
-import os
 from pathlib import Path
 
 import msgspec
 
 from raftkit_core import hookimpl
-from raftkit_core.errors import StorageCorrupt, StorageError, StorageLocked
+from raftkit_core.errors import StorageError
+from raftkit_core.storage.guard import StoreGuard, damage_error
 from raftkit_core.storage.identity import check_store_identity
 from raftkit_core.storage.interface import LogBatch, LogState, RaftLogStorage, StorageInfo
+from raftkit_core.storage.lock import StoreLock
 from raftkit_core.types.adapter import AdapterContext
 from raftkit_core.types.entry import Entry
 from raftkit_core.types.identity import StoreIdentity
 from raftkit_core.types.log_id import LogId
 from raftkit_core.types.vote import Vote
+from raftkit_core.util.durable_files import make_durable_folder, write_durably
 
 
 class Store(msgspec.Struct):
@@ -37,40 +38,30 @@ class Store(msgspec.Struct):
 class OneFileStorage(RaftLogStorage):
     def __init__(self, path: Path) -> None:
         self.path = path
-        self._lock: int | None = None
+        self._lock = StoreLock(path)
+        self._guard = StoreGuard(path, subject="log")
         self._store = Store()
-        self._dead = False
+        self._is_open = False
 
     async def open(self, context: AdapterContext) -> StoreIdentity | None:
-        self.path.parent.mkdir(parents=True, exist_ok=True)
-        self._lock = self._claim(context.node_id)  # L1: the claim is the operating system's, so it ends with us
+        if not context.creates and not self.path.exists():  # L12
+            raise StorageError(f"{self.path} does not exist", verb="open")
         try:
-            if self.path.exists():
-                self._store = self._load()
+            with self._guard.translating("open"):
+                make_durable_folder(self.path.parent)
+                self._lock.acquire(context.node_id)  # L1
+                self._store = self._load() if self.path.exists() else Store()
             check_store_identity(self._store.identity, context, str(self.path))
         except BaseException:
             await self.close()
             raise
+        self._is_open = True
         return self._store.identity
-
-    def _claim(self, node_id: str) -> int:
-        lock = os.open(self.path.with_suffix(".lock"), os.O_RDWR | os.O_CREAT, 0o600)
-        try:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except OSError:
-            holder = os.pread(lock, 200, 0).decode(errors="replace")
-            os.close(lock)
-            raise StorageLocked(f"{self.path} is held by {holder}", verb="open", hint="stop that process") from None
-        os.ftruncate(lock, 0)
-        os.pwrite(lock, f"node {node_id}, process {os.getpid()}".encode(), 0)
-        return lock
 
     def _load(self) -> Store:
         data = self.path.read_bytes()
         if hashlib.sha256(data[32:]).digest() != data[:32]:  # L9: damage is found, never read as an empty store
-            raise StorageCorrupt(
-                f"{self.path} is not what was written", verb="open", hint="rejoin with an empty folder"
-            )
+            raise damage_error(self.path, subject="log", verb="open", what="its checksum does not match")
         return msgspec.msgpack.decode(data[32:], type=Store)
 
     async def save_identity(self, identity: StoreIdentity) -> None:
@@ -105,30 +96,16 @@ class OneFileStorage(RaftLogStorage):
         )
 
     def _commit(self, store: Store) -> None:
-        """The one place that writes. L3: the rename is the moment."""
-        if self._dead or self._lock is None:
-            raise StorageError(f"{self.path} is closed, or failed before")  # L7
+        """The one place that writes. L3: the file is replaced in one step."""
+        self._check_open()
         data = msgspec.msgpack.encode(store)
-        scratch = self.path.with_suffix(".new")
-        try:
-            with scratch.open("wb") as file:
-                file.write(hashlib.sha256(data).digest() + data)
-                file.flush()
-                os.fsync(file.fileno())
-            scratch.replace(self.path)
-            folder = os.open(self.path.parent, os.O_RDONLY)
-            try:
-                os.fsync(folder)  # the name is durable only with its folder
-            finally:
-                os.close(folder)
-        except OSError as error:
-            self._dead = True
-            raise StorageError(f"{self.path} cannot be written: {error}", subject="log") from error
+        with self._guard.writing():  # L7
+            write_durably(self.path, hashlib.sha256(data).digest() + data)
         self._store = store
 
     def _check_open(self) -> None:
-        if self._lock is None:
-            raise StorageError(f"{self.path} is not open", verb="read")
+        if not self._is_open:
+            raise StorageError(f"{self.path} is not open")
 
     async def read_state(self) -> LogState:
         self._check_open()
@@ -156,9 +133,8 @@ class OneFileStorage(RaftLogStorage):
         return StorageInfo("onefile", str(self.path), size_bytes, "every write is synced before it returns")
 
     async def close(self) -> None:
-        if self._lock is not None:
-            os.close(self._lock)
-            self._lock = None
+        self._is_open = False
+        self._lock.release()
 
 
 @hookimpl

@@ -35,16 +35,13 @@ class FailingStorage(onefile.OneFileStorage):  # type: ignore[misc]
     fails_next = False
 
     def _commit(self, store: Any) -> None:
-        obstacle = self.path.with_suffix(".new")
-        if not self.fails_next:
-            super()._commit(store)
-            return
-        self.fails_next = False
-        obstacle.mkdir()
+        path = self.path
+        if self.fails_next:
+            self.fails_next, self.path = False, path / "absent" / "file"
         try:
             super()._commit(store)
         finally:
-            obstacle.rmdir()
+            self.path = path
 
 
 class TestOneFileStorage(LogStorageConformance):

@@ -6,7 +6,9 @@
 from __future__ import annotations
 
 import ast
+import importlib
 import os
+import re
 import subprocess
 import sys
 import tomllib
@@ -14,13 +16,15 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
+import aiohttp
 import pytest
 from click.testing import CliRunner
 
 from raftkit_cli.invocation.failures import CliError
 from raftkit_cli.main import cli
 from raftkit_cli.plugins.scaffold import KINDS, check_name, render, write_package
-from raftkit_core import testing
+from raftkit_core import AutopilotPolicy, Node, __version__, open_raft, testing
+from raftkit_core.testing.ports import free_ports
 from raftkit_core.testing.run_kit import run_kit, summary
 
 
@@ -139,6 +143,29 @@ def test_the_network_refuses_a_public_address_unless_insecure_is_set(installed: 
     plugins.network("demotcp://0.0.0.0:7401?insecure=true&advertise=demotcp://n1:7401", context)
     api = plugins.network("demotcp://127.0.0.1:7401?client=http://127.0.0.1:8401", context)
     assert (api.advertised().peer, api.advertised().client) == ("demotcp://127.0.0.1:7401", "http://127.0.0.1:8401")
+
+
+async def test_a_node_joins_over_the_network_and_its_metrics_name_the_version_of_each_plugin(installed, tmp_path):
+    """All three scaffolds together, with a client API beside the transport."""
+    for kind, name in ("storage", "demofile"), ("network", "demotcp"), ("state-machine", "demobank"):
+        installed(kind, name)
+    peer, joiner, client = (f"127.0.0.1:{port}" for port in free_ports(3))
+    first = Node(f"demotcp://{peer}", f"http://{client}")
+
+    def start(name, network, **more):
+        adapters = {"storage": "demofile:log", "network": network, "state_machine": "demobank"}
+        return open_raft(name, data_dir=tmp_path / name, **adapters, **more)
+
+    async with start("n1", f"{first.peer}?client={first.client}", initial_cluster={"n1": first}) as n1:
+        commands = importlib.import_module("raftkit_demobank")
+        await n1.write(commands.Deposit("ann", 7), timeout=60)
+        await n1.set_autopilot(AutopilotPolicy(voters=3, admit=("n2",)))
+        async with start("n2", f"demotcp://{joiner}", join=[first.peer]) as n2:
+            await n2.wait(60).any_leader()
+            assert await n2.read(commands.Balance("ann"), timeout=60) == 7
+        async with aiohttp.ClientSession() as http, http.get(f"{first.client}/metrics") as response:
+            shown = re.findall(r'^raftkit_plugin_info.*name="(.*)",version="(.*)"', await response.text(), re.MULTILINE)
+    assert dict(shown) == {"raftkit-core": __version__, "demofile": "0.1.0", "demobank/1": "0.1.0"}
 
 
 def test_check_runs_the_kit_on_everything_a_plugin_provides(installed: Callable[[str, str], str]) -> None:

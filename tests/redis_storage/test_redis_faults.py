@@ -89,7 +89,7 @@ async def test_the_handle_fails_within_the_deadline_if_the_server_stays_down(sta
         with pytest.raises(StorageError, match="no connection"):
             await log.write(LogBatch(vote=VOTE))
         server.start()
-        with pytest.raises(StorageError, match="failed before"):
+        with pytest.raises(StorageError, match="an earlier write failed"):
             await log.write(LogBatch(vote=VOTE))
 
 
@@ -101,7 +101,7 @@ async def test_flushall_under_an_open_handle_is_reported_as_lost_writes(start_re
         server.command("FLUSHALL")
         with pytest.raises(StoreLostWrites):
             await log.write(LogBatch(entries=entries(0, 1)))
-        with pytest.raises(StoreLostWrites, match="failed before"):
+        with pytest.raises(StoreLostWrites, match="an earlier write failed"):
             await log.write(LogBatch(entries=entries(0, 1)))
 
 
@@ -258,7 +258,7 @@ async def test_a_write_that_was_not_made_fails_and_is_not_retried(store: Any, re
         link.exchange = break_before_sending
         with pytest.raises(StorageError, match="was not made"):
             await log.write(LogBatch(entries=entries(1, 2)))
-        with pytest.raises(StorageError, match="failed before"):
+        with pytest.raises(StorageError, match="an earlier write failed"):
             await log.write(LogBatch(entries=entries(1, 2)))
     async with store.opened() as log:
         assert (await log.read_state()).last_log_id == last(1)

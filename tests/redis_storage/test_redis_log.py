@@ -110,7 +110,7 @@ async def test_a_refused_write_leaves_the_handle_unusable(store: Any) -> None:
     async with store.opened() as log:
         with pytest.raises(StorageError):
             await log.write(LogBatch(entries=entries(1, 2)))
-        with pytest.raises(StorageError, match="failed before"):
+        with pytest.raises(StorageError, match="an earlier write failed"):
             await log.write(LogBatch(entries=entries(0, 1)))
 
 
@@ -178,7 +178,7 @@ async def test_after_a_takeover_the_old_holder_is_fenced(store: Any) -> None:
                 await old.write(LogBatch(entries=entries(1, 3)))
             with pytest.raises(StorageLocked):
                 await old.read(0, 1, 1)
-            with pytest.raises(StorageError, match="failed before"):
+            with pytest.raises(StorageError, match="an earlier write failed"):
                 await old.write(LogBatch(vote=vote(1)))
             assert (await new.read_state()).last_log_id == log_id(1)
         await old.close()  # must not release the claim of the new holder

@@ -32,6 +32,7 @@ from pathlib import Path
 import msgspec
 
 from raftkit_core.errors import IdentityError, StorageCorrupt, StorageError, StoreLostWrites
+from raftkit_core.storage.guard import translate_error
 from raftkit_core.types.decoding import strictly
 from raftkit_core.util.durable_files import make_durable_folder, open_file, sync_data, write_at, write_durably
 from raftkit_core.util.loop_thread import LastingExecutor
@@ -188,12 +189,7 @@ class HighWaterMark:
         write_durably(self.path, _make_slot(0, Record()).ljust(SLOT_BYTES, b"\0") + bytes(SLOT_BYTES))
 
     def _error(self, verb: str, error: OSError) -> StorageError:
-        return StorageError(
-            f"the witness file {self.path} failed: {error.strerror or error}",
-            subject="store",
-            verb=verb,
-            hint="data_dir must be a local folder the node may write to, on a healthy disk",
-        )
+        return translate_error(error, self.path, subject="store", verb=verb)
 
 
 def witness_path(data_dir: Path, group: str) -> Path:

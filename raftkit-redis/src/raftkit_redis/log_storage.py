@@ -6,6 +6,7 @@ import asyncio
 from typing import Any
 
 from raftkit_core.errors import StorageCorrupt, StorageError, StoreLostWrites
+from raftkit_core.storage.guard import StoreGuard
 from raftkit_core.storage.interface import LogBatch, LogState, RaftLogStorage, StorageInfo
 from raftkit_core.types.adapter import AdapterContext
 from raftkit_core.types.entry import Entry
@@ -35,7 +36,7 @@ class RedisLogStorage(RaftLogStorage):
         self._options = options
         self._connection: FencedSession | None = None
         self._high_water_mark: HighWaterMark | None = None
-        self._failure: StorageError | None = None
+        self._guard = StoreGuard(options.location, subject="log")
         self._closed = False
         self._store_id = ""
         self._vote = b""
@@ -180,13 +181,7 @@ class RedisLogStorage(RaftLogStorage):
             raise self._fail(error) from error.__cause__
 
     def _alive(self) -> FencedSession:
-        if self._failure is not None:
-            raise type(self._failure)(
-                f"the store failed before and accepts no more writes: {self._failure.message}",
-                subject=self._failure.subject,
-                verb=self._failure.verb,
-                hint=self._failure.hint,
-            ) from self._failure
+        self._guard.check_writable()
         return self._opened()
 
     def _opened(self) -> FencedSession:
@@ -197,8 +192,8 @@ class RedisLogStorage(RaftLogStorage):
     def _fail(self, error: StorageError) -> StorageError:
         """Remember the first failure, so that this object refuses all further writes (clause L7 of
         ``RaftLogStorage``)."""
-        if self._failure is None:
-            self._failure = error
+        if self._guard.failure is None:
+            self._guard.failure = error
         return error
 
     # --- Reading ----------------------------------------------------------------------------------------------------

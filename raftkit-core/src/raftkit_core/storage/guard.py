@@ -55,9 +55,10 @@ class StoreGuard:
             raise
 
     def check_writable(self) -> None:
-        """Raises: StorageError if a write has failed."""
+        """Raises: StorageError, of the same class as ``failure``, if a write has failed."""
         if self.failure is not None:
-            raise StorageError(
+            kind = type(self.failure) if isinstance(self.failure, StorageError) else StorageError
+            raise kind(
                 f"{self.location}: an earlier write failed, nothing more is written: {self.failure}",
                 subject=getattr(self.failure, "subject", self.subject),
                 hint=getattr(self.failure, "hint", None),
