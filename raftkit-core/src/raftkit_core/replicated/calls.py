@@ -24,6 +24,7 @@ from raftkit_core.replicated.values import ENCODING_ERRORS
 from raftkit_core.replicated.wrong_types import check_numbers, misfit_of
 from raftkit_core.state_machine.nesting import with_stack_headroom
 from raftkit_core.types.response import ClientWriteResponse
+from raftkit_core.util.loop_thread import running_loop
 
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
@@ -54,7 +55,7 @@ class Reach(Unguarded):
         self._policy = policy
         self._more = {} if timeout is None else {"timeout": timeout}
         self.is_blocking = not inspect.iscoroutinefunction(connection.write)
-        self.loop = asyncio._get_running_loop()
+        self.loop = running_loop()
         """The event loop for an async connection; None if no loop was running when the replicated object was
         created."""
 
@@ -176,7 +177,7 @@ class Call(Coroutine[Any, Any, T_co]):
                 self._has_succeeded = self._is_command
                 return found
             raise AssertionError("a blocking connection gives its result at once")
-        if loop is None or asyncio._get_running_loop() is loop:
+        if loop is None or running_loop() is loop:
             raise ConfigError(
                 f"{self._method.name}() must be awaited here",
                 hint="without an event loop use SyncClient, or with open_raft(…) as raft",

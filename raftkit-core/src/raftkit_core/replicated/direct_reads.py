@@ -18,7 +18,7 @@ import msgspec
 from raftkit_core.replicated import models
 from raftkit_core.replicated.containers import LendingDict
 from raftkit_core.replicated.deques import StateDeque
-from raftkit_core.util.profiling import in_new_thread, profiled
+from raftkit_core.util.profiling import beside_profilers, profiled
 
 _NOT_SEARCHED = frozenset(("raftkit_core", "msgspec", "pydantic", "pydantic_core", *sys.stdlib_module_names))
 
@@ -86,12 +86,11 @@ def _names_in(code: CodeType) -> Iterator[str]:
 
 def run_guarded(function: Callable[..., Any], *args: Any) -> Any:
     """Call ``function``. Before C code may read one of the state's dicts, give that dict copies of its values."""
-    if isinstance(sys.getprofile(), FunctionType | None):
-        return _run_guarded(sys.getprofile(), function, *args)
-    return in_new_thread(_run_guarded, None, function, *args)  # a profiler such as cProfile could not be put back
+    return beside_profilers(_run_guarded, function, *args)
 
 
-def _run_guarded(outer: Callable[..., Any] | None, function: Callable[..., Any], *args: Any) -> Any:
+def _run_guarded(function: Callable[..., Any], *args: Any) -> Any:
+    outer = hook if isinstance(hook := sys.getprofile(), FunctionType) else None
     handed_out: dict[int, LendingDict] = {}
 
     def on_event(frame: FrameType, event: str, subject: Any) -> None:

@@ -78,7 +78,8 @@ class _Recording(Rehearsal):
 async def _check_on_leader(older: LeaderMachine, new: Make, timers: set[Timer]) -> None:
     newer = await _opened(new, older.cluster_level)
     _check_name_and_level(older, newer)
-    assert isinstance(newer, LeaderMachine), f'{older.name} runs its commands on the leader: keep run_on="leader"'
+    if not isinstance(newer, LeaderMachine):
+        raise AssertionError(f'{older.name} runs its commands on the leader: keep run_on="leader"')
     with _as_assertion():
         newer.check_stored_types(older.stored_types)
         await _check_snapshot("newer", older, newer, 0)
@@ -101,20 +102,28 @@ def _as_assertion() -> Iterator[None]:
         raise AssertionError(f"{error.message}; {error.hint}") from error
 
 
+def _require(holds: bool, message: str) -> None:
+    """Unlike ``assert``, this also checks with ``python -O``."""
+    if not holds:
+        raise AssertionError(message)
+
+
 def _check_name_and_level(older: RaftStateMachine[Any, Any], newer: RaftStateMachine[Any, Any]) -> None:
     level = older.cluster_level
-    assert older.name == newer.name, f"name was {older.name}, and is {newer.name}: it never changes"
+    _require(older.name == newer.name, f"name was {older.name}, and is {newer.name}: it never changes")
     if isinstance(older, ReplicatedMachine) and isinstance(newer, ReplicatedMachine):
         with _as_assertion():
             Edit(newer.schema, older.layout).check_mode(level)
-    assert level <= Levels.of(newer).newest, f"the older code knows level {level}, the newer {Levels.of(newer).newest}"
+    _require(
+        level <= Levels.of(newer).newest, f"the older code knows level {level}, the newer {Levels.of(newer).newest}"
+    )
 
 
 async def _check_snapshot(
     what: str, source: RaftStateMachine[Any, Any], taker: RaftStateMachine[Any, Any], index: int
 ) -> None:
     await taker.restore_all(meta_at(index), stream(await chunks_of(source)), {})
-    assert await fingerprint(taker) == await fingerprint(source), f"the {what} code restores another state"
+    _require(await fingerprint(taker) == await fingerprint(source), f"the {what} code restores another state")
 
 
 async def _check(old: Make, new: Make, entries: Sequence[tuple[int, Any]]) -> None:
@@ -125,12 +134,13 @@ async def _check(old: Make, new: Make, entries: Sequence[tuple[int, Any]]) -> No
     _check_name_and_level(older, newer)
     before, after = (Levels.of(machine).with_annotated_types() for machine in (older, newer))
     difference = after.difference(before.description(level), level)
-    assert difference is None, f"{difference.what}; {difference.hint}"
+    if difference is not None:
+        raise AssertionError(f"{difference.what}; {difference.hint}")
     for index, (time_ms, command) in enumerate(entries, start=1):
         body = older.codec.encode_command(command)
         results = [await _result(machine, index, time_ms, body, older) for machine in (older, newer)]
-        assert results[0] == results[1], f"{command} gives {results[0]}, and {results[1]} with the newer code"
-        assert await fingerprint(older) == await fingerprint(newer), f"the states differ after {command}"
+        _require(results[0] == results[1], f"{command} gives {results[0]}, and {results[1]} with the newer code")
+        _require(await fingerprint(older) == await fingerprint(newer), f"the states differ after {command}")
     for what, source, make in (("newer", older, new), ("older", newer, old)):
         taker = await _opened(make, level)
         await _check_snapshot(what, source, taker, len(entries))
