@@ -14,7 +14,7 @@ from raftkit_core.state_machine.interface import RaftStateMachine
 from raftkit_core.storage.receipts import ReceiptFile
 from raftkit_core.types.adapter import AdapterContext
 from raftkit_core.types.decoding import DECODE_ERRORS
-from raftkit_core.types.entry import MEMBERSHIP, NORMAL, Entry, decode_envelope, decode_membership
+from raftkit_core.types.entry import EFFECTS, MEMBERSHIP, NORMAL, Entry, decode_envelope, decode_membership
 from raftkit_core.types.ids import NodeId
 from raftkit_core.types.log_id import LogId, index_of, next_index
 from raftkit_core.types.membership import Membership, Node
@@ -51,7 +51,7 @@ async def entry_to_skip(store: OfflineStore, machine: RaftStateMachine, context:
 
 def _is_command(entry: Entry, machine: str) -> bool:
     try:
-        return entry.kind == NORMAL and decode_envelope(entry.payload).machine == machine
+        return entry.kind == NORMAL and decode_envelope(entry.payload).machine in (machine, EFFECTS)
     except DECODE_ERRORS:
         return False
 

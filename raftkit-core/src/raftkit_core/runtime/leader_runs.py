@@ -54,6 +54,8 @@ from raftkit_core.types.log_id import LogId
 
 MAX_HELD = MAX_QUEUED
 """Limit of held calls. Their bytes are limited by ``max_uncommitted_bytes``."""
+STUCK_TIMERS_MAX = 8
+"""While this many threads still run timers that were too slow, all timers are put off."""
 STEP_SECONDS = 0.01
 STEP_BYTES = 1024 * 1024
 """Other asyncio tasks run after commands that took this time, or whose effects have this size."""
@@ -378,9 +380,9 @@ class LeaderRuns:
         place = self._place(now)
         if self._needs_no_thread(method, envelope):
             return self._finish(copy, call, command, copy.run(command, *place), self._now() - began, now)
-        if method is not Fire and self._slow.still_runs(method):
-            error = self._too_slow(copy, command, "is still running an earlier call")
-            return self._keep(copy, call, copy.reject(error), now)
+        if self._slow.stuck_runs(method) >= (STUCK_TIMERS_MAX if method is Fire else 1):
+            error = self._too_slow(f"{self._name(command, None)} is still running an earlier call")
+            return self._keep(copy, call, self._refusing(command, error, copy, now), now)
         self._run = _Run(command, began, self._slow.in_thread(partial(copy.run, command, *place)))
         return self._resume(copy, call, self._run, now)
 
@@ -418,8 +420,8 @@ class LeaderRuns:
     def _abandon(self, copy: WorkingCopy, call: _Call, run: _Run) -> None:
         """Leave ``copy`` to the thread, which cannot be stopped. The next copy refuses the call."""
         self._slow.note_too_slow(type(run.command), run.thread)
-        error = self._too_slow(copy, run.command, "has not finished in time")
-        call.verdict, call.is_plain = partial(self._refusing, copy.fired, error), False
+        error = self._too_slow(f"{self._name(run.command, copy.fired)} has not finished in time")
+        call.verdict, call.is_plain = partial(self._refusing, run.command, error), False
         self._drop_copy()
 
     def _finish(
@@ -430,37 +432,37 @@ class LeaderRuns:
             self._slow.note(type(command), seconds)
         if self._is_too_slow(seconds):
             self._slow.note_too_slow(type(command), None)
-            error = self._too_slow(copy, command, f"took {seconds * 1000:.0f} ms")
+            error = self._too_slow(f"{self._name(command, copy.fired)} took {seconds * 1000:.0f} ms")
         elif len(effect) > MAX_EFFECT_BYTES:
             error = CommandRejected(
-                f"the changes and the result of {self._name(copy, command)}() take {len(effect)} bytes,"
+                f"the changes and the result of {self._name(command, copy.fired)} take {len(effect)} bytes,"
                 f" MAX_EFFECT_BYTES is {MAX_EFFECT_BYTES}; nothing was changed",
                 hint="split it into smaller commands",
             )
         else:
             return self._keep(copy, call, effect, now)
-        timer = copy.fired
         copy.undo()
-        if timer is None and not call.envelope.session:
+        if type(command) is not Fire and not call.envelope.session:
             return error  # without an entry, which a leader that was just deposed could not commit
-        return self._keep(copy, call, self._refusing(timer, error, copy, now), now)
+        return self._keep(copy, call, self._refusing(command, error, copy, now), now)
 
-    def _refusing(self, timer: Any, error: CommandRejected, copy: WorkingCopy, now: float) -> bytes:
-        """The effect that refuses a call, or that puts off ``timer``, because it has no caller to tell."""
-        if timer is None:
+    def _refusing(self, command: Any, error: CommandRejected, copy: WorkingCopy, now: float) -> bytes:
+        """The effect that refuses a call, or that puts off a timer, because that has no caller to tell."""
+        if type(command) is not Fire:
             return copy.reject(error)
-        return copy.run(Fire(timer.key, failure=error.message), *self._place(now))
+        return copy.run(Fire(command.key, failure=error.message), *self._place(now))
 
-    def _too_slow(self, copy: WorkingCopy, command: Any, what: str) -> CommandRejected:
+    def _too_slow(self, what: str) -> CommandRejected:
         return CommandRejected(
-            f"{self._name(copy, command)}() {what}, and a command may take at most election_timeout_max_ms, which is"
+            f"{what}, and a command may take at most election_timeout_max_ms, which is"
             f" {self._core.config.election_timeout_max_ms}; nothing was changed",
             hint="split it into smaller commands, and do not wait in a command",
         )
 
-    def _name(self, copy: WorkingCopy, command: Any) -> str:
-        timer = copy.fired if type(command) is Fire else None
-        return self._machine.name_of_command(command) if timer is None else str(timer.method)
+    def _name(self, command: Any, timer: Any) -> str:
+        if type(command) is Fire:
+            return "a timer" if timer is None else f"{timer.method}()"
+        return f"{self._machine.name_of_command(command)}()"
 
     def _keep(self, copy: WorkingCopy, call: _Call, effect: bytes, now: float) -> bytes | RaftError:
         """Keep the last command and return its entry, or undo it if that cannot be appended."""

@@ -32,7 +32,7 @@ class SlowMethods:
         self.quick: set[type] = set()
         """The methods that run in the event loop."""
         self._quick_runs: defaultdict[type, float] = defaultdict(int)
-        self._abandoned: dict[type, Future[bytes]] = {}
+        self._abandoned: dict[type, list[Future[bytes]]] = {}
         self._first_index = 0
         self._first_floors: dict[int, int] = {}
         """For each session that is older than this leadership, the first floor that it acknowledged here."""
@@ -60,11 +60,13 @@ class SlowMethods:
         self._quick_runs[method] = -inf
         self.quick.discard(method)
         if thread is not None:
-            self._abandoned[method] = thread
+            self._abandoned.setdefault(method, []).append(thread)
 
-    def still_runs(self, method: type) -> bool:
-        """Whether a run of ``method`` that was too slow has not ended yet."""
-        return method in self._abandoned and not self._abandoned[method].done()
+    def stuck_runs(self, method: type) -> int:
+        """The number of runs of ``method`` that were too slow, and have not ended yet."""
+        threads = self._abandoned.get(method, [])
+        threads[:] = [each for each in threads if not each.done()]
+        return len(threads)
 
     def in_thread(self, run: Callable[[], bytes]) -> Future[bytes]:
         """Start ``run`` in a thread, and wait for it up to ``PATIENCE_SECONDS`` on the node's clock. Virtual time
@@ -78,7 +80,10 @@ class SlowMethods:
                 result.set_exception(error)
 
         until = self._now() + PATIENCE_SECONDS
-        Thread(target=copy_context().run, args=(work,), name="raftkit-command", daemon=True).start()
+        try:
+            Thread(target=copy_context().run, args=(work,), name="raftkit-command", daemon=True).start()
+        except RuntimeError:  # the system has no thread left, or the interpreter is ending
+            work()
         while not wait([result], PATIENCE_SECONDS / 5).done and self._now() < until:
             pass
         return result

@@ -286,7 +286,7 @@ class CommitRules(OracleRecords):
             skipped = disk.entry_at(index) or self.committed.get(index)
             if skipped is not None:
                 self._committed(node, skipped)
-                if not _may_skip(skipped):
+                if not _may_skip(skipped) and self.sessions.reaches.get(index, True):
                     self.breach("S12", node, f"skips {skipped.log_id}")
         expected = max(before + 1, log[0].log_id.index)
         digest = self._digest_at(before)

@@ -6,6 +6,7 @@ The model shares no logic with the real session table, only the command types.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
+from math import inf
 
 import msgspec
 
@@ -19,12 +20,13 @@ from raftkit_core.system.commands import (
     OpenSession,
     RaiseLevel,
     RaiseTokens,
+    RecordTypes,
     decode_system_command,
 )
-from raftkit_core.system.machine import SYSTEM_MACHINE, raises_level
+from raftkit_core.system.machine import SYSTEM_MACHINE, command_in, raises_level
 from raftkit_core.testing.simulation.lock_rules import LockRules
 from raftkit_core.testing.simulation.trace import Trace
-from raftkit_core.types.entry import NORMAL, Entry, Envelope, decode_envelope
+from raftkit_core.types.entry import EFFECTS, NORMAL, Entry, Envelope, decode_effect_envelope, decode_envelope
 from raftkit_core.types.ids import NodeId
 from raftkit_core.types.locks import Enter
 from raftkit_core.types.log_id import LogId
@@ -52,14 +54,18 @@ class SessionRules:
     """A model of client sessions, built by reading the committed log from its beginning.
 
     ``reaches[index]`` says whether the user's state machine must apply the entry at ``index``. It exists only for
-    entries that were sent in a session. It is false for a duplicate, for a write in a session that has ended, and for a
-    command to raftkit's built-in state machine.
+    entries that were sent in a session, and where the leader runs the commands. It is false for a duplicate, for a
+    write in a session that has ended, for a command to raftkit's built-in state machine, for an effect that was
+    computed on another state, and for a call behind the switch to effects.
     """
 
     def __init__(self, trace: Trace, breach: Breach) -> None:
         self._trace = trace
         self._breach = breach
         self._next = 0
+        self.leader_runs_from = inf
+        self._leader_runs = False
+        self._last_effect = 0
         self._open: dict[int, _Open] = {}
         self.reaches: dict[int, bool] = {}
         self._early: dict[int, list[tuple[NodeId, bool]]] = {}
@@ -89,6 +95,9 @@ class SessionRules:
             envelope = decode_envelope(entry.payload)
         except (msgspec.MsgspecError, ValueError):
             return
+        if envelope.machine == EFFECTS or (self._leader_runs and envelope.machine != SYSTEM_MACHINE):
+            self._decide(index, self._is_valid_effect(entry, envelope))
+            return
         if not envelope.session:
             if envelope.machine == SYSTEM_MACHINE:
                 self._command(entry.log_id, envelope.body)
@@ -96,7 +105,23 @@ class SessionRules:
         is_new = self._is_new(envelope)
         if is_new and envelope.machine == SYSTEM_MACHINE:
             self._command(entry.log_id, envelope.body, (envelope.session, envelope.serial))
-        self.reaches[index] = is_new and envelope.machine != SYSTEM_MACHINE
+        self._decide(index, is_new and envelope.machine != SYSTEM_MACHINE)
+
+    def _is_valid_effect(self, entry: Entry, envelope: Envelope) -> bool:
+        is_effect = envelope.machine == EFFECTS and bool(envelope.body)
+        fits = is_effect and decode_effect_envelope(entry.payload).base == self._last_effect
+        if envelope.session and not self._is_new(envelope):
+            return False
+        if fits:
+            self._last_effect = entry.index
+        else:
+            self._trace.seen("effect.void")
+            if envelope.session:
+                self._open[envelope.session].carried_out.remove(envelope.serial)
+        return fits
+
+    def _decide(self, index: int, reaches: bool) -> None:
+        self.reaches[index] = reaches
         for node, reached in self._early.pop(index, ()):
             self._compare(node, index, reached)
 
@@ -157,6 +182,8 @@ class SessionRules:
                 if command.session in self._open:
                     self._trace.seen("session.evicted")
                     self.evicted.add(command.session)
+            case RaiseLevel():
+                self._leader_runs |= command.machine != SYSTEM_MACHINE and command.level >= self.leader_runs_from
             case RaiseTokens():
                 self.locks.raised(command)
             case Enter():
@@ -247,8 +274,12 @@ class LevelRules:
         self._ever_ran: dict[NodeId, int] = {}
         self._holds: dict[NodeId, bool] = {}
         self._raises: dict[LogId, int] = {}
+        self._types: dict[NodeId, Mapping[str, str]] = {}
+        self._records: dict[LogId, Mapping[str, str]] = {}
+        """The stored types that leaders have proposed to record."""
 
-    def started(self, node: NodeId, levels: Levels, *, is_held: bool) -> None:
+    def started(self, node: NodeId, levels: Levels, *, is_held: bool, types: Mapping[str, str] | None = None) -> None:
+        self._types[node] = types or {}
         self._runs[node] = levels.newest
         self._ever_ran[node] = max(levels.newest, self._ever_ran.get(node, 1))
         self._holds[node] = is_held
@@ -266,7 +297,7 @@ class LevelRules:
         )
 
     def is_behind(self, node: NodeId) -> bool:
-        """Whether the release on ``node`` lacks a level (feature version) that the cluster uses.
+        """Whether the release on ``node`` lacks a level (feature version) or a stored type that the cluster uses.
 
         That includes a level that the node proposed as the leader and may have committed without telling anybody yet.
         """
@@ -275,13 +306,21 @@ class LevelRules:
             for log_id, level in self._raises.items()
             if log_id.leader_id.node_id == node and log_id.index not in self._committed
         ]
-        return self._runs.get(node, 1) < max([self.reached, *untold])
+        recorded = [
+            types
+            for log_id, types in self._records.items()
+            if (known := self._committed.get(log_id.index)) is None or known.log_id == log_id
+        ]
+        lacks_types = any(not types.items() <= self._types.get(node, {}).items() for types in recorded)
+        return lacks_types or self._runs.get(node, 1) < max([self.reached, *untold])
 
     def appended(self, node: NodeId, entry: Entry, members: Membership) -> None:
         """Check ``entry`` when ``node`` is the first to append it.
 
         S33: if the entry raises the level (feature version), every member supports the new level.
         """
+        if entry.kind == NORMAL and (record := command_in(entry.payload, RecordTypes)) is not None:
+            self._records[entry.log_id] = record.types
         if entry.kind != NORMAL or not raises_level(entry.payload):
             return
         command = decode_system_command(decode_envelope(entry.payload).body)

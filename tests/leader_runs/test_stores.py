@@ -1,0 +1,94 @@
+"""A class whose commands run on the leader, in a node's folder: replays, backups, and the command line."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from contextlib import asynccontextmanager
+
+import pytest
+from click.testing import CliRunner
+from tills import Till
+
+from raftkit_cli.main import cli
+from raftkit_core import Config, Node, SnapshotPolicy, command, open_raft
+from raftkit_core.errors import Fatal
+from raftkit_core.testing.ports import free_ports
+
+REPLAYING = Config(snapshot_policy=SnapshotPolicy.Never())
+
+
+class Edited(Till):
+    notes: list[str]
+
+    @command
+    def issue(self, prefix: str = "edited") -> str:
+        self.notes.append(prefix)
+        self.tickets.append(prefix)
+        return prefix
+
+    @command
+    def crash_soon(self) -> None:
+        self.after(ms=10).crash()
+
+    @command
+    def crash(self) -> None:
+        raise MemoryError
+
+
+@asynccontextmanager
+async def running(folder, kind, **options):
+    options = {"storage": "sqlite:raft.db", "network": f"memory:{folder.parent.name}", "data_dir": folder} | options
+    async with open_raft("n1", state_machine=kind, **options) as raft:
+        if raft.is_pristine:
+            await raft.initialize({"n1": Node(options["network"])} if "http" in options["network"] else ["n1"])
+        yield raft
+
+
+async def raftkit(*arguments):
+    done = await asyncio.to_thread(CliRunner().invoke, cli, ["--yes", *map(str, arguments)])
+    assert done.exit_code == 0, done.output
+    return done.stdout
+
+
+async def test_edited_methods_and_added_types_replay_the_log_without_an_alarm(tmp_path):
+    async with running(tmp_path / "n1", Till, config=REPLAYING) as raft:
+        first = await Till(raft).issue()
+    for count in (1, 2):
+        async with running(tmp_path / "n1", Edited, config=REPLAYING) as raft:
+            await Edited(raft).issue()
+            assert await Edited(raft).issued() == [first, *["edited"] * count]
+            assert (raft.metrics().value.snapshot, raft._services.member.alarms) == (None, [])
+
+
+@pytest.mark.parametrize("config", [Config(), REPLAYING], ids=["snapshot", "log"])
+async def test_a_restored_backup_runs_under_a_later_release(tmp_path, config):
+    machine = "--state-machine", f"import:{__name__}:Edited"
+    async with running(tmp_path / "old", Till, config=config) as raft:
+        first = await Till(raft).issue()
+    await raftkit("storage", "backup", tmp_path / "backup", "--id", "n1", "--data-dir", tmp_path / "old", *machine)
+    await raftkit("storage", "restore", tmp_path / "backup", "--id", "n1", "--data-dir", tmp_path / "new", *machine)
+    await raftkit("recover", f"n1={tmp_path / 'new'}", *machine)
+    async with running(tmp_path / "new", Edited) as raft:
+        await Edited(raft).issue()
+        assert await Edited(raft).issued() == [first, "edited"]
+
+
+async def test_an_operator_drops_the_timer_that_has_ended_a_lone_node(tmp_path):
+    url = f"http://127.0.0.1:{free_ports(1)[0]}"
+
+    async def run_until_the_crash():
+        async with running(tmp_path / "n1", Edited, network=url) as raft:
+            await Edited(raft).crash_soon()
+            await Edited(raft).sold().until(timeout=30)
+
+    with pytest.raises(Fatal):
+        await run_until_the_crash()
+    async with running(tmp_path / "n1", Edited, network=url) as raft:
+        await Edited(raft).failed_timers().until(timeout=30)
+        (timer,) = json.loads(await raftkit("-e", url, "call", "failed_timers"))
+        assert timer["method"] == "crash"
+        assert "1 timer has failed" in await raftkit("-e", url, "status")
+        assert json.loads(await raftkit("-e", url, "call", "drop_timer", f"id={timer['id']}")) is True
+        assert await Edited(raft).failed_timers() == []
+        assert "cli" in await raftkit("-e", url, "call", "issue", "prefix=cli")
