@@ -7,23 +7,24 @@ changes nothing, and then makes all changes at once. No code of the application 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from itertools import islice, repeat
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, TypeAlias
+from zlib import crc32
 
 import msgspec
 from msgspec import Raw
 
-from raftkit_core.errors import CommandRejected, ErrorInfo, from_info, to_info
+from raftkit_core.errors import ErrorInfo
 from raftkit_core.replicated import exact
 from raftkit_core.replicated.containers import ABSENT, StateDict
 from raftkit_core.replicated.deques import StateDeque
 from raftkit_core.replicated.frames import FIRST_ITEMS, parts_of
-from raftkit_core.replicated.hashing import entry_hashes, item_mark, neighbours_hash, partial_hashes
+from raftkit_core.replicated.hashing import entry_hash, entry_hashes, item_mark, neighbours_hash, partial_hashes
 from raftkit_core.replicated.state import State
 from raftkit_core.replicated.timers import Timer
-from raftkit_core.replicated.values import NewerFields, are_plain
+from raftkit_core.replicated.values import PLAIN, NewerFields, Tracked, are_plain, encode
 from raftkit_core.replicated.view import View
 from raftkit_core.state_machine.effects import LARGE_EFFECT_BYTES
 from raftkit_core.state_machine.nesting import with_stack_headroom
@@ -42,64 +43,67 @@ CLEAR, REMOVE, REPLACE, ADD, MOVE, WINDOW = range(6)
 Step: TypeAlias = tuple[int, Any]
 Change: TypeAlias = tuple[tuple[Any, ...], list[Step]]
 """The path of a container, and its steps."""
+TypedChange: TypeAlias = tuple[str | None, list[Raw], list[tuple[int, list[Raw]]]]
+"""A change that only the declared types can decode, or a large one: the attribute (None for the root, whose keys are
+the attributes), the further keys of the path, and the steps. Their data is split into parts, as in a snapshot."""
 
-_HASHES_IN_A_STEP = 32
+HASHES_IN_A_STEP = 32
 _get = dict.get
 
 
-class Effect(NamedTuple):
+class Effect(msgspec.Struct, array_like=True, omit_defaults=True):
     changes: list[Change]
-    timers: list[tuple[bytes, Timer | None]]
-    """The new timer for each key; None removes it."""
-    last_id: int
-    result: Any
-    refusal: CommandRejected | None
-
-
-class _Encoded(msgspec.Struct, array_like=True, omit_defaults=True, gc=False):
-    changes: list[tuple[str | None, list[Raw], list[tuple[int, list[Raw]]]]]
-    """The attribute (None for the root, whose keys are the attributes), the further keys of the path, and the steps.
-    The data of a step is split into parts, as in a snapshot."""
-    result: Raw
+    """In the log, only the small changes whose keys and values are all numbers, text, bytes or None."""
+    result: Any = None
+    typed_changes: list[TypedChange] = []
     last_id: int = 0
     timers: list[tuple[bytes, Timer | None]] = []
+    """The new timer for each key; None removes it."""
     refusal: ErrorInfo | None = None
 
 
-_decode = msgspec.msgpack.Decoder(_Encoded).decode
+decode_effect = partial(with_stack_headroom, msgspec.msgpack.Decoder(Effect).decode)
 _by_name = msgspec.msgpack.Decoder(dict[str, Raw]).decode
-decode_result = partial(with_stack_headroom, msgspec.msgpack.decode)
 
 # --- encoding ---------------------------------------------------------------------------------------------------------
 
 
-def encode_change(container: Any, steps: list[Step]) -> Any:
-    """Return a change of ``container`` for :func:`encode_effect`. Raises: one of ENCODING_ERRORS."""
+def is_plain(container: Any, steps: list[Step]) -> bool:
+    """Whether a change can be encoded as it is."""
+    for _, data in steps:
+        if data and (
+            len(data) > FIRST_ITEMS or not are_plain(data) or (type(data) is dict and not are_plain(data.values()))
+        ):
+            return False
+    return len(container.path) < 2 or are_plain(container.path)
+
+
+def typed_change(container: Any, steps: list[Step]) -> TypedChange:
+    """Raises: one of ENCODING_ERRORS."""
     name, *keys = container.path or (None,)
-    parts = [(action, _parts(container, data)) for action, data in steps]
+    parts = [(action, list(map(Raw, _parts(container, data)))) for action, data in steps]
     return name, [Raw(exact.encode([key])) for key in keys], parts
 
 
-def _parts(container: Any, data: Any) -> list[Raw]:
+def _parts(container: Any, data: Any) -> Iterable[bytes]:
     is_dict = type(data) is dict
-    if data is None or (len(data) <= FIRST_ITEMS and (not is_dict or are_plain(data.values()))):
-        return [Raw(exact.encode(data))]
-    parts = View(container, exact.encode).parts_of_items(data.items()) if is_dict else parts_of(data, exact.encode)
-    return list(map(Raw, parts))
+    if data is None or (len(data) <= FIRST_ITEMS and not (is_dict and any(map(_is_container, data.values())))):
+        return [with_stack_headroom(exact.encode, data)]
+    return View(container, exact.encode).parts_of_items(data.items()) if is_dict else parts_of(data, exact.encode)
 
 
-def encode_effect(changes: list[Any], result: bytes, effect: Effect) -> bytes:
-    refusal = None if effect.refusal is None else to_info(effect.refusal)
-    return exact.encode(_Encoded(changes, Raw(result), effect.last_id, effect.timers, refusal))
+def _is_container(value: Any) -> bool:
+    return isinstance(value, Tracked)
 
 
 # --- decoding ---------------------------------------------------------------------------------------------------------
 
 
-def decode_effect(state: State, encoded: bytes) -> Iterator[Effect | None]:
-    """Yield None after each piece of work, and the effect last. Its values belong to ``state``."""
-    data, changes = with_stack_headroom(_decode, encoded), list[Change]()
-    for name, keys, encoded_steps in data.changes:
+def decode_typed(state: State, effect: Effect) -> Iterator[None]:
+    """Add the typed changes of ``effect`` to its ``changes``, with values that belong to ``state``. Yield after each
+    piece of work."""
+    size_bytes = 0
+    for name, keys, encoded_steps in effect.typed_changes:
         container: Any = state.root if name is None else _get(state.root, name)
         for key in keys:
             container = _get(container, *container.entries.decode_keys(key))
@@ -107,11 +111,10 @@ def decode_effect(state: State, encoded: bytes) -> Iterator[Effect | None]:
         for (action, found), (_, parts) in zip(steps, encoded_steps, strict=True):
             for part in parts:
                 _add_part(state, container, action, found, part)
-                if len(encoded) > LARGE_EFFECT_BYTES:
-                    yield None
-        changes.append((container.path, steps))
-    refusal: Any = None if data.refusal is None else from_info(data.refusal)
-    yield Effect(changes, data.timers, data.last_id, decode_result(data.result), refusal)
+                if (size_bytes := size_bytes + len(part)) > LARGE_EFFECT_BYTES:
+                    size_bytes = 0
+                    yield
+        effect.changes.append((container.path, steps))
 
 
 def _empty(container: Any, action: int) -> Any:
@@ -135,29 +138,51 @@ def _add_part(state: State, container: Any, action: int, found: Any, part: Raw) 
 # --- applying ---------------------------------------------------------------------------------------------------------
 
 
-def hash_changes(state: State, changes: list[Change]) -> Iterator[int | None]:
-    """Yield None after each piece of work, and last the amount by which ``changes`` would change the state's hash."""
-    total = count = 0
+def hash_changes(state: State, changes: list[Change], later: list[Iterator[int]]) -> int:
+    """Return the amount by which ``changes`` would change the state's hash. What may take long is not included, but
+    appended to ``later`` as iterators of further amounts."""
+    total, newer, is_short = 0, state.newer, len(changes) <= HASHES_IN_A_STEP
     for path, steps in changes:
-        container = state.container_at(path)
-        for each in (_deque_hashes if type(container) is StateDeque else _hashes)(container, steps, state.newer):
-            total += each
-            if not (count := count + 1) % _HASHES_IN_A_STEP:
-                yield None
-    yield total
+        container: Any = state.root
+        for key in path:
+            container = _get(container, key)
+        if type(container) is StateDeque:
+            later.append(_deque_hashes(container, steps, newer))
+            continue
+        seed, is_quick = container.seed, is_short and isinstance(container, dict)
+        for action, data in steps:
+            if not is_quick or action == CLEAR or len(data) > HASHES_IN_A_STEP:
+                later.append(_hashes(container, action, data, newer))
+            elif action != MOVE:
+                for key in data:
+                    if action != ADD:
+                        total -= _entry_hash(seed, key, _get(container, key), newer, later, int.__neg__)
+                    if action != REMOVE:
+                        total += _entry_hash(seed, key, data[key], newer, later, int)
+    return total
 
 
-def _hashes(container: Any, steps: list[Step], newer: NewerFields) -> Iterator[int]:
+def _entry_hash(
+    seed: int, key: Any, value: Any, newer: NewerFields, later: list[Iterator[int]], sign: Callable[[int], int]
+) -> int:
+    if type(value) in PLAIN and type(key) in PLAIN:
+        return crc32(encode((key, value)), seed) ** 2
+    if isinstance(value, Tracked):
+        later.append(map(sign, partial_hashes(value, newer)))
+        return 0
+    return entry_hash(seed, key, value, newer)
+
+
+def _hashes(container: Any, action: int, data: Any, newer: NewerFields) -> Iterator[int]:
     seed, is_dict = container.seed, isinstance(container, dict)
-    for action, data in steps:
-        if action == CLEAR:
-            yield seed**2
-            yield from map(int.__neg__, partial_hashes(container, newer))
-        if action in (REMOVE, REPLACE):
-            old = map(_get, repeat(container), data) if is_dict else repeat(None)
-            yield from map(int.__neg__, entry_hashes(seed, data, old, newer))
-        if action in (REPLACE, ADD):
-            yield from entry_hashes(seed, data, data.values() if is_dict else repeat(None), newer)
+    if action == CLEAR:
+        yield seed**2
+        yield from map(int.__neg__, partial_hashes(container, newer))
+    if action in (REMOVE, REPLACE):
+        old = map(_get, repeat(container), data) if is_dict else repeat(None)
+        yield from map(int.__neg__, entry_hashes(seed, data, old, newer))
+    if action in (REPLACE, ADD):
+        yield from entry_hashes(seed, data, data.values() if is_dict else repeat(None), newer)
 
 
 def _deque_hashes(container: StateDeque, steps: list[Step], newer: NewerFields) -> Iterator[int]:
@@ -189,8 +214,11 @@ def make_changes(state: State, changes: list[Change]) -> int:
     must not count in what nodes compare."""
     initial = 0
     for path, steps in changes:
-        container = state.container_at(path)
-        state.keep_for_views(container)
+        container: Any = state.root
+        for key in path:
+            container = _get(container, key)
+        if state.views:
+            state.keep_for_views(container)
         if type(container) is StateDeque:
             _change_deque(container, steps)
             continue

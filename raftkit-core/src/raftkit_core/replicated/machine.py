@@ -8,19 +8,19 @@ import threading
 from collections.abc import AsyncIterator, Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cache, partial
-from itertools import chain
+from itertools import chain, islice
 from math import inf
 from types import FrameType
 from typing import Any, ClassVar, NamedTuple, TypeAlias
 from zlib import crc32
 
-from raftkit_core.errors import BadCommand, CommandRejected, RaftError
+from raftkit_core.errors import BadCommand, CommandRejected, RaftError, from_info
 from raftkit_core.replicated import exact
 from raftkit_core.replicated.base import Replicated
 from raftkit_core.replicated.codec import CallCodec, LeaderCallCodec
 from raftkit_core.replicated.datatypes import all_fields, to_builtins, with_sorted_sets
 from raftkit_core.replicated.direct_reads import run_guarded
-from raftkit_core.replicated.effects import decode_effect, hash_changes, make_changes
+from raftkit_core.replicated.effects import HASHES_IN_A_STEP, decode_effect, decode_typed, hash_changes, make_changes
 from raftkit_core.replicated.frames import chunks_of
 from raftkit_core.replicated.layouts import Edit, check_defaults, encoded_layout
 from raftkit_core.replicated.legacy import LegacyState
@@ -440,10 +440,6 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine, EditableMachine):
         return chain(self._state.digested(), [self.timers.digested()])
 
 
-class EncodedEffect(NamedTuple):
-    data: bytes
-
-
 class LeaderMachine(ReplicatedMachine, EffectMachine):
     """The state machine of a class with ``run_on="leader"``. Below the class's level ``since``, it follows the rules of
     its base class."""
@@ -481,10 +477,6 @@ class LeaderMachine(ReplicatedMachine, EffectMachine):
         timer = self.timers.failed_timer(number)
         return timer is not None and self.timers.cancel(self._transaction("drop_timer"), timer.key)
 
-    def run_call(self, call: MethodCall) -> Any:
-        """Run a call on the working copy, and return its result. Raises: as :meth:`apply`."""
-        return self._apply(call)[0]
-
     def _stored_call(self, name: str, body: bytes) -> Any:
         return self.codec.decode_timer(body) if self.runs_on_leader else super()._stored_call(name, body)
 
@@ -500,12 +492,12 @@ class LeaderMachine(ReplicatedMachine, EffectMachine):
             return super()._run_query(method, query)
 
     def name_of_command(self, command: Any) -> str:
-        return "effect" if type(command) is EncodedEffect else super().name_of_command(command)
+        return "effect" if type(command) is bytes else super().name_of_command(command)
 
     # --- on every node ------------------------------------------------------------------------------------------------
 
-    def decode_effect(self, effect: bytes) -> EncodedEffect:
-        return EncodedEffect(effect)
+    def decode_effect(self, effect: bytes) -> bytes:
+        return effect
 
     def _apply_batch(self, batch: ApplyBatch) -> Any:
         """Return the results, or an awaitable of them if an effect takes several steps."""
@@ -525,26 +517,31 @@ class LeaderMachine(ReplicatedMachine, EffectMachine):
 
     def _applying(self, batch: ApplyBatch, results: list[Any]) -> Generator[None]:
         state: Any = self._state
+        later: list[Iterator[int]] = []
         outcomes = self.outcomes = []
         for log_index, time_ms, command in commands_of(batch):
             unapplied = self._unapplied
-            effect = own = unapplied.take(command.data)
-            for effect in () if own else decode_effect(state, command.data):
-                if effect is None:
+            own = unapplied.take(command) if unapplied.effects else None
+            effect, refusal = own or (decode_effect(command), None)
+            if effect.typed_changes:
+                yield from decode_typed(state, effect)
+            change = hash_changes(state, effect.changes, later)
+            if later:
+                amounts = chain.from_iterable(later)
+                while len(step := list(islice(amounts, HASHES_IN_A_STEP))) == HASHES_IN_A_STEP:
+                    change += sum(step)
                     yield
-            assert effect is not None
-            for change in hash_changes(state, effect.changes):
-                if change is None:
-                    yield
-            assert change is not None
+                change += sum(step)
+                later.clear()
             state.hash += change
             change += make_changes(state, effect.changes)
             if effect.timers or effect.last_id:
                 with unapplied.lock:
                     change += self.timers.apply(effect.timers, effect.last_id)
-            unapplied.applied += own is not None
+            if own is not None:
+                unapplied.applied += 1
             self.log_index, self.time_ms = log_index, time_ms
-            results.append(effect.refusal or effect.result)
+            results.append(effect.result if effect.refusal is None else refusal or from_info(effect.refusal))
             outcomes.append(change & MASK if effect.refusal is None else REFUSED)
 
 

@@ -113,7 +113,8 @@ class State:
         self._caches["_raftkit"] = self
         self.root = LendingDict.empty(self, _Attributes(self.shapes), (), 0)
         dict.update(self.root, dict.fromkeys(schema.attributes))
-        self._views: list[ref[View]] = []
+        self.views: list[ref[View]] = []
+        """The snapshots and digests in progress."""
         self._constants: dict[str, Any] = {}
         """Values of the cached properties that do not read the state."""
         self._warned: set[str] = set()
@@ -202,13 +203,13 @@ class State:
     # --- for the containers -----------------------------------------------------------------------------------------
 
     def enlist(self, container: Container) -> None:
-        if self._views and self.is_command:
+        if self.views and self.is_command:
             self.keep_for_views(container)
         self._touched.append(container)
 
     def keep_for_views(self, container: Container) -> None:
-        """Let the snapshots and digests in progress save ``container``, which is about to change."""
-        for reference in self._views[:]:
+        """Let the ``views`` save ``container``, which is about to change."""
+        for reference in self.views[:]:
             if (view := reference()) is not None:
                 view.keep(container)
 
@@ -524,7 +525,7 @@ class State:
 
     def _view(self) -> View:
         view = View(self.root, self.encode)
-        self._views.append(ref(view, self._views.remove))
+        self.views.append(ref(view, self.views.remove))
         return view
 
     def frames(self) -> Iterator[bytes]:

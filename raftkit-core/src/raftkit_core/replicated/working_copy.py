@@ -14,14 +14,16 @@ import copy
 import logging
 import threading
 from collections import OrderedDict, deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 from heapq import merge
-from itertools import groupby, islice
-from typing import Any
+from itertools import islice
+from typing import Any, TypeAlias
 
 import msgspec
+from msgspec import Raw
 
-from raftkit_core.errors import BadCommand, CommandRejected
+from raftkit_core.errors import BadCommand, CommandRejected, to_info
 from raftkit_core.replicated.containers import ABSENT, Container, StateDict, StateSet
 from raftkit_core.replicated.deques import StateDeque
 from raftkit_core.replicated.effects import (
@@ -34,9 +36,9 @@ from raftkit_core.replicated.effects import (
     Change,
     Effect,
     Step,
-    decode_result,
-    encode_change,
-    encode_effect,
+    TypedChange,
+    is_plain,
+    typed_change,
 )
 from raftkit_core.replicated.refusals import refusal_of
 from raftkit_core.replicated.state import State
@@ -54,8 +56,11 @@ KEPT_COPIES = 64
 PUT_OFF_MS = 5000
 """The delay of a timer whose call this release cannot decode."""
 
-_NONE = encode(None)
+_NO_KEYS: Mapping[Any, Any] = {}
 _get = dict.get
+
+_Made: TypeAlias = tuple[Effect, CommandRejected | None]
+"""An effect with the working copy's own values, and its refusal with the method's traceback."""
 
 
 class Unapplied:
@@ -64,13 +69,13 @@ class Unapplied:
 
     def __init__(self, lock: threading.Lock) -> None:
         self.lock = lock
-        self.effects: deque[tuple[bytes, Effect]] = deque()
+        self.effects: deque[tuple[bytes, _Made]] = deque()
         self.kept = self.applied = 0
         """The numbers of effects so far."""
 
-    def take(self, encoded: bytes) -> Effect | None:
+    def take(self, encoded: bytes) -> _Made | None:
         """Return the effect that is about to be applied, if it is the next of these."""
-        if self.effects and self.effects[0][0] == encoded:
+        if self.effects[0][0] == encoded:
             return self.effects.popleft()[1]
         self.effects.clear()  # another leader's effect has come between
         return None
@@ -87,7 +92,7 @@ class WorkingCopy:
         self.copy_large = self._state.copy_large
         self.fired: Timer | None = None
         self.refusal: CommandRejected | None = None
-        self._made: tuple[bytes, Effect]
+        self._made: tuple[bytes, _Made]
 
     def __del__(self) -> None:
         dict.clear(self._state.root)  # frees the copies now; the state is in a cycle of references
@@ -95,12 +100,13 @@ class WorkingCopy:
     def run(self, command: Any, log_index: int, time_ms: int) -> bytes:
         machine = self._machine
         machine.log_index, machine.time_ms, self.fired = log_index, time_ms, None
-        self._state.give_back()
-        self._timers.give_back()
+        if self._state.used or self._timers.changed:
+            self._state.give_back()
+            self._timers.give_back()
         if type(command) is Fire and (command := self._take_timer(command, time_ms)) is None:
             return self._effect()
         try:
-            result = machine.run_call(command)
+            result = machine._apply(command)[0]
         except CommandRejected as refusal:
             return self.reject(refusal)
         except BaseException:
@@ -109,8 +115,9 @@ class WorkingCopy:
         if result is None or self.fired is not None:
             return self._effect()
         try:
-            encoded = with_stack_headroom(encode, result)
-            return self._effect(encoded, result if type(result) in PLAIN else decode_result(encoded))
+            if type(result) not in PLAIN:
+                result = with_stack_headroom(lambda result: msgspec.msgpack.decode(encode(result)), result)
+            return self._effect(result)
         except (*ENCODING_ERRORS, RecursionError) as error:
             return self.reject(refusal_of(TypeError(f"the result cannot be encoded: {error}")))
 
@@ -148,17 +155,22 @@ class WorkingCopy:
             self._machine.report_timer(self.fired, error, "failed")
         return self._effect(refusal=error.with_traceback(None))
 
-    def _effect(self, encoded: bytes = _NONE, result: Any = None, refusal: CommandRejected | None = None) -> bytes:
-        self.refusal = refusal
-        effect = Effect(self._state.changes, *self._timers.changes(), result, None if self.fired else refusal)
-        self._made = encode_effect(self._state.encoded_changes, encoded, effect), effect
+    def _effect(self, result: Any = None, refusal: CommandRejected | None = None) -> bytes:
+        state, self.refusal = self._state, refusal
+        logged, own = Effect(state.plain_changes, result, state.typed_changes), Effect(state.changes, result)
+        if self._timers.has_changes:
+            logged.timers, logged.last_id = own.timers, own.last_id = self._timers.changes()
+        if refusal is not None and self.fired is None:
+            logged.refusal = own.refusal = to_info(refusal)
+        self._made = with_stack_headroom(encode, logged), (own, refusal)
         return self._made[0]
 
     def keep(self) -> None:
         self._unapplied.effects.append(self._made)
         self._unapplied.kept += 1
         self._state.keep()
-        self._timers.keep()
+        if self._timers.has_changes:
+            self._timers.keep()
 
     def undo(self) -> None:
         self._timers.taken = None
@@ -179,18 +191,21 @@ class _WorkingState(State):
         self._unapplied = unapplied
         self._warned = committed._warned
         self._is_nested = any(each.value.tracked for shape in self.shapes.values() for each in shape.tracked.values())
-        self._used: OrderedDict[tuple[Any, ...], int] = OrderedDict()
+        self.used: OrderedDict[tuple[Any, ...], int] = OrderedDict()
         """The path of each copied container below an attribute, with the number of the last effect that may have
         changed it. The least recently used is first."""
         self._writes: list[Callable[[], Any]] = []
         self.changes: list[Change] = []
-        self.encoded_changes: list[Any] = []
+        self.plain_changes: list[Any] = []
+        self.typed_changes: list[TypedChange] = []
+        """The ``changes`` in the two forms that the log has."""
 
     # --- copies of containers -----------------------------------------------------------------------------------------
 
     def get(self, name: str) -> Any:
         self._was_read = True
-        return self.root[name]
+        value = _get(self.root, name)
+        return value if isinstance(value, Tracked) and value.transaction is self else self.root[name]  # type: ignore[attr-defined]
 
     def own(self, parent: StateDict, key: Any, container: Any) -> Any:
         if container.transaction is not self:
@@ -198,8 +213,8 @@ class _WorkingState(State):
                 *_, container = _copied(container, self)
             dict.__setitem__(parent, key, container)
         if parent.path:
-            self._used[container.path] = self._unapplied.kept + 1
-            self._used.move_to_end(container.path)
+            self.used[container.path] = self._unapplied.kept + 1
+            self.used.move_to_end(container.path)
         return container
 
     def copy_large(self) -> Iterator[None]:
@@ -228,7 +243,7 @@ class _WorkingState(State):
 
     def give_back(self) -> None:
         """Share the least recently used containers again, if the committed state has caught up with them."""
-        used, applied = self._used, self._unapplied.applied
+        used, applied = self.used, self._unapplied.applied
         for _ in range(min(len(used) - KEPT_COPIES, 256)):
             path, number = next(iter(used.items()))
             if number > applied:
@@ -265,69 +280,73 @@ class _WorkingState(State):
     def keep(self) -> None:
         for write in self._writes:
             write()
-        self.unassigned.difference_update(self.root.before)
+        if self.root.before:
+            self.unassigned.difference_update(self.root.before)
         for container in self._touched:
             container.commit()
         self._touched.clear()
-        self._writes, self.changes, self.encoded_changes = [], [], []
+        self._writes, self.changes, self.plain_changes, self.typed_changes = [], [], [], []
 
     def roll_back(self) -> None:
         super().roll_back()
-        self._writes, self.changes, self.encoded_changes = [], [], []
+        self._writes, self.changes, self.plain_changes, self.typed_changes = [], [], [], []
 
     def _record(self, container: Container, steps: list[Step]) -> int:
         if steps:
-            self.encoded_changes.append(encode_change(container, steps))
-            self.changes.append((container.path, steps))
+            change = container.path, steps
+            if is_plain(container, steps):
+                self.plain_changes.append(Raw(encode(change)))
+            else:
+                self.typed_changes.append(typed_change(container, steps))
+            self.changes.append(change)
         return 0
 
     def _prepare_dict(self, container: StateDict, writes: list[Callable[[], Any]]) -> int:
-        entries, key = container.entries, None
-        removed, moved, replaced, values = list[Any](), set[Any](), dict[Any, Any](), dict[Any, Any]()
+        entries, key, is_root, first = container.entries, None, not container.path, len(writes)
+        removed: list[Any] = []
+        replaced: dict[Any, Any] = {}
+        restored: dict[Any, Any] = {}
         try:
-            stored = self._stored_keys(container) if container.added else {}
+            added = self._added_keys(container, writes) if container.added else _NO_KEYS
             for key, old in container.before.items():
-                new, is_added = _get(container, key, ABSENT), key in stored
-                if new is ABSENT:
+                if (new := _get(container, key, ABSENT)) is ABSENT:
                     if old is not ABSENT:
                         removed.append(key)
                     continue
-                if not container.path and key in self.unassigned:  # the other nodes may have another initial value
+                if is_root and key in self.unassigned:  # other nodes may have another initial value
                     old = ABSENT
                 if new is old:
-                    if not is_added:
-                        continue
-                    if stored[key] is key or self.encode(stored[key]) == self.encode(key):
-                        moved.add(key)
+                    if key not in added or added[key] is key or self.encode(added[key]) == self.encode(key):
                         continue
                     self._rekeyed[id(old)] = old
-                if type(new) not in entries.value_at(key).plain_types:
-                    new = values[key] = self._unless_same(
-                        self._restored(container, stored.get(key, key), new, old), old
-                    )
-                if is_added and old is not ABSENT:
+                if type(new) not in (entries.value_at(key) if is_root else entries.value).plain_types:
+                    new = self._restored(container, added.get(key, key), new, old)
+                    new = restored[key] = self._unless_same(new, old)
+                if key not in added:
+                    if new is not old:
+                        replaced[key] = new
+                elif old is not ABSENT:
                     removed.append(key)
-                elif not is_added and new is not old:
-                    replaced[key] = new
-            steps: list[Step] = []
-            if removed:
-                steps.append((CLEAR, None) if len(container) == len(stored) and not moved else (REMOVE, removed))
-            if replaced:
-                steps.append((REPLACE, replaced))
-            for is_moved, keys in groupby(stored, moved.__contains__) if stored else ():
-                if is_moved:
-                    steps.append((MOVE, dict.fromkeys(map(stored.get, keys))))
-                else:
-                    steps.append((ADD, {stored[each]: values.get(each, _get(container, each)) for each in keys}))
-            if values:
-                writes.append(lambda: dict.update(container, values))
-            if stored and not entries.exact_keys.issuperset(map(type, stored)):
-                writes.append(lambda: container.replace_added(stored))
+            steps: list[Step] = [(REPLACE, replaced)] if replaced else []
+            if removed or added:
+                steps += _removals_and_additions(container, removed, added, restored)
+            if restored:
+                writes.insert(first, partial(dict.update, container, restored))  # before its keys are replaced
             if entries.has_length_limit and steps:
                 entries.check_length(len(container))
             return self._record(container, steps)
         except ENCODING_ERRORS as error:
             raise self._unfit((*container.path, key)[0], error) from error
+
+    def _added_keys(self, container: StateDict, writes: list[Callable[[], Any]]) -> Mapping[Any, Any]:
+        """As ``_stored_keys``, but faster for keys that need no conversion."""
+        added = container.added
+        if len(added) == 1 and type(key := added[0]) in container.entries.exact_keys:
+            return {key: key} if key in container else {}
+        stored = self._stored_keys(container)
+        if not container.entries.exact_keys.issuperset(map(type, stored)):
+            writes.append(partial(container.replace_added, stored))
+        return stored
 
     def _unless_same(self, new: Any, old: Any) -> Any:
         """Return ``old`` if the command has only read it."""
@@ -360,6 +379,23 @@ class _WorkingState(State):
             raise self._unfit(container.path[0], error) from error
 
 
+def _removals_and_additions(
+    container: StateDict, removed: list[Any], added: Mapping[Any, Any], restored: Mapping[Any, Any]
+) -> list[Step]:
+    """A key that existed before, was added again, and is not among the ``removed`` has only moved."""
+    steps: list[Step] = []
+    before, gone, has_moved = container.before, set(removed) if added else (), False
+    for key, stored in added.items():
+        action = ADD if before[key] is ABSENT or key in gone else MOVE
+        has_moved |= action == MOVE
+        if not steps or steps[-1][0] != action:
+            steps.append((action, {}))
+        steps[-1][1][stored] = None if action == MOVE else restored[key] if key in restored else _get(container, key)
+    if removed:
+        steps.insert(0, (CLEAR, None) if len(container) == len(added) and not has_moved else (REMOVE, removed))
+    return steps
+
+
 def _copied(shared: Any, owner: State) -> Iterator[Any]:
     """Copy a committed container for ``owner``. Yield the copy after each step."""
     place = owner, shared.entries, shared.path, shared.seed
@@ -385,7 +421,7 @@ class _WorkingTimers(Timers):
         self._committed = committed
         self._unapplied = unapplied
         self._last_id, self._count = committed._last_id, committed.count
-        self._changed: OrderedDict[bytes, int] = OrderedDict()
+        self.changed: OrderedDict[bytes, int] = OrderedDict()
         """The keys that unapplied effects have set or removed, each with the number of the last such effect."""
         self._start = ""
         """A position before which all committed timers have changed."""
@@ -397,7 +433,7 @@ class _WorkingTimers(Timers):
         return self._count
 
     def _kept(self, key: bytes) -> Timer | None:
-        return self._timers.get(key) if key in self._changed else self._committed.get(key)
+        return self._timers.get(key) if key in self.changed else self._committed.get(key)
 
     def failed_timer(self, number: int) -> Timer | None:
         """The timer with this number, if it has failed in the committed state and is still pending."""
@@ -410,7 +446,7 @@ class _WorkingTimers(Timers):
         with self._unapplied.lock:
             orders = committed._freeing_order, committed._other_order
             for self._start in merge(*(each.iterate_from(self._start) for each in orders)):
-                if (key := key_at(self._start)) not in self._changed:
+                if (key := key_at(self._start)) not in self.changed:
                     return min(filter(None, (committed.get(key), super().earliest())), key=Timer.position)
         return super().earliest()
 
@@ -426,18 +462,16 @@ class _WorkingTimers(Timers):
             self.set(*self.taken)
 
     def keep(self) -> None:
-        if not self.has_changes:
-            return
         self.taken = None
         for key in self._changes:
-            self._changed[key] = self._unapplied.kept
-            self._changed.move_to_end(key)
+            self.changed[key] = self._unapplied.kept
+            self.changed.move_to_end(key)
         self._count += self._added
         super().commit()
 
     def give_back(self) -> None:
-        while self._changed and next(iter(self._changed.values())) <= self._unapplied.applied:
-            key, _ = self._changed.popitem(last=False)
+        while self.changed and next(iter(self.changed.values())) <= self._unapplied.applied:
+            key, _ = self.changed.popitem(last=False)
             if (timer := self._timers.get(key)) is not None:
                 self._start = min(self._start, timer.position())
                 self._remove(key)
