@@ -293,6 +293,31 @@ async def test_the_default_of_an_added_field_is_made_without_its_code():
     assert follower.query(call(new, "area")) == 4
 
 
+async def test_hashing_an_effect_does_not_compare_records():
+    @dataclass
+    class Money:
+        cents: int
+
+        def __eq__(self, other):
+            return self.cents == other.cents
+
+    @dataclass
+    class Offer:
+        price: Money | None = None
+        share: float = 0
+
+    class Offers(Replicated, run_on="leader"):
+        offers: list[Offer]
+
+        @command
+        def add(self, offer: Offer) -> None:
+            self.offers.append(offer)
+
+    leader = Leader(Offers, followers=[follower := machine_of(Offers)])
+    leader.app.add(Offer(Money(5))).result()
+    assert restored(follower, Offers).get_state().offers == [Offer(Money(5))]
+
+
 @pytest.mark.parametrize("key", [float("nan"), Size(1)])
 async def test_a_key_that_other_nodes_could_not_make_or_find_fails_the_command(key):
     class Keys(Replicated, run_on="leader"):

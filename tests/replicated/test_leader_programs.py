@@ -20,7 +20,7 @@ from test_against_plain_python import Model, look, method, shown_state, state_ha
 from test_edited_programs import run
 
 from raftkit_core.errors import CommandRejected, ConfigError, LevelMismatch
-from raftkit_core.replicated import effects, frames, state, view, working_copy
+from raftkit_core.replicated import effects, frames, readers, state, view, working_copy
 from raftkit_core.system.outcomes import MASK
 from raftkit_core.testing.conformance.machine_case import meta_at
 
@@ -168,3 +168,32 @@ def surroundings(tmp_path, monkeypatch):
 @pytest.mark.parametrize("first", range(FIRST, FIRST + COUNT, 50))
 async def test_programs_on_the_leader_agree_with_plain_python(first, check, monkeypatch):
     check_seeds(check, range(first, min(first + 50, FIRST + COUNT)), monkeypatch)
+
+
+def count_as_applied(self, keep=working_copy.WorkingCopy.keep):
+    keep(self)
+    self._unapplied.applied = self._unapplied.kept
+
+
+def read_with_code(self, *arguments):
+    return self.run_code(self.build(*arguments), readers.STORED)
+
+
+BUGS = {
+    "commands use shared containers": (check_containers, 0, working_copy._WorkingState, "own", state.State.own),
+    "copies are given back early": (check_containers, 10, working_copy.WorkingCopy, "keep", count_as_applied),
+    "changes count as reads": (check_containers, 0, working_copy._WorkingState, "_unless_same", lambda *each: each[2]),
+    "snapshots see later effects": (check_containers, 0, state.State, "keep_for_views", lambda *_: None),
+    "deques are not hashed": (check_containers, 5, effects, "neighbours_hash", lambda *_: 0),
+    "effects run validators": (check_records, 3, readers._Record, "read", read_with_code),
+}
+"""The check and a seed that find each bug, and what to replace by what."""
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("bug", BUGS)
+async def test_the_programs_on_the_leader_find_a_planted_bug(bug, monkeypatch):
+    check, seed, *planted = BUGS[bug]
+    monkeypatch.setattr(*planted)
+    with pytest.raises(AssertionError, match="seed"):
+        check_seeds(check, [seed], monkeypatch)

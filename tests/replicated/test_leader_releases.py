@@ -152,7 +152,7 @@ def tagged(tag):
 A, B = model("A"), model("B")
 
 HARMLESS = {
-    "a field with a default": (fields(), fields(("price", Decimal, Decimal("1.5")))),
+    "a field with a default": (fields(), fields(("price", Decimal, Decimal("1.5")), ("share", float, 0))),
     "a field with an empty default": (fields(), fields(("tags", set[str], field(default_factory=set)))),
     "a field that holds a new record": (fields(), fields(("lines", fields(), field(default_factory=list)))),
     "an enum member": (list[enum.Enum("E", "A B")], list[enum.Enum("E", "A B C")]),
@@ -221,6 +221,7 @@ async def test_nodes_agree_on_their_hashes_before_an_addition_is_recorded():
     leader.app.store([old.__args__[0](1)]).result()
     apply(follower := machine_of(storing(new)), leader.log[0])
     assert (follower.outcomes, follower.digest()) == (leader.machine.outcomes, leader.machine.digest())
+    assert restored(follower, storing(new)).digest() == follower.digest()
 
 
 # --- rehearse and check_upgrade ---------------------------------------------------------------------------------------
@@ -275,6 +276,28 @@ def test_check_upgrade_compares_stored_types_and_timers_but_not_methods():
     check_upgrade(storing(old), storing(new), lambda app: app.store([old.__args__[0](1)]).result())
     with pytest.raises(AssertionError, match=r"price, .* which this code lacks; stored types may only grow"):
         check_upgrade(storing(new), storing(old), lambda app: None)
+
+
+def test_check_upgrade_finds_stored_keys_that_need_their_code():
+    @dataclass(frozen=True)
+    class Size:
+        width: int
+
+        def __post_init__(self):
+            object.__setattr__(self, "area", self.width**2)
+
+    class Sizes(Replicated):
+        sizes: dict[str, set[Size]]
+
+        @command
+        def add(self) -> None:
+            self.sizes["a"] = {Size(2)}
+
+    class Switched(Sizes, run_on="leader", since=2):
+        pass
+
+    with pytest.raises(AssertionError, match="sizes cannot be switched to the leader: the key"):
+        check_upgrade(Sizes, Switched, lambda app: app.add().result())
 
 
 def test_check_upgrade_says_how_to_switch_a_class():

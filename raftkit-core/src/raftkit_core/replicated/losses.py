@@ -234,7 +234,7 @@ def used_data(value: Any) -> Any:
     data = {
         encoded: used_data(each)
         for encoded, (name, each) in fields.items()
-        if each is not msgspec.UNSET and (each != defaults[name] if name in defaults else name in given)
+        if each is not msgspec.UNSET and (not _is_same(each, defaults[name]) if name in defaults else name in given)
     }
     if positions:
         last = max((at for at, encoded in enumerate(positions) if encoded in data), default=-1)
@@ -243,6 +243,10 @@ def used_data(value: Any) -> Any:
     if record.is_model:
         data |= used_data(value.model_extra or {})
     return data if record.tag is None else {record.tag_field: record.tag, **data}
+
+
+def _is_same(value: Any, default: Any) -> bool:
+    return bool(value == default) if are_plain((value, default)) else encode(value) == encode(default)
 
 
 def _as_key(key: Any) -> Any:

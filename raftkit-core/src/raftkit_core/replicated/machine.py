@@ -534,9 +534,9 @@ class LeaderMachine(ReplicatedMachine, EffectMachine):
                 change += sum(step)
                 later.clear()
             state.hash += change
-            change += make_changes(state, effect.changes)
-            if effect.timers or effect.last_id:
-                with unapplied.lock:
+            with unapplied.lock:
+                change += make_changes(state, effect.changes)
+                if effect.timers or effect.last_id:
                     change += self.timers.apply(effect.timers, effect.last_id)
             if own is not None:
                 unapplied.applied += 1

@@ -106,7 +106,8 @@ class State:
         self._schema = schema
         self._machine = machine
         self.newer = newer
-        self.newer_names = sorted(name for fields in newer.values() for name in fields)
+        self.newer_names = sorted(name for fields in newer.values() for name in fields) + ["<bare>"] * is_bare
+        """What the hash depends on besides the values."""
         self.instance: Any = object.__new__(schema.owner)
         """The object that methods run on."""
         self._caches: dict[str, Any] = self.instance.__dict__

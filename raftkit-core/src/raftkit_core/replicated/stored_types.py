@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Mapping
+from contextlib import suppress
 from enum import Enum
 from functools import cache
 from typing import Any
@@ -20,9 +21,9 @@ from raftkit_core.errors import ConfigError, LevelMismatch
 from raftkit_core.replicated import exact
 from raftkit_core.replicated.annotations import class_of
 from raftkit_core.replicated.datatypes import ModelType, ParsedType, is_array, limits_of, members_of, types_in
-from raftkit_core.replicated.readers import Reader, constant_defaults, has_code
+from raftkit_core.replicated.readers import Reader, constant_defaults
 from raftkit_core.replicated.schema import Schema
-from raftkit_core.replicated.values import NewerFields, canonical, encode, is_scalar
+from raftkit_core.replicated.values import ENCODING_ERRORS, EncodedDefaults, canonical, encode, is_scalar
 
 _REQUIRED, _VARYING = "a required field", "a field whose default varies"
 _KINDS: dict[type, str] = {ModelType: "a model", inspect.TypedDictType: "a TypedDict"}
@@ -37,9 +38,7 @@ class StoredTypes:
 
     def __init__(self, schema: Schema) -> None:
         self._name = schema.name
-        self.defaults: NewerFields = _defaults_in(schema)
-        """The constant defaults of all stored records. Hashes omit a field that has its default, so an addition
-        changes no hash."""
+        self.defaults = _Defaults(schema)
         self.paths: dict[str, str] = {}
         self._records: dict[str, str] = {}
         """The path of the record that each field belongs to."""
@@ -111,7 +110,7 @@ class StoredTypes:
         has_extras = getattr(info.cls, "model_config", {}).get("extra") == "allow"
         self.paths[path] = f"{kind}{' as an array' * is_array(info)}{tag}{' with extra fields' * has_extras}"
         self._around[id(info)] = path
-        constants = self.defaults.get(class_of(info.cls), {})
+        constants = constant_defaults(info)
         for position, field in enumerate(info.fields):
             if field.name in constants:
                 what = f"a field with the default {self._shown(constants[field.name])}"
@@ -136,21 +135,24 @@ class StoredTypes:
 stored_types_of = cache(StoredTypes)
 
 
-def _defaults_in(schema: Schema) -> NewerFields:
-    found: dict[type, dict[str, Any]] = {}
-    for attribute in schema.attributes.values():
-        for info in types_in(attribute.shape.info):
-            if hasattr(info, "fields") and (constants := constant_defaults(info)):
-                found[class_of(info.cls)] = {
-                    field.name: _as_stored(field.type, constants[field.name])
-                    for field in info.fields
-                    if field.name in constants
-                }
-    return found
+class _Defaults(EncodedDefaults):
+    def __init__(self, schema: Schema) -> None:
+        infos = (info for each in schema.attributes.values() for info in types_in(each.shape.info))
+        self._infos = {class_of(info.cls): info for info in infos if hasattr(info, "fields")}
+        for kind in self._infos:
+            self[kind]
 
-
-def _as_stored(info: Any, value: Any) -> Any:
-    return Reader(info, is_bare=True).read(exact.encode(value)) if has_code(info) and not is_scalar(value) else value
+    def __missing__(self, kind: type) -> dict[str, set[bytes]]:
+        """A default may hold other records, whose defaults are then needed first."""
+        found: dict[str, set[bytes]] = {}
+        if (info := self._infos.get(kind)) is not None:
+            self[kind], constants = found, constant_defaults(info)
+            for field in (each for each in info.fields if each.name in constants):
+                forms = [constants[field.name]]
+                with suppress(*ENCODING_ERRORS):  # as a snapshot restores it, such as 0.0 for 0
+                    forms.append(Reader(field.type, is_bare=True).read(exact.encode(forms[0])))
+                found[field.name] = {encode(canonical(each, self)) for each in forms}
+        return found
 
 
 def _check_key(place: str, info: Any) -> None:

@@ -30,6 +30,11 @@ NewerFields: TypeAlias = Mapping[type, Mapping[str, Any]]
 with their defaults. Hashes omit such a field while it has its default, so that old and new nodes agree."""
 
 
+class EncodedDefaults(dict[type, Mapping[str, Collection[bytes]]]):
+    """Takes the place of ``NewerFields`` if commands run on the leader. It has the canonical encodings of all constant
+    defaults, so that an added field changes no hash, and hashing calls no ``__eq__`` of the application."""
+
+
 class RecordType(NamedTuple):
     fields: dict[str, str]
     """Maps the encoded name of each field to its Python name, sorted by encoded name."""
@@ -124,12 +129,18 @@ def canonical(value: Any, newer: NewerFields) -> Any:
     if kind in PLAIN:
         return value
     if (record := record_type(kind)) is not None:
-        defaults = {**record.defaults, **newer[kind]} if kind in newer else record.defaults
+        is_encoded = isinstance(newer, EncodedDefaults)
+        defaults = (
+            newer[kind] if is_encoded else {**record.defaults, **newer[kind]} if kind in newer else record.defaults
+        )
         found: list[Any] = [record.tag]
         for encoded, name in record.fields.items():
             each = getattr(value, name, msgspec.UNSET)
-            if each is not msgspec.UNSET and not (name in defaults and each == defaults[name]):
-                found += encoded, each if type(each) in PLAIN else canonical(each, newer)
+            if each is msgspec.UNSET or (name in defaults and not is_encoded and each == defaults[name]):
+                continue
+            data = each if type(each) in PLAIN else canonical(each, newer)
+            if not (is_encoded and name in defaults and encode(data) in defaults[name]):
+                found += encoded, data
         if record.is_model and value.model_extra:
             found.append(canonical(value.model_extra, newer))
         return found

@@ -251,7 +251,8 @@ class _WorkingState(State):
             del used[path]
             own = self.container_at(path)
             if own is not None and own.transaction is self and len(own) <= STEP_ITEMS and not self._holds_copies(own):
-                dict.__setitem__(self.container_at(path[:-1]), path[-1], self._committed.container_at(path))
+                with self._unapplied.lock:
+                    dict.__setitem__(self.container_at(path[:-1]), path[-1], self._committed.container_at(path))
                 if len(path) > 2:
                     used.setdefault(path[:-1], applied)
 

@@ -10,7 +10,9 @@ from typing import Any, TypeAlias, TypeVar, overload
 from raftkit_core.clock import SystemClock
 from raftkit_core.errors import BadCommand, CommandRejected, LevelMismatch
 from raftkit_core.replicated.base import Replicated
+from raftkit_core.replicated.containers import StateDict, StateSet
 from raftkit_core.replicated.layouts import Edit
+from raftkit_core.replicated.losses import Losses
 from raftkit_core.replicated.machine import LeaderMachine, ReplicatedMachine, machine_maker
 from raftkit_core.replicated.timers import Timer
 from raftkit_core.state_machine.interface import AppliedEntry, RaftStateMachine
@@ -94,6 +96,20 @@ async def _check_on_leader(older: LeaderMachine, new: Make, timers: set[Timer]) 
             ) from error
 
 
+async def _check_switch(older: Any, switched: Any) -> None:
+    """Check that the stored keys and set items are complete without their code, which no longer runs for them."""
+    await switched.restore_all(meta_at(0), stream(await chunks_of(older)), {})
+    values = list(switched.schema.values_of(switched.get_state()).values())
+    while values:
+        if isinstance(container := values.pop(), StateDict | StateSet):
+            values += dict.values(container) if isinstance(container, dict) else ()
+            try:
+                for key in container:
+                    container.entries.restored_key(key, Losses(is_exact=True))
+            except ValueError as error:
+                raise AssertionError(f"{container.path[0]} cannot be switched to the leader: {error}") from error
+
+
 @contextmanager
 def _as_assertion() -> Iterator[None]:
     try:
@@ -145,6 +161,8 @@ async def _check(old: Make, new: Make, entries: Sequence[tuple[int, Any]]) -> No
         taker = await _opened(make, level)
         await _check_snapshot(what, source, taker, len(entries))
         await taker.close()
+    if isinstance(newer, LeaderMachine):
+        await _check_switch(older, await _opened(new))
     await older.close()
     await newer.close()
 
