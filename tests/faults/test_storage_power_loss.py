@@ -24,16 +24,15 @@ from raftkit_sqlite import SqliteLogStorage
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(180)]
 
-KIT = "raftkit_core.testing.conformance"
 LOGS = ("sqlite:n1.db", "segments:log")
 ROUNDS = (1, 3, 20, 60, 150)
 """The numbers of acknowledged batches after which the power is cut."""
 
 
 def write_until_killed(writer: str, url: str, folder: Path, acknowledged: int) -> int:
-    """Run the kit's writer, and kill it after ``acknowledged`` batches. Returns the last number that it printed."""
+    """Run ``writer``, and kill it after ``acknowledged`` batches. Returns the last number that it printed."""
     process = subprocess.Popen(
-        [sys.executable, "-m", f"{KIT}.{writer}", url, str(folder)], stdout=subprocess.PIPE, text=True
+        [sys.executable, Path(__file__).with_name(f"{writer}.py"), url, str(folder)], stdout=subprocess.PIPE, text=True
     )
     assert process.stdout is not None
     said = [process.stdout.readline() for _ in range(acknowledged)]
