@@ -21,6 +21,7 @@ MAY = {
     "replicated/models.py": {"datetime"},
     "kv/checks.py": {"datetime"},  # recognises a timedelta that was passed for seconds
     "recipes/work_queue.py": {"time", "uuid"},  # a caller's deadline without an event loop, and the name of its call
+    "storage/lock.py": {"time"},  # waits briefly for the name of another process that has the lock
     "storage/segments/store.py": {"secrets"},  # a salt that no payload may guess, and that no caller sees
     "node/open.py": {"random"},
     "node/parts.py": {"random"},  # the type of an argument
