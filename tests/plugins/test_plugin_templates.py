@@ -179,7 +179,7 @@ def test_check_reports_that_it_needs_sample_commands_from_the_author(installed: 
     installed("state-machine", "demobank")
     result = CliRunner().invoke(cli, ["plugins", "check", "demobank", "-k", "test_m1"])
     assert result.exit_code == 0, result.output
-    assert "skipped" in result.output
+    assert "not shown" in result.output
 
 
 def test_a_broken_third_party_plugin_cannot_stop_a_subcommand(

@@ -149,6 +149,13 @@ class FencedSession:
         seen = self._parse_peek(response, me)
         if self._high_water_mark is not None:
             self._high_water_mark.check(seen.record, self.options.location)
+        if seen.identity is None and not self._context.creates:
+            raise StorageError(
+                f"there is no store of {self._context.node_id} at {self.options.location}",
+                subject="store",
+                verb="open",
+                hint="check --storage, --data-dir and --id: they are those of raftkit node run",
+            )
         assert self.facts is not None, "the server is checked first"
         check_pauses(self.facts, self.options, is_new_store=seen.identity is None)
         if self._high_water_mark is not None:

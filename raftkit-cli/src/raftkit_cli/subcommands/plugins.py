@@ -150,23 +150,32 @@ def _try_it(kind: str, name: str, folder: Path) -> list[str]:
 @plugins.command("check")
 @click.argument("target")
 @click.option("-k", "only", metavar="TEXT", default="", help="Only cases with TEXT in their name.")
-@click.option("--python-files", is_flag=True, help="All its writing goes through Python's os: simulate power losses.")
+@click.option("--python-files", is_flag=True, help="It writes only with Python's os or sqlite3: simulate crashes.")
+@click.option(
+    "--commands",
+    type=click.Path(path_type=Path, dir_okay=False),
+    metavar="FILE",
+    help="Sample commands for a state machine of your own: JSON, one on each line.",
+)
 @pass_invocation
-def check(invocation: Invocation, target: str, only: str, python_files: bool) -> None:
+def check(invocation: Invocation, target: str, only: str, python_files: bool, commands: Path | None) -> None:
     """Run raftkit's standard conformance tests on an installed adapter, without writing a test.
 
     TARGET is a plugin, a distribution, or an adapter URL (storage, network, or a state machine's name). Each test case
     needs an empty store. A relative path is therefore placed in a new folder for each case. Any other storage URL must
-    contain {case}, which is replaced by a unique name for each case. Exit 5 if a case fails. Skipped cases are listed
-    with the reason.
+    contain {case}, which is replaced by a unique name for each case. Exit 5 if a case fails. Cases that need a hook are
+    listed as not shown, with the lines that enable them.
 
     \b
     raftkit plugins check sqlite:n1.db
     raftkit plugins check "redis://127.0.0.1:6379/0?prefix={case}"
+    raftkit plugins check ledger --commands commands.jsonl
     """
     from raftkit_cli.plugins.check import check_target
+    from raftkit_cli.plugins.samples import read_commands
 
-    check_target(invocation, target, only, python_files=python_files)
+    samples = [] if commands is None else read_commands(commands)
+    check_target(invocation, target, only, python_files=python_files, commands=samples)
 
 
 def _find(found: list[PluginInfo], name: str) -> PluginInfo:

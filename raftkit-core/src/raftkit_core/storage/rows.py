@@ -64,6 +64,7 @@ class RowSnapshot(AsyncIterator[bytes]):
         """Call ``release``, unless that was done. A later read of further rows raises StorageError."""
         with self._lock:
             release, self._release = self._release, None
+            self._rows = iter(())  # a cursor of sqlite3 would keep the files of its closed connection open
         if release is not None:
             release()
 
