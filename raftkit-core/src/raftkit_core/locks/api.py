@@ -13,15 +13,20 @@ from typing import Literal, Self, TypeVar, overload
 from raftkit_core.errors import BadRequest, ConfigError, RaftError, WaitTimeout
 from raftkit_core.locks.client import PAUSE_SECONDS, Held, LockKeeper, LockRequest
 from raftkit_core.locks.exit_guard import guard, guarded_exit
-from raftkit_core.types.locks import MAX_CAPACITY, MAX_NAME_CHARS, MAX_VALUE_BYTES, Enter, Holder
+from raftkit_core.types.locks import (
+    ELECTION,
+    LOCK,
+    MAX_CAPACITY,
+    MAX_NAME_CHARS,
+    MAX_VALUE_BYTES,
+    REGISTRY,
+    SEMAPHORE,
+    Enter,
+    Holder,
+)
 from raftkit_core.util.cancel_scope import CancelScope
 from raftkit_core.util.lasting_watch import LastingWatch
 from raftkit_core.util.loop_thread import running_loop
-
-LOCK = "lock/"
-SEMAPHORE = "semaphore/"
-ELECTION = "elect/"
-REGISTRY = "register/"
 
 WATCH_SECONDS = 10.0
 """Long-poll timeout of ``watch_members``. It limits how long a watch waits on a node that is silent or partitioned

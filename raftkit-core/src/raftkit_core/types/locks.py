@@ -6,6 +6,11 @@ from typing import Annotated, TypeAlias
 
 import msgspec
 
+LOCK = "lock/"
+SEMAPHORE = "semaphore/"
+ELECTION = "elect/"
+REGISTRY = "register/"
+
 MAX_NAME_CHARS = 512
 MAX_VALUE_BYTES = 1024
 MAX_CAPACITY = 2**31 - 1
@@ -64,4 +69,9 @@ class Line(msgspec.Struct, frozen=True, kw_only=True):
     waiting: int
 
 
-__all__ = ["MAX_VALUE_BYTES", "Capacity", "Enter", "Entered", "Granted", "Holder", "Line", "LockName"]
+def given_name(name: str) -> str:
+    """Return the name that a program has given, without the kind that precedes it: ``report`` for ``lock/report``."""
+    return name.partition("/")[2] if name.startswith((LOCK, SEMAPHORE, ELECTION, REGISTRY)) else name
+
+
+__all__ = ["MAX_VALUE_BYTES", "Capacity", "Enter", "Entered", "Granted", "Holder", "Line", "LockName", "given_name"]

@@ -17,11 +17,9 @@ from msgspec.structs import replace
 
 from raftkit_core.admin.status import PlacesStatus, SessionsStatus
 from raftkit_core.config import ReadPolicy
-from raftkit_core.errors import AccessDenied, RaftError, SessionExpired
-from raftkit_core.kv.apply import lease_not_found
+from raftkit_core.errors import AccessDenied, LeaseNotFound, RaftError, SessionExpired
 from raftkit_core.kv.rules import named_keys, parts_of
-from raftkit_core.locks.api import ELECTION, LOCK, REGISTRY, SEMAPHORE
-from raftkit_core.replicated.schema import MethodCall, plain_call
+from raftkit_core.replicated.schema import MethodCall
 from raftkit_core.types.keys import (
     LEASE_IDS_LEVEL,
     GetLease,
@@ -36,6 +34,7 @@ from raftkit_core.types.keys import (
     Revoke,
 )
 from raftkit_core.types.kv import KV_MACHINE, Get, ListKeys, Transaction
+from raftkit_core.types.locks import given_name
 from raftkit_core.types.methods import DEFINITIONS, MethodList
 from raftkit_core.types.operations import AcquireLock, CloseSession, KeepSession, OpenSession, ReleaseLock
 from raftkit_core.types.session import SessionRef, SessionSerial
@@ -66,7 +65,7 @@ def require_keys(call: Call, keys: Keys) -> None:
 
 def require_lock(call: Call, name: str) -> None:
     """Raises: AccessDenied."""
-    if not _may_lock(call, name):
+    if not _may_name(call, given_name(name)):
         raise _denied(call, f"the lock {quoted(name)}")
 
 
@@ -86,7 +85,7 @@ def require_query(call: Call, query: Any) -> None:
 def _require_part(call: Call, part: Any) -> None:
     """Judge the names in one of the ``parts_of`` a command or query."""
     if isinstance(part, MethodCall):
-        require_method(call, type(plain_call(part)).__name__)
+        require_method(call, type(part).__name__)
     elif call.raft.machine.name != KV_MACHINE:
         raise _denied(call, f"the machine {call.raft.machine.name}, which has neither keys nor methods")
     elif (keys := part.key if isinstance(part, Get) else named_keys(part)) is not None:
@@ -97,11 +96,6 @@ def _require_part(call: Call, part: Any) -> None:
 
 def _may_name(call: Call, name: str) -> bool:
     return not call.caller.prefixes or name.startswith(call.caller.prefixes)
-
-
-def _may_lock(call: Call, name: str) -> bool:
-    """Prefixes apply to the name that a program gives, which follows the kind of the lock."""
-    return _may_name(call, name.partition("/")[2] if name.startswith((LOCK, SEMAPHORE, ELECTION, REGISTRY)) else name)
 
 
 def _covers(outer: KeyRange, inner: KeyRange) -> bool:
@@ -209,7 +203,7 @@ async def require_lease(call: Call, lease_id: int) -> None:
         return lease_id <= _applied(call) + (machine.cluster_id_base if machine.cluster_level >= LEASE_IDS_LEVEL else 0)
 
     if not await _require_owner(call, f"the lease {lease_id}", owner, is_past):
-        raise lease_not_found(lease_id)
+        raise LeaseNotFound(f"the lease {lease_id} does not exist")
 
 
 async def _require_owner(
@@ -276,7 +270,7 @@ async def visible_lease(call: Call, lease_id: int, *, keys: bool) -> LeaseStatus
 async def visible_locks(call: Call, prefix: str, limit: int) -> PlacesStatus:
     if not call.caller.prefixes:
         return await call.raft.list_places(prefix, limit=limit)
-    return await call.raft.list_places_where(lambda name: _may_lock(call, name), prefix, limit)
+    return await call.raft.list_places_where(lambda name: _may_name(call, given_name(name)), prefix, limit)
 
 
 async def visible_sessions(call: Call, after: int, limit: int) -> SessionsStatus:

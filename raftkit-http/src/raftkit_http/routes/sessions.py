@@ -11,12 +11,13 @@ from aiohttp import web
 from raftkit_core.admin.status import SessionsStatus
 from raftkit_core.errors import BadRequest
 from raftkit_core.types.operations import (
+    AcquireLock,
     CloseSession,
     Evict,
     Evicted,
     KeepSession,
     OpenSession,
-    Operation,
+    ReleaseLock,
     SessionClosed,
     SessionKept,
     SessionOpened,
@@ -145,7 +146,7 @@ async def post_close(call: Call) -> web.Response:
     return success(call.request, "session-closed", SessionClosedAnswer(existed=closed.existed))
 
 
-async def change(call: Call, operation: Operation) -> Any:
+async def change(call: Call, operation: OpenSession | CloseSession | AcquireLock | ReleaseLock) -> Any:
     """Run an operation that changes a session or its locks, if the caller's rights allow it."""
     admitted = await rights.admit_operation(call, operation)
     return await call.change(call.raft.call(admitted, timeout=call.remaining))
