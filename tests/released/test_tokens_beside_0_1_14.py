@@ -76,7 +76,8 @@ async def test_an_older_node_refuses_restricted_tokens_and_follows_the_rest_of_t
 
             async def is_granted() -> bool:
                 with suppress(LevelTooLow):  # until the leader has heard of the upgrade
-                    return (await client.lease_grant(60)).owner == "app"
+                    async with Client([old], token=app, discover=False, timeout=60) as upgraded:
+                        return (await upgraded.lease_grant(60)).owner == "app"
                 return False
 
             await eventually(is_granted)
