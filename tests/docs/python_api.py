@@ -23,7 +23,10 @@ from raftkit_core.errors import RaftError
 
 ROOT = Path(__file__).resolve().parents[2]
 ROLE = re.compile(r":\w+:`[~.]?([^`]+)`")
-FIRST = ("open_raft", "Raft", "Replicated", "command", "query", "Config")
+FIRST = (
+    *("open_raft", "Raft", "Replicated", "command", "query", "Config"),
+    *("RaftLogStorage", "RaftStateMachine", "RaftNetwork", "RaftNetworkFactory"),
+)
 CODE = re.compile(r"::\n\n((?:    .*\n|\n)+)")
 
 SHOWS_INTERNALS = ("Inside",)
@@ -61,6 +64,9 @@ PAGES = {
     ),
     "testing": ("raftkit_core.testing", "raftkit_core.testing.*"),
     "plugins": (
+        "raftkit_core.storage.interface",
+        "raftkit_core.state_machine.interface",
+        "raftkit_core.network.interface",
         "raftkit_core.plugins",
         "raftkit_core.plugins.*",
         "raftkit_core.state_machine.*",
@@ -96,6 +102,11 @@ def public_names() -> Iterator[tuple[ModuleType, str, Any]]:
             yield module, name, getattr(module, name)
 
 
+@cache
+def _public_ids() -> set[int]:
+    return {id(thing) for _, _, thing in public_names()}
+
+
 def page_of(module: ModuleType) -> str:
     return next(
         page for page, patterns in PAGES.items() if any(fnmatchcase(module.__name__, each) for each in patterns)
@@ -123,7 +134,7 @@ def render(page: str) -> str:
             lines += [f"## {module.__name__}", "", *(_code("\n".join(values)) if values else ())]
             for home, listed in elsewhere.items():
                 lines += [f"{', '.join(listed)}: see {home if home.startswith('[') else f'`{home}`'}.", ""]
-            lines += [line for name, thing in described for line in (f"### {name}", "", *_described(name, thing))]
+            lines += [line for name, thing in described for line in (f"### {name}", "", *_described(name, thing, page))]
     return "\n".join(lines)
 
 
@@ -155,13 +166,12 @@ def _value(module: ModuleType, name: str) -> list[str]:
 
 def unexported_results() -> dict[type, str]:
     """Find raftkit classes that a public call or field returns but no module exports. Maps each class to that call."""
-    public = {id(thing) for _, _, thing in public_names()}
     found = {}
     for _, name, thing in public_names():
         for member, annotation, module in _results(thing) if name not in SHOWS_INTERNALS else ():
             for word in re.findall(r"\w+", annotation):
                 result = getattr(sys.modules[module], word, None)
-                if inspect.isclass(result) and _is_ours(result) and id(result) not in public:
+                if inspect.isclass(result) and _is_ours(result) and id(result) not in _public_ids():
                     found.setdefault(result, f"{name}.{member}")
     return found
 
@@ -181,17 +191,23 @@ def _results(thing: Any) -> Iterator[tuple[str, str, str]]:
                 )
 
 
-def _described(name: str, thing: Any) -> Iterator[str]:
+def _described(name: str, thing: Any, page: str) -> Iterator[str]:
     """Yield the Markdown for one name. Fields and undocumented methods are listed inside the class definition, and each
-    documented method gets its own heading."""
+    documented method gets its own heading. Only the page for applications repeats what a public base class has."""
     if not inspect.isclass(thing):
         yield from _code(signature(name, thing))
         yield from (markdown_of(thing.__doc__), "")
         return
-    fields, methods = fields_of(thing), list(_methods(thing))
+    bases = _public_bases(thing)
+    shown_there = [] if page == "applications" else bases
+    inherited_fields = [item for base in shown_there for item in fields_of(base).items()]
+    inherited_methods = [each for base in shown_there for each in _methods(base)]
+    fields = dict(item for item in fields_of(thing).items() if item not in inherited_fields)
+    methods = [*_constructor(thing), *(each for each in _methods(thing) if each not in inherited_methods)]
+    name_and_bases = f"{name}({', '.join(base.__name__ for base in bases)})" if bases else name
     body = [f"    {line}" for how, about in fields.values() for line in [*_comment(about), how]]
     body += [f"    {line}" for _, how, about in methods if not about for line in _undescribed(how).split("\n")]
-    yield from _code("\n".join([f"class {name}:" if body else f"class {name}", *body]))
+    yield from _code("\n".join([f"class {name_and_bases}{':' if body else ''}", *body]))
     if text := markdown_of(thing.__doc__):
         yield from (text, "")
     for member, how, about in methods:
@@ -199,8 +215,26 @@ def _described(name: str, thing: Any) -> Iterator[str]:
             yield from (f"#### {name}.{member}", "", *_code(how), about, "")
 
 
+def _public_bases(cls: type) -> list[type]:
+    """The nearest classes of raftkit that ``cls`` derives from, and that a module exports."""
+    bases = [base for base in cls.__mro__[1:] if id(base) in _public_ids()]
+    return [base for base in bases if not any(base in other.__mro__[1:] for other in bases)]
+
+
+def _constructor(cls: type) -> Iterator[tuple[str, str, str]]:
+    """The ``__init__`` of a class, if it is written out, has arguments, and needs no internal class as one."""
+    function = cls.__init__
+    if not _is_ours(function) or function.__code__.co_filename.startswith("<"):
+        return
+    named = [function.__globals__.get(word) for word in re.findall(r"\w+", str([*function.__annotations__.values()]))]
+    if len(inspect.signature(function).parameters) > 1 and not any(
+        inspect.isclass(each) and _is_ours(each) and id(each) not in _public_ids() for each in named
+    ):
+        yield "__init__", signature("__init__", function), ""
+
+
 def _undescribed(how: str) -> str:
-    return f"{how}: ..." if " def " in f" {how}" else how
+    return f"{how}: ..." if re.search(r"\bdef ", how) else how
 
 
 def _code(text: str) -> tuple[str, ...]:
@@ -220,7 +254,8 @@ def _methods(cls: type) -> Iterator[tuple[str, str, str]]:
         if isinstance(value, property):
             yield name, f"{name}: {value.fget.__annotations__['return']}", markdown_of(_docstring(cls, name))
         elif inspect.isfunction(function := getattr(value, "__func__", value)) and _is_ours(function):
-            yield name, signature(name, function), markdown_of(_docstring(cls, name))
+            mark = "@abstractmethod\n" if getattr(function, "__isabstractmethod__", False) else ""
+            yield name, mark + signature(name, function), markdown_of(_docstring(cls, name))
 
 
 def _docstring(cls: type, name: str) -> str | None:

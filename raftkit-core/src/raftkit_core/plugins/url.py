@@ -37,18 +37,12 @@ def holds_secret(text: str) -> bool:
 class AdapterUrl:
     """A parsed adapter URL.
 
-    ========================================================  =====================================================
-    text                                                      meaning
-    ========================================================  =====================================================
-    ``memory``, ``memory:``                                   scheme alone; a bare name means ``name:``
-    ``memory:NAME``                                           path ``NAME``
-    ``sqlite:///abs/n1.db``                                   path ``/abs/n1.db`` (three slashes are *absolute*, by the
-                                                              RFC; SQLAlchemy reads them as relative)
-    ``sqlite:rel/n1.db``                                      path ``rel/n1.db``
-    ``redis://user:pw@host:6379/0?prefix=n1``                 host, port, path ``/0``, options, username, password
-    ``http://0.0.0.0:7401?advertise=https://n1:7401``         option values are taken as they stand, up to ``&``
-    ``import:pkg.module:Attr``                                path ``pkg.module:Attr``
-    ========================================================  =====================================================
+    - ``memory`` and ``memory:`` are a scheme alone. ``memory:NAME`` has the path ``NAME``.
+    - ``sqlite:rel/n1.db`` has the path ``rel/n1.db``, and ``sqlite:///abs/n1.db`` the path ``/abs/n1.db``. Three
+      slashes are *absolute*, by the RFC; SQLAlchemy reads them as relative.
+    - ``redis://user:pw@host:6379/0?prefix=n1`` has a username, a password, a host, a port, the path ``/0`` and options.
+    - In ``http://0.0.0.0:7401?advertise=https://n1:7401``, an option's value is taken as it stands, up to ``&``.
+    - ``import:pkg.module:Attr`` has the path ``pkg.module:Attr``.
 
     ``%XX`` is decoded in path, options and user info; ``+`` is a plus. ``host`` is lower case, without the brackets of
     IPv6. ``text`` is what was written, secrets included; ``repr`` and ``str`` mask them.
