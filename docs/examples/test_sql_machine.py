@@ -22,7 +22,9 @@ class TestSql(StateMachineConformance):
         kinds = (
             lambda n: add(f"item {n}", n, b"\xff"),
             lambda n: add("bolt", n % 7 - 4),
-            lambda n: Statement("INSERT OR ROLLBACK INTO stock VALUES (?, 1, 0.1)", [f"item {n - 2 * (n in (18, 50))}"]),
+            lambda n: Statement(
+                "INSERT OR ROLLBACK INTO stock VALUES (?, 1, 0.1)", [f"item {n - 2 * (n in (18, 50))}"]
+            ),
             lambda n: Statement("DELETE FROM stock WHERE rowid = ?", [n // 4]),
         )
         return [Execute([TABLE, kinds[n % 4](n)]) for n in range(count)]
