@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from array import array
+
 from aiohttp import web
 
 from raftkit_core.config import ReadPolicy
@@ -77,15 +79,16 @@ async def post_time_to_live(call: Call) -> web.Response:
 async def post_leases(call: Call) -> web.Response:
     require_kv(call.raft)
     await read_request(call, Empty)
-    ids: list[int] = []
+    ids = array("q")
     await confirm_position(call, ReadPolicy.READ_INDEX)
     await call.reserve(MAX_LIST_BYTES)
     after = 0
     while page := await rights.visible_leases(call, after, PAGE_LEASES):
-        ids += [lease.id for lease in page]
+        ids.extend(lease.id for lease in page)
         await checkpoint()
         after = page[-1].id
-    return json_response(message(header=header(call.raft), leases=deferred_list(ids, lambda id_: message(ID=id_))))
+    leases = deferred_list(ids, lambda id_: message(ID=id_), len(ids) * ids.itemsize)
+    return json_response(message(header=header(call.raft), leases=leases))
 
 
 def _granted_seconds(ttl_ms: int) -> int:
