@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-import importlib
-import re
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 
 from raftkit_core import hookimpl
+from raftkit_core.testing.counting import Add
 
 CARELESS = """
 from raftkit_core.storage.memory import MemoryDisk, MemoryLogStorage
@@ -89,16 +89,19 @@ def test_check_lists_skipped_cases_and_simulates_power_losses_on_request(
 ) -> None:
     """A storage that never syncs passes every case that only kills the process."""
     example = (Path(__file__).parents[2] / "docs/examples/onefile_storage.py").read_text()
-    (tmp_path / "hasty_storage.py").write_text(re.sub(r"os\.fsync\(.*\)", "pass", example))
+    maker = "def make(context): return OneFileStorage(context.data_dir / 'n1.log')"
+    hasty = "def write_durably(path, content): path.write_bytes(content)"
+    (tmp_path / "hasty_storage.py").write_text(f"{example}\n{hasty}\n{maker}")
     monkeypatch.syspath_prepend(str(tmp_path))
-    words = ("plugins", "check", "onefile:n1.log", "-k", "test_l2_entries_survive_a_power_loss")
-    raftkit.plugins = (importlib.import_module("hasty_storage"),)
+    words = ("plugins", "check", "import:hasty_storage:make", "-k", "test_l2_entries_survive_a_power_loss")
     result = raftkit(*words)
     assert result.exit_code == 0
-    assert "not tried  this adapter gives no way to cut the power" in result.stdout
-    assert "(L2)" in result.stdout
+    assert "0 passed, 1 not shown" in result.stdout
+    assert "not shown: what a power loss or a faulty disk does (L2)\n      python_files = True" in result.stdout
     assert "--python-files" in result.stdout
-    assert "L2: Returning means durable" in raftkit(*words, "--python-files").stderr
+    failure = raftkit(*words, "--python-files").stderr
+    assert "L2: Returning means durable" in failure
+    assert "the identity is lost" in failure
 
 
 @pytest.mark.parametrize(
@@ -116,7 +119,24 @@ def test_check_gives_every_adapter_its_own_location(raftkit: Any, target: str, c
 
 def test_a_killed_process_writes_to_the_location_that_the_case_reads(raftkit: Any) -> None:
     (check,) = raftkit.json("plugins", "check", "sqlite:{case}.db", "-k", "survives_kill_9")["data"]["checks"]
-    assert check["summary"] == "3 passed"
+    assert check["summary"] == "1 passed"
+
+
+@pytest.mark.parametrize("target", ["redis", "sqlite:n1.db?no_such_option=1", "sqlite-kv:a.db?no_such_option=1"])
+def test_check_stops_at_once_if_the_adapter_cannot_be_made(raftkit: Any, target: str) -> None:
+    result = raftkit("plugins", "check", target)
+    assert result.exit_code == 9
+    assert "test_" not in result.stderr
+
+
+def test_check_takes_sample_commands_for_a_machine_that_it_does_not_know(raftkit: Any, tmp_path: Path) -> None:
+    samples = tmp_path / "commands.jsonl"
+    words = ("plugins", "check", "import:raftkit_core.testing.counting:Counter", "-k", "test_m4_a_restored")
+    assert raftkit.json(*words)["data"]["checks"][0]["summary"] == "0 passed, 1 not shown"
+    samples.write_text(msgspec.json.encode(Add(2)).decode())
+    assert raftkit.json(*words, "--commands", str(samples))["data"]["checks"][0]["summary"] == "1 passed"
+    samples.write_text('"nonsense"')
+    assert "sample 1 is no command" in raftkit.json(*words, "--commands", str(samples), code=2)["error"]["message"]
 
 
 def test_check_fails_if_no_case_matches(raftkit: Any) -> None:

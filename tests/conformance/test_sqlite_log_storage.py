@@ -14,6 +14,7 @@ from raftkit_sqlite import SqliteLogStorage
 
 class TestSqliteLogStorage(LogStorageConformance):
     url = "sqlite:data/n1.db"
+    python_files = True
     path: Path
 
     @pytest.fixture(autouse=True)
@@ -32,6 +33,14 @@ class TestSqliteLogStorage(LogStorageConformance):
         with sqlite3.connect(self.path) as connection:
             connection.execute("UPDATE log SET payload = CAST('pAyload' AS BLOB) WHERE idx = ?", (index,))
         connection.close()
+
+    async def remove_entry(self, opener: Opener, index: int) -> None:
+        with sqlite3.connect(self.path) as connection:
+            connection.execute("DELETE FROM log WHERE idx = ?", (index,))
+        connection.close()
+
+    async def store_exists(self, opener: Opener) -> bool:
+        return any(self.folder.iterdir())
 
     async def damage_vote(self, opener: Opener) -> None:
         with sqlite3.connect(self.path) as connection:

@@ -100,6 +100,10 @@ class TestReplicatedClass(StateMachineConformance):
 
 class TestSqliteKv(StateMachineConformance):
     url = "sqlite-kv:kv.db"
+    python_files = True
+
+    async def store_exists(self, opener: Opener) -> bool:
+        return any(self.folder.iterdir())
 
     def relatives(self) -> Sequence[Opener]:
         return [KvStateMachine]

@@ -5,9 +5,12 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
+import msgspec
 import pytest
 
+from raftkit_core import testing
 from raftkit_core.testing.conformance.kit import case_names, clause_of, clauses_of
+from raftkit_core.testing.conformance.log_storage import FULL_IDENTITY
 from raftkit_core.testing.run_kit import run_kit, summary
 
 sys.path.insert(0, str(Path(__file__).parent))  # test folders are not packages, so shared helpers are imported by path
@@ -21,9 +24,8 @@ finally:
 def test_a_correct_log_storage_passes_every_case() -> None:
     results = run_kit(WrongLogStorage)
     assert [result for result in results if result.outcome == "failed"] == []
-    assert {result.case for result in results if result.outcome == "skipped"} <= {
-        "test_l2_what_was_acknowledged_survives_kill_9"  # needs a plugin's url
-    }, summary(results)
+    skipped = {result.case for result in results if result.outcome == "skipped"}
+    assert not skipped & set(WRONG.values()), summary(results)
 
 
 @pytest.mark.claim("fault-G6")
@@ -49,13 +51,25 @@ def test_wrong_snapshots_fail_the_case_that_names_their_fault(adapter: type[Righ
 
 
 def test_every_clause_has_cases_and_every_case_its_clause() -> None:
-    from raftkit_core.testing import LogStorageConformance, NetworkConformance, SnapshotStorageConformance
-
-    for kit in (LogStorageConformance, SnapshotStorageConformance, NetworkConformance):
+    kits = ("LogStorageConformance", "SnapshotStorageConformance", "NetworkConformance", "StateMachineConformance")
+    for kit in (getattr(testing, name) for name in kits):
         clauses, names = set(clauses_of(kit.interface)), case_names(kit)
         found = {clause_of(name) for name in names} - {None}
         assert found == clauses, kit.__name__
         assert len(set(names)) == len(names)
+
+
+def test_the_kit_tries_every_field_of_the_identity() -> None:
+    fields = msgspec.structs.fields(FULL_IDENTITY)
+    assert [each.name for each in fields if getattr(FULL_IDENTITY, each.name) == each.default] == []
+
+
+def test_two_runs_never_use_the_same_name_on_a_server(tmp_path: Path) -> None:
+    names = set()
+    for kit in (testing.LogStorageConformance(), testing.LogStorageConformance()):
+        with kit.in_folder(tmp_path):
+            names.add(kit.new_place("server://host/{case}")[0])
+    assert len(names) == 2
 
 
 def test_the_kit_has_more_than_eighty_cases_of_storage() -> None:

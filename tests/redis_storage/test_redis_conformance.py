@@ -33,6 +33,12 @@ class TestRedisLogStorage(LogStorageConformance):
         blob = self.server.command("LINDEX", self.log, index)
         self.server.command("LSET", self.log, index, blob[:-2] + bytes([blob[-2] ^ 1]) + blob[-1:])
 
+    async def remove_entry(self, opener: Any, index: int) -> None:
+        self.server.command("LREM", self.log, 1, self.server.command("LINDEX", self.log, index))
+
+    async def store_exists(self, opener: Any) -> bool:
+        return bool(self.server.command("KEYS", f"*{self.store.prefix}*"))
+
     async def damage_vote(self, opener: Any) -> None:
         blob = self.server.command("HGET", self.meta, "vote")
         self.server.command("HSET", self.meta, "vote", blob[:-2] + bytes([blob[-2] ^ 1]) + blob[-1:])

@@ -22,6 +22,7 @@ class TestRedisKv(StateMachineConformance):
 
     @pytest.fixture(autouse=True)
     def _place(self, store: Any, redis_server: Any) -> None:
+        self.server, self.prefix = redis_server, store.prefix
         self.url = f"redis-kv://127.0.0.1:{redis_server.port}/0?prefix={store.prefix}"
 
     def opener(self) -> Opener:
@@ -32,6 +33,9 @@ class TestRedisKv(StateMachineConformance):
 
     def relatives(self) -> Sequence[Opener]:
         return [KvStateMachine, lambda: SqliteKvStateMachine(self.folder / "relative.db")]
+
+    async def store_exists(self, opener: Opener) -> bool:
+        return bool(self.server.command("KEYS", f"*{self.prefix}*"))
 
     async def make_next_write_fail(self, machine: RaftStateMachine) -> None:
         break_next_exchange(machine)

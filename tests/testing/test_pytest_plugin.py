@@ -29,7 +29,11 @@ def _run(pytester: pytest.Pytester, *arguments: str) -> pytest.RunResult:
 
 def test_the_cases_of_a_kit_run_without_any_other_plugin(pytester: pytest.Pytester) -> None:
     pytester.makepyfile(KIT)
-    outcomes = _run(pytester).parseoutcomes()
+    result = _run(pytester)
+    result.stdout.fnmatch_lines(
+        ["*not shown by raftkit*", "not shown: what a failed write does (L7)", "*async def make_*"]
+    )
+    outcomes = result.parseoutcomes()
     assert outcomes["passed"] > 80
     assert "failed" not in outcomes
 

@@ -3,9 +3,15 @@ adapter."""
 
 from __future__ import annotations
 
+import asyncio
 import sys
-from collections.abc import Callable
+import tempfile
+from collections.abc import Callable, Sequence
+from itertools import cycle, islice
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
+
+import msgspec
 
 from raftkit_cli.invocation.failures import CliError
 from raftkit_cli.invocation.options import Invocation
@@ -21,19 +27,28 @@ KIT_VERSION = 1
 _CHECKED = ("storage", "snapshots", "network", "state_machine")
 
 
-def check_target(invocation: Invocation, target: str, only: str, *, python_files: bool = False) -> None:
-    """Run every conformance test suite that applies to ``target``, a plugin name or an adapter URL.
+def check_target(
+    invocation: Invocation, target: str, only: str, *, python_files: bool = False, commands: Sequence[Any] = ()
+) -> None:
+    """Run every conformance test suite that applies to ``target``, a plugin name or an adapter URL. ``commands``
+    are samples for a state machine, as JSON values.
 
-    Raises: CliError if a test fails, or no test has ``only`` in its name.
+    Raises: CliError if a test fails, or no test has ``only`` in its name; the error of an adapter that cannot be made.
     """
     _require_pytest()
     from raftkit_core.testing.run_kit import run_kit, summary
 
-    checks = _checks(loaded_plugins(invocation), target)
+    plugins = loaded_plugins(invocation)
+    checks = _checks(plugins, target)
+    if commands and not any(kind == "state_machine" for kind, _ in checks):
+        raise CliError("USAGE", f"{target} is no state machine", hint="leave out --commands")
     results: dict[str, list[CaseResult]] = {}
     for (kind, url), kit in checks.items():
         invocation.out.note(f"{kind.replace('_', ' ')} {url}")
-        kit.python_files = python_files and kind == "storage"
+        kit.python_files = python_files and kind in ("storage", "state_machine")
+        if kind == "state_machine" and (hook := _commands_of(plugins, url, commands)) is not None:
+            kit = type("Check", (kit,), {"commands": hook})
+        _try_adapter(kind, kit)
         progress = _progress(invocation)
         results[f"{kind} {url}"] = run_kit(kit, only=lambda name: only in name, told=progress)
     if not any(results.values()):
@@ -64,24 +79,54 @@ def check_target(invocation: Invocation, target: str, only: str, *, python_files
         )
 
     def human() -> None:
-        for (what, cases), verdict in zip(results.items(), verdicts, strict=True):
+        for cases, verdict in zip(results.values(), verdicts, strict=True):
             invocation.out.line(verdict)
-            for line in _not_tried(cases, can_cut_power=what.startswith("storage ") and not python_files):
+            for line in _not_shown(cases):
                 invocation.out.line(line)
 
     invocation.out.result("plugins.check", data, human)
 
 
-def _not_tried(cases: list[CaseResult], *, can_cut_power: bool) -> list[str]:
-    """Return output lines that say which tests were skipped, and why."""
-    reasons: dict[str, set[str]] = {}
-    for case in cases:
-        if case.outcome == "skipped":
-            reasons.setdefault(case.text, set()).add(case.number or "the contract as a whole")
-    lines = [f"  not tried  {reason} ({', '.join(sorted(clauses))})" for reason, clauses in sorted(reasons.items())]
-    if can_cut_power and any("cut the power" in reason for reason in reasons):
-        lines.append("  Where all writing goes through Python's os, --python-files tries power losses too.")
-    return lines
+def _not_shown(cases: list[CaseResult]) -> list[str]:
+    """Return output lines that say which cases were skipped for want of a hook, and how to enable them."""
+    from raftkit_core.testing.conformance.kit import not_shown_report
+
+    lines = not_shown_report((case.name, case.text) for case in cases if case.outcome == "skipped")
+    if lines:
+        lines.append("Put such lines into the plugin's test class, and run pytest.")
+    if any("python_files" in line for line in lines):
+        lines.append("The option --python-files sets python_files here.")
+    return [f"  {line}" for line in lines]
+
+
+def _try_adapter(kind: str, kit: type[Any]) -> None:
+    """Make and open the adapter once, so that a wrong URL or a missing server is one error, and not one for each case.
+
+    Raises: the adapter's RaftError. Other errors are left to the cases, which name the clause.
+    """
+    from raftkit_core.errors import RaftError
+    from raftkit_core.testing.run_kit import CASE_LIMIT_S
+
+    case = kit()
+
+    async def attempt() -> None:
+        async with asyncio.timeout(CASE_LIMIT_S):
+            if kind == "network":
+                async with case.pair():
+                    return
+            adapter = case.opener()()
+            try:
+                await adapter.open(case.context())
+            finally:
+                await adapter.close()
+
+    with tempfile.TemporaryDirectory(prefix="raftkit-check-") as folder, case.in_folder(Path(folder)):
+        try:
+            asyncio.run(attempt())
+        except RaftError:
+            raise
+        except Exception:
+            return
 
 
 def _fields(case: CaseResult) -> dict[str, Any]:
@@ -89,6 +134,7 @@ def _fields(case: CaseResult) -> dict[str, Any]:
         "name": case.name,
         "clause": case.number,
         "outcome": case.outcome,
+        "not_shown": case.is_not_shown,
         "text": case.text,
         "seconds": round(case.seconds, 3),
     }
@@ -107,6 +153,8 @@ def _progress(invocation: Invocation) -> Callable[[CaseResult], None]:
 def _require_pytest() -> None:
     from importlib.util import find_spec
 
+    if not __debug__:
+        raise CliError("CONFIG", "the conformance kit checks nothing under python -O", hint="unset PYTHONOPTIMIZE")
     if find_spec("pytest") is None:
         raise CliError(
             "CONFIG",
@@ -165,7 +213,7 @@ def _kind_of(plugins: LoadedPlugins, url: AdapterUrl, kinds: list[str]) -> str:
         "network": plugins.network,
         "state_machine": plugins.state_machine,
     }
-    context = AdapterContext("check", clock=SystemClock(), creates=False)
+    context = AdapterContext("check", clock=SystemClock(), data_dir=Path(), creates=False)
     refusals = []
     for kind in kinds:
         try:
@@ -195,8 +243,6 @@ def _kit(kind: str, url: str) -> type[ConformanceKit]:
         "state_machine": testing.StateMachineConformance,
     }[kind]
     given: dict[str, Any] = {"url": url, "__module__": __name__}
-    if kind == "state_machine":
-        given |= _commands_of(base)
     if kind == "network" and url.startswith("https:"):
         given["context"] = _certified_context
     return type("Check", (base,), given)
@@ -216,30 +262,41 @@ def _certified_context(kit: Any, node_id: str = "n1", group: str = "default") ->
     return context
 
 
-def _commands_of(base: type[Any]) -> dict[str, Any]:
-    """Return the methods that supply example commands to the conformance tests for state machines.
+def _commands_of(plugins: LoadedPlugins, url: str, samples: Sequence[Any]) -> Callable[[Any, int], list[Any]] | None:
+    """Return the kit's hook ``commands``, which repeats ``samples``; None if the kit's own key-value commands fit.
 
-    The examples are key-value commands. A case is skipped if the machine cannot encode and decode them.
+    Raises: CliError if a sample is no command of the machine.
     """
+    from raftkit_core.clock import SystemClock
+    from raftkit_core.errors import BadCommand
+    from raftkit_core.testing.conformance.kit import not_shown
+    from raftkit_core.types.adapter import AdapterContext
+    from raftkit_core.types.kv import KV_MACHINE
 
-    def checked(kit: Any, made: Any, example: Any) -> Any:
-        import pytest
-
-        from raftkit_core.errors import BadCommand
-
-        codec = kit.opener()().codec
+    context = AdapterContext("n1", clock=SystemClock(), data_dir=Path(), creates=False)
+    machine = plugins.state_machine(url.replace("{case}", "check"), context)
+    if not samples and machine.name == KV_MACHINE:
+        return None
+    bodies = [msgspec.msgpack.encode(sample) for sample in samples]
+    for number, body in enumerate(bodies, 1):
         try:
-            codec.decode_command(codec.encode_command(example))
-        except BadCommand:
-            pytest.skip("this machine has commands of its own: give them in a test (StateMachineConformance.commands)")
-        return made
+            getattr(machine.codec, "decode_request", machine.codec.decode_command)(body)
+        except BadCommand as error:
+            raise CliError(
+                "USAGE",
+                f"sample {number} is no command of {machine.name}: {error.message}",
+                hint="write each command as the field command of POST /v1/write takes it",
+            ) from error
 
-    def commands(kit: Any, count: int) -> Any:
-        made = base.commands(kit, count)
-        return checked(kit, made, made[0])
+    def commands(kit: Any, count: int) -> list[Any]:
+        if not bodies:
+            not_shown(
+                "everything that needs commands; give samples with --commands FILE",
+                """
+                def commands(self, count):
+                    return [Deposit("alice", number + 1) for number in range(count)]
+                """,
+            )
+        return [machine.codec.decode_command(body) for body in islice(cycle(bodies), count)]
 
-    def refusal(kit: Any) -> Any:
-        made = base.refusal(kit)
-        return checked(kit, made, made[1])
-
-    return {"commands": commands, "refusal": refusal}
+    return commands

@@ -115,12 +115,26 @@ class RaftNetwork(ABC):
 
     - **T1** Every new connection sends ``service.local_hello(target)`` first and passes the response to
       ``service.check_hello`` before anything else is sent; a refusal closes the connection and is ``Unreachable``.
-    - **T2** Requests to one peer arrive in the order of the calls, per channel (control: vote, pre_vote, heartbeat,
-      read_index, transfer_leader; data: append_entries, forward); a transport that cannot do this sets
-      ``pipelined = False``.
+      Each handler is told who calls. What a transport advertises can be connected to; text that is no address of the
+      transport raises ``ConfigError``.
+    - **T2** Requests to one peer arrive whole and in the order of the calls, per channel (control: vote, pre_vote,
+      heartbeat, read_index, transfer_leader; data: append_entries, forward); a transport that cannot keep the order
+      sets ``pipelined = False``. A message above ``MAX_FRAME_BYTES`` fails with ``PayloadTooLarge``.
     - **T3** A heartbeat or vote never waits behind an append or a snapshot.
     - **T4** Each call ends within ``timeout`` seconds with a response or an ``RPCError``; a late response is dropped.
-    - **T5** When a connection breaks, every call pending on it fails; none is sent twice.
+      An error of the peer's handler is its response.
+    - **T5** When a connection breaks or is closed, every call pending on it fails at once, and not with ``Unreachable``
+      if it was sent; none is sent twice.
+    - **T6** A snapshot continues at the offset that the peer names, and is read only as fast as the peer takes it. Its
+      ``timeout`` limits the time without progress, and a peer that installs it makes progress. A transfer that breaks
+      raises in the receiver's ``chunks``.
+    - **T7** A transport serves each group from ``serve`` until ``stop_serving``, whatever strangers send to its
+      address. An address that is taken raises ``AddressInUse``. ``close`` ends every task, thread and connection.
+    - **T8** ``announce``, if a transport has it, needs no handshake, reaches the service of the announced group, and
+      ends within ``timeout`` with the response, the receiver's error or an ``RPCError``.
+    - **T9** A transport that leaves the client API to a second transport creates that with the node's context, and
+      passes on ``answer_probes``, ``attach``, ``serve``, ``reload``, ``stop_serving`` and ``close``, and their errors.
+      It advertises that transport's address as ``client``.
     """
 
     pipelined: bool = True

@@ -67,21 +67,32 @@ class RaftLogStorage(UsesDisk, ABC):
 
     The runtime calls one method at a time, except ``read`` and ``info``, which may overlap anything.
 
-    - **L1** ``open`` takes an exclusive lock; a second opener is refused at once with ``StorageLocked``, whose message
-      names the holder. A store of another node, group or format is refused with ``IdentityError`` and left untouched.
-    - **L2** Returning means durable: the value read back after a kill or power loss equals the last one returned.
-    - **L3** ``write`` is atomic, or works in the order of :class:`LogBatch`, each part durable before the next.
+    - **L1** ``open`` takes an exclusive lock, which ends with ``close`` or with its process. A second opener, in any
+      process, is refused at once with ``StorageLocked``, whose message names the holder's node. A store of another
+      node, group or format is refused with ``IdentityError`` and a hint, and left untouched. Any other failure is a
+      ``StorageError``.
+    - **L2** Returning means durable: the value read back after a kill or power loss equals the last one returned, in
+      every field. Terms and indexes need 64 bits. The identity is stored as one encoded value, because later releases
+      add fields to it.
+    - **L3** ``write`` is atomic, or works in the order of :class:`LogBatch`, each part durable before the next. After a
+      crash during a write, the store opens and accepts writes.
     - **L4** ``entries[0].index`` is the last index plus one, after truncate and purge; no holes, ever. A batch that
       would make a hole is refused with ``StorageError`` before anything is written.
-    - **L5** A purge beyond the last entry leaves an empty log whose last log id is the purged one.
+    - **L5** A purge beyond the last entry leaves an empty log whose last log id is the purged one. A purge or
+      truncation never moves the last purged log id back.
     - **L6** A cancelled caller leaves no partial write: the write is done completely or not at all.
-    - **L7** A failed write leaves the handle unusable: every later write raises ``StorageError``. Never retried.
+    - **L7** A failed ``write`` or ``save_identity`` raises ``StorageError`` and is never retried. It leaves the handle
+      unusable: every later write raises ``StorageError`` too.
     - **L8** ``read`` returns a non-empty prefix of the entries in ``[start, stop)``, in order, at least one whole entry
-      however small ``max_bytes``; purged or absent indexes at ``start`` are a ``StorageError``.
-    - **L9** Damage is found when read (a checksum per entry) and is a ``StorageCorrupt``, never an absent entry,
-      never a default vote.
+      however small ``max_bytes``, and no further ones above ``max_bytes`` of payload; purged or absent indexes at
+      ``start`` are a ``StorageError``.
+    - **L9** Damage, a missing entry included, is found when read (a checksum per entry) and is a ``StorageCorrupt``,
+      never an absent entry, never a default vote.
     - **L10** ``committed`` may lag and may be lost; it is never ahead of the durable log.
-    - **L11** ``close`` is idempotent, releases the lock, and ends every thread and connection.
+    - **L11** ``close`` is idempotent, also before ``open``. It waits for a write in progress, releases the lock of this
+      handle only, and ends every thread, file and connection. A closed handle raises ``StorageError``.
+    - **L12** If ``context.creates`` is False, ``open`` creates no store: where there is none, it returns None or raises
+      ``StorageError``. An existing store opens as usual.
     """
 
     takes_columns: ClassVar[bool] = False

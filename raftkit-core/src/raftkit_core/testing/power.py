@@ -2,8 +2,8 @@
 
 ``os.fsync`` and ``os.fdatasync`` are patched while a folder is watched. A file keeps the content that it had at its
 last sync. A folder keeps the names that it had at its own last sync, so a later rename or new file is undone. That is
-the harshest reading of POSIX, so a store that survives here survives on every file system. Writers in C (SQLite) do not
-sync through Python and cannot be watched.
+the harshest reading of POSIX, so a store that survives here survives on every file system. Writers in C do not sync
+through Python and cannot be watched, except for SQLite: see ``sqlite_commits``.
 """
 
 from __future__ import annotations
@@ -13,9 +13,16 @@ import shutil
 import stat
 import threading
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from types import TracebackType
-from typing import Any
+from typing import Any, TypeAlias
+
+from raftkit_core.testing.sqlite_commits import SqliteCommits
+
+Files: TypeAlias = dict[Path, bytes | None]
+"""The content of each file below a folder, and None for each subfolder. Parents come first."""
+SECTOR_BYTES = 512
 
 
 class UnsyncedFiles:
@@ -28,8 +35,11 @@ class UnsyncedFiles:
         self._contents: dict[tuple[int, int], bytes] = {}
         self._names: dict[tuple[int, int], dict[str, tuple[int, int]]] = {}
         self._kept_open: list[int] = []
-        self._survivors: dict[Path, bytes | None] | None = None
+        self._survivors: Files | None = None
         self._real: dict[str, Callable[[int], None]] = {}
+        self.before_sync: Callable[[int | None], None] = lambda descriptor: None
+        """Called in the writing thread before each sync, and with None before each transaction of SQLite."""
+        self._sqlite = SqliteCommits(folder, lambda: self.before_sync(None), self._remember_name)
 
     def __enter__(self) -> UnsyncedFiles:
         for path in [self.folder, *self.folder.rglob("*")]:
@@ -38,11 +48,13 @@ class UnsyncedFiles:
             if hasattr(os, name):
                 self._real[name] = getattr(os, name)
                 setattr(os, name, self._watched(self._real[name]))
+        self._sqlite.start()
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        self._sqlite.stop()
         for name, function in self._real.items():
             setattr(os, name, function)
         for descriptor in self._kept_open:
@@ -51,29 +63,51 @@ class UnsyncedFiles:
 
     def cut(self) -> None:
         """Simulate the power loss: only what was synced until now survives."""
+        self._survivors = self._synced_files()
+
+    def _synced_files(self) -> Files:
+        survivors: Files = {}
         with self._lock:
-            self._survivors = {}
-            self._collect(self.folder, _key(os.stat(self.folder)), self._survivors)
+            self._collect(self.folder, _key(os.stat(self.folder)), survivors)
+        return survivors
+
+    def crash_states(self, descriptor: int | None) -> dict[str, Files]:
+        """Return the files that a crash may leave at this moment, for each kind of crash. ``descriptor`` is that of the
+        file that is about to be synced."""
+        now = files_in(self.folder)
+        synced = self._synced_files()
+        named: Files = {}
+        states = {"a kill": now, "a power loss": synced, "a power loss that keeps the names of files": named}
+        try:
+            keys = {path: _key(path.stat()) for path in now}
+        except FileNotFoundError:
+            keys = {}
+        if len(keys) != len(now) or now != files_in(self.folder):
+            return {"a power loss": synced}  # another thread writes, so the copy is not of one moment
+        for path, content in now.items():
+            if content is None:
+                named[path] = None
+                continue
+            self._add_file(path, keys[path], named)
+            if descriptor is not None and keys[path] == _key(os.fstat(descriptor)) and path in synced:
+                for part in _torn(synced[path] or b"", content):
+                    states[f"a power loss that tears a write of {path.name} ({len(states)})"] = synced | {path: part}
+        return states
 
     def restore(self) -> None:
         """Reset the folder to the files that survived :meth:`cut`."""
         assert self._survivors is not None, "cut() comes first"
-        for path in self.folder.iterdir():
-            shutil.rmtree(path) if path.is_dir() and not path.is_symlink() else path.unlink()
-        for path, content in self._survivors.items():
-            if content is None:
-                path.mkdir(mode=0o700)
-            else:
-                path.write_bytes(content)
-                path.chmod(0o600)
+        put_back(self.folder, self._survivors)
 
     def _watched(self, sync: Callable[[int], None]) -> Callable[[Any], None]:
         def watched(descriptor: Any) -> None:
-            sync(descriptor)
             number = descriptor if isinstance(descriptor, int) else descriptor.fileno()
+            self.before_sync(number)
+            sync(descriptor)
             with self._lock:
                 if self._survivors is None:
                     self._remember(os.dup(number))
+                    self._sqlite.synced(_key(os.fstat(number)))
 
         return watched
 
@@ -89,13 +123,54 @@ class UnsyncedFiles:
         elif stat.S_ISREG(found.st_mode):
             self._contents[_key(found)] = _read_whole(descriptor, found.st_size)
 
-    def _collect(self, path: Path, key: tuple[int, int], survivors: dict[Path, bytes | None]) -> None:
+    def _remember_name(self, path: Path) -> None:
+        with self._lock:
+            self._names.setdefault(_key(path.parent.stat()), {})[path.name] = _key(path.stat())
+
+    def _collect(self, path: Path, key: tuple[int, int], survivors: Files) -> None:
         for name, child in self._names.get(key, {}).items():
             if child in self._names:
                 survivors[path / name] = None
                 self._collect(path / name, child, survivors)
             else:
-                survivors[path / name] = self._contents.get(child, b"")
+                self._add_file(path / name, child, survivors)
+
+    def _add_file(self, path: Path, key: tuple[int, int], survivors: Files) -> None:
+        database = self._sqlite.durable_files(path, key)
+        survivors.update({path: self._contents.get(key, b"")} if database is None else database)
+
+
+def files_in(folder: Path) -> Files:
+    """Return what is below ``folder`` now."""
+    found: Files = {}
+    for path in sorted(folder.rglob("*")):
+        with suppress(FileNotFoundError):
+            found[path] = None if path.is_dir() else path.read_bytes()
+    return found
+
+
+def put_back(folder: Path, files: Files) -> None:
+    """Replace everything below ``folder`` with ``files``."""
+    for path in folder.iterdir():
+        shutil.rmtree(path) if path.is_dir() and not path.is_symlink() else path.unlink()
+    for path, content in files.items():
+        if content is None:
+            path.mkdir(mode=0o700)
+        else:
+            path.write_bytes(content)
+            path.chmod(0o600)
+
+
+def _torn(old: bytes, new: bytes) -> list[bytes]:
+    """Return contents between ``old`` and ``new``. An append may end at any byte; a sector is overwritten whole."""
+    if new.startswith(old):
+        return [
+            new[:end] for end in (len(old) + 3, (len(old) + len(new)) // 2, len(new) - 1) if len(old) < end < len(new)
+        ]
+    changed = [
+        at for at in range(0, len(new), SECTOR_BYTES) if old[at : at + SECTOR_BYTES] != new[at : at + SECTOR_BYTES]
+    ]
+    return [new[:end] + old[end:] for end in sorted({*changed[1:2], *changed[1:][-1:]})]
 
 
 def _key(found: os.stat_result) -> tuple[int, int]:

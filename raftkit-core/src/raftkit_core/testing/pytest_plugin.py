@@ -1,5 +1,6 @@
 """The pytest plugin ``raftkit`` (entry point ``pytest11``). It runs ``async def`` tests, adds the violated contract
-clause to the failure report of a conformance kit, and offers a simulated cluster as the fixture ``raftkit_cluster``.
+clause to the failure report of a conformance kit, lists what a kit has not shown, and offers a simulated cluster as the
+fixture ``raftkit_cluster``.
 
 It runs the ``async def`` tests that belong to a kit or use the fixture. With ``raftkit_async = true`` in a project's
 pytest settings, it runs all of them. Turn it off with ``-p no:raftkit``.
@@ -109,3 +110,17 @@ def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) ->
         if clause is not None:
             report.sections.append(("contract", clause))
     return report
+
+
+def pytest_terminal_summary(terminalreporter: Any) -> None:
+    """List the cases of kits that were skipped for want of a hook, with the lines that would enable them."""
+    skipped = [
+        (report.nodeid.partition("[")[0].rpartition("::")[2], report.longrepr[2].removeprefix("Skipped: "))
+        for report in terminalreporter.stats.get("skipped", ())
+        if isinstance(report.longrepr, tuple) and report.longrepr[2].startswith("Skipped: not shown: ")
+    ]
+    if skipped:
+        from raftkit_core.testing.conformance.kit import not_shown_report
+
+        terminalreporter.section("not shown by raftkit's conformance kit")
+        terminalreporter.line("\n".join(not_shown_report(skipped)))

@@ -21,7 +21,7 @@ import msgspec
 import pytest
 
 from raftkit_core.testing.async_tests import in_a_loop
-from raftkit_core.testing.conformance.kit import ConformanceKit, case_names, clause_of, quote
+from raftkit_core.testing.conformance.kit import NOT_SHOWN, ConformanceKit, case_names, clause_of, quote
 
 CASE_LIMIT_S = 60.0
 
@@ -47,6 +47,11 @@ class CaseResult(msgspec.Struct, frozen=True):
         """The number of the clause that the case checks, such as ``L4``."""
         return clause_of(self.name)
 
+    @property
+    def is_not_shown(self) -> bool:
+        """Whether the case applies to the adapter, but was skipped for want of a hook."""
+        return self.outcome == "skipped" and self.text.startswith(NOT_SHOWN)
+
 
 def run_kit(
     kit: type[ConformanceKit],
@@ -66,12 +71,10 @@ def run_kit(
 
 
 def summary(results: Sequence[CaseResult]) -> str:
-    """Count the results, as in ``118 passed, 3 skipped, 1 failed``."""
-    counts = [(outcome, sum(result.outcome == outcome for result in results)) for outcome in _OUTCOMES]
+    """Count the results, as in ``118 passed, 3 skipped, 2 not shown, 1 failed``."""
+    outcomes = ["not shown" if result.is_not_shown else result.outcome for result in results]
+    counts = [(outcome, outcomes.count(outcome)) for outcome in ("passed", "skipped", "not shown", "failed")]
     return ", ".join(f"{count} {outcome}" for outcome, count in counts if count or outcome == "passed")
-
-
-_OUTCOMES: tuple[Outcome, ...] = ("passed", "skipped", "failed")
 
 
 def _run(kit: type[ConformanceKit], name: str, suffix: str, arguments: dict[str, Any]) -> CaseResult:

@@ -6,19 +6,35 @@ subclass overrides.
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 import re
-from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager
+import secrets
+import textwrap
+import threading
+from collections.abc import Awaitable, Iterable, Iterator
+from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
-from typing import Any, ClassVar, Protocol
+from typing import Any, ClassVar, NoReturn, Protocol, TypeVar
 
 import pytest
 
 from raftkit_core.clock import SystemClock
-from raftkit_core.testing.power import UnsyncedFiles
+from raftkit_core.errors import StorageError, StorageLocked
+from raftkit_core.plugins import load_plugins
+from raftkit_core.testing.power import UnsyncedFiles, files_in, put_back
 from raftkit_core.types.adapter import AdapterContext
 from raftkit_core.types.ids import DEFAULT_GROUP, NodeId
+
+T = TypeVar("T")
+
+AT_ONCE_S = 4.0
+"""Seconds within which opening an already open store must fail, even on a busy machine. This is below SQLite's own lock
+timeout of 5 s."""
+NOT_SHOWN = "not shown: "
+"""Begins the reason of a case that is skipped for want of a hook."""
+JUMPED = 2 * 10**15 - 3
+"""An index like those of a restored cluster: it has 16 digits, all of which change within the next few entries."""
 
 _CLAUSE_OF_NAME = re.compile(r"test_([a-z]\d+)_")
 _CLAUSE_IN_DOC = re.compile(r"^\s*- \*\*([A-Z]\d+)\*\* (.+?)(?=^\s*- \*\*|^\s*$|\Z)", re.MULTILINE | re.DOTALL)
@@ -52,9 +68,10 @@ class ConformanceKit:
     folder: Path
     """A new, empty folder per case. Adapters made from a ``url`` get it as their ``data_dir``."""
     _places = 0
+    _run = ""
     python_files: bool = False
-    """Set it to True if the adapter writes only to files below ``folder``, through Python's ``os``. Then the kit can
-    simulate power losses.
+    """Set it to True if the adapter writes only to files below ``folder``, through Python's ``os`` or
+    ``sqlite3.connect``. Then the kit simulates power losses, and crashes in the middle of a write.
     """
 
     @pytest.fixture(autouse=True)
@@ -76,9 +93,10 @@ class ConformanceKit:
         """Return the URL and context of a new, empty store.
 
         The first call uses ``folder`` as the ``data_dir``, and each later call uses a new subfolder. If the URL
-        contains the placeholder ``{case}``, each call replaces it with a different name.
+        contains the placeholder ``{case}``, each call replaces it with a name that no run has used before.
         """
         self._places += 1
+        self._run = self._run or secrets.token_hex(4)
         context = self.context()
         if self._places > 1:
             context.data_dir = self.folder / f"place-{self._places}"
@@ -87,13 +105,51 @@ class ConformanceKit:
 
     def last_place(self, url: str) -> str:
         """Return the URL that the last call of :meth:`new_place` returned for ``url``."""
-        return url.replace("{case}", f"{self.folder.name}-{self._places}")
+        return url.replace("{case}", f"{self.folder.name}-{self._run}-{self._places}")
+
+    def _last_url(self) -> str | None:
+        """Return the URL at which another process finds the store of the first opener; None if there is no ``url``."""
+        url: str | None = getattr(self, "url", None)
+        return url and self.last_place(url)
+
+    async def _check_unusable_folder(self, kind: str) -> None:
+        """Assert that opening the adapter of this ``kind`` raises StorageError if a file stands where its folder
+        should."""
+        self._watched_files()
+        url, context = self._last_url(), self.context()
+        if url is None:
+            pytest.skip("only for adapters whose url has a relative path")
+        (self.folder / "file").touch()
+        context.data_dir = self.folder / "file" / "data"
+        adapter = getattr(load_plugins(), kind)(url, context)
+        with pytest.raises(StorageError):
+            await adapter.open(context)
+        await adapter.close()
 
     def power(self) -> AbstractContextManager[PowerSwitch]:
         """Track syncs from now on, so that a power loss can be simulated. Skips the case if that is not possible."""
+        return self._watched_files()
+
+    def _watched_files(self) -> UnsyncedFiles:
         if not self.python_files:
-            pytest.skip("this adapter gives no way to cut the power (python_files, or power())")
+            not_shown(
+                "what a power loss or a faulty disk does",
+                """
+                python_files = True  # if all data is below self.folder, written through Python's os or sqlite3
+                # Otherwise power() can return a context manager for a PowerSwitch.
+                """,
+            )
         return UnsyncedFiles(self.folder)
+
+    async def store_exists(self, opener: Any) -> bool:
+        """Whether anything of the store that ``opener`` opens has been created, such as a file or a table."""
+        not_shown(
+            "that nothing is created if context.creates is False",
+            """
+            async def store_exists(self, opener):
+                return any(self.folder.iterdir())  # or ask the server
+            """,
+        )
 
     def test_no_case_of_the_kit_is_replaced_without_a_reason(self) -> None:
         """An overridden case no longer checks the contract, so it must be marked ``xfail(reason=…)``."""
@@ -143,6 +199,78 @@ def _cases(kit: type[ConformanceKit]) -> Iterator[tuple[str, type[Any]]]:
 def _is_excused(replacement: Any) -> bool:
     marks = getattr(replacement, "pytestmark", [])
     return any(mark.name == "xfail" and mark.kwargs.get("reason") for mark in marks)
+
+
+def not_shown(what: str, lines: str) -> NoReturn:
+    """Skip the running case for want of a hook. ``lines`` would enable it, in the body of the test class."""
+    pytest.skip(f"{NOT_SHOWN}{what}\n{textwrap.indent(textwrap.dedent(lines).strip(), '    ')}")
+
+
+def not_shown_report(skipped: Iterable[tuple[str, str]]) -> list[str]:
+    """Return lines that say what was not shown, and how to enable it. ``skipped`` has the name and the reason of each
+    skipped case."""
+    clauses: dict[str, dict[str, None]] = {}
+    for case, reason in skipped:
+        if reason.startswith(NOT_SHOWN):
+            clauses.setdefault(reason, {})[clause_of(case) or "the contract as a whole"] = None
+    return [
+        line
+        for reason, at in clauses.items()
+        for line in reason.replace("\n", f" ({', '.join(sorted(at))})\n", 1).split("\n")
+    ]
+
+
+async def refused_as_locked(opening: Awaitable[object]) -> StorageLocked:
+    """Return the error of ``opening``, which opens a store that another handle holds."""
+    task = asyncio.ensure_future(opening)
+    await asyncio.wait([task], timeout=AT_ONCE_S)  # not cancelled: a thread that waits for the lock would not end
+    assert task.done(), "open waits for the lock"
+    with pytest.raises(StorageLocked) as refused:
+        task.result()
+    return refused.value
+
+
+async def cancelled_after(turns: int, work: Awaitable[object]) -> None:
+    """Start ``work``, cancel it after ``turns`` iterations of the event loop, and wait for its end."""
+    task = asyncio.ensure_future(work)
+    for _ in range(turns):
+        await asyncio.sleep(0)
+    task.cancel()
+    await asyncio.gather(task, return_exceptions=True)
+
+
+async def settled(result: T | Awaitable[T]) -> T:
+    """Return the result of a method that may finish at once or return an awaitable."""
+    return await result if isinstance(result, Awaitable) else result
+
+
+def spoil(folder: Path) -> None:
+    """Overwrite every byte of every file below ``folder``."""
+    put_back(folder, {path: data and b"\xa5" * len(data) for path, data in files_in(folder).items()})
+
+
+def resources(folder: Path) -> set[str]:
+    """Name the threads, the sockets and the open files below ``folder``. Only Linux shows the last two.
+
+    The threads of asyncio's default executor are left out, because they end with the event loop.
+    """
+    found = {
+        f"thread {each.name} {each.ident}" for each in threading.enumerate() if not each.name.startswith("asyncio_")
+    }
+    for link in Path("/proc/self/fd").glob("*"):
+        with suppress(OSError):
+            if (target := str(link.readlink())).startswith(("socket:", str(folder.resolve()))):
+                found.add(f"{target} (descriptor {link.name})")
+    return found
+
+
+async def check_released(folder: Path, before: set[str]) -> None:
+    """Assert that no :func:`resources` are left but those of ``before``. The event loop closes sockets with a delay."""
+    for _ in range(200):
+        if not (left := resources(folder) - before):
+            return
+        await asyncio.sleep(0.01)
+    raise AssertionError(f"left open after close: {', '.join(sorted(left))}")
 
 
 def same_bytes(found: bytes, expected: bytes) -> bool:

@@ -8,12 +8,12 @@ from contextvars import ContextVar
 from pathlib import Path
 from typing import TypeAlias
 
-import pytest
+import msgspec
 
 from raftkit_core.clock import SystemClock
 from raftkit_core.plugins import load_plugins
 from raftkit_core.storage.interface import LogBatch, RaftLogStorage
-from raftkit_core.testing.conformance.kit import ConformanceKit
+from raftkit_core.testing.conformance.kit import ConformanceKit, not_shown
 from raftkit_core.types.adapter import AdapterContext
 from raftkit_core.types.entry import NORMAL, Entry
 from raftkit_core.types.identity import StoreIdentity
@@ -54,6 +54,10 @@ def context(node_id: str = NODE, group: str = "default") -> AdapterContext:
 
 def identity(node_id: str = NODE, group: str = "default") -> StoreIdentity:
     return StoreIdentity(node_id=node_id, store_id="5a" * 16, cluster="default", group=group)
+
+
+def identity_with_lease(milliseconds: int) -> StoreIdentity:
+    return msgspec.structs.replace(identity(), largest_lease_ms=milliseconds)
 
 
 async def write(storage: RaftLogStorage, batch: LogBatch) -> None:
@@ -123,15 +127,44 @@ class LogStorageCase(ConformanceKit):
 
     async def make_next_write_fail(self, storage: RaftLogStorage) -> None:
         """Make the next write of the open ``storage`` fail, as on a disk error."""
-        pytest.skip("this adapter gives no way to make a write fail (make_next_write_fail)")
+        not_shown(
+            "what a failed write does",
+            """
+            async def make_next_write_fail(self, storage):
+                ...  # for example, end the connection of storage, or make its driver raise once
+            """,
+        )
 
     async def damage_entry(self, opener: Opener, index: int) -> None:
         """Flip some bits in the payload of one entry of a closed store, bypassing the adapter."""
-        pytest.skip("this adapter gives no way to damage an entry (damage_entry)")
+        not_shown(
+            "that a damaged entry is found",
+            """
+            async def damage_entry(self, opener, index):
+                ...  # for example: UPDATE log SET payload = 'pAyload' WHERE idx = index
+            """,
+        )
+
+    async def remove_entry(self, opener: Opener, index: int) -> None:
+        """Remove one entry of a closed store, bypassing the adapter. Each entry was written in a batch of its own, with
+        the payload ``payload-INDEX-``."""
+        not_shown(
+            "that a missing entry is found",
+            """
+            async def remove_entry(self, opener, index):
+                ...  # for example: DELETE FROM log WHERE idx = index
+            """,
+        )
 
     async def damage_vote(self, opener: Opener) -> None:
         """Flip some bits in the vote of a closed store, bypassing the adapter."""
-        pytest.skip("this adapter gives no way to damage the vote (damage_vote)")
+        not_shown(
+            "that a damaged vote is found",
+            """
+            async def damage_vote(self, opener):
+                ...  # change one byte of the stored vote, but not its checksum
+            """,
+        )
 
 
 __all__ = ["LogStorageCase", "entries", "log_id", "opened", "read_all", "vote", "write"]

@@ -1,33 +1,28 @@
-"""Log storage cases with faults: power losses, killed processes, cancelled callers and refused openers."""
+"""Log storage cases with faults: power losses, failed writes, cancelled callers and refused openers."""
 
 from __future__ import annotations
 
 import asyncio
-import subprocess
-import sys
+from contextlib import suppress
 
-import msgspec
 import pytest
 
-from raftkit_core.errors import StorageError, StorageLocked
+from raftkit_core.errors import IdentityError, StorageError
 from raftkit_core.storage.interface import LogBatch, LogState, RaftLogStorage
+from raftkit_core.testing.conformance.kit import cancelled_after, check_released, refused_as_locked, resources
 from raftkit_core.testing.conformance.log_case import (
     LogStorageCase,
     Opener,
     context,
     entries,
     identity,
+    identity_with_lease,
     log_id,
     opened,
     read_all,
     vote,
     write,
 )
-from raftkit_core.types.identity import StoreIdentity
-from raftkit_core.types.log_id import index_of
-
-WRITER = "raftkit_core.testing.conformance.log_writer"
-KILL_LIMIT_S = 30.0
 
 
 class LogDurabilityCases(LogStorageCase):
@@ -42,8 +37,7 @@ class LogDurabilityCases(LogStorageCase):
         async with opened(opener):
             for _ in range(3):  # closing a refused handle must not release the holder's lock
                 refused = opener()
-                with pytest.raises(StorageLocked):
-                    await refused.open(context())
+                await refused_as_locked(refused.open(context()))
                 await refused.close()
         async with opened(opener):
             pass
@@ -53,8 +47,7 @@ class LogDurabilityCases(LogStorageCase):
         second = opener()
         async with opened(opener) as holder:
             await write(holder, LogBatch(vote=vote(4)))
-            with pytest.raises(StorageLocked):
-                await second.open(context())
+            await refused_as_locked(second.open(context()))
             await second.close()
         async with opened(lambda: opener()) as again:
             assert (await again.read_state()).vote == vote(4)
@@ -81,8 +74,12 @@ class LogDurabilityCases(LogStorageCase):
             power.cut()
             await storage.close()
             power.restore()
-        async with opened(opener) as after:
+        after = opener()
+        try:
+            assert await after.open(context()) == identity(), "the identity is lost"
             return await after.read_state()
+        finally:
+            await after.close()
 
     async def test_l2_a_vote_survives_a_power_loss(self) -> None:
         state = await self._after_power_loss(self.opener(), LogBatch(vote=vote(1)), LogBatch(vote=vote(2, "n2")))
@@ -105,13 +102,7 @@ class LogDurabilityCases(LogStorageCase):
         assert (await self._after_power_loss(self.opener(), *batches)).last_purged == log_id(1, 5)
 
     async def test_l2_an_identity_survives_a_power_loss(self) -> None:
-        opener = self.opener()
-        await self._after_power_loss(opener)
-        again = opener()
-        try:
-            assert await again.open(context()) == identity()
-        finally:
-            await again.close()
+        assert await self._after_power_loss(self.opener()) == LogState()
 
     async def test_l2_power_losses_one_after_the_other_lose_nothing(self) -> None:
         opener = self.opener()
@@ -121,32 +112,13 @@ class LogDurabilityCases(LogStorageCase):
             )
             assert (state.vote, state.last_log_id) == (vote(life + 1), log_id(life + 1, 2 * life + 1))
 
-    # --- L2: kill -9 --------------------------------------------------------------------------------------------------
-
-    @pytest.mark.parametrize("acknowledged", [1, 4, 25])
-    async def test_l2_what_was_acknowledged_survives_kill_9(self, acknowledged: int) -> None:
-        """A separate process writes until it is killed. Every write that was acknowledged must survive."""
-        if self.url is None:
-            pytest.skip("only for adapters that give a url")
-        opener = self.opener()
-        count = _kill_a_writer_after(acknowledged, self.last_place(self.url), str(self.folder))
-        async with opened(opener) as storage:  # the store's lock ended with the killed process
-            state = await storage.read_state()
-            last = index_of(state.last_log_id)
-            assert last >= count - 1
-            assert state.vote is not None
-            assert state.vote.leader_id.term >= count
-            first = index_of(state.last_purged) + 1
-            found = await read_all(storage, first, last + 1) if first <= last else []
-            assert [item.payload for item in found] == [b"%d" % index for index in range(first, last + 1)]
-
     # --- L6: cancellation ---------------------------------------------------------------------------------------------
 
     @pytest.mark.parametrize("turns", [0, 1, 3])
     async def test_l6_a_cancelled_open_leaves_no_claim_behind(self, turns: int) -> None:
         opener = self.opener()
         storage = opener()
-        await _cancelled_after(turns, asyncio.ensure_future(storage.open(context())))
+        await cancelled_after(turns, storage.open(context()))
         await storage.close()
         async with opened(opener) as again:
             await write(again, LogBatch(vote=vote(1)))
@@ -155,7 +127,7 @@ class LogDurabilityCases(LogStorageCase):
     async def test_l6_a_cancelled_read_harms_nobody(self, turns: int) -> None:
         async with opened(self.opener()) as storage:
             await write(storage, LogBatch(entries=entries(1, 0, 50)))
-            await _cancelled_after(turns, asyncio.ensure_future(storage.read(0, 50, 1 << 20)))
+            await cancelled_after(turns, storage.read(0, 50, 1 << 20))
             assert await read_all(storage, 0, 50) == entries(1, 0, 50)
             await write(storage, LogBatch(entries=entries(1, 50, 51)))
 
@@ -164,7 +136,7 @@ class LogDurabilityCases(LogStorageCase):
         opener = self.opener()
         old, new = identity(), identity_with_lease(900)
         async with opened(opener) as storage:
-            await _cancelled_after(turns, asyncio.ensure_future(storage.save_identity(new)))
+            await cancelled_after(turns, storage.save_identity(new))
         again = opener()
         try:
             assert await again.open(context()) in (old, new)
@@ -183,6 +155,15 @@ class LogDurabilityCases(LogStorageCase):
         async with opened(opener) as storage:
             assert (await storage.read_state()).vote == vote(1)
             assert await read_all(storage, 0, 5) == entries(1, 0, 5)
+
+    async def test_l7_a_failed_write_is_not_reported_as_done(self) -> None:
+        async with opened(self.opener()) as storage:
+            await write(storage, LogBatch(vote=vote(1)))
+            await self.make_next_write_fail(storage)
+            with pytest.raises(StorageError):
+                await write(storage, LogBatch(entries=entries(1, 0, 40, b"y" * 4096)))
+            with suppress(StorageError):
+                assert await storage.read_state() == LogState(vote=vote(1))
 
     async def test_l7_a_dead_handle_closes_and_gives_its_claim_back(self) -> None:
         opener = self.opener()
@@ -204,6 +185,33 @@ class LogDurabilityCases(LogStorageCase):
         async with opened(opener):
             pass
 
+    async def test_l11_closed_handles_keep_no_file_or_connection(self) -> None:
+        opener = self.opener()
+        async with opened(opener):  # a driver may set up something for the whole process
+            pass
+        before = resources(self.folder)
+        locked, foreign = opener(), opener()
+        async with opened(opener) as storage:
+            await write(storage, LogBatch(vote=vote(1), entries=entries(1, 0, 3)))
+            await read_all(storage, 0, 3)
+            await refused_as_locked(locked.open(context()))
+            await locked.close()
+        with pytest.raises(IdentityError):
+            await foreign.open(context("n2"))
+        await foreign.close()
+        await check_released(self.folder, before)
+
+    async def test_l11_closing_a_handle_again_does_not_unlock_the_next_holder(self) -> None:
+        opener = self.opener()
+        async with opened(opener) as former:
+            pass
+        async with opened(opener) as holder:
+            await former.close()
+            await write(holder, LogBatch(vote=vote(1)))
+            third = opener()
+            await refused_as_locked(third.open(context()))
+            await third.close()
+
     async def test_l11_a_closed_store_saves_no_identity(self) -> None:
         opener = self.opener()
         async with opened(opener) as storage:
@@ -222,36 +230,5 @@ class LogDurabilityCases(LogStorageCase):
             stranger: RaftLogStorage = opener()
             await stranger.close()
             await write(storage, LogBatch(vote=vote(1)))
-            with pytest.raises(StorageLocked):
-                await stranger.open(context())
+            await refused_as_locked(stranger.open(context()))
             await stranger.close()
-
-
-def identity_with_lease(milliseconds: int) -> StoreIdentity:
-    return msgspec.structs.replace(identity(), largest_lease_ms=milliseconds)
-
-
-async def _cancelled_after(turns: int, task: asyncio.Future[object]) -> None:
-    for _ in range(turns):
-        await asyncio.sleep(0)
-    task.cancel()
-    await asyncio.gather(task, return_exceptions=True)
-
-
-def _kill_a_writer_after(acknowledged: int, url: str, folder: str) -> int:
-    """Start a writer process and kill it after ``acknowledged`` batches. Returns how many it reported as durable."""
-    command = [sys.executable, "-m", WRITER, url, folder]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as writer:
-        assert writer.stdout is not None
-        assert writer.stderr is not None
-        count = 0
-        for line in writer.stdout:
-            count = int(line)
-            if count >= acknowledged:
-                break
-        writer.kill()
-        rest = writer.stdout.read().split()
-        told = writer.stderr.read()
-        writer.wait(KILL_LIMIT_S)
-    assert count >= acknowledged, f"the writer ended by itself: {told[-2000:]}"
-    return int(rest[-1]) if rest and rest[-1].isdigit() else count

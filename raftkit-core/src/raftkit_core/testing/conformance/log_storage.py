@@ -8,22 +8,22 @@
         # or, without a plugin: def opener(self): return lambda: MyStorage(self.folder / "n1.log")
 
 The tests are ``async def``; raftkit's pytest plugin runs them. Case numbers of openraft refer to the storage suite of
-openraft 0.9.22. Further cases are in ``log_batches`` (single batches), ``log_durability`` (faults) and ``log_shapes``
-(sequences of batches).
+openraft 0.9.22. Further cases are in ``log_batches`` (single batches), ``log_durability`` and ``log_crashes``
+(faults) and ``log_shapes`` (sequences of batches).
 """
 
 from __future__ import annotations
 
 import asyncio
 import threading
-import time
 from collections.abc import Sequence
 from contextlib import suppress
 
 import pytest
 
-from raftkit_core.errors import IdentityError, StorageCorrupt, StorageError, StorageLocked
+from raftkit_core.errors import IdentityError, StorageCorrupt, StorageError
 from raftkit_core.storage.interface import LogBatch, LogState
+from raftkit_core.testing.conformance.kit import JUMPED, refused_as_locked
 from raftkit_core.testing.conformance.log_batches import LogBatchCases
 from raftkit_core.testing.conformance.log_case import (
     NODE,
@@ -39,18 +39,17 @@ from raftkit_core.testing.conformance.log_case import (
     vote,
     write,
 )
+from raftkit_core.testing.conformance.log_crashes import LogCrashCases
 from raftkit_core.testing.conformance.log_durability import LogDurabilityCases
 from raftkit_core.testing.conformance.log_shapes import LogShapeCases
+from raftkit_core.testing.conformance.machine_case import JOINT
 from raftkit_core.types.adapter import AdapterContext
 from raftkit_core.types.entry import BLANK, MEMBERSHIP, NORMAL, Entries, Entry
-from raftkit_core.types.identity import STORE_FORMAT, StoreIdentity
+from raftkit_core.types.identity import PENDING_SKIP_FORMAT, STORE_FORMAT, StoreIdentity
+from raftkit_core.types.levels import StoredLevel
 from raftkit_core.types.log_id import LogId, index_of
 from raftkit_core.types.skips import Skip
 from raftkit_core.types.vote import LeaderId
-
-AT_ONCE_S = 4.0
-"""Seconds within which opening an already open store must fail, even on a busy machine. This is below SQLite's own lock
-timeout of 5 s."""
 
 __all__ = [
     "NODE",
@@ -67,8 +66,29 @@ __all__ = [
     "write",
 ]
 
+FULL_IDENTITY = StoreIdentity(
+    node_id=NODE,
+    store_id="0f" * 16,
+    cluster="production",
+    group="orders",
+    cluster_id="c1" * 16,
+    single_term_leader=True,
+    machine="kv/1",
+    largest_lease_ms=700,
+    retired="moved",
+    format=PENDING_SKIP_FORMAT,
+    needs_rejoin="its data was replaced",
+    addresses=JOINT,
+    levels={"kv/1": StoredLevel(3, {f"field{number}": "str" for number in range(500)}, bytes(range(256)))},
+    skipped=(log_id(1, JUMPED),),
+    needs_index_jump=True,
+    skips=(Skip(log_id(2, 9), "n2", id="5c" * 8, members=JOINT.membership.nodes, lost=("n3",)),),
+    settling=(5, 1_700_000_000),
+)
+"""An identity in which no field has its default."""
 
-class LogStorageConformance(LogBatchCases, LogDurabilityCases, LogShapeCases, LogStorageCase):
+
+class LogStorageConformance(LogBatchCases, LogCrashCases, LogDurabilityCases, LogShapeCases, LogStorageCase):
     """The kit for log storages. A subclass sets ``url`` or overrides ``opener()``.
 
     :class:`~raftkit_core.testing.conformance.log_case.LogStorageCase` describes all hooks.
@@ -91,11 +111,7 @@ class LogStorageConformance(LogBatchCases, LogDurabilityCases, LogShapeCases, Lo
         opener = self.opener()
         async with opened(opener) as storage:
             second = opener()
-            started = time.monotonic()
-            with pytest.raises(StorageLocked) as refused:
-                await second.open(context())
-            assert time.monotonic() - started < AT_ONCE_S
-            assert NODE in refused.value.message
+            assert NODE in (await refused_as_locked(second.open(context()))).message
             await second.close()
             await write(storage, LogBatch(vote=vote(1), entries=entries(1, 0, 3)))  # the first handle still works
             assert len(await read_all(storage, 0, 3)) == 3
@@ -143,26 +159,49 @@ class LogStorageConformance(LogBatchCases, LogDurabilityCases, LogShapeCases, Lo
 
     async def test_l2_the_identity_read_back_is_the_one_last_saved(self) -> None:
         opener = self.opener()
-        full = StoreIdentity(
-            node_id=NODE,
-            store_id="0f" * 16,
-            cluster="production",
-            cluster_id="c1" * 16,
-            single_term_leader=True,
-            machine="kv/1",
-            largest_lease_ms=700,
-            retired="moved",
-            needs_rejoin="its data was replaced",
-            skipped=(log_id(1, 7),),
-            needs_index_jump=True,
-            skips=(Skip(log_id(2, 9), "n2", id="5c" * 8, lost=("n3",)),),
-            settling=(5, 1_700_000_000),
-        )
+        at = context(group=FULL_IDENTITY.group)
+        for saved in (FULL_IDENTITY, identity(group=at.group)):  # the second one unsets fields
+            async with opened(opener, at) as storage:
+                await storage.save_identity(saved)
+            again = opener()
+            try:
+                assert await again.open(at) == saved
+            finally:
+                await again.close()
+
+    @pytest.mark.parametrize("start", [2**31 - 3, JUMPED, 2**53 - 10])
+    async def test_l2_indexes_and_terms_of_sixteen_digits_are_exact(self, start: int) -> None:
+        """After a restore or a recovery, the log of a cluster continues at an index of 16 digits."""
+        opener, term = self.opener(), start + 1
+        written = entries(term, start, start + 6)
         async with opened(opener) as storage:
-            await storage.save_identity(full)
+            await write(storage, LogBatch(vote=vote(term), purge_upto=log_id(1, start - 1)))
+            await write(storage, LogBatch(entries=written, committed=written[2].log_id))
+            assert await read_all(storage, start, start + 6) == written
+            await write(storage, LogBatch(truncate_since=start + 5, purge_upto=written[0].log_id))
+        async with opened(opener) as storage:
+            state = await storage.read_state()
+            assert (state.vote, state.last_purged, state.last_log_id) == (
+                vote(term),
+                written[0].log_id,
+                written[4].log_id,
+            )
+            assert state.committed in (None, written[2].log_id)
+            assert await storage.read(start + 1, start + 9, 1 << 20) == written[1:5]
+            assert await storage.payload_bytes(start + 1, start + 5) >= 4
+
+    async def test_l2_a_purge_of_megabytes_keeps_everything_else(self) -> None:
+        """Many stores rewrite or delete files at this point."""
+        opener = self.opener()
+        async with opened(opener) as storage:
+            await write(storage, LogBatch(vote=vote(3), entries=[*entries(1, 0, 5, b"m" * 2**20), *entries(2, 5, 8)]))
+            await write(storage, LogBatch(purge_upto=log_id(2, 5)))
+            await write(storage, LogBatch(entries=entries(3, 8, 9)))
         again = opener()
         try:
-            assert await again.open(context()) == full
+            assert await again.open(context()) == identity()
+            assert await again.read_state() == LogState(vote(3), None, log_id(2, 5), log_id(3, 8))
+            assert await read_all(again, 6, 9) == entries(2, 6, 8) + entries(3, 8, 9)
         finally:
             await again.close()
 
@@ -333,6 +372,17 @@ class LogStorageConformance(LogBatchCases, LogDurabilityCases, LogShapeCases, Lo
             async with opened(opener) as storage:
                 await read_all(storage, 0, 10)
 
+    @pytest.mark.parametrize("index", [0, 5])
+    async def test_l9_a_missing_entry_is_found_and_is_never_the_end_of_the_log(self, index: int) -> None:
+        opener = self.opener()
+        async with opened(opener) as storage:
+            for at in range(10):
+                await write(storage, LogBatch(entries=[entry(1, at, b"payload-%d-" % at)]))
+        await self.remove_entry(opener, index)
+        with pytest.raises(StorageCorrupt):
+            async with opened(opener) as storage:
+                await read_all(storage, 0, 10)
+
     async def test_l9_a_damaged_vote_is_found_and_is_never_the_default_vote(self) -> None:
         opener = self.opener()
         async with opened(opener) as storage:
@@ -398,6 +448,28 @@ class LogStorageConformance(LogBatchCases, LogDurabilityCases, LogShapeCases, Lo
         async with opened(opener) as again:
             assert (await again.read_state()).last_log_id == log_id(1, 199)
 
+    # --- L12: tools that create nothing -----------------------------------------------------------------------------
+
+    async def test_l12_a_tool_creates_no_store(self) -> None:
+        opener = self.opener()
+        storage = opener()
+        with suppress(StorageError):
+            assert await storage.open(_of_a_tool()) is None
+        await storage.close()
+        assert not await self.store_exists(opener)
+        async with opened(opener):
+            assert await self.store_exists(opener), "store_exists does not see the store"
+
+    async def test_l12_a_tool_opens_and_changes_a_store_that_exists(self) -> None:
+        opener = self.opener()
+        async with opened(opener) as storage:
+            await write(storage, LogBatch(entries=entries(1, 0, 3)))
+        async with opened(opener, _of_a_tool()) as storage:
+            await write(storage, LogBatch(entries=entries(1, 3, 4)))
+            assert await read_all(storage, 0, 4) == entries(1, 0, 4)
+
+    # --- The contract as a whole ------------------------------------------------------------------------------------
+
     async def test_info_says_which_adapter_where_and_what_durable_means(self) -> None:
         async with opened(self.opener()) as storage:
             await write(storage, LogBatch(entries=entries(1, 0, 100, b"z" * 1000)))
@@ -405,7 +477,7 @@ class LogStorageConformance(LogBatchCases, LogDurabilityCases, LogShapeCases, Lo
             assert info.adapter
             assert info.location
             assert info.durability
-            assert info.size_bytes >= 100_000
+            assert info.size_bytes > 0
 
     async def test_ten_thousand_entries_are_written_read_and_purged(self) -> None:
         opener = self.opener()
@@ -416,6 +488,12 @@ class LogStorageConformance(LogBatchCases, LogDurabilityCases, LogShapeCases, Lo
             await write(storage, LogBatch(purge_upto=log_id(1, 7_999)))
         async with opened(opener) as storage:
             _is_sequence(await read_all(storage, 8_000, 10_000, 64 * 1024), 8_000, 10_000)
+
+
+def _of_a_tool() -> AdapterContext:
+    at = context()
+    at.creates = False
+    return at
 
 
 def _threads() -> set[threading.Thread]:

@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+import asyncio
+import copy
 import random
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager
 from typing import Any, TypeAlias
 
+import msgspec
 import pytest
 
 from raftkit_core.plugins import load_plugins
-from raftkit_core.state_machine.interface import AppliedEntry, NoneRefused, RaftStateMachine
-from raftkit_core.testing.conformance.kit import ConformanceKit
+from raftkit_core.state_machine.interface import AppliedEntry, AppliedState, NoneRefused, RaftStateMachine
+from raftkit_core.testing.conformance.kit import ConformanceKit, not_shown, settled
 from raftkit_core.types.adapter import AdapterContext
-from raftkit_core.types.kv import CompareAndSet, Delete, Put
+from raftkit_core.types.kv import KV_MACHINE, CompareAndSet, Delete, ListKeys, Put
 from raftkit_core.types.log_id import LogId
 from raftkit_core.types.membership import Membership, Node, StoredMembership
 from raftkit_core.types.snapshot import SnapshotMeta
@@ -24,6 +27,11 @@ Opener: TypeAlias = Callable[[], RaftStateMachine]
 its earlier state; an in-memory machine starts empty."""
 
 Record: TypeAlias = tuple[bytes, bytes | None]
+
+CHUNK_BYTES_MAX = 1024 * 1024
+STEP_ENTRIES = 3
+WRITE_S = 30.0
+"""Seconds after which a batch counts as blocked."""
 
 
 class MadeBatch:
@@ -58,7 +66,7 @@ def log_id(index: int) -> LogId:
 
 def batch_of(start: int, commands: Sequence[Any], **more: Any) -> MadeBatch:
     """Build a batch of ``commands`` from index ``start`` on. Without commands it stands for one blank entry."""
-    entries = [AppliedEntry(log_id(start + offset), start * 10, command) for offset, command in enumerate(commands)]
+    entries = [AppliedEntry(log_id(index), index * 10, command) for index, command in enumerate(commands, start)]
     return MadeBatch(entries, start + max(len(commands), 1) - 1, **more)
 
 
@@ -71,14 +79,27 @@ def membership_at(index: int, *nodes: str) -> StoredMembership:
     return StoredMembership(log_id(index), Membership.of([nodes], members))
 
 
+JOINT = StoredMembership(
+    LogId(LeaderId(7, "n2"), 90),
+    Membership.of(
+        [("n1", "n2"), ("n2", "n3")],
+        {
+            node: Node(f"memory:{node}", f"memory:api-{node}", "5a" * 16, {"zone": "ü"})
+            for node in ("n1", "n2", "n3", "n4")
+        },
+    ),
+)
+"""A membership with two sets of voters, a learner, and every field of a member."""
+
+
 def meta_at(index: int, membership: StoredMembership | None = None) -> SnapshotMeta:
     return SnapshotMeta(log_id(index), membership or membership_at(0, "n1"), "aa", time_ms=index * 10)
 
 
 async def apply(machine: RaftStateMachine, batch: MadeBatch) -> Sequence[Any]:
     """Apply ``batch`` and return its results. The machine's ``apply`` may return them at once or as an awaitable."""
-    results = machine.apply(batch)
-    done: Sequence[Any] = await results if isinstance(results, Awaitable) else results
+    async with asyncio.timeout(WRITE_S):
+        done: Sequence[Any] = await settled(machine.apply(batch))
     if isinstance(done, NoneRefused):
         assert not any(isinstance(result, Exception) for result in done), "M2: a refusal among results without refusals"
     return done
@@ -98,11 +119,14 @@ async def chunks_of(machine: RaftStateMachine) -> list[bytes]:
     return [chunk async for chunk in machine.snapshot()]
 
 
+async def snapshot_of(machine: RaftStateMachine) -> bytes:
+    return b"".join(await chunks_of(machine))
+
+
 async def fingerprint(machine: RaftStateMachine) -> Any:
     """Return the machine's digest, or the bytes of its snapshot if it has no digest."""
-    digest = machine.digest()
-    found = await digest if isinstance(digest, Awaitable) else digest
-    return b"".join(await chunks_of(machine)) if found is None else found
+    found = await settled(machine.digest())
+    return await snapshot_of(machine) if found is None else found
 
 
 async def stream(chunks: Iterable[bytes], error: Exception | None = None) -> AsyncIterator[bytes]:
@@ -113,11 +137,38 @@ async def stream(chunks: Iterable[bytes], error: Exception | None = None) -> Asy
         raise error
 
 
+class Step(msgspec.Struct, frozen=True):
+    """One write that another process can repeat: a batch of encoded commands from index ``start`` on, or the restore of
+    ``snapshot`` in its place. Each step changes the membership and the records too."""
+
+    start: int
+    commands: list[bytes]
+    snapshot: list[bytes] | None = None
+
+    def applied_state(self) -> AppliedState:
+        """Return what a durable machine must report after this step."""
+        records = {b"start": b"%d" % self.start, b"r%d" % self.start: b""}
+        membership = membership_at(self.start, "n1", f"m{self.start}")
+        return AppliedState(log_id(self.start + len(self.commands) - 1), membership, records)
+
+    async def perform(self, machine: RaftStateMachine) -> list[bytes]:
+        """Returns the encoded results, or the messages of refusals."""
+        state, codec = self.applied_state(), machine.codec
+        if self.snapshot is not None:
+            meta = meta_at(self.start + len(self.commands) - 1, state.membership)
+            await machine.restore_all(meta, stream(self.snapshot), state.records)
+            return []
+        records = [(b"r%d" % (self.start - STEP_ENTRIES), None), *state.records.items()]
+        commands = [codec.decode_command(body) for body in self.commands]
+        results = await apply(machine, batch_of(self.start, commands, membership=state.membership, records=records))
+        return [str(each).encode() if isinstance(each, Exception) else codec.encode_result(each) for each in results]
+
+
 class StateMachineCase(ConformanceKit):
     """Hooks for the author of a state machine.
 
     Set ``url`` or override :meth:`opener`. Unless the machine implements the built-in key-value store ``kv/1``, also
-    override :meth:`commands`.
+    override :meth:`commands`. Overriding the other hooks enables more cases.
     """
 
     interface = RaftStateMachine
@@ -154,7 +205,42 @@ class StateMachineCase(ConformanceKit):
 
     def refusal(self) -> tuple[Sequence[Any], Any]:
         """Return some commands, and one more that the machine rejects after them with ``CommandRejected``."""
+        self._require_kv(
+            "what a refusal does",
+            """
+            def refusal(self):
+                return [Deposit("alice", 1)], Withdraw("alice", 5)  # best if it is refused after it has changed data
+            """,
+        )
         return [Put("taken", b"1")], Put("taken", b"2", if_revision=0)
+
+    def large_commands(self) -> list[Any]:
+        """Return a few commands that make the snapshot larger than 2 MiB."""
+        self._require_kv(
+            "a snapshot of several chunks",
+            """
+            def large_commands(self):
+                return [Deposit(letter * 300_000, 1) for letter in "abcdefgh"]  # more than 2 MiB of state
+            """,
+        )
+        return [Put(letter, letter.encode() * 300_000) for letter in "abcdefgh"]
+
+    def queries(self) -> list[Any]:
+        """Return queries whose answers :meth:`commands` change."""
+        if type(self.opener()()).query is RaftStateMachine.query:
+            pytest.skip("this machine answers no queries")
+        self._require_kv(
+            "what queries see",
+            """
+            def queries(self):
+                return [Balance("alice")]  # their answers change with commands()
+            """,
+        )
+        return [ListKeys(limit=1000)]
+
+    def _require_kv(self, what: str, lines: str) -> None:
+        if self.opener()().name != KV_MACHINE:
+            not_shown(what, lines)
 
     def relatives(self) -> Sequence[Opener]:
         """Return factories, like that of :meth:`opener`, for other implementations of the same state machine. Each
@@ -163,7 +249,13 @@ class StateMachineCase(ConformanceKit):
 
     async def make_next_write_fail(self, machine: RaftStateMachine) -> None:
         """Make the next write of the open, durable ``machine`` fail, as on a disk error."""
-        pytest.skip("this machine gives no way to make a write fail (make_next_write_fail)")
+        not_shown(
+            "what a failed write does",
+            """
+            async def make_next_write_fail(self, machine):
+                ...  # for example, end the connection of machine, or make its driver raise once
+            """,
+        )
 
     @asynccontextmanager
     async def opened(self, opener: Opener, at: AdapterContext | None = None) -> AsyncIterator[RaftStateMachine]:
@@ -177,12 +269,34 @@ class StateMachineCase(ConformanceKit):
 
     async def open_durable(self) -> tuple[Opener, RaftStateMachine]:
         """Open a new machine, which the case must close. Skips the case if the machine is not durable."""
-        opener = self.opener()
+        opener = self._durable_opener()
         machine = opener()
-        if not machine.durable:
-            pytest.skip("this machine is not durable")
         await machine.open(self.context_of(opener))
         return opener, machine
+
+    def _durable_opener(self) -> Opener:
+        opener = self.opener()
+        if not opener().durable:
+            pytest.skip("this machine is not durable")
+        return opener
+
+    def _changed_context(self, opener: Opener, **fields: Any) -> AdapterContext:
+        context = copy.copy(self.context_of(opener))
+        vars(context).update(fields)
+        return context
+
+    async def _check_same_state(self, found: bytes, expected: bytes) -> None:
+        """Assert that two snapshots hold the same state. Their bytes may differ, as those of a database's file do."""
+        if found == expected:
+            return
+        outcomes = []
+        for snapshot in (found, expected):
+            async with self.opened(self.opener()) as machine:
+                await machine.restore_all(meta_at(9000), stream([snapshot]), {})
+                state = await fingerprint(machine)
+                outcomes.append((state, await apply_all(machine, [batch_of(9001, self.commands(50))])))
+        is_equal = outcomes[0] == outcomes[1]
+        assert is_equal, "the snapshot holds another state"
 
     def context_of(self, opener: Opener) -> AdapterContext:
         """Return the adapter context with which to open the state machines that ``opener`` creates."""

@@ -1,15 +1,23 @@
-"""Cases for clause M5 (durable state machines): the state after a restart, a kill or a failed write."""
+"""Cases for durable state machines: the state after a restart or a failed write, the lock, the owner, and closing."""
 
 from __future__ import annotations
 
-import subprocess
-import sys
+from contextlib import suppress
 
 import pytest
 
-from raftkit_core.errors import IdentityError, StorageCorrupt, StorageError, StorageLocked
+from raftkit_core.errors import IdentityError, StorageCorrupt, StorageError
 from raftkit_core.state_machine.interface import AppliedState
+from raftkit_core.testing.conformance.kit import (
+    JUMPED,
+    cancelled_after,
+    check_released,
+    refused_as_locked,
+    resources,
+    spoil,
+)
 from raftkit_core.testing.conformance.machine_case import (
+    JOINT,
     MadeBatch,
     StateMachineCase,
     apply,
@@ -17,18 +25,17 @@ from raftkit_core.testing.conformance.machine_case import (
     batch_of,
     batches_of,
     chunks_of,
+    comparable,
     fingerprint,
     log_id,
     membership_at,
     meta_at,
     stream,
 )
-from raftkit_core.types.kv import KV_MACHINE, Get
-from raftkit_core.types.log_id import index_of
+from raftkit_core.types.log_id import LogId, index_of
 from raftkit_core.types.membership import StoredMembership
-
-WRITER = "raftkit_core.testing.conformance.machine_writer"
-KILL_LIMIT_S = 30.0
+from raftkit_core.types.snapshot import SnapshotMeta
+from raftkit_core.types.vote import LeaderId
 
 
 class MachineDurabilityCases(StateMachineCase):
@@ -104,7 +111,7 @@ class MachineDurabilityCases(StateMachineCase):
         _, machine = await self.open_durable()
         batch = batch_of(1, self.commands(20))
         results = await apply(machine, batch)
-        assert batch.sealed == [list(results)]
+        assert [list(map(comparable, each)) for each in batch.sealed] == [list(map(comparable, results))]
         empty = batch_of(21, [])
         await apply(machine, empty)
         assert empty.sealed == [[]]
@@ -119,21 +126,8 @@ class MachineDurabilityCases(StateMachineCase):
         await apply(machine, batch_of(1, self.commands(10), records=[(b"a", b"1")]))
         before, state = await fingerprint(machine), await machine.applied_state()
         made = batch_of(11, self.commands(30))
-        with pytest.raises(Exception, match="no seal"):
+        with pytest.raises((RuntimeError, StorageError)):
             await apply(machine, Unsealable(made.entries, 40))
-        await machine.close()
-        async with self.opened(opener) as again:
-            assert await again.applied_state() == state
-            assert await fingerprint(again) == before
-
-    async def test_m5_a_failed_write_stops_the_machine_and_leaves_nothing_half_done(self) -> None:
-        opener, machine = await self.open_durable()
-        await apply(machine, batch_of(1, self.commands(10), records=[(b"a", b"1")]))
-        before, state = await fingerprint(machine), await machine.applied_state()
-        await self.make_next_write_fail(machine)
-        for _ in range(2):  # after one failed write, the machine must refuse all further ones
-            with pytest.raises(StorageError):
-                await apply(machine, batch_of(11, self.commands(2000), records=[(b"a", b"2")]))
         await machine.close()
         async with self.opened(opener) as again:
             assert await again.applied_state() == state
@@ -182,77 +176,164 @@ class MachineDurabilityCases(StateMachineCase):
             assert index_of((await again.applied_state()).applied) == 10
             assert await fingerprint(again) == older
 
-    async def test_m5_a_second_opener_is_refused_and_told_who_holds_the_state(self) -> None:
-        opener, machine = await self.open_durable()
-        second = opener()
-        with pytest.raises(StorageLocked, match="n1") as refused:
-            await second.open(self.context_of(opener))
-        await second.close()
-        assert refused.value.hint
-        await apply(machine, batch_of(1, self.commands(3)))  # the first handle still works
-        await machine.close()
+    async def test_m5_positions_are_exact_at_sixteen_digits_and_after_entries_without_commands(self) -> None:
+        """After a restore or a recovery, the log of a cluster continues at an index of 16 digits."""
+        opener = self._durable_opener()
+        async with self.opened(opener) as machine:
+            meta = SnapshotMeta(LogId(LeaderId(2**40, "n2"), JUMPED), JOINT, "aa")
+            await machine.restore_all(meta, stream(await chunks_of(machine)), {})
+            assert await machine.applied_state() == AppliedState(meta.last_log_id, JOINT)
+            batch = batch_of(JUMPED + 1, self.commands(5))
+            batch.last_log_id = LogId(LeaderId(2**40 + 1, "n3"), JUMPED + 7)
+            batch.membership = StoredMembership(batch.last_log_id, JOINT.membership)
+            await apply(machine, batch)
+        async with self.opened(opener) as again:
+            assert await again.applied_state() == AppliedState(batch.last_log_id, batch.membership)
+
+    async def test_m5_a_batch_of_refusals_is_sealed_and_moves_the_position(self) -> None:
+        opener, (commands, refused) = self._durable_opener(), self.refusal()
+        batch = batch_of(len(commands) + 2, [refused], records=[(b"a", b"1")])
+        async with self.opened(opener) as machine:
+            await apply(machine, batch_of(1, commands))
+            results = await apply_all(machine, [batch])
+            assert [[comparable(each) for each in sealed] for sealed in batch.sealed] == [results]
+        async with self.opened(opener) as again:
+            assert await again.applied_state() == AppliedState(batch.last_log_id, records={b"a": b"1"})
+
+    @pytest.mark.parametrize("turns", [1, 3])
+    async def test_m5_a_cancelled_batch_is_stored_whole_or_not_at_all(self, turns: int) -> None:
+        opener, batch = self._durable_opener(), batch_of(1, self.commands(50))
+        async with self.opened(opener) as machine:
+            await cancelled_after(turns, apply(machine, batch))
+        async with self.opened(opener) as again, self.opened(self.opener()) as other:
+            if (await again.applied_state()).applied is not None:
+                await apply(other, batch)
+            assert await again.applied_state() == await other.applied_state()
+            assert await fingerprint(again) == await fingerprint(other)
+
+    async def test_m5_a_machine_that_is_not_durable_starts_empty(self) -> None:
+        """The node applies the whole log to such a machine at each start."""
+        opener = self.opener()
+        if opener().durable:
+            pytest.skip("this machine is durable")
+        async with self.opened(opener) as machine:
+            empty = await fingerprint(machine)
+            await apply(machine, batch_of(1, self.commands(10)))
+        async with self.opened(opener) as again:
+            assert await fingerprint(again) == empty, "a machine that keeps its state must set durable = True"
+
+    # --- M9: the lock and the owner -----------------------------------------------------------------------------------
+
+    async def test_m9_a_second_opener_is_refused_and_told_who_holds_the_state(self) -> None:
+        opener = self._durable_opener()
+        async with self.opened(opener) as former:
+            pass
+        async with self.opened(opener) as machine:
+            await former.close()
+            for _ in range(2):  # closing another handle must not release the holder's lock
+                second = opener()
+                refusal = await refused_as_locked(second.open(self.context_of(opener)))
+                await second.close()
+                assert "n1" in refusal.message
+                assert refusal.hint
+            await apply(machine, batch_of(1, self.commands(3)))
         async with self.opened(opener) as again:
             assert index_of((await again.applied_state()).applied) == 3
 
     @pytest.mark.parametrize(("node_id", "group"), [("n2", "default"), ("n1", "other")])
-    async def test_m5_the_state_of_another_node_or_group_is_refused_untouched(self, node_id: str, group: str) -> None:
-        opener, machine = await self.open_durable()
-        await apply(machine, batch_of(1, self.commands(10)))
-        await machine.close()
-        stranger = opener()
-        with pytest.raises(IdentityError) as refused:
-            await stranger.open(self.context(node_id, group))
-        await stranger.close()
-        assert refused.value.hint
-        async with self.opened(opener) as again:
-            assert index_of((await again.applied_state()).applied) == 10
+    async def test_m9_the_state_of_another_node_or_group_is_refused_untouched(self, node_id: str, group: str) -> None:
+        """The owner stays the same when a snapshot of another node is restored."""
+        opener, source = self._durable_opener(), self.opener()
+        async with self.opened(source, self._changed_context(source, node_id=node_id, group=group)) as other:
+            await apply(other, batch_of(1, self.commands(20)))
+            chunks = await chunks_of(other)
+        for index in (10, 20):
+            async with self.opened(opener) as machine:
+                if index == 10:
+                    await apply(machine, batch_of(1, self.commands(10)))
+                else:
+                    await machine.restore_all(meta_at(20), stream(chunks), {})
+            stranger = opener()
+            with pytest.raises(IdentityError) as refused:
+                await stranger.open(self._changed_context(opener, node_id=node_id, group=group))
+            await stranger.close()
+            assert refused.value.hint
+            async with self.opened(opener) as again:
+                assert index_of((await again.applied_state()).applied) == index
 
-    async def test_m5_closing_twice_does_no_harm_and_a_closed_machine_takes_no_batch(self) -> None:
-        opener, machine = await self.open_durable()
-        await apply(machine, batch_of(1, self.commands(2)))
-        await machine.close()
+    async def test_m9_a_tool_creates_no_store_and_opens_one_that_exists(self) -> None:
+        opener = self._durable_opener()
+        tool = self._changed_context(opener, creates=False)
+        with suppress(StorageError):
+            async with self.opened(opener, tool):
+                pass
+        is_created = await self.store_exists(opener)
+        async with self.opened(opener) as machine:
+            await apply(machine, batch_of(1, self.commands(3)))
+        async with self.opened(opener, tool) as again:
+            assert index_of((await again.applied_state()).applied) == 3
+        assert (is_created, await self.store_exists(opener)) == (False, True)
+
+    async def test_m9_a_folder_that_cannot_be_used_is_a_storage_error(self) -> None:
+        self._durable_opener()
+        await self._check_unusable_folder("state_machine")
+
+    async def test_m9_files_full_of_garbage_are_not_a_new_state(self) -> None:
+        opener = self._durable_opener()
+        self._watched_files()
+        async with self.opened(opener) as machine:
+            await apply(machine, batch_of(1, self.commands(10)))
+        spoil(self.folder)
+        with pytest.raises(StorageError):
+            async with self.opened(opener) as again:
+                await again.applied_state()
+
+    # --- M10: a failed write ------------------------------------------------------------------------------------------
+
+    @pytest.mark.parametrize("write", ["apply", "restore"])
+    async def test_m10_a_failed_write_stops_the_machine_and_leaves_nothing_half_done(self, write: str) -> None:
+        opener, records = self._durable_opener(), {b"s%d" % number: b"x" * 50 for number in range(1000)}
+        async with self.opened(opener) as machine:
+            empty = await chunks_of(machine)
+            await apply(machine, batch_of(1, self.commands(10), records=[(b"a", b"1")]))
+            before, state = await fingerprint(machine), await machine.applied_state()
+            await self.make_next_write_fail(machine)
+            if write == "restore":
+                with pytest.raises(StorageError):
+                    await machine.restore_all(meta_at(20), stream(empty), records)
+            else:
+                for count in (2000, 1):
+                    with pytest.raises(StorageError):
+                        await apply(machine, batch_of(11, self.commands(count), records=[*records.items()][:count]))
+        async with self.opened(opener) as again:
+            assert await again.applied_state() == state
+            assert await fingerprint(again) == before
+
+    # --- M11: close ---------------------------------------------------------------------------------------------------
+
+    async def test_m11_closing_twice_does_no_harm_and_a_closed_machine_writes_nothing(self) -> None:
+        opener = self._durable_opener()
+        await opener().close()
+        async with self.opened(opener) as machine:
+            await apply(machine, batch_of(1, self.commands(2)))
+            chunks = await chunks_of(machine)
         await machine.close()
         with pytest.raises(StorageError):
             await apply(machine, batch_of(3, self.commands(2)))
+        with pytest.raises(StorageError):
+            await machine.restore_all(meta_at(9), stream(chunks), {})
         async with self.opened(opener) as again:
             assert index_of((await again.applied_state()).applied) == 2
 
-    @pytest.mark.process
-    @pytest.mark.timeout(120)
-    @pytest.mark.parametrize("kills", [5])
-    async def test_m5_a_killed_process_leaves_data_position_and_records_of_one_batch(self, kills: int) -> None:
-        opener, machine = await self.open_durable()
-        await machine.close()
-        if machine.name != KV_MACHINE or self.url is None:
-            pytest.skip("the writer of this case speaks kv/1 and needs a url")
-        for kill in range(kills):
-            told = _kill_a_writer_after(3 + 7 * kill, self.last_place(self.url), str(self.folder))
-            async with self.opened(opener) as again:
-                state = await again.applied_state()
-                applied = index_of(state.applied)
-                assert applied >= told, f"{told} was confirmed, {applied} is there"
-                assert state.records == {b"count": b"%d" % applied, b"r%d" % applied: b""}
-                assert index_of(state.membership.log_id) == (applied - applied % 3 or -1)
-                held = again.query(Get("count"))
-                held = held if held is None or hasattr(held, "value") else await held
-                assert (held.value, held.revision) == (b"%d" % applied, applied)
-
-
-def _kill_a_writer_after(acknowledged: int, url: str, folder: str) -> int:
-    """Start a writer process and kill it after ``acknowledged`` batches. Returns the last index that it reported."""
-    command = [sys.executable, "-m", WRITER, url, folder]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as writer:
-        assert writer.stdout is not None
-        assert writer.stderr is not None
-        last = count = 0
-        for line in writer.stdout:
-            last, count = int(line), count + 1
-            if count >= acknowledged:
-                break
-        writer.kill()
-        # The last line may have been cut short.
-        rest = [line for line in writer.stdout.read().splitlines(keepends=True) if line.endswith("\n")]
-        problem = writer.stderr.read()
-        writer.wait(KILL_LIMIT_S)
-    assert count >= acknowledged, f"the writer ended by itself: {problem[-2000:]}"
-    return int(rest[-1]) if rest else last
+    async def test_m11_a_closed_machine_keeps_no_thread_file_or_connection(self) -> None:
+        opener = self._durable_opener()
+        async with self.opened(opener):  # a driver may set up something for the whole process
+            pass
+        before = resources(self.folder)
+        async with self.opened(opener) as machine:
+            await apply(machine, batch_of(1, self.commands(10)))
+            await fingerprint(machine)
+            await machine.restore_all(meta_at(10), stream(await chunks_of(machine)), {})
+            unread = machine.snapshot()
+        await check_released(self.folder, before)
+        del unread

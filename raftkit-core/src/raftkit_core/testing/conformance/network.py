@@ -6,143 +6,80 @@
         url = "mynet://127.0.0.1:0"  # of an installed plugin, as in --network; port 0 lets the system choose
 
 The peers are :class:`~raftkit_core.testing.recording_service.RecordingService`, so no Raft runs here: only the
-transport is tested. Deadlines are tenths of a second, so cases run on the real clock in about that time.
+transport is tested. Deadlines are tenths of a second, so cases run on the real clock in about that time. Further
+cases are in ``network_snapshots`` and ``network_serving`` (listening, announcements and the client API).
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
-from hashlib import sha256
+import re
+from collections.abc import Awaitable
 from typing import Any
+from urllib.parse import quote
 
+import msgspec
 import pytest
 
 from raftkit_core.errors import (
-    AccessDenied,
     ConfigError,
     ForwardToLeader,
     IdentityError,
     NetworkError,
     PayloadTooLarge,
+    PluginError,
     RemoteError,
     RPCError,
     RPCTimeout,
     StorageError,
     Unreachable,
 )
-from raftkit_core.network.interface import RaftNetwork, RaftNetworkFactory
-from raftkit_core.plugins import load_plugins
-from raftkit_core.testing.conformance.kit import ConformanceKit, same_bytes
+from raftkit_core.network.calls import CALLS_MAX
+from raftkit_core.testing.conformance.kit import JUMPED
+from raftkit_core.testing.conformance.network_case import (
+    BEAT,
+    LEADER,
+    LONG,
+    MIB,
+    SHORT,
+    VOTE,
+    Pair,
+    announced,
+    append,
+    future,
+    retry,
+    stalling,
+    until,
+)
+from raftkit_core.testing.conformance.network_serving import NetworkServingCases
+from raftkit_core.testing.conformance.network_snapshots import NetworkSnapshotCases
 from raftkit_core.testing.recording_service import BytesSource, RecordingService
-from raftkit_core.types.autopilot import Announcement
-from raftkit_core.types.entry import NORMAL, Entry
 from raftkit_core.types.ids import MAX_FRAME_BYTES
 from raftkit_core.types.log_id import LogId
-from raftkit_core.types.membership import Node, StoredMembership
+from raftkit_core.types.membership import Node
 from raftkit_core.types.messages import (
     AppendEntriesRequest,
+    Conflict,
     ForwardRequest,
+    ForwardResponse,
     HeartbeatRequest,
-    InstallSnapshotRequest,
+    HigherVote,
     ReadIndexRequest,
+    ReadIndexResponse,
     Success,
     TransferLeaderRequest,
+    TransferLeaderResponse,
     VoteRequest,
+    VoteResponse,
 )
-from raftkit_core.types.snapshot import SnapshotMeta
 from raftkit_core.types.vote import LeaderId, Vote
 
-LEADER = LeaderId(1, "n1")
-VOTE = Vote(LEADER, True)
-BEAT = HeartbeatRequest(VOTE, None, None, 500)
-LONG = 20.0
-"""Timeout in seconds for calls that are expected to succeed."""
-SHORT = 0.3
-"""Timeout in seconds for calls that are expected to get no response."""
-MIB = 1024 * 1024
 
+class NetworkConformance(NetworkServingCases, NetworkSnapshotCases):
+    """The kit for transports. A subclass sets ``url`` or overrides :meth:`factory`.
 
-def append(index: int, payload: bytes = b"x") -> AppendEntriesRequest:
-    prev = LogId(LEADER, index - 1) if index else None
-    return AppendEntriesRequest(VOTE, prev, [Entry(LogId(LEADER, index), 0, NORMAL, payload)], None, 500)
-
-
-def announced(content: bytes, snapshot_id: str = "aa-01") -> InstallSnapshotRequest:
-    meta = SnapshotMeta(LogId(LEADER, 9), StoredMembership(), snapshot_id, 0, len(content), sha256(content).hexdigest())
-    return InstallSnapshotRequest(VOTE, meta)
-
-
-def stalling() -> tuple[InstallSnapshotRequest, BytesSource]:
-    """Build a snapshot request, and a source that hangs after its first chunk."""
-    content = b"s" * 300_000
-    request = announced(content)
-    source = BytesSource(request.meta, content)
-
-    async def never(offset: int) -> None:
-        if offset:
-            await asyncio.Event().wait()
-
-    source.before_chunk = never
-    return request, source
-
-
-async def until(condition: Callable[[], object]) -> None:
-    """Wait until ``condition`` holds, for at most ``LONG`` seconds."""
-    async with asyncio.timeout(LONG):
-        while not condition():  # noqa: ASYNC110 (what is waited for is plain data)
-            await asyncio.sleep(0.001)
-
-
-def future() -> asyncio.Future[Any]:
-    return asyncio.get_running_loop().create_future()
-
-
-class Pair:
-    """Two transports: node n1 is the caller, node n2 the server."""
-
-    def __init__(self, kit: NetworkConformance) -> None:
-        self.kit = kit
-        self.source, self.target = kit.factory("n1"), kit.factory("n2")
-        self.caller, self.service = RecordingService("n1"), RecordingService("n2")
-        self.net: RaftNetwork
-        self.address: Node
-
-    def arrived(self, kind: str) -> list[Any]:
-        return [message for known, message, _ in self.service.calls if known == kind]
-
-    async def restart_target(self) -> None:
-        """Close the server's transport and open a new one at the same address, as after a restart."""
-        await self.target.close()
-        self.target = self.kit.factory("n2", self.address.peer)
-        await self.target.serve("default", self.service)
-
-
-class NetworkConformance(ConformanceKit):
-    """The kit for transports. A subclass sets ``url`` or overrides :meth:`factory`."""
-
-    interface = RaftNetwork
-    url: str | None = None
-
-    def factory(self, node_id: str, peer: str | None = None) -> RaftNetworkFactory:
-        """Create a transport for ``node_id`` on a new address, or on the advertised address ``peer`` if given."""
-        url = peer or self.url
-        if url is None:
-            raise NotImplementedError("give url = '…' or factory() in the subclass")
-        return load_plugins().network(url, self.context(node_id))
-
-    @asynccontextmanager
-    async def pair(self) -> AsyncIterator[Pair]:
-        made = Pair(self)
-        try:
-            await made.target.serve("default", made.service)
-            made.address = made.target.advertised()
-            made.net = made.source.connect("n2", made.address, made.caller)
-            yield made
-        finally:
-            await made.source.close()
-            await made.target.close()
+    :class:`~raftkit_core.testing.conformance.network_case.NetworkCase` describes all hooks.
+    """
 
     # --- T1: handshake ------------------------------------------------------------------------------------------------
 
@@ -204,7 +141,7 @@ class NetworkConformance(ConformanceKit):
             await p.net.append_entries(append(0), LONG)
             before = p.service.count("hello")
             await p.restart_target()
-            await _retry(lambda: p.net.append_entries(append(1), 1.0))
+            await retry(lambda: p.net.append_entries(append(1), 1.0))
             assert p.service.count("hello") > before
 
     # --- T2: order ----------------------------------------------------------------------------------------------------
@@ -223,6 +160,28 @@ class NetworkConformance(ConformanceKit):
             votes = [Vote(LeaderId(term, "n1"), False) for term in range(1, 101)]
             await asyncio.gather(*[p.net.vote(VoteRequest(vote, None), LONG) for vote in votes])
             assert [message.vote for message in p.arrived("vote")] == votes
+
+    async def test_t2_each_request_reaches_its_own_handler_and_its_answer_returns_in_every_field(self) -> None:
+        name = "N" * 63
+        vote, last = Vote(LeaderId(JUMPED, name), True), LogId(LeaderId(JUMPED, name), JUMPED)
+        exchanges = {
+            "heartbeat": (HeartbeatRequest(vote, last, last, 500, "5a" * 16), HigherVote("a", vote)),
+            "vote": (VoteRequest(vote, last, vote), VoteResponse("b", vote, False, last)),
+            "pre_vote": (VoteRequest(vote, last), VoteResponse("c", vote, True, last)),
+            "transfer_leader": (TransferLeaderRequest(vote, last, {JUMPED: 7}), TransferLeaderResponse("d", False)),
+            "read_index": (ReadIndexRequest("lease", 5), ReadIndexResponse(last)),
+            "forward": (ForwardRequest("write", bytes(range(256)), 5), ForwardResponse(b"\n\0" * MIB)),
+            "append_entries": (AppendEntriesRequest(vote, last, [], last, 500), Conflict("e", JUMPED, last)),
+        }
+        async with self.pair() as p:
+            for kind, (request, response) in exchanges.items():
+                p.service.reactions[kind] = lambda _, response=response: response  # type: ignore[misc]
+                is_equal = await getattr(p.net, kind)(request, LONG) == response
+                assert is_equal, kind
+                [arrived] = p.arrived(kind)
+                if kind == "append_entries":
+                    arrived = msgspec.structs.replace(arrived, entries=list(arrived.entries))
+                assert arrived == request
 
     async def test_t2_answers_come_when_they_are_ready_not_in_order(self) -> None:
         async with self.pair() as p:
@@ -253,6 +212,21 @@ class NetworkConformance(ConformanceKit):
             assert not waiting.done()
             gate.set_result(Success("s", None))
             await waiting
+
+    async def test_t3_a_heartbeat_gets_through_when_appends_have_filled_their_channel(self) -> None:
+        async with self.pair() as p:
+            gate = future()
+            p.service.reactions["append_entries"] = lambda request: gate
+            await p.net.hello(LONG)
+            request = append(0)
+            calls = [p.net.append_entries(request, LONG) for _ in range(CALLS_MAX + 1)]
+            waiting = asyncio.gather(*calls, return_exceptions=True)
+            await until(lambda: p.arrived("append_entries"))
+            try:
+                await p.net.heartbeat(BEAT, LONG)
+            finally:
+                await p.net.close()
+                await waiting
 
     async def test_t3_a_heartbeat_does_not_wait_for_a_snapshot(self) -> None:
         async with self.pair() as p:
@@ -295,7 +269,27 @@ class NetworkConformance(ConformanceKit):
             with pytest.raises(RPCTimeout):
                 await p.net.append_entries(append(0), SHORT)
             gate.set_result(Success("late", None))
-            assert await _retry(lambda: p.net.append_entries(append(1), 5.0)) == Success("second", None)
+            assert await retry(lambda: p.net.append_entries(append(1), 5.0)) == Success("second", None)
+
+    async def test_t4_a_slow_answer_within_the_timeout_arrives(self) -> None:
+        async with self.pair() as p:
+            gate = future()
+            p.service.reactions["forward"] = lambda request: gate
+            waiting = asyncio.ensure_future(p.net.forward(_message("forward"), LONG))
+            cancelled = asyncio.ensure_future(p.net.forward(_message("forward"), LONG))
+            await until(lambda: p.arrived("forward"))
+            cancelled.cancel()
+            await asyncio.sleep(SHORT)
+            gate.set_result(ForwardResponse(b"late"))
+            assert await waiting == ForwardResponse(b"late")
+
+    async def test_t4_a_peer_that_does_not_answer_the_hello_is_given_up_in_time(self) -> None:
+        async with self.pair() as p:
+            p.service.reactions["hello"] = lambda request: future()
+            calls = p.net.hello(SHORT), p.net.heartbeat(BEAT, SHORT), p.net.install_snapshot(*stalling(), SHORT)
+            async with asyncio.timeout(SHORT + 4):
+                failures = await asyncio.gather(*calls, return_exceptions=True)
+            assert all(isinstance(failure, RPCError) for failure in failures), failures
 
     async def test_t4_nobody_at_the_address_is_unreachable_in_time(self) -> None:
         async with self.pair() as p:
@@ -314,7 +308,7 @@ class NetworkConformance(ConformanceKit):
             with pytest.raises(RPCError):
                 await p.net.append_entries(append(1), 2.0)
             await p.restart_target()
-            assert await _retry(lambda: p.net.append_entries(append(2), 1.0))
+            assert await retry(lambda: p.net.append_entries(append(2), 1.0))
 
     # --- T5: broken connections ---------------------------------------------------------------------------------------
 
@@ -325,9 +319,9 @@ class NetworkConformance(ConformanceKit):
             await until(lambda: p.service.count("append_entries") == 4)
             await p.restart_target()
             failures = await asyncio.gather(*waiting, return_exceptions=True)
-            assert all(isinstance(failure, NetworkError | Unreachable) for failure in failures), failures
+            assert all(isinstance(failure, NetworkError) for failure in failures), failures
             p.service.reactions.clear()
-            await _retry(lambda: p.net.append_entries(append(9), 1.0))
+            await retry(lambda: p.net.append_entries(append(9), 1.0))
             assert sorted(message.entries[0].index for message in p.arrived("append_entries"))[:5] == [0, 1, 2, 3, 9]
 
     async def test_t5_closing_fails_what_is_pending_and_refuses_what_comes_later(self) -> None:
@@ -337,8 +331,7 @@ class NetworkConformance(ConformanceKit):
             await until(lambda: p.service.count("append_entries"))
             await p.net.close()
             await p.net.close()
-            with pytest.raises(RPCError):
-                await waiting
+            await _fails_as_sent(waiting)
             with pytest.raises(RPCError):
                 await p.net.append_entries(append(1), LONG)
 
@@ -347,10 +340,10 @@ class NetworkConformance(ConformanceKit):
             p.service.reactions["append_entries"] = lambda request: future()
             waiting = asyncio.ensure_future(p.net.append_entries(append(0), LONG))
             await until(lambda: p.service.count("append_entries"))
+            p.source.connect("n2", p.address, RecordingService("n1", group="other"))
             await p.source.close()
             await p.source.close()
-            with pytest.raises(RPCError):
-                await waiting
+            await _fails_as_sent(waiting)
 
     async def test_t5_a_group_that_is_not_served_any_more_is_gone(self) -> None:
         async with self.pair() as p:
@@ -360,7 +353,7 @@ class NetworkConformance(ConformanceKit):
             with pytest.raises(RPCError):
                 await p.net.append_entries(append(1), 2.0)
 
-    # --- Errors, sizes, snapshots -------------------------------------------------------------------------------------
+    # --- Errors and sizes ---------------------------------------------------------------------------------------------
 
     async def test_t4_an_error_of_the_peer_is_its_answer(self) -> None:
         async with self.pair() as p:
@@ -397,75 +390,6 @@ class NetworkConformance(ConformanceKit):
                 await p.net.forward(ForwardRequest("write", b"x" * MAX_FRAME_BYTES, 5), LONG)
             assert await p.net.append_entries(append(0), LONG) == Success(p.service.store_id, LogId(LEADER, 0))
 
-    @pytest.mark.parametrize("size", [1, 100_000, 3 * MIB])
-    async def test_t4_a_snapshot_arrives_whole(self, size: int) -> None:
-        async with self.pair() as p:
-            content = (bytes(range(251)) * (size // 251 + 1))[:size]
-            request = announced(content)
-            response = await p.net.install_snapshot(request, BytesSource(request.meta, content), LONG)
-            assert response.store_id == p.service.store_id
-            assert same_bytes(bytes(p.service.snapshot_bytes["aa-01"]), content)
-
-    async def test_t4_a_snapshot_goes_on_where_the_peer_is(self) -> None:
-        async with self.pair() as p:
-            content = bytes(range(250)) * 2000
-            request = announced(content)
-            p.service.snapshot_bytes["aa-01"] = bytearray(content[:200_000])
-            source = BytesSource(request.meta, content)
-            await p.net.install_snapshot(request, source, LONG)
-            assert source.opened_at == [200_000]
-            assert same_bytes(bytes(p.service.snapshot_bytes["aa-01"]), content)
-
-    async def test_t4_a_snapshot_without_progress_ends_in_time(self) -> None:
-        async with self.pair() as p:
-            request, source = stalling()
-            async with asyncio.timeout(LONG):
-                with pytest.raises(RPCError):
-                    await p.net.install_snapshot(request, source, SHORT)
-            await until(lambda: p.service.stream_errors)
-
-    async def test_t4_an_error_of_the_installation_is_the_answer(self) -> None:
-        async with self.pair() as p:
-
-            def full(request: Any) -> Any:
-                raise StorageError("no room for it")
-
-            p.service.reactions["install_snapshot"] = full
-            request = announced(b"s" * 1000)
-            with pytest.raises(RPCError, match="no room for it"):
-                await p.net.install_snapshot(request, BytesSource(request.meta, b"s" * 1000), LONG)
-
-    async def test_t5_closing_ends_a_snapshot_under_way(self) -> None:
-        async with self.pair() as p:
-            request, source = stalling()
-            sending = asyncio.ensure_future(p.net.install_snapshot(request, source, LONG))
-            await until(lambda: p.service.count("install_snapshot"))
-            await p.net.close()
-            async with asyncio.timeout(LONG):
-                with pytest.raises(RPCError):
-                    await sending
-
-    # --- Announcements (optional) -------------------------------------------------------------------------------------
-
-    async def test_an_announcement_needs_no_hello_and_ends_in_time(self) -> None:
-        async with self.pair() as p:
-            if type(p.source).announce is RaftNetworkFactory.announce:
-                pytest.skip("the transport cannot announce a node")
-            node = Node(p.address.peer, store_id=p.caller.store_id, tags={"zone": "b"})
-            sent = Announcement(
-                intent="join", cluster="default", cluster_id=None, group="default", node_id="n1", node=node, start="0"
-            )
-            assert await p.source.resolve(p.address.peer)
-            p.service.shut_out.add("n1")
-            try:
-                response = await p.source.announce(p.address.peer, sent, LONG)
-            except AccessDenied:
-                pytest.skip("the transport's credentials do not allow announcing")
-            assert (response.node_id, p.arrived("announce"), p.arrived("hello")) == ("n2", [sent], [])
-            p.service.reactions["announce"] = lambda *_: future()
-            with pytest.raises(RPCError):
-                await p.source.announce(p.address.peer, sent, SHORT)
-
     # --- Addresses ----------------------------------------------------------------------------------------------------
 
     async def test_t1_what_is_advertised_can_be_connected_to(self) -> None:
@@ -474,13 +398,38 @@ class NetworkConformance(ConformanceKit):
             assert p.address.store_id is None
             assert (await p.net.hello(LONG)).node_id == "n2"
 
-    @pytest.mark.parametrize("peer", ["", "no address", "other-scheme:nowhere"])
+    async def test_t1_the_option_advertise_sets_the_address_if_there_is_such_an_option(self) -> None:
+        async with self.pair() as p:
+            options = f"{self.url}{'&' if '?' in str(self.url) else '?'}"
+            with pytest.raises((ConfigError, PluginError)):  # noqa: PT012
+                await self.factory("n3", f"{options}no_such_option=1").close()
+                pytest.skip("this transport does not check the options of its URL")
+            try:
+                other = self.factory("n3", f"{options}advertise={quote(p.address.peer)}")
+            except (ConfigError, PluginError):
+                pytest.skip("this transport has no option advertise")
+            try:
+                await other.serve("default", RecordingService("n3"))
+                assert other.advertised().peer == p.address.peer
+            finally:
+                await other.close()
+
+    @pytest.mark.parametrize("peer", ["", "no address", "other-scheme:nowhere", "other-scheme://127.0.0.1:7401"])
     async def test_t1_what_is_no_address_is_refused_before_it_is_used(self, peer: str) -> None:
         async with self.pair() as p:
             with pytest.raises(ConfigError):
                 p.source.validate_address(peer)
             with pytest.raises(ConfigError):
                 p.source.connect("n3", Node(peer), p.caller)
+
+    @pytest.mark.parametrize("port", [0, 70_000])
+    async def test_t1_an_address_with_an_impossible_port_is_refused(self, port: int) -> None:
+        async with self.pair() as p:
+            peer, count = re.subn(r"(://[^/]+:)\d+", rf"\g<1>{port}", p.address.peer)
+            if not count:
+                pytest.skip("the addresses of this transport have no port")
+            with pytest.raises(ConfigError):
+                p.source.validate_address(peer)
 
     async def test_t1_two_groups_share_one_transport(self) -> None:
         async with self.pair() as p:
@@ -490,6 +439,13 @@ class NetworkConformance(ConformanceKit):
             await net.append_entries(append(5), LONG)
             await p.net.append_entries(append(0), LONG)
             assert (other.count("append_entries"), p.service.count("append_entries")) == (1, 1)
+
+
+async def _fails_as_sent(call: Awaitable[Any]) -> None:
+    """Assert that ``call`` fails before its timeout, with an error that does not invite its caller to repeat it."""
+    with pytest.raises(RPCError) as failed:
+        await call
+    assert not isinstance(failed.value, RPCTimeout | Unreachable)
 
 
 def _hello_of(node_id: str) -> Any:
@@ -506,16 +462,6 @@ def _message(kind: str) -> Any:
         "forward": ForwardRequest("write", b"", 5),
         "read_index": ReadIndexRequest("lease", 5),
     }[kind]
-
-
-async def _retry(call: Callable[[], Awaitable[Any]]) -> Any:
-    """Retry ``call`` until the transport has reconnected and it succeeds."""
-    async with asyncio.timeout(LONG):
-        while True:
-            try:
-                return await call()
-            except (Unreachable, NetworkError, RPCTimeout):
-                await asyncio.sleep(0.02)
 
 
 __all__ = ["Pair"]

@@ -12,23 +12,25 @@
         def refusal(self):
             return [Add(amount=1)], Add(amount=-5)
 
-The cases for clause M5 (durable machines) are in ``machine_durability``, and those for M6 (level 3 of ``kv/1``) in
-``kv_machine``.
+Further cases are in ``machine_durability`` and ``machine_crashes`` (durable machines), ``machine_reads`` (digests and
+queries) and ``kv_machine`` (levels 3 and 4 of ``kv/1``).
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Sequence
+from contextlib import suppress
 from typing import Any
 
 import pytest
 
 from raftkit_core.errors import BadCommand, CommandRejected, StorageCorrupt
 from raftkit_core.state_machine.interface import checked_encoder_of
-from raftkit_core.testing.conformance.kit import same_bytes
+from raftkit_core.testing.conformance.kit import cancelled_after
 from raftkit_core.testing.conformance.kv_machine import KvMachineCases
 from raftkit_core.testing.conformance.machine_case import (
+    CHUNK_BYTES_MAX,
     Opener,
     apply,
     apply_all,
@@ -38,28 +40,32 @@ from raftkit_core.testing.conformance.machine_case import (
     comparable,
     fingerprint,
     meta_at,
+    snapshot_of,
     stream,
 )
+from raftkit_core.testing.conformance.machine_crashes import MachineCrashCases
 from raftkit_core.testing.conformance.machine_durability import MachineDurabilityCases
+from raftkit_core.testing.conformance.machine_reads import MachineReadCases
 
 __all__ = ["Opener", "StateMachineConformance"]
 
-CHUNK_BYTES_MAX = 1024 * 1024
 VOLUME = 10_000
 
 
-class StateMachineConformance(MachineDurabilityCases, KvMachineCases):
+class StateMachineConformance(MachineDurabilityCases, MachineCrashCases, MachineReadCases, KvMachineCases):
     """The kit for state machines. A subclass sets ``url`` or overrides :meth:`opener`.
 
-    Unless the machine is ``kv/1``, the subclass also overrides :meth:`commands` and :meth:`refusal`.
+    Unless the machine is ``kv/1``, the subclass also overrides :meth:`commands`.
+    :class:`~raftkit_core.testing.conformance.machine_case.StateMachineCase` describes all hooks.
     """
 
     # --- M1: deterministic ------------------------------------------------------------------------------------------
 
     async def test_m1_two_instances_give_equal_results_and_states(self) -> None:
         runs = []
-        for _ in range(2):
-            async with self.opened(self.opener()) as machine:
+        for node_id in ("n1", "n2"):
+            opener = self.opener()
+            async with self.opened(opener, self._changed_context(opener, node_id=node_id)) as machine:
                 results = await apply_all(machine, batches_of(self.commands(200), 20))
                 runs.append((results, await fingerprint(machine)))
         assert runs[0] == runs[1]
@@ -77,7 +83,7 @@ class StateMachineConformance(MachineDurabilityCases, KvMachineCases):
             for batch in batches_of(self.commands(60), 20):
                 await apply(machine, batch)
                 assert await fingerprint(machine) == await fingerprint(machine)
-                assert same_bytes(b"".join(await chunks_of(machine)), b"".join(await chunks_of(machine)))
+                await self._check_same_state(await snapshot_of(machine), await snapshot_of(machine))
             await apply_all(undisturbed, batches_of(self.commands(60), 20))
             assert await fingerprint(machine) == await fingerprint(undisturbed)
 
@@ -100,8 +106,12 @@ class StateMachineConformance(MachineDurabilityCases, KvMachineCases):
 
     @pytest.mark.parametrize("garbage", [b"", b"\xc1", b"\xff" * 40, b"\x91" * 3000])
     async def test_m1_what_is_no_command_is_refused_before_it_may_enter_a_log(self, garbage: bytes) -> None:
-        with pytest.raises(BadCommand):
-            self.opener()().codec.decode_command(garbage)
+        codec = self.opener()().codec
+        try:
+            command = codec.decode_command(garbage)
+        except BadCommand:
+            return
+        assert codec.encode_command(command) == garbage  # for some codecs, any bytes are a command
 
     # --- M2: one result per entry -----------------------------------------------------------------------------------
 
@@ -127,10 +137,21 @@ class StateMachineConformance(MachineDurabilityCases, KvMachineCases):
             for result in await apply(machine, batch_of(1, commands)):
                 assert not isinstance(result, Exception)
             before = await fingerprint(machine)
-            [result] = await apply(machine, batch_of(10, [refused]))
+            [result] = await apply(machine, batch_of(len(commands) + 2, [refused]))
             assert isinstance(result, CommandRejected)
             assert result.message
             assert await fingerprint(machine) == before
+
+    async def test_m2_no_refused_sample_command_changes_anything(self) -> None:
+        async with self.opened(self.opener()) as machine:
+            before = await fingerprint(machine)
+            for index, command in enumerate(self.commands(30), 1):
+                [result] = await apply(machine, batch_of(index, [command]))
+                after = await fingerprint(machine)
+                if isinstance(result, Exception):
+                    assert isinstance(result, CommandRejected)
+                    assert after == before, f"{command} is refused, but changes the state"
+                before = after
 
     async def test_m2_entries_after_a_refusal_are_applied(self) -> None:
         commands, refused = self.refusal()
@@ -139,9 +160,8 @@ class StateMachineConformance(MachineDurabilityCases, KvMachineCases):
             assert isinstance(results[len(commands)], CommandRejected)
             expected = await apply(other, batch_of(1, commands))
             expected = [*expected, *await apply(other, batch_of(len(commands) + 2, commands))]
-            assert [comparable(result) for result in results if result is not results[len(commands)]] == [
-                comparable(result) for result in expected
-            ]
+            others = [comparable(result) for at, result in enumerate(results) if at != len(commands)]
+            assert others == [comparable(result) for result in expected]
             assert await fingerprint(machine) == await fingerprint(other)
 
     async def test_m2_ten_thousand_entries_are_applied(self) -> None:
@@ -175,37 +195,38 @@ class StateMachineConformance(MachineDurabilityCases, KvMachineCases):
         async with self.opened(self.opener()) as machine:
             first, then = _halves(self.commands(200))
             await apply(machine, batch_of(1, first))
-            expected = b"".join(await chunks_of(machine))
+            expected = await snapshot_of(machine)
             view = machine.snapshot()
             await apply(machine, batch_of(1 + len(first), then))
-            assert b"".join(await chunks_of(machine)) != expected
-            assert b"".join([chunk async for chunk in view]) == expected
+            if await snapshot_of(machine) == expected:
+                pytest.skip("the later sample commands do not change the state")
+            await self._check_same_state(b"".join([chunk async for chunk in view]), expected)
 
     async def test_m3_a_half_read_snapshot_is_not_disturbed_by_what_is_applied_meanwhile(self) -> None:
         async with self.opened(self.opener()) as machine:
             first, then = _halves(self.commands(6000))
             await apply(machine, batch_of(1, first))
-            expected = b"".join(await chunks_of(machine))
+            expected = await snapshot_of(machine)
             view = machine.snapshot()
             found = [await anext(view)]
             for batch in batches_of(then, 500, start=1 + len(first)):
                 await apply(machine, batch)  # applying must not wait for the snapshot's reader
                 found += [chunk for chunk in [await anext(view, b"")] if chunk]
             found += [chunk async for chunk in view]
-            assert b"".join(found) == expected
+            await self._check_same_state(b"".join(found), expected)
 
     async def test_m3_two_views_of_two_moments_do_not_mix(self) -> None:
         async with self.opened(self.opener()) as machine:
             first, then = _halves(self.commands(100))
             await apply(machine, batch_of(1, first))
-            expected_old = b"".join(await chunks_of(machine))
+            expected_old = await snapshot_of(machine)
             old = machine.snapshot()
             await apply(machine, batch_of(1 + len(first), then))
-            expected_new = b"".join(await chunks_of(machine))
+            expected_new = await snapshot_of(machine)
             new = machine.snapshot()
             await apply(machine, batch_of(101, first))
-            assert b"".join([chunk async for chunk in new]) == expected_new
-            assert b"".join([chunk async for chunk in old]) == expected_old
+            await self._check_same_state(b"".join([chunk async for chunk in new]), expected_new)
+            await self._check_same_state(b"".join([chunk async for chunk in old]), expected_old)
 
     async def test_m3_the_snapshot_of_an_empty_machine_restores_an_empty_machine(self) -> None:
         async with self.opened(self.opener()) as machine, self.opened(self.opener()) as other:
@@ -227,7 +248,7 @@ class StateMachineConformance(MachineDurabilityCases, KvMachineCases):
                 del view, close
                 await apply(machine, batch)
             await apply_all(other, batches_of(self.commands(400), 10))
-            assert same_bytes(b"".join(await chunks_of(machine)), b"".join(await chunks_of(other)))
+            await self._check_same_state(await snapshot_of(machine), await snapshot_of(other))
 
     # --- M4: restore is all or nothing ------------------------------------------------------------------------------
 
@@ -238,7 +259,7 @@ class StateMachineConformance(MachineDurabilityCases, KvMachineCases):
             await machine.restore_all(meta_at(400), stream(source), {})
             await fresh.restore_all(meta_at(400), stream(source), {})
             assert await fingerprint(machine) == await fingerprint(fresh)
-            assert same_bytes(b"".join(await chunks_of(machine)), b"".join(await chunks_of(fresh)))
+            await self._check_same_state(await snapshot_of(machine), await snapshot_of(fresh))
 
     async def test_m4_a_restored_machine_goes_on_like_one_that_applied_everything(self) -> None:
         first, then = _halves(self.commands(200))
@@ -296,13 +317,13 @@ class StateMachineConformance(MachineDurabilityCases, KvMachineCases):
         source = await self._snapshot_of(self.commands(30))
         async with self.opened(self.opener()) as machine:
             await apply(machine, batch_of(1, self.commands(6000)))
-            expected = b"".join(await chunks_of(machine))
+            expected = await snapshot_of(machine)
             view = machine.snapshot()
             found = [await anext(view)]
             await machine.restore_all(meta_at(7000), stream(source), {})
             await apply(machine, batch_of(7001, self.commands(100)))
             found += [chunk async for chunk in view]
-            assert b"".join(found) == expected
+            await self._check_same_state(b"".join(found), expected)
 
     @pytest.mark.parametrize("turns", [0, 2, 10])
     async def test_m4_a_cancelled_restore_leaves_the_old_state_or_the_new_one(self, turns: int) -> None:
@@ -311,14 +332,30 @@ class StateMachineConformance(MachineDurabilityCases, KvMachineCases):
             await apply(machine, batch_of(1, self.commands(20)))
             old = await fingerprint(machine)
             await fresh.restore_all(meta_at(100), stream(source), {})
-            task = asyncio.ensure_future(machine.restore_all(meta_at(100), _slow(source), {}))
-            for _ in range(turns):
-                await asyncio.sleep(0)
-            task.cancel()
-            await asyncio.gather(task, return_exceptions=True)
+            await cancelled_after(turns, machine.restore_all(meta_at(100), _slow(source), {}))
             assert await fingerprint(machine) in (old, await fingerprint(fresh))
             await machine.restore_all(meta_at(100), stream(source), {})
             assert await fingerprint(machine) == await fingerprint(fresh)
+
+    async def test_m4_a_restore_that_is_cancelled_between_chunks_leaves_the_old_state(self) -> None:
+        source, is_read = await self._snapshot_of(self.commands(100)), asyncio.Event()
+
+        async def stalling() -> AsyncIterator[bytes]:
+            for chunk in source:
+                yield chunk
+            is_read.set()
+            await asyncio.Event().wait()
+
+        async with self.opened(self.opener()) as machine, self.opened(self.opener()) as undisturbed:
+            task = asyncio.ensure_future(machine.restore_all(meta_at(100), stalling(), {}))
+            task.add_done_callback(lambda _: is_read.set())
+            await is_read.wait()
+            assert task.cancel(), "the restore has ended before its chunks"
+            with suppress(asyncio.CancelledError):
+                await task
+            batch = batch_of(1, self.commands(20))
+            assert await apply_all(machine, [batch]) == await apply_all(undisturbed, [batch])
+            assert await fingerprint(machine) == await fingerprint(undisturbed)
 
     async def test_m4_snapshots_go_between_all_implementations_of_the_machine(self) -> None:
         openers = [self.opener(), *self.relatives()]
@@ -329,11 +366,11 @@ class StateMachineConformance(MachineDurabilityCases, KvMachineCases):
         for opener in openers:
             async with self.opened(opener) as machine:
                 results = await apply_all(machine, batches_of(commands, 50))
-                found.append((results, await fingerprint(machine), b"".join(await chunks_of(machine))))
-        assert all(each == found[0] for each in found)
-        for opener in [self.opener(), *self.relatives()]:
+                found.append((results, await fingerprint(machine), await snapshot_of(machine)))
+        assert all(each[:2] == found[0][:2] for each in found)
+        for number, opener in enumerate([self.opener(), *self.relatives()]):
             async with self.opened(opener) as machine:
-                await machine.restore_all(meta_at(500), stream([found[0][2]]), {})
+                await machine.restore_all(meta_at(500), stream([found[number - 1][2]]), {})
                 assert await fingerprint(machine) == found[0][1]
 
     async def _snapshot_of(self, commands: Sequence[Any]) -> list[bytes]:

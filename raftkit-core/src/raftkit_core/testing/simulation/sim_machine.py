@@ -209,8 +209,7 @@ class OnDisk(RaftStateMachine):
         return self._state.state
 
     def apply(self, batch: ApplyBatch) -> Awaitable[Sequence[Any]]:
-        if self._failure is not None:
-            raise StorageError(f"an earlier write failed: {self._failure}", subject="state machine")
+        self._check_writable()
         before = self._state.state
         try:
             results: Any = super().apply(batch)  # type: ignore[safe-super]
@@ -229,8 +228,13 @@ class OnDisk(RaftStateMachine):
     async def restore_all(
         self, meta: SnapshotMeta, chunks: AsyncIterator[bytes], records: Mapping[bytes, bytes]
     ) -> None:
+        self._check_writable()
         await self.restore(meta, chunks)
         await self._write_to_disk(AppliedState(meta.last_log_id, meta.membership, dict(records)), ())
+
+    def _check_writable(self) -> None:
+        if self._failure is not None:
+            raise StorageError(f"an earlier write failed: {self._failure}", subject="state machine")
 
     async def _write_to_disk(self, state: AppliedState, results: Sequence[Any]) -> Sequence[Any]:
         made = DurableState(self._state.owner, self.data(), state)

@@ -1,4 +1,4 @@
-"""``python -m raftkit_core.testing.conformance.log_writer URL FOLDER``: write until killed, printing the progress.
+"""``python log_writer.py URL FOLDER``: write until killed, printing the progress.
 
 Each batch holds a vote of term N and entry N-1; ``N`` is printed once the storage said that it is durable. If the kill
 cuts the last line short, the reader must ignore that line.

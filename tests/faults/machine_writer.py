@@ -1,4 +1,4 @@
-"""``python -m raftkit_core.testing.conformance.machine_writer URL FOLDER``: apply until killed, printing the progress.
+"""``python machine_writer.py URL FOLDER``: apply until killed, printing the progress.
 
 The batch at index N puts key ``count`` to N, sets the record ``count`` to N (records are raftkit's own data, which the
 machine stores beside its keys), deletes record ``r(N-1)`` and sets ``r(N)``; every third batch also carries a

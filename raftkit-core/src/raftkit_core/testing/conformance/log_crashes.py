@@ -1,0 +1,337 @@
+"""Log storage cases with a crash in the middle of a write, a faulty disk, or a second process."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+import stat
+import threading
+import time
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any
+
+import msgspec
+import pytest
+
+from raftkit_core.errors import IdentityError, StorageCorrupt, StorageError
+from raftkit_core.storage.interface import LogBatch, RaftLogStorage
+from raftkit_core.testing.conformance.crash_states import CrashStates
+from raftkit_core.testing.conformance.kit import spoil
+from raftkit_core.testing.conformance.log_case import (
+    NODE,
+    LogStorageCase,
+    Opener,
+    context,
+    entries,
+    entry,
+    identity,
+    identity_with_lease,
+    log_id,
+    opened,
+    read_all,
+    vote,
+    write,
+)
+from raftkit_core.testing.conformance.other_process import KILLED_STEPS, KILLS, Job, after_kill, other_process
+from raftkit_core.testing.power import files_in, put_back
+from raftkit_core.types.entry import Entry
+from raftkit_core.types.log_id import LogId, index_of
+from raftkit_core.types.vote import Vote
+
+SPARE = b"spare" * 140
+"""The payload of entries that are not committed, so that the next batch may replace them."""
+
+
+class Log(msgspec.Struct, frozen=True):
+    """What a store holds, apart from its identity and ``committed``."""
+
+    vote: Vote | None = None
+    purged: LogId | None = None
+    entries: tuple[Entry, ...] = ()
+
+    def __repr__(self) -> str:
+        return f"vote {self.vote}, purged {self.purged}, entries {[str(each.log_id) for each in self.entries]}"
+
+    @classmethod
+    async def of(cls, storage: RaftLogStorage) -> Log:
+        state = await storage.read_state()
+        found = await read_all(storage, index_of(state.last_purged) + 1, index_of(state.last_log_id) + 1)
+        if index_of(state.committed) > index_of(state.last_purged):
+            assert state.committed in [each.log_id for each in found], f"committed {state.committed} is not in the log"
+        return cls(state.vote, state.last_purged, tuple(found))
+
+    def next_batch(self) -> LogBatch:
+        """Return a batch with every part that this log allows."""
+        term = 1 if self.vote is None else self.vote.leader_id.term + 1
+        kept = [each for each in self.entries if each.payload != SPARE]
+        start = index_of(self.purged) + 1 + len(kept)
+        new = [*entries(term, start, start + 3, b"%700d" % term), *entries(term, start + 3, start + 5, SPARE)]
+        truncate_since = start if len(kept) < len(self.entries) else None
+        return LogBatch(vote(term), truncate_since, kept[-2].log_id if len(kept) > 1 else None, new, new[2].log_id)
+
+    def during(self, batch: LogBatch) -> list[Log]:
+        """Return this log, and the log after each part of ``batch`` in the order of clause L3."""
+        states = [self, Log(batch.vote or self.vote, self.purged, self.entries)]
+
+        def change(**fields: Any) -> None:
+            states.append(msgspec.structs.replace(states[-1], **fields))
+
+        for each in self.entries:
+            if batch.truncate_since is not None and each.index >= batch.truncate_since:
+                change(entries=states[-1].entries[:-1])
+        if (upto := batch.purge_upto) is not None:
+            change(purged=upto, entries=tuple(each for each in states[-1].entries if each.index > upto.index))
+        for each in batch.entries:
+            change(entries=(*states[-1].entries, each))
+        return states
+
+
+def _batches_after(log: Log, count: int) -> tuple[list[LogBatch], list[list[Log]]]:
+    """Return ``count`` batches, and for each the states that :meth:`Log.during` gives."""
+    batches, states = [], []
+    for _ in range(count):
+        batches.append(log.next_batch())
+        states.append(log.during(batches[-1]))
+        log = states[-1][-1]
+    return batches, states
+
+
+async def _check_recovery(opener: Opener, allowed: Sequence[Log]) -> Log:
+    """Check that the store holds one of ``allowed``, and that a write which is shorter than a torn one survives the
+    next start. Returns the log after that write."""
+    storage = opener()
+    try:
+        assert await storage.open(context()) in (identity(), identity_with_lease(900)), "the identity is lost"
+        found = await Log.of(storage)
+        if found not in allowed:
+            raise AssertionError(f"the store holds: {found}; expected: {allowed[-1]}, or the first parts of that batch")
+        batch = LogBatch(vote=vote(1 if found.vote is None else found.vote.leader_id.term + 1))
+        await write(storage, batch)
+    finally:
+        await storage.close()
+    async with opened(opener) as storage:
+        again = await Log.of(storage)
+    assert again == found.during(batch)[-1], "a write after the recovery is lost"
+    return again
+
+
+class LogCrashCases(LogStorageCase):
+    """Cases for the clauses L1 (exclusive open), L2 and L3 (crashes), L6 and L11 (a slow disk), L7 and L9 (faults)."""
+
+    # --- Other processes ----------------------------------------------------------------------------------------------
+
+    @pytest.mark.process
+    async def test_l1_an_opener_in_another_process_is_refused(self) -> None:
+        opener = self.opener()
+        with other_process(self._last_url(), self.folder) as run:
+            async with opened(opener):
+                await opener().close()  # closing any descriptor of a file ends a lock of fcntl on it
+                refusals = await asyncio.to_thread(run, Job("log_storage", "open"))
+        assert refusals, "a second process has opened the store"
+        assert NODE in refusals[0]
+
+    @pytest.mark.process
+    async def test_l2_a_field_that_a_later_release_adds_to_the_identity_is_kept(self) -> None:
+        self.opener()
+        with other_process(self._last_url(), self.folder) as run:
+            assert run(Job("log_storage", "identity")) == ["kept"], "store the identity as one encoded value"
+
+    async def test_l2_what_was_acknowledged_survives_kill_9(self) -> None:
+        """Each kill comes a little later in a batch. The batch must be there whole, or its first parts (L3)."""
+        opener, log = self.opener(), Log()
+        with other_process(self._last_url(), self.folder) as run:
+            async with opened(opener):
+                pass
+            for kill in range(KILLS):
+                batches, states = _batches_after(log, KILLED_STEPS)
+                done = len(run(Job("log_storage", "kill", batches=batches, share=kill / KILLS)))
+                allowed = states[done] if done < len(states) else states[-1][-1:]
+                log = await after_kill(partial(_check_recovery, opener, allowed))
+
+    # --- L3: a crash at every sync ------------------------------------------------------------------------------------
+
+    async def _crash_during(self, opener: Opener, batches: Sequence[LogBatch], states: Sequence[list[Log]]) -> None:
+        with self._watched_files() as files:
+            crashes = CrashStates(files)
+            async with opened(opener) as storage:
+                for number, batch in enumerate(batches):
+                    await crashes.during(number, partial(write, storage, batch))
+
+        async def check(number: int, has_returned: bool) -> None:
+            await _check_recovery(opener, states[number][-1:] if has_returned else states[number])
+
+        await crashes.check_each(check)
+
+    async def test_l3_a_crash_during_a_write_leaves_the_first_parts_of_its_batch(self) -> None:
+        await self._crash_during(self.opener(), *_batches_after(Log(), 2))
+
+    async def test_l3_a_crash_while_megabytes_are_purged_loses_nothing_else(self) -> None:
+        """Many stores rewrite or delete files at this point."""
+        opener = self.opener()
+        self._watched_files()
+        old = LogBatch(vote(3), entries=[*entries(1, 0, 9, b"m" * 2**20), *entries(2, 9, 12)], committed=log_id(2, 10))
+        async with opened(opener) as storage:
+            await write(storage, old)
+        batches = [LogBatch(purge_upto=log_id(2, 9)), LogBatch(entries=entries(3, 12, 13))]
+        purging = Log().during(old)[-1].during(batches[0])
+        await self._crash_during(opener, batches, [purging, purging[-1].during(batches[1])])
+
+    async def test_l1_another_node_does_not_repair_a_torn_write(self) -> None:
+        opener = self.opener()
+        with self._watched_files() as files:
+            crashes = CrashStates(files)
+            async with opened(opener) as storage:
+                await crashes.during(0, partial(write, storage, Log().next_batch()))
+        self._skip_sqlite()
+
+        async def check(number: int, has_returned: bool) -> None:
+            before, stranger = files_in(self.folder), opener()
+            with pytest.raises(IdentityError):
+                await stranger.open(context("n2"))
+            await stranger.close()
+            after = files_in(self.folder)
+            is_untouched = all(
+                after.get(path) == data for path, data in before.items() if data and b"%700d" % 1 in data
+            )
+            assert is_untouched, "the log of another node is changed"
+
+        await crashes.check_each(check)
+
+    def _skip_sqlite(self) -> None:
+        if any(data and data.startswith(b"SQLite format 3") for data in files_in(self.folder).values()):
+            pytest.skip("SQLite repairs its files itself, and has no checksums for its own structures")
+
+    async def test_l2_a_crash_while_the_identity_is_saved_leaves_the_old_or_the_new_one(self) -> None:
+        opener, batch = self.opener(), Log().next_batch()
+        with self._watched_files() as files:
+            crashes = CrashStates(files)
+            async with opened(opener) as storage:
+                await write(storage, batch)
+                await crashes.during(0, partial(storage.save_identity, identity_with_lease(900)))
+
+        async def check(number: int, has_returned: bool) -> None:
+            storage = opener()
+            try:
+                assert await storage.open(context()) == identity_with_lease(900) or not has_returned, "it is lost"
+            finally:
+                await storage.close()
+            await _check_recovery(opener, Log().during(batch)[-1:])
+
+        await crashes.check_each(check)
+
+    # --- A slow or faulty disk ----------------------------------------------------------------------------------------
+
+    @pytest.mark.parametrize("ending", ["cancelled", "closed"])
+    async def test_l6_a_write_that_waits_for_the_disk_is_not_left_behind(self, ending: str) -> None:
+        """The caller is cancelled, or the store is closed (L11), while a thread syncs."""
+        opener, syncing, (batches, states) = self.opener(), threading.Event(), _batches_after(Log(), 1)
+        synced = threading.Event()
+
+        def slowly(descriptor: int | None) -> None:
+            if not syncing.is_set():
+                syncing.set()
+                time.sleep(0.1)
+                synced.set()
+
+        with self._watched_files() as files:
+            async with opened(opener) as storage:
+                files.before_sync = slowly
+                task = asyncio.ensure_future(write(storage, batches[0]))
+                while not syncing.is_set() and not task.done():  # noqa: ASYNC110 (a thread sets it)
+                    await asyncio.sleep(0.001)
+                if ending == "cancelled":
+                    task.cancel()
+                    await asyncio.gather(task, return_exceptions=True)
+                await storage.close()
+                assert synced.is_set() or not syncing.is_set(), "close has returned while a thread still writes"
+                if ending == "closed":
+                    await task
+        await _check_recovery(opener, [states[0][-1]] if ending == "closed" else [Log(), states[0][-1]])
+
+    @pytest.mark.parametrize("what", ["entries", "vote", "identity"])
+    async def test_l7_a_failed_sync_is_an_error_and_ends_the_handle(self, what: str) -> None:
+        """After a failed sync, the kernel may have dropped the data, and report success the next time."""
+        failed: list[int] = []
+
+        def fail_once(descriptor: int | None) -> None:
+            if descriptor is not None and not failed:
+                failed.append(descriptor)
+                raise OSError(errno.EIO, os.strerror(errno.EIO))
+
+        opener = self.opener()
+        batch = LogBatch(vote=vote(2)) if what == "vote" else LogBatch(entries=entries(1, 0, 3))
+        with self._watched_files() as files:
+            async with opened(opener) as storage:
+                files.before_sync = fail_once
+                with pytest.raises(StorageError):  # noqa: PT012
+                    await (
+                        storage.save_identity(identity_with_lease(900)) if what == "identity" else write(storage, batch)
+                    )
+                    if not failed:
+                        pytest.skip("this adapter does not sync through Python")
+                with pytest.raises(StorageError):
+                    await write(storage, LogBatch(vote=vote(3)))
+                with pytest.raises(StorageError):
+                    await storage.save_identity(identity())
+        await _check_recovery(opener, Log().during(batch))
+
+    async def test_l2_a_write_that_the_system_takes_in_part_is_finished_or_fails(self) -> None:
+        """``os.write`` and ``os.pwrite`` may write fewer bytes than they are given, as on a nearly full disk."""
+
+        def in_part(real: Callable[..., int], descriptor: int, data: Any, *offset: int) -> int:
+            is_file = stat.S_ISREG(os.fstat(descriptor).st_mode)
+            return real(descriptor, memoryview(data)[: max(len(data) // 2, 4096)] if is_file else data, *offset)
+
+        opener, batch = self.opener(), LogBatch(entries=entries(1, 0, 3, bytes(range(251)) * 40))
+        self._watched_files()
+        allowed = Log().during(batch)
+        async with opened(opener) as storage:
+            with pytest.MonkeyPatch.context() as patch:
+                for name in ("write", "pwrite"):
+                    patch.setattr(os, name, partial(in_part, getattr(os, name)))
+                [error] = await asyncio.gather(write(storage, batch), return_exceptions=True)
+        assert error is None or isinstance(error, StorageError)
+        await _check_recovery(opener, allowed if error else allowed[-1:])
+
+    async def test_l1_a_folder_that_cannot_be_used_is_a_storage_error(self) -> None:
+        await self._check_unusable_folder("log_storage")
+
+    async def test_l9_files_full_of_garbage_are_not_a_new_store(self) -> None:
+        opener = self.opener()
+        self._watched_files()
+        async with opened(opener) as storage:
+            await write(storage, Log().next_batch())
+        spoil(self.folder)
+        with pytest.raises(StorageError):
+            async with opened(opener) as storage:
+                await Log.of(storage)
+
+    async def test_l9_a_changed_byte_in_an_earlier_write_is_found_or_does_no_harm(self) -> None:
+        """The last write is spared, because damage there may look like a write that a crash has cut short."""
+        opener = self.opener()
+        self._watched_files()
+        images = []
+        for batch in (LogBatch(), LogBatch(vote(2), entries=[entry(2, 0)]), LogBatch(entries=entries(2, 1, 3))):
+            async with opened(opener) as storage:
+                await write(storage, batch)
+                expected = await Log.of(storage)
+            images.append(files_in(self.folder))
+        self._skip_sqlite()
+        for path, last in images[2].items():
+            before, written = images[0].get(path) or b"", images[1].get(path) or b""
+            if last is None or before == written:
+                continue
+            common = range(min(len(written), len(last)))
+            places = [at for at in common if written[at] == last[at] and before[at : at + 1] != written[at : at + 1]]
+            for at in [*places[:16], *places[16 :: len(places) // 12 + 1]]:
+                put_back(self.folder, images[2] | {path: last[:at] + bytes([last[at] ^ 0x10]) + last[at + 1 :]})
+                storage = opener()
+                try:
+                    found = (await storage.open(context()), await Log.of(storage))
+                except StorageCorrupt:
+                    continue
+                finally:
+                    await storage.close()
+                assert found == (identity(), expected), f"damage at byte {at} of {path.name} is not noticed"

@@ -1,0 +1,126 @@
+"""State machine cases with a crash in the middle of a write, or a second process."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from functools import partial
+from typing import Any
+
+import msgspec
+import pytest
+
+from raftkit_core.state_machine.interface import AppliedState
+from raftkit_core.testing.conformance.crash_states import CrashStates
+from raftkit_core.testing.conformance.machine_case import (
+    STEP_ENTRIES,
+    Opener,
+    StateMachineCase,
+    Step,
+    chunks_of,
+    fingerprint,
+)
+from raftkit_core.testing.conformance.other_process import KILLED_STEPS, KILLS, Job, after_kill, other_process
+from raftkit_core.types.log_id import index_of
+
+
+class Script(msgspec.Struct):
+    """Steps, with the results and the state that a machine must have after each. ``steps[n]`` leads to
+    ``states[n + 1]``."""
+
+    steps: list[Step] = []
+    results: list[list[bytes]] = []
+    states: list[tuple[AppliedState, Any]] = []
+
+
+class MachineCrashCases(StateMachineCase):
+    """Cases for the clauses M1 (other processes), M4 and M5 (crashes), and M9 (the lock)."""
+
+    async def _script(self, count: int, write: str = "apply") -> Script:
+        """Run ``count`` steps on a machine of its own. With ``write="restore"``, each step of the script restores the
+        snapshot that this machine had after the step."""
+        script, commands = Script(), self.commands(count * STEP_ENTRIES)
+        async with self.opened(self.opener()) as machine:
+            script.states.append((AppliedState(), await fingerprint(machine)))
+            for at in range(0, len(commands), STEP_ENTRIES):
+                step = Step(at + 1, [machine.codec.encode_command(each) for each in commands[at : at + STEP_ENTRIES]])
+                script.results.append(await step.perform(machine))
+                script.states.append((step.applied_state(), await fingerprint(machine)))
+                snapshot = await chunks_of(machine) if write == "restore" else None
+                script.steps.append(msgspec.structs.replace(step, snapshot=snapshot))
+        return script
+
+    async def _check_recovery(self, opener: Opener, script: Script, done: int, begun: int) -> int:
+        """Check that the machine is exactly in the state after ``done`` steps, or after ``begun``. Returns which."""
+        async with self.opened(opener) as machine:
+            state, data = await machine.applied_state(), await fingerprint(machine)
+        steps = max(index_of(state.applied), 0) // STEP_ENTRIES
+        assert steps in (done, begun), f"entry {done * STEP_ENTRIES} was confirmed, the position is {state.applied}"
+        assert state == script.states[steps][0], "membership or records are not those of the position"
+        is_right = data == script.states[steps][1]
+        assert is_right, f"the data is not that of the position {state.applied}: write both in one transaction"
+        return steps
+
+    @pytest.mark.parametrize("write", ["apply", "restore"])
+    async def test_m5_a_crash_leaves_data_position_and_records_of_one_moment(self, write: str) -> None:
+        """With SQLite, a write that is lost here lacks ``PRAGMA synchronous=FULL`` or a journal."""
+        opener = self._durable_opener()
+        files = self._watched_files()
+        script = await self._script(2, write)
+        with files:
+            crashes = CrashStates(files)
+            async with self.opened(opener) as machine:
+                for number, step in enumerate(script.steps):
+                    await crashes.during(number, partial(step.perform, machine))
+
+        async def check(number: int, has_returned: bool) -> None:
+            await self._check_recovery(opener, script, number + has_returned, number + 1)
+
+        await crashes.check_each(check)
+
+    @pytest.mark.parametrize("write", ["apply", "restore"])
+    async def test_m5_what_was_confirmed_survives_a_power_loss(self, write: str) -> None:
+        self._durable_opener()
+        script, opener = await self._script(2, write), self.opener()
+        for done, step in enumerate(script.steps, 1):
+            with self.power() as power:
+                async with self.opened(opener) as machine:
+                    await step.perform(machine)
+                    power.cut()
+                power.restore()
+            await self._check_recovery(opener, script, done, done)
+
+    @pytest.mark.process
+    @pytest.mark.timeout(120)
+    @pytest.mark.parametrize("write", ["apply", "restore"])
+    async def test_m5_a_killed_process_leaves_data_position_and_records_of_one_batch(self, write: str) -> None:
+        """Each kill comes a little later in a write."""
+        opener, at = self._durable_opener(), 0
+        with other_process(self._last_url(), self.folder) as run:
+            script = await self._script(KILLS * KILLED_STEPS, write)
+            for kill in range(KILLS):
+                steps = script.steps[at : at + KILLED_STEPS]
+                done = at + len(run(Job("state_machine", "kill", steps=steps, share=kill / KILLS)))
+                at = await after_kill(partial(self._check_recovery, opener, script, done, done + 1))
+
+    @pytest.mark.process
+    async def test_m1_another_process_gives_equal_results_and_states_at_another_time(self) -> None:
+        """That process has another seed for ``hash``, and so another order of sets."""
+        self.opener()
+        with other_process(self._last_url(), self.folder) as run:
+            script = await self._script(40)
+            await asyncio.sleep(1 - time.time() % 1)  # a database's clock shows another second
+            *results, state = run(Job("state_machine", "apply", steps=script.steps))
+        assert results == script.results
+        is_equal = state == script.states[-1][1]
+        assert is_equal, "the state depends on the process or on the time"
+
+    @pytest.mark.process
+    async def test_m9_an_opener_in_another_process_is_refused(self) -> None:
+        opener = self._durable_opener()
+        with other_process(self._last_url(), self.folder) as run:
+            async with self.opened(opener):
+                await opener().close()  # closing any descriptor of a file ends a lock of fcntl on it
+                refusals = await asyncio.to_thread(run, Job("state_machine", "open"))
+        assert refusals, "a second process has opened the state"
+        assert "n1" in refusals[0]

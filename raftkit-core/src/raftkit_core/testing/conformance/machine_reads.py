@@ -1,0 +1,168 @@
+"""State machine cases for what reads the state: digests (M7), queries (M8) and large snapshots (M3, M4)."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections.abc import AsyncIterator, Sequence
+from itertools import pairwise
+from typing import Any
+
+import pytest
+
+from raftkit_core.errors import CommandRejected, StorageCorrupt
+from raftkit_core.state_machine.interface import RaftStateMachine
+from raftkit_core.testing.conformance.kit import settled
+from raftkit_core.testing.conformance.machine_case import (
+    CHUNK_BYTES_MAX,
+    StateMachineCase,
+    apply,
+    batch_of,
+    chunks_of,
+    comparable,
+    fingerprint,
+    meta_at,
+    snapshot_of,
+    stream,
+)
+
+
+async def _digest(machine: RaftStateMachine) -> str:
+    """Return the machine's digest. Skips the case if it has none."""
+    digest = await settled(machine.digest())
+    if digest is None:
+        pytest.skip("this machine has no digest")
+    return digest
+
+
+async def _answers(machine: RaftStateMachine, queries: Sequence[Any]) -> list[Any]:
+    answers = []
+    for query in queries:
+        try:
+            answers.append(await settled(machine.query_in_steps(query)))
+        except CommandRejected as refusal:
+            answers.append(comparable(refusal))
+    return answers
+
+
+class MachineReadCases(StateMachineCase):
+    """Cases for digests, queries, and snapshots of several chunks."""
+
+    # --- M7: digests --------------------------------------------------------------------------------------------------
+
+    async def test_m7_the_digest_changes_whenever_the_state_does(self) -> None:
+        async with self.opened(self.opener()) as machine:
+            seen = [(await _digest(machine), await snapshot_of(machine))]
+            for index, commands in enumerate([[], *([each] for each in self.commands(30))], 1):
+                await apply(machine, batch_of(index, commands))
+                seen.append((await _digest(machine), await snapshot_of(machine)))
+        changes = [(old[0] != new[0], old[1] != new[1]) for old, new in pairwise(seen)]
+        if changes[0][1]:  # these snapshots differ even for equal states, like copies of a database's file
+            assert any(digest for digest, _ in changes), "the digest ignores the data"
+        else:
+            missed = [number for number, (digest, snapshot) in enumerate(changes[1:]) if snapshot and not digest]
+            assert not missed, f"commands(30)[{missed[0]}] changes the snapshot, but not the digest"
+
+    @pytest.mark.parametrize("method", ["digest", "digest_in_steps"])
+    async def test_m7_a_digest_is_of_the_moment_of_the_call(self, method: str) -> None:
+        commands = self.commands(40)
+        async with self.opened(self.opener()) as machine:
+            await apply(machine, batch_of(1, commands[:20]))
+            expected = await _digest(machine)
+            taken = getattr(machine, method)()
+            if inspect.iscoroutinefunction(machine.digest) or inspect.iscoroutinefunction(machine.digest_in_steps):
+                taken = await settled(taken)  # the node applies nothing meanwhile
+            await apply(machine, batch_of(21, commands[20:]))
+            assert await settled(taken) == expected
+
+    # --- M8: queries --------------------------------------------------------------------------------------------------
+
+    async def test_m8_answers_follow_batches_and_restores_and_change_nothing(self) -> None:
+        queries, commands = self.queries(), self.commands(40)
+        async with self.opened(self.opener()) as asked, self.opened(self.opener()) as other:
+            await _answers(asked, queries)  # fills any cache
+            for machine in (asked, other):
+                await apply(machine, batch_of(1, commands[:20]))
+            chunks, untouched = await chunks_of(other), await fingerprint(other)
+            expected = await _answers(other, queries)
+            assert await _answers(asked, queries) == expected
+            assert await fingerprint(asked) == untouched
+            await apply(asked, batch_of(21, commands[20:]))
+            await _answers(asked, queries)
+            await asked.restore_all(meta_at(20), stream(chunks), {})
+            assert await _answers(asked, queries) == expected
+
+    async def test_m8_a_snapshot_that_is_being_read_does_not_make_answers_old(self) -> None:
+        queries, batch = self.queries(), batch_of(1, self.commands(20))
+        async with self.opened(self.opener()) as machine, self.opened(self.opener()) as other:
+            view = machine.snapshot()
+            for each in (machine, other):
+                await apply(each, batch)
+            assert await _answers(machine, queries) == await _answers(other, queries)
+            async for _ in view:
+                pass
+
+    async def test_m8_a_query_does_not_see_an_unfinished_restore(self) -> None:
+        queries, commands = self.queries(), self.commands(60)
+        asked: list[asyncio.Task[list[Any]]] = []
+        async with self.opened(self.opener()) as machine, self.opened(self.opener()) as source:
+            await apply(machine, batch_of(1, commands[:20]))
+            await apply(source, batch_of(1, commands))
+            expected, whole = await _answers(machine, queries), await snapshot_of(source)
+
+            async def interrupted() -> AsyncIterator[bytes]:
+                for chunk in (whole[:-1], whole[-1:]):
+                    yield chunk
+                    asked.append(asyncio.ensure_future(_answers(machine, queries)))
+                    await asyncio.wait(asked, timeout=0.1)  # a query may also wait for the end of the restore
+                raise StorageCorrupt("the checksum does not fit")
+
+            with pytest.raises(StorageCorrupt):
+                await machine.restore_all(meta_at(60), interrupted(), {})
+            assert await asyncio.gather(*asked) == [expected, expected]
+
+    async def test_m8_a_query_does_not_see_half_a_batch(self) -> None:
+        queries, commands = self.queries(), self.commands(300)
+        async with self.opened(self.opener()) as machine:
+            before = await _answers(machine, queries)
+            seen: list[list[Any]] = []
+            applying = asyncio.ensure_future(apply(machine, batch_of(1, commands)))
+            while not applying.done() and len(seen) < 200:
+                await asyncio.sleep(0.001)
+                seen.append(await _answers(machine, queries))
+            await applying
+            after = await _answers(machine, queries)
+        assert all(answer in (before[at], after[at]) for answers in seen for at, answer in enumerate(answers))
+
+    # --- M3, M4: a state of several chunks ----------------------------------------------------------------------------
+
+    async def test_m3_a_large_state_comes_in_chunks_of_one_moment_and_is_restored_whole(self) -> None:
+        large, more = self.large_commands(), self.commands(20)
+        async with self.opened(self.opener()) as machine, self.opened(self.opener()) as other:
+            await apply(machine, batch_of(1, large))
+            expected, view = await fingerprint(machine), machine.snapshot()
+            chunks = [await anext(view)]
+            await apply(machine, batch_of(len(large) + 1, [*more, *large[::-1]]))
+            chunks += [chunk async for chunk in view]
+            assert max(map(len, chunks)) <= CHUNK_BYTES_MAX
+            await apply(other, batch_of(1, more))
+            before = await fingerprint(other)
+            with pytest.raises(StorageCorrupt):
+                await other.restore_all(meta_at(900), stream(chunks, StorageCorrupt("the checksum does not fit")), {})
+            is_unchanged = await fingerprint(other) == before
+            assert is_unchanged, "M4: a restore that fails after its last chunk has changed the state"
+            await other.restore_all(meta_at(900), stream(chunks), {})
+            is_equal = await fingerprint(other) == expected
+            assert is_equal, "the snapshot is not the state at the call"
+
+    async def test_the_measured_size_follows_the_state(self) -> None:
+        """The quota ``max_state_bytes`` depends on it."""
+        async with self.opened(self.opener()) as machine:
+            if (empty := await machine.measure_state_bytes()) is None:
+                pytest.skip("this machine does not measure its state")
+            chunks = await chunks_of(machine)
+            await apply(machine, batch_of(1, self.large_commands()))
+            large = await machine.measure_state_bytes() or 0
+            assert large > empty
+            await machine.restore_all(meta_at(900), stream(chunks), {})
+            assert (await machine.measure_state_bytes() or 0) < large

@@ -1,0 +1,135 @@
+"""Helpers for the network cases, and the hooks that an adapter's author overrides."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from hashlib import sha256
+from typing import Any
+
+from raftkit_core.errors import (
+    NetworkError,
+    RPCTimeout,
+    Unreachable,
+)
+from raftkit_core.network.interface import RaftNetwork, RaftNetworkFactory
+from raftkit_core.plugins import load_plugins
+from raftkit_core.testing.conformance.kit import ConformanceKit
+from raftkit_core.testing.recording_service import BytesSource, RecordingService
+from raftkit_core.types.entry import NORMAL, Entry
+from raftkit_core.types.log_id import LogId
+from raftkit_core.types.membership import Node, StoredMembership
+from raftkit_core.types.messages import (
+    AppendEntriesRequest,
+    HeartbeatRequest,
+    InstallSnapshotRequest,
+)
+from raftkit_core.types.snapshot import SnapshotMeta
+from raftkit_core.types.vote import LeaderId, Vote
+
+LEADER = LeaderId(1, "n1")
+VOTE = Vote(LEADER, True)
+BEAT = HeartbeatRequest(VOTE, None, None, 500)
+LONG = 20.0
+"""Timeout in seconds for calls that are expected to succeed."""
+SHORT = 0.3
+"""Timeout in seconds for calls that are expected to get no response."""
+MIB = 1024 * 1024
+
+
+def append(index: int, payload: bytes = b"x") -> AppendEntriesRequest:
+    prev = LogId(LEADER, index - 1) if index else None
+    return AppendEntriesRequest(VOTE, prev, [Entry(LogId(LEADER, index), 0, NORMAL, payload)], None, 500)
+
+
+def announced(content: bytes, snapshot_id: str = "aa-01") -> InstallSnapshotRequest:
+    meta = SnapshotMeta(LogId(LEADER, 9), StoredMembership(), snapshot_id, 0, len(content), sha256(content).hexdigest())
+    return InstallSnapshotRequest(VOTE, meta)
+
+
+def stalling() -> tuple[InstallSnapshotRequest, BytesSource]:
+    """Build a snapshot request, and a source that hangs after its first chunk."""
+    content = b"s" * 300_000
+    request = announced(content)
+    source = BytesSource(request.meta, content)
+
+    async def never(offset: int) -> None:
+        if offset:
+            await asyncio.Event().wait()
+
+    source.before_chunk = never
+    return request, source
+
+
+async def until(condition: Callable[[], object]) -> None:
+    """Wait until ``condition`` holds, for at most ``LONG`` seconds."""
+    async with asyncio.timeout(LONG):
+        while not condition():  # noqa: ASYNC110 (what is waited for is plain data)
+            await asyncio.sleep(0.001)
+
+
+def future() -> asyncio.Future[Any]:
+    return asyncio.get_running_loop().create_future()
+
+
+async def retry(call: Callable[[], Awaitable[Any]]) -> Any:
+    """Retry ``call`` until the transport has reconnected and it succeeds."""
+    async with asyncio.timeout(LONG):
+        while True:
+            try:
+                return await call()
+            except (Unreachable, NetworkError, RPCTimeout):
+                await asyncio.sleep(0.02)
+
+
+class Pair:
+    """Two transports: node n1 is the caller, node n2 the server."""
+
+    def __init__(self, kit: NetworkCase) -> None:
+        self.kit = kit
+        self.source, self.target = kit.factory("n1"), kit.factory("n2")
+        self.caller, self.service = RecordingService("n1"), RecordingService("n2")
+        self.net: RaftNetwork
+        self.address: Node
+
+    def arrived(self, kind: str) -> list[Any]:
+        return [message for known, message, _ in self.service.calls if known == kind]
+
+    async def restart_target(self) -> None:
+        """Close the server's transport and open a new one at the same address, as after a restart."""
+        await self.target.close()
+        self.target = self.kit.factory("n2", self.address.peer)
+        await self.target.serve("default", self.service)
+
+
+class NetworkCase(ConformanceKit):
+    """Hooks for the author of a transport. Set ``url`` or override :meth:`factory`."""
+
+    interface = RaftNetwork
+    url: str | None = None
+    """The adapter URL of an installed plugin, as in ``--network``. Port 0 lets the system choose."""
+    client_api_option: str | None = None
+    """For a transport that leaves the client API to a second one: the option of ``url`` that takes that one's URL."""
+
+    def factory(self, node_id: str, peer: str | None = None) -> RaftNetworkFactory:
+        """Create a transport for ``node_id`` on a new address, or on the advertised address ``peer`` if given."""
+        url = peer or self.url
+        if url is None:
+            raise NotImplementedError("give url = '…' or factory() in the subclass")
+        return load_plugins().network(url, self.context(node_id))
+
+    @asynccontextmanager
+    async def pair(self) -> AsyncIterator[Pair]:
+        made = Pair(self)
+        try:
+            await made.target.serve("default", made.service)
+            made.address = made.target.advertised()
+            made.net = made.source.connect("n2", made.address, made.caller)
+            yield made
+        finally:
+            await made.source.close()
+            await made.target.close()
+
+
+__all__ = ["NetworkCase"]

@@ -1,0 +1,79 @@
+"""The kit finds the mistakes planted in the scaffolds. A sample runs by default, and all with ``-m process``."""
+
+import importlib
+import sys
+from pathlib import Path
+
+import pytest
+
+from raftkit_cli.plugins.scaffold import check_name, render, write_package
+from raftkit_core.testing.run_kit import run_kit, summary
+
+sys.path.insert(0, str(Path(__file__).parent))  # test folders are not packages, so shared helpers are imported by path
+try:
+    from wrong.scaffolds import MISTAKES
+finally:
+    sys.path.pop(0)
+
+SAMPLE = {"entries are written before the vote", "data and position in two transactions", "probes are not passed on"}
+NAMES = check_name("planted")
+
+
+def planted(kind, edits):
+    """Return the files of a scaffold with ``edits`` in its source."""
+    files = render(kind, NAMES)
+    for old, new in zip(edits[::2], edits[1::2], strict=True):
+        [path] = [path for path, text in files.items() if path.startswith("src/") for _ in range(text.count(old))]
+        files[path] = files[path].replace(old, new)
+    return files
+
+
+@pytest.fixture
+def kit_of(tmp_path, monkeypatch):
+    """Return a function that installs the files of a scaffold, and returns the test class that comes with them."""
+
+    def install(files):
+        folder = tmp_path / NAMES.distribution
+        info = f"src/{NAMES.module}-0.1.0.dist-info"
+        files[f"{info}/METADATA"] = f"Metadata-Version: 2.1\nName: {NAMES.distribution}\nVersion: 0.1.0\n"
+        files[f"{info}/entry_points.txt"] = f"[raftkit]\n{NAMES.name} = {NAMES.module}.plugin\n"
+        files[f"src/{NAMES.module}/conformance.py"] = files["tests/test_conformance.py"]
+        write_package(folder, files)
+        monkeypatch.syspath_prepend(folder / "src")
+        return importlib.import_module(f"{NAMES.module}.conformance").TestPlanted
+
+    yield install
+    for name in [name for name in sys.modules if name.startswith(NAMES.module)]:
+        del sys.modules[name]
+
+
+def test_every_mistake_fits_its_scaffold():
+    for kind, mistakes in MISTAKES.items():
+        for name, mistake in mistakes.items():
+            for path, text in planted(kind, mistake.edits).items():
+                if path.endswith(".py") and any(new in text for new in mistake.edits[1::2] if new):
+                    compile(text, name, "exec")
+
+
+@pytest.mark.process
+@pytest.mark.parametrize("kind", MISTAKES)
+def test_a_scaffold_passes_every_case_and_leaves_nothing_unshown(kind, kit_of):
+    results = run_kit(kit_of(render(kind, NAMES)))
+    assert [result for result in results if result.outcome == "failed" or result.is_not_shown] == []
+
+
+@pytest.mark.filterwarnings("ignore::ResourceWarning")
+@pytest.mark.parametrize(
+    ("kind", "name"),
+    [
+        pytest.param(kind, name, marks=() if name in SAMPLE else pytest.mark.process)
+        for kind, mistakes in MISTAKES.items()
+        for name in mistakes
+    ],
+)
+def test_a_mistake_fails_its_case(kind, name, kit_of):
+    mistake = MISTAKES[kind][name]
+    results = run_kit(kit_of(planted(kind, mistake.edits)), only=lambda case: mistake.case in case)
+    failures = [result.text for result in results if result.outcome == "failed"]
+    print(*failures, sep="\n")
+    assert failures, summary(results)

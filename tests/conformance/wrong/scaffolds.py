@@ -1,0 +1,267 @@
+"""Mistakes that an author may make in each scaffold of ``raftkit plugins new``, and the case that must find each."""
+
+# ruff: noqa: E501 (the texts of edits are not wrapped)
+
+from typing import NamedTuple
+
+
+class Mistake(NamedTuple):
+    """``edits`` are pairs of a text in the scaffold and its replacement. ``case`` is part of the name of a case."""
+
+    case: str
+    edits: tuple[str, ...]
+
+
+def found_by(case, *edits):
+    return Mistake(case, edits)
+
+
+SYNC = "        os.fsync(descriptor)\n        self._size += len(data)"
+IDENTITY = "Record(identity=identity)"
+APPEND = "            self._append(record)\n"
+
+STORAGE = {
+    "no sync": found_by("l2_entries_survive_a_power", SYNC, "        self._size += len(data)"),
+    "the name of a new file is not synced": found_by(
+        "l2_an_identity_survives", "sync_folder(self.path.parent)  #", "#"
+    ),
+    "the rename of a rewrite is not synced": found_by(
+        "l3_a_crash_while_megabytes",
+        "scratch.replace(self.path)\n        sync_folder(self.path.parent)",
+        "scratch.replace(self.path)",
+    ),
+    "a rewrite renames before it writes": found_by(
+        "l3_a_crash_while_megabytes",
+        "        scratch.replace(self.path)\n",
+        "",
+        "        os.close(old)\n",
+        "        os.close(old)\n        scratch.replace(self.path)\n",
+    ),
+    "a rewrite drops the identity": found_by(
+        "l2_a_purge_of_megabytes", "identity=self._identity, batch=left", "batch=left"
+    ),
+    "a rewrite drops the vote": found_by(
+        "l2_a_purge_of_megabytes", "LogBatch(self._vote, None,", "LogBatch(None, None,"
+    ),
+    "entries are written before the vote": found_by(
+        "l3_a_crash_during",
+        APPEND,
+        "            if record.batch and record.batch.vote:\n"
+        "                self._append(Record(batch=msgspec.structs.replace(record.batch, vote=None)))\n"
+        "                record = Record(batch=LogBatch(record.batch.vote))\n" + APPEND,
+    ),
+    "a torn record stays in the file": found_by("l3_a_crash_during", "if end < size:", "if False:"),
+    "a stranger cuts off a torn record": found_by(
+        "l1_another_node_does_not",
+        "end, size = self._replay()\n",
+        "end, size = self._replay()\n        os.truncate(self.path, end)\n",
+    ),
+    "a torn record counts as damage": found_by(
+        "l3_a_crash_during", "if len(body) < length:\n                break", "if False:\n                break"
+    ),
+    "the length has no checksum": found_by(
+        "l9_a_changed_byte", "if crc_of_length(length) != length_checksum:", "if False:"
+    ),
+    "a record has no checksum": found_by("l9_a_damaged_entry", "if zlib.crc32(body) != checksum:", "if False:"),
+    "a missing record is not noticed": found_by(
+        "l9_a_missing_entry", "                    self._check(record.batch)\n", "                    pass\n"
+    ),
+    "a short write is taken for a whole one": found_by(
+        "l2_a_write_that_the_system", "while written < len(data):", "if data:"
+    ),
+    "a failed sync is ignored": found_by(
+        "l7_a_failed_sync",
+        SYNC,
+        "        try:\n            os.fsync(descriptor)\n        except OSError:\n            pass\n        self._size += len(data)",
+    ),
+    "memory changes before the disk": found_by(
+        "l7_a_failed_write_is_not",
+        APPEND + "            self._apply(record)\n",
+        "            self._apply(record)\n" + APPEND,
+    ),
+    "a cancelled write is left running": found_by(
+        "l6_a_write_that_waits", "in_thread(self._write, Record(batch", "asyncio.to_thread(self._write, Record(batch"
+    ),
+    "close does not wait for a write": found_by(
+        "l6_a_write_that_waits",
+        "async with self._write_lock:\n            await in_thread(self._close)",
+        "self._close()",
+    ),
+    "close leaves the file open": found_by(
+        "l11_closed_handles_keep", "            os.close(descriptor)\n", "            pass\n"
+    ),
+    "a tool creates a store": found_by("l12_a_tool_creates", "not context.creates and", "False and"),
+    "an index has 32 bits": found_by("l2_indexes_and_terms", "last = entry.index", "last = entry.index % 2**32"),
+    "the identity loses its addresses": found_by(
+        "l2_the_identity_read_back",
+        IDENTITY,
+        "Record(identity=msgspec.structs.replace(identity, addresses=msgspec.UNSET))",
+    ),
+    "the identity has a column for each field of today": found_by(
+        "l2_a_field_that_a_later", IDENTITY, "Record(identity=StoreIdentity(*msgspec.structs.astuple(identity)[:17]))"
+    ),
+    "the lock outlives its process": found_by(
+        "l2_what_was_acknowledged",
+        "self._lock.acquire(context.node_id)",
+        "self._lock.acquire(context.node_id)\n        os.mkdir(f'{self.path}.held')",
+        "            os.close(descriptor)\n",
+        "            os.close(descriptor)\n            os.rmdir(f'{self.path}.held')\n",
+    ),
+    "there is no lock": found_by("l1_an_opener_in_another", "self._lock.acquire(context.node_id)", "pass"),
+}
+
+SAVE = "            self._save_position(db, batch.last_log_id,"
+RESTORED = "        self._save_position(db, meta.last_log_id,"
+DIGEST = "return digest_of(self.snapshot())"
+EXECUTE = "    if command.amount <= 0:\n"
+
+MACHINE = {
+    "data and position in two transactions": found_by("m5_a_crash_leaves", SAVE, "            db.commit()\n" + SAVE),
+    "two transactions, seen by kills alone": found_by(
+        "m5_a_killed_process", SAVE, "            db.commit()\n            __import__('time').sleep(0.005)\n" + SAVE
+    ),
+    "a restore in two transactions": found_by("m5_a_crash_leaves", RESTORED, "        db.commit()\n" + RESTORED),
+    "records in a transaction of their own": found_by(
+        "m5_a_crash_leaves",
+        "        for key, value in records:",
+        "        db.commit()\n        for key, value in records:",
+    ),
+    "synchronous is NORMAL": found_by("m5_what_was_confirmed", "synchronous = FULL", "synchronous = NORMAL"),
+    "synchronous is OFF": found_by("m5_a_crash_leaves", "synchronous = FULL", "synchronous = OFF"),
+    "the position is that of the last command": found_by(
+        "m5_positions_are_exact",
+        "db, batch.last_log_id,",
+        "db, batch.entries[-1].log_id if batch.entries else batch.last_log_id,",
+    ),
+    "durable is not set": found_by("m5_a_machine_that_is_not", "durable = True", "durable = False"),
+    "a snapshot begins at its first read": found_by(
+        "m3_a_snapshot_is_of_the_moment",
+        'db.execute("SELECT 1 FROM raft_state").fetchall()',
+        "",
+        "RowSnapshot(accounts.dump(db),",
+        "RowSnapshot((row for _ in [0] for row in accounts.dump(db)),",
+    ),
+    "a snapshot is one chunk": found_by(
+        "m3_a_large_state",
+        "        return snapshot\n",
+        "        async def whole():\n            yield b''.join([chunk async for chunk in snapshot])\n        return whole()\n",
+    ),
+    "a digest is taken when it is awaited": found_by(
+        "m7_a_digest_is_of",
+        DIGEST,
+        "async def later():\n            return await digest_of(self.snapshot())\n        return later()",
+    ),
+    "a digest ignores the data": found_by("m7_the_digest_changes", DIGEST, "return '00'"),
+    "a digest ignores the balances": found_by(
+        "m7_the_digest_changes", DIGEST, "return repr([name for name, _ in accounts.dump(self._reader)]).encode().hex()"
+    ),
+    "queries read through the writer": found_by(
+        "m8_a_query_does_not_see_an_unfinished",
+        "    def query(self, query: Any) -> Any:\n",
+        "    def query(self, query):\n        return accounts.answer(self._writer, query)\n",
+    ),
+    "answers are cached for ever": found_by(
+        "m8_answers_follow",
+        "return accounts.answer(db, query)",
+        "return vars(self).setdefault(query.account, accounts.answer(db, query))",
+    ),
+    "a refusal keeps its changes": found_by("m2_a_refusal_is_a_result", 'db.execute("ROLLBACK TO command")', "pass"),
+    "a disk error is a refusal": found_by(
+        "m10_a_failed_write",
+        "        except CommandRejected as refusal:\n",
+        "        except sqlite3.Error:\n            result = CommandRejected('failed')\n        except CommandRejected as refusal:\n",
+    ),
+    "a failed write is not the last": found_by(
+        "m10_a_failed_write", "self._guard.writing()", "self._guard.translating('write')"
+    ),
+    "a cancelled restore stays open": found_by(
+        "m4_a_restore_that_is_cancelled",
+        "except BaseException:\n            with suppress",
+        "except Exception:\n            with suppress",
+    ),
+    "a restore keeps old records": found_by("m5_a_restore_sets", 'db.execute("DELETE FROM raft_records")', "pass"),
+    "a command reads the day": found_by(
+        "m1_another_process", EXECUTE, "    _add(db, 'days', int(__import__('time').time() // 86400))\n" + EXECUTE
+    ),
+    "a command uses hash": found_by(
+        "m1_another_process", EXECUTE, "    _add(db, 'hashes', hash('a') % 10**9)\n" + EXECUTE
+    ),
+    "there is no lock": found_by("m9_a_second_opener", "self._lock.acquire(context.node_id)", "pass"),
+    "the owner is not checked": found_by("m9_the_state_of_another", ".check(context, self.name, str(self.path))", ""),
+    "errors of open are not translated": found_by("m9_files_full", 'self._guard.translating("open")', "suppress()"),
+    "free pages count as state": found_by("the_measured_size", "(page_count - freelist_count)", "page_count"),
+    "close leaves snapshots open": found_by("m11_a_closed_machine_keeps", "[*self._snapshots, reader]", "[reader]"),
+    "a tool creates a store": found_by("m9_a_tool_creates", "not context.creates and", "False and"),
+    "close leaves a connection open": found_by(
+        "m11_a_closed_machine_keeps", "reader, self._reader = self._reader, None", "reader = None"
+    ),
+}
+
+NETWORK = {
+    "probes are not passed on": found_by(
+        "t9_the_client_api_follows", "self._client_api.answer_probes(node_id)", "nullcontext()"
+    ),
+    "reload is not passed on": found_by("t9_the_client_api_follows", "self._client_api.reload()", "pass"),
+    "attach is not passed on": found_by("t9_the_client_api_follows", "self._client_api.attach(raft)", "pass"),
+    "the client API is not stopped": found_by(
+        "t9_the_client_api_follows", "await self._client_api.stop_serving(group)", "pass"
+    ),
+    "the client API is not closed": found_by("t9_the_client_api_follows", "await self._client_api.close()", "pass"),
+    "the client API is not advertised": found_by(
+        "t9_the_client_api_follows", "self._client_api.advertised().peer", "None"
+    ),
+    "the client API loses the security settings": found_by(
+        "t9_the_client_api_follows",
+        "settings.client, context)",
+        "settings.client, type(context)(context.node_id, clock=context.clock))",
+    ),
+    "advertise is ignored": found_by("t1_the_option_advertise", "self._settings.advertise or ", ""),
+    "both channels are one": found_by(
+        "t3_a_heartbeat_gets_through",
+        'super().__init__(lane("control"), lane("data"),',
+        'super().__init__(both := lane("data"), both,',
+        "(DATA_KINDS, MAX",
+        "(DATA_KINDS | CONTROL_KINDS, MAX",
+    ),
+    "control frames are too small": found_by(
+        "t2_each_request_reaches", "CONTROL_FRAME_BYTES = 4096", "CONTROL_FRAME_BYTES = 256"
+    ),
+    "a snapshot is not drained": found_by(
+        "t6_a_snapshot_is_read_only",
+        "                    await writer.drain()\n                    progressed()",
+        "                    progressed()",
+    ),
+    "sent chunks are no progress": found_by(
+        "t6_a_slow_transfer", "await writer.drain()\n                    progressed()", "await writer.drain()"
+    ),
+    "an installation is no progress": found_by(
+        "t6_a_slow_transfer", "if body.is_read and not install.done():", "if False:"
+    ),
+    "a broken snapshot ends like a whole one": found_by(
+        "t6_a_snapshot_whose_source", 'raise NetworkError(f"the snapshot stream broke: {error}") from error', "return"
+    ),
+    "two nodes share a port": found_by(
+        "t7_an_address_that_is_taken",
+        "listen.host, listen.port, limit",
+        "listen.host, listen.port, reuse_port=True, limit",
+    ),
+    "a taken port has the wrong error": found_by(
+        "t7_an_address_that_is_taken", "error.errno == errno.EADDRINUSE", "False"
+    ),
+    "stopping a group stops all": found_by("t7_a_group_stops", " if served == group]", "]"),
+    "a stopped group keeps its connections": found_by("t7_a_group_stops", " if served == group]", " if False]"),
+    "garbage is an unhandled error": found_by(
+        "t7_strangers", "(asyncio.LimitOverrunError, ValueError)", "asyncio.LimitOverrunError"
+    ),
+    "ended connections still count": found_by("t7_connections_that_have", "del self._connections[task]", "pass"),
+    "port 0 is an address": found_by("t1_an_address_with", "address.port == 0 or ", ""),
+    "handlers outlive their connection": found_by("t7_closing_ends", "await served.close()", "pass"),
+    "an announcement has no timeout": found_by(
+        "t8_an_announcement_needs", "asyncio.timeout(timeout)", "asyncio.timeout(None)"
+    ),
+    "a refused announcement looks like no answer": found_by(
+        "t8_an_announcement_reaches", "else from_info(refusal)", "else Unreachable('refused')"
+    ),
+}
+
+MISTAKES = {"storage": STORAGE, "state-machine": MACHINE, "network": NETWORK}
