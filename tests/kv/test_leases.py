@@ -20,6 +20,7 @@ from raftkit_core.errors import (
     PreconditionFailed,
     QuorumNotEnough,
 )
+from raftkit_core.kv.lease_timers import STEP_LEASES, LeaseTimers
 from raftkit_core.kv.memory import KvStateMachine
 from raftkit_core.testing.cluster import memory_cluster
 from raftkit_core.types.keys import (
@@ -31,6 +32,7 @@ from raftkit_core.types.keys import (
     KeyChange,
     KeyRange,
     KeyRecord,
+    Lease,
     LeaseStatus,
     PutRecord,
     Range,
@@ -173,6 +175,40 @@ async def test_leases_expire_while_there_is_no_space() -> None:
             await raft.lease_grant(1)
         await asyncio.sleep(31)
         assert (await raft.kv_range()).count == 0
+
+
+async def test_the_leader_refuses_leases_beyond_the_limit_and_everything_else_goes_on() -> None:
+    async with memory_cluster(3, config=Config(max_leases=3)) as cluster:
+        raft = await follower_of(cluster)
+        async with raft.open_session() as session:
+            once = SessionSerial(session.ref, 1, 0)
+            first = (await raft.write(Grant(600_000), session=once)).data
+            await raft.lease_grant(600)
+            await raft.kv_put("a", b"", ttl=600)
+            for write in (raft.lease_grant(1), raft.kv_put("b", b"", ttl=1)):
+                with pytest.raises(NoSpace, match="max_leases, 3"):
+                    await write
+            assert (await raft.write(Grant(600_000), session=once)).data == first, "a retry gets its result"
+        leader = await cluster.leader()
+        results = await leader.write_many([PutRecord("b", b"", first.id), Grant(1000), Put("c", b"")])
+        assert [isinstance(each, NoSpace) for each in results] == [False, True, False]
+
+        await cluster.stop(leader.id)
+        await asyncio.sleep(5)
+        with pytest.raises(NoSpace):
+            await raft.lease_grant(1)
+        await raft.lease_revoke(first)
+        await raft.lease_grant(1)
+
+
+def test_timers_of_revoked_leases_are_dropped_in_steps() -> None:
+    timers = LeaseTimers(0)
+    for lease_id in range(1, 3 * STEP_LEASES + 1):
+        timers.add(Lease(lease_id, 1000 * lease_id), 0)
+        if lease_id % 1000 != 1:
+            timers.remove(lease_id)
+    assert [timers.collect_due(1001) for _ in range(4)] == [True, True, True, False]
+    assert (list(timers.expiring), timers.seconds_to_next(1001), len(timers._order)) == ([1, 1001], 1000, 4)
 
 
 class OfLevel2(KvStateMachine):

@@ -91,4 +91,5 @@ class WriteLimitView(LoopView, Protocol):
 
 class LeaderView(StateView, Protocol):
     lease_watchers: dict[Callable[[], None], None]
+    write_limit: WriteLimit
     result_watchers: list[Callable[[Sequence[Any]], object]]

@@ -14,6 +14,7 @@ import msgspec
 from raftkit_core.config import ReadPolicy
 from raftkit_core.errors import Fatal, ForwardToLeader, RaftError
 from raftkit_core.runtime.views import LeaderView
+from raftkit_core.runtime.write_limit import Quota
 from raftkit_core.services.forwarding import Forwarder
 from raftkit_core.services.jobs import Job, Jobs, checked
 from raftkit_core.services.leadership import Leadership
@@ -141,6 +142,19 @@ class ServiceHost:
             yield
         finally:
             self._core.result_watchers.remove(callback)
+
+    @contextmanager
+    def quota(
+        self, is_used_up: Callable[[], bool], needs: Callable[[Any], bool], error: Callable[[], RaftError]
+    ) -> Iterator[None]:
+        """Within the ``with`` block, and while ``is_used_up()``, keep each new command for which ``needs(command)`` is
+        true out of the log. Its caller gets ``error()``. ``is_used_up`` runs before each append and must be quick."""
+        quota = Quota(is_used_up, needs, error)
+        self._core.write_limit.quotas.append(quota)
+        try:
+            yield
+        finally:
+            self._core.write_limit.quotas.remove(quota)
 
 
 Service = Callable[[ServiceHost], object]
