@@ -75,7 +75,7 @@ def check_selections(request: object, refusal: type[RaftError]) -> None:
     """Raise ``refusal`` if ``request`` has a list in place of a key or range. A :class:`KeyRange` is encoded as a list,
     so decoding alone would take an empty list for all keys."""
     for part in parts_of(request):
-        if isinstance(part, DeleteRange | Range | Compare) and not isinstance(part.keys, str | KeyRange):
+        if isinstance(part, (DeleteRange, Range, Compare)) and not isinstance(part.keys, (str, KeyRange)):
             raise _wrong(part, "keys", _WANTED["keys"], refusal)
 
 

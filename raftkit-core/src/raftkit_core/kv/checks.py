@@ -102,9 +102,9 @@ def _writes_of(operation: IfOperation) -> _Writes:
     if isinstance(operation, If):
         (puts, deleted), (other_puts, other_deleted) = _joined(operation.then), _joined(operation.otherwise)
         return puts | other_puts, deleted + other_deleted
-    if isinstance(operation, Put | PutRecord):
+    if isinstance(operation, (Put, PutRecord)):
         return {operation.key}, []
-    if isinstance(operation, Delete | DeleteRange):
+    if isinstance(operation, (Delete, DeleteRange)):
         return set(), [text_bounds(operation.key if isinstance(operation, Delete) else operation.keys)]
     return set(), []
 

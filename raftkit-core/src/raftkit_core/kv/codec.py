@@ -170,7 +170,7 @@ def _cost_of(payload: bytes) -> tuple[int, int]:
     if type(command) is PutRecord:
         return _value_cost(command) or 1, 0
     parts = list(parts_of(command))
-    ranges = sum(isinstance(part, Revoke | ExpireLeases) or isinstance(named_keys(part), KeyRange) for part in parts)
+    ranges = sum(isinstance(part, (Revoke, ExpireLeases)) or isinstance(named_keys(part), KeyRange) for part in parts)
     return sum(_value_cost(part) or _PART_COST for part in parts), ranges
 
 

@@ -100,9 +100,9 @@ def parts_of(command: Any) -> Iterator[Any]:
 
 def named_keys(part: Any) -> Keys | None:
     """Return the key or range that one of the :func:`parts_of` a command names itself; None if it names none."""
-    if isinstance(part, Put | Delete | CompareAndSet | PutRecord):
+    if isinstance(part, (Put, Delete, CompareAndSet, PutRecord)):
         return part.key
-    return part.keys if isinstance(part, DeleteRange | Range | Compare) else None
+    return part.keys if isinstance(part, (DeleteRange, Range, Compare)) else None
 
 
 def creates_lease(command: Any) -> bool:

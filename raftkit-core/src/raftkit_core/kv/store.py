@@ -62,7 +62,8 @@ def run_now(coroutine: Coroutine[Any, Any, T]) -> T:
 
 def size_of(record: KeyRecord) -> int:
     """Return the bytes of the record's key and value, as the limits of ``kv/1`` count them."""
-    return len(record.key.encode()) + len(record.value)
+    key = record.key
+    return len(key if key.isascii() else key.encode()) + len(record.value)
 
 
 __all__ = ["KvReader", "RangeReader", "run_now"]
