@@ -153,6 +153,9 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     """A snapshot transfer that makes no progress for this long is restarted."""
     storage_stall_timeout_ms: int = 2000
     """A leader whose storage finishes no write for this long steps down."""
+    sync_wait_ms: int = 2
+    """How long the event loop may block until a write of the segment log is synced, which saves time on a fast disk.
+    With 0 it never blocks. At most 10."""
     enable_tick: bool = True
     """For tests: whether the node's timer runs. Without it there are no elections and no heartbeats."""
     enable_heartbeat: bool = True
@@ -180,6 +183,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
             "max_state_bytes",
             "max_leases",
             "replication_lag_threshold",
+            "sync_wait_ms",
         ):
             self._require_int(name, minimum=0)
         for name in (
@@ -200,6 +204,8 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
             raise ConfigError(f"accept_replay must be the text that REPLAY_DIFFERS names, not {self.accept_replay!r}")
         if type(self.max_clock_drift) not in (int, float) or not 0 <= self.max_clock_drift < 1:
             raise ConfigError(f"max_clock_drift must be a fraction in [0, 1), not {self.max_clock_drift!r}")
+        if self.sync_wait_ms > 10:
+            raise ConfigError(f"sync_wait_ms must be at most 10, not {self.sync_wait_ms}: it blocks the event loop")
         if self.max_entry_bytes > MAX_ENTRY_BYTES:
             raise ConfigError(f"max_entry_bytes is {self.max_entry_bytes}, the protocol allows {MAX_ENTRY_BYTES}")
         if not isinstance(self.snapshot_policy, LogsSinceLast | LogBytesSinceLast | Never):
