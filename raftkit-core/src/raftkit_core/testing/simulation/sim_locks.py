@@ -7,12 +7,12 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Protocol
 
 from raftkit_core.errors import LockLost, RaftError
-from raftkit_core.locks.api import LOCK, Lock
+from raftkit_core.locks.api import Lock
 from raftkit_core.locks.client import Held, LockCalls, LockKeeper
 from raftkit_core.node.raft import Raft
 from raftkit_core.sessions.client import ClientSession
 from raftkit_core.testing.simulation.sim_cluster import SimCluster
-from raftkit_core.types.locks import Enter, Granted, Line
+from raftkit_core.types.locks import LOCK, Enter, Granted, Line
 from raftkit_core.types.operations import ReleaseLock
 from raftkit_core.types.session import SessionRef
 
