@@ -302,7 +302,7 @@ def illegal_json(size):
 
 def illegal_msgpack(size):
     """The same in MessagePack."""
-    operations = If(then=[If(then=[Range("a")] * 100)] * (size // 2000))
+    operations = If(then=[If(then=[Range("a")] * 100)] * max(size // 2000, 11))
     values = {
         "many numbers": pack([1] * size),
         "many strings": pack(["ab"] * (size // 3)),

@@ -156,7 +156,8 @@ def _no_constant(name: str) -> NoReturn:
     raise ValueError(f"{name} is not JSON")
 
 
-_decode_unique = json.JSONDecoder(object_pairs_hook=_unique, parse_constant=_no_constant).decode
+_decode_unique = json.JSONDecoder(object_pairs_hook=_unique, parse_constant=_no_constant, parse_int=len).decode
+"""Reads only the structure. Integers are not converted, because long ones take long."""
 
 
 def check_depth(document: Any) -> None:
