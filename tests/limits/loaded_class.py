@@ -12,6 +12,10 @@ class Model(pydantic.BaseModel):
     name: str
 
 
+class Defaults(pydantic.BaseModel):
+    id: int = 0
+
+
 Wide = pydantic.create_model("Wide", **{f"f{number}": (int, ...) for number in range(7)})
 
 
@@ -42,6 +46,10 @@ class Loaded(Replicated, name="loaded/1"):
     @command
     def put_numbers(self, rows: dict[str, int]) -> None:
         self.numbers.update(rows)
+
+    @command
+    def ignore(self, rows: list[Defaults]) -> None:
+        pass
 
     @query
     def count(self, rows: list[Model]) -> int:

@@ -128,7 +128,7 @@ ROUTES = {
     ],
     "POST /v1/read": [
         *on_each(lambda prefix: {"body": {"list": {"prefix": prefix}}}),
-        Case({"query": {"type": "count", "rows": ROWS}}, is_call=True),
+        Case({"query": {"type": "count", "rows": ROWS}}, is_call=True, at_once=10),
     ],
     "PUT /v1/kv/{key}": [Case(VALUE.encode(), f"/v1/kv/{LONG_KEY}", media="text/plain")],
     "DELETE /v1/kv/{key}": [Case(path="/v1/kv/large/0", needs=LARGE, deletes=True)],
@@ -162,8 +162,9 @@ ROUTES = {
     "POST /v1/commands/{method}": [
         *(Case({"rows": rows}, f"/v1/commands/{name}", is_call=True) for name, rows in CALLS.items()),
         Case({"rows": ROWS}, "/v1/commands/put_models", is_call=True, at_once=5),
+        Case({"rows": [{}] * 300}, "/v1/commands/ignore", is_call=True, at_once=100),
     ],
-    "POST /v1/queries/{method}": [Case({"rows": ROWS}, "/v1/queries/count", is_call=True)],
+    "POST /v1/queries/{method}": [Case({"rows": ROWS}, "/v1/queries/count", is_call=True, at_once=10)],
     "POST /v1/sessions": [Case({"nonce": "n" * 64})],
     "GET /v1/sessions": [Case(needs=(data.sessions, data.registry))],
     "POST /v1/sessions/evict": [
@@ -267,6 +268,7 @@ FRAMES = {
         Case(writes([Put("new", b"")]), at_once=20_000, outcomes=("ok", "OVERLOADED")),
         Case(writes(PACKED_CALLS[:1]), is_call=True),
         Case(writes([{"type": "put_models", "rows": ROWS[:20]}] * MAX_IN_FRAME), is_call=True),
+        Case(writes([{"type": "ignore", "rows": [{}] * 900}]), is_call=True, at_once=50),
     ],
     "read": ROUTES["POST /v1/read"],
     "reads": [
@@ -315,6 +317,19 @@ def illegal_msgpack(size):
     }
     return {name: msgspec.Raw(value) for name, value in values.items()}
 
+
+_HEAD = b" HTTP/1.1\r\nHost: localhost\r\n"
+_UPGRADE = b"Connection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\nSec-WebSocket-Key: " + b"A" * 22
+STREAMS = {
+    "chunks of one byte": (
+        b"PUT /v1/kv/a" + _HEAD + b"Transfer-Encoding: chunked\r\n\r\n",
+        b"1\r\nv\r\n" * 200_000 + b"0\r\n\r\n",
+    ),
+    "many headers": (b"GET /livez" + _HEAD, b"A: b\r\n" * 200_000),
+    "pipelined requests": (b"", (b"GET /livez" + _HEAD + b"\r\n") * 10_000),
+    "many pings": (b"GET /v1/ws" + _HEAD + _UPGRADE + b"==\r\n\r\n", b"\x89\x80mask" * 200_000),
+}
+"""Many tiny parts on one connection: how it begins, and what follows."""
 
 ILLEGAL_SIZES = (8000, 2 * VALUES - 100, 1_000_000, 2_300_000)
 """Within the limits on objects, on values, on a command, and on a body."""

@@ -1,7 +1,6 @@
 """The values of a request are counted before they are built, and frames of writes are proposed in batches."""
 
 import json
-from contextlib import asynccontextmanager
 
 import msgspec
 import pytest
@@ -10,17 +9,15 @@ from hypothesis import strategies as st
 from loaded_class import Loaded, Model
 from rows import writes
 from sending import begin, pack, session, websocket
+from served_node import served
 
-from raftkit_core import Config, open_raft
+from raftkit_core import Config
 from raftkit_core.errors import BadCommand, RequestTooLarge
-from raftkit_core.state_machine.nesting import count_values
+from raftkit_core.state_machine.nesting import check_values
 from raftkit_core.types.keys import If, KeyRange, Range
 from raftkit_core.types.kv import Put
 from raftkit_core.types.operations import Write
 from raftkit_http.api.decode import decode_json
-from raftkit_http.protocol.settings import Address
-from raftkit_http.routes.table import attach
-from raftkit_http.server.app import HttpServer
 
 texts = st.text('a,[]{}"\\: \n', max_size=40)
 documents = st.recursive(
@@ -42,29 +39,12 @@ def test_both_formats_accept_exactly_what_the_settings_allow(inner, indent):
     document = [inner, []]
     values, objects = counts(document)
     text = json.dumps(document, indent=indent).encode()
-    for check in (lambda config: decode_json(text, list, config), lambda config: count_values(pack(document), config)):
+    for check in (lambda config: decode_json(text, list, config), lambda config: check_values(pack(document), config)):
         check(Config(max_request_values=values, max_request_objects=objects))
         with pytest.raises(RequestTooLarge, match=f"the {values - 1} values that max_request_values"):
             check(Config(max_request_values=values - 1))
         with pytest.raises(RequestTooLarge, match="max_request_objects"):
             check(Config(max_request_objects=objects - 1))
-
-
-@asynccontextmanager
-async def served(machine="kv", **settings):
-    quick = {"heartbeat_interval_ms": 10, "leader_lease_ms": 40, "election_timeout_min_ms": 40}
-    config = Config(**quick, election_timeout_max_ms=60, **settings)
-    async with open_raft("n1", storage="memory:", network="memory:", state_machine=machine, config=config) as raft:
-        await raft.initialize(["n1"])
-        await raft.read(lambda _: None, timeout=60)
-        server = HttpServer(Address("127.0.0.1", 0))
-        api = attach(server, raft)
-        await server.start()
-        try:
-            yield raft, server.url
-        finally:
-            await server.close()
-        assert [each.used_bytes for each in (api.reading, api.returning, api.unsent, api.received)] == [0] * 4
 
 
 async def responses(url, frames):
@@ -77,7 +57,7 @@ async def responses(url, frames):
 async def test_a_call_with_too_many_values_is_refused_however_it_arrives():
     rows = dict.fromkeys(map(str, range(2000)), 1)
     body = pack({"type": "put_numbers", "rows": rows})
-    async with served(Loaded, max_request_values=1000) as (raft, url):
+    async with served(Loaded, max_request_values=1000) as (raft, url, _):
         with pytest.raises(BadCommand, match="1000 values that max_request_values"):
             await Loaded(raft).put_numbers(rows)
         with pytest.raises(BadCommand, match="max_request_values"):
@@ -94,7 +74,7 @@ async def test_a_call_with_too_many_values_is_refused_however_it_arrives():
 
 async def test_a_pydantic_model_counts_as_one_object():
     rows = [Model(id=number, name="ann") for number in range(100)]
-    async with served(Loaded, max_request_objects=100) as (raft, _):
+    async with served(Loaded, max_request_objects=100) as (raft, _, _):
         await Loaded(raft).put_models(rows[:95])
         with pytest.raises(BadCommand, match="max_request_objects"):
             await Loaded(raft).put_models(rows)
@@ -103,7 +83,7 @@ async def test_a_pydantic_model_counts_as_one_object():
 async def test_writes_keep_their_order_if_a_frame_is_split():
     first = [Put(f"k{number}", b"v" * 50) for number in range(90)]
     first[60] = b"\xc1"
-    async with served(max_request_objects=100, max_request_values=400) as (_, url):
+    async with served(max_request_objects=100, max_request_values=400) as (_, url, _):
         frames = [("writes", writes([If(then=[Put(f"i{n}", b"v" * 30) for n in range(40)])] * 5))]
         frames += [("writes", writes(first)), ("write", pack(Put("last", b"")))]
         (_, transactions), (_, puts), (_, last) = await responses(url, frames)
@@ -115,7 +95,7 @@ async def test_writes_keep_their_order_if_a_frame_is_split():
 
 async def test_a_frame_returns_no_more_values_than_one_command_may():
     read_all = If(then=[Range(KeyRange())])
-    async with served() as (_, url):
+    async with served() as (_, url, _):
         ((_, outcomes),) = await responses(url, [("writes", writes([read_all, read_all, Put("a", b"")]))])
     assert [is_ok for is_ok, _ in outcomes] == [True, False, True]
     assert (outcomes[1][1]["code"], outcomes[1][1]["outcome"]) == ("OVERLOADED", "not_applied")

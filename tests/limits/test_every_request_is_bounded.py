@@ -14,8 +14,9 @@ import aiohttp
 import msgspec
 import pytest
 from metered_node import BUDGET_MIB, MeteredNode
-from rows import FRAMES, ILLEGAL_SIZES, ROUTES, Case, illegal_json, illegal_msgpack, writes
+from rows import FRAMES, ILLEGAL_SIZES, ROUTES, STREAMS, Case, illegal_json, illegal_msgpack, writes
 from sending import FRAMINGS, begin, exchange, post, session
+from yarl import URL
 
 from raftkit_http.api.openapi import path_of
 from raftkit_http.etcd.routes import etcd_routes
@@ -209,6 +210,23 @@ async def test_illegal_requests(node_with, machine, name):
 async def test_illegal_frames(node_with, machine, framing, op):
     for label, case in illegal_frames(op, ILLEGAL_SIZES):
         await judge_frames(node_with(machine), label, framing, op, case)
+
+
+@needs_linux
+@pytest.mark.process
+@pytest.mark.parametrize("name", STREAMS)
+async def test_many_tiny_parts(node_with, name):
+    node = node_with("kv")
+
+    async def send(_):
+        _, writer = await asyncio.open_connection("127.0.0.1", URL(node.url).port)
+        for part in STREAMS[name]:
+            writer.write(part)
+            await node.until_idle()
+        writer.transport.abort()
+        return set()
+
+    await judge(node, name, send, Case())
 
 
 @needs_linux

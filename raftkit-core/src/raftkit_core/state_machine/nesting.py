@@ -121,8 +121,12 @@ def count_values(data: bytes, config: Config) -> tuple[int, int]:
 
 
 def check_values(data: bytes, config: Config) -> None:
-    """Check MessagePack before it is decoded. Raises: as :func:`check_counts`."""
-    if len(data) > config.max_request_objects or len(data) > config.max_request_values:  # a value takes a byte or more
+    """Check MessagePack before it is decoded. Its bytes often show that it is small enough.
+
+    Raises: as :func:`check_counts`.
+    """
+    size, most = len(data), config.max_request_objects
+    if size > config.max_request_values or (size > most and size - len(data.translate(None, _HEADS)) > most):
         count_values(data, config)
 
 

@@ -21,6 +21,7 @@ from aiohttp import web
 
 from raftkit_core import errors
 from raftkit_core.runtime.leader_contact import can_fail_over
+from raftkit_core.types.kv import KV_MACHINE
 from raftkit_core.util.checkpoint import checkpoint
 from raftkit_http.api.byte_budget import ByteBudget
 from raftkit_http.api.decode import (
@@ -67,8 +68,10 @@ LARGE_ANSWER_BYTES = 64 * 1024
 """Responses above this size count towards ``max_unsent_bytes``."""
 UNCOUNTED_BODY_BYTES = 16 * 1024
 """Bodies up to this size do not count towards ``max_received_bytes``, because ``max_requests`` limits their number."""
-DECODE_STEP_BYTES = 16 * 1024
-"""Other asyncio tasks run after this many bytes of bodies were decoded. Bodies of a sixteenth of it never wait."""
+KV_STEP_BYTES = 16 * 1024
+CALL_STEP_BYTES = 2 * 1024
+"""Other asyncio tasks run after this many bytes of bodies were decoded, for a key-value machine and for any other. In
+the call of a replicated class, each byte may stand for a record that must be validated."""
 ENCODE_STEP_BYTES = 256 * 1024
 """Other asyncio tasks run after this many bytes of values were encoded."""
 WAIT_SHARE = 0.8
@@ -288,7 +291,7 @@ class Call:
         if self._owned:
             budget.occupy(self.host, size)
         else:
-            await _take_turn(size)  # encoding the command may take as long as decoding it
+            await self.take_turn()  # encoding the command may take as long as decoding it
             if budget.is_crowded and self.remaining < self._half_time:
                 raise errors.Overloaded(
                     "half of the time was over before the write could begin, and others are under way",
@@ -324,8 +327,15 @@ class Call:
         """Read the body. Raises: as :func:`read_body`."""
         body = await read_body(self.request, limit_bytes)
         self.body_bytes = len(body)
-        await _take_turn(len(body))
+        await self.take_turn()
         return body
+
+    async def take_turn(self) -> None:
+        """Wait before work on a body that is not small, so that many such bodies do not make one long iteration of the
+        event loop."""
+        step_bytes = KV_STEP_BYTES if self.raft.machine.name == KV_MACHINE else CALL_STEP_BYTES
+        if self.body_bytes > step_bytes // 16:
+            await checkpoint(self.body_bytes / step_bytes, line="bodies")
 
     def to_receive(self) -> int:
         """An upper bound on the size of the body, in bytes."""
@@ -337,12 +347,6 @@ class Call:
     @property
     def command_limit_bytes(self) -> int:
         return command_limit_bytes(self.raft)
-
-
-async def _take_turn(body_bytes: int) -> None:
-    """Wait before work on a body that is not small, so that many such bodies do not make one long loop iteration."""
-    if body_bytes > DECODE_STEP_BYTES // 16:
-        await checkpoint(body_bytes / DECODE_STEP_BYTES, line="bodies")
 
 
 def command_limit_bytes(raft: Raft) -> int:
