@@ -1,5 +1,6 @@
 """The values of a request are counted before they are built, and frames of writes are proposed in batches."""
 
+import io
 import json
 
 import msgspec
@@ -11,6 +12,7 @@ from rows import writes
 from sending import begin, pack, session, websocket
 from served_node import served
 
+from raftkit_cli.remote.key_files import BadItem, read_items
 from raftkit_core import Config
 from raftkit_core.errors import BadCommand, RequestTooLarge
 from raftkit_core.state_machine.nesting import check_values
@@ -99,3 +101,10 @@ async def test_a_frame_returns_no_more_values_than_one_command_may():
         ((_, outcomes),) = await responses(url, [("writes", writes([read_all, read_all, Put("a", b"")]))])
     assert [is_ok for is_ok, _ in outcomes] == [True, False, True]
     assert (outcomes[1][1]["code"], outcomes[1][1]["outcome"]) == ("OVERLOADED", "not_applied")
+
+
+def test_a_wide_item_of_an_imported_file_is_refused_at_its_beginning():
+    file = io.StringIO('{"kvs":[[' + "[]," * 1_000_000 + "[]]]}")
+    with pytest.raises(BadItem, match="key number 1 has more than 8192 fields"):
+        list(read_items(file))
+    assert file.tell() < 300_000

@@ -21,6 +21,8 @@ from raftkit_core.types.kv import MAX_KEY_BYTES
 
 ITEM_CHARACTERS_MAX = 7 * MAX_ENTRY_BYTES
 """The limit for the JSON of one key. An escaped byte takes six characters."""
+ITEM_FIELDS_MAX = 2 * MAX_KEY_BYTES
+"""The limit for the commas in the JSON of one key, including those in its name."""
 CHUNK_CHARACTERS = 64 * 1024
 
 _ETCD_START = re.compile(r'\s*\{\s*"(header|kvs|count|more)"\s*:')
@@ -228,8 +230,10 @@ class _Source:
                 found, end = self._decode(self._buffer, self._at)
             except (ValueError, RecursionError) as error:
                 # The value may be valid and only continue beyond the buffer.
-                if self._is_cut_off(error) and self._read_more():
-                    continue
+                if self._is_cut_off(error):
+                    self._check_width(position)
+                    if self._read_more():
+                        continue
                 why = getattr(error, "msg", error)
                 raise BadItem(f"{position or f'line {self.line_number}'} is cut off or not JSON: {why}") from None
             if end < len(self._buffer) or not self._read_more():  # a number may continue too
@@ -269,6 +273,12 @@ class _Source:
                 yield from self.items_at(*path[1:])
             else:
                 self.value()
+
+    def _check_width(self, position: str | None) -> None:
+        """Refuse a value that is no key long before its end, because decoded lists take far more memory than text."""
+        if self._buffer.count(",", self._at) > ITEM_FIELDS_MAX:
+            where = position or f"line {self.line_number}"
+            raise BadItem(f"{where} has more than {ITEM_FIELDS_MAX} fields or list items, so it is no key")
 
     def _is_cut_off(self, error: Exception) -> bool:
         if not isinstance(error, json.JSONDecodeError):
