@@ -35,6 +35,9 @@ def keys_of_a_node(storage):
 def test_a_log_moves_to_segments_and_back_and_no_node_starts_empty_meanwhile(raftkit, keeper):
     keeper.make("n1")
     before = verified(raftkit, SQLITE)
+    with pytest.raises(IdentityError, match=r"has the SQLite log raft\.db"):
+        keys_of_a_node(SEGMENTS)
+    assert not (FOLDER / "log").exists()
     migrate(raftkit, SQLITE, SEGMENTS)
     assert verified(raftkit, SEGMENTS) == before
     with pytest.raises(IdentityError, match="migrated to segments:log"):

@@ -9,10 +9,12 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
+from contextvars import ContextVar
 from pathlib import Path
 from zlib import crc32
 
+from raftkit_core.errors import IdentityError
 from raftkit_core.storage.guard import StoreGuard
 from raftkit_core.util.durable_files import make_durable_folder, sync_folder, write_durably
 
@@ -33,21 +35,38 @@ def put_placeholder(data_dir: Path) -> None:
         write_durably(path, _PLACEHOLDER)
 
 
+def check_no_database(data_dir: Path) -> None:
+    """Refuse to begin a segment log beside a SQLite log. Raises: IdentityError, OSError."""
+    path = data_dir / _PLACEHOLDER_NAME
+    if path.is_file() and path.stat().st_size and not _is_placeholder(path):
+        raise IdentityError(
+            f"{data_dir} has the SQLite log {path.name}, so the node would begin an empty segment log beside it",
+            hint=f"keep the storage sqlite:{path.name}, or move the log first: raftkit storage migrate",
+        )
+
+
+is_moving: ContextVar[bool] = ContextVar("raftkit_log_is_moving", default=False)
+
+
 @contextmanager
-def without_placeholder(data_dir: Path | None) -> Iterator[None]:
-    """Remove the placeholder, if there is one. Put it back after the block, unless that has made a database there.
+def moving_within(data_dir: Path | None) -> Iterator[None]:
+    """Let the block open the target of a migration in ``data_dir``, the folder of its source; with None, do nothing.
+
+    A segment log may then begin beside a database, and a database may take the place of the placeholder.
 
     Raises: StorageError.
     """
-    if data_dir is None or not _is_placeholder(path := data_dir / _PLACEHOLDER_NAME):
+    with ExitStack() as stack:
+        if data_dir is not None:
+            stack.callback(is_moving.reset, is_moving.set(True))
+            if _is_placeholder(path := data_dir / _PLACEHOLDER_NAME):
+                stack.enter_context(StoreGuard(path, subject="store").translating("write"))
+                path.unlink()
+                stack.callback(put_placeholder, data_dir)
         yield
-        return
-    with StoreGuard(path, subject="store").translating("write"):
-        path.unlink()
-        try:
-            yield
-        finally:
-            put_placeholder(data_dir)
+
+
+without_placeholder = moving_within
 
 
 def _is_placeholder(path: Path) -> bool:

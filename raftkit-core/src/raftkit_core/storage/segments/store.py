@@ -23,7 +23,7 @@ from raftkit_core.storage.interface import LogBatch, LogState
 from raftkit_core.storage.lock import StoreLock
 from raftkit_core.storage.segments.files import SegmentFiles, give_to_folder_owner
 from raftkit_core.storage.segments.manifest import Manifest, Segment, read_manifest, write_manifest
-from raftkit_core.storage.segments.markers import Marker, put_placeholder
+from raftkit_core.storage.segments.markers import Marker, check_no_database, is_moving, put_placeholder
 from raftkit_core.storage.segments.records import Damage, Framing, Mark, Record, encode, runs_of, stored_bytes_max
 from raftkit_core.types.adapter import AdapterContext
 from raftkit_core.types.entry import Entry, indexes_of, payload_bytes
@@ -46,6 +46,7 @@ class SegmentStore:
         self.manifest = Manifest(context.node_id, context.group, salt)
         self._folder = folder
         self._context = context
+        self._is_migration_target = is_moving.get()
         self._manifest_path = folder / "manifest"
         self._marker = None if context.data_dir is None else Marker(context.data_dir, folder)
         self._lock = StoreLock(self._manifest_path)
@@ -88,6 +89,8 @@ class SegmentStore:
                 verb="open",
                 hint="check --storage, --data-dir and --id: they are those of raftkit node run",
             )
+        if self._context.data_dir is not None and not self._is_migration_target:
+            check_no_database(self._context.data_dir)
 
     def _load(self) -> None:
         is_new = not self._manifest_path.exists()
