@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Callable
-from contextlib import suppress
 from pathlib import Path
 from queue import SimpleQueue
 from typing import Any, TypeVar
@@ -21,6 +20,7 @@ from raftkit_core.storage.segments.store import SegmentStore
 from raftkit_core.types.adapter import AdapterContext
 from raftkit_core.types.entry import Entry
 from raftkit_core.types.identity import StoreIdentity
+from raftkit_core.util.thread_future import ThreadFuture
 
 T = TypeVar("T")
 
@@ -100,13 +100,13 @@ class _StoreThread:
 
     def __init__(self, store: SegmentStore) -> None:
         self.store = store
-        self._jobs: SimpleQueue[tuple[Callable[..., Any], tuple[object, ...], asyncio.Future[Any]] | None]
+        self._jobs: SimpleQueue[tuple[Callable[..., Any], tuple[object, ...], ThreadFuture[Any]] | None]
         self._jobs = SimpleQueue()
         self._thread = threading.Thread(target=self._work, name="raftkit-segments", daemon=True)
         self._thread.start()
 
     def run(self, method: Callable[..., T], arguments: tuple[object, ...]) -> asyncio.Future[T]:
-        future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+        future: ThreadFuture[T] = ThreadFuture()
         self._jobs.put((method, arguments, future))
         return future
 
@@ -120,23 +120,13 @@ class _StoreThread:
         while (job := self._jobs.get()) is not None:
             self._run_job(*job)
 
-    def _run_job(self, method: Callable[..., Any], arguments: tuple[object, ...], future: asyncio.Future[Any]) -> None:
-        result, error = None, None
+    def _run_job(self, method: Callable[..., Any], arguments: tuple[object, ...], future: ThreadFuture[Any]) -> None:
         try:
             result = method(self.store, *arguments)
-        except Exception as raised:
-            error = raised
-        with suppress(RuntimeError):  # the event loop is closed, so nobody waits
-            future.get_loop().call_soon_threadsafe(_settle, future, result, error)
-
-
-def _settle(future: asyncio.Future[T], result: T, error: Exception | None) -> None:
-    if future.cancelled():
-        return
-    if error is None:
-        future.set_result(result)
-    else:
-        future.set_exception(error)
+        except Exception as error:
+            future.finish(None, error)
+        else:
+            future.finish(result, None)
 
 
 __all__ = ["SegmentLogStorage"]

@@ -44,12 +44,11 @@ def _(patch: Patch) -> None:
 def _(patch: Patch) -> None:
     original = LogWriter._finished
 
-    def finished(self: LogWriter, task: Any, io_id: int, last_index: int) -> None:
+    def finished(self: LogWriter, task: Any) -> None:
         if not task.cancelled() and task.exception() is not None:
-            self._task = None
-            self._done(io_id, last_index)
-            return
-        original(self, task, io_id, last_index)
+            task = task.get_loop().create_future()
+            task.set_result(None)
+        original(self, task)
 
     patch.set(LogWriter, "_finished", finished)
 
