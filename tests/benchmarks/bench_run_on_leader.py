@@ -25,15 +25,14 @@ from functools import partial
 from importlib.util import find_spec
 from itertools import islice
 from pathlib import Path
-from typing import Any
 
-from raftkit_core import Config, Node, Raft, Replicated, command, open_raft, query
+from raftkit_core import Node, Raft, Replicated, command, open_raft, query
 
 from .cluster import LIMIT_SECONDS, Program, addresses, answer_requests, leader_of, running
 from .embedded_node import Measuring, Table
 from .measure import FULL, Sample, resident_mib, with_checkpoints
 
-ITEMS, FILL_BATCH, DELETED = 1_000_000, 10_000, 100_000
+ITEMS, FILL_BATCH, DELETED = 1_000_000, 2500, 100_000
 
 
 class LeaderTable(Table, run_on="leader"):
@@ -111,7 +110,7 @@ class MeasuringSteps(Measuring):
     async def _time_steps(self) -> None:
         while True:
             began = time.thread_time()
-            await asyncio.sleep(0)
+            await asyncio.sleep(0.001)
             self._longest = max(self._longest, time.thread_time() - began)
 
     async def end(self) -> dict[str, float]:
@@ -122,15 +121,15 @@ class MeasuringSteps(Measuring):
 
 
 @asynccontextmanager
-async def nodes(machine: type[Replicated], **settings: Any) -> AsyncIterator[tuple[Program, ...]]:
+async def nodes(machine: type[Replicated]) -> AsyncIterator[tuple[Program, ...]]:
     members = addresses()
     with tempfile.TemporaryDirectory(prefix="raftkit-bench-") as folder:
-        common = {"members": members, "folder": folder, "machine": machine.__name__, "settings": settings}
+        common = {"members": members, "folder": folder, "machine": machine.__name__}
         async with running(*(Program("bench_run_on_leader", node_id=name, **common) for name in members)) as programs:
             yield programs
 
 
-async def node(node_id: str, members: dict[str, str], folder: str, machine: str, settings: dict[str, Any]) -> None:
+async def node(node_id: str, members: dict[str, str], folder: str, machine: str) -> None:
     async with open_raft(
         node_id,
         storage="sqlite:raft.db",
@@ -138,7 +137,6 @@ async def node(node_id: str, members: dict[str, str], folder: str, machine: str,
         state_machine=globals()[machine],
         data_dir=Path(folder, node_id),
         initial_cluster={name: Node(url) for name, url in members.items()},
-        config=Config(**settings),
     ) as raft:
         await answer_requests(MeasuringSteps(raft))
 

@@ -47,7 +47,7 @@ TypedChange: TypeAlias = tuple[str | None, list[Raw], list[tuple[int, list[Raw]]
 """A change that only the declared types can decode, or a large one: the attribute (None for the root, whose keys are
 the attributes), the further keys of the path, and the steps. Their data is split into parts, as in a snapshot."""
 
-HASHES_IN_A_STEP = 32
+HASHES_IN_A_STEP = 16
 _get = dict.get
 
 

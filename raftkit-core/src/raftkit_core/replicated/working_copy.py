@@ -15,6 +15,7 @@ import logging
 import threading
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from functools import partial
 from heapq import merge
 from itertools import islice
@@ -51,6 +52,7 @@ log = logging.getLogger("raftkit")
 
 STEP_ITEMS = 20_000
 """A container with more items is copied in steps before the first command, and its copy is never given back."""
+TRIMMED_ITEMS = 200_000
 KEPT_COPIES = 64
 """The number of smaller containers whose copies are kept, although their effects have been applied."""
 PUT_OFF_MS = 5000
@@ -240,6 +242,8 @@ class _WorkingState(State):
         for key in shared.path[:-1]:
             parent = parent[key]
         dict.__setitem__(parent, shared.path[-1], own)
+        if len(own) > TRIMMED_ITEMS:
+            _trim_heap()
 
     def give_back(self) -> None:
         """Share the least recently used containers again, if the committed state has caught up with them."""
@@ -395,6 +399,15 @@ def _removals_and_additions(
     if removed:
         steps.insert(0, (CLEAR, None) if len(container) == len(added) and not has_moved else (REMOVE, removed))
     return steps
+
+
+def _trim_heap() -> None:
+    """Return the tables that a growing copy has left behind to the system. glibc would keep them, and together they are
+    as large as the copy."""
+    with suppress(ImportError, OSError, TypeError, AttributeError):  # another C library
+        import ctypes
+
+        ctypes.CDLL(None).malloc_trim(ctypes.c_size_t(0))
 
 
 def _copied(shared: Any, owner: State) -> Iterator[Any]:
