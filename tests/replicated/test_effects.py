@@ -4,6 +4,7 @@ import enum
 import threading
 import time
 from collections import deque
+from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
@@ -162,6 +163,26 @@ async def test_a_command_in_another_thread_does_not_see_what_a_query_changes(nam
     leader.apply()
     state = leader.machine.get_state()
     assert state.groups | state.archive == {0: {0: [0] * (1 + len(arguments))}}
+
+
+async def test_a_container_that_a_failed_inner_command_has_replaced_is_changed_once():
+    class Lines(Replicated, run_on="leader"):
+        lines: deque[int]
+
+        @command
+        def reset(self) -> None:
+            self.lines = deque()
+            raise ValueError
+
+        @command
+        def add(self) -> None:
+            with suppress(ValueError):
+                self.reset().result()
+            self.lines.appendleft(1)
+
+    leader = Leader(Lines, followers=[follower := machine_of(Lines)])
+    leader.app.add().result()
+    assert restored(follower, Lines).get_state().lines == deque([1])
 
 
 async def test_a_library_that_reads_a_dict_directly_gets_copies():

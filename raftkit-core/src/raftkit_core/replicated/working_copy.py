@@ -53,6 +53,7 @@ log = logging.getLogger("raftkit")
 STEP_ITEMS = 20_000
 """A container with more items is copied in steps before the first command, and its copy is never given back."""
 TRIMMED_ITEMS = 200_000
+"""See :func:`_trim_heap`, which follows the copy of a container with more items."""
 KEPT_COPIES = 64
 """The number of smaller containers whose copies are kept, although their effects have been applied."""
 PUT_OFF_MS = 5000
@@ -192,7 +193,8 @@ class _WorkingState(State):
         self._committed = committed
         self._unapplied = unapplied
         self._warned = committed._warned
-        self._is_nested = any(each.value.tracked for shape in self.shapes.values() for each in shape.tracked.values())
+        dicts = (each for shape in self.shapes.values() for kind, each in shape.tracked.items() if kind is not set)
+        self._is_nested = any(each.value.tracked for each in dicts)
         self.used: OrderedDict[tuple[Any, ...], int] = OrderedDict()
         """The path of each copied container below an attribute, with the number of the last effect that may have
         changed it. The least recently used is first."""
@@ -212,8 +214,10 @@ class _WorkingState(State):
     def own(self, parent: StateDict, key: Any, container: Any) -> Any:
         if container.transaction is not self:
             with self._unapplied.lock:
-                *_, container = _copied(container, self)
-            dict.__setitem__(parent, key, container)
+                *_, copied = _copied(container, self)
+            if parent.before.get(key) is container:  # a failed inner command has put it back
+                parent.before[key] = copied
+            dict.__setitem__(parent, key, container := copied)
         if parent.path:
             self.used[container.path] = self._unapplied.kept + 1
             self.used.move_to_end(container.path)
