@@ -195,7 +195,7 @@ async def assemble(
     events = EventLog(identity.node_id, clock)
     instruments.add(events)
     live_identity = Identity(storage, identity, start=f"{entropy.getrandbits(64):016x}")
-    writer = LogWriter(storage, live_identity.save_lease, stalls)
+    writer = LogWriter(storage, live_identity.save_lease, stalls, config.sync_wait_ms)
     system = SystemMachine()
     replay_check = None
     if data_dir is not None and not isinstance(storage, MemoryLogStorage):  # no other process replays such a log
