@@ -58,8 +58,8 @@ class TimerService:
     async def _fire_due(self, leadership: Leadership) -> None:
         """Propose the due commands in rounds, until none is left.
 
-        Every node applies a round in one step of its event loop. So rounds grow only while they take little longer than
-        a round of one command, whose time is mostly that of disk and network. Slow commands then cause no election.
+        Clients' commands wait behind a whole round. So rounds grow only while they take little longer than a round of
+        one command, whose time is mostly that of disk and network.
         """
         host, limit, single, has_space = self._host, 1, 0.0, True
         due_commands = self._guard.due_commands
