@@ -26,5 +26,5 @@ async def served(machine="kv", **settings):
             yield raft, server.url, api
         finally:
             await server.close()
-        budgets = (api.received, api.reading, api.returning, api.unsent, api.watching)
+        budgets = (api.received, api.looking_up, api.reading, api.returning, api.unsent, api.watching)
         assert not any(each.used_bytes for each in budgets)

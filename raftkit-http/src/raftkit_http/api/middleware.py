@@ -103,7 +103,8 @@ class ApiLimits(msgspec.Struct, frozen=True, kw_only=True):
     """Maximum total size of the proposed writes that have no result yet. A higher limit would only increase latency."""
     max_unsent_bytes: int = 256 * 1024 * 1024
     """Maximum total size of the large responses that clients have not read yet. Above this size, reads are refused.
-    Watches may use half of it. Reads of ranges, and writes that return values, may each reserve another half."""
+    Watches may use half of it. Reads of ranges, and writes that return values, may each reserve another half, and
+    reads of single keys a quarter."""
     patience: float = 1.0
     """Seconds that a request waits for free bytes within ``max_received_bytes`` or ``max_writing_bytes`` before it is
     refused. A request never waits longer than half of its timeout."""
@@ -233,17 +234,17 @@ class Call:
 
     async def reserve(self, size: int, *, is_write: bool = False) -> None:
         """Call this before an operation that may return ``size`` bytes of keys and values. It waits until they fit into
-        memory, and counts them until :meth:`release`. A read of at most one value does not wait, so that it is never
-        queued behind large ones. Raises: Overloaded."""
-        if size > (0 if is_write else self.raft.config.max_entry_bytes):
-            budget = self.api.returning if is_write else self.api.reading
-            if not budget.take_next(self.host, size):
-                await budget.wait(self.host, size, WAIT_SHARE * self.remaining)
-            self._held.append((budget, size))
-            if not is_write:
-                await checkpoint(1 / 2, line="ranges")  # many reads may be confirmed at the same moment
-        if size:
-            self.require_response_budget()
+        memory, and counts them until :meth:`release`. Raises: Overloaded."""
+        if not size:
+            return
+        api, is_one_value = self.api, size <= self.raft.config.max_entry_bytes
+        budget = api.returning if is_write else api.looking_up if is_one_value else api.reading
+        if not budget.take_next(self.host, size):
+            await budget.wait(self.host, size, WAIT_SHARE * self.remaining)
+        self._held.append((budget, size))
+        if budget is api.reading:
+            await checkpoint(1 / 2, line="ranges")  # many reads may be confirmed at the same moment
+        self.require_response_budget()
 
     async def admit_value(self, size: int) -> None:
         """Call this between reading a single value and encoding it. Many such reads may end at the same moment, so
@@ -404,7 +405,8 @@ class ClientApi:
         self.received = ByteBudget(self.limits.max_received_bytes, "being received")
         self.writing = ByteBudget(self.limits.max_writing_bytes, "being written")
         self.unsent = ByteBudget(self.limits.max_unsent_bytes, "waiting to be read")
-        # Writes have their own budget, because without a quorum they hold it until their deadline.
+        # Separate budgets, so that a read of one key never waits for a range, and no read for a write without a quorum.
+        self.looking_up = ByteBudget(self.limits.max_unsent_bytes // 4, "reserved for reads of single keys")
         self.reading = ByteBudget(self.limits.max_unsent_bytes // 2, "reserved for reads of ranges")
         self.returning = ByteBudget(self.limits.max_unsent_bytes // 2, "reserved for the results of writes")
         self.watching = ByteBudget(self.limits.max_unsent_bytes // 2, "waiting to be read from watches")
@@ -418,7 +420,8 @@ class ClientApi:
         """Share the memory limits and their counters with ``other``, which serves another Raft group in the same
         process, so that the limits apply to both groups together."""
         self.received, self.writing, self.unsent = other.received, other.writing, other.unsent
-        self.reading, self.returning, self.watching = other.reading, other.returning, other.watching
+        self.looking_up, self.reading = other.looking_up, other.reading
+        self.returning, self.watching = other.returning, other.watching
 
     def own(self, operation: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Run ``operation`` in a task that is cancelled only by :meth:`close`."""

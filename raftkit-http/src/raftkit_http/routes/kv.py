@@ -179,6 +179,7 @@ async def _write_if(
         )
     while True:
         item = (await read_key(call, command.key, ReadPolicy.READ_INDEX)).item
+        call.release()  # the value is not part of the response
         if item is None:
             raise PreconditionFailed(f"the key {quoted(command.key)} does not exist", outcome="not_applied")
         try:
@@ -228,7 +229,7 @@ async def read_key(call: Call, key: str, policy: ReadPolicy) -> KeyValueAnswer:
     require_kv(call.raft)
     rights.require_keys(call, key)
     await confirm_position(call, policy)
-    call.require_response_budget()
+    await call.reserve(call.raft.config.max_entry_bytes)
     found: KeyValue | None = await call.raft.read(Get(key), ReadPolicy.STALE, timeout=call.remaining)
     await call.admit_value(0 if found is None else len(found.value))
     return KeyValueAnswer(item=None if found is None else KeyValueBody.of(found))
@@ -240,7 +241,7 @@ async def read_keys(call: Call, keys: Sequence[str], policy: ReadPolicy) -> Any:
     require_kv(call.raft)
     for key in keys:
         rights.require_keys(call, key)
-    call.require_response_budget()
+    await call.reserve(call.raft.config.max_entry_bytes)
 
     found: list[KeyValue | None] = []
     size = 0
