@@ -65,6 +65,11 @@ class Slow(Till):
         later.work(3) if what == "work" else getattr(later, what)()
         self.after(seconds=1).sell()
 
+    @command
+    def plan_many(self, count: int, poisoned: int) -> None:
+        for number in range(count):
+            self.after(ms=100).crash() if number == poisoned else self.after(ms=100).sell()
+
 
 def term_of(raft):
     return raft.metrics().value.current_term
@@ -173,6 +178,23 @@ async def test_a_timer_that_ends_the_process_is_put_off_by_the_third_leader():
         assert await slow.drop_timer(timer.id)
         await asyncio.sleep(7)
         assert (RUNS["crash"], await everywhere(cluster, "sold")) == (2, 1)
+
+
+async def test_only_the_timer_that_ends_the_process_is_put_off_among_many():
+    async with running(5, machine=Slow) as (cluster, leader):
+        await Slow(leader).plan_many(12, 7)
+        await asyncio.sleep(4)
+        slow = Slow(next(raft for raft in cluster.rafts.values() if not raft.fatal))
+        assert [timer.method for timer in await slow.failed_timers()] == ["crash"]
+        assert (RUNS["crash"], await slow.sold()) == (2, 11)
+
+
+async def test_a_new_leader_marks_its_timers_in_few_rounds():
+    async with running(machine=Slow) as (cluster, leader):
+        cluster.hub.latency = 0.045
+        await Slow(leader).plan_many(100, -1)
+        await asyncio.sleep(1.5)
+        assert await Slow(leader).sold() == 100
 
 
 async def test_a_timer_that_goes_on_ending_the_process_waits_longer_each_time():

@@ -44,8 +44,8 @@ class Fire(msgspec.Struct, frozen=True, omit_defaults=True, tag="<timer>"):
     """Fire this timer instead of the earliest. A leader that has no space chooses the timers that free space."""
     is_skipped: bool = False
     """Remove the timer without running its command. Set for an entry that an operator has skipped."""
-    begins: bool = False
-    """Only for the leader's working copy: do not run the timer yet, but mark it as begun."""
+    begins_with: int = 0
+    """Only for the leader's working copy: do not run the timer yet, but mark it as one of so many that begin."""
     failure: str = ""
     """Only for the leader's working copy: do not run the timer, but put it off for this reason."""
 
@@ -64,8 +64,8 @@ class Timer(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc
     """A hash of the call that is the same on every node. ``body`` may differ, for example in the order of a set."""
     period_ms: int = 0
     """The timer repeats at this interval; 0 if it fires once."""
-    is_begun: bool = False
-    """Whether a leader has announced that it runs the command; see ``services/timer_guard.py``."""
+    begun_with: int = 0
+    """The size of the round in which a leader has announced to run the command; see ``services/timer_guard.py``."""
     failures: int = 0
     failure: str = ""
     """Why the leader could not run the command at the last attempt."""
@@ -82,12 +82,12 @@ class Timer(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc
         """This timer at its first due time after ``time_ms``. Due times that have passed are left out."""
         periods = (time_ms - self.due_ms) // self.period_ms + 1
         due_ms = self.due_ms + periods * self.period_ms
-        return msgspec.structs.replace(self, due_ms=due_ms, is_begun=False, failures=0, failure="")
+        return msgspec.structs.replace(self, due_ms=due_ms, begun_with=0, failures=0, failure="")
 
     def failed(self, failure: str, time_ms: int) -> Timer:
         """This timer, put off after an attempt that may have harmed the leader."""
         due_ms = time_ms + RETRY_MS[min(self.failures, len(RETRY_MS) - 1)]
-        return msgspec.structs.replace(self, due_ms=due_ms, is_begun=False, failures=self.failures + 1, failure=failure)
+        return msgspec.structs.replace(self, due_ms=due_ms, begun_with=0, failures=self.failures + 1, failure=failure)
 
 
 _decode_timers = msgspec.msgpack.Decoder(list[Timer]).decode

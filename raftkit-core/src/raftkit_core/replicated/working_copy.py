@@ -130,8 +130,8 @@ class WorkingCopy:
         if timer is None or timer.due_ms > time_ms:
             return None
         self.fired, successor, call = timer, None, None
-        if fire.begins:
-            successor = msgspec.structs.replace(timer, is_begun=True)
+        if fire.begins_with:
+            successor = msgspec.structs.replace(timer, begun_with=fire.begins_with)
         elif fire.failure:
             successor = timer.failed(fire.failure, time_ms)
             text = "%s: the timer %d for %s() is put off for %d s: %s; see failed_timers() and drop_timer()"
@@ -144,7 +144,7 @@ class WorkingCopy:
             except BadCommand as error:  # another release has scheduled it, and may lead again
                 self._machine.report_timer(timer, error, "is put off")
                 due_ms = time_ms + PUT_OFF_MS
-                successor = msgspec.structs.replace(timer, due_ms=due_ms, is_begun=False, failure=error.message)
+                successor = msgspec.structs.replace(timer, due_ms=due_ms, begun_with=0, failure=error.message)
         self._timers.taken = timer.key, successor
         self._timers.roll_back()
         return call

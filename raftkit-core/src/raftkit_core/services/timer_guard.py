@@ -1,7 +1,8 @@
 """Keeps a timer whose command ends the process from ending one leader after another.
 
 Where only the leader runs commands, such a command leaves nothing in the log. So a leader first commits that it begins
-a timer which an earlier leader may have died of. If the next leader finds that mark, it puts the timer off.
+the timers which an earlier leader may have died of. If the next leader finds such marks, it begins those timers one by
+one. A timer that was begun alone and has not ended is put off.
 """
 
 from __future__ import annotations
@@ -21,33 +22,37 @@ class TimerGuard:
 
     def __init__(self, round_size: int) -> None:
         self._round_size = round_size
-        self._term = self._inherited_left = 0
+        self._term = 0
         self._inherited_until_ms = 0.0
-        self._begun = 0
-        """The number of the timer that this node has marked last, in this term and this process."""
+        self._marked: set[int] = set()
+        """The numbers of the timers that this node has marked in this term and this process."""
 
     def follow(self, term: int, time_ms: int) -> None:
         """Note that this node leads in ``term``. The last leader's cluster time was up to a tick ahead of its log."""
         if term != self._term:
-            self._term, self._begun = term, 0
-            self._inherited_left, self._inherited_until_ms = self._round_size, time_ms + 2000 * TICK_SECONDS
+            self._term, self._marked, self._inherited_until_ms = term, set(), time_ms + 2000 * TICK_SECONDS
 
     def due_commands(self, machine: RaftStateMachine, time_ms: int, limit: int, has_space: bool) -> Sequence[Any]:
-        """As ``machine.due_commands``. A suspect timer takes two rounds of its own: its mark, and its command."""
+        """As ``machine.due_commands``. Suspect timers take two rounds: their marks, and their commands."""
         commands = machine.due_commands(time_ms, limit, has_space)
         if not commands or not isinstance(machine, LeaderMachine) or not machine.runs_on_leader:
             return commands
-        first, *others = machine.timers.due_timers(time_ms, limit, has_space)
-        if not self._is_suspect(first):
-            return commands[: 1 + len(list(takewhile(lambda timer: not self._is_suspect(timer), others)))]
-        if not first.is_begun:
-            self._begun = first.number
-            self._inherited_left -= 1
-            return [Fire(first.key, begins=True)]
-        if first.number == self._begun:
-            return commands[:1]
-        return [Fire(first.key, failure=f"a leader stopped while it ran {first.method}()")]
+        timers = machine.timers.due_timers(time_ms, limit, has_space)
+        if cleared := len(list(takewhile(self._may_run, timers))):
+            return commands[:cleared]
+        first = timers[0]
+        if first.begun_with == 1:
+            return [Fire(first.key, failure=f"a leader stopped while it ran {first.method}()")]
+        marked = list(takewhile(self._is_inherited, timers)) or [first]
+        self._marked.update(timer.number for timer in marked)
+        return [Fire(timer.key, begins_with=len(marked)) for timer in marked]
 
-    def _is_suspect(self, timer: Timer) -> bool:
-        is_inherited = self._inherited_left > 0 and timer.due_ms <= self._inherited_until_ms
-        return is_inherited or timer.is_begun or timer.failures > 0
+    def _may_run(self, timer: Timer) -> bool:
+        if timer.begun_with:
+            return timer.number in self._marked
+        return not timer.failures and not self._is_inherited(timer)
+
+    def _is_inherited(self, timer: Timer) -> bool:
+        """Whether ``timer`` may have been in the last leader's final round, and nothing else speaks against it."""
+        is_early = len(self._marked) < self._round_size and timer.due_ms <= self._inherited_until_ms
+        return is_early and not timer.begun_with and not timer.failures
