@@ -9,7 +9,7 @@ import msgspec
 
 from raftkit_core.errors import IdentityError, StorageError, rejoin_hint
 from raftkit_core.storage.interface import LogBatch, RaftLogStorage, RaftSnapshotStorage
-from raftkit_core.storage.segments.markers import without_placeholder
+from raftkit_core.storage.segments.markers import moving_within
 from raftkit_core.system.commands import SetFoundWrong
 from raftkit_core.system.machine import command_in
 from raftkit_core.types.adapter import AdapterContext
@@ -104,8 +104,7 @@ async def open_target(
     assert identity.retired, "no node may start on an unfinished store"
     async with AsyncExitStack() as stack:
         stack.push_async_callback(log.close)
-        # A log that moves within its data folder may take the place of the file that keeps SQLite out of that folder.
-        with without_placeholder(context.data_dir if shares_snapshots else None):
+        with moving_within(context.data_dir if shares_snapshots else None):
             found = await log.open(context)
         location = (await log.info()).location
         if found is not None and is_begun and (found.store_id, found.retired) == (identity.store_id, ""):
