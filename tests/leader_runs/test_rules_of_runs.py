@@ -24,7 +24,7 @@ from raftkit_core.errors import (
     SessionFull,
     Stopped,
 )
-from raftkit_core.runtime import leader_runs
+from raftkit_core.runtime import held_calls
 from raftkit_core.runtime.session_forecast import SessionForecast
 from raftkit_core.runtime.slow_methods import QUICK_RUNS
 from raftkit_core.runtime.write_limit import Limit
@@ -93,7 +93,7 @@ async def test_a_new_leader_holds_calls_until_it_has_applied_the_effects_of_the_
 
 @pytest.mark.parametrize("limit", ["count", "bytes"])
 async def test_held_calls_are_bounded_and_end_at_their_deadline(monkeypatch, limit):
-    monkeypatch.setattr(leader_runs, "MAX_HELD", 10 if limit == "count" else 1000)
+    monkeypatch.setattr(held_calls, "MAX_HELD", 10 if limit == "count" else 1000)
     async with running(config=Config(max_uncommitted_bytes=10_500)) as (cluster, old):
         new = followers(cluster, old)[0]
         new._core.worker.hold_at(last_index(old) + 1)
@@ -126,9 +126,10 @@ async def test_held_calls_go_to_the_next_leader_or_fail_at_a_shutdown():
 
 
 async def test_a_cluster_that_holds_its_levels_names_the_reason():
-    async with running(config=Config(hold_levels=True)) as (_, leader):
-        with pytest.raises(LevelTooLow, match="from level 5 of system/1"):
-            await Till(leader, timeout=1).sell()
+    async with running(config=Config(hold_levels=True)) as (cluster, _):
+        for raft in cluster.rafts.values():
+            with pytest.raises(LevelTooLow, match="from level 5 of system/1"):
+                await Till(raft, timeout=1).sell()
 
 
 @pytest.mark.parametrize("earlier", [0, QUICK_RUNS])
@@ -164,7 +165,7 @@ async def test_conditions_and_transfers_are_checked_before_a_command_runs():
 @pytest.mark.parametrize("size_bytes", [40_000, 800_000])
 async def test_an_overload_undoes_the_command_and_refuses_the_rest_of_the_batch(size_bytes):
     async with running(config=Config(max_uncommitted_bytes=size_bytes * 5 // 2)) as (cluster, leader):
-        copy = leader._core._runs._copy
+        copy = leader._core._runs._keeper.copy
         leader._core._runs._slow.quick.add(Till.__raftkit__.methods["store"].call_type)
         first = await in_flight(cluster, leader, Till(leader).store("a", size_bytes))
         results = await leader.client_write_many([call("store", "b", size_bytes), call("store", "c", size_bytes), SELL])
@@ -172,7 +173,7 @@ async def test_an_overload_undoes_the_command_and_refuses_the_rest_of_the_batch(
         await first
         await Till(leader).sell()
         assert (await everywhere(cluster, "keys"), await everywhere(cluster, "sold")) == (["a", "b"], 3)
-        assert leader._core._runs._copy is copy
+        assert leader._core._runs._keeper.copy is copy
 
 
 async def test_space_is_judged_by_the_effect_and_commands_that_free_it_pass(monkeypatch):

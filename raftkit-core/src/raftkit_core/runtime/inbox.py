@@ -266,7 +266,7 @@ class Inbox:
         for request in self.in_progress:
             refuse(_futures_of(request), make_error)
         for request in self.requests:
-            refuse(_futures_of(request), lambda: _definite(make_error()))
+            refuse(_futures_of(request), lambda: definite(make_error()))
         self.in_progress = ()
         self.requests.clear()
         self._joined = self.write_bytes = 0
@@ -280,7 +280,8 @@ def refuse(futures: Iterable[Future[Any]], make_error: Callable[[], BaseExceptio
             future.set_exception(make_error())
 
 
-def _definite(error: RaftError) -> RaftError:
+def definite(error: RaftError) -> RaftError:
+    """Mark ``error`` as that of a request that had no effect."""
     error.outcome = "not_applied"
     return error
 
