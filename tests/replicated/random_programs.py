@@ -474,7 +474,9 @@ def _as_data(value):
     if isinstance(value, deque):
         return value.maxlen, list(value)
     if isinstance(value, pydantic.BaseModel):
-        return {name: each for name, each in value if name in value.model_fields_set or each}
+        data = {name: each for name, each in value if name in value.model_fields_set or each}
+        unset = list(data.keys() - value.model_fields_set)  # a default that has been changed in place
+        return data | {"unset": unset} if unset else data
     return str(PurePath(value))
 
 
@@ -494,7 +496,10 @@ def _from_data(annotation, data):
         return Path(data)
     if annotation is Order:
         data["b"] = deque(data["b"][1], data["b"][0])
-    return annotation.model_validate(data, by_name=True)
+    unset = data.pop("unset", ())
+    model = annotation.model_validate(data, by_name=True)
+    model.model_fields_set.difference_update(unset)
+    return model
 
 
 def first_value(random, type_):

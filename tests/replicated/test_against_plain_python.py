@@ -128,6 +128,11 @@ async def test_programs_of_regression_seeds_agree_with_plain_python(seed, monkey
     await check(seed, monkeypatch)
 
 
+@pytest.mark.virtual_time
+async def test_a_default_of_a_model_that_is_changed_in_place_stays_unset(monkeypatch):
+    await check(45000273, monkeypatch, has_added=True)
+
+
 def test_every_random_class_can_be_initialized_under_the_rules_of_0_1_13():
     """A node uses the rules of 0.1.13 until the first log entries have raised the feature level."""
     for seed in range(FIRST, FIRST + COUNT):

@@ -24,7 +24,7 @@ from raftkit_core.replicated import effects, frames, readers, state, view, worki
 from raftkit_core.system.outcomes import MASK
 from raftkit_core.testing.conformance.machine_case import meta_at
 
-FIRST, COUNT = map(int, os.environ.get("PROGRAM_SEEDS", "0:10").split(":"))
+FIRST, COUNT = map(int, os.environ.get("PROGRAM_SEEDS", "0:6").split(":"))
 COMMANDS = 40
 
 

@@ -2,6 +2,7 @@
 
 import enum
 import time
+from collections import deque
 from dataclasses import dataclass, field, make_dataclass
 from decimal import Decimal
 from typing import Annotated, Literal, NamedTuple
@@ -222,6 +223,36 @@ async def test_nodes_agree_on_their_hashes_before_an_addition_is_recorded():
     apply(follower := machine_of(storing(new)), leader.log[0])
     assert (follower.outcomes, follower.digest()) == (leader.machine.outcomes, leader.machine.digest())
     assert restored(follower, storing(new)).digest() == follower.digest()
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize(("name", "added"), [("Renamed", []), ("Size", [("price", Decimal, Decimal(1))])])
+async def test_a_record_inside_a_model_may_be_renamed_or_gain_a_field(name, added):
+    def release(name, added):
+        size = make_dataclass(name, [("width", int), *added], frozen=True)
+        box = pydantic.create_model("Box", __config__={"frozen": True}, size=size)
+
+        class Boxes(Replicated, run_on="leader"):
+            queue: deque[box]
+            counts: dict[box, int]
+
+            @command
+            def add(self) -> tuple[bool, int, int]:
+                made = box(size=size(3))
+                was_there = made in self.queue
+                self.queue.append(made)
+                self.counts[made] = self.counts.get(made, 0) + 1
+                return was_there, self.counts[made], next(iter(self.counts)).size.width
+
+        return Boxes
+
+    old, new = release("Size", []), release(name, added)
+    leader = Leader(old, followers=[follower := machine_of(new)])
+    leader.app.add().result()
+    machines = leader.machine, follower, restored(leader.machine, new), restored(follower, old)
+    assert len({each.digest() for each in machines}) == 1
+    for kind, machine in zip((old, new, new, old), machines, strict=True):
+        assert Leader(kind, machine).app.add().result() == (True, 2, 3)
 
 
 # --- rehearse and check_upgrade ---------------------------------------------------------------------------------------

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Hashable, Mapping
 from contextlib import suppress
 from datetime import date, datetime
 from functools import cache, reduce
@@ -47,16 +47,18 @@ class ModelUnion(type):
 
 
 class Unread:
-    """In a bare model, the value of a field whose class only a validator can choose. It is encoded as it was stored."""
+    """In a bare model, a field that was stored with other classes than its annotation gives. A validator may have
+    chosen them, or they have been edited. It is encoded as it was stored, and otherwise stands for ``data``, the value
+    that the annotation gives."""
 
     def __init__(self, encoded: bytes, classes: Mapping[str, int], data: Any) -> None:
         self.encoded, self.classes, self.data = encoded, classes, data
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, Unread) and self.encoded == other.encoded
+        return bool(self.data == (other.data if isinstance(other, Unread) else other))
 
     def __hash__(self) -> int:
-        return hash(self.encoded)
+        return hash(self.data if isinstance(self.data, Hashable) else self.encoded)
 
 
 def with_model_unions(annotation: Any) -> Any:

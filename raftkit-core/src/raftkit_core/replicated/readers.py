@@ -520,10 +520,13 @@ class _Model(_Record):
         extra_values = {name: untyped(part) for name, part in extras.items()} if self._has_extras else None
         model = models.made(self.kind, values, given - parts.keys(), extra_values)
         if misread and self._is_bare:
-            for name, (part, _) in misread.items():
-                inside = mark.classes.get(name, _NO_CLASSES)
-                value = models.Unread(bytes(part), inside, untyped(part)) if inside else untyped(part)
-                (values if name in values else model.model_extra)[name] = value
+            for name, (part, error) in misread.items():
+                held = values if name in values else model.model_extra
+                if inside := mark.classes.get(name):
+                    is_converted = reading is not STORED and error is None  # by an edit of the class
+                    held[name] = models.Unread(encode(held[name]) if is_converted else bytes(part), inside, held[name])
+                else:
+                    held[name] = untyped(part)
         elif misread and reading is not _SPARE:
             self._let_pydantic_read(model, misread, mark, reading)
         return model

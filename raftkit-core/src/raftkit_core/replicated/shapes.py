@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 from collections import defaultdict, deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import cached_property, partial
 from typing import Any
 
@@ -30,7 +30,8 @@ from raftkit_core.replicated.datatypes import (
     types_in,
 )
 from raftkit_core.replicated.losses import Losses
-from raftkit_core.replicated.values import PLAIN, canonical, encode, record_type
+from raftkit_core.replicated.models import Unread, is_model
+from raftkit_core.replicated.values import PLAIN, canonical, encode, objects_in, record_type
 from raftkit_core.state_machine.nesting import MAX_COMMAND_DEPTH, is_deeper, with_stack_headroom
 
 TRACKED_DEPTH = 8
@@ -239,7 +240,16 @@ class Entries:
     def decode_keys(self, encoded: bytes | msgspec.Raw) -> frozenset[Any]:
         """Decode a list of keys or set items in an effect."""
         found: frozenset[Any] = self._bare_keys.decode(encoded)[0]
+        self.complete_keys(found)
         return found
+
+    def complete_keys(self, keys: Iterable[Any]) -> None:
+        """Replace each ``Unread`` in bare keys by its value, because methods get keys without a copy. A key whose
+        classes a validator has chosen is never stored, so such a field comes from an edit."""
+        if self.value.is_bare and self._keys.has_code:
+            for each in objects_in(list(keys), {}):
+                if is_model(type(each)):
+                    vars(each).update({name: held.data for name, held in vars(each).items() if type(held) is Unread})
 
     def decode_items(self, encoded: msgspec.Raw, *, has_values: bool = True) -> dict[Any, Any]:
         """Decode a dict with some of the keys in an effect. Unless it ``has_values``, those are None."""

@@ -503,6 +503,7 @@ class State:
         """Add committed ``content`` to a container. What it has under an existing key is a further part of the
         container there."""
         if isinstance(container, StateSet):
+            container.entries.complete_keys(content)
             set.update(container, content)
         elif isinstance(container, StateDeque):
             container.load(content)
@@ -511,6 +512,7 @@ class State:
 
     def fill_dict(self, parent: StateDict, target: dict[Any, Any], content: dict[Any, Any]) -> None:
         """As :meth:`_fill`, but add to ``target`` what is meant for ``parent``."""
+        parent.entries.complete_keys(content)
         if parent.path and not parent.entries.value.tracked:
             dict.update(target, content)
             return

@@ -151,7 +151,7 @@ def canonical(value: Any, newer: NewerFields) -> Any:
         return sorted([encode(canonical(each, newer)) for each in items])
     if isinstance(value, deque):
         return [value.maxlen, *(canonical(each, newer) for each in value)]
-    return value
+    return canonical(value.data, newer) if kind is models.Unread else value
 
 
 def comparable(value: Any) -> bytes | None:
