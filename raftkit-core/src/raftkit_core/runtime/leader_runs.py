@@ -208,8 +208,8 @@ class LeaderRuns:
         if self._needs_no_thread(method, envelope):
             return self._finish(copy, call, command, copy.run(command, *place), self._now() - began, now)
         if self._slow.stuck_runs(method) >= (STUCK_TIMERS_MAX if method is Fire else 1):
-            error = self._too_slow(f"{self._name(command, None)} is still running an earlier call")
-            return self._keep(copy, call, self._refusing(command, error, copy, now), now)
+            stuck = self._too_slow(f"{self._name(command, None)} is still running an earlier call")
+            return self._keep(copy, call, self._refusing(command, stuck, copy, now), now)
         call.has_begun = True
         self._run = _Run(copy, command, began, self._slow.in_thread(partial(copy.run, command, *place)))
         return self._resume(copy, call, self._run, now)
