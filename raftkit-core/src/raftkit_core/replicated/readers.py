@@ -520,13 +520,7 @@ class _Model(_Record):
         extra_values = {name: untyped(part) for name, part in extras.items()} if self._has_extras else None
         model = models.made(self.kind, values, given - parts.keys(), extra_values)
         if misread and self._is_bare:
-            for name, (part, error) in misread.items():
-                held = values if name in values else model.model_extra
-                if inside := mark.classes.get(name):
-                    is_converted = reading is not STORED and error is None  # by an edit of the class
-                    held[name] = models.Unread(encode(held[name]) if is_converted else bytes(part), inside, held[name])
-                else:
-                    held[name] = untyped(part)
+            _keep_unread(model, misread, mark, is_edited=reading is not STORED)
         elif misread and reading is not _SPARE:
             self._let_pydantic_read(model, misread, mark, reading)
         return model
@@ -554,6 +548,19 @@ class _Model(_Record):
                     f"{self.kind.__name__}.{name} holds members of a union that look alike when they are stored;"
                     " put each into a model of its own"
                 )
+
+
+def _keep_unread(
+    model: Any, misread: Mapping[str, tuple[Raw, Exception | None]], mark: Mark, *, is_edited: bool
+) -> None:
+    """Let the fields of a bare model that did not get their stored classes keep them for a later, complete reading."""
+    for name, (part, error) in misread.items():
+        held = vars(model) if name in vars(model) else model.model_extra
+        if classes := mark.classes.get(name):
+            encoded = encode(held[name]) if is_edited and error is None else bytes(part)
+            held[name] = models.Unread(encoded, classes, held[name])
+        else:
+            held[name] = untyped(part)
 
 
 def _has_classes(value: Any, classes: Classes) -> bool:
