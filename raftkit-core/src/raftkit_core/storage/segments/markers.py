@@ -66,9 +66,6 @@ def moving_within(data_dir: Path | None) -> Iterator[None]:
         yield
 
 
-without_placeholder = moving_within
-
-
 def _is_placeholder(path: Path) -> bool:
     with suppress(OSError):
         # Compare sizes first: closing a database file would drop the locks that SQLite holds on it in this process.
