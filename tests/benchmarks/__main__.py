@@ -16,10 +16,12 @@ from importlib.metadata import version
 from importlib.util import find_spec
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from . import results
 from .baselines import etcd
 from .cases import beside_etcd, classes, containers, groups, in_process, large_state, lock_queue, many_keys, operating
-from .measure import FULL, SMOKE, Pace, Row, tell
+from .measure import FULL, ON_SQLITE, SMOKE, SQLITE, Pace, Row, tell
 
 CASES: dict[str, Callable[[Pace], Awaitable[list[Row]]]] = {
     "writes": beside_etcd.writes,
@@ -35,11 +37,14 @@ CASES: dict[str, Callable[[Pace], Awaitable[list[Row]]]] = {
     "many-keys": many_keys.many_keys,
     "groups": groups.idle_groups,
 }
+ONE_LOG_AT_A_TIME = ("choices", "operating", "lock-queue", "large-state", "many-keys", "groups")
+"""These cases use the segment log. The others need no log on disk, or let both logs take turns."""
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks", description=__doc__)
     parser.add_argument("--smoke", action="store_true", help="one short run of each, to see that it works")
+    parser.add_argument("--both-logs", action="store_true", help=f"also on SQLite: {', '.join(ONE_LOG_AT_A_TIME)}")
     what = parser.add_mutually_exclusive_group()
     what.add_argument("--case", action="append", choices=list(CASES), help="only this one; may be repeated")
     what.add_argument("--write", action="store_true", help="replace results.md, if every case succeeds")
@@ -54,16 +59,23 @@ def main() -> None:
     rows: dict[str, list[Row]] = {}
     for name in arguments.case or CASES:
         began = time.monotonic()
-        try:
-            rows[name] = asyncio.run(CASES[name](pace))
-        except Exception as error:  # a stall of the machine must not cost the whole run
-            tell(f"--- {name} failed, and runs once more: {error!r}")
-            rows[name] = asyncio.run(CASES[name](pace))
+        rows[name] = _measure(name, pace)
+        if arguments.both_logs and name in ONE_LOG_AT_A_TIME:
+            on_sqlite = _measure(name, replace(pace, storage=SQLITE))
+            rows[name] += [replace(row, who=row.who + ON_SQLITE) for row in on_sqlite]
         tell(f"--- {name}: {time.monotonic() - began:.0f} s")
     page = results.render(conditions, rows)
     sys.stdout.write(page)
     if arguments.write:
         results.FILE.write_text(page)
+
+
+def _measure(name: str, pace: Pace) -> list[Row]:
+    try:
+        return asyncio.run(CASES[name](pace))
+    except Exception as error:  # a stall of the machine must not cost the whole run
+        tell(f"--- {name} failed, and runs once more: {error!r}")
+        return asyncio.run(CASES[name](pace))
 
 
 def _conditions(pace: Pace) -> str:

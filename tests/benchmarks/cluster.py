@@ -50,7 +50,7 @@ def addresses(count: int = 3) -> dict[str, str]:
 
 
 class Servers:
-    """Nodes of ``raftkit node run`` with its defaults: a SQLite log, and ``kv``. ``program`` is what Python runs as
+    """Nodes of ``raftkit node run`` with ``flags``, and otherwise its defaults. ``program`` is what Python runs as
     ``raftkit``, and ``environment`` has additional variables for it."""
 
     def __init__(

@@ -16,6 +16,9 @@ import msgspec
 
 VALUE = b"v" * 100
 WARM_UP_SECONDS = 0.3
+SEGMENTS, SQLITE = "segments:log", "sqlite:raft.db"
+ON_SQLITE = " on SQLite"
+"""The suffix of a contender whose nodes do not use the segment log."""
 
 
 class Pace(msgspec.Struct, frozen=True, kw_only=True):
@@ -29,6 +32,8 @@ class Pace(msgspec.Struct, frozen=True, kw_only=True):
     many: int
     """Clients that wait for a lock, and groups in a process."""
     idle_seconds: float
+    storage: str = SEGMENTS
+    """The log of the cases that measure one storage at a time."""
 
 
 FULL = Pace(description="medians", seconds=1.5, runs=5, kills=11, keys=1_000_000, many=1000, idle_seconds=10)

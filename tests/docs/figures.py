@@ -11,6 +11,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from benchmarks.cases.beside_etcd import BLOCKING, NATIVE, PYTHON, RAFTKIT
 from benchmarks.cases.operating import FAILOVER, IDLE
+from benchmarks.measure import ON_SQLITE
 from benchmarks.results import Line, read, table
 
 Cell = Callable[[Line, Line], str]
@@ -29,19 +30,19 @@ def _rate(line: Line, ours: Line) -> str:
 
 
 def beside_etcd(heading: str, cell: Cell, *, brief: bool = False) -> str:
-    """A row for each measurement of raftkit. ``brief`` leaves out the rows of ``SyncClient`` and of plain HTTP."""
+    """A row for each measurement of raftkit. ``brief`` leaves out those of SQLite, ``SyncClient`` and plain HTTP."""
     lines = _lines("writes", "reads", "locks")
     rows = []
-    for ours in (line for line in lines if line.who in (RAFTKIT, BLOCKING)):
+    for ours in (line for line in lines if line.who.removesuffix(ON_SQLITE) in (RAFTKIT, BLOCKING)):
         others = {line.who: cell(line, ours) for line in lines if line.what == ours.what}
         if not brief or (ours.who == RAFTKIT and PYTHON in others):
-            what = ours.what + ours.who.removeprefix(RAFTKIT)
+            what = ours.what + ours.who.removeprefix(RAFTKIT).replace(ON_SQLITE, f",{ON_SQLITE}")
             rows.append((what, cell(ours, ours), others.get(PYTHON, ""), others[NATIVE]))
     return table((heading, RAFTKIT, PYTHON, NATIVE), rows)
 
 
 def headlines() -> str:
-    found = {line.what: line.median for line in _lines("operating")}
+    found = {line.what: line.median for line in _lines("operating") if line.who == RAFTKIT}
     return (
         f"{beside_etcd('per second', _rate, brief=True)}\n{read()[0]}\n\n"
         f"After the leader is killed, a client writes again in {found[FAILOVER]} s."
@@ -55,7 +56,13 @@ def rates(case: str) -> str:
 
 
 def values(*cases: str) -> str:
-    return table(("what", "measured"), [(line.what, f"{line.median} {line.unit}") for line in _lines(*cases)])
+    """Has a column for SQLite if these cases were measured on it too."""
+    lines = _lines(*cases)
+    on_sqlite = {line.what: f"{line.median} {line.unit}" for line in lines if line.who.endswith(ON_SQLITE)}
+    rows = [(line.what, f"{line.median} {line.unit}") for line in lines if not line.who.endswith(ON_SQLITE)]
+    if not on_sqlite:
+        return table(("what", "measured"), rows)
+    return table(("what", "segment log", "SQLite"), [(*row, on_sqlite.get(row[0], "")) for row in rows])
 
 
 def containers() -> str:

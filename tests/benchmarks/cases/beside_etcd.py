@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable
-from contextlib import AsyncExitStack
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -16,7 +16,7 @@ from raftkit_http import Client, SyncClient
 from ..baselines import h2load
 from ..baselines.etcd import Etcd, etcd_cluster
 from ..cluster import Servers, raftkit_servers
-from ..measure import VALUE, Meter, Pace, Row, Run, Sample, closed_loop, with_checkpoints
+from ..measure import ON_SQLITE, SEGMENTS, SQLITE, VALUE, Meter, Pace, Row, Run, Sample, closed_loop, with_checkpoints
 
 RAFTKIT, BLOCKING, PYTHON, NATIVE = "raftkit", "raftkit, `SyncClient`", "etcd from Python", "etcd from a native client"
 Operation = Callable[[Any], Awaitable[object]]
@@ -33,6 +33,17 @@ MANY_CALLERS = Load("one client, 256 outstanding", 256, clients=1, etcd_clients=
 MANY_CLIENTS = Load("64 clients, one outstanding each", 64, clients=64, etcd_clients=64)
 ALONE = Load("one at a time", 1, clients=1, etcd_clients=1)
 LOADS = (MANY_CALLERS, MANY_CLIENTS, ALONE)
+
+
+@asynccontextmanager
+async def _on_both_logs() -> AsyncIterator[dict[str, Servers]]:
+    """Two clusters, by the suffix of their contenders."""
+    async with raftkit_servers("--storage", SEGMENTS) as segments, raftkit_servers("--storage", SQLITE) as sqlite:
+        yield {"": segments, ON_SQLITE: sqlite}
+
+
+def _on_each(clusters: dict[str, Servers], who: str, run: Callable[..., Any], *arguments: Any) -> dict[str, Run]:
+    return {who + suffix: partial(run, servers, *arguments) for suffix, servers in clusters.items()}
 
 
 async def with_clients(servers: Servers, load: Load, operation: Operation, seconds: float) -> Sample:
@@ -59,18 +70,18 @@ async def writes(pace: Pace) -> list[Row]:
     from aetcd.rpc import PutRequest
 
     rows = []
-    async with raftkit_servers() as servers, etcd_cluster() as etcd:
+    async with _on_both_logs() as clusters, etcd_cluster() as etcd:
         for load in LOADS:
             contenders: dict[str, Run] = {
-                RAFTKIT: partial(with_clients, servers, load, lambda client: client.kv_put("k", VALUE)),
+                **_on_each(clusters, RAFTKIT, with_clients, load, lambda client: client.kv_put("k", VALUE)),
                 PYTHON: partial(_with_aetcd, etcd, load, lambda client: client.put(b"k", VALUE)),
                 NATIVE: partial(_natively, etcd, load, "Put", PutRequest(key=b"k", value=VALUE)),
             }
             if load is ALONE:
-                contenders[BLOCKING] = partial(_write_blocking, servers)
+                contenders |= _on_each(clusters, BLOCKING, _write_blocking)
             rows += await with_checkpoints(f"durable writes: {load.name}", contenders, pace)
         posts = {
-            RAFTKIT: partial(_post, servers, "/v1/write", {"put": {"key": "k", "value": VALUE.decode()}}),
+            **_on_each(clusters, RAFTKIT, _post, "/v1/write", {"put": {"key": "k", "value": VALUE.decode()}}),
             NATIVE: partial(_post, etcd, "/v3/kv/put", {"key": b"k", "value": VALUE}),
         }
         return rows + await with_checkpoints("durable writes: 64 connections, JSON by POST on both sides", posts, pace)
@@ -98,13 +109,15 @@ async def reads(pace: Pace) -> list[Row]:
     from aetcd.rpc import RangeRequest
 
     rows = []
-    async with raftkit_servers() as servers, etcd_cluster() as etcd:
-        async with Client([await servers.leader()]) as ours, etcd.python_clients(1) as (theirs,):
-            await ours.kv_put("k", VALUE)
+    async with _on_both_logs() as clusters, etcd_cluster() as etcd:
+        for servers in clusters.values():
+            async with Client([await servers.leader()]) as ours:
+                await ours.kv_put("k", VALUE)
+        async with etcd.python_clients(1) as (theirs,):
             await theirs.put(b"k", VALUE)
         for load in LOADS:
             contenders = {
-                RAFTKIT: partial(with_clients, servers, load, lambda client: client.kv_get("k")),
+                **_on_each(clusters, RAFTKIT, with_clients, load, lambda client: client.kv_get("k")),
                 PYTHON: partial(_with_aetcd, etcd, load, lambda client: client.get(b"k")),
                 NATIVE: partial(_natively, etcd, load, "Range", RangeRequest(key=b"k")),
             }
@@ -120,7 +133,7 @@ async def locks(pace: Pace) -> list[Row]:
         async with client.lock("alone"):
             pass
 
-    async with raftkit_servers() as servers, etcd_cluster() as etcd:
+    async with _on_both_logs() as clusters, etcd_cluster() as etcd:
         async with etcd.python_clients(1) as (client,):
             lease = (await client.lease(3600)).id
 
@@ -138,7 +151,7 @@ async def locks(pace: Pace) -> list[Row]:
         )
 
         contenders = {
-            RAFTKIT: partial(with_clients, servers, ALONE, ours),
+            **_on_each(clusters, RAFTKIT, with_clients, ALONE, ours),
             PYTHON: partial(_with_aetcd, etcd, ALONE, from_python),
             NATIVE: partial(etcd.call_natively, "Txn", toggle, 1, 1, calls=2),
         }

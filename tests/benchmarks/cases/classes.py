@@ -7,17 +7,21 @@ from functools import partial
 from ..baselines.pysyncobj import FOR_MANY, FOR_ONE, pysyncobj_nodes
 from ..cluster import Program, leader_of
 from ..embedded_node import embedded_nodes
-from ..measure import Pace, Row, Sample, with_checkpoints
+from ..measure import ON_SQLITE, SEGMENTS, SQLITE, Pace, Row, Sample, with_checkpoints
 
 IN_MEMORY, DURABLE, PYSYNCOBJ = "raftkit, log in memory", "raftkit, durable", "PySyncObj, log in memory"
 
 
 async def beside_pysyncobj(pace: Pace) -> list[Row]:
     rows = []
-    async with embedded_nodes("memory:", "Table") as in_memory, embedded_nodes("sqlite:raft.db", "Table") as durable:
+    async with (
+        embedded_nodes("memory:", "Table") as in_memory,
+        embedded_nodes(SEGMENTS, "Table") as durable,
+        embedded_nodes(SQLITE, "Table") as on_sqlite,
+    ):
         for name, outstanding, settings in (("256 outstanding", 256, FOR_MANY), ("one at a time", 1, FOR_ONE)):
             async with pysyncobj_nodes(settings) as theirs:
-                clusters = {DURABLE: durable, IN_MEMORY: in_memory, PYSYNCOBJ: theirs}
+                clusters = {DURABLE: durable, DURABLE + ON_SQLITE: on_sqlite, IN_MEMORY: in_memory, PYSYNCOBJ: theirs}
                 contenders = {who: partial(_call, programs, outstanding) for who, programs in clusters.items()}
                 rows += await with_checkpoints(f"calls of a replicated class: {name}", contenders, pace)
     return rows

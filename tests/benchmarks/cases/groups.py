@@ -1,4 +1,4 @@
-"""Many idle Raft groups: each of three processes has a node of every group, with a SQLite log, at one address."""
+"""Many idle Raft groups: each of three processes has a node of every group, with its own log, at one address."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ SETTLE_SECONDS = 25
 
 async def idle_groups(pace: Pace) -> list[Row]:
     sizes = ((pace.many // 10, 1), (pace.many, LONGER))
-    return [row for count, factor in sizes for row in await _idle(count, factor, pace.idle_seconds)]
+    return [row for count, factor in sizes for row in await _idle(count, factor, pace)]
 
 
-async def _idle(count: int, factor: int, seconds: float) -> list[Row]:
+async def _idle(count: int, factor: int, pace: Pace) -> list[Row]:
     """``factor`` multiplies the heartbeat interval, the lease and the election timeouts."""
     members = addresses()
     with tempfile.TemporaryDirectory(prefix="raftkit-bench-") as folder:
-        common = {"members": members, "folder": folder, "factor": factor}
+        common = {"members": members, "folder": folder, "factor": factor, "storage": pace.storage}
         async with running(*(Program("cases.groups", node_id=name, **common) for name in members)) as programs:
             for first in range(0, count, OPENED_AT_ONCE):
                 end = min(count, first + OPENED_AT_ONCE)
@@ -44,7 +44,7 @@ async def _idle(count: int, factor: int, seconds: float) -> list[Row]:
                     break
                 await asyncio.sleep(1)
             pids = [program.process.pid for program in programs]
-            share = await share_of_a_core(pids, seconds)
+            share = await share_of_a_core(pids, pace.idle_seconds)
             kept = len(before & await leaders())
             what = f"{count:,} idle groups" + (f", timers {factor} times as long" if factor > 1 else "")
             return [
@@ -57,7 +57,8 @@ async def _idle(count: int, factor: int, seconds: float) -> list[Row]:
 class Host:
     """The program with one node of every group."""
 
-    def __init__(self, node_id: str, members: dict[str, str], folder: str, factor: int) -> None:
+    def __init__(self, node_id: str, members: dict[str, str], folder: str, factor: int, storage: str) -> None:
+        self._storage = storage
         self._node_id = node_id
         self._members = members
         self._folder = Path(folder, node_id)
@@ -75,7 +76,7 @@ class Host:
         return await open_raft(
             self._node_id,
             group=group,
-            storage="sqlite:raft.db",
+            storage=self._storage,
             network=self._members[self._node_id],
             data_dir=self._folder / group,
             config=self._config,

@@ -13,7 +13,7 @@ from ..measure import Pace, Row, figure, resident_mib
 
 async def large_state(pace: Pace) -> list[Row]:
     keys = f"{pace.keys:,} keys"
-    async with embedded_nodes("sqlite:raft.db", "kv") as programs:
+    async with embedded_nodes(pace.storage, "kv") as programs:
         await (await leader_of(programs)).ask("fill", keys=pace.keys)
         for program in programs:
             await program.ask("read")

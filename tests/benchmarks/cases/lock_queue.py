@@ -60,7 +60,7 @@ class Workers:
 
 async def lock_queue(pace: Pace) -> list[Row]:
     rows, memory = [], []
-    async with raftkit_servers() as servers, asyncio.TaskGroup() as group:
+    async with raftkit_servers("--storage", pace.storage) as servers, asyncio.TaskGroup() as group:
         workers = Workers(await servers.leader(), group)
         for waiting in (FEW, pace.many):
             await workers.grow(waiting)

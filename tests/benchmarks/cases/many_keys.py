@@ -33,7 +33,7 @@ SLICES = 15
 async def many_keys(pace: Pace, machine: str = "kv") -> list[Row]:
     """Three durable nodes in processes of their own, with the default timeouts."""
     leases = pace.keys // 10
-    async with _cluster(machine) as programs:
+    async with _cluster(pace.storage, machine) as programs:
         # A new leader restarts all times to live at once. So a transfer makes the leases expire together, however long
         # it takes to grant them.
         leader = await leader_of(programs)
@@ -49,10 +49,10 @@ async def many_keys(pace: Pace, machine: str = "kv") -> list[Row]:
 
 
 @asynccontextmanager
-async def _cluster(machine: str) -> AsyncIterator[tuple[Program, ...]]:
+async def _cluster(storage: str, machine: str) -> AsyncIterator[tuple[Program, ...]]:
     members = addresses()
     with tempfile.TemporaryDirectory(prefix="raftkit-bench-") as folder:
-        common = {"members": members, "folder": folder, "storage": "sqlite:raft.db", "machine": machine}
+        common = {"members": members, "folder": folder, "storage": storage, "machine": machine}
         async with running(*(Program("keys_node", node_ids=[name], **common) for name in members)) as programs:
             yield programs
 

@@ -24,7 +24,8 @@ async def choices(pace: Pace) -> list[Row]:
     def write(client: Client) -> object:
         return client.kv_put("k", VALUE)
 
-    async with raftkit_servers() as usual, raftkit_servers("--loop", "asyncio") as plain:
+    storage = ("--storage", pace.storage)
+    async with raftkit_servers(*storage) as usual, raftkit_servers(*storage, "--loop", "asyncio") as plain:
         loops = {"nodes on uvloop": usual, "nodes on asyncio": plain}
         writers = {who: partial(with_clients, servers, MANY_CALLERS, write) for who, servers in loops.items()}
         readers = {
@@ -38,7 +39,7 @@ async def choices(pace: Pace) -> list[Row]:
 
 
 async def operating(pace: Pace) -> list[Row]:
-    async with raftkit_servers() as servers, Client(list(servers.urls.values())) as client:
+    async with raftkit_servers("--storage", pace.storage) as servers, Client(list(servers.urls.values())) as client:
         await asyncio.sleep(1)
         idle = figure(IDLE, "% of a core", await share_of_a_core(servers.pids, pace.idle_seconds))
         memory = figure("memory of an empty node", "MiB", resident_mib(servers.pids) / 3)
