@@ -58,11 +58,13 @@ spec:
             - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
             - {name: NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
           # The name of the Service, in --join, resolves to the addresses of all pods.
+          # If the volumes of an existing cluster have a SQLite log, write --storage=sqlite:raft.db.
           args:
             - node
             - run
             - --id=$(POD)
             - --data-dir=/data/node
+            - --storage=segments:log
             - --network=https://0.0.0.0:7401?advertise=https://$(POD).raftkit.$(NAMESPACE).svc:7401
             - --join=https://raftkit:7401
             - --ca=/secrets/ca.pem

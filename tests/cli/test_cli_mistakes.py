@@ -135,7 +135,7 @@ def test_everything_that_is_missing_is_installed_by_one_command(raftkit: Any, mo
         raise UnknownScheme(f"no {kind} is called {scheme}", hint=install_hint(f"raftkit-{scheme}"))
 
     monkeypatch.setattr(LoadedPlugins, "find", find)
-    error = raftkit.json("demo", code=9)["error"]
+    error = raftkit.json("demo", "--storage", "sqlite:", code=9)["error"]
     assert error["message"] == "no storage is called sqlite; no network is called http"
     assert error["hint"] == "in raftkit's source folder: pip install ./raftkit-core ./raftkit-sqlite ./raftkit-http"
 

@@ -45,10 +45,9 @@ def test_with_redis_a_nodes_data_is_replaced_and_a_lost_majority_recovered(tmp_p
             machines.read(first)
             where = f"127.0.0.1:{server.port}/0"
             for node in ("n1", "n2", "n3"):
-                with (machines.homes[node] / "raftkit.toml").open("a") as settings:
-                    settings.write(
-                        f'[storage]\nurl = "redis://{where}"\n[state_machine]\nname = "redis-kv://{where}"\n'
-                    )
+                file = machines.homes[node] / "raftkit.toml"
+                settings = file.read_text().replace("segments:log", f"redis://{where}")
+                file.write_text(f'{settings}[state_machine]\nname = "redis-kv://{where}"\n')
             machines.read(rest)
             store = server.command("HGET", "{raftkit:default/default/n3}:meta", "identity")
             machines.read(section("members.md", "Replace a node's data"))

@@ -90,5 +90,5 @@ def test_old_adapters_serve_keys_sessions_watches_and_locks(mixed_python, releas
 
 
 def test_the_demo_passes_with_old_adapters(mixed_python, tmp_path):
-    words = ("-m", "raftkit_cli", "demo", "--deadline", "180s")
+    words = ("-m", "raftkit_cli", "demo", "--storage", "sqlite:", "--deadline", "180s")
     assert "PASS" in clean_commands.run(mixed_python, *words, cwd=tmp_path, seconds=240)

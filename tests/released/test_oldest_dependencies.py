@@ -44,7 +44,7 @@ def raftkit(tmp_path_factory: pytest.TempPathFactory) -> Command:
 
 
 def test_a_cluster_loses_nothing(raftkit: Command) -> None:
-    raftkit("demo", "--deadline", "180s")
+    raftkit("demo", "--storage", "sqlite:", "--deadline", "180s")
 
 
 def test_sqlite_keeps_the_storage_contract(raftkit: Command) -> None:

@@ -17,6 +17,7 @@ from raftkit_cli.node.cert_files import Authority, is_host
 from raftkit_cli.node.settings import SHUTDOWN_LIMIT_S
 from raftkit_core.admin.tokens import new_token, read_tokens, write_private
 from raftkit_core.config_file import load_node_file
+from raftkit_core.defaults import NEW_CLUSTER_STORAGE
 from raftkit_core.errors import ConfigError
 from raftkit_core.types.autopilot import LEAVE_SECONDS
 from raftkit_core.util.text_files import read_text
@@ -41,6 +42,9 @@ id = {node_id}
 cluster = {cluster}
 data_dir = "data"
 {join}
+[storage]
+url = {storage}
+
 [network]
 url = {network}
 
@@ -273,6 +277,7 @@ def write_machines(
             "raftkit.toml": _CONFIG.format(
                 node_id=json.dumps(node_id),
                 cluster=json.dumps(cluster, ensure_ascii=False),
+                storage=json.dumps(NEW_CLUSTER_STORAGE),
                 network=json.dumps(machine.network),
                 join=f"join = {json.dumps(seeds)}\n" if autopilot else "",
             )
