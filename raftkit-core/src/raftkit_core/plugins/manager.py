@@ -53,6 +53,7 @@ from raftkit_core.plugins.trace import TRACE_VARIABLE, Trace, trace_to_stderr
 from raftkit_core.plugins.url import AdapterUrl, did_you_mean
 from raftkit_core.state_machine.interface import RaftStateMachine
 from raftkit_core.storage.interface import RaftLogStorage, RaftSnapshotStorage
+from raftkit_core.storage.read_back import set_maker
 from raftkit_core.types.adapter import set_plugin_version
 
 if TYPE_CHECKING:
@@ -112,7 +113,10 @@ class LoadedPlugins:
     # --- Making adapters --------------------------------------------------------------------------------------------
 
     def log_storage(self, url: AdapterChoice[RaftLogStorage], context: AdapterContext) -> RaftLogStorage:
-        return self._adapter("storage", url, context, RaftLogStorage)
+        storage = self._adapter("storage", url, context, RaftLogStorage)
+        is_url = isinstance(url, str | AdapterUrl)
+        set_maker(storage, (lambda: self.log_storage(url, context)) if is_url else None)
+        return storage
 
     def snapshot_storage(self, url: AdapterChoice[RaftSnapshotStorage], context: AdapterContext) -> RaftSnapshotStorage:
         """Create the snapshot storage that ``url`` names."""
