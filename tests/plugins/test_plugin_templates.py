@@ -115,7 +115,9 @@ def installed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Calla
 
 
 def _failures(kit: type[Any], **given: Any) -> list[str]:
-    results = run_kit(type("Check", (kit,), given), only=lambda name: "ten_thousand" not in name)
+    # test_mistakes_in_scaffolds runs the slow cases too, with -m process.
+    slow = ("ten_thousand", "another_process", "later_release", "megabytes", "connections_that_have", "slow_transfer")
+    results = run_kit(type("Check", (kit,), given), only=lambda name: not any(each in name for each in slow))
     assert sum(result.outcome == "passed" for result in results) > 30, summary(results)
     return [f"{result.name}: {result.text}" for result in results if result.outcome == "failed"]
 
