@@ -21,6 +21,7 @@ from raftkit_cli.invocation.failures import CliError, Terminated
 from raftkit_cli.invocation.options import Duration, Invocation, Subcommand, pass_invocation
 from raftkit_cli.invocation.plugins import check_schemes, has_keys
 from raftkit_cli.plugins.samples import read_commands
+from raftkit_core.defaults import NEW_CLUSTER_STORAGE
 
 CONTEXT = "demo"
 TAIL_LINES = 12
@@ -31,7 +32,7 @@ TAIL_LINES = 12
 @click.option(
     "--storage",
     metavar="SCHEME:",
-    default="sqlite:",
+    default="segments:",
     show_default=True,
     help="Where logs live; {id} in a URL stands for the node. With memory: the dead node stays dead.",
 )
@@ -157,11 +158,11 @@ def _prepare(keep: Path | None) -> Path:
 
 
 def _storage_url(text: str) -> str:
-    """``sqlite`` and ``sqlite:`` mean a file in each node's folder. A complete URL is returned unchanged."""
+    """A bare scheme, such as ``sqlite:``, means a log in each node's folder. A complete URL is returned unchanged."""
     scheme, _, rest = text.partition(":")
     if rest or scheme == "memory":
         return text if rest else "memory:"
-    return f"{scheme}:raft.db"
+    return NEW_CLUSTER_STORAGE if scheme == "segments" else f"{scheme}:raft.db"
 
 
 async def _within(scenario: Scenario, deadline_s: float) -> None:

@@ -23,6 +23,7 @@ from raftkit_cli.invocation.contexts import forget_directory, remember_local
 from raftkit_cli.invocation.failures import CliError
 from raftkit_cli.invocation.options import Duration, Invocation, SubcommandGroup, pass_invocation
 from raftkit_cli.invocation.plugins import check_schemes, has_keys
+from raftkit_core.defaults import NEW_CLUSTER_STORAGE
 
 DEFAULT_NODES = 3
 DEFAULT_BASE_PORT = 7401
@@ -58,7 +59,9 @@ def local() -> None:
     type=click.IntRange(1, 65535),
     help=f"n1, n2, … serve on this port and the next ones. [default: {DEFAULT_BASE_PORT}]",
 )
-@click.option("--storage", metavar="URL", help="As for node run; {id} stands for the node's id. [default: sqlite]")
+@click.option(
+    "--storage", metavar="URL", help="As for node run; {id} stands for the node's id. [default: segments:log]"
+)
 @click.option("--network", metavar="SCHEME", help="Transport. [default: http]")
 @click.option("--state-machine", metavar="NAME", help="As for node run; {id} stands for the node's id. [default: kv]")
 @click.option("--cluster", metavar="NAME", help="Name of the cluster. [default: local]")
@@ -91,7 +94,7 @@ def up(
     }
     folder = ClusterFolder.load(path)
     if folder is None:
-        serves_clients = check_schemes(invocation, storage=storage or "sqlite", network=network or "http")
+        serves_clients = check_schemes(invocation, storage=storage or NEW_CLUSTER_STORAGE, network=network or "http")
         if state_machine is not None:
             has_keys(invocation, state_machine)
         folder = _new_folder(path, wanted, serves_clients=serves_clients)
@@ -144,7 +147,7 @@ def _new_folder(path: Path, wanted: dict[str, Any], *, serves_clients: bool) -> 
             cluster=wanted["cluster"] or "local",
             count=count,
             ports=list(range(first, first + count)),
-            storage=wanted["storage"] or "sqlite:raft.db",
+            storage=wanted["storage"] or NEW_CLUSTER_STORAGE,
             network=(wanted["network"] or "http").rstrip(":/"),
             state_machine=wanted["state_machine"] or "kv",
             serves_clients=serves_clients,
