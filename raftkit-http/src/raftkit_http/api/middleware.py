@@ -474,7 +474,9 @@ class ClientApi:
                 audit(caller, request, response.status)
             body = response.body if isinstance(response, web.Response) else None
             if isinstance(response, DeferredResponse):
-                with self.sending(request.remote or "", response.encoding.size):
+                size = response.encoding.size
+                piece_bytes = 2 * min(size, self.raft.config.max_entry_bytes)  # the encoding of one value
+                with self.sending(request.remote or "", size + piece_bytes):
                     response = await send_in_pieces(request, response, response.encoding)
             elif isinstance(body, bytes) and len(body) > LARGE_ANSWER_BYTES:
                 with self.sending(request.remote or "", len(body)):

@@ -18,7 +18,7 @@ from aiohttp import web
 from raftkit_core.errors import Compacted, RaftError
 from raftkit_core.kv.watch import RangeWatch
 from raftkit_core.types.keys import If, KeyChange, Keys
-from raftkit_http.api.deferred import ITEM_BYTES, Encoding, deferred_list
+from raftkit_http.api.deferred import Encoding, deferred_list, size_of
 from raftkit_http.api.middleware import Call
 from raftkit_http.api.streams import POLL_SECONDS, STREAM_HEADERS, WRITE_BYTES, Stream, require_watch_slot
 from raftkit_http.etcd.compaction import require_uncompacted
@@ -134,7 +134,7 @@ class _Sender:
 
     def _size_of(self, change: KeyChange) -> int:
         records = (change.record, change.previous if self._request.prev_kv else None)
-        return ITEM_BYTES + len(change.key) + sum(len(each.value) for each in records if each is not None)
+        return size_of(change.key) + sum(size_of(each) for each in records if each is not None)
 
     def _parts(self, changes: list[KeyChange]) -> Iterator[list[KeyChange]]:
         """Split ``changes`` between revisions, into parts of about ``WRITE_BYTES``."""
