@@ -7,9 +7,11 @@ from pathlib import Path
 
 import pytest
 
+from raftkit_core.errors import ConfigError
 from raftkit_core.network.interface import RaftNetwork
 from raftkit_core.state_machine.interface import RaftStateMachine
 from raftkit_core.storage.interface import RaftLogStorage
+from raftkit_core.testing import Simulation
 from raftkit_core.testing.conformance.kit import clauses_of
 from raftkit_core.testing.run_kit import run_kit, summary
 
@@ -21,11 +23,11 @@ DOCS = Path(__file__).resolve().parents[2] / "docs"
 )
 def test_the_page_has_a_row_for_each_clause(page, interface):
     rows = re.findall(r"^\| ([A-Z]\d+) \|", (DOCS / f"plugin-{page}.md").read_text(), re.MULTILINE)
-    assert set(rows) >= set(clauses_of(interface))
+    assert rows == list(clauses_of(interface))
 
 
 @pytest.mark.parametrize(
-    "cases", [("test_m2_a", "test_m4_a_d", "test_m9"), pytest.param("test_", marks=pytest.mark.process)]
+    "cases", [("test_m2_a", "test_m4_a_d", "test_m8"), pytest.param("test_", marks=pytest.mark.process)]
 )
 def test_the_machine_of_the_page_passes_the_kit(cases, tmp_path, monkeypatch):
     page = (DOCS / "plugin-state-machine.md").read_text()
@@ -39,3 +41,10 @@ def test_the_machine_of_the_page_passes_the_kit(cases, tmp_path, monkeypatch):
         del sys.modules["depot"], sys.modules["test_depot"]
     assert [f"{result.name}: {result.text}" for result in results if result.outcome == "failed"] == []
     assert sum(result.outcome == "passed" for result in results) >= 5, summary(results)
+
+
+@pytest.mark.virtual_time
+async def test_the_simulator_says_how_to_test_a_machine_that_is_named_by_a_url():
+    with pytest.raises(ConfigError, match="no real files") as refused:
+        Simulation(machine="sql:data.db")
+    assert "StateMachineConformance" in refused.value.hint

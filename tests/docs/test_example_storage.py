@@ -61,6 +61,9 @@ class TestOneFileStorage(LogStorageConformance):
     async def damage_entry(self, opener: Opener, index: int) -> None:
         self._damage()
 
+    async def store_exists(self, opener: Opener) -> bool:
+        return self.path.parent.exists()
+
     async def damage_vote(self, opener: Opener) -> None:
         self._damage()
 
