@@ -34,6 +34,7 @@ from raftkit_core.services.store_identity import Identity
 from raftkit_core.state_machine.interface import RaftStateMachine
 from raftkit_core.storage.interface import RaftLogStorage, RaftSnapshotStorage
 from raftkit_core.storage.memory import MemoryLogStorage
+from raftkit_core.storage.read_back import CheckedHandle
 from raftkit_core.storage.receipts import ReceiptFile
 from raftkit_core.system.levels import ClusterLevels, check_stored_levels
 from raftkit_core.system.machine import SystemMachine
@@ -51,7 +52,7 @@ OPEN_SECONDS = 60.0
 """Maximum time for each adapter of a node, such as its log storage, to open."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Adapters:
     """The pluggable components of a node: log storage, snapshot storage, state machine and network."""
 
@@ -70,7 +71,7 @@ class Adapters:
         self, context: AdapterContext, config: Config, entropy: Random, closers: AsyncExitStack
     ) -> StoreIdentity:
         """Open all adapters except the network, which opens when it serves. Each adapter's close function is added to
-        ``closers`` before the adapter is opened.
+        ``closers`` before the adapter is opened. ``storage`` may be replaced by another handle on the same store.
 
         Raises: as open_identity; PluginError.
         """
@@ -81,8 +82,10 @@ class Adapters:
         if self.owns_network:
             shared_networks().use(self.network)
             closing(lambda: shared_networks().leave(self.network))
-        closing(self.storage.close)
-        identity = await opened(self.storage, open_identity(self.storage, context, config, self.machine, entropy))
+        handle = CheckedHandle(self.storage, context)
+        closing(handle.close)
+        identity = await opened(self.storage, open_identity(handle, context, config, self.machine, entropy))
+        self.storage = handle.storage
         closing(self.snapshots.close)
         await opened(self.snapshots, self.snapshots.open(context))
         closing(self.machine.close)
@@ -106,14 +109,14 @@ async def opened(plugin: object, opening: Awaitable[T]) -> T:
 
 
 async def open_identity(
-    storage: RaftLogStorage, context: AdapterContext, config: Config, machine: RaftStateMachine, entropy: Random
+    handle: CheckedHandle, context: AdapterContext, config: Config, machine: RaftStateMachine, entropy: Random
 ) -> StoreIdentity:
     """Open the log storage and check that its saved identity (node id, cluster, state machine and so on) matches this
     node. A new storage gets a new identity.
 
-    Raises: IdentityError, LevelMismatch, NeedsRejoin, StorageError.
+    Raises: IdentityError, LevelMismatch, NeedsRejoin, PluginError, StorageError.
     """
-    identity = await storage.open(context)
+    identity = await handle.storage.open(context)
     if identity is None:
         identity = StoreIdentity(
             node_id=context.node_id,
@@ -124,7 +127,7 @@ async def open_identity(
             machine=machine.name,
             format=STORE_FORMAT if machine.oldest_level > 1 else 1,
         )
-        await storage.save_identity(identity)
+        await handle.save_first(identity)
         return identity
     expected = {
         "node id": (identity.node_id, context.node_id),
