@@ -19,6 +19,7 @@ from raftkit_core.offline.move import StoreLocation, back_up, migrate, restore
 from raftkit_core.offline.store import open_store, write_log
 from raftkit_core.offline.verify import verify_store
 from raftkit_core.storage.interface import LogBatch
+from raftkit_core.storage.read_back import CheckedHandle
 from raftkit_core.types.entry import BLANK, Entry
 from raftkit_core.types.identity import StoreIdentity
 from raftkit_core.types.log_id import LogId
@@ -32,7 +33,13 @@ async def identity_a_node_gets(stores: Any, url: str, node_id: str = "n1") -> St
     """Return the identity that a node starting on this store would get, or raise the error that would stop the node."""
     log = stores.log(url, node_id)
     try:
-        return await open_identity(log, stores.context(node_id), Config(cluster="demo"), KvStateMachine(), Random(1))
+        return await open_identity(
+            CheckedHandle(log, stores.context(node_id)),
+            stores.context(node_id),
+            Config(cluster="demo"),
+            KvStateMachine(),
+            Random(1),
+        )
     finally:
         await log.close()
 

@@ -22,6 +22,7 @@ from raftkit_core.offline.store import open_store, write_log
 from raftkit_core.runtime.index_jump import index_after_jump
 from raftkit_core.storage.interface import LogBatch
 from raftkit_core.storage.memory import MemoryLogStorage, MemorySnapshotStorage
+from raftkit_core.storage.read_back import CheckedHandle
 from raftkit_core.system.machine import TOKENS_APART
 from raftkit_core.testing.cluster import MemoryCluster, memory_cluster
 from raftkit_core.types.entry import Entry, decode_membership
@@ -127,7 +128,9 @@ async def test_a_recovery_crashing_at_any_write_leaves_the_old_store_or_an_unsta
         except killed:
             log = here.log("sqlite:raft.db")
             try:
-                identity = await open_identity(log, here.context(), config, machine, Random(1))
+                identity = await open_identity(
+                    CheckedHandle(log, here.context()), here.context(), config, machine, Random(1)
+                )
                 assert identity.cluster_id == "c" * 32
                 assert (await log.read_state()).last_log_id == made[-1].log_id
             except NeedsRejoin:
@@ -136,7 +139,7 @@ async def test_a_recovery_crashing_at_any_write_leaves_the_old_store_or_an_unsta
                 await log.close()
             await recover(here, here.log("sqlite:raft.db"))
         log = here.log("sqlite:raft.db")
-        identity = await open_identity(log, here.context(), config, machine, Random(1))
+        identity = await open_identity(CheckedHandle(log, here.context()), here.context(), config, machine, Random(1))
         state = await log.read_state()
         entries = await log.read(0, 99, 1 << 20)
         await log.close()

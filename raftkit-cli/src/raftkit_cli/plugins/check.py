@@ -45,7 +45,7 @@ def check_target(
     results: dict[str, list[CaseResult]] = {}
     for (kind, url), kit in checks.items():
         invocation.out.note(f"{kind.replace('_', ' ')} {url}")
-        kit.python_files = python_files and kind in ("storage", "state_machine")
+        kit.python_files = python_files
         if kind == "state_machine" and (hook := _commands_of(plugins, url, commands)) is not None:
             kit = type("Check", (kit,), {"commands": hook})
         _try_adapter(kind, kit)

@@ -128,8 +128,9 @@ class RaftNetwork(ABC):
     - **T6** A snapshot continues at the offset that the peer names, and is read only as fast as the peer takes it. Its
       ``timeout`` limits the time without progress, and a peer that installs it makes progress. A transfer that breaks
       raises in the receiver's ``chunks``.
-    - **T7** A transport serves each group from ``serve`` until ``stop_serving``, whatever strangers send to its
-      address. An address that is taken raises ``AddressInUse``. ``close`` ends every task, thread and connection.
+    - **T7** A transport serves each group from ``serve`` until ``stop_serving``, which fails the pending calls of that
+      group only. Strangers who connect disturb nothing. An address that is taken raises ``AddressInUse``. ``close``
+      ends every task, thread and connection.
     - **T8** ``announce``, if a transport has it, needs no handshake, reaches the service of the announced group, and
       ends within ``timeout`` with the response, the receiver's error or an ``RPCError``.
     - **T9** A transport that leaves the client API to a second transport creates that with the node's context, and

@@ -224,19 +224,20 @@ async def apply_recovery(store: OfflineStore, plan: RecoveryPlan) -> None:
     """Write ``plan`` to the survivor's store, which makes that node the only voter of the new cluster. After a crash,
     make a new plan and call this function again.
 
-    Raises: StorageError, also if the store has changed since the plan was made; it is then left unchanged.
+    Raises: StorageError, also if the store has changed since the plan was made; PluginError if the storage cannot
+    keep the request to advance the log index. The store is then left unchanged.
     """
     identity = store.identity
     await _check_unchanged(store, plan)
     marked = msgspec.structs.replace(
-        identity, cluster_id=plan.new_cluster_id, retired=f"{RECOVERY}{plan.old_cluster_id}"
+        identity, cluster_id=plan.new_cluster_id, retired=f"{RECOVERY}{plan.old_cluster_id}", needs_index_jump=True
     )
     await store.save_identity(marked)
     state = await fit_log_to_snapshot(store.log, await store.snapshots.current(), await store.log.read_state())
     assert index_of(state.last_log_id) + 1 == plan.entry.index, "the plan is for this log"
     batch = LogBatch(vote=plan.vote, entries=[plan.entry], committed=plan.entry.log_id)
     await write_log(store.log, batch)
-    await store.save_identity(msgspec.structs.replace(marked, retired="", needs_index_jump=True))
+    await store.save_identity(msgspec.structs.replace(marked, retired=""))
 
 
 async def _check_unchanged(store: OfflineStore, plan: RecoveryPlan) -> None:

@@ -9,6 +9,7 @@ import msgspec
 
 from raftkit_core.errors import IdentityError, StorageError, rejoin_hint
 from raftkit_core.storage.interface import LogBatch, RaftLogStorage, RaftSnapshotStorage
+from raftkit_core.storage.read_back import CheckedHandle
 from raftkit_core.storage.segments.markers import moving_within
 from raftkit_core.system.commands import SetFoundWrong
 from raftkit_core.system.machine import command_in
@@ -40,15 +41,21 @@ class OfflineStore:
     """The open log and snapshot storage of a stopped node, with the identity record that says whose data they are."""
 
     def __init__(
-        self, identity: StoreIdentity, log: RaftLogStorage, snapshots: RaftSnapshotStorage, location: str
+        self, identity: StoreIdentity, handle: CheckedHandle, snapshots: RaftSnapshotStorage, location: str
     ) -> None:
         self.identity = identity
-        self.log = log
+        self._handle = handle
         self.snapshots = snapshots
         self.location = location
 
+    @property
+    def log(self) -> RaftLogStorage:
+        """The open log storage. It may be another object after :meth:`save_identity`."""
+        return self._handle.storage
+
     async def save_identity(self, identity: StoreIdentity) -> None:
-        await self.log.save_identity(identity)
+        """Raises: PluginError if the storage does not keep all of it; the identity is then unchanged."""
+        await self._handle.save(identity, self.identity)
         self.identity = identity
 
 
@@ -70,14 +77,15 @@ async def open_store(
     Raises: StorageLocked while a node runs on it; StorageError if there is none; IdentityError, StorageCorrupt.
     """
     async with AsyncExitStack() as stack:
-        stack.push_async_callback(log.close)
+        handle = CheckedHandle(log, context)
+        stack.push_async_callback(handle.close)
         identity = await log.open(context)
         location = (await log.info()).location
         if identity is None:
             raise no_store(context, location)
         stack.push_async_callback(snapshots.close)
         await snapshots.open(context)
-        yield OfflineStore(identity, log, snapshots, location)
+        yield OfflineStore(identity, handle, snapshots, location)
 
 
 @asynccontextmanager
@@ -103,7 +111,8 @@ async def open_target(
     """
     assert identity.retired, "no node may start on an unfinished store"
     async with AsyncExitStack() as stack:
-        stack.push_async_callback(log.close)
+        handle = CheckedHandle(log, context)
+        stack.push_async_callback(handle.close)
         with moving_within(context.data_dir if shares_snapshots else None):
             found = await log.open(context)
         location = (await log.info()).location
@@ -133,8 +142,8 @@ async def open_target(
                     " it would be mistaken for a snapshot of this one",
                     hint=f"name an empty folder, or move the snapshots of {context.node_id} away",
                 )
-            await log.save_identity(identity)
-        yield OfflineStore(identity if found is None else found, log, snapshots, location)
+            await handle.save(identity, identity)
+        yield OfflineStore(identity if found is None else found, handle, snapshots, location)
 
 
 async def walk_log(log: RaftLogStorage, first: int, last: int) -> AsyncIterator[list[Entry]]:

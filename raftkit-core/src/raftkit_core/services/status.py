@@ -26,7 +26,7 @@ from raftkit_core.runtime.metrics import Wait, Watch, Watchers
 from raftkit_core.runtime.views import PeersView, QueueView, WriteLimitView
 from raftkit_core.services.autopilot.announcer import Announcer
 from raftkit_core.services.autopilot.driver import Autopilot
-from raftkit_core.services.divergence.member import Member
+from raftkit_core.services.divergence.member import Member, pause_for_digest
 from raftkit_core.services.host import ServiceHost
 from raftkit_core.services.peer_rpc import PeerService
 from raftkit_core.services.store_identity import Identity
@@ -263,11 +263,15 @@ class StatusService:
                 async with asyncio.timeout(DIGEST_SECONDS):
                     await self._member.digesting.acquire()
                 try:
-                    async with asyncio.timeout(DIGEST_SECONDS):
-                        (m, snapshot, time_ms), taken = await core.worker.between_batches(
-                            lambda: (read_state(), core.stalls.timed(machine, "digest", machine.digest_in_steps))
+                    async with pause_for_digest(machine) as done:
+                        async with asyncio.timeout(DIGEST_SECONDS):
+                            (m, snapshot, time_ms), taken = await core.worker.between_batches(
+                                lambda: (read_state(), core.stalls.timed(machine, "digest", machine.digest_in_steps)),
+                                until=done,
+                            )
+                        found = (
+                            await within(taken, DIGEST_SECONDS, "a digest") if isinstance(taken, Awaitable) else taken
                         )
-                    found = await within(taken, DIGEST_SECONDS, "a digest") if isinstance(taken, Awaitable) else taken
                 finally:
                     self._member.digesting.release()
             except (TimeoutError, RaftError):

@@ -4,9 +4,10 @@ state (the digest) to the leader, together with its vitals, and acts on the alar
 from __future__ import annotations
 
 import asyncio
+import inspect
 import logging
-from collections.abc import Awaitable, Iterable
-from contextlib import suppress
+from collections.abc import AsyncIterator, Awaitable, Iterable
+from contextlib import asynccontextmanager, suppress
 from typing import Any
 
 from raftkit_core.runtime.events import EventLog
@@ -15,6 +16,7 @@ from raftkit_core.services.host import ServiceHost
 from raftkit_core.services.jobs import Jobs
 from raftkit_core.services.space import SpaceMonitor
 from raftkit_core.services.store_identity import Identity
+from raftkit_core.state_machine.interface import RaftStateMachine
 from raftkit_core.system.outcomes import HashingMachine
 from raftkit_core.types.divergence import REPLAY, Divergence, one_for_each_node
 from raftkit_core.types.ids import NodeId
@@ -34,6 +36,20 @@ ALARMS_SECONDS = 1.0
 REACH_SECONDS = 2.0
 """Seconds that a node waits to reach the log index at which the leader wants a hash of its state. If it has not applied
 that index by then, it computes no hash."""
+
+
+@asynccontextmanager
+async def pause_for_digest(machine: RaftStateMachine) -> AsyncIterator[asyncio.Event | None]:
+    """Give the ``until`` of ``between_batches`` for a digest that is awaited within the block.
+
+    An ``async def`` runs nothing at the call, so it cannot fix the state of that moment: nothing may be applied until
+    it has returned. Other digests need no pause.
+    """
+    done = asyncio.Event()
+    try:
+        yield done if any(map(inspect.iscoroutinefunction, (machine.digest, machine.digest_in_steps))) else None
+    finally:
+        done.set()
 
 
 class Member:
@@ -152,9 +168,9 @@ class Member:
             return core.stalls.timed(machine, "digest", machine.digest_in_steps)
 
         try:
-            async with self.digesting:
+            async with self.digesting, pause_for_digest(machine) as done:
                 async with asyncio.timeout(REACH_SECONDS):
-                    taken = await core.worker.between_batches(begin, after=index)
+                    taken = await core.worker.between_batches(begin, after=index, until=done)
                 digest = await within(taken, DIGEST_SECONDS, "a digest") if isinstance(taken, Awaitable) else taken
             if isinstance(digest, str):
                 self._digest = index, digest

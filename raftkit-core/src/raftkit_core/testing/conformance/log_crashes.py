@@ -138,6 +138,7 @@ class LogCrashCases(LogStorageCase):
         with other_process(self._last_url(), self.folder) as run:
             assert run(Job("log_storage", "identity")) == ["kept"], "store the identity as one encoded value"
 
+    @pytest.mark.process
     async def test_l2_what_was_acknowledged_survives_kill_9(self) -> None:
         """Each kill comes a little later in a batch. The batch must be there whole, or its first parts (L3)."""
         opener, log = self.opener(), Log()

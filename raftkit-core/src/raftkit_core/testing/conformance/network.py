@@ -213,8 +213,11 @@ class NetworkConformance(NetworkServingCases, NetworkSnapshotCases):
             gate.set_result(Success("s", None))
             await waiting
 
+    @pytest.mark.process  # no process, but too slow for every run
     async def test_t3_a_heartbeat_gets_through_when_appends_have_filled_their_channel(self) -> None:
         async with self.pair() as p:
+            if not p.net.pipelined:
+                pytest.skip("the transport says pipelined = False")
             gate = future()
             p.service.reactions["append_entries"] = lambda request: gate
             await p.net.hello(LONG)

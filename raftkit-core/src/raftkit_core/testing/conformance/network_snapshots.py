@@ -119,6 +119,7 @@ class NetworkSnapshotCases(NetworkCase):
                 with pytest.raises(RPCError):
                     await sending
 
+    @pytest.mark.process  # no process, but too slow for every run
     async def test_t6_a_slow_transfer_and_a_slow_installation_are_progress(self) -> None:
         """Each of the two snapshots takes longer than its timeout."""
         content = b"s" * 12_000
