@@ -103,7 +103,7 @@ def read_at(descriptor: int, size: int, offset: int) -> bytes:
     return os.read(descriptor, size)
 
 
-def write_at(descriptor: int, data: bytes, offset: int) -> None:
+def write_at(descriptor: int, data: bytes | bytearray, offset: int) -> None:
     """Write all of ``data`` at ``offset``. On Windows this moves the file position: use one thread at a time."""
     view = memoryview(data)
     while view:
