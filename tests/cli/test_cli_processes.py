@@ -468,6 +468,7 @@ def test_a_copied_folder_does_not_run_beside_its_node(shell: Shell) -> None:
     shell("local", "restart", "n2", *at)
     network = f"http://127.0.0.1:{free_ports(1)[0]}"
     start = ("node", "run", "--id", "n2", "--data-dir", "copy", "--cluster", "local", "--network", network)
+    start += ("--storage", "segments:log")
     assert shell.json(*start, code=10)["error"]["code"] == "STORE_IN_USE"
     shell("local", "pause", "n2", *at)
     with shell.running(*start) as process:
