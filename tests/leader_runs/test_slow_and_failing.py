@@ -11,6 +11,7 @@ from tills import RUNS, Till, everywhere, followers, lead, running
 from raftkit_core import command
 from raftkit_core.errors import CommandRejected
 from raftkit_core.replicated import timers
+from raftkit_core.runtime import leader_runs
 from raftkit_core.runtime.slow_methods import QUICK_RUNS
 from raftkit_core.state_machine.effects import MAX_EFFECT_BYTES
 
@@ -161,6 +162,17 @@ async def test_a_refused_timer_is_listed_until_it_is_dropped_or_succeeds(method,
         await asyncio.sleep(6)
         assert await slow.failed_timers() == []
         assert (await everywhere(cluster, "sold") == 1) == (end == "drop")
+
+
+async def test_the_threads_of_timers_that_never_end_are_bounded(monkeypatch):
+    monkeypatch.setattr(leader_runs, "STUCK_TIMERS_MAX", 2)
+    World.loop = asyncio.get_running_loop()
+    async with running(1, machine=Slow) as (_, leader):
+        for _ in range(3):
+            await Slow(leader).plan("work")
+        await asyncio.sleep(4)
+        assert len(World.in_loop) == 2
+        assert [timer.method for timer in await Slow(leader).failed_timers()].count("work") == 3
 
 
 async def test_a_timer_that_ends_the_process_is_put_off_by_the_third_leader():

@@ -12,7 +12,8 @@ from tills import Till
 
 from raftkit_cli.main import cli
 from raftkit_core import Config, Node, SnapshotPolicy, command, open_raft
-from raftkit_core.errors import Fatal
+from raftkit_core.errors import Fatal, OutcomeUnknown
+from raftkit_core.replicated.machine import LeaderMachine
 from raftkit_core.testing.ports import free_ports
 
 REPLAYING = Config(snapshot_policy=SnapshotPolicy.Never())
@@ -72,6 +73,30 @@ async def test_a_restored_backup_runs_under_a_later_release(tmp_path, config):
     async with running(tmp_path / "new", Edited) as raft:
         await Edited(raft).issue()
         assert await Edited(raft).issued() == [first, "edited"]
+
+
+async def test_an_effect_that_cannot_be_applied_can_be_skipped(tmp_path, monkeypatch):
+    apply = LeaderMachine._apply_batch
+
+    def apply_or_fail(machine, batch):
+        if any(b"poison" in entry.command for entry in batch.entries):
+            raise MemoryError
+        return apply(machine, batch)
+
+    async def issue(prefix):
+        async with running(tmp_path / "n1", Edited) as raft:
+            await Edited(raft).issue(prefix)
+            return await Edited(raft).issued()
+
+    await issue("before")
+    monkeypatch.setattr(LeaderMachine, "_apply_batch", apply_or_fail)
+    with pytest.raises((Fatal, OutcomeUnknown)):
+        await issue("poison")
+    with pytest.raises(Fatal) as stopped:
+        await issue("lost")
+    store = "--id", "n1", "--data-dir", tmp_path / "n1", "--state-machine", f"import:{__name__}:Edited"
+    await raftkit("storage", "skip", stopped.value.hint.split()[-1], *store)
+    assert await issue("after") == ["before", "after"]
 
 
 async def test_an_operator_drops_the_timer_that_has_ended_a_lone_node(tmp_path):
