@@ -263,7 +263,7 @@ FRAMES = {
     ],
     "writes": [
         Case(writes(Put(f"new{number}", b"v" * 2000) for number in range(MAX_IN_FRAME))),
-        Case(writes([If(otherwise=WIDEST_IF.then)] * 40)),
+        Case(writes([If(then=nested(lambda n: Put(f"i{n}", b"v"), lambda each: If(then=each)))] * 100)),
         Case(writes([ALL_LARGE] * MAX_IN_FRAME), needs=LARGE, outcomes=("OVERLOADED",)),
         Case(writes([Put("new", b"")]), at_once=20_000, outcomes=("ok", "OVERLOADED")),
         Case(writes(PACKED_CALLS[:1]), is_call=True),
