@@ -106,7 +106,7 @@ def test_the_bytes_of_frames_and_small_messages_are_pinned() -> None:
     )
     success = wire.encode_answer(Success("s2", PREV))
     assert wire.encode_frame(Kind.ANSWER, 7, 0, success).hex() == "9400" + "0700" + "9300a27332929201a26e3106"
-    assert [int(kind) for kind in Kind] == list(range(12))
+    assert [int(kind) for kind in Kind] == list(range(13))
 
 
 @pytest.mark.parametrize("around", [-2, -1, 0, 1, 60_000])

@@ -11,27 +11,44 @@ from misuse import block
 from raftkit_core.runtime.ticker import Ticker
 
 
+def ticking(period, ticks, rest=0.0):
+    def ticked():
+        ticks.append(asyncio.get_running_loop().time())
+        ticker.arm(rest)
+
+    ticker = Ticker(period, 0.25, ticked, lambda seconds: None)
+    ticker.arm()
+    return ticker
+
+
+@pytest.mark.virtual_time
+async def test_a_rest_skips_ticks_until_the_ticker_is_armed_again() -> None:
+    ticks: list[float] = []
+    ticker = ticking(0.02, ticks, rest=0.09)
+    await asyncio.sleep(0.23)
+    assert ticker.is_resting
+    ticker.arm()
+    await asyncio.sleep(0.05)
+    ticker.stop()
+    assert ticks == pytest.approx([0.025, 0.125, 0.225, 0.245])
+
+
 @pytest.mark.virtual_time
 async def test_ticks_do_not_drift() -> None:
     ticks: list[float] = []
-    loop = asyncio.get_running_loop()
     period = 0.1 / 3
     await asyncio.sleep(0.7)
-    started = loop.time()
-    ticker = Ticker(period, lambda: ticks.append(loop.time()))
-    ticker.start()
+    ticker = ticking(period, ticks)
     await asyncio.sleep(100)
     ticker.stop()
     assert len(ticks) in (2999, 3000)
-    assert all(abs(at - (started + (n + 1) * period)) < 1e-6 for n, at in enumerate(ticks))
+    assert all(abs(at - (n + 21.25) * period) < 1e-6 for n, at in enumerate(ticks))
 
 
 @pytest.mark.virtual_time
 async def test_late_ticks_are_skipped() -> None:
     ticks: list[float] = []
-    loop = asyncio.get_running_loop()
-    ticker = Ticker(0.02, lambda: ticks.append(loop.time()))
-    ticker.start()
+    ticker = ticking(0.02, ticks)
     await asyncio.sleep(0.1)
     count = len(ticks)
     block(5.0)
@@ -58,8 +75,8 @@ async def test_the_ticker_works_with_timer_handles_that_do_not_say_when_they_are
     monkeypatch.setattr(loop, "call_at", call_at)
     ticked = asyncio.Event()
     late: list[float] = []
-    ticker = Ticker(0.001, ticked.set, late.append)
-    ticker.start()
+    ticker = Ticker(0.001, 0, ticked.set, late.append)
+    ticker.arm()
     await asyncio.wait_for(ticked.wait(), 5)
     ticker.stop()
     assert late[0] > -0.001

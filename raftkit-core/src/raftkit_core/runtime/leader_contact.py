@@ -53,7 +53,7 @@ class LeaderContact:
         engine, now = self._engine, self._now()
         if engine.is_leader or engine.hears_leader(now) or not engine.config.enable_heartbeat:
             return False
-        return now - self._heard_at > timeouts * engine.config.election_timeout_max
+        return now - max(self._heard_at, engine.state.hold_until) > timeouts * engine.config.election_timeout_max
 
     @property
     def should_fail_over(self) -> bool:

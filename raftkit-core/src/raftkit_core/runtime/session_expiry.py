@@ -110,6 +110,11 @@ class SessionKeeper:
             if isinstance(engine.handle_client_write([payload], now), LogId):
                 self._noted = engine.period
 
+    @property
+    def rests_until(self) -> float:
+        """No session is due before this time."""
+        return self._order[0][0] if self._order and self._since is not None else float("inf")
+
     def expiry_of(self, session_id: int) -> LogId | None:
         """The entry in this leader's log that expires the session; None if there is none."""
         return self._expiring.get(session_id)
@@ -150,7 +155,7 @@ class SessionKeeper:
 
     def expire(self, engine: Engine, now: float) -> None:
         """Propose the expiry of sessions whose clients were silent for their time to live."""
-        due = self.due(engine, now)
+        due = (self._order or self._system.sessions) and self.due(engine, now)
         if due:
             first = engine.handle_client_write([system_payload(ExpireSessions(due))], now)
             if isinstance(first, LogId):

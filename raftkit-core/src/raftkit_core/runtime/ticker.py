@@ -1,49 +1,52 @@
 """The periodic timer that drives the node's heartbeats, elections and timeouts.
 
-Ticks are due at fixed multiples of the period, so they do not drift. Missed ticks are skipped, so a pause causes no
-burst.
+Ticks are due at fixed multiples of the period, so they do not drift, and all groups of a process tick together. Missed
+ticks are skipped, so a pause causes no burst. An idle node skips the ticks that would find nothing to do.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from math import ceil
 
 
 class Ticker:
-    """Calls ``ticked`` every ``period`` seconds of the event loop's clock until stopped. Before each tick, it calls
-    ``late`` with the seconds by which the timer fired late."""
+    """Calls ``ticked`` once after each :meth:`arm`, and before that ``late`` with the seconds by which the timer fired
+    late. ``phase`` is the fraction of the period by which all ticks are shifted."""
 
-    def __init__(
-        self, period: float, ticked: Callable[[], None], late: Callable[[float], None] = lambda seconds: None
-    ) -> None:
+    def __init__(self, period: float, phase: float, ticked: Callable[[], None], late: Callable[[float], None]) -> None:
         self._period = period
+        self._phase = phase
         self._ticked = ticked
         self._late = late
+        self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
-        self._started_at = 0.0
-        self._point = 0
-        self._due = 0.0
+        self._last = self._next = -1
+        """The numbers of the last and the next tick. The time alone would give a tick twice if it fired early."""
+        self.is_resting = False
+        """Whether ticks are being skipped."""
 
-    def start(self) -> None:
-        loop = asyncio.get_running_loop()
-        self._started_at = loop.time()
-        self._arm(loop)
+    def arm(self, rest: float = 0.0) -> None:
+        """Set the timer for the first tick that is at least ``rest`` seconds away."""
+        self.stop()
+        now = self._loop.time() / self._period - self._phase
+        soonest = max(self._last, int(now)) + 1
+        self._next = max(soonest, ceil(now + rest / self._period))
+        self.is_resting = self._next > soonest
+        self._timer = self._loop.call_at(self._due, self._tick)
 
     def stop(self) -> None:
+        self.is_resting = False
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
 
-    def _tick(self) -> None:
-        loop = asyncio.get_running_loop()
-        self._late(loop.time() - self._due)
-        self._arm(loop)
-        self._ticked()
+    @property
+    def _due(self) -> float:
+        return (self._next + self._phase) * self._period
 
-    def _arm(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Set the timer for the next tick. ``_point`` numbers the ticks, because the time alone would schedule the same
-        tick twice if the timer fired slightly early."""
-        self._point = max(self._point, int((loop.time() - self._started_at) / self._period)) + 1
-        self._due = self._started_at + self._point * self._period
-        self._timer = loop.call_at(self._due, self._tick)
+    def _tick(self) -> None:
+        self._timer, self._last, self.is_resting = None, self._next, False
+        self._late(self._loop.time() - self._due)
+        self._ticked()

@@ -6,7 +6,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import secrets
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any
 
 from aiohttp import web
@@ -14,10 +16,11 @@ from aiohttp import web
 from raftkit_core.errors import AccessDenied
 from raftkit_core.network.interface import RaftService
 from raftkit_core.network.serving import ServedConnection
-from raftkit_core.network.wire import CONTROL_KINDS, DATA_KINDS, FrameError
+from raftkit_core.network.wire import CONTROL_KINDS, DATA_KINDS, FrameError, Kind
 from raftkit_core.types.identity import PeerIdentity
 from raftkit_core.types.ids import MAX_FRAME_BYTES, NodeId
 from raftkit_http.peer.announce import AnnouncementReceiver
+from raftkit_http.peer.heartbeats import TICKET_HEADER, receive_heartbeats
 from raftkit_http.peer.snapshots import SnapshotReceiver
 from raftkit_http.protocol.certificates import certified_ids
 from raftkit_http.protocol.frames import SWITCHING, UPGRADE_HEADERS, FrameProtocol
@@ -40,7 +43,7 @@ UNSENT_BYTES_MAX = 2 * MAX_FRAME_BYTES
 """Stop reading requests of a peer that has this many bytes of responses unread."""
 STOP_TIMEOUT = 2.0
 
-LANES = {"control": (CONTROL_KINDS, CONTROL_FRAME_BYTES), "data": (DATA_KINDS, MAX_FRAME_BYTES)}
+LANES = {"control": (CONTROL_KINDS | {Kind.HEARTBEATS}, CONTROL_FRAME_BYTES), "data": (DATA_KINDS, MAX_FRAME_BYTES)}
 
 
 class PeerAdmission:
@@ -77,6 +80,8 @@ class PeerEndpoint:
         self.refused_frames = 0
         """Number of connections that were closed because of an invalid frame."""
         self._accepted: dict[_Accepted, None] = {}
+        self.by_ticket: dict[str, ServedConnection] = {}
+        """The control connections, by the ticket with which their peer may combine heartbeats."""
         self._snapshots = SnapshotReceiver(self.services.get, self._admit)
         self._announcements = AnnouncementReceiver(self.services.get, _certificate_of if certified else None)
 
@@ -169,6 +174,7 @@ class _Accepted:
             offer=lambda message, peer: endpoint._snapshots.announce(self.group, message, peer),
             max_frame_bytes=self._max_frame_bytes,
             admission=PeerAdmission(request, certified=endpoint.certified),
+            heartbeats=partial(receive_heartbeats, endpoint.by_ticket.get),
         )
         self._frames = FrameProtocol(
             transport,
@@ -195,11 +201,15 @@ class _Accepted:
 
     async def run(self) -> web.StreamResponse:
         """Serve the connection until it ends."""
-        self._frames.transport.write(SWITCHING)
+        ticket = secrets.token_hex(8)
+        if self._channel == "control":
+            self._endpoint.by_ticket[ticket] = self._served
+        self._frames.transport.write(SWITCHING.removesuffix(b"\r\n") + f"{TICKET_HEADER}: {ticket}\r\n\r\n".encode())
         hello_timer = asyncio.get_running_loop().call_later(HELLO_DEADLINE, self._end_unless_greeted)
         try:
             await asyncio.wait([self._lost])
         finally:
+            self._endpoint.by_ticket.pop(ticket, None)
             hello_timer.cancel()
             self.abort()
             if self._waiting is not None:

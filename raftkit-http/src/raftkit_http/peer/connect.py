@@ -12,6 +12,7 @@ from raftkit_core.errors import NetworkError, Unreachable
 from raftkit_core.network.calls import Connection, Link
 from raftkit_core.network.wire import FrameError
 from raftkit_http.client.exchange import reason_of
+from raftkit_http.peer.heartbeats import TICKET_HEADER
 from raftkit_http.protocol.certificates import HINTS, NOT_TRUSTED, certified_ids
 from raftkit_http.protocol.frames import UPGRADE_HEADERS, FrameProtocol
 
@@ -31,6 +32,7 @@ class FrameLink(Link):
         transport = response.connection.transport
         assert transport is not None, "the dial checked it"
         self._response = response
+        self.ticket = response.headers.get(TICKET_HEADER)
         self._connection = connection
         self._name = name
         self._aborted = False

@@ -21,17 +21,24 @@ from raftkit_core.errors import AddressInUse, ConfigError
 from raftkit_core.network.calls import CallLane, Connection, Link
 from raftkit_core.network.interface import RaftNetworkFactory, RaftService
 from raftkit_core.network.lanes import LaneNetwork
+from raftkit_core.network.reply import Reply
 from raftkit_core.network.wire import AppendEncoder, SnapshotOffer
 from raftkit_core.types.autopilot import Announcement, AnnounceResponse
 from raftkit_core.types.ids import DEFAULT_GROUP, NodeId
 from raftkit_core.types.membership import Node
-from raftkit_core.types.messages import InstallSnapshotRequest, InstallSnapshotResponse
+from raftkit_core.types.messages import (
+    AppendEntriesResponse,
+    HeartbeatRequest,
+    InstallSnapshotRequest,
+    InstallSnapshotResponse,
+)
 from raftkit_core.types.snapshot import SnapshotSource
 from raftkit_http.api.starting import StartingServer
 from raftkit_http.client.exchange import no_redirects
 from raftkit_http.peer.accept import LANES, PeerEndpoint
 from raftkit_http.peer.announce import CertifiedResponse, SeedResolver, send_announcement
 from raftkit_http.peer.connect import dial_frames
+from raftkit_http.peer.heartbeats import HeartbeatCombiner
 from raftkit_http.peer.snapshots import Pace, send_snapshot
 from raftkit_http.protocol.certificates import near_expiry
 from raftkit_http.protocol.settings import Address, HttpSettings, IpNetwork, parse_peer_address, why_refused, with_port
@@ -59,12 +66,14 @@ class HttpNetwork(LaneNetwork):
     def __init__(self, factory: HttpNetworkFactory, target: NodeId, address: Address, service: RaftService) -> None:
         self._factory = factory
         self._base = f"{address.url}/raft/v1/{quote(service.group, safe='')}"
+        self._peer = f"{target} {address.url}"
+        self._ticket: str | None = None
 
         def channel(name: str) -> CallLane:
             max_frame_bytes = LANES[name][1]
 
             async def dial(connection: Connection) -> Link:
-                return await dial_frames(
+                link = await dial_frames(
                     factory.session,
                     f"{self._base}/{name}",
                     connection,
@@ -72,6 +81,9 @@ class HttpNetwork(LaneNetwork):
                     max_frame_bytes=max_frame_bytes,
                     tls=factory.calling_tls,
                 )
+                if name == "control":
+                    self._ticket = link.ticket
+                return link
 
             return CallLane(
                 f"{name} connection",
@@ -83,6 +95,11 @@ class HttpNetwork(LaneNetwork):
             )
 
         super().__init__(channel("control"), channel("data"), factory.encoder)
+
+    def heartbeat(self, request: HeartbeatRequest, timeout: float) -> Reply[AppendEntriesResponse]:
+        if self._ticket is None or not self._control.is_open or not self._factory.serves_several_groups:
+            return super().heartbeat(request, timeout)
+        return self._factory.heartbeats.send(self._peer, self._control, self._ticket, request, timeout)
 
     async def stream_snapshot(
         self,
@@ -130,6 +147,7 @@ class HttpNetworkFactory(RaftNetworkFactory):
             self.clients = HttpServer(settings.clients, tls, listeners=listeners)
         self._starting_server = StartingServer(lambda: HttpServer(self.clients.listen, tls, listeners=listeners))
         self.encoder = AppendEncoder()
+        self.heartbeats = HeartbeatCombiner()
         self.pace = Pace(settings.snapshot_rate)
         self._endpoint = PeerEndpoint(certified=peers_tls)
         self._seeds = SeedResolver(lambda: _PeerResolver(settings.peer_networks))
@@ -148,6 +166,10 @@ class HttpNetworkFactory(RaftNetworkFactory):
         """Warn if peers will refuse this node's certificate. Raises: ConfigError if it is another node's."""
         if self._tls is not None:
             self._tls.check_own(node_id)
+
+    @property
+    def serves_several_groups(self) -> bool:
+        return len(self._endpoint.services) > 1
 
     @property
     def calling_tls(self) -> ssl.SSLContext | None:

@@ -6,7 +6,7 @@ A process has its node's id as its name. If it runs on a copy of the node's disk
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from raftkit_core.errors import (
@@ -25,6 +25,7 @@ from raftkit_core.node.raft import Raft
 from raftkit_core.plugins.hookspecs import hookimpl
 from raftkit_core.plugins.manager import LoadedPlugins
 from raftkit_core.plugins.registry import NetworkRegistry, StateMachineRegistry, StorageRegistry
+from raftkit_core.services.host import Service
 from raftkit_core.state_machine.effects import effect_machine
 from raftkit_core.state_machine.interface import RaftStateMachine
 from raftkit_core.state_machine.levels import Levels
@@ -127,6 +128,7 @@ class SimProcesses:
         self._machine = machine
         self.releases: dict[NodeId, Callable[[SimDisk], RaftStateMachine]] = {}
         """The release of the state machine that a node was last restarted with."""
+        self.services: Sequence[Service] = ()
         self.joining: dict[NodeId, tuple[list[str], dict[str, str]]] = {}
         """The seeds and the tags of the nodes that are started with ``join``."""
         self.on_membership: Callable[[str, StoredMembership], None] = lambda process, membership: None
@@ -188,6 +190,7 @@ class SimProcesses:
             instruments=self._plugins.instruments(node_id, self.sim.config),
             join=join,
             tags=tags,
+            services=self.services,
         )
         context = self.sim.context(node_id).copy()
         life.starting = self.sim.loop.create_task(starting, name=f"start {node_id}", context=context)

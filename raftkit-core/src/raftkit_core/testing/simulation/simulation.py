@@ -7,7 +7,7 @@ nodes can be killed. It runs on a :class:`~raftkit_core.testing.VirtualTimeLoop`
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Callable, Iterable
+from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import wraps
 from typing import Any
@@ -16,6 +16,7 @@ from raftkit_core.config import AnyReadPolicy, Config, chosen_policy
 from raftkit_core.errors import ConfigError, Fatal, LogReversion, QuorumNotEnough
 from raftkit_core.kv.memory import KvStateMachine
 from raftkit_core.replicated.machine import MachineChoice, machine_maker
+from raftkit_core.services.host import Service
 from raftkit_core.services.watched_queries import comparable
 from raftkit_core.state_machine.interface import RaftStateMachine
 from raftkit_core.storage.interface import RaftLogStorage
@@ -39,7 +40,7 @@ class Simulation(SimCluster):
 
     ``storage`` makes the log storage on a :class:`SimDisk`. ``machine`` makes a state machine, ``machine_on`` a durable
     one on a :class:`SimDisk`. ``faults`` is called with the simulation before the nodes start, to set conditions of
-    network and disks.
+    network and disks. Every node runs the ``services``.
     """
 
     def __init__(
@@ -54,6 +55,7 @@ class Simulation(SimCluster):
         faults: Callable[[Simulation], None] | None = None,
         voters: int | None = None,
         initialize: bool = True,
+        services: Sequence[Service] = (),
     ) -> None:
         if not callable(machine):
             raise ConfigError(
@@ -69,6 +71,7 @@ class Simulation(SimCluster):
             storage=storage,
             machine=(lambda disk: machine_maker(machine)()) if machine_on is None else machine_on,
         )
+        self.processes.services = services
         self.clients = SimClients(self)
         self.history = self.clients.history
         """All client operations with their results."""
