@@ -12,6 +12,7 @@ from collections.abc import Callable
 
 BOUNDS = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
 """Upper bounds of the buckets, in seconds."""
+UNCOUNTED_MAX = 64
 
 
 class Durations:
@@ -91,10 +92,9 @@ class NodeStats:
 
     def count_new(self) -> None:
         """Count new durations; must run regularly, since uncounted ones use memory."""
-        self.flush.count_new()
-        self.read_index.count_new()
-        for durations in self.calls.values():
-            durations.count_new()
+        for durations in (self.flush, self.read_index, *self.calls.values()):
+            if len(durations._new) >= UNCOUNTED_MAX:
+                durations.count_new()
 
 
 __all__ = ["BOUNDS", "Durations", "NodeStats"]

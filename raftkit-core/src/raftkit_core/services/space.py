@@ -199,11 +199,11 @@ class SpaceMonitor:
 
     async def _pause(self, seen: LogId | None) -> None:
         await asyncio.sleep(PAUSE_SECONDS_MIN)
-        idle_seconds = max(IDLE_SECONDS, IDLE_HEARTBEATS * self._core.engine.config.heartbeat_interval)
-        for _ in range(round(idle_seconds / PAUSE_SECONDS)):
-            await until_set(self._is_wanted, PAUSE_SECONDS)
-            if self._is_wanted.is_set() or self._core.engine.state.log.last != seen or self._warning is not None:
-                return
+        await until_set(self._is_wanted, PAUSE_SECONDS)
+        if self._core.engine.state.log.last == seen and self._warning is None:
+            idle_seconds = max(IDLE_SECONDS, IDLE_HEARTBEATS * self._core.engine.config.heartbeat_interval)
+            with self._host.on_applied(lambda results: self._is_wanted.set()):
+                await until_set(self._is_wanted, idle_seconds - PAUSE_SECONDS)
 
     async def _update(self) -> None:
         """Update the limit above which writes are refused, from the free space of the voters.

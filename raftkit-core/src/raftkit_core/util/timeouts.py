@@ -85,3 +85,10 @@ async def until_set(event: asyncio.Event, seconds: float | None) -> None:
     with suppress(TimeoutError):
         async with asyncio.timeout(seconds):
             await event.wait()
+
+
+async def sleep_in_step(seconds: float) -> None:
+    """Sleep until a multiple of ``seconds``, for at least half of that. The periodic jobs of all groups in a process
+    then share one wake-up."""
+    now = asyncio.get_running_loop().time()
+    await asyncio.sleep((round(now / seconds) + 1) * seconds - now)

@@ -27,6 +27,7 @@ from raftkit_core.types.divergence import DIGEST, OUTCOMES, Divergence
 from raftkit_core.types.ids import NodeId
 from raftkit_core.types.operations import CompareState, StateReport
 from raftkit_core.types.soundness import flaws
+from raftkit_core.util.timeouts import sleep_in_step
 
 PAUSE_SECONDS = 1.0
 IDLE_HEARTBEATS = 10
@@ -91,7 +92,7 @@ class Comparison:
         core = self._core
         try:
             while True:
-                await asyncio.sleep(core.engine.config.heartbeat_interval if self._must_not_lead() else PAUSE_SECONDS)
+                await sleep_in_step(core.engine.config.heartbeat_interval if self._must_not_lead() else PAUSE_SECONDS)
                 if core.worker.system.hashes_outcomes and not self._is_idle():
                     await self._compare()
                     if self._must_not_lead():
@@ -113,7 +114,8 @@ class Comparison:
         # that index.
         digest_index = engine.state.log.last_index if self._member.is_digest_due or self._needs_digest else None
         index = self._core.worker.applied_index
-        self._idle_until = self._core.clock.monotonic() + IDLE_HEARTBEATS * engine.config.heartbeat_interval
+        idle_seconds = IDLE_HEARTBEATS * engine.config.heartbeat_interval - PAUSE_SECONDS / 2
+        self._idle_until = self._core.clock.monotonic() + idle_seconds
         stores = {node: each.store_id for node, each in engine.effective.nodes.items()}
         is_full = self._core.write_limit.refusal is not None
         reports = await self._ask_all(nodes, CompareState(index, digest_index, is_cluster_full=is_full))

@@ -8,6 +8,7 @@ import inspect
 import logging
 from collections.abc import AsyncIterator, Awaitable, Iterable
 from contextlib import asynccontextmanager, suppress
+from functools import partial
 from typing import Any
 
 from raftkit_core.runtime.events import EventLog
@@ -23,7 +24,7 @@ from raftkit_core.types.ids import NodeId
 from raftkit_core.types.kv import KV_MACHINE
 from raftkit_core.types.operations import CompareState, StateReport
 from raftkit_core.types.soundness import Vitals
-from raftkit_core.util.timeouts import within
+from raftkit_core.util.timeouts import until_set, within
 
 log = logging.getLogger("raftkit.runtime")
 
@@ -32,7 +33,7 @@ DIGEST_SHARE = 1 / 500
 hashes, within ``DIGEST_PAUSE_MIN`` and ``DIGEST_PAUSE_MAX``."""
 DIGEST_PAUSE_MIN, DIGEST_PAUSE_MAX = 1.5, 3600.0
 DIGEST_SECONDS = 600.0
-ALARMS_SECONDS = 1.0
+ALARMS_SECONDS, ALARMS_IDLE_SECONDS = 1.0, 10.0
 REACH_SECONDS = 2.0
 """Seconds that a node waits to reach the log index at which the leader wants a hash of its state. If it has not applied
 that index by then, it computes no hash."""
@@ -78,13 +79,17 @@ class Member:
         self.digesting = asyncio.Lock()
         """Held while the state machine computes a hash of its whole state, so that only one is computed at a time."""
         host.handle(CompareState, self.report, StateReport)
-        host.run(self._follow_alarms, "alarms")
+        host.run(partial(self._follow_alarms, host), "alarms")
 
-    async def _follow_alarms(self) -> None:
-        """An alarm also begins or ends without a message, with a replay or a change of the members."""
-        while self._core.fatal is None:
-            self.act_on_alarms()
-            await asyncio.sleep(ALARMS_SECONDS)
+    async def _follow_alarms(self, host: ServiceHost) -> None:
+        """An alarm also begins or ends without a message: with a replay, a change of the members, or a snapshot."""
+        applied = asyncio.Event()
+        with host.on_applied(lambda results: applied.set()):
+            while self._core.fatal is None:
+                applied.clear()
+                self.act_on_alarms()
+                await asyncio.sleep(ALARMS_SECONDS)
+                await until_set(applied, ALARMS_IDLE_SECONDS)
 
     @property
     def alarms(self) -> list[Divergence]:
