@@ -274,7 +274,7 @@ def test_an_oversized_frame_is_neither_made_nor_read() -> None:
         wire.decode_frame(bytes(MAX_FRAME_BYTES + 1))
 
 
-@pytest.mark.parametrize("kind", [0, 1, 12, 255, -1])
+@pytest.mark.parametrize("kind", [0, 1, 13, 255, -1])
 def test_an_unknown_request_kind_raises_frame_error(kind: int) -> None:
     with pytest.raises(FrameError):
         wire.request_kind(kind)

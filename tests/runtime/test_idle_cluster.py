@@ -93,7 +93,7 @@ async def test_with_slow_heartbeats_no_task_of_an_idle_node_wakes_up_often(monke
         await asyncio.sleep(10)
         monkeypatch.setattr(loop, "call_at", counted)
         await asyncio.sleep(100)
-        assert 2.5 <= len(timers) / 3 / 100 < 8, "timers of a node in a second; 2.5 of them are ticks"
+        assert 0.2 < len(timers) / 3 / 100 < 1.5, "timers of a node in a second"
 
 
 @pytest.mark.parametrize("phase", [0.0, 0.7, 1.4])

@@ -7,6 +7,7 @@ import gc
 import json
 import sys
 import tempfile
+import time
 from pathlib import Path
 
 from raftkit_core import Config, Node, Raft, ServerState, load_plugins, open_raft
@@ -16,8 +17,8 @@ from ..measure import Pace, Row, figure, resident_mib, share_of_a_core
 
 LONGER = 20
 """The factor on the timers of the larger number of groups: with the defaults they would need many cores."""
-OPENED_AT_ONCE = 10
-SETTLE_SECONDS = 25
+SETTLE_SECONDS = 3
+SECONDS_MAX = 300
 
 
 async def idle_groups(pace: Pace) -> list[Row]:
@@ -31,23 +32,25 @@ async def _idle(count: int, factor: int, pace: Pace) -> list[Row]:
     with tempfile.TemporaryDirectory(prefix="raftkit-bench-") as folder:
         common = {"members": members, "folder": folder, "factor": factor, "storage": pace.storage}
         async with running(*(Program("cases.groups", node_id=name, **common) for name in members)) as programs:
-            for first in range(0, count, OPENED_AT_ONCE):
-                end = min(count, first + OPENED_AT_ONCE)
-                for step in ("open", "initialize"):
-                    await asyncio.gather(*(program.ask(step, first=first, end=end) for program in programs))
+            began = time.monotonic()
+            await asyncio.gather(*(program.ask("open", count=count) for program in programs))
 
             async def leaders() -> set[tuple[int, int]]:
                 return {tuple(led) for program in programs for led in await program.ask("leading")}
 
-            for _ in range(SETTLE_SECONDS):
-                if len(before := await leaders()) == count:
-                    break
-                await asyncio.sleep(1)
+            while len(await leaders()) < count:
+                assert time.monotonic() < began + SECONDS_MAX, "some groups have no leader"
+                await asyncio.sleep(0.2)
+            took = time.monotonic() - began
+            await asyncio.gather(*(program.ask("spread") for program in programs))
+            await asyncio.sleep(SETTLE_SECONDS * factor**0.5)
+            before = await leaders()
             pids = [program.process.pid for program in programs]
             share = await share_of_a_core(pids, pace.idle_seconds)
             kept = len(before & await leaders())
             what = f"{count:,} idle groups" + (f", timers {factor} times as long" if factor > 1 else "")
             return [
+                figure(f"{what}: from opening all at once until all are led", "s", took),
                 figure(f"{what}: CPU of a process", "% of a core", share),
                 figure(f"{what}: memory of a process", "MiB", resident_mib(pids) / len(pids)),
                 figure(f"{what}: groups that kept their leader", "groups", kept),
@@ -68,8 +71,8 @@ class Host:
         self._plugins = load_plugins()
         self._nodes: list[Raft] = []
 
-    async def open(self, first: int, end: int) -> None:
-        self._nodes += await asyncio.gather(*(self._open(f"g{number}") for number in range(first, end)))
+    async def open(self, count: int) -> None:
+        self._nodes += await asyncio.gather(*(self._open(f"g{number}") for number in range(count)))
         gc.freeze()
 
     async def _open(self, group: str) -> Raft:
@@ -81,14 +84,15 @@ class Host:
             data_dir=self._folder / group,
             config=self._config,
             plugins=self._plugins,
+            initial_cluster={name: Node(url) for name, url in self._members.items()},
         )
 
-    async def initialize(self, first: int, end: int) -> None:
-        """Initialize every third group, so that each process leads a third of them."""
-        members = {name: Node(url) for name, url in self._members.items()}
-        for number in range(first, end):
-            if list(members)[number % len(members)] == self._node_id:
-                await self._nodes[number].initialize(members)
+    async def spread(self) -> None:
+        """Transfer the leaderships, so that each process leads a third of the groups."""
+        names = list(self._members)
+        for number, raft in enumerate(self._nodes):
+            if raft.is_leader and (wanted := names[number % len(names)]) != self._node_id:
+                await raft.transfer_leader(wanted)
 
     async def leading(self) -> list[tuple[int, int]]:
         """Number and term of every group that this process leads."""

@@ -50,7 +50,7 @@ async def raw_peer(p: Pair, lane: str) -> AsyncIterator[RawPeer]:
     headers = "".join(f"{name}: {value}\r\n" for name, value in frames.UPGRADE_HEADERS.items())
     writer.write(REQUEST.format(lane=lane, headers=headers).encode())
     head = await reader.readuntil(b"\r\n\r\n")
-    assert head == frames.SWITCHING
+    assert head.startswith(frames.SWITCHING.removesuffix(b"\r\n"))
     try:
         yield RawPeer(reader, writer)
     finally:

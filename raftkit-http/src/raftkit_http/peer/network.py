@@ -8,16 +8,17 @@ import errno
 import logging
 import socket
 import ssl
-from collections.abc import Callable
-from contextlib import AbstractAsyncContextManager, nullcontext
+from collections.abc import AsyncIterator, Callable
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
+from weakref import WeakValueDictionary
 
 import aiohttp
 from aiohttp.abc import AbstractResolver, ResolveResult
 from aiohttp.resolver import ThreadedResolver
 
-from raftkit_core.errors import AddressInUse, ConfigError
+from raftkit_core.errors import AddressInUse, ConfigError, Unreachable
 from raftkit_core.network.calls import CallLane, Connection, Link
 from raftkit_core.network.interface import RaftNetworkFactory, RaftService
 from raftkit_core.network.lanes import LaneNetwork
@@ -54,6 +55,8 @@ logger = logging.getLogger("raftkit_http.network")
 
 DIAL_TIMEOUT = 1.0
 """Seconds to connect to a peer and get its response to the hello, the first message, which identifies this node."""
+DIALS_MAX = 16
+"""Connections to one peer that may be opened at a time. Hundreds of groups that connect at once would all time out."""
 
 
 RELOAD_INTERVAL = 2.0
@@ -66,21 +69,22 @@ class HttpNetwork(LaneNetwork):
     def __init__(self, factory: HttpNetworkFactory, target: NodeId, address: Address, service: RaftService) -> None:
         self._factory = factory
         self._base = f"{address.url}/raft/v1/{quote(service.group, safe='')}"
-        self._peer = f"{target} {address.url}"
+        self._peer = f"{target} at {address.url}"
         self._ticket: str | None = None
 
         def channel(name: str) -> CallLane:
             max_frame_bytes = LANES[name][1]
 
             async def dial(connection: Connection) -> Link:
-                link = await dial_frames(
-                    factory.session,
-                    f"{self._base}/{name}",
-                    connection,
-                    target,
-                    max_frame_bytes=max_frame_bytes,
-                    tls=factory.calling_tls,
-                )
+                async with factory.turn_to_dial(self._peer):
+                    link = await dial_frames(
+                        factory.session,
+                        f"{self._base}/{name}",
+                        connection,
+                        target,
+                        max_frame_bytes=max_frame_bytes,
+                        tls=factory.calling_tls,
+                    )
                 if name == "control":
                     self._ticket = link.ticket
                 return link
@@ -148,6 +152,7 @@ class HttpNetworkFactory(RaftNetworkFactory):
         self._starting_server = StartingServer(lambda: HttpServer(self.clients.listen, tls, listeners=listeners))
         self.encoder = AppendEncoder()
         self.heartbeats = HeartbeatCombiner()
+        self._dials: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
         self.pace = Pace(settings.snapshot_rate)
         self._endpoint = PeerEndpoint(certified=peers_tls)
         self._seeds = SeedResolver(lambda: _PeerResolver(settings.peer_networks))
@@ -166,6 +171,21 @@ class HttpNetworkFactory(RaftNetworkFactory):
         """Warn if peers will refuse this node's certificate. Raises: ConfigError if it is another node's."""
         if self._tls is not None:
             self._tls.check_own(node_id)
+
+    @asynccontextmanager
+    async def turn_to_dial(self, peer: str) -> AsyncIterator[None]:
+        """Wait until few enough connections to ``peer`` are being opened, but leave most of the time for opening this
+        one. Raises: Unreachable."""
+        dials = self._dials.setdefault(peer, asyncio.Semaphore(DIALS_MAX))
+        try:
+            async with asyncio.timeout(DIAL_TIMEOUT / 4):
+                await dials.acquire()
+        except TimeoutError:
+            raise Unreachable(f"{DIALS_MAX} connections to {peer} are being opened already") from None
+        try:
+            yield
+        finally:
+            dials.release()
 
     @property
     def serves_several_groups(self) -> bool:
