@@ -201,7 +201,8 @@ class LogCrashCases(LogStorageCase):
         await crashes.check_each(check)
 
     def _skip_sqlite(self) -> None:
-        if any(data and data.startswith(b"SQLite format 3") for data in files_in(self.folder).values()):
+        heads = [data[:18] for data in files_in(self.folder).values() if data]
+        if any(head.startswith(b"SQLite format 3") and any(head[16:]) for head in heads):  # a database has a page size
             pytest.skip("SQLite repairs its files itself, and has no checksums for its own structures")
 
     async def test_l2_a_crash_while_the_identity_is_saved_leaves_the_old_or_the_new_one(self) -> None:
