@@ -211,7 +211,7 @@ ROUTES = {
     **dict.fromkeys(("GET /version", "GET /health"), PLAIN),
     "POST /v3/kv/range": [
         *on_each(lambda prefix: {"body": etcd_prefix(prefix) | {"limit": 8, "sort_target": "VALUE"}}),
-        Case(etcd_prefix("many") | {"keys_only": True}, needs=(data.many_keys,)),
+        Case(etcd_prefix("tiny"), needs=(data.tiny_keys,)),
         crowd(Case(etcd_prefix("large") | {"limit": 8}, needs=LARGE)),
     ],
     "POST /v3/kv/put": [Case({"key": b64(LONG_KEY), "value": b64(VALUE), "prev_kv": True})],

@@ -6,6 +6,7 @@ from raftkit_core.locks.state import MAX_LOCK_REQUESTS, MAX_SESSION_LOCK_REQUEST
 from raftkit_core.types.keys import MAX_BYTES_AT_ONCE, MAX_KEYS_AT_ONCE, Grant, PutRecord
 from raftkit_core.types.kv import MAX_KEY_BYTES
 from raftkit_core.types.locks import MAX_NAME_CHARS, MAX_VALUE_BYTES
+from raftkit_http.etcd.keys import MAX_RANGE_KEYS
 
 VALUE = "v" * 1_000_000
 HOUR_MS = 3_600_000
@@ -38,6 +39,12 @@ async def escaped_keys(url):
     """The longest keys below ``escaped/``. JSON takes six bytes for each of their characters."""
     keys = [f"escaped/{number}".ljust(MAX_KEY_BYTES, "\x01") for number in range(MAX_BYTES_AT_ONCE // MAX_KEY_BYTES)]
     return await _leased(url, keys, b"", 400)
+
+
+async def tiny_keys(url):
+    """As many keys below ``tiny/`` as a range of the etcd gateway may return."""
+    await _write(url, [PutRecord(f"tiny/{number:05}", b"v") for number in range(MAX_RANGE_KEYS)], 1000)
+    return {}
 
 
 async def leases(url):
