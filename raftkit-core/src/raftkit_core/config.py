@@ -122,7 +122,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     """Maximum number of those values that contain others: records, lists and dicts, or objects and arrays in JSON."""
     max_unsent_bytes: int = 256 * MIB
     """Maximum total size of the large responses and watch events that clients have not read yet. Above it, reads fail
-    with ``OVERLOADED``, and watches wait. The same amount is allowed for the responses that are being built."""
+    with ``OVERLOADED``, and watches wait. Running reads and writes may reserve another 1.25 times as much."""
     max_uncommitted_bytes: int = 64 * MIB
     """Maximum size of the entries that wait for a quorum; further writes fail with ``OVERLOADED``."""
     max_unflushed_bytes: int = 64 * MIB
