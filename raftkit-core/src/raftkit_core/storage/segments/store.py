@@ -26,9 +26,9 @@ from raftkit_core.storage.segments.manifest import Manifest, Segment, read_manif
 from raftkit_core.storage.segments.markers import Marker, check_no_database, is_moving, put_placeholder
 from raftkit_core.storage.segments.records import Damage, Framing, Mark, Record, encode, runs_of, stored_bytes_max
 from raftkit_core.types.adapter import AdapterContext
-from raftkit_core.types.entry import Entry, indexes_of, payload_bytes
+from raftkit_core.types.entry import Entry, payload_bytes
 from raftkit_core.types.identity import StoreIdentity
-from raftkit_core.types.log_id import index_of, next_index
+from raftkit_core.types.log_id import LogId, index_of, next_index
 from raftkit_core.util.durable_files import make_durable_folder, open_file, sync_data, sync_folder, write_at
 
 MARK_BYTES = 64 * 1024
@@ -217,7 +217,7 @@ class SegmentStore:
         if batch.is_empty:
             return
         record = self._record_of(batch)
-        with self._guard.writing():
+        try:
             body = encode(record)
             if self._end + stored_bytes_max(body) > self.manifest.active_bytes:
                 self._begin_segment(self.manifest.active_bytes, stored_bytes_max(body))
@@ -226,27 +226,31 @@ class SegmentStore:
                 self._files.prepare(self.manifest.active + 1, self.manifest.active_bytes)
             if batch.purge_upto is not None:
                 self._delete_purged()
+        except BaseException:
+            with self._guard.writing():  # entered only now, because that is slow enough to show in every write
+                raise
 
     def _record_of(self, batch: LogBatch) -> Record:
         """Raises: StorageError if the entries would leave a hole."""
-        state, entries = self.state, batch.entries
+        state, runs = self.state, runs_of(batch.entries)
         purged, last = state.last_purged, state.last_log_id
         since, upto = batch.truncate_since, batch.purge_upto
         if since is not None and since <= index_of(last):
             last = purged if since <= next_index(purged) else self.read(since - 1, since, 0)[0].log_id
         if upto is not None and upto.index > index_of(purged):
             purged, last = upto, upto if upto.index >= index_of(last) else last
-        for expected, index in enumerate(indexes_of(entries), next_index(last)):
-            if index != expected:
+        end = index_of(last)
+        for run in runs:
+            if run.first.index != end + 1:
                 raise StorageError(
-                    f"{self._folder}: entry {index} cannot follow {expected - 1}: a log has no holes", subject="log"
+                    f"{self._folder}: entry {run.first.index} cannot follow {end}: a log has no holes", subject="log"
                 )
-        if entries:
-            last = entries[-1].log_id
+            end += len(run.payloads)
+            last = LogId(run.first.leader_id, end)
         committed = batch.committed
-        if committed is None or committed.index > index_of(last):  # it may lag, but is never beyond the log (L10)
-            committed = last if index_of(state.committed) > index_of(last) else state.committed
-        return Record(state.vote if batch.vote is None else batch.vote, committed, purged, last, runs_of(entries))
+        if committed is None or committed.index > end:  # it may lag, but is never beyond the log (clause L10)
+            committed = last if index_of(state.committed) > end else state.committed
+        return Record(state.vote if batch.vote is None else batch.vote, committed, purged, last, runs)
 
     def _append(self, record: Record, body: bytes, size_bytes: int) -> None:
         assert self._descriptor is not None, "a segment has begun"
