@@ -7,13 +7,14 @@ from contextlib import AsyncExitStack, asynccontextmanager
 import pytest
 
 from raftkit_core import Config, Node, open_raft
+from raftkit_core.errors import Unreachable
 from raftkit_core.network.calls import CallLane
 from raftkit_core.network.reply import Reply
 from raftkit_core.network.wire import Kind
 from raftkit_core.testing.ports import free_urls
 from raftkit_core.types.identity import PeerIdentity
-from raftkit_core.types.messages import Success
-from raftkit_http.peer import accept, heartbeats
+from raftkit_core.types.messages import HeartbeatRequest, Success
+from raftkit_http.peer import accept, heartbeats, network
 
 GROUPS = "abcdef"
 
@@ -111,6 +112,36 @@ async def test_a_stopped_group_is_not_kept_alive_by_the_others():
         await follower.shutdown()
         await leader.wait(10).metrics(lambda m: m.current_leader is None, "the leader to step down")
         await confirm(pairs)
+
+
+async def test_a_peer_that_is_down_is_probed_by_one_group_and_then_found_by_all(monkeypatch):
+    dials, dial, is_down = [], network.dial_frames, False
+
+    async def counted(session, url, *arguments, **options):
+        if is_down:
+            dials.append(url)
+            raise Unreachable("connection refused")
+        return await dial(session, url, *arguments, **options)
+
+    monkeypatch.setattr(network, "dial_frames", counted)
+    async with groups() as pairs:
+        factory = pairs["a"][0]._adapters.network
+        request = HeartbeatRequest(pairs["a"][0].metrics().value.vote, None, None, 500)
+        node = pairs["a"][0].metrics().value.membership.membership.nodes["n2"]
+        peers = [factory.connect("n2", node, leader._service) for leader, _ in pairs.values()]
+        is_down = True
+        with pytest.raises(Unreachable):
+            await peers[0].heartbeat(request, 1)
+        dials.clear()
+        await asyncio.sleep(0.03)
+        failures = await asyncio.gather(*[each.heartbeat(request, 1) for each in peers], return_exceptions=True)
+        assert [type(each) for each in failures] == [Unreachable] * len(peers)
+        assert len(dials) <= 2
+        is_down = False
+        await peers[0].hello(1)
+        assert {type(each) for each in await asyncio.gather(*[each.heartbeat(request, 1) for each in peers])} == {
+            Success
+        }
 
 
 async def test_a_slow_group_delays_no_other_and_a_ticket_serves_only_its_own_peer():

@@ -130,4 +130,4 @@ def _listener_failed(error: Exception) -> None:
     asyncio.get_running_loop().call_exception_handler({"message": "the listener of a reply failed", "exception": error})
 
 
-__all__ = ["Reply"]
+__all__ = ["Reply", "failed_reply"]

@@ -5,15 +5,26 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from random import Random
 from typing import Any
+from weakref import WeakValueDictionary
 
 from raftkit_core.clock import Clock, SystemClock
 from raftkit_core.config import Config
 from raftkit_core.config_file import NodeFile, load_node_file
 from raftkit_core.defaults import DEFAULT_DATA_DIR, DEFAULT_NETWORK, DEFAULT_STORAGE
-from raftkit_core.errors import ConfigError, Fatal, LevelMismatch, NeedsRejoin, NotAllowed, RaftError, rejoin_hint
+from raftkit_core.errors import (
+    ConfigError,
+    Fatal,
+    LevelMismatch,
+    NeedsRejoin,
+    NotAllowed,
+    RaftError,
+    WaitTimeout,
+    rejoin_hint,
+)
 from raftkit_core.instrument import Instrument
 from raftkit_core.locks.client import SESSION_SECONDS
 from raftkit_core.network.interface import RaftNetworkFactory
@@ -39,6 +50,10 @@ log = logging.getLogger("raftkit")
 BOOTSTRAP_MARKER = "bootstrap-store-id"
 MARKER_CHARACTERS_MAX = 256
 BOOTSTRAP_RETRY_SECONDS = 0.1
+BOOTSTRAPS_MAX = 4
+"""Groups of one program that may try to begin at a time. Hundreds that tried at once would crowd each other out."""
+
+_bootstraps: WeakValueDictionary[asyncio.AbstractEventLoop, asyncio.Semaphore] = WeakValueDictionary()
 
 
 @opening
@@ -250,22 +265,26 @@ async def _bootstrap(raft: Raft, members: dict[NodeId, Node]) -> None:
         return
     await asyncio.sleep(raft.config.election_timeout_max_ms / 1000)
     logged: str | None = None
+    turns = _bootstraps.setdefault(asyncio.get_running_loop(), asyncio.Semaphore(BOOTSTRAPS_MAX))
     while raft.is_pristine:
-        try:
-            await raft.initialize(members)
-        except NotAllowed as error:
-            if not raft.is_pristine:
+        async with turns:
+            try:
+                await raft.initialize(members)
+                with suppress(WaitTimeout):
+                    await raft.wait(raft.config.election_timeout_max_ms / 1000).any_leader()
                 return
-            logged = _log_once(logged, f"node {raft.id} cannot initialize the cluster: {error.message}")
-        except Fatal:
-            return
-        except LevelMismatch as error:
-            raft.fail(error)
-            return
-        except RaftError as error:
-            logged = _log_once(logged, f"node {raft.id} waits to initialize the cluster: {error.message}")
-        # A process with many groups has slow heartbeats. Quick retries of all its groups would crowd each other out.
-        await asyncio.sleep(max(BOOTSTRAP_RETRY_SECONDS, raft.config.heartbeat_interval_ms / 1000))
+            except NotAllowed as error:
+                if not raft.is_pristine:
+                    return
+                logged = _log_once(logged, f"node {raft.id} cannot initialize the cluster: {error.message}")
+            except Fatal:
+                return
+            except LevelMismatch as error:
+                raft.fail(error)
+                return
+            except RaftError as error:
+                logged = _log_once(logged, f"node {raft.id} waits to initialize the cluster: {error.message}")
+            await asyncio.sleep(BOOTSTRAP_RETRY_SECONDS)
 
 
 async def _find_members(raft: Raft, members: dict[NodeId, Node]) -> None:

@@ -107,6 +107,7 @@ class LevelRaising:
 
     async def _run(self) -> None:
         """Once per heartbeat interval, take the next step of raising the feature versions, until no step is left."""
+        await self._core.worker.wait_applied(0)  # a node without a cluster has nothing to do
         while self._core.fatal is None:
             if await self._is_done():
                 return

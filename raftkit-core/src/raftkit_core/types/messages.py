@@ -204,7 +204,9 @@ class ForwardResponse(msgspec.Struct, frozen=True, array_like=True):
 
 
 __all__ = [
+    "AppendEntriesResponse",
     "ForwardResponse",
+    "HeartbeatRequest",
     "HelloRequest",
     "HelloResponse",
     "InstallSnapshotRequest",

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import ssl
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from http import HTTPStatus
 
 import aiohttp
@@ -19,6 +21,44 @@ from raftkit_http.protocol.frames import UPGRADE_HEADERS, FrameProtocol
 HELLO_ANSWER_BYTES_MAX = 64 * 1024
 """Maximum size of the peer's response to the hello, the first message, in which the nodes identify themselves. The
 limit is small because the peer is not trusted before that response."""
+DIALS_MAX = 16
+PROBE_SECONDS = 0.02
+
+
+class DialGate:
+    """Limits the attempts of all groups to connect to one peer. Hundreds at once would all time out, and hundreds in
+    each heartbeat interval would keep the processor busy while the peer is down."""
+
+    def __init__(self, peer: str) -> None:
+        self._peer = peer
+        self._dials = asyncio.Semaphore(DIALS_MAX)
+        self._failure: Unreachable | None = None
+        self._probed_at = float("-inf")
+
+    def refusal(self) -> Unreachable | None:
+        """The error of the last attempt, if that failed and another group has just begun a new one."""
+        now = asyncio.get_running_loop().time()
+        if now - self._probed_at < PROBE_SECONDS:
+            return self._failure
+        self._probed_at = now
+        return None
+
+    @asynccontextmanager
+    async def turn(self, timeout: float) -> AsyncIterator[None]:
+        """Wait until few enough attempts are in progress. Raises: Unreachable."""
+        try:
+            async with asyncio.timeout(timeout):
+                await self._dials.acquire()
+        except TimeoutError:
+            raise Unreachable(f"{DIALS_MAX} connections to {self._peer} are being opened already") from None
+        try:
+            yield
+            self._failure = None
+        except Unreachable as error:
+            self._failure = error
+            raise
+        finally:
+            self._dials.release()
 
 
 class FrameLink(Link):

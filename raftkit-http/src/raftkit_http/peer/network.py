@@ -8,8 +8,8 @@ import errno
 import logging
 import socket
 import ssl
-from collections.abc import AsyncIterator, Callable
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
+from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 from weakref import WeakValueDictionary
@@ -18,11 +18,11 @@ import aiohttp
 from aiohttp.abc import AbstractResolver, ResolveResult
 from aiohttp.resolver import ThreadedResolver
 
-from raftkit_core.errors import AddressInUse, ConfigError, Unreachable
+from raftkit_core.errors import AddressInUse, ConfigError
 from raftkit_core.network.calls import CallLane, Connection, Link
 from raftkit_core.network.interface import RaftNetworkFactory, RaftService
 from raftkit_core.network.lanes import LaneNetwork
-from raftkit_core.network.reply import Reply
+from raftkit_core.network.reply import Reply, failed_reply
 from raftkit_core.network.wire import AppendEncoder, SnapshotOffer
 from raftkit_core.types.autopilot import Announcement, AnnounceResponse
 from raftkit_core.types.ids import DEFAULT_GROUP, NodeId
@@ -38,7 +38,7 @@ from raftkit_http.api.starting import StartingServer
 from raftkit_http.client.exchange import no_redirects
 from raftkit_http.peer.accept import LANES, PeerEndpoint
 from raftkit_http.peer.announce import CertifiedResponse, SeedResolver, send_announcement
-from raftkit_http.peer.connect import dial_frames
+from raftkit_http.peer.connect import DialGate, dial_frames
 from raftkit_http.peer.heartbeats import HeartbeatCombiner
 from raftkit_http.peer.snapshots import Pace, send_snapshot
 from raftkit_http.protocol.certificates import near_expiry
@@ -55,8 +55,6 @@ logger = logging.getLogger("raftkit_http.network")
 
 DIAL_TIMEOUT = 1.0
 """Seconds to connect to a peer and get its response to the hello, the first message, which identifies this node."""
-DIALS_MAX = 16
-"""Connections to one peer that may be opened at a time. Hundreds of groups that connect at once would all time out."""
 
 
 RELOAD_INTERVAL = 2.0
@@ -70,13 +68,14 @@ class HttpNetwork(LaneNetwork):
         self._factory = factory
         self._base = f"{address.url}/raft/v1/{quote(service.group, safe='')}"
         self._peer = f"{target} at {address.url}"
+        self._gate = factory.gates.setdefault(self._peer, DialGate(self._peer))
         self._ticket: str | None = None
 
         def channel(name: str) -> CallLane:
             max_frame_bytes = LANES[name][1]
 
             async def dial(connection: Connection) -> Link:
-                async with factory.turn_to_dial(self._peer):
+                async with self._gate.turn(DIAL_TIMEOUT / 4):
                     link = await dial_frames(
                         factory.session,
                         f"{self._base}/{name}",
@@ -101,9 +100,13 @@ class HttpNetwork(LaneNetwork):
         super().__init__(channel("control"), channel("data"), factory.encoder)
 
     def heartbeat(self, request: HeartbeatRequest, timeout: float) -> Reply[AppendEntriesResponse]:
-        if self._ticket is None or not self._control.is_open or not self._factory.serves_several_groups:
-            return super().heartbeat(request, timeout)
-        return self._factory.heartbeats.send(self._peer, self._control, self._ticket, request, timeout)
+        if self._factory.serves_several_groups:
+            if not self._control.is_open:
+                if (refusal := self._gate.refusal()) is not None:
+                    return failed_reply(refusal)
+            elif self._ticket is not None:
+                return self._factory.heartbeats.send(self._peer, self._control, self._ticket, request, timeout)
+        return super().heartbeat(request, timeout)
 
     async def stream_snapshot(
         self,
@@ -152,7 +155,7 @@ class HttpNetworkFactory(RaftNetworkFactory):
         self._starting_server = StartingServer(lambda: HttpServer(self.clients.listen, tls, listeners=listeners))
         self.encoder = AppendEncoder()
         self.heartbeats = HeartbeatCombiner()
-        self._dials: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
+        self.gates: WeakValueDictionary[str, DialGate] = WeakValueDictionary()
         self.pace = Pace(settings.snapshot_rate)
         self._endpoint = PeerEndpoint(certified=peers_tls)
         self._seeds = SeedResolver(lambda: _PeerResolver(settings.peer_networks))
@@ -171,21 +174,6 @@ class HttpNetworkFactory(RaftNetworkFactory):
         """Warn if peers will refuse this node's certificate. Raises: ConfigError if it is another node's."""
         if self._tls is not None:
             self._tls.check_own(node_id)
-
-    @asynccontextmanager
-    async def turn_to_dial(self, peer: str) -> AsyncIterator[None]:
-        """Wait until few enough connections to ``peer`` are being opened, but leave most of the time for opening this
-        one. Raises: Unreachable."""
-        dials = self._dials.setdefault(peer, asyncio.Semaphore(DIALS_MAX))
-        try:
-            async with asyncio.timeout(DIAL_TIMEOUT / 4):
-                await dials.acquire()
-        except TimeoutError:
-            raise Unreachable(f"{DIALS_MAX} connections to {peer} are being opened already") from None
-        try:
-            yield
-        finally:
-            dials.release()
 
     @property
     def serves_several_groups(self) -> bool:
