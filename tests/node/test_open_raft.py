@@ -150,7 +150,8 @@ async def test_every_part_is_opened_in_order_and_closed_at_the_end() -> None:
     ) as raft:
         await raft.initialize({"n1": Node("memory:parts/n1")})
         await raft.write(Put("a", b"1"))
-    seen = list(dict.fromkeys(parts.events))
+    assert parts.events[:2] == ["open storage", "close storage"], "a plugin's new identity is read back"
+    seen = list(dict.fromkeys(parts.events[2:]))
     assert seen[: len(STEPS)] == STEPS
     assert sorted(seen[len(STEPS) :]) == CLOSED
     assert parts.disk.holder is None
