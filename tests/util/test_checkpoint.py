@@ -8,7 +8,7 @@ from itertools import pairwise
 
 import pytest
 
-from raftkit_core.util.checkpoint import REST_SECONDS, checkpoint
+from raftkit_core.util.checkpoint import checkpoint
 
 pytestmark = pytest.mark.virtual_time
 
@@ -68,4 +68,4 @@ async def test_a_step_that_cannot_be_split_is_followed_by_a_rest() -> None:
         loop.jump(0.2)
 
     await asyncio.gather(step(8), step(1), step(1))
-    assert [later - earlier for earlier, later in pairwise(began)] == pytest.approx([0.2 + REST_SECONDS, 0.2])
+    assert [later - earlier for earlier, later in pairwise(began)] == pytest.approx([0.3, 0.2])

@@ -18,9 +18,9 @@ from collections.abc import AsyncIterator, Iterable
 from weakref import WeakKeyDictionary
 
 LONG_STEP_SECONDS = 0.05
-REST_SECONDS = 0.03
-"""No step begins for ``REST_SECONDS`` after one that has asked for more than an iteration's time, and has taken more
-than ``LONG_STEP_SECONDS``."""
+MAX_REST_SECONDS = 0.25
+"""If a step has asked for more than an iteration's time, and has taken more than ``LONG_STEP_SECONDS``, no other begins
+for half as long as it took, up to ``MAX_REST_SECONDS``."""
 
 
 class _Scheduler:
@@ -57,9 +57,9 @@ class _Scheduler:
     def _next(self, loop: asyncio.AbstractEventLoop) -> None:
         """Reset the time budget for a new iteration of the event loop, and wake as many waiting tasks as fit into
         it."""
-        if self._left < -1 and loop.time() - self._began > LONG_STEP_SECONDS:
+        if self._left < -1 and (seconds := loop.time() - self._began) > LONG_STEP_SECONDS:
             self._left = 0.0
-            loop.call_later(REST_SECONDS, self._next, loop)
+            loop.call_later(min(seconds / 2, MAX_REST_SECONDS), self._next, loop)
             return
         self._is_due = False
         self._left = 1.0
