@@ -33,7 +33,6 @@ from raftkit_core.types.keys import KV_LEVELS_4, RECORDS_LEVEL, IfResult, RangeR
 from raftkit_core.types.kv import KV_MACHINE, Get, KeyValue, ListKeys
 from raftkit_core.types.log_id import index_of
 from raftkit_core.types.snapshot import SnapshotMeta
-from raftkit_core.util.checkpoint import checkpoint
 from raftkit_core.util.digest import digest_of
 from raftkit_redis import codec, kv_scripts
 from raftkit_redis.kv_session import VIEWS_MAX, KvSession
@@ -168,7 +167,11 @@ class RedisKvStateMachine(KvMachineBase):
             self._loading = None
             update = await apply_entries(self._current_rows(), batch.entries, self.cluster_level, self.cluster_id_base)
             records = batch.seal(update.results)
+            if is_large := len(update.records) > _LOAD_ROWS // 2:
+                await asyncio.sleep(0)
             removed, stored = changes_of(update)
+            if is_large:
+                await asyncio.sleep(0)
             put = await _encoded(stored)
             gone = [key for key, value in records if value is None]
             kept = [part for key, value in records if value is not None for part in _record(key, value)]
@@ -452,7 +455,7 @@ async def _encoded(rows: Iterable[TableRow]) -> list[Argument]:
     for key, value, revision in rows:
         if size_bytes > 2 * LOAD_BYTES:
             size_bytes = 0
-            await checkpoint()
+            await asyncio.sleep(0)
         encoded += key, codec.encode_cell(key, value, revision)
         size_bytes += len(value)
     return encoded

@@ -187,17 +187,19 @@ KEYS_IN = Script(
     _READ
     + """
 -- owner; start and end of each range
-local found = {}
+local packed = {struct.pack('>BI4', 0xdd, (#ARGV - 1) / 2)}
 for i = 2, #ARGV, 2 do
-  found[#found + 1] = redis.call('ZRANGEBYLEX', KEYS[3], '[' .. ARGV[i], '(' .. ARGV[i + 1])
-  for _, key in ipairs(found[#found]) do
+  local found = redis.call('ZRANGEBYLEX', KEYS[3], '[' .. ARGV[i], '(' .. ARGV[i + 1])
+  packed[#packed + 1] = struct.pack('>BI4', 0xdd, #found)
+  for _, key in ipairs(found) do
     if redis.call('HEXISTS', KEYS[2], key) == 0 then return {'BROKEN', 'a key has no cell'} end
+    packed[#packed + 1] = struct.pack('>BI4', 0xc6, #key) .. key
   end
 end
-return answer(found)
+return answer(table.concat(packed))
 """,
 )
-"""Returns all keys of several ranges of the current state."""
+"""Returns all keys of several ranges of the current state, as one MessagePack array of arrays."""
 
 APPLY = Script(
     "kv-apply",

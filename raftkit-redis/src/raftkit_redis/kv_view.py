@@ -27,6 +27,7 @@ _SCRIPT_BYTES = 4 * 1024 * 1024
 """Maximum size that one script reads by key (plus one row), because a running script blocks Redis."""
 
 _unpack_cells = msgspec.msgpack.Decoder(list[bytes]).decode
+_unpack_keys = msgspec.msgpack.Decoder(list[list[bytes]]).decode
 
 
 class StateChanged(Exception):
@@ -94,8 +95,8 @@ class CurrentRows(_Rows):
     async def keys_in(self, spans: Sequence[Span]) -> Sequence[Sequence[bytes]]:
         found: list[Sequence[bytes]] = []
         while part := spans[len(found) : len(found) + PAGE_ROWS]:
-            _, _, keys = await self._ask(kv_scripts.KEYS_IN, [bound for span in part for bound in span])
-            found += keys
+            _, _, packed = await self._ask(kv_scripts.KEYS_IN, [bound for span in part for bound in span])
+            found += _unpack_keys(packed)
         return found
 
 

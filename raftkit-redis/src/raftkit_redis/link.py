@@ -24,7 +24,9 @@ logger = logging.getLogger("raftkit.redis")
 
 Argument = bytes | str | int
 _SEND_BYTES = 1024 * 1024
-"""A larger request is sent in pieces of about this size, because copying it all at once would block the event loop."""
+"""A larger request is sent in pieces of about this size, because encoding it at once would block the event loop."""
+_ARGUMENT_BYTES = 100
+"""What an argument counts for besides its own bytes, so that a piece has at most about 10,000."""
 
 
 class RedisLink:
@@ -108,8 +110,10 @@ class RedisLink:
         responses: list[Any] = []
         try:
             async with asyncio.timeout(timeout_s):
-                for piece in _pieces(connection.pack_commands(commands)):
-                    await self._connected().send_packed_command(piece, check_health=False)
+                for piece, is_last in _pieces(commands):
+                    await self._connected().send_packed_command([piece], check_health=False)
+                    if not is_last:
+                        await asyncio.sleep(0)
                 for _ in commands:
                     try:
                         responses.append(await connection.read_response())
@@ -150,10 +154,17 @@ class RedisLink:
         return responses[0], responses[1:]
 
 
-def _pieces(packed: list[bytes]) -> Iterator[list[bytes]]:
-    start = size_bytes = 0
-    for stop, part in enumerate(packed, 1):
-        size_bytes += len(part)
-        if size_bytes >= _SEND_BYTES or stop == len(packed):
-            yield packed[start:stop]
-            start, size_bytes = stop, 0
+def _pieces(commands: Sequence[Sequence[Argument]]) -> Iterator[tuple[bytes, bool]]:
+    """Encode ``commands`` in Redis's protocol, piece by piece, and say of each piece whether it is the last."""
+    parts: list[bytes] = []
+    size_bytes = 0
+    for command in commands:
+        parts.append(b"*%d\r\n" % len(command))
+        for argument in command:
+            if size_bytes >= _SEND_BYTES:
+                yield b"".join(parts), False
+                parts, size_bytes = [], 0
+            data = str(argument).encode() if isinstance(argument, (str, int)) else argument
+            parts += b"$%d\r\n" % len(data), data, b"\r\n"
+            size_bytes += len(data) + _ARGUMENT_BYTES
+    yield b"".join(parts), True
