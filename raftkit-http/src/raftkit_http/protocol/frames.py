@@ -23,6 +23,9 @@ upgrades only to protocol names that it knows."""
 SWITCHING = b"HTTP/1.1 101 Switching Protocols\r\n%b\r\n" % b"".join(
     f"{name}: {value}\r\n".encode() for name, value in UPGRADE_HEADERS.items()
 )
+DIRECT_HEADERS = {"Connection": "Upgrade, Raftkit-Frames", "Raftkit-Frames": "1"}
+"""A client adds these to its WebSocket handshake to ask for frames instead. ``Connection`` names the other header, so a
+proxy that reads HTTP does not pass the offer on."""
 LENGTH_BYTES = 4
 _length = Struct(">I").unpack_from
 FRAME_DEADLINE = 120.0
@@ -58,7 +61,9 @@ class FrameProtocol(asyncio.BufferedProtocol):
         received: Callable[[list[memoryview]], None],
         broken: Callable[[FrameError], None],
         lost: Callable[[Exception | None], None],
+        frame_seconds: float | None = None,
     ) -> None:
+        self._frame_seconds = frame_seconds or FRAME_DEADLINE
         self.transport = transport
         self._write = transport.write
         self._former = former
@@ -212,14 +217,16 @@ class FrameProtocol(asyncio.BufferedProtocol):
 
     def _watch_partial(self) -> None:
         """Start the timer that closes the connection if the incomplete frame has not arrived in time."""
-        self._partial = asyncio.get_running_loop().call_later(FRAME_DEADLINE, self._partial_due, self._frames_begun)
+        self._partial = asyncio.get_running_loop().call_later(
+            self._frame_seconds, self._partial_due, self._frames_begun
+        )
 
     def _partial_due(self, begun: int) -> None:
         self._partial = None
         if self.is_over or self._start == self._end:
             return
         if begun == self._frames_begun and self.transport.is_reading():
-            self._broken(FrameError(f"a frame did not arrive within {FRAME_DEADLINE:g} s"))
+            self._broken(FrameError(f"a frame did not arrive within {self._frame_seconds:g} s"))
         else:
             self._watch_partial()
 
