@@ -6,6 +6,7 @@ from contextlib import asynccontextmanager
 
 import aiohttp
 import msgspec
+from direct_connections import direct_connection
 from yarl import URL
 
 pack = msgspec.msgpack.encode
@@ -47,7 +48,7 @@ async def websocket(url):
         yield WebSocketFraming(socket)
 
 
-FRAMINGS = [websocket]
+FRAMINGS = [websocket, direct_connection]
 
 
 async def exchange(framing, url, op, bodies):

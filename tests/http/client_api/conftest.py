@@ -233,8 +233,10 @@ class FakeRaft:
             raise result
         return Written(LogId(LeaderId(1, self.id), self.index), result)
 
-    def client_write_ff(self, command: Any, *, timeout: float = 5.0) -> asyncio.Future[Written]:
-        return asyncio.ensure_future(self.write(command, timeout=timeout))
+    def write_at_once(self, *_: object) -> None:
+        """Leaves every write and read to a task."""
+
+    confirm_at_once = write_at_once
 
     async def write_many(
         self, commands: Sequence[Any], serials: Sequence[SessionSerial] | None = None, *, timeout: float = 5.0

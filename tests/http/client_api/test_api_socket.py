@@ -14,7 +14,7 @@ import pytest
 from raftkit_core.errors import QuorumNotEnough
 from raftkit_core.types.kv import Put
 from raftkit_http.api.middleware import ApiLimits
-from raftkit_http.routes import websocket as socket_module
+from raftkit_http.routes import frames as socket_module
 
 pack = msgspec.msgpack.encode
 

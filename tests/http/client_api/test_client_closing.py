@@ -12,7 +12,7 @@ from library_nodes import cluster
 from raftkit_core.errors import ConfigError, OutcomeUnknown
 from raftkit_http import Client, HttpClusterClient
 from raftkit_http.api.middleware import ApiLimits
-from raftkit_http.routes.websocket import SocketConnection
+from raftkit_http.routes.frames import FrameServer
 
 
 def tasks_of_clients() -> set[str]:
@@ -63,10 +63,10 @@ async def test_a_write_that_crosses_the_shutdown_of_a_node_goes_to_the_next(api_
         await client.kv_put("before", b"v")
         arrived = asyncio.Event()
 
-        async def never_take(*_: object) -> None:
+        def never_take(*_: object) -> None:
             arrived.set()
 
-        monkeypatch.setattr(SocketConnection, "_take", never_take)
+        monkeypatch.setattr(FrameServer, "_take", never_take)
         writing = asyncio.create_task(client.kv_put("crossing", b"v"))
         await arrived.wait()
         monkeypatch.undo()
@@ -85,7 +85,7 @@ async def test_a_write_that_a_stopping_node_has_not_answered_is_not_repeated(
         Client([first.url, second.url], discover=False) as client,
     ):
         done = asyncio.Event()
-        respond = SocketConnection._respond
+        respond = FrameServer._respond
 
         async def apply_and_hang(*arguments: object) -> None:
             await respond(*arguments)
@@ -93,8 +93,7 @@ async def test_a_write_that_a_stopping_node_has_not_answered_is_not_repeated(
             await asyncio.Event().wait()
 
         await client.kv_put("before", b"v")
-        monkeypatch.setattr(SocketConnection, "_propose", lambda *_: False)
-        monkeypatch.setattr(SocketConnection, "_respond", apply_and_hang)
+        monkeypatch.setattr(FrameServer, "_respond", apply_and_hang)
         writing = asyncio.create_task(client.kv_put("applied", b"v"))
         await done.wait()
         for task in first.api.changes if is_cancelled else ():

@@ -116,8 +116,8 @@ async def test_reads_in_flight_fail_over_when_their_socket_is_closed(api_node: A
         async with Client([goes.url, stays.url], discover=False) as client:
             reading = [asyncio.ensure_future(client.kv_get("k0")) for _ in range(5)]
             await goes.raft.arrived.wait()
-            for socket in list(goes.api.sockets):
-                await socket.close()
+            for close in list(goes.api.sockets):
+                await close()
             assert all(item is not None for item in await asyncio.gather(*reading))
             goes.raft.hold.set()
 

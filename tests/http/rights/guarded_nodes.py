@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, get_args
 
 import msgspec
+from direct_connections import direct_connection
 from served_gateway import Gateway, gateway_of, single_node
 
 from raftkit_core import Raft, Replicated, command, query
@@ -91,13 +92,20 @@ class Guarded:
             is_stream = got.status == 200 and ("/watch" in path or path == "/v1/snapshot")
             return Reply(got.status, "" if is_stream else await got.text())
 
-    async def frame(self, who: str | None, op: str, body: Any) -> Reply:
-        """Send one frame on a new WebSocket. The status is 403 if anything in it was denied, or 400 if it failed."""
+    async def frame(self, who: str | None, op: str, body: Any, *, is_direct: bool = False) -> Reply:
+        """Send one frame on a new connection. The status is 403 if anything in it was denied, or 400 if it failed."""
         if (opening := await self.ask(who, "GET", "/v1/ws")).status in (401, 403):
             return opening
-        async with self.http.ws_connect(self.url + "/v1/ws", headers=self.headers(who)) as socket:
-            await socket.send_bytes(msgspec.msgpack.encode([1, op, body]))
-            _, is_ok, data = msgspec.msgpack.decode(await socket.receive_bytes())
+        request = msgspec.msgpack.encode([1, op, body])
+        if is_direct:
+            async with direct_connection(self.url, self.headers(who)) as connection:
+                await connection.send(request)
+                response = await connection.receive()
+        else:
+            async with self.http.ws_connect(self.url + "/v1/ws", headers=self.headers(who)) as socket:
+                await socket.send_bytes(request)
+                response = await socket.receive_bytes()
+        _, is_ok, data = msgspec.msgpack.decode(response)
         is_ok = is_ok and (op != "writes" or all(each[0] for each in data))
         return Reply(200 if is_ok else 403 if "ACCESS_DENIED" in str(data) else 400, str(data))
 

@@ -189,7 +189,10 @@ ROWS: dict[str, list[Row]] = {
         Row("write", OWN, lambda it, my: [it.session, [[2, 0, encoded(Put(my.key, b""))]]]),
     ],
     "frame read": [Row("read", OWN, lambda it, my: {"get": {"key": it.key}}), Row("read", FILTERED, {"list": {}})],
-    "frame reads": [Row("read", OWN, lambda it, my: ["stale", [my.key, it.key]])],
+    "frame reads": [
+        Row("read", OWN, lambda it, my: ["stale", [my.key, it.key]]),
+        Row("read", OWN, lambda it, my: ["linearizable", [my.key, it.key]]),
+    ],
     # the etcd gateway
     "POST /v3/kv/range": [Row("read", OWN, lambda it, my: it.etcd_range)],
     "POST /v3/kv/put": [
@@ -217,12 +220,13 @@ ROWS: dict[str, list[Row]] = {
 
 def served() -> list[str]:
     routes = [f"{route.method} {path_of(route)}" for route in served_routes(etcd_routes())]
-    return routes + [f"frame {op}" for kind in get_args(get_type_hints(Frame)["op"]) for op in get_args(kind) or [kind]]
+    ops = [op for kind in get_args(get_type_hints(Frame)["op"]) for op in get_args(kind) or [kind]]
+    return routes + [f"{connection} {op}" for connection in ("frame", "direct") for op in ops]
 
 
 def row_name(name: str) -> str:
-    """The gateway serves some handlers below several paths."""
-    return name.replace("/v3beta/", "/v3/").replace("/kv/lease/", "/lease/")
+    """The gateway serves some handlers below several paths, and a direct connection has the frames of a WebSocket."""
+    return name.replace("direct ", "frame ").replace("/v3beta/", "/v3/").replace("/kv/lease/", "/lease/")
 
 
 def cases(needs_class: bool) -> list[tuple[str, Row]]:
@@ -243,8 +247,8 @@ async def stock(node: Guarded, name: str) -> Stock:
 async def send(node: Guarded, who: str | None, name: str, row: Row, it: Stock, my: Stock) -> Reply:
     method, path = name.split()
     body = row.body(it, my) if callable(row.body) else row.body
-    if method == "frame":
-        return await node.frame(who, path, body)
+    if method in ("frame", "direct"):
+        return await node.frame(who, path, body, is_direct=method == "direct")
     path = path if row.path is None else row.path(it, my)
     return await node.ask(who, method.replace("*", "POST"), path, body, **row.headers(it, my))
 

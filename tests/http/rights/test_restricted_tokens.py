@@ -12,6 +12,7 @@ from types import SimpleNamespace
 
 import msgspec
 import pytest
+from direct_connections import direct_connection
 from guarded_nodes import Counters, Tokens, guarded_node, guarding
 from served_gateway import b64
 from shop import Release1
@@ -199,11 +200,15 @@ async def test_an_expired_token_is_refused_also_on_an_open_socket(
     async with (
         guarded_node(tokens) as node,
         node.http.ws_connect(node.url + "/v1/ws", headers=node.headers("guest")) as socket,
+        direct_connection(node.url, node.headers("guest")) as direct,
     ):
         for now, is_valid in ((time.time(), True), (expires.timestamp(), False)):
             monkeypatch.setattr(tokens_module, "time", SimpleNamespace(time=lambda now=now: now))
             await socket.send_bytes(frame)
             assert msgspec.msgpack.decode(await socket.receive_bytes())[1] is is_valid
+            for request in (frame, msgspec.msgpack.encode([1, "reads", ["linearizable", ["a"]]])):
+                await direct.send(request)
+                assert msgspec.msgpack.decode(await direct.receive())[1] is is_valid
             reply = await node.ask("guest", "GET", "/v1/status")
             assert (reply.status, "'guest' expired" in reply.text) == ((200, False) if is_valid else (401, True))
             login = await node.ask(None, "POST", "/v3/auth/authenticate", {"password": tokens["guest"]})

@@ -57,7 +57,12 @@ class LoopView(StateView, Protocol):
     """Also gives the loop work."""
 
     def propose(
-        self, payload: bytes, timeout: float, condition: WriteCondition | None = None, command: Any = None
+        self,
+        payload: bytes,
+        timeout: float,
+        condition: WriteCondition | None = None,
+        command: Any = None,
+        future: Future[ClientWriteResponse] | None = None,
     ) -> Future[ClientWriteResponse]: ...
     def notify(self, function: Callable[..., None], *arguments: Any) -> None: ...
     def call(self, function: Callable[..., None], *arguments: Any, future: Future[Any] | None = None) -> None: ...

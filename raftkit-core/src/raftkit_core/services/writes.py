@@ -21,9 +21,11 @@ from raftkit_core.errors import (
     RaftError,
     RequestTooLarge,
 )
+from raftkit_core.network.reply import Reply
 from raftkit_core.replicated.context import require_system_level
 from raftkit_core.replicated.machine import ReplicatedMachine
 from raftkit_core.runtime.inbox import ClientWrite
+from raftkit_core.runtime.pending import LastWrite
 from raftkit_core.runtime.views import QueueView
 from raftkit_core.services.forwarding import OPERATION_SHARE, Forwarder
 from raftkit_core.services.sessions import SessionService
@@ -108,6 +110,10 @@ class Envelopes:
         body, decoded = encode(command)
         size = len(body)
         return self._short_heads[size] + body if size <= self._short_bytes else self.around(body), decoded
+
+    def of_once(self, command: Any, once: SessionSerial) -> tuple[bytes, Any]:
+        """As :meth:`of`, for a session write. Raises: as :meth:`encode_once` and :meth:`around`."""
+        return self.around(self.encode_once(command), once), None
 
     def decode(self, body: bytes) -> Any:
         """Decode a command that another program has encoded. Raises: BadCommand."""
@@ -331,6 +337,24 @@ class Writes:
                 results[number] = result
         return results
 
+    def write_at_once(
+        self, commands: Sequence[Any], serials: Sequence[SessionSerial] | None, timeout: float
+    ) -> Reply[list[ClientWriteResponse | RaftError]] | None:
+        """Write on the leader without a task; ``Raft.write_at_once`` describes the behaviour."""
+        if not self._core.engine.is_leader:
+            return None
+        try:
+            if serials is None:
+                made = list(map(self.envelopes.of, commands))
+            else:
+                made = list(map(self.envelopes.of_once, commands, serials))
+            earlier: list[asyncio.Future[Any]] = [asyncio.Future() for _ in range(len(made) - 1)]
+            last = LastWrite(earlier)
+            self._propose(made, [*earlier, last], timeout, None)
+        except RaftError:
+            return None
+        return last.reply
+
     async def _encoded(
         self, commands: Sequence[Any], once: Sequence[SessionSerial | None]
     ) -> list[tuple[bytes, Any] | RaftError]:
@@ -347,10 +371,9 @@ class Writes:
                 size_bytes = 0
                 await checkpoint()
             try:
-                if serial is None:
-                    payload, decoded = self.envelopes.of(command)
-                else:
-                    payload, decoded = self.envelopes.around(self.envelopes.encode_once(command), serial), None
+                payload, decoded = (
+                    self.envelopes.of(command) if serial is None else self.envelopes.of_once(command, serial)
+                )
             except RaftError as error:
                 made.append(error)
                 continue
@@ -362,7 +385,9 @@ class Writes:
         self, made: Sequence[tuple[bytes, Any]], timeout: float, condition: WriteCondition | None = None
     ) -> list[ClientWriteResponse | RaftError]:
         """Append payloads, each with its decoded command if known."""
-        futures = self._propose(made, timeout, condition)
+        loop = asyncio.get_running_loop()
+        futures: list[asyncio.Future[Any]] = [asyncio.Future(loop=loop) for _ in made]
+        self._propose(made, futures, timeout, condition)
         results: list[ClientWriteResponse | RaftError] = []
         try:
             for future in futures:
@@ -378,11 +403,17 @@ class Writes:
         return results
 
     def _propose(
-        self, made: Sequence[tuple[bytes, Any]], timeout: float, condition: WriteCondition | None
-    ) -> list[asyncio.Future[Any]]:
-        """Queue payloads as one request. Raises: Overloaded, Fatal."""
+        self,
+        made: Sequence[tuple[bytes, Any]],
+        futures: list[asyncio.Future[Any]],
+        timeout: float,
+        condition: WriteCondition | None,
+    ) -> None:
+        """Queue payloads as one request, each with the future of its result. Raises: Overloaded, Fatal."""
         if len(made) <= 1:
-            return [self._core.propose(payload, timeout, condition, command) for payload, command in made]
+            for payload, command in made:
+                self._core.propose(payload, timeout, condition, command, futures[0])
+            return
         payloads, commands = [payload for payload, _ in made], [command for _, command in made]
         size_bytes = sum(map(len, payloads))
         size_bytes_max = self._core.config.max_uncommitted_bytes
@@ -391,11 +422,8 @@ class Writes:
                 f"{len(payloads)} commands take {size_bytes} bytes, max_uncommitted_bytes is {size_bytes_max}",
                 hint="write them in several calls",
             )
-        loop = asyncio.get_running_loop()
-        futures: list[asyncio.Future[Any]] = [asyncio.Future(loop=loop) for _ in payloads]
         now = self._core.clock.monotonic()
         self._core.put(ClientWrite(payloads, commands, futures, [timeout] * len(futures), now, condition))
-        return futures
 
     async def _outcome(
         self, command: Any, once: SessionSerial | None, timeout: float

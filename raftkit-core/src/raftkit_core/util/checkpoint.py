@@ -40,14 +40,18 @@ class _Scheduler:
 
     async def take(self, share: float, line: str) -> None:
         loop = asyncio.get_running_loop()
-        if self._waiting or self._has_woken or self._left <= 0:
+        if not self.take_at_once(share, loop):
             waiter = loop.create_future()
             self._waiting.setdefault(line, deque()).append((share, waiter))
             self._schedule(loop)
             await waiter
-            return
+
+    def take_at_once(self, share: float, loop: asyncio.AbstractEventLoop) -> bool:
+        if self._waiting or self._has_woken or self._left <= 0:
+            return False
         self._left -= share
         self._schedule(loop)
+        return True
 
     def _schedule(self, loop: asyncio.AbstractEventLoop) -> None:
         if not self._is_due:
@@ -87,11 +91,20 @@ async def checkpoint(share: float = 1.0, *, line: str = "") -> None:
 
     ``share`` is the fraction of that time which the next piece needs. ``line`` is the name of the queue to wait in.
     """
+    await _scheduler_of(asyncio.get_running_loop()).take(share, line)
+
+
+def has_time(share: float) -> bool:
+    """:func:`checkpoint` for code that cannot wait. If it returns False, leave the piece of work to a task."""
     loop = asyncio.get_running_loop()
+    return _scheduler_of(loop).take_at_once(share, loop)
+
+
+def _scheduler_of(loop: asyncio.AbstractEventLoop) -> _Scheduler:
     scheduler = _schedulers.get(loop)
     if scheduler is None:
         scheduler = _schedulers[loop] = _Scheduler()
-    await scheduler.take(share, line)
+    return scheduler
 
 
 async def with_checkpoints(parts: Iterable[bytes]) -> AsyncIterator[bytes]:
@@ -103,4 +116,4 @@ async def with_checkpoints(parts: Iterable[bytes]) -> AsyncIterator[bytes]:
         await checkpoint()
 
 
-__all__ = ["checkpoint", "with_checkpoints"]
+__all__ = ["checkpoint", "has_time", "with_checkpoints"]

@@ -398,9 +398,8 @@ class ClientApi:
         self.expiring_certificates: Callable[[], list[str]] = list
         self.timeouts = Timeouts()
         self.closing = False
-        self.sockets: set[web.WebSocketResponse] = set()
-        self.socket_closers: set[Callable[[], Awaitable[None]]] = set()
-        """For each WebSocket, the function that closes it once all further requests are refused."""
+        self.sockets: set[Callable[[], Awaitable[None]]] = set()
+        """For each WebSocket and direct connection, the function that closes it once all requests are refused."""
         self.watches: set[asyncio.Task[None]] = set()
         self.received = ByteBudget(self.limits.max_received_bytes, "being received")
         self.writing = ByteBudget(self.limits.max_writing_bytes, "being written")
@@ -441,7 +440,7 @@ class ClientApi:
         self.closing = True
         if self.changes:
             await asyncio.wait(self.changes, timeout=self.limits.close_timeout)
-        await asyncio.gather(*(close() for close in list(self.socket_closers)))
+        await asyncio.gather(*(close() for close in list(self.sockets)))
         # A watch ends by itself when its node stops. If the node continues without this API, watches must be cancelled.
         remaining: set[asyncio.Future[Any]] = self.changes | self.watches
         for task in remaining:

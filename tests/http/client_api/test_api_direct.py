@@ -1,0 +1,219 @@
+"""The direct connection. Ordinary frames need no task, and are limited, ordered and answered like any other."""
+
+import asyncio
+from contextlib import asynccontextmanager, contextmanager
+
+import msgspec
+import pytest
+from direct_connections import HANDSHAKE, direct_connection
+from library_nodes import cluster
+
+from raftkit_core.errors import OutcomeUnknown, RPCTimeout
+from raftkit_core.runtime.pending import LastWrite
+from raftkit_core.types.keys import DeleteRange
+from raftkit_core.types.kv import Put
+from raftkit_http.api.middleware import ApiLimits
+from raftkit_http.routes import direct
+
+pack = msgspec.msgpack.encode
+PUT = Put("k", b"v")
+
+
+def writes(*commands, number=1, session=None):
+    serials = range(1, len(commands) + 1) if session else [0] * len(commands)
+    return pack(
+        [number, "writes", [session, [[at, 0, pack(each)] for at, each in zip(serials, commands, strict=True)]]]
+    )
+
+
+def reads(*keys, timeout_ms=30_000):
+    return pack([1, "reads", ["linearizable", keys], timeout_ms])
+
+
+async def response(connection):
+    """The data of the next response, or the code of its error."""
+    _, ok, data = msgspec.msgpack.decode(await asyncio.wait_for(connection.receive(), 60))
+    return data if ok else data["code"]
+
+
+async def ask(connection, frame):
+    await connection.send(frame)
+    return await response(connection)
+
+
+def is_idle(api):
+    return not (api.changes or api.requests.count or api.writing.used_bytes or api.received.used_bytes)
+
+
+@contextmanager
+def frame_tasks():
+    loop, started = asyncio.get_running_loop(), []
+
+    def start(loop, coroutine, **options):
+        if coroutine.__qualname__.startswith(("FrameServer", "Call.")):
+            started.append(coroutine.__qualname__)
+        return asyncio.Task(coroutine, loop=loop, **options)
+
+    loop.set_task_factory(start)
+    try:
+        yield started
+    finally:
+        loop.set_task_factory(None)
+
+
+@pytest.fixture
+def connected(api_node, tmp_path):
+    @asynccontextmanager
+    async def connect(**options):
+        async with (
+            cluster(tmp_path, machine="kv") as nodes,
+            api_node(nodes.rafts[await nodes.leader()], **options) as node,
+            direct_connection(node.url) as connection,
+        ):
+            await node.raft.kv_get("k")
+            yield node, connection
+
+    return connect
+
+
+def hold_writes(raft):
+    """Keep the writes that need no task from the node. The queue gets the future of each."""
+    held = asyncio.Queue()
+
+    def hold(*_):
+        held.put_nowait(future := LastWrite([]))
+        return future.reply
+
+    raft.write_at_once = hold
+    return held
+
+
+async def test_ordinary_writes_and_reads_start_no_task(connected):
+    async with connected() as (node, connection):
+        session = await node.raft.open_session()
+        with frame_tasks() as started:
+            ((_, first),) = await ask(connection, writes(PUT))
+            many = writes(Put("a", b"1"), Put("b", b"2"), session=session.token)
+            once = await ask(connection, many)
+            assert [each["log_index"] - first["log_index"] for _, each in once] == [1, 2]
+            assert await ask(connection, many) == once
+            assert [item and item["key"] for item in await ask(connection, reads("b", "none", "k"))] == ["b", None, "k"]
+            async with node.http.put(f"{node.url}/v1/kv/other", data=b"v") as posted:
+                assert posted.status == 200
+        assert started == []
+        assert is_idle(node.api)
+        async with node.http.get(f"{node.url}/metrics") as metrics:
+            assert "\nraftkit_proposal_seconds_count 6.0\n" in await metrics.text()
+
+
+async def test_the_offer_opens_a_websocket_if_a_proxy_has_rewritten_it(api_node):
+    headers = {"Connection": "upgrade", "Raftkit-Frames": "1"}
+    async with api_node() as node, node.http.ws_connect(f"{node.url}/v1/ws", headers=headers) as socket:
+        await socket.send_bytes(writes(PUT))
+        assert msgspec.msgpack.decode(await socket.receive_bytes(timeout=60))[1] is True
+
+
+async def test_the_answer_to_the_offer_is_a_valid_websocket_handshake(api_node):
+    async with api_node() as node, node.http.get(f"{node.url}/v1/ws", headers=HANDSHAKE) as answer:
+        assert answer.headers["Sec-WebSocket-Accept"] == "s3pPLMBiTxaQ9kYGzzhZRbK+xOo="  # the example of RFC 6455
+
+
+@pytest.mark.parametrize("window", [3, 256])
+async def test_writes_with_and_without_a_task_keep_their_order(connected, window):
+    kinds = [PUT, DeleteRange("other"), PUT, PUT, Put("k", bytes(direct.SMALL_BYTES)), *[PUT] * 95]
+    async with connected(limits=ApiLimits(max_socket_window=window)) as (node, connection):
+        await connection.send(*(writes(command, number=number) for number, command in enumerate(kinds * 4)))
+        answers = sorted([msgspec.msgpack.decode(await connection.receive()) for _ in kinds * 4])
+        indexes = [data[0][1]["log_index"] for _, _, data in answers]
+        assert indexes == sorted(set(indexes))
+        with frame_tasks() as started:
+            await ask(connection, writes(PUT))
+        assert started == []
+        assert is_idle(node.api)
+
+
+async def test_large_values_and_invalid_requests_are_left_to_a_task(connected):
+    async with connected() as (node, connection):
+        await node.raft.kv_put("large", bytes(100_000))
+        assert [item["key"] for item in await ask(connection, reads("large"))] == ["large"]
+        assert await ask(connection, pack([1, "reads", ["linearizable", [7]]])) == "BAD_REQUEST"
+        good, bad = await ask(connection, writes(PUT, "no command"))
+        assert (good[0], bad[1]["code"]) == (True, "BAD_COMMAND")
+        assert is_idle(node.api)
+
+
+@pytest.mark.parametrize("data", [b"\0\0\0\0", b"\0\0\0\1\xc1", b"\x7f\0\0\0", b"\0\0\0\x09slow"])
+async def test_what_is_no_frame_closes_the_connection(connected, monkeypatch, data):
+    monkeypatch.setattr(direct, "MESSAGE_DEADLINE", 0.05 if b"slow" in data else 600)
+    async with connected() as (node, connection):
+        connection.writer.write(data)
+        assert await asyncio.wait_for(connection.receive(), 60) is None
+        assert is_idle(node.api)
+
+
+async def test_a_write_that_meets_a_leadership_transfer_is_forwarded(tmp_path):
+    async with cluster(tmp_path, 3, "kv") as nodes:
+        name = await nodes.leader()
+        leader = nodes.rafts[name]
+        propose = leader.write_at_once
+
+        def transfer_first(*arguments):
+            leader.trigger().transfer_leader(nodes.followers[0])
+            return propose(*arguments)
+
+        leader.write_at_once = transfer_first
+        async with direct_connection(nodes.urls[name]) as connection:
+            ((_, written),) = await ask(connection, writes(PUT))
+            assert written["result"]["previous_revision"] == 0
+            assert (await ask(connection, reads("k")))[0]["revision"] == written["log_index"]
+        assert not leader.is_leader
+
+
+async def test_a_leader_without_a_quorum_serves_no_read(tmp_path):
+    async with cluster(tmp_path, 3, "kv") as nodes, direct_connection(nodes.urls[await nodes.leader()]) as connection:
+        await ask(connection, writes(PUT))
+        await asyncio.gather(*(nodes.rafts[name].shutdown() for name in nodes.followers))
+        assert await ask(connection, reads("k", timeout_ms=100)) in ("NO_QUORUM", RPCTimeout.code)
+
+
+async def test_a_write_counts_towards_the_limits_and_is_answered_before_the_goodbye(connected):
+    async with (
+        connected(limits=ApiLimits(max_requests=1, close_timeout=60)) as (node, first),
+        direct_connection(node.url) as second,
+    ):
+        held = hold_writes(node.raft)
+        await first.send(writes(PUT))
+        future = await held.get()
+        assert node.api.writing.used_bytes > 0
+        assert await ask(second, writes(PUT)) == await ask(second, reads("k")) == "OVERLOADED"
+        closing = asyncio.create_task(node.api.close())
+        assert await ask(second, writes(PUT)) == "STOPPED"
+        future.set_exception(OutcomeUnknown("late"))
+        assert (await response(first))[0][1]["code"] == "OUTCOME_UNKNOWN"
+        assert [await first.receive(), await first.receive()] == [b"", None]
+        await closing
+        assert held.empty()
+        assert is_idle(node.api)
+
+
+async def test_a_node_that_owes_a_response_says_no_goodbye(connected):
+    async with connected(limits=ApiLimits(close_timeout=0.01)) as (node, connection):
+        held = hold_writes(node.raft)
+        await connection.send(writes(PUT))
+        await held.get()
+        await node.api.close()
+        assert await connection.receive() is None
+
+
+async def test_a_closing_node_waits_for_a_post_that_writes(api_node):
+    async with api_node(limits=ApiLimits(close_timeout=60)) as node:
+        node.raft.hold = asyncio.Event()
+        posting = asyncio.create_task(node.ask("PUT", "/v1/kv/k", data=b"v"))
+        await asyncio.wait_for(node.raft.arrived.wait(), 60)
+        closing = asyncio.create_task(node.api.close())
+        await node.http.get(f"{node.url}/livez")
+        assert not closing.done()
+        node.raft.hold.set()
+        assert (await posting)[0] == 200
+        await closing
+        assert is_idle(node.api)
