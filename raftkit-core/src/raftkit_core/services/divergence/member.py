@@ -24,7 +24,7 @@ from raftkit_core.types.ids import NodeId
 from raftkit_core.types.kv import KV_MACHINE
 from raftkit_core.types.operations import CompareState, StateReport
 from raftkit_core.types.soundness import Vitals
-from raftkit_core.util.timeouts import until_set, within
+from raftkit_core.util.timeouts import forget, until_set, within
 
 log = logging.getLogger("raftkit.runtime")
 
@@ -164,13 +164,18 @@ class Member:
     async def _take_digest(self, index: int) -> None:
         core, machine = self._core, self._core.worker.machine
         began: float | None = None
+        running: asyncio.Future[Any] | None = None
 
         def begin() -> Any:
-            nonlocal began
+            nonlocal began, running
             if core.worker.applied_index != index:
                 return None
             began = core.clock.monotonic()
-            return core.stalls.timed(machine, "digest", machine.digest_in_steps)
+            taken = core.stalls.timed(machine, "digest", machine.digest_in_steps)
+            if isinstance(taken, Awaitable):  # a shutdown may come before the job continues, and could not end it then
+                taken = running = asyncio.ensure_future(taken)
+                running.add_done_callback(forget)
+            return taken
 
         try:
             async with self.digesting, pause_for_digest(machine) as done:
@@ -181,6 +186,9 @@ class Member:
                 self._digest = index, digest
         except Exception as error:  # a check must not stop the node
             log.debug("node %s has no digest at %d: %r", self._id, index, error)
+        finally:
+            if running is not None:
+                running.cancel()
         now = core.clock.monotonic()
         pause = 0.0 if began is None else (now - began) / DIGEST_SHARE
         self._digest_due = now + min(max(pause, DIGEST_PAUSE_MIN), DIGEST_PAUSE_MAX)
