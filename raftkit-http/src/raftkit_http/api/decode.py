@@ -61,13 +61,14 @@ async def read_body(request: web.Request, limit_bytes: int) -> bytes:
     """
     if request.headers.get("Content-Encoding", "identity").lower() != "identity":
         raise UnsupportedBody("a compressed body is not accepted", hint="send it without Content-Encoding")
-    if request.content_length is not None and request.content_length > limit_bytes:
+    length = request.content_length
+    if length is not None and length > limit_bytes:
         raise _too_large(limit_bytes)
     chunks: list[bytes] = []
     size = 0
     try:
-        if request.content_length is not None and request.content.is_eof():  # the whole body has arrived already
-            return await request.content.read()
+        if length is not None and request.content.is_eof():  # the whole body has arrived already
+            return request.content.read_nowait()
         async with asyncio.timeout(BODY_SECONDS):
             async for chunk in request.content.iter_chunked(CHUNK_BYTES):
                 size += len(chunk)

@@ -22,6 +22,9 @@ from raftkit_http.server.access import NOBODY, Caller
 
 ERROR_SCHEMA = "raftkit.error/1"
 RETRY_AFTER_SECONDS = 1
+_HEADERS = {"Cache-Control": "no-store", "X-Content-Type-Options": "nosniff"}
+_JSON_HEADERS = _HEADERS | {"Content-Type": f"{JSON_TYPE}; charset=utf-8"}
+_MSGPACK_HEADERS = _HEADERS | {"Content-Type": MSGPACK_TYPE}
 
 _STATUS: dict[type[RaftError], int] = {
     RaftError: 500,
@@ -134,7 +137,7 @@ def status_of(error: BaseException) -> int:
 
 def success(request: web.Request, kind: str, data: Any, *, status: int = 200) -> web.Response:
     """Return a successful response that wraps ``data`` and has the schema name ``raftkit.<kind>/1``."""
-    return _response(request, Success(f"raftkit.{kind}/1", True, data), status, {})
+    return _response(request, Success(f"raftkit.{kind}/1", True, data), status)
 
 
 def failure(
@@ -144,12 +147,13 @@ def failure(
     only its type is shown, because its text may contain private data."""
     status = status_of(error) if status is None else status
     body = Failure(ERROR_SCHEMA, False, ErrorBody.of(info_for(caller, error)))
-    headers = {"Retry-After": str(RETRY_AFTER_SECONDS)} if status == 503 else {}
-    return _response(request, body, status, headers)
+    response = _response(request, body, status)
+    if status == 503:
+        response.headers["Retry-After"] = str(RETRY_AFTER_SECONDS)
+    return response
 
 
-def _response(request: web.Request, document: Success | Failure, status: int, headers: dict[str, str]) -> web.Response:
-    as_msgpack = request.headers.get("Accept") == MSGPACK_TYPE
-    media = MSGPACK_TYPE if as_msgpack else f"{JSON_TYPE}; charset=utf-8"
-    headers = {"Cache-Control": "no-store", "X-Content-Type-Options": "nosniff", "Content-Type": media} | headers
-    return response_of(Encoding(document, as_msgpack=as_msgpack, end=b"" if as_msgpack else b"\n"), status, headers)
+def _response(request: web.Request, document: Success | Failure, status: int) -> web.Response:
+    if request.headers.get("Accept") == MSGPACK_TYPE:
+        return response_of(Encoding(document, as_msgpack=True), status, _MSGPACK_HEADERS)
+    return response_of(Encoding(document, end=b"\n"), status, _JSON_HEADERS)

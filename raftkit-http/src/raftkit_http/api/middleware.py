@@ -283,8 +283,8 @@ class Call:
     async def write(self, operation: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Like :meth:`change`, for writing commands: first waits until the write fits into ``max_writing_bytes``.
 
-        Writes from a WebSocket count towards that limit but do not wait, because they must keep their order. Instead,
-        each WebSocket limits how many of its requests are in progress.
+        Writes in frames count towards that limit but do not wait, because they must keep their order. Instead,
+        each connection limits how many of its requests are in progress.
 
         Raises: Overloaded if the write does not fit in time; nothing was proposed then.
         """
@@ -342,8 +342,8 @@ class Call:
         """An upper bound on the size of the body, in bytes."""
         if not self.request.can_read_body:
             return 0
-        length = self.request.content_length
-        return self.command_limit_bytes if length is None else min(length, self.command_limit_bytes)
+        length, limit = self.request.content_length, command_limit_bytes(self.raft)
+        return limit if length is None else min(length, limit)
 
     @property
     def command_limit_bytes(self) -> int:

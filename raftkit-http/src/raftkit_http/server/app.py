@@ -7,6 +7,7 @@ import errno
 import logging
 import ssl
 from collections.abc import Awaitable, Callable, Iterable
+from functools import partial
 from typing import Any
 
 from aiohttp import web
@@ -47,9 +48,7 @@ class HttpServer:
         """``listeners`` is the number of HTTP servers that the node runs. They divide the available file descriptors
         among them."""
         self.listen = listen
-        self.app = web.Application(
-            client_max_size=CLIENT_BODY_BYTES_MAX, middlewares=[_track_request, _read_body_first], logger=logger
-        )
+        self.app = web.Application(client_max_size=CLIENT_BODY_BYTES_MAX, middlewares=[_track_request], logger=logger)
         self.listener: Listener | None = None
         self._tls = tls
         self._listeners = listeners
@@ -175,6 +174,8 @@ async def _track_request(request: web.Request, handler: Handler) -> web.StreamRe
     the connection is idle."""
     transport = request.transport
     connection = None if transport is None or transport.is_closing() else transport.get_protocol()
+    if not request.path.startswith(STREAMED_PREFIX) and request.can_read_body:
+        handler = partial(_read_body_first, handler=handler)
     if not isinstance(connection, GuardedConnection):
         return await handler(request)
     connection.request_began(request)
@@ -184,14 +185,11 @@ async def _track_request(request: web.Request, handler: Handler) -> web.StreamRe
         connection.request_ended()
 
 
-@web.middleware
 async def _read_body_first(request: web.Request, handler: Handler) -> web.StreamResponse:
     """Read the whole body before the handler runs, with one deadline.
 
     A compressed body is refused, because its real size is unknown.
     """
-    if request.path.startswith(STREAMED_PREFIX) or not request.can_read_body:
-        return await handler(request)
     if request.headers.get("Content-Encoding", "identity").lower() != "identity":
         return web.Response(status=415, text="compressed bodies are not accepted\n")
     try:
