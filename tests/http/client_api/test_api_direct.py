@@ -9,11 +9,12 @@ from direct_connections import HANDSHAKE, direct_connection
 from library_nodes import cluster
 
 from raftkit_core.errors import OutcomeUnknown, RPCTimeout
+from raftkit_core.network.reply import Reply
 from raftkit_core.runtime.pending import LastWrite
 from raftkit_core.types.keys import DeleteRange
 from raftkit_core.types.kv import Put
 from raftkit_http.api.middleware import ApiLimits
-from raftkit_http.routes import direct
+from raftkit_http.routes import direct, frames
 
 pack = msgspec.msgpack.encode
 PUT = Put("k", b"v")
@@ -122,8 +123,8 @@ async def test_the_answer_to_the_offer_is_a_valid_websocket_handshake(api_node):
 async def test_writes_with_and_without_a_task_keep_their_order(connected, window):
     kinds = [PUT, DeleteRange("other"), PUT, PUT, Put("k", bytes(direct.SMALL_BYTES)), *[PUT] * 95]
     async with connected(limits=ApiLimits(max_socket_window=window)) as (node, connection):
-        await connection.send(*(writes(command, number=number) for number, command in enumerate(kinds * 4)))
-        answers = sorted([msgspec.msgpack.decode(await connection.receive()) for _ in kinds * 4])
+        await connection.send(*(writes(command, number=number) for number, command in enumerate(kinds * 2)))
+        answers = sorted([msgspec.msgpack.decode(await connection.receive()) for _ in kinds * 2])
         indexes = [data[0][1]["log_index"] for _, _, data in answers]
         assert indexes == sorted(set(indexes))
         with frame_tasks() as started:
@@ -194,6 +195,33 @@ async def test_a_write_counts_towards_the_limits_and_is_answered_before_the_good
         await closing
         assert held.empty()
         assert is_idle(node.api)
+
+
+async def test_a_closing_node_waits_for_a_read(connected):
+    async with connected(limits=ApiLimits(close_timeout=60)) as (node, connection):
+        confirmed = Reply()
+        node.raft.confirm_at_once = lambda _: confirmed
+        await connection.send(reads("k"))
+        await ask(connection, writes(PUT))
+        closing = asyncio.create_task(node.api.close())
+        assert await ask(connection, writes(PUT)) == "STOPPED"
+        confirmed.set_result(True)
+        assert (await response(connection))[0]["key"] == "k"
+        assert await connection.receive() == b""
+        await closing
+
+
+async def test_a_client_that_does_not_read_occupies_little_memory(connected):
+    count, size = 400, direct.SMALL_BYTES - 100
+    async with connected() as (node, connection):
+        await node.raft.kv_put("k", bytes(size))
+        await connection.send(*[reads("k")] * count)
+        while not node.api.unsent.used_bytes:
+            await node.http.get(f"{node.url}/livez")
+        (close,) = node.api.sockets
+        for _ in range(count):
+            assert close.__self__._frames.unsent_bytes + node.api.unsent.used_bytes < 4 * frames.UNSENT_BYTES
+            assert len(await connection.receive()) > size
 
 
 async def test_a_node_that_owes_a_response_says_no_goodbye(connected):

@@ -413,7 +413,7 @@ class ClientApi:
         self.requests = RunningRequests(self)
         self._waiting = 0
         self.changes: set[asyncio.Future[Any]] = set()
-        """The tasks and proposed writes that :meth:`close` waits for."""
+        """The tasks, and the futures of requests without one, that :meth:`close` waits for."""
 
     def share_budget(self, other: ClientApi) -> None:
         """Share the memory limits and their counters with ``other``, which serves another Raft group in the same
