@@ -13,7 +13,7 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
-from client_simulation.plan import Plan
+from client_simulation.plan import LeaderPlan, Plan
 from client_simulation.planted import PLANTED, SEEDS_FILE, finds, recorded_seeds, run_planted
 from client_simulation.run import run
 
@@ -26,8 +26,9 @@ def main():
     parser.add_argument("--count", type=int, default=4, help="the number of seeds (default: 4)")
     parser.add_argument("--jobs", type=int, default=2, help="the number of processes (default: 2)")
     parser.add_argument("--verbose", action="store_true", help="print the nodes' logs, the faults and every call")
+    parser.add_argument("--leader", action="store_true", help="choose plans whose commands run on the leader")
     mode = parser.add_mutually_exclusive_group()
-    mode.add_argument("--ci", action="store_true", help="also check that each planted fault is found")
+    mode.add_argument("--ci", action="store_true", help="add two --leader seeds, and find each planted fault")
     mode.add_argument("--plant", choices=PLANTED, help="run the seeds with this fault")
     mode.add_argument("--record", choices=PLANTED, nargs="+", help="only choose new seeds that find these faults")
     options = parser.parse_args()
@@ -36,6 +37,8 @@ def main():
             return int(not all([record(pool, name, options.first) for name in options.record]))  # noqa: C419
         planted = pool.imap(check_planted, PLANTED if options.ci else ())
         is_clean = run_seeds(pool, options)
+        if options.ci and not options.leader:
+            is_clean &= run_seeds(pool, argparse.Namespace(**vars(options) | {"leader": True, "count": 2}))
         return int(not (all(list(planted)) and is_clean))
 
 
@@ -47,7 +50,8 @@ def run_seeds(pool, options):
         if report.violations:
             failed += 1
             command = f"uv run python tests/client_simulation --first {report.seed} --count 1"
-            print(f"{report}\n  repeat it: {command}{f' --plant {options.plant}' if options.plant else ''}", flush=True)
+            command += f" --plant {options.plant}" if options.plant else " --leader" * options.leader
+            print(f"{report}\n  repeat it: {command}", flush=True)
     for label, count in sorted(totals.items()):
         print(f"{count:>10,} {label}")
     print(f"{failed} of {len(seeds)} seeds from {seeds.start} have failed, in {time.monotonic() - began:.0f} s")
@@ -57,7 +61,7 @@ def run_seeds(pool, options):
 def run_seed(options, seed):
     if options.plant:
         return run_planted(options.plant, seed, is_verbose=options.verbose)
-    return run(Plan(seed), is_verbose=options.verbose)
+    return run((LeaderPlan if options.leader else Plan)(seed), is_verbose=options.verbose)
 
 
 def check_planted(name):
@@ -69,7 +73,8 @@ def check_planted(name):
 
 def record(pool, name, first):
     """Record the fastest seeds that find the fault ``name``."""
-    suited = (seed for seed in itertools.count(first) if PLANTED[name].can_occur(Plan(seed)))
+    fault = PLANTED[name]
+    suited = (seed for seed in itertools.count(first) if fault.can_occur(fault.make_plan(seed)))
     timed = pool.map(partial(time_to_find, name), itertools.islice(suited, TRIED_SEEDS), chunksize=1)
     found = [seed for _, seed in sorted(filter(None, timed))]
     print(f"{len(found)} of {TRIED_SEEDS} seeds find {name}", flush=True)

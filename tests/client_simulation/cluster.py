@@ -2,9 +2,10 @@
 
 import asyncio
 import itertools
-from contextvars import Context
+from contextvars import Context, ContextVar
 from random import Random
 
+from client_simulation.history import Run
 from raftkit_core import Node, Raft
 from raftkit_core.errors import Stopped
 from raftkit_core.testing.inside import Inside
@@ -18,6 +19,8 @@ from raftkit_http.protocol.settings import HttpSettings
 
 CLOCK_DRIFT = 0.04
 """A node's clock runs at most this fraction fast or slow. Clients have exact clocks."""
+HOST = ContextVar("HOST")
+"""The host whose node runs the current code."""
 
 
 def spawn(process, coroutine):
@@ -30,12 +33,13 @@ def spawn(process, coroutine):
 class Host:
     """A machine with a disk and a clock, on which a node may run."""
 
-    def __init__(self, cluster, name, random):
+    def __init__(self, cluster, name, random, make_machine):
         self._cluster = cluster
         self._network = cluster.loop.network
         self._random = random
         self._starts = itertools.count(1)
         self.name = name
+        self.make_machine = make_machine
         self.url = f"http://{self._network.ip_of(name)}:7401"
         self.node = Node(self.url)
         self.clock = SimClock(cluster.loop, 1 + random.uniform(-CLOCK_DRIFT, CLOCK_DRIFT), random.uniform(0, 10_000))
@@ -54,10 +58,12 @@ class Host:
         self._network.powered_off.discard(self.name)
         self.process = f"{self.name}#{next(self._starts)}"
         self.raft = await spawn(self.process, self._start())
+        self._engine = Inside(self.raft).engine
 
     async def _start(self):
         log, snapshots, _ = self.store()
-        self.machine = self._cluster.make_machine()
+        HOST.set(self)
+        self.machine = self.make_machine()
         return await Raft.start(
             self.name,
             storage=log,
@@ -69,14 +75,18 @@ class Host:
             entropy=Random(self._random.random()),
         )
 
+    def note_run(self, code, previous):
+        term = self._engine.vote.leader_id.term
+        self._cluster.runs.append(Run(self.process, term, self._cluster.loop.time(), code, previous))
+
     async def stop(self):
         """Stop the node gracefully, as SIGTERM does."""
         raft = self._take_raft()
         await spawn(self.process, raft.shutdown())
         self._network.kill(self.process)
 
-    def crash(self, *, power_loss=False):
-        raft = self._take_raft()
+    def crash(self, *, power_loss=False, may_have_stopped_with=()):
+        raft = self._take_raft(may_have_stopped_with)
         self._network.kill(self.process, silently=power_loss)
         if power_loss:
             self._network.powered_off.add(self.name)
@@ -84,20 +94,25 @@ class Host:
         self.disk.crash()
         self._cluster.burials.append(spawn(self.process, raft.shutdown()))
 
-    def _take_raft(self):
+    def _take_raft(self, expected=()):
         raft, self.raft = self.raft, None
-        assert raft.fatal is None, f"{self.name} has stopped by itself: {raft.fatal!r}"
+        assert raft.fatal is None or isinstance(raft.fatal, expected), (
+            f"{self.name} has stopped by itself: {raft.fatal!r}"
+        )
         return raft
 
 
 class Cluster:
     """Four hosts, of which three are members. The fourth replaces one of them now and then."""
 
-    def __init__(self, loop, seed, config, make_machine):
+    def __init__(self, loop, plan, runs):
         self.loop = loop
-        self.config = config
-        self.make_machine = make_machine
-        self.hosts = [Host(self, name, Random(f"{seed}/{name}")) for name in ("n1", "n2", "n3", "n4")]
+        self.config = plan.config
+        self.runs = runs
+        self.hosts = [
+            Host(self, name, Random(f"{plan.seed}/{name}"), make_machine)
+            for name, make_machine in zip(("n1", "n2", "n3", "n4"), plan.machines, strict=True)
+        ]
         self.members = self.hosts[:3]
         self.burials = []
         """The tasks that end what is left of crashed nodes."""

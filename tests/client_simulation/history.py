@@ -71,9 +71,21 @@ class Founding:
 
 
 @dataclass
+class Run:
+    """A run of a method on a leader. It has made the order ``code``, and found ``previous`` before it."""
+
+    process: str
+    term: int
+    time: float
+    code: str
+    previous: str
+
+
+@dataclass
 class History:
     calls: list[Call] = field(default_factory=list)
     watches: list[Watch] = field(default_factory=list)
+    runs: list[Run] = field(default_factory=list)
     faults: list[Fault] = field(default_factory=list)
     clusters: list[Founding] = field(default_factory=list)
     options: dict[str, dict[str, Any]] = field(default_factory=dict)

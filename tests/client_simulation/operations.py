@@ -96,11 +96,11 @@ async def replace_member(world):
         old.wipe()
 
 
-async def replace_data(world):
+async def replace_data(world, host=None):
     """A node starts without its data, and rejoins."""
     client = world.operator.client
     async with world.fault("replace_data"):
-        host = victim(world)
+        host = host or victim(world)
         host.crash()
         host.wipe()
         await host.start()

@@ -1,11 +1,15 @@
 """What a seed chooses: the state machine, the settings, the users and the scenes; and what its run must cover."""
 
+import asyncio
 from collections import Counter
 from random import Random
 
-from client_simulation import operations, scenes
+from client_simulation import deploys, operations, scenes
 from client_simulation.machines import HangingKv, Workshop
-from client_simulation.workloads import keys, leases, ledger, limits, locks, recipes, timers, watches
+from client_simulation.rules.availability import SETTLING_SECONDS
+from client_simulation.rules.watches import DELIVERY_SECONDS
+from client_simulation.shop import NEWEST_BODY, Release
+from client_simulation.workloads import keys, leases, ledger, limits, locks, orders, recipes, timers, watches
 from raftkit_core import Config
 from raftkit_core.config import LogsSinceLast
 from raftkit_core.replicated.machine import machine_maker
@@ -59,6 +63,14 @@ USERS_OF_THE_CLASS = [
     recipes.jobs,
     limits.timer_limits,
 ]
+USERS_OF_THE_SHOP = [orders.orders, orders.orders_in_sessions, orders.books_of_each_node]
+OCCASIONAL_USERS_OF_THE_SHOP = [timers.alarms, timers.deadlines, recipes.claims, recipes.jobs, locks.locks]
+DEPLOYS = [
+    deploys.edit_methods,
+    deploys.edit_methods_over_bad_connections,
+    *[deploys.add_types] * 3,
+    deploys.add_types_and_go_back,
+]
 
 COVERAGE = {
     "acknowledged entries": 50,
@@ -90,6 +102,13 @@ COVERAGE_OF_THE_CLASS = {
     "successive owners": 1,
     "acknowledged jobs": 2,
 }
+COVERAGE_OF_THE_SHOP = {
+    "receipts compared with the books": 3,
+    "entries in sessions": 1,
+    "balanced books": 5,
+    "successive runs": 3,
+    "closed books": 3,
+}
 
 SLOW_TIMING = {
     "heartbeat_interval_ms": 500,
@@ -98,10 +117,14 @@ SLOW_TIMING = {
     "election_timeout_max_ms": 2000,
 }
 """With fewer heartbeats, longer quiet periods cost no more processor time."""
+COMPACTING = {"snapshot_policy": LogsSinceLast(100), "max_in_snapshot_log_to_keep": 10, "purge_batch_size": 10}
 
 
 class Plan:
     """Even seeds run the key-value machine, odd ones a replicated class."""
+
+    pauses = (0, 1), (2, 8), (2, 8)
+    """The shortest and the longest time before a scene."""
 
     def __init__(self, seed):
         random = Random(f"{seed}/plan")
@@ -109,9 +132,8 @@ class Plan:
         self.has_keys = seed % 2 == 0
         is_slow = random.random() < 0.8
         self.quiet_seconds = random.uniform(60, 200) if is_slow else 60
-        compacting = {"snapshot_policy": LogsSinceLast(100), "max_in_snapshot_log_to_keep": 10, "purge_batch_size": 10}
-        self.config = Config(**(SLOW_TIMING if is_slow else {}), **(compacting if random.random() < 0.5 else {}))
-        self.make_machine = HangingKv if self.has_keys else machine_maker(Workshop)
+        self.config = Config(**(SLOW_TIMING if is_slow else {}), **(COMPACTING if random.random() < 0.5 else {}))
+        self.machines = [HangingKv if self.has_keys else machine_maker(Workshop)] * 4
         self.expensive_limit = random.choice(EXPENSIVE_LIMITS) if random.random() < 0.2 else None
         self.workloads = USERS + (USERS_OF_KEYS if self.has_keys else USERS_OF_THE_CLASS)
         self.gateway_workloads = USERS_OF_THE_GATEWAY if self.has_keys else []
@@ -121,6 +143,11 @@ class Plan:
             random.choice(QUIET_PERIODS),
         ]
         random.shuffle(self.scenes)
+
+    async def ending(self, world):
+        await asyncio.sleep(SETTLING_SECONDS + 3)
+        world.set_busy(False)
+        await asyncio.sleep(DELIVERY_SECONDS + 1)
 
     @property
     def coverage(self):
@@ -132,3 +159,37 @@ class Plan:
 
     def __str__(self):
         return f"{'keys' if self.has_keys else 'class'}: {', '.join(scene.__name__ for scene in self.scenes)}"
+
+
+class LeaderPlan:
+    """A class whose commands run on the leader, with other methods on each node. Every fourth seed begins with
+    commands that run on every node, and switches. ``only`` replaces the scenes."""
+
+    has_keys, gateway_workloads = False, ()
+    pauses = (0, 1), (1, 3)
+    ending = staticmethod(deploys.close_the_books)
+
+    def __init__(self, seed, only=None):
+        random = Random(f"{seed}/plan")
+        self.seed = seed
+        self.quiet_seconds = 20
+        self.coverage = Counter(COVERAGE_OF_THE_SHOP)
+        self.config = Config(
+            **(SLOW_TIMING if random.random() < 0.95 else {}),
+            **(COMPACTING if random.random() < 0.5 else {}),
+            max_uncommitted_bytes=deploys.UNCOMMITTED_BYTES,
+        )
+        self.machines = [Release("leader", 0, body) for body in random.sample([1, 2, NEWEST_BODY], 3) + [1]]  # noqa: RUF005
+        self.workloads = USERS_OF_THE_SHOP + random.sample(OCCASIONAL_USERS_OF_THE_SHOP, 2 * (only is None))
+        rare = [*OPERATIONS, *[deploys.overload, deploys.diverged_node_is_elected] * 2, scenes.deposed_leader_returns]
+        faults = [*FAULTS, deploys.busy_leader_falls, deploys.each_node_leads, deploys.sessions_retry_and_close]
+        self.scenes = [random.choice(DEPLOYS), random.choice(faults), random.choice(faults + rare + DEPLOYS)]
+        random.shuffle(self.scenes)
+        if only is not None:
+            self.scenes = only
+        elif seed % 4 == 0:
+            self.machines = [Release("everywhere")] * 4
+            self.scenes[0] = deploys.switch
+
+    def __str__(self):
+        return f"leader: {', '.join(scene.__name__ for scene in self.scenes)}"

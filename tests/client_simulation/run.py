@@ -14,8 +14,6 @@ from client_simulation.etcd_client import EtcdClient
 from client_simulation.history import History
 from client_simulation.loop import simulated_machine
 from client_simulation.rules import Violation, all_rules
-from client_simulation.rules.availability import SETTLING_SECONDS
-from client_simulation.rules.watches import DELIVERY_SECONDS
 from client_simulation.workloads.ledger import audit
 from client_simulation.world import User, World
 from raftkit_core.testing.virtual_time import OWNER, VirtualDeadlock
@@ -102,11 +100,9 @@ async def _play(world):
 async def _play_scenes(world):
     await asyncio.sleep(4)  # by then users have ids that a later cluster must refuse
     for scene in world.plan.scenes:
-        await world.sleep(*world.random.choice([(0, 1), (2, 8), (2, 8)]))
+        await world.sleep(*world.random.choice(world.plan.pauses))
         await scene(world)
-    await asyncio.sleep(SETTLING_SECONDS + 3)
-    world.set_busy(False)
-    await asyncio.sleep(DELIVERY_SECONDS + 1)
+    await world.plan.ending(world)
     assert (call := await audit(world.operator, "ledger/")).ok, f"the last audit has failed: {call}"
     world.history.ended = world.now()
 

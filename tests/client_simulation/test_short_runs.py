@@ -10,11 +10,11 @@ from msgspec.structs import replace
 
 from client_simulation import operations, scenes
 from client_simulation.etcd_client import StreamEnded
-from client_simulation.plan import Plan
+from client_simulation.plan import LeaderPlan, Plan
 from client_simulation.planted import PLANTED, recorded_seeds
 from client_simulation.rules import Violation, all_rules
 from client_simulation.run import judge, play
-from raftkit_core.errors import Compacted, LockLost, NotApplied
+from raftkit_core.errors import BadCommand, Compacted, LockLost, NotApplied
 
 
 def short_run(seed):
@@ -79,6 +79,18 @@ def falsifications_of_the_class(history):
     }
 
 
+def falsifications_of_the_shop(history):
+    order, books = done(history.of("place"))[-1], history.of("books")[-1]
+    orders, money, _, most_runs = books.result
+    return {
+        "orders_have_one_history": (order.result, {"code": "of another run"}),
+        "books_are_balanced": (books, {"result": (orders, money + 1, [], most_runs)}),
+        "timers_outlast_deploys": (books, {"result": (orders, money, [0], most_runs)}),
+        "orders_suit_every_release": (order, {"ok": False, "error": BadCommand("unknown parameter")}),
+        "leaders_waste_no_run": (history.runs[1], {"previous": ""}),
+    }
+
+
 def test_short_runs():
     # Another process has other hashes of strings, and other addresses of objects.
     program = "from client_simulation.test_short_runs import short_run; print(short_run(4).digest())"
@@ -88,7 +100,12 @@ def test_short_runs():
     assert keys.digest() == repeated.decode().strip() != workshop.digest()
 
     rules = {rule.__name__: rule for rule in all_rules()}
-    for history, falsifications in (keys, falsifications_of_keys), (workshop, falsifications_of_the_class):
+    shop = play(LeaderPlan(1, only=[]))
+    for history, falsifications in (
+        (keys, falsifications_of_keys),
+        (workshop, falsifications_of_the_class),
+        (shop, falsifications_of_the_shop),
+    ):
         assert judge(history)[0] == {}
         for name, (record, changes) in falsifications(history).items():
             with pytest.MonkeyPatch.context() as patch:
@@ -109,4 +126,5 @@ def is_violated(rule, history):
 def test_each_planted_fault_has_seeds_whose_plans_can_find_it():
     assert recorded_seeds().keys() == PLANTED.keys()
     for name, seeds in recorded_seeds().items():
-        assert {PLANTED[name].can_occur(Plan(seed)) for seed in seeds} == {True}, f"run it with --record {name}"
+        fault = PLANTED[name]
+        assert {fault.can_occur(fault.make_plan(seed)) for seed in seeds} == {True}, f"run it with --record {name}"

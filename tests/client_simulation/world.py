@@ -20,7 +20,7 @@ class World:
         self.now = self.loop.time
         self.network = self.loop.network
         self.random = Random(f"{plan.seed}/scenes")
-        self.cluster = Cluster(self.loop, plan.seed, plan.config, plan.make_machine)
+        self.cluster = Cluster(self.loop, plan, history.runs)
         self.history = history
         self.users = []
         self.operator = None
