@@ -14,7 +14,7 @@ response       :data:`STALL_DEADLINE` in which  closed
                :data:`ANSWER_RATE_MIN`, or a
                peer reads nothing
 message        :data:`MESSAGE_DEADLINE` (on a   closed
-               WebSocket)
+               WebSocket or direct connection)
 idle           aiohttp's keep-alive timeout     closed
 =============  ===============================  ======================================================
 """
