@@ -86,7 +86,7 @@ class Proxy:
         self.frozen = asyncio.Event()
         self.frozen.set()
         self.hold = 0
-        """The number of the connection, counted from 1, whose responses are held back for ever; 0 for none."""
+        """The responses of this many connections, the first ones, are held back for ever."""
         self.connections = 0
         self.swallowed = asyncio.Event()
         self._tasks: set[asyncio.Task[None]] = set()
@@ -120,7 +120,7 @@ class Proxy:
     ) -> None:
         while data := await reader.read(65536):
             await self.frozen.wait()
-            if is_answer and number == self.hold:
+            if is_answer and number <= self.hold:
                 await asyncio.Event().wait()
             if is_answer and self.swallow_answers:
                 self.swallowed.set()
@@ -148,7 +148,7 @@ async def proxy(target: str) -> AsyncIterator[Proxy]:
 
 
 def connection_of(client: Client) -> Any:
-    """The only WebSocket that ``client`` has opened."""
+    """The only connection for frames that ``client`` has opened."""
     [pipeline] = client._data()._pipelines.values()
     assert pipeline._connection is not None
     return pipeline._connection

@@ -86,6 +86,7 @@ async def test_a_sync_client_that_is_closed_by_another_thread_leaves_nobody_wait
         client = SyncClient([url], discover=False).__enter__()
         session = client.open_session()
         session.write(encode(Add(1)))
+        client.write(encode(Add(1)))  # opens a second connection, in this thread
         hold()
         told: list[Any] = []
 
@@ -110,8 +111,8 @@ async def test_a_sync_client_that_is_closed_by_another_thread_leaves_nobody_wait
         told = await asyncio.to_thread(
             program,
             before.url,
-            lambda: setattr(before, "hold", 1),
-            lambda: asyncio.run_coroutine_threadsafe(nodes.total(3), loop).result(60),
+            lambda: setattr(before, "hold", 2),
+            lambda: asyncio.run_coroutine_threadsafe(nodes.total(4), loop).result(60),
         )
         assert told == [OutcomeUnknown, OutcomeUnknown, False]
 

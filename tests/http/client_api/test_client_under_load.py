@@ -140,7 +140,7 @@ async def test_a_queued_write_too_close_to_its_deadline_is_not_sent() -> None:
     waiting.answered(2.0)
     assert waiting.take(9, 99, _now()) == [patient, new]
     assert isinstance(late.answer.exception(), QueueTimeout)
-    assert waiting.timeout_for(patient) == 6.0, "a node that is slow is not silent"
+    assert waiting.timeout_for(patient.attempt_timeout) == 6.0, "a node that is slow is not silent"
     waiting.add(fresh := _pending())
     waiting.give_up(5.0)
     assert not fresh.answer.done()

@@ -110,7 +110,7 @@ KV_LEVEL_OF = {kind: level for level, kinds in KV_LEVELS.items() for kind in kin
 
 class Bulky(msgspec.Struct, frozen=True):
     """An encoded command whose result may have megabytes. It gets an HTTP request of its own, because several such
-    results would not fit into one frame of a WebSocket."""
+    results would not fit into one frame."""
 
     body: bytes
 

@@ -70,6 +70,12 @@ class Endpoints:
             )
         return self._order
 
+    def proven_order(self) -> list[str] | None:
+        """The result of :meth:`order`, if that is up to date and its first endpoint has answered and not failed since.
+        Unlike the other methods, this one may be called from any thread."""
+        order = self._order
+        return order if order is not None and order[0] in self._answered else None
+
     def answered(self, endpoint: str, now: float) -> None:
         if endpoint != self._preferred or endpoint in self._failed:
             self._preferred = endpoint

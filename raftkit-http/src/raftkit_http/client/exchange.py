@@ -62,7 +62,7 @@ class Outgoing(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Post(Outgoing, frozen=True, kw_only=True):
-    """A POST of JSON that may be retried, and that a WebSocket can carry. ``document`` is its body, not encoded."""
+    """A POST of JSON that may be retried, and that a frame can carry. ``document`` is its body, not encoded."""
 
     document: dict[str, Any]
     waits: bool
@@ -101,14 +101,20 @@ class Turns:
         self._free = count
         self._waiting: deque[asyncio.Future[bool]] = deque()
 
+    def try_acquire(self) -> bool:
+        """Like :meth:`acquire`, but returns False if the caller would have to wait."""
+        if not self._free:
+            return False
+        self._free -= 1
+        return True
+
     async def acquire(self, timeout: float) -> None:
         """Wait until fewer than ``count`` calls are running. The caller must call :meth:`release` afterwards. The wait
         takes at most four fifths of ``timeout`` (seconds), so that time is left for the call itself.
 
         Raises: QueueTimeout.
         """
-        if self._free:
-            self._free -= 1
+        if self.try_acquire():
             return
         loop = asyncio.get_running_loop()
         waiter: asyncio.Future[bool] = loop.create_future()
@@ -154,19 +160,24 @@ class Connections(aiohttp.TCPConnector):
         self.slots = Turns(CALLS_MAX)
 
 
-def make_session(
-    token: str | None, tls: ssl.SSLContext | None = None, *, group: str | None = None
-) -> aiohttp.ClientSession:
-    """An HTTP session without cookies, decompression, or proxies from the environment. The caller must close it."""
+def common_headers(token: str | None, group: str | None) -> dict[str, str]:
+    """Return the headers of every request of a client."""
     headers = {"Accept": JSON_TYPE, "Accept-Encoding": "identity", FAILOVER_HEADER: "1", RESULTS_HEADER: MSGPACK}
     if token is not None:
         headers["Authorization"] = f"Bearer {token}"
     if group is not None:
         headers[GROUP_HEADER] = quote(group, safe="")
+    return headers
+
+
+def make_session(
+    token: str | None, tls: ssl.SSLContext | None = None, *, group: str | None = None
+) -> aiohttp.ClientSession:
+    """An HTTP session without cookies, decompression, or proxies from the environment. The caller must close it."""
     return aiohttp.ClientSession(
         connector=Connections(keepalive_timeout=KEEPALIVE_SECONDS, ssl=True if tls is None else tls),
         cookie_jar=aiohttp.DummyCookieJar(),
-        headers=headers,
+        headers=common_headers(token, group),
         auto_decompress=False,
         trust_env=False,
         trace_configs=[no_redirects()],

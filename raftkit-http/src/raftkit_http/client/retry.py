@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 import aiohttp
 
@@ -45,6 +45,23 @@ ATTEMPT_SECONDS_MAX = 4.0
 _MIN_SHARE_SECONDS = 0.25
 
 
+class Tried(NamedTuple):
+    """A first try that has not succeeded. Ordinary writes and reads make it without an :class:`Attempt`, which would
+    cost more than the request itself. ``outcome`` is None if it does not count, and the same node may be asked
+    again."""
+
+    endpoint: str
+    outcome: RaftError | NotSent | Lost | None
+    seconds: float
+
+    def raise_if_sent(self) -> None:
+        """Raise the error of a change whose client was closed after this try, unless the try had no effect."""
+        if isinstance(self.outcome, Lost):
+            raise _unknown(self.endpoint, str(self.outcome))
+        if isinstance(self.outcome, RaftError) and self.outcome.outcome != "not_applied":
+            raise self.outcome
+
+
 class Attempt:
     """One call of a client, with all its retries and its deadline.
 
@@ -77,6 +94,15 @@ class Attempt:
         had no effect."""
         self._reasons: dict[str, str] = {}
         self._refusal: RaftError | None = None
+        self._asked: str | None = None
+        """A node that the first pass leaves out."""
+
+    def continue_after(self, tried: Tried) -> None:
+        """Count ``tried`` as the beginning of this call. Raises: its error if it must not be retried."""
+        self._deadline -= tried.seconds
+        if tried.outcome is not None:
+            self._asked = tried.endpoint
+            self._failed(tried.endpoint, tried.outcome, tried.seconds)
 
     async def run(self, send: Send[T]) -> T:
         """Call ``send`` for one node after the other, with a pause after each pass over all nodes, and return the first
@@ -88,7 +114,7 @@ class Attempt:
                 return answered
             if self._refusal is None and self._again is None:
                 raise self._unreachable()
-            if self._remaining() <= delay + self._needed:
+            if self.remaining() <= delay + self._needed:
                 refusal = self._unreachable() if self._refusal is None else self._refusal
                 raise refusal if self._again is None else self._again.given_up(refusal)
             self._attempt_timeout = min(2 * self._attempt_timeout, ATTEMPT_SECONDS_MAX)
@@ -100,8 +126,10 @@ class Attempt:
         """Ask each node once, and return the first successful response, or None if there was none. Raises: a node's
         error that must not be retried, or OutcomeUnknown."""
         candidates = self._endpoints.order() if self._only is None else [self._only]
+        if self._asked is not None:
+            candidates, self._asked = [each for each in candidates if each != self._asked], None
         for position, endpoint in enumerate(candidates):
-            remaining = self._remaining()
+            remaining = self.remaining()
             if remaining <= self._needed:
                 break
             # A change without a session gets all the time that is left: once it is sent, no other node may be asked.
@@ -109,34 +137,42 @@ class Attempt:
             if self._again is not None:
                 share = min(remaining, self._attempt_timeout)
             elif not self._changes:
-                share = min(remaining, max(remaining / (len(candidates) - position), _MIN_SHARE_SECONDS))
+                share = share_of(remaining, len(candidates) - position)
             try:
                 answer = await send(endpoint, max(remaining, 0.001), max(share, 0.001))
-            except QueueTimeout as error:
-                raise crowded(error) if self._again is None else self._again.given_up(crowded(error))  # noqa: B904
-            except NotSent as error:
-                self._record_failure(endpoint, str(error))
-                continue
-            except Lost as error:
-                self._record_failure(endpoint, str(error))
-                if self._again is not None:
-                    self._refusal = _unknown(endpoint, str(error))
-                    self._again.failed(self._refusal)
-                elif self._changes:
-                    raise _unknown(endpoint, str(error)) from error
+            except (NotSent, Lost) as error:
+                self._failed(endpoint, error, remaining - self.remaining())
                 continue
             except ConfigError as error:
                 # The client was closed. An earlier attempt may still have had an effect.
                 raise error if self._again is None else self._again.given_up(error)  # noqa: B904 - it has its own cause
-            if self._only is None:
-                self._endpoints.answered(endpoint, self._now())
             if answer.data is not None:
+                if self._only is None:
+                    self._endpoints.answered(endpoint, self._now())
                 return answer.data
             assert answer.error is not None, "an answer has data or an error"
-            self._handle_error(endpoint, answer.error)
-            if self._changes and self._again is None:
-                self._needed = max(self._needed, remaining - self._remaining())
+            self._failed(endpoint, answer.error, remaining - self.remaining())
         return None
+
+    def _failed(self, endpoint: str, error: RaftError | NotSent | Lost, seconds: float) -> None:
+        """Record a try that took ``seconds``. Returns if the next node may be tried. Raises: the call's error."""
+        if isinstance(error, RaftError):
+            if self._only is None:
+                self._endpoints.answered(endpoint, self._now())
+            self._handle_error(endpoint, error)
+            if self._changes and self._again is None:
+                self._needed = max(self._needed, seconds)
+            return
+        if isinstance(error, QueueTimeout):
+            raise crowded(error) if self._again is None else self._again.given_up(crowded(error))
+        self._endpoints.failed(endpoint)
+        self._reasons[endpoint] = str(error)
+        if isinstance(error, Lost):
+            if self._again is not None:
+                self._refusal = _unknown(endpoint, str(error))
+                self._again.failed(self._refusal)
+            elif self._changes:
+                raise _unknown(endpoint, str(error)) from error
 
     def _handle_error(self, endpoint: str, error: RaftError) -> None:
         """Handle an error response. Returns if the next node may be tried. Raises: ``error``, or OutcomeUnknown."""
@@ -168,11 +204,7 @@ class Attempt:
         elif isinstance(error, ForwardToLeader | QuorumNotEnough) and self._only is None:
             self._endpoints.refused(endpoint)
 
-    def _record_failure(self, endpoint: str, reason: str) -> None:
-        self._endpoints.failed(endpoint)
-        self._reasons[endpoint] = reason
-
-    def _remaining(self) -> float:
+    def remaining(self) -> float:
         """Seconds until the deadline."""
         return self._deadline - self._now()
 
@@ -185,6 +217,11 @@ class Attempt:
             message = f"{self._only} does not answer: {self._reasons[self._only]}"
             return Unreachable(message, hint=error.hint, outcome="not_applied")
         return error
+
+
+def share_of(seconds: float, nodes: int) -> float:
+    """Return how much of ``seconds`` a read may spend on the first of ``nodes`` nodes."""
+    return min(seconds, max(seconds / nodes, _MIN_SHARE_SECONDS))
 
 
 def crowded(error: QueueTimeout) -> Overloaded:

@@ -1,0 +1,275 @@
+"""Direct connections that a blocking client uses in its caller's thread, which spares each request two switches between
+threads. They make only the first attempt of a write or read. The client's event loop finds the nodes and retries."""
+
+from __future__ import annotations
+
+import http.client
+import io
+import socket
+import ssl
+import threading
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from time import monotonic
+from typing import Any, TypeVar
+from urllib.parse import urlsplit
+
+import msgspec
+
+from raftkit_core.errors import Diverged, QuorumNotEnough
+from raftkit_core.util.forks import close_in_children
+from raftkit_http.client.endpoints import WARM_SECONDS
+from raftkit_http.client.exchange import BROKE, CONNECT_SECONDS, MAX_ANSWER_BYTES, Answer, Lost, NotSent, reason_of
+from raftkit_http.client.links import NoUpgrade, is_direct, upgrade_headers
+from raftkit_http.client.pipeline import IDLE_SECONDS, PING_SECONDS
+from raftkit_http.client.queue import Kind
+from raftkit_http.client.request_frames import PROBE_FRAME, answers_of, decode_reply, encode_frame
+from raftkit_http.client.transport import DATA_SOCKET
+from raftkit_http.protocol.frames import LENGTH_BYTES
+
+T = TypeVar("T")
+
+SOCKETS_MAX = 4
+"""Callers beyond this many at once use the event loop, where their requests share frames."""
+READ_BYTES = 64 * 1024
+"""The size of one read from a socket, and the limit for the response to the handshake."""
+EARLY_SECONDS = 0.05
+"""A socket may time out this much too early, on a system with a coarse clock."""
+
+
+class ThreadSockets:
+    """Lends each socket to one thread at a time. Thread-safe."""
+
+    def __init__(self, headers: Mapping[str, str], tls: ssl.SSLContext | None) -> None:
+        self._all = [ThreadSocket(headers, tls) for _ in range(SOCKETS_MAX)]
+        self._free = list(self._all)
+        self._is_closed = False
+        close_in_children(self)
+
+    def ask(
+        self, endpoint: str, kind: Kind, group: str | None, item: Any, timeout: float
+    ) -> Answer[Any] | NotSent | Lost | None:
+        """Send one request, and return its response or why there is none. Returns None if no socket is free."""
+        try:
+            taken = self._free.pop()
+        except IndexError:
+            return None
+        try:
+            return taken.ask(endpoint, kind, group, item, timeout)
+        except (NotSent, Lost) as error:
+            return error
+        finally:
+            self._give_back(taken)
+
+    def _give_back(self, taken: ThreadSocket) -> None:
+        self._free.append(taken)
+        if self._is_closed:
+            self._close_free(0.0)
+
+    def close_idle(self) -> None:
+        self._close_free(IDLE_SECONDS)
+
+    def _close_free(self, idle_seconds: float) -> None:
+        for each in self._all:
+            if monotonic() - each.heard_at >= idle_seconds:
+                with suppress(ValueError):  # a thread uses it
+                    self._free.remove(each)
+                    each.close()
+                    if not self._is_closed:
+                        self._free.insert(0, each)
+
+    def close(self) -> None:
+        """Close all sockets. Requests in flight end with Lost. Idempotent."""
+        self._is_closed = True
+        for each in self._all:
+            each.interrupt()
+        self._close_free(0.0)
+
+    def close_in_child(self) -> None:
+        self._free = []
+        for each in self._all:
+            each.close_in_child()
+
+
+class ThreadSocket:
+    """A blocking direct connection, which is opened when it is needed. Only :meth:`interrupt` is thread-safe.
+
+    TLS runs on buffers and not in an ``SSLSocket``, because that would go on without encryption after another thread
+    has shut it down.
+    """
+
+    def __init__(self, headers: Mapping[str, str], tls: ssl.SSLContext | None) -> None:
+        self._headers = headers
+        self._context = tls
+        self._socket: socket.socket | None = None
+        self._tls: ssl.SSLObject | None = None
+        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._unread = bytearray()
+        self._ready_for: str | None = None
+        """The endpoint to which the socket is open. None during a request, so that a socket is never used again after
+        an exception, such as KeyboardInterrupt, has left a request unfinished."""
+        self._closing = threading.RLock()
+        self._is_interrupted = False
+        self._deadline = 0.0
+        self.heard_at = float("-inf")
+
+    def ask(self, endpoint: str, kind: Kind, group: str | None, item: Any, timeout: float) -> Answer[Any]:
+        """Raises: NotSent, NoUpgrade, Lost."""
+        now = monotonic()
+        deadline = now + timeout
+        is_open, self._ready_for = self._ready_for == endpoint, None
+        failure: type[Exception] = NotSent
+        try:
+            if not is_open or self._has_ended():
+                self._open(endpoint, now + min(CONNECT_SECONDS, timeout / 2))
+            elif kind == "writes" and now - self.heard_at > WARM_SECONDS:
+                self._send(PROBE_FRAME, deadline)  # a write cannot be retried at another node once it is sent
+                self._receive(now + min(CONNECT_SECONDS, timeout / 2))
+            failure = Lost
+            self._send(encode_frame(1, kind, group, [item], deadline - monotonic()), deadline)
+            answer, is_reusable = self._answer(kind, item, deadline)
+            # After these errors a load balancer may route a new connection to a better node.
+            if is_reusable and not isinstance(answer.error, (QuorumNotEnough, Diverged)):
+                self._ready_for = endpoint
+            return answer
+        except OSError as error:
+            if self._is_alarm(error):
+                raise
+            raise failure(reason_of(error)) from error
+        except (msgspec.MsgspecError, ValueError, RecursionError, http.client.HTTPException) as error:
+            raise failure("its answer cannot be read") from error
+        finally:
+            if self._ready_for is None:
+                self.close()
+
+    def _answer(self, kind: Kind, item: Any, deadline: float) -> tuple[Answer[Any], bool]:
+        """Wait for the response, and probe a node that stays silent. Also returns whether nothing else is to come."""
+        is_probing = False
+        while True:
+            try:
+                frame = self._receive(min(deadline, monotonic() + (PING_SECONDS / 2 if is_probing else PING_SECONDS)))
+            except TimeoutError as error:
+                if is_probing or self._is_alarm(error) or monotonic() >= deadline:
+                    raise
+                self._send(PROBE_FRAME, deadline)
+                is_probing = True
+                continue
+            reply = decode_reply(frame)
+            if reply.id == 1:
+                return answers_of(reply, kind, item, 1)[0], not (is_probing or self._unread)
+            is_probing = False
+
+    def _has_ended(self) -> bool:
+        """Whether the node has sent something since its last response, which it does only when it closes."""
+        assert self._socket is not None, "it is open"
+        self._socket.setblocking(False)
+        try:
+            self._socket.recv(1)
+        except OSError as error:
+            return not isinstance(error, BlockingIOError)
+        return True
+
+    def _open(self, endpoint: str, deadline: float) -> None:
+        self.close()
+        url = urlsplit(endpoint)
+        host = url.hostname or ""
+        self._socket = socket.create_connection((host, url.port or 0), self._left(deadline))
+        if self._is_interrupted:
+            raise NotSent("the client is closed")
+        self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        if url.scheme == "https":
+            self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+            context = self._context or ssl.create_default_context()
+            self._tls = context.wrap_bio(self._incoming, self._outgoing, server_hostname=host.rstrip("."))
+            self._run_tls(self._tls.do_handshake, deadline)
+        headers = {"Host": url.netloc, **self._headers, **upgrade_headers()}
+        lines = "".join(f"{name}: {value}\r\n" for name, value in headers.items())
+        self._write(f"GET {DATA_SOCKET} HTTP/1.1\r\n{lines}\r\n".encode(), deadline)
+        head = b""
+        while b"\r\n\r\n" not in head and len(head) < READ_BYTES:
+            head += self._read(deadline)
+        head, _, rest = head.partition(b"\r\n\r\n")
+        status, _, fields = head.partition(b"\r\n")
+        if not (status.startswith(b"HTTP/1.1 101 ") and is_direct(http.client.parse_headers(io.BytesIO(fields)).get)):
+            raise NoUpgrade("it takes no direct connection")
+        self._unread += rest
+
+    def _send(self, frame: bytes, deadline: float) -> None:
+        self._write(len(frame).to_bytes(LENGTH_BYTES, "big") + frame, deadline)
+
+    def _receive(self, deadline: float) -> bytearray:
+        """Return the next frame. Raises: OSError, ValueError; NotSent if the node stops without having begun."""
+        unread = self._unread
+        while len(unread) < (end := LENGTH_BYTES + int.from_bytes(unread[:LENGTH_BYTES], "big")):
+            if end > MAX_ANSWER_BYTES:
+                raise ValueError("the frame is too large")
+            unread += self._read(deadline)
+        if end == LENGTH_BYTES:
+            raise NotSent("it is shutting down")
+        frame = unread[LENGTH_BYTES:end]
+        del unread[:end]
+        self.heard_at = monotonic()
+        return frame
+
+    def _write(self, data: bytes, deadline: float) -> None:
+        if self._tls is not None:
+            self._tls.write(data)
+            data = self._outgoing.read()
+        self._until(deadline).sendall(data)
+
+    def _read(self, deadline: float) -> bytes:
+        tls = self._tls
+        if tls is None:
+            data = self._until(deadline).recv(READ_BYTES)
+        else:
+            data = self._run_tls(lambda: tls.read(READ_BYTES), deadline)
+        if not data:
+            raise ConnectionResetError(BROKE)
+        return data
+
+    def _run_tls(self, step: Callable[[], T], deadline: float) -> T:
+        """Repeat ``step`` until it has all the bytes that it needs from the node."""
+        while True:
+            try:
+                return step()
+            except ssl.SSLWantReadError:
+                if self._outgoing.pending:
+                    self._until(deadline).sendall(self._outgoing.read())
+            if not self._incoming.write(self._until(deadline).recv(READ_BYTES)):
+                raise ConnectionResetError(BROKE)
+
+    def _until(self, deadline: float) -> socket.socket:
+        """Return the socket, set to time out at ``deadline``."""
+        assert self._socket is not None, "it is open"
+        self._socket.settimeout(self._left(deadline))
+        return self._socket
+
+    def _left(self, deadline: float) -> float:
+        """Return the seconds until ``deadline``. Raises: TimeoutError if it has passed."""
+        self._deadline = deadline
+        if (left := deadline - monotonic()) <= 0:
+            raise TimeoutError
+        return left
+
+    def _is_alarm(self, error: OSError) -> bool:
+        """Whether ``error`` is a timeout that the program has raised in a signal handler, and must get back."""
+        return isinstance(error, TimeoutError) and error.errno is None and monotonic() < self._deadline - EARLY_SECONDS
+
+    def interrupt(self) -> None:
+        """End the request that another thread may be waiting for, and refuse further ones."""
+        self._is_interrupted = True
+        with self._closing, suppress(OSError):
+            if self._socket is not None:
+                self._socket.shutdown(socket.SHUT_RDWR)
+
+    def close(self) -> None:
+        with self._closing:
+            self._ready_for = self._tls = None
+            closed, self._socket = self._socket, None
+            if closed is not None:
+                closed.close()
+        self._unread.clear()
+
+    def close_in_child(self) -> None:
+        self._closing = threading.RLock()
+        self.close()
