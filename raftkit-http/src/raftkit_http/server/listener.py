@@ -34,7 +34,7 @@ from typing import Any
 
 from raftkit_core.util.checkpoint import checkpoint
 from raftkit_core.util.forks import close_in_children
-from raftkit_http.server.connection import GuardedConnection
+from raftkit_http.server.connection import Arrivals, GuardedConnection
 from raftkit_http.server.connection_limits import ConnectionSlots
 from raftkit_http.server.descriptors import connections_allowed
 
@@ -199,6 +199,7 @@ class Listener:
         self._slots: ConnectionSlots[_Accepted] = ConnectionSlots(
             total_max=total_max, per_address_max=per_address_max, surplus_max=surplus_max
         )
+        self._arrivals = Arrivals()
         self._sockets: list[socket.socket] = []
         self._tasks: list[asyncio.Task[None]] = []
 
@@ -314,7 +315,7 @@ class Listener:
 
     def _arrived(self, connection: socket.socket, host: str) -> None:
         loop = asyncio.get_running_loop()
-        handler = GuardedConnection(self._make_handler(), lambda: self._slots.remove(accepted))
+        handler = GuardedConnection(self._make_handler(), lambda: self._slots.remove(accepted), self._arrivals)
         accepted: _Accepted = _Accepted(host, handler, connection)
         if self._slots.has_free_slot(host, loop.time()):
             self._slots.add(accepted)
