@@ -15,6 +15,7 @@ from client_simulation.planted import PLANTED, recorded_seeds
 from client_simulation.rules import Violation, all_rules
 from client_simulation.run import judge, play
 from raftkit_core.errors import BadCommand, Compacted, LockLost, NotApplied
+from raftkit_http.client.links import DirectLink, WebSocketLink
 
 
 def short_run(seed):
@@ -91,13 +92,18 @@ def falsifications_of_the_shop(history):
     }
 
 
-def test_short_runs():
+def test_short_runs(monkeypatch):
+    frames, send = [], DirectLink.send
+    monkeypatch.setattr(DirectLink, "send", lambda link, frame: frames.append(frame) or send(link, frame))
+    monkeypatch.delattr(WebSocketLink, "__init__")  # so that a fallback fails the run
     # Another process has other hashes of strings, and other addresses of objects.
     program = "from client_simulation.test_short_runs import short_run; print(short_run(4).digest())"
     environment = os.environ | {"PYTHONHASHSEED": "random"}
     repeated = subprocess.check_output([sys.executable, "-c", program], cwd=Path(__file__).parents[1], env=environment)
     keys, workshop = short_run(4), short_run(5)
     assert keys.digest() == repeated.decode().strip() != workshop.digest()
+    for operation in b"writes", b"reads", b"/v1/places":
+        assert sum(operation in frame[:20] for frame in frames) > 20, "clients use the direct connection"
 
     rules = {rule.__name__: rule for rule in all_rules()}
     shop = play(LeaderPlan(1, only=[]))
