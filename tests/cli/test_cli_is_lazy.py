@@ -18,7 +18,7 @@ try:
     cli.main({arguments!r})
 except SystemExit:
     pass
-print("MODULES", *sorted({{name.partition(".")[0] for name in sys.modules}}))
+print("MODULES", *sys.modules)
 """
 
 
@@ -36,7 +36,8 @@ def test_the_top_level_help_imports_no_heavy_module(arguments: tuple[str, ...]) 
 
 
 def test_the_help_of_a_subcommand_imports_no_driver() -> None:
-    assert not _imported("kv", "put", "--help") & {"aiohttp", "redis", "aiosqlite", "rich"}
+    imported = _imported("kv", "put", "--help")
+    assert not imported & {"aiohttp", "redis", "aiosqlite", "rich", "raftkit_core.offline.store"}
 
 
 def test_the_top_level_help_matches_the_help_of_each_subcommand() -> None:

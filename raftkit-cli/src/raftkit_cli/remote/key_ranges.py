@@ -9,11 +9,9 @@ from typing import NamedTuple, cast
 
 from raftkit_cli.invocation.options import Invocation
 from raftkit_cli.invocation.output import Output
-from raftkit_cli.node.offline import Meter
 from raftkit_core.admin.client import ClusterClient, Consistency
 from raftkit_core.client.calls import KeyCalls, WriteCalls
 from raftkit_core.errors import AccessDenied, CommandRejected, Compacted, ConfigError, LevelTooLow, TooManyKeys
-from raftkit_core.offline.store import Progress
 from raftkit_core.types.keys import MAX_KEYS_AT_ONCE, KeyRange, KeyRecord, Range, RangeResult
 from raftkit_core.types.kv import KeyList, KeyValue
 
@@ -152,6 +150,10 @@ async def delete_keys(client: ClusterClient, keys: Selection, invocation: Invoca
         if atomic:
             error.hint = "without --atomic they are deleted in batches"
             raise
+    # Imported here because these modules are slow to import, and other commands for keys do not need them.
+    from raftkit_cli.node.offline import Meter
+    from raftkit_core.offline.store import Progress
+
     total, meter = await count_keys(client, keys, "linearizable"), Meter(out)
     out.warn(f"{total} keys are too many or too large for one atomic step, so they are deleted in batches")
     done = Deleted(0, 0, 0)
