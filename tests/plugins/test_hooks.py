@@ -71,6 +71,10 @@ class Everything:
         registry.add("plain", lambda context: SomeMachine(context))
 
     @hookimpl
+    def raftkit_register_services(self, registry) -> None:
+        registry.add("some", print)
+
+    @hookimpl
     def raftkit_instruments(self, node_id: str, config: Config) -> Instrument:
         self.seen.append((node_id, config))
         return Watcher()

@@ -15,7 +15,7 @@ from uuid import UUID, uuid4
 import msgspec
 import pydantic
 import pytest
-from leading import Leader, apply, machine_of, no_checkpoints, on_leader, restored
+from working_copies import Leader, apply, machine_of, no_checkpoints, on_leader, restored
 
 from raftkit_core import Part, Replicated, command, query
 from raftkit_core.errors import CommandRejected, ConfigError

@@ -13,11 +13,11 @@ from random import Random
 
 import pytest
 import random_models
-from leading import Leader, apply, finished, machine_of, no_checkpoints, on_leader, restored
 from random_models import Release, Surroundings, carried, edit, random_design, shown
 from random_programs import random_class
 from test_against_plain_python import Model, look, method, shown_state, state_hash
 from test_edited_programs import run
+from working_copies import Leader, apply, finished, machine_of, no_checkpoints, on_leader, restored
 
 from raftkit_core.errors import CommandRejected, ConfigError, LevelMismatch
 from raftkit_core.replicated import effects, frames, readers, state, view, working_copy

@@ -11,7 +11,7 @@ from uuid import UUID, uuid4
 import msgspec
 import pydantic
 import pytest
-from leading import Leader, apply, machine_of, no_checkpoints, restored
+from working_copies import Leader, apply, machine_of, no_checkpoints, restored
 
 from raftkit_core import Replicated, command, query
 from raftkit_core.errors import BadCommand, LevelMismatch

@@ -16,7 +16,7 @@ from moody import Account, variant
 
 from raftkit_cli.main import cli
 from raftkit_core import Config, Node, command, open_raft
-from raftkit_core.errors import CommandRejected, Fatal, OutcomeUnknown, ReplayDiffers, Stopped
+from raftkit_core.errors import CommandRejected, Fatal, LevelMismatch, OutcomeUnknown, ReplayDiffers, Stopped
 from raftkit_core.replicated.sources import Code
 from raftkit_core.runtime import replay_check
 from raftkit_core.runtime.replay_check import ReplayCheck
@@ -232,7 +232,8 @@ async def test_a_new_assertion_that_rejects_a_logged_argument_is_reported_as_a_r
     async with running(tmp_path, Old) as raft:
         await Old(raft).left()  # so that entry 2 is applied in a batch of its own
         await Old(raft).book(Amount(-5))
-    with pytest.raises(ReplayDiffers, match="in entry 2"):
+    # The check of the stored commands comes first, if the node had recorded its types before it was killed.
+    with pytest.raises((ReplayDiffers, LevelMismatch), match="in entry 2"):
         await balance(tmp_path, New)
 
 

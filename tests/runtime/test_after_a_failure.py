@@ -38,6 +38,7 @@ async def test_no_response_leaves_if_a_later_write_of_the_same_step_fails() -> N
     """On a follower with a durable machine, an append commits entries and thereby causes a purge. The append and the
     failing purge are both written before the response would be sent."""
     async with memory_cluster(1, storage=PurgesBreak) as cluster:
+        await asyncio.sleep(1)  # so that no other write is in progress
         core = cluster.raft("n1")._core
         replies: list[Reply[Any]] = []
 

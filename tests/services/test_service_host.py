@@ -15,6 +15,7 @@ from raftkit_core.errors import (
     ConfigError,
     LeadershipLost,
     NotFound,
+    OutcomeUnknown,
     PluginError,
     UnknownScheme,
 )
@@ -88,6 +89,40 @@ async def test_what_no_service_handles_is_refused():
             await cluster.raft("n1").call(Put("key", b"value"))
         with pytest.raises(BadRequest, match="unknown operation 'test/where'"):
             await cluster.raft("n2").call(Where())
+
+
+@pytest.mark.parametrize(
+    ("does", "operation", "error", "outcome"),
+    [
+        (lambda: asyncio.sleep(0, 7), Where(on_leader="yes"), BadRequest, "not_applied"),
+        (lambda: asyncio.sleep(0, "seven"), Where(), PluginError, "applied"),
+        (lambda: {}["key"], Where(), PluginError, "unknown"),
+        (lambda: asyncio.sleep(4, 7), Where(), OutcomeUnknown, "unknown"),
+    ],
+)
+async def test_a_mistake_of_a_handler_shows_alike_on_the_leader_and_a_follower(does, operation, error, outcome):
+    def service(host):
+        async def handler(operation, timeout):
+            await host.leadership(timeout)
+            return await does()
+
+        host.handle(Where, handler, int)
+
+    async with memory_cluster(3, services=[service]) as cluster:
+        leader = await cluster.leader()
+        for raft in (leader, follower_of(cluster, leader)):
+            with pytest.raises(error) as raised:
+                await raft.call(operation, timeout=1)
+            assert (raised.value.outcome, raft.fatal) == (outcome, None)
+
+
+async def test_a_result_that_the_codec_cannot_decode_is_reported_as_applied(monkeypatch):
+    async with memory_cluster(3) as cluster:
+        follower = follower_of(cluster, await cluster.leader())
+        monkeypatch.setattr(type(follower.machine.codec), "decode_result", lambda self, body: msgspec.json.decode(b""))
+        with pytest.raises(PluginError, match="cannot decode its result") as raised:
+            await follower.write(Put("key", b"value"))
+        assert (raised.value.outcome, (await follower.kv_get("key")).value) == ("applied", b"value")
 
 
 async def test_a_job_of_the_leader_runs_once_in_each_period_and_never_on_a_follower():

@@ -245,8 +245,10 @@ async def test_a_confirmation_holds_against_a_restart_and_a_snapshot(tmp_path):
         cluster.small.clear()
         await cluster.start("n2")
         cluster.small.add("n3")
+        cluster.disk("n3").committed = None  # or it would crash in its replay, before it is asked
         await cluster.start("n3")
         await asyncio.sleep(2)
+        assert "n3" in cluster.running
         await cluster.end("n2")
         cluster.small.clear()
         await cluster.start("n3", "n4", "n5")

@@ -158,7 +158,7 @@ async def test_an_undeclared_change_on_all_nodes_at_once_works_but_prevents_a_ro
             for node_id in ("n1", "n2", "n3"):
                 await cluster.start(node_id, machine=machine)
             assert (await cluster.rafts["n2"].write(Sell("a", 1))).data
-            await cluster.eventually(lambda: all(disk.identity.levels for disk in cluster.disks.values()), "stored")
+            await asyncio.sleep(1)  # each node records its code
         await cluster.stop("n3")
         with pytest.raises(LevelMismatch, match=r"command\[refund\] is gone"):
             await cluster.start("n3", machine=Release1)

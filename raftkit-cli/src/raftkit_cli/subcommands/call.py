@@ -96,7 +96,7 @@ def _find(listed: MethodList, name: str) -> MethodInfo:
 
 
 def _no_class_hint(listed: MethodList) -> str:
-    keys = "for keys use raftkit kv; " if listed.machine == KV_MACHINE else ""
+    keys = "for keys use raftkit kv; " if listed.machine == KV_MACHINE else "send commands to POST /v1/write; "
     return f"{keys}nodes run your class with --state-machine import:MODULE:CLASS"
 
 

@@ -22,7 +22,7 @@ from raftkit_core.services.divergence.confirmation import Confirmation
 from raftkit_core.services.divergence.member import Member
 from raftkit_core.services.edits import EditService
 from raftkit_core.services.forwarding import Forwarder
-from raftkit_core.services.host import Service, ServiceHost
+from raftkit_core.services.host import PluginHost, Service, ServiceHost
 from raftkit_core.services.jobs import Jobs, checked
 from raftkit_core.services.leases import LeaseService
 from raftkit_core.services.level_raising import LevelRaising
@@ -105,7 +105,7 @@ def build_services(
     for service in further:
         if iscoroutinefunction(checked(service)):
             raise PluginError(f"{service!r} is no service", hint="pass a class, or a function without async")
-        service(host)
+        service(PluginHost(core, jobs, forwarder, reads, writes))
     return Services(
         *(jobs, forwarder, reads, sessions, writes, view, member, space, raising, locks, edits, announcer),
         *(members, confirmation, status, held_sessions, held_locks, watched),

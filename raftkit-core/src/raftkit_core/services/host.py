@@ -12,10 +12,10 @@ from typing import Any, TypeVar
 import msgspec
 
 from raftkit_core.config import ReadPolicy
-from raftkit_core.errors import Fatal, ForwardToLeader, RaftError
+from raftkit_core.errors import BadRequest, Fatal, ForwardToLeader, OutcomeUnknown, PluginError, RaftError
 from raftkit_core.runtime.views import LeaderView
 from raftkit_core.runtime.write_limit import Quota
-from raftkit_core.services.forwarding import Forwarder
+from raftkit_core.services.forwarding import OVERDUE_SECONDS, Forwarder
 from raftkit_core.services.jobs import Job, Jobs, checked
 from raftkit_core.services.leadership import Leadership
 from raftkit_core.services.reads import LinearizableReads
@@ -155,6 +155,41 @@ class ServiceHost:
             yield
         finally:
             self._core.write_limit.quotas.remove(quota)
+
+
+class PluginHost(ServiceHost):
+    """The host of an application's services. Their mistakes show on the caller's own node as they would on another."""
+
+    def handle(
+        self, kind: type[Op], handler: Callable[[Op, float], Awaitable[Any]], result: Any, *, idempotent: bool = False
+    ) -> None:
+        async def run(operation: Op, timeout: float) -> Any:
+            operation = _as_received(operation, kind, BadRequest(f"the fields of {kind.__name__} have other types"))
+            try:
+                async with asyncio.timeout(timeout + OVERDUE_SECONDS / 2):
+                    value = await handler(operation, timeout)
+            except RaftError:
+                raise
+            except TimeoutError:
+                raise OutcomeUnknown(f"the handler of {kind.__name__} on {self.node_id} has timed out") from None
+            except Exception as error:
+                log.exception("node %s: the handler of %s has failed", self.node_id, kind.__name__)
+                raise PluginError(
+                    f"the handler of {kind.__name__} has failed: {type(error).__name__}",
+                    hint=f"the log of {self.node_id} has the traceback",
+                    outcome="unknown",
+                ) from error
+            wrong = PluginError(f"the handler of {kind.__name__} has returned another type", outcome="applied")
+            return _as_received(value, result, wrong)
+
+        super().handle(kind, run, result, idempotent=idempotent)
+
+
+def _as_received(value: Any, kind: Any, error: RaftError) -> Any:
+    try:
+        return msgspec.msgpack.decode(msgspec.msgpack.encode(value), type=kind)
+    except (msgspec.MsgspecError, TypeError, OverflowError) as cause:
+        raise type(error)(f"{error.message}: {cause}", outcome=error.outcome) from cause
 
 
 Service = Callable[[ServiceHost], object]

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, TypeVar
 
 from raftkit_core.errors import PluginError
 from raftkit_core.runtime.views import StateView
 from raftkit_core.util.timeouts import CLOSE_SECONDS, bounded, cancelled
+
+log = logging.getLogger("raftkit.runtime")
 
 Job = Callable[[], Awaitable[None]]
 F = TypeVar("F")
@@ -47,7 +50,8 @@ class Jobs:
 
     def supervise(self, task: asyncio.Task[Any]) -> None:
         self._tasks.pop(task, None)
-        if not task.cancelled() and (error := task.exception()) is not None:
+        if not task.cancelled() and (error := task.exception()) is not None and self._core.fatal is None:
+            log.error("the job %s has failed", task.get_name())
             self._core.fail(error)
 
     async def close(self) -> None:

@@ -8,6 +8,8 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import Any
 
+from msgspec import DecodeError
+
 from raftkit_core.client.calls import WriteCalls
 from raftkit_core.clock import Clock
 from raftkit_core.config import Config
@@ -17,6 +19,7 @@ from raftkit_core.errors import (
     LevelTooLow,
     OutcomeUnknown,
     Overloaded,
+    PluginError,
     QuorumNotEnough,
     RaftError,
     RequestTooLarge,
@@ -289,9 +292,16 @@ class Writes:
         return entered
 
     def _response(self, done: ClientWriteResponse | WriteDone) -> ClientWriteResponse:
-        if isinstance(done, WriteDone):
+        if not isinstance(done, WriteDone):
+            return done
+        try:
             return ClientWriteResponse(done.log_id, self._machine.codec.decode_result(done.body))
-        return done
+        except (DecodeError, ValueError) as error:
+            raise PluginError(
+                f"the write was applied, but the codec of {self._machine.name} cannot decode its result: {error}",
+                hint="do not repeat the write; give the codec the types of all results",
+                outcome="applied",
+            ) from error
 
     async def append_commands(
         self, commands: Iterable[Any], timeout: float, condition: WriteCondition | None = None

@@ -91,6 +91,8 @@ def translate_error(error: Exception, location: Path | str, *, subject: str, ver
         hint = f"check that this user may write {location} and its folder"
     elif cause in (errno.EIO, errno.EFBIG, errno.EMFILE, "SQLITE_IOERR"):
         hint = "look at the system log for disk errors and limits, then restart the node"
+    elif cause in ("SQLITE_ERROR", "SQLITE_CONSTRAINT"):
+        hint = "if the adapter is your own, mend its SQL: a restart alone would meet the same error"
     else:
         hint = "check the disk or server that holds it, then restart the node"
     return StorageError(text, subject=subject, verb=verb, hint=hint)
