@@ -258,8 +258,7 @@ class _Entry:
             records, more = await self._draft.scan(delete.keys, self._budget, min(delete.limit, MAX_KEYS_AT_ONCE))
         else:
             records, more = await self._fetch(delete.keys, is_returned=delete.previous), False
-        for record in records:
-            self._draft.set(record.key, None, self._index)
+        self._draft.delete(records, self._index)
         return DeleteResult(self._index, len(records), more, tuple(records) if delete.previous else ())
 
     async def _holds(self, compare: Compare) -> bool:
@@ -318,12 +317,11 @@ class _Entry:
             if not self._budget.spend(lease.key_count, lease.size_bytes):
                 break
             ending.append(lease)
-        keys = await self._draft.keys_of(ending)
-        for key in keys:
-            self._draft.set(key, None, self._index)
+        records = await self._draft.records_of(ending)
+        self._draft.delete(records, self._index)
         for lease in ending:
             self._draft.set_lease(lease.id, None)
-        return DeleteResult(self._index, len(keys), len(ending) < len(leases))
+        return DeleteResult(self._index, len(records), len(ending) < len(leases))
 
 
 def lease_not_found(lease_id: int) -> LeaseNotFound:

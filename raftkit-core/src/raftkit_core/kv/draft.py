@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from bisect import bisect_left, insort
+from collections import defaultdict
 from collections.abc import Iterable, Sequence
+from operator import attrgetter
 
 from msgspec.structs import replace
 
@@ -100,7 +102,8 @@ class Draft:
 
     def size_of(self, record: KeyRecord) -> int:
         """Return the size of ``record`` with its value."""
-        return size_of(record) + (self._dropped_bytes[record.key] if self._lacks_value(record) else 0)
+        is_dropped = self.without_values and self._lacks_value(record)
+        return size_of(record) + (self._dropped_bytes[record.key] if is_dropped else 0)
 
     async def with_value(self, record: KeyRecord) -> KeyRecord:
         """Return the current ``record`` of a key with its value, which then stays in memory."""
@@ -163,16 +166,16 @@ class Draft:
             keys, created = keys.after(page[-1].key), created[end:]
         return found, False
 
-    async def keys_of(self, leases: Sequence[Lease]) -> list[str]:
-        """Load and return the keys that are attached to ``leases``: lease by lease, each in ascending order."""
+    async def records_of(self, leases: Sequence[Lease]) -> list[KeyRecord]:
+        """Load and return the records that are attached to ``leases``: lease by lease, each in ascending order."""
         rank = {lease.id: position for position, lease in enumerate(leases) if lease.key_count}
         stored = [key for keys in await self._reader.lease_keys(list(rank)) for key in keys] if rank else []
         missing = [key for key in stored if key not in self.records]
         while missing:
             del missing[: await self._load(missing[:PAGE_KEYS], keeps_values=True)]
-        records = map(self.records.__getitem__, {*stored, *self.stored} if rank else ())
-        attached = sorted((rank[each.lease], each.key) for each in records if each is not None and each.lease in rank)
-        return [key for _, key in attached]
+        records = map(self.records.__getitem__, dict.fromkeys([*stored, *self.stored]) if rank else ())
+        attached = sorted([each for each in records if each is not None and each.lease in rank], key=attrgetter("key"))
+        return sorted(attached, key=lambda each: rank[each.lease])
 
     # --- changing -----------------------------------------------------------------------------------------------------
 
@@ -182,9 +185,22 @@ class Draft:
         self._changes[key] = KeyChange(key, index, record, before)
         self.replace(key, before, record)
         if before is not None and before.lease:
-            self._count(before, -1)
+            self._count(before.lease, -1, -self.size_of(before))
         if record is not None and record.lease:
-            self._count(record, 1)
+            self._count(record.lease, 1, self.size_of(record))
+
+    def delete(self, records: Iterable[KeyRecord], index: int) -> None:
+        """Delete current ``records``. For many keys this is faster than :meth:`set`."""
+        sizes: defaultdict[int, list[int]] = defaultdict(list)
+        for record in records:
+            key = record.key
+            self._changes[key] = KeyChange(key, index, None, record)
+            self.stored.setdefault(key, record)
+            self.records[key] = None
+            if record.lease:
+                sizes[record.lease].append(self.size_of(record))
+        for lease_id, each in sizes.items():
+            self._count(lease_id, -len(each), -sum(each))
 
     def replace(self, key: str, before: KeyRecord | None, record: KeyRecord | None) -> None:
         """Replace the record of ``key`` for good, without regard to leases."""
@@ -194,13 +210,13 @@ class Draft:
                 self._unsorted.append(key)
         self.records[key] = record
 
-    def _count(self, record: KeyRecord, sign: int) -> None:
-        lease = self.leases[record.lease]
+    def _count(self, lease_id: int, keys: int, size_bytes: int) -> None:
+        lease = self.leases[lease_id]
         if lease is None:
-            what = f"damaged kv/1 state: the lease {record.lease} of a key is missing"
+            what = f"damaged kv/1 state: the lease {lease_id} of a key is missing"
             raise StorageCorrupt(what, subject="state machine", verb="read")
-        size_bytes = lease.size_bytes + sign * self.size_of(record)
-        self.set_lease(lease.id, replace(lease, key_count=lease.key_count + sign, size_bytes=size_bytes))
+        size_bytes += lease.size_bytes
+        self.set_lease(lease_id, replace(lease, key_count=lease.key_count + keys, size_bytes=size_bytes))
 
     def set_lease(self, lease_id: int, lease: Lease | None) -> None:
         self._leases_before.setdefault(lease_id, self.leases.get(lease_id))
