@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial, reduce
+from itertools import islice
 from operator import or_
 from typing import Any, NamedTuple, Self
 from zlib import crc32
 
 import msgspec
 
-from raftkit_core.errors import BadCommand, LevelTooLow
+from raftkit_core.errors import BadCommand, LevelTooLow, RaftError
 from raftkit_core.replicated import datatypes, exact, failed_timers
 from raftkit_core.replicated.losses import ENCODING_ERRORS, Request, unknown_field
 from raftkit_core.replicated.readers import STORED, Reading
@@ -29,12 +30,18 @@ from raftkit_core.replicated.schema import (
     plain_call,
 )
 from raftkit_core.replicated.timers import Fire
-from raftkit_core.replicated.values import encode
+from raftkit_core.replicated.values import STEP_ITEMS, encode, objects_in
 from raftkit_core.state_machine.interface import MsgspecCodec
 from raftkit_core.state_machine.nesting import MAX_COMMAND_DEPTH, is_deeper, with_stack_headroom
 from raftkit_core.system.machine import VALUES_LEVEL
 
 _REQUEST = Request()
+
+
+class Encoded(NamedTuple):
+    """Stands for a call that has been encoded ahead of its write."""
+
+    outcome: tuple[bytes, Any] | RaftError
 
 
 class CallCodec(MsgspecCodec):
@@ -79,6 +86,10 @@ class CallCodec(MsgspecCodec):
             return self.encode_in_older_form(command)
         if type(command) is Fire:
             return encode(command), command
+        if type(command) is Encoded:
+            if isinstance(command.outcome, RaftError):
+                raise command.outcome
+            return command.outcome
         call = plain_call(command)
         method = self._schema.commands.get(type(call).__name__)  # its class may come from a second import
         if method is None or not (method.has_code or call is not command):
@@ -95,13 +106,31 @@ class CallCodec(MsgspecCodec):
                 )
             return encoded
         given = self.encode_exact(aligned(call))
-        validated = self._validated(method, given)
+        with _as_bad_command():
+            validated = with_stack_headroom(lambda body: method.reader.read(body, _REQUEST), given)
         if (body := self.encode_exact(validated)) != given:  # a validator has derived a field, or a set is reordered
+            self._whole(given, validated, exact.encode)
             validated = self.decode_exact(method, body)
         check = crc32(self._schema.name.encode() + b"\x00" + encode_call(call))
         is_wrapped = call is not command and method.exact_type is not None
         body = encode(Exact(msgspec.Raw(body), is_wrapped, check))
         return _limited(body), method.exact_type(validated) if is_wrapped else validated
+
+    def are_slow(self, calls: Sequence[Any]) -> bool:
+        """Whether ``calls`` have too many records with code, such as pydantic models, to check them in one step."""
+        methods = self._schema.methods_by_type
+        with_code = [each for each in calls if (method := methods.get(type(each))) is not None and method.has_code]
+        return bool(with_code) and any(True for _ in islice(objects_in(with_code, {}), 2 * STEP_ITEMS, None))
+
+    def encode_ahead(self, commands: Sequence[Any]) -> list[Encoded]:
+        """Return stand-ins for ``commands`` that :meth:`encode_checked` handles at no cost."""
+        found = []
+        for command in commands:
+            try:
+                found.append(Encoded(self.encode_checked(command)))
+            except RaftError as error:
+                found.append(Encoded(error))
+        return found
 
     def encode_exact(self, call: MethodCall) -> bytes:
         """Encode a call in the form of ``exact``, without unused fields above the cluster's level. Raises:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import lru_cache
 from typing import Any
 
@@ -16,6 +16,7 @@ from raftkit_core.replicated.readers import Reading, constant_defaults, runs_cod
 from raftkit_core.replicated.values import ENCODING_ERRORS as ENCODING_ERRORS
 from raftkit_core.replicated.values import (
     PLAIN,
+    STEP_ITEMS,
     RecordType,
     Tracked,
     are_plain,
@@ -60,7 +61,14 @@ class Losses(Reading):
         """
         if is_anew:
             self._made.pop(id(value), None)
-        for each in objects_in(value, {}):
+        for _ in self.remembering(value):
+            pass
+
+    def remembering(self, value: Any) -> Iterator[None]:
+        """:meth:`remember` in short steps."""
+        for count, each in enumerate(objects_in(value, {}), 1):
+            if not count % STEP_ITEMS:
+                yield
             record = record_type(type(each))
             if record is None or id(each) in self._made:
                 continue

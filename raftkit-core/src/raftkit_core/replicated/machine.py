@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import copy
 import logging
 import threading
@@ -11,7 +12,7 @@ from functools import cache, partial
 from itertools import chain, islice
 from math import inf
 from types import FrameType
-from typing import Any, ClassVar, NamedTuple, TypeAlias
+from typing import Any, ClassVar, NamedTuple, TypeAlias, TypeVar
 from zlib import crc32
 
 from raftkit_core.errors import BadCommand, CommandRejected, RaftError, from_info
@@ -24,11 +25,11 @@ from raftkit_core.replicated.effects import HASHES_IN_A_STEP, decode_effect, dec
 from raftkit_core.replicated.frames import chunks_of
 from raftkit_core.replicated.layouts import Edit, check_defaults, encoded_layout
 from raftkit_core.replicated.legacy import LegacyState
-from raftkit_core.replicated.losses import ENCODING_ERRORS
+from raftkit_core.replicated.losses import ENCODING_ERRORS, Losses
 from raftkit_core.replicated.refusals import attributes_of, may_be_local, refusal_of
 from raftkit_core.replicated.schema import Method, MethodCall, Schema, encode_wrapped, passed_arguments, plain_call
 from raftkit_core.replicated.snapshots import frames_of_snapshot, load_snapshot
-from raftkit_core.replicated.state import State
+from raftkit_core.replicated.state import State, all_steps
 from raftkit_core.replicated.stored_types import stored_types_of
 from raftkit_core.replicated.timers import Fire, Timer, Timers
 from raftkit_core.replicated.values import PLAIN, POST_INIT, canonical, encode
@@ -45,8 +46,10 @@ from raftkit_core.types.snapshot import SnapshotMeta
 from raftkit_core.util.checkpoint import checkpoint, with_checkpoints
 from raftkit_core.util.digest import digest_of
 from raftkit_core.util.escaping import escape_traceback, escaped
+from raftkit_core.util.loop_thread import running_loop
 from raftkit_core.util.profiling import in_new_thread, profiled
 
+T = TypeVar("T")
 log = logging.getLogger("raftkit")
 log.addFilter(escape_traceback)
 
@@ -83,12 +86,38 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine, EditableMachine):
         self.codec = self.codec.bound_to(self)
         self._methods = self.schema.methods_by_type
         self._freeing = {name for name, method in self.schema.commands.items() if method.frees_space}
+        self._unfinished: tuple[Iterator[None], asyncio.AbstractEventLoop, asyncio.Event] | None = None
+        """Between two steps of a batch: the remaining steps, their event loop, and the event that marks their end."""
+        self._thread = asyncio.Lock()
+        self.has_slow_calls = any(each.has_code for each in self.schema.methods.values())
+        """Whether arguments may have records with code, such as pydantic models, which are slow to decode."""
         self.reset()
 
     @property
     def state(self) -> Any:
         """The instance of the replicated class on which this node runs commands and queries."""
-        return self._state.instance
+        return self._settled_state().instance
+
+    def _settled_state(self) -> State | LegacyState:
+        """Finish at once a batch that is between two steps, so that no reader sees changes before they are checked."""
+        if (unfinished := self._unfinished) is not None and unfinished[1] is running_loop():
+            self._unfinished = None
+            try:
+                for _ in unfinished[0]:
+                    pass
+            finally:
+                unfinished[2].set()
+        return self._state
+
+    async def settled(self) -> None:
+        while self._unfinished is not None:
+            await self._unfinished[2].wait()
+
+    async def in_thread(self, function: Callable[..., T], *arguments: Any) -> T:
+        """Decode or encode large calls beside the event loop. That work cannot be split, and does not read the state.
+        Only one thread runs at a time, because each competes with the event loop for the interpreter."""
+        async with self._thread:
+            return await asyncio.to_thread(function, *arguments)
 
     @property
     def runs_on_leader(self) -> bool:
@@ -108,21 +137,49 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine, EditableMachine):
     def name_of_command(self, command: Any) -> str:
         return self._last_fired if type(command) is Fire else self._methods[type(command)].name
 
-    def _apply_batch(self, batch: ApplyBatch) -> Sequence[Any]:
+    def _apply_batch(self, batch: ApplyBatch) -> Any:
+        """Return the results, or an awaitable of them if a command of a node's batch takes several steps."""
         results: list[Any] = []
+        steps = self._applying_commands(batch, results)
+        for _ in steps:
+            if hasattr(batch, "timed_commands"):
+                self._unfinished = steps, asyncio.get_running_loop(), asyncio.Event()
+                return self._finish_batch(results)
+        return results
+
+    async def _finish_batch(self, results: list[Any]) -> list[Any]:
+        try:
+            await checkpoint(line="apply")
+            while (unfinished := self._unfinished) is not None:
+                self._unfinished = None  # the methods themselves may read the state
+                try:
+                    is_over = next(unfinished[0], True)
+                finally:
+                    self._unfinished = unfinished
+                if is_over:
+                    break
+                await checkpoint(line="apply")
+        finally:
+            self._settled_state()
+        return results
+
+    def _applying_commands(self, batch: ApplyBatch, results: list[Any]) -> Iterator[None]:
         outcomes = self.outcomes = []
         for self.log_index, self.time_ms, command in commands_of(batch):
             try:
-                result, change = self._apply(command)
+                result, change = yield from self._applying_command(command)
             except CommandRejected as refusal:
                 result, change = refusal.with_traceback(None), REFUSED
             results.append(result)
             outcomes.append(change & MASK)
-        return results
 
     def _apply(self, command: Any) -> tuple[Any, int]:
         """Run a command. Return its result, and the amount by which it changed the state's hash, which is a sum over
         all values."""
+        return all_steps(self._applying_command(command))
+
+    def _applying_command(self, command: Any) -> Generator[None, None, tuple[Any, int]]:
+        """:meth:`_apply`, which yields between the short steps before and after the method of a large call."""
         if type(command) is Fire:
             return None, self.fire(command).change
         method, state = self._methods[type(command)], self._state
@@ -130,20 +187,32 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine, EditableMachine):
             return state.apply(method, command, self._log), 0
         if is_wrapped := type(command) is method.exact_type:
             command = command.call
+        if is_slow := method.has_models and state.is_exact and self.codec.are_slow([command]):
+            yield
         # Encoded now for a possible second run, because the method may change its arguments.
         body = None if method.is_immutable else with_stack_headroom(state.encode, command)
+        losses, has_run = None, False
+        if is_slow:
+            yield
+            with suppress(RecursionError):  # ``_run`` then meets it again
+                yield from (remembered := Losses(is_exact=True)).remembering(command)
+                losses = remembered
         try:
             state.begin(True)
             if method.has_code or method.reads_directly:
-                result = self._run(state, method, command, body)
+                result = self._run(state, method, command, body, losses)
             else:
                 result = method.run(state.instance, command)
             if type(result) not in PLAIN:
                 result = self._plain(method, result, is_wrapped)
-            return result, state.commit() + self.timers.commit() if self.timers.has_changes else state.commit()
+            has_run = True
+            change = yield from state.commit()
+            return result, change + self.timers.commit() if self.timers.has_changes else change
         except BaseException as raised:
             state.roll_back()
             self.timers.roll_back()
+            if has_run and isinstance(raised, GeneratorExit):
+                raise
             error = raised
         if isinstance(error, RecursionError) or not isinstance(error, Exception) or state.losses.is_unsure:
             again = in_new_thread(self._run_again, state, method, body or encode(command), is_wrapped)
@@ -163,10 +232,15 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine, EditableMachine):
         refusal.__context__ = error
         raise refusal from None
 
-    def _run(self, state: State, method: Method, command: Any, body: bytes | None = None) -> Any:
-        """Run the method of a command in the open transaction. ``body`` is the encoded command, if it is at hand."""
+    def _run(
+        self, state: State, method: Method, command: Any, body: bytes | None = None, losses: Losses | None = None
+    ) -> Any:
+        """Run the method of a command in the open transaction. ``body`` is the encoded command, and ``losses`` has
+        remembered it, if they are at hand."""
         if state.is_exact:
-            if method.has_code and body is not None and not method.has_models:  # msgspec mostly reads these alone
+            if losses is not None:
+                state.losses = losses
+            elif method.has_code and body is not None and not method.has_models:  # msgspec mostly reads these
                 state.losses.remember_later(partial(self._stored_call, method.name, body))
             elif method.has_code:
                 state.losses.remember(command)
@@ -206,7 +280,7 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine, EditableMachine):
                 state.begin(True)
                 result = self._run(state, method, self._stored_call(method.name, body))
                 result = self._plain(method, result, is_wrapped)
-            return result, state.commit() + self.timers.commit()
+            return result, all_steps(state.commit()) + self.timers.commit()
         except BaseException as error:
             state.roll_back()
             self.timers.roll_back()
@@ -222,7 +296,16 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine, EditableMachine):
         # A method may change its mutable arguments, so those are decoded for each run.
         return partial(self._answer if self._methods[type(decoded)].is_immutable else self.query, decoded)
 
+    async def prepare_one_query(self, query: Any) -> Callable[[], Any]:
+        if self.codec.are_slow([query]):
+            run = partial(self._answer, await self.in_thread(self.codec.decode_query, query))
+        else:
+            run = partial(self.query, query)
+        await self.settled()
+        return run
+
     def _answer(self, query: MethodCall) -> Any:
+        self._settled_state()
         method = self._methods[type(query)]
         self.has_read_time = False
         result = self._run_query(method, query)
@@ -396,13 +479,13 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine, EditableMachine):
         return int(await digest_of(with_checkpoints(self._digested())), 16) & MASK
 
     def get_state(self) -> Any:
-        return self.schema.state_of(self._state.values())
+        return self.schema.state_of(self._settled_state().values())
 
     def set_state(self, state: Any) -> None:
         self._set_values(self.schema.values_of(state))
 
     def snapshot(self) -> AsyncIterator[bytes]:
-        return with_checkpoints(chunks_of(frames_of_snapshot(self.schema, self._state, self.timers)))
+        return with_checkpoints(chunks_of(frames_of_snapshot(self.schema, self._settled_state(), self.timers)))
 
     async def restore(self, meta: SnapshotMeta, chunks: AsyncIterator[bytes]) -> None:
         """See :meth:`RaftStateMachine.restore`. Raises: StorageCorrupt, LevelMismatch; the state is then unchanged."""
@@ -437,7 +520,7 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine, EditableMachine):
                 raise edit.refusal(name, f"the call of {name}() in {where} does not fit this code: {error}") from error
 
     def _digested(self) -> Iterator[bytes]:
-        return chain(self._state.digested(), [self.timers.digested()])
+        return chain(self._settled_state().digested(), [self.timers.digested()])
 
 
 class LeaderMachine(ReplicatedMachine, EffectMachine):

@@ -10,10 +10,10 @@ from __future__ import annotations
 import builtins
 import logging
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import chain, islice
-from typing import Any
+from typing import Any, TypeVar
 from weakref import ref
 from zlib import crc32
 
@@ -37,6 +37,7 @@ from raftkit_core.replicated.schema import Schema
 from raftkit_core.replicated.shapes import Entries, Shape
 from raftkit_core.replicated.values import (
     PLAIN,
+    STEP_ITEMS,
     Backup,
     NewerFields,
     Tracked,
@@ -49,6 +50,7 @@ from raftkit_core.replicated.values import (
 from raftkit_core.replicated.view import View
 from raftkit_core.state_machine.nesting import with_stack_headroom
 
+T = TypeVar("T")
 log = logging.getLogger("raftkit")
 
 LARGE_BYTES = 64 * 1024
@@ -252,10 +254,11 @@ class State:
         self._sort_small_dicts()
         self._restore_constants()
 
-    def commit(self) -> int:
-        """Keep the changes, and return by how much they change the state's hash. Raises: as :meth:`prepare`."""
+    def commit(self) -> Generator[None, None, int]:
+        """Keep the changes, and return by how much they change the state's hash. Many changes take several steps,
+        between which no other call may begin. Raises: as :meth:`prepare`."""
         writes: list[Callable[[], Any]] = []
-        change = self.prepare(writes)
+        change = yield from self.prepare(writes)
         for write in writes:
             write()
         self.hash += change
@@ -266,7 +269,7 @@ class State:
         self._touched.clear()
         return change
 
-    def prepare(self, writes: list[Callable[[], Any]]) -> int:
+    def prepare(self, writes: list[Callable[[], Any]]) -> Generator[None, None, int]:
         """Validate the call's changes, and return by how much they change the state's hash.
 
         Functions that store the encoded and decoded values are appended to ``writes``. Raises: TypeError if a value
@@ -283,7 +286,9 @@ class State:
             self._rekeyed.clear()
         if len(self._touched) > 1:
             self._touched.sort(key=lambda each: len(each.path))  # parents before the containers nested in them
-        for container in self._touched:
+        for count, container in enumerate(self._touched, 1):
+            if not count % STEP_ITEMS:
+                yield
             found: Any = self.root
             for key in container.path:
                 found = _get(found, key) if isinstance(found, StateDict) else None
@@ -292,21 +297,23 @@ class State:
             if found is not container:
                 continue  # the container was removed, or moved to a key whose whole value is checked anyway
             if isinstance(container, StateDict):
-                change += self._prepare_dict(container, writes)
+                change += yield from self._prepare_dict(container, writes)
             elif isinstance(container, StateSet):
                 change += self._prepare_set(container, writes)
             elif isinstance(container, StateDeque):
-                change += self._prepare_deque(container, writes)
+                change += yield from self._prepare_deque(container, writes)
         return change
 
-    def _prepare_dict(self, container: StateDict, writes: list[Callable[[], Any]]) -> int:
+    def _prepare_dict(self, container: StateDict, writes: list[Callable[[], Any]]) -> Generator[None, None, int]:
         entries, seed, change, key = container.entries, container.seed, 0, None
         exact, is_root = entries.exact_keys, not container.path
         try:
             stored = None
             if container.added and not exact.issuperset(map(type, container.added)):
                 stored = self._stored_keys(container)
-            for key, old in container.before.items():
+            for count, (key, old) in enumerate(container.before.items(), 1):
+                if not count % STEP_ITEMS:
+                    yield
                 new = _get(container, key, ABSENT)
                 shape = entries.value_at(key) if is_root else entries.value
                 new_key = stored.get(key, key) if stored else key
@@ -359,12 +366,14 @@ class State:
         """Return the change of the hash when ``new`` replaces ``old``, and ``kept`` other items stay."""
         return items_hash(container.seed, new, self.newer) - items_hash(container.seed, old, self.newer)
 
-    def _prepare_deque(self, container: StateDeque, writes: list[Callable[[], Any]]) -> int:
+    def _prepare_deque(self, container: StateDeque, writes: list[Callable[[], Any]]) -> Generator[None, None, int]:
         shape, seed, stored = container.entries.value, container.seed, {}
         marks: dict[int, tuple[int, int]] = {}
         """The checksums of the committed and the new item at each changed position, and beside it."""
         try:
-            for position, old in container.before.items():
+            for count, (position, old) in enumerate(container.before.items(), 1):
+                if not count % STEP_ITEMS:
+                    yield
                 new = container.item_at(position)
                 if new is old:
                     continue
@@ -554,6 +563,16 @@ class State:
             -entry_hash(0, name, self._adopted(self.root, name, self._first(name)), self.newer) for name in hidden
         ]
         return _summed(chain(firsts, self.hashes()))
+
+
+def all_steps(steps: Generator[None, None, T]) -> T:
+    """Run ``steps`` without a pause, and return their result."""
+    while True:
+        try:
+            next(steps)
+        except StopIteration as done:
+            result: T = done.value
+            return result
 
 
 def _summed(numbers: Iterator[int]) -> Iterator[bytes]:

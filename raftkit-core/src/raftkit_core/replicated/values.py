@@ -21,6 +21,8 @@ from raftkit_core.replicated.datatypes import encode as encode
 from raftkit_core.replicated.datatypes import type_info
 
 PLAIN = frozenset((bool, int, float, str, bytes, type(None)))
+STEP_ITEMS = 256
+"""Work on a large call lets other tasks run after this many records or keys."""
 ENCODING_ERRORS = (msgspec.MsgspecError, TypeError, ValueError, OverflowError)
 POST_INIT = ("__post_init__", "__attrs_post_init__")
 """Names of the methods that run whenever a struct, dataclass or attrs object is decoded."""

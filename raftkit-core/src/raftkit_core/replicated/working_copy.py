@@ -14,7 +14,7 @@ import copy
 import logging
 import threading
 from collections import OrderedDict, deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
 from heapq import merge
@@ -283,7 +283,7 @@ class _WorkingState(State):
 
     # --- the end of a command -----------------------------------------------------------------------------------------
 
-    def commit(self) -> int:
+    def commit(self) -> Generator[None, None, int]:
         return self.prepare(self._writes)
 
     def keep(self) -> None:
@@ -310,7 +310,8 @@ class _WorkingState(State):
             self.changes.append(change)
         return 0
 
-    def _prepare_dict(self, container: StateDict, writes: list[Callable[[], Any]]) -> int:
+    def _prepare_dict(self, container: StateDict, writes: list[Callable[[], Any]]) -> Generator[None, None, int]:
+        yield from ()  # a slow command has a thread, and needs no steps
         entries, key, is_root, first = container.entries, None, not container.path, len(writes)
         removed: list[Any] = []
         replaced: dict[Any, Any] = {}
@@ -369,7 +370,8 @@ class _WorkingState(State):
         steps: list[Step] = [(REMOVE, old) if kept else (CLEAR, None)] if old else []
         return self._record(container, [*steps, (ADD, new)] if new else steps)
 
-    def _prepare_deque(self, container: StateDeque, writes: list[Callable[[], Any]]) -> int:
+    def _prepare_deque(self, container: StateDeque, writes: list[Callable[[], Any]]) -> Generator[None, None, int]:
+        yield from ()
         shape, stored, items = container.entries.value, dict[int, Any](), dict[int, Any]()
         try:
             for position, old in container.before.items():

@@ -114,6 +114,7 @@ class WatchedQueries:
     async def _check_all(self) -> float:
         """Wake the watches whose result has changed. Returns the seconds that the queries took."""
         now = self._core.clock.monotonic
+        await self._machine.settled()
         self._next_index = self._core.worker.applied_index + 1
         total, began = 0.0, now()
         for watched in list(self._waiting):
@@ -121,6 +122,7 @@ class WatchedQueries:
                 self._wake(watched)
             if (seconds := now() - began) > STEP_SECONDS:
                 await checkpoint(line="watches")
+                await self._machine.settled()
                 total, began = total + seconds, now()
         return total + now() - began
 

@@ -65,6 +65,14 @@ class HashingMachine(ABC):
         """Return a function that runs ``query``, for callers that run it many times. Raises: BadCommand."""
 
     @abstractmethod
+    async def prepare_one_query(self, query: Any) -> Callable[[], Any]:
+        """Return a function that runs ``query`` once, and should be called at once. Raises: BadCommand."""
+
+    @abstractmethod
+    async def settled(self) -> None:
+        """Wait while a command is applied in steps. A read in between would have to finish it in one long step."""
+
+    @abstractmethod
     def reset(self) -> None:
         """Reset the machine to its state before the first entry."""
 

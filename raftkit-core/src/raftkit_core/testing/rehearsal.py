@@ -20,7 +20,7 @@ from raftkit_core.replicated.losses import ENCODING_ERRORS
 from raftkit_core.replicated.machine import ReplicatedMachine, machine_type
 from raftkit_core.replicated.schema import MethodCall, plain_call
 from raftkit_core.replicated.shapes import Shape
-from raftkit_core.replicated.state import State
+from raftkit_core.replicated.state import State, all_steps
 from raftkit_core.replicated.surroundings import package_of, verdict_on
 from raftkit_core.replicated.timers import Fire
 from raftkit_core.replicated.values import attributes_of, canonical, encode, record_type, set_attribute
@@ -334,7 +334,7 @@ class _Watched(_OrderedState):
 
     def roll_back(self) -> None:
         try:
-            has_changed = self.is_open and not self.is_command and self.prepare([]) != 0
+            has_changed = self.is_open and not self.is_command and all_steps(self.prepare([])) != 0
         except TypeError:
             # The state cannot be encoded, for example because of a cache attribute, so a change cannot be detected.
             has_changed = False
