@@ -4,12 +4,13 @@ import asyncio
 from contextlib import contextmanager
 
 from client_simulation import scenes
-from client_simulation.operations import insist, replace_data
+from client_simulation.operations import insist, rebuild, replace_data
 from client_simulation.scenes import names, others
 from client_simulation.shop import NEWEST_BODY, UNIT
 from client_simulation.workloads.orders import place, read_books
 from raftkit_core.errors import Diverged, LevelMismatch
 from raftkit_core.state_machine.effects import MAX_EFFECT_BYTES
+from raftkit_core.types.log_id import index_of
 from raftkit_http import Client
 
 UNCOMMITTED_BYTES = 300_000
@@ -61,9 +62,14 @@ async def switch(world):
     for host in _hosts(world):
         await _install(world, host, mode="switched")
     async with world.fault("switch"):
-        members = world.cluster.members
-        await world.eventually(lambda: all(host.machine.cluster_level == 2 for host in members), "the switch")
+        await world.eventually(lambda: all(map(_has_switched, world.cluster.members)), "the switch")
     await edit_methods(world)
+
+
+def _has_switched(host):
+    """Until it has a snapshot from after the switch, a node needs the old methods to replay its log."""
+    switched_at = host.raft._core.worker.system.raised_at(host.machine.name)
+    return host.machine.cluster_level == 2 and index_of(host.raft.metrics().value.snapshot) >= switched_at
 
 
 async def edit_methods(world):
@@ -107,6 +113,13 @@ async def add_types_and_go_back(world):
         await world.sleep(1, 4)
     for host in hosts:
         await _install(world, host, **before[host]._asdict())
+
+
+async def rebuild_with_one_release(world):
+    """The founders of a cluster compare a switched class at its first level, so they need the same methods."""
+    for host in world.cluster.hosts:
+        host.make_machine = world.cluster.members[0].make_machine
+    await rebuild(world)
 
 
 async def busy_leader_falls(world):

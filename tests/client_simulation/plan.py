@@ -189,7 +189,8 @@ class LeaderPlan:
             self.scenes = only
         elif seed % 4 == 0:
             self.machines = [Release("everywhere")] * 4
-            self.scenes[0] = deploys.switch
+            rebuilt = {operations.rebuild: deploys.rebuild_with_one_release}
+            self.scenes = [deploys.switch, *(rebuilt.get(scene, scene) for scene in self.scenes[1:])]
 
     def __str__(self):
         return f"leader: {', '.join(scene.__name__ for scene in self.scenes)}"

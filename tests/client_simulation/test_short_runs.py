@@ -14,7 +14,7 @@ from client_simulation.plan import LeaderPlan, Plan
 from client_simulation.planted import PLANTED, recorded_seeds
 from client_simulation.rules import Violation, all_rules
 from client_simulation.run import judge, play
-from raftkit_core.errors import BadCommand, Compacted, LockLost, NotApplied
+from raftkit_core.errors import BadCommand, Compacted, Diverged, LockLost, NotApplied
 from raftkit_http.client.links import DirectLink, WebSocketLink
 
 
@@ -86,6 +86,7 @@ def falsifications_of_the_shop(history):
     return {
         "orders_have_one_history": (order.result, {"code": "of another run"}),
         "books_are_balanced": (books, {"result": (orders, money + 1, [], most_runs)}),
+        "only_damaged_nodes_diverge": (books, {"error": Diverged()}),
         "timers_outlast_deploys": (books, {"result": (orders, money, [0], most_runs)}),
         "orders_suit_every_release": (order, {"ok": False, "error": BadCommand("unknown parameter")}),
         "leaders_waste_no_run": (history.runs[1], {"previous": ""}),

@@ -7,7 +7,7 @@ from itertools import pairwise
 
 from client_simulation.rules import Violation, rule
 from client_simulation.shop import MONEY, UNIT
-from raftkit_core.errors import BadCommand, BadRequest, CommandRejected, SerialReused
+from raftkit_core.errors import BadCommand, BadRequest, CommandRejected, Diverged, SerialReused
 
 
 def _books(history):
@@ -45,6 +45,16 @@ def books_are_balanced(history):
         if money != MONEY or any(order.unit != UNIT for order in orders):
             raise Violation("the books are wrong", call)
         yield "balanced books"
+
+
+@rule
+def only_damaged_nodes_diverge(history):
+    for call in history.calls:
+        if isinstance(call.error, Diverged) and "divergence" not in history.faults_between(
+            call.called - 5, call.returned
+        ):
+            raise Violation("a node has diverged", call)
+    yield "runs without divergence"
 
 
 @rule
