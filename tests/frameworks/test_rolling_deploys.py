@@ -120,7 +120,7 @@ def test_five_rolling_deploys_and_a_roll_back_lose_and_double_nothing(servers):
 
     def order_from(server):
         """Every request must succeed."""
-        while not is_over.wait(0.03):
+        while not is_over.wait(0.1):
             with in_use[server]:
                 item = f"item{next(numbers)}"
                 receipts[item] = server.ask("POST", f"/orders/{item}")

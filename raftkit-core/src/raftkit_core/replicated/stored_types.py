@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Mapping
 from contextlib import suppress
+from dataclasses import MISSING, fields, is_dataclass
 from enum import Enum
 from functools import cache
 from typing import Any
@@ -23,7 +24,15 @@ from raftkit_core.replicated.annotations import class_of
 from raftkit_core.replicated.datatypes import ModelType, ParsedType, is_array, limits_of, members_of, types_in
 from raftkit_core.replicated.readers import Reader, constant_defaults
 from raftkit_core.replicated.schema import Schema
-from raftkit_core.replicated.values import ENCODING_ERRORS, EncodedDefaults, canonical, encode, is_scalar
+from raftkit_core.replicated.values import (
+    ENCODING_ERRORS,
+    EncodedDefaults,
+    Tracked,
+    canonical,
+    encode,
+    is_scalar,
+    objects_in,
+)
 
 _REQUIRED, _VARYING = "a required field", "a field whose default varies"
 _KINDS: dict[type, str] = {ModelType: "a model", inspect.TypedDictType: "a TypedDict"}
@@ -39,6 +48,11 @@ class StoredTypes:
     def __init__(self, schema: Schema) -> None:
         self._name = schema.name
         self.defaults = _Defaults(schema)
+        self._class_defaults: dict[type, list[str]] = {
+            kind: names
+            for kind in self.defaults
+            if is_dataclass(kind) and (names := [each.name for each in fields(kind) if each.default is not MISSING])
+        }
         self.paths: dict[str, str] = {}
         self._records: dict[str, str] = {}
         """The path of the record that each field belongs to."""
@@ -50,6 +64,18 @@ class StoredTypes:
             begins = "a scalar" if is_scalar(attribute.initial) else self._shown(first)  # see State.unassigned
             self.paths[name] = f"an attribute that begins as {begins}{whole}"
             self._describe(name, shape.info)
+
+    def complete(self, result: Any) -> None:
+        """Give the dataclasses in ``result`` the fields that were added after they were stored. msgspec leaves such a
+        default in the class when it decodes, and then omits the field when it encodes."""
+        for each in objects_in(result, {}) if self._class_defaults else ():
+            if isinstance(each, dict) and isinstance(each, Tracked):
+                self.complete([*dict.values(each)])
+            elif isinstance(each, deque) and isinstance(each, Tracked):
+                self.complete([*deque.__iter__(each)])
+            elif hasattr(each, "__dict__"):
+                for name in self._class_defaults.get(type(each), ()):
+                    vars(each).setdefault(name, getattr(each, name))
 
     def check(self, recorded: Mapping[str, str]) -> None:
         """Raises: LevelMismatch unless this class has the ``recorded`` types, and otherwise only harmless additions."""
