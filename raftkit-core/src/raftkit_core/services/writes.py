@@ -24,6 +24,7 @@ from raftkit_core.errors import (
     RaftError,
     RequestTooLarge,
 )
+from raftkit_core.kv.rules import parts_of
 from raftkit_core.network.reply import Reply
 from raftkit_core.replicated.context import require_system_level
 from raftkit_core.replicated.machine import ReplicatedMachine
@@ -192,6 +193,11 @@ class Writes:
         self.envelopes = envelopes
         self._in_order = asyncio.Lock()
         """Keeps forwarded writes in order while a long one is decoded."""
+        self._class = machine if isinstance(machine, ReplicatedMachine) and machine.has_slow_calls else None
+        """The machine, if it is a replicated class whose large calls need a thread."""
+        self._encoding = 0
+        """The number of callers in :meth:`_encoded_ahead`. No write may overtake them."""
+        self._encoding_order = asyncio.Lock()
         self._forwarder = forwarder
         forwarder.handle(Write, self._write_encoded, WriteDone)
         forwarder.handle(RequestLevel, self._request_level, LevelReached, idempotent=True)
@@ -200,18 +206,41 @@ class Writes:
         """Write on the leader; ``Raft.client_write`` describes the behaviour."""
         if type(command) in NEWER_COMMANDS:
             timeout = await self.reach_level(type(command), timeout)
+        if self._must_encode_ahead([command]):
+            (command,) = await self._encoded_ahead([command])
         payload, decoded = self.envelopes.of(command)
         return await self._core.propose(payload, timeout, condition, decoded)
+
+    def _must_encode_ahead(self, commands: Sequence[Any]) -> bool:
+        machine = self._class
+        return machine is not None and (self._encoding > 0 or machine.codec.are_slow(commands))
+
+    async def _encoded_ahead(self, commands: Sequence[Any]) -> Sequence[Any]:
+        """Wait for earlier calls of the replicated class, and encode large ones in a thread. Return what to write."""
+        machine = self._class
+        assert machine is not None, "see _must_encode_ahead"
+        self._encoding += 1
+        try:
+            async with self._encoding_order:
+                if not machine.codec.are_slow(commands):
+                    return commands
+                return await machine.in_thread(machine.codec.encode_ahead, commands)
+        finally:
+            self._encoding -= 1
 
     async def _write_encoded(self, operation: Write, timeout: float) -> WriteDone:
         share = len(operation.body) / LONG_BYTES
         async with self._in_order:
             if share > 1:
                 await checkpoint(share)
-            command = self.envelopes.decode(operation.body)  # raises for a bad command
+            if share > 1 and self._class is not None:
+                command = await self._class.in_thread(self.envelopes.decode, operation.body)
+            else:
+                command = self.envelopes.decode(operation.body)  # raises for a bad command
+            (own,) = await self._encoded_ahead([command]) if self._must_encode_ahead([command]) else [command]
             if share > 1:
                 await checkpoint(share)
-        body = self.envelopes.as_read_here(operation.body, command, is_once=operation.once is not None)
+        body = self.envelopes.as_read_here(operation.body, own, is_once=operation.once is not None)
         payload = self.envelopes.around(body, operation.once)
         is_as_decoded = operation.once is None and body is operation.body
         done = await self._core.propose(payload, timeout, command=command if is_as_decoded else None)
@@ -262,6 +291,8 @@ class Writes:
         if type(command) in NEWER_COMMANDS:
             timeout = await self.reach_level(type(command), timeout)
         self._core.inbox.check_write_capacity()  # Refuse an overload now, before time is spent on encoding.
+        if self._must_encode_ahead([command]):
+            (command,) = await self._encoded_ahead([command])
         body, decoded = self.envelopes.encode(command)
         if self._core.engine.is_leader:
             with suppress(ForwardToLeader, QuorumNotEnough):
@@ -273,6 +304,8 @@ class Writes:
         session and sequence number, which keep the write from being applied twice."""
         if type(command) in NEWER_COMMANDS:
             timeout = await self.reach_level(type(command), timeout)
+        if self._must_encode_ahead([command]):
+            (command,) = await self._encoded_ahead([command])
         body = self.envelopes.encode_once(command)
 
         async def here(operation: Write, timeout: float) -> ClientWriteResponse:
@@ -351,7 +384,7 @@ class Writes:
         self, commands: Sequence[Any], serials: Sequence[SessionSerial] | None, timeout: float
     ) -> Reply[list[ClientWriteResponse | RaftError]] | None:
         """Write on the leader without a task; ``Raft.write_at_once`` describes the behaviour."""
-        if not self._core.engine.is_leader:
+        if not self._core.engine.is_leader or self._must_encode_ahead(commands):
             return None
         try:
             if serials is None:
@@ -373,12 +406,15 @@ class Writes:
         Lets other asyncio tasks run during a long batch. A batch that fits into one client request is encoded without a
         pause, so that no other write overtakes it.
         """
+        if self._must_encode_ahead(commands):
+            commands = await self._encoded_ahead(commands)
         step_bytes = STEP_BYTES + 2 * self._core.config.max_entry_bytes
         made: list[tuple[bytes, Any] | RaftError] = []
-        size_bytes = 0
+        step_parts = self._core.config.max_request_objects
+        size_bytes = parts = 0
         for command, serial in zip(commands, once, strict=True):
-            if size_bytes >= step_bytes or (made and len(made) % STEP_COMMANDS == 0):
-                size_bytes = 0
+            if size_bytes >= step_bytes or parts > step_parts or (made and len(made) % STEP_COMMANDS == 0):
+                size_bytes = parts = 0
                 await checkpoint()
             try:
                 payload, decoded = (
@@ -388,6 +424,8 @@ class Writes:
                 made.append(error)
                 continue
             size_bytes += len(payload)
+            if type(command) in (If, Transaction, Owned):
+                parts += sum(1 for _ in parts_of(command))
             made.append((payload, decoded))
         return made
 
