@@ -216,11 +216,12 @@ async def test_a_client_that_does_not_read_occupies_little_memory(connected):
     async with connected() as (node, connection):
         await node.raft.kv_put("k", bytes(size))
         await connection.send(*[reads("k")] * count)
-        while not node.api.unsent.used_bytes:
-            await node.http.get(f"{node.url}/livez")
         (close,) = node.api.sockets
+        sending = close.__self__._frames
+        while not sending.is_full:
+            await node.http.get(f"{node.url}/livez")
         for _ in range(count):
-            assert close.__self__._frames.unsent_bytes + node.api.unsent.used_bytes < 4 * frames.UNSENT_BYTES
+            assert sending.unsent_bytes + node.api.unsent.used_bytes < 4 * frames.UNSENT_BYTES
             assert len(await connection.receive()) > size
 
 
