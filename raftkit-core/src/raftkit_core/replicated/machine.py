@@ -574,6 +574,11 @@ class LeaderMachine(ReplicatedMachine, EffectMachine):
         with self._unapplied.lock:
             return super()._run_query(method, query)
 
+    def _plain(self, method: Method, result: Any, is_wrapped: bool) -> Any:
+        if type(result) not in PLAIN and self.runs_on_leader:
+            stored_types_of(self.schema).complete(result)
+        return super()._plain(method, result, is_wrapped)
+
     def name_of_command(self, command: Any) -> str:
         return "effect" if type(command) is bytes else super().name_of_command(command)
 
