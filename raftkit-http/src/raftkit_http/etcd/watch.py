@@ -18,7 +18,7 @@ from aiohttp import web
 from raftkit_core.errors import Compacted, RaftError
 from raftkit_core.kv.watch import RangeWatch
 from raftkit_core.types.keys import If, KeyChange, Keys
-from raftkit_http.api.deferred import Encoding, deferred_list, size_of
+from raftkit_http.api.deferred import ITEM_BYTES, Encoding, deferred_list
 from raftkit_http.api.middleware import Call
 from raftkit_http.api.streams import POLL_SECONDS, STREAM_HEADERS, WRITE_BYTES, Stream, require_watch_slot
 from raftkit_http.etcd.compaction import require_uncompacted
@@ -115,11 +115,10 @@ class _Sender:
             changes = await watch.take(timeout=min(left, POLL_SECONDS))
             call.api.access.require_current(call.caller)
             if shown := [change for change in changes if _type_of(change) not in self._hidden]:
-                async with self._stream.holding(sum(map(self._size_of, shown))):
-                    for part in self._parts(shown):
-                        await self._send(
-                            part[-1].revision, events=deferred_list(part, self._event, sum(map(self._size_of, part)))
-                        )
+                parts = list(self._parts(shown))
+                async with self._stream.holding(sum(size for _, size in parts)):
+                    for part, size in parts:
+                        await self._send(part[-1].revision, events=deferred_list(part, self._event, size))
                 return
             if self._stream.is_gone:
                 return
@@ -133,20 +132,23 @@ class _Sender:
             await self._send(watch.position)
 
     def _size_of(self, change: KeyChange) -> int:
-        records = (change.record, change.previous if self._request.prev_kv else None)
-        return size_of(change.key) + sum(size_of(each) for each in records if each is not None)
+        size = key_bytes = ITEM_BYTES + len(change.key)
+        for record in (change.record, change.previous if self._request.prev_kv else None):
+            if record is not None:
+                size += key_bytes + len(record.value)
+        return size
 
-    def _parts(self, changes: list[KeyChange]) -> Iterator[list[KeyChange]]:
-        """Split ``changes`` between revisions, into parts of about ``WRITE_BYTES``."""
+    def _parts(self, changes: list[KeyChange]) -> Iterator[tuple[list[KeyChange], int]]:
+        """Split ``changes`` between revisions, into parts of about ``WRITE_BYTES``. Yield each with its size."""
         part: list[KeyChange] = []
         size = 0
         for change in changes:
             if size >= WRITE_BYTES and change.revision != part[-1].revision:
-                yield part
+                yield part, size
                 part, size = [], 0
             part.append(change)
             size += self._size_of(change)
-        yield part
+        yield part, size
 
     def _event(self, change: KeyChange) -> Message:
         previous = key_value(change.previous) if self._request.prev_kv else None
@@ -162,7 +164,7 @@ class _Sender:
 
     async def _send(self, revision: int | None, **fields: Any) -> None:
         fields = {"header": header(self._call.raft, revision), "watch_id": self._request.watch_id} | fields
-        await self._stream.send(await Encoding({"result": message(**fields)}, end=b"\n").in_steps())
+        await self._stream.send_document(Encoding({"result": message(**fields)}, end=b"\n"))
 
 
 def _type_of(change: KeyChange) -> str:

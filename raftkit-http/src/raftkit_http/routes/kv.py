@@ -115,7 +115,7 @@ async def answer_read(call: Call, body: ReadRequest) -> tuple[str, Any]:
     if not isinstance(body.list, msgspec.UnsetType):
         query = ListKeys(prefix=body.list.prefix, limit=body.list.limit, after=body.list.after)
         return "kv-list", await read_list(call, query, policy)
-    return "query", await ask(call, query_of(call.raft, body.query), policy)
+    return "query", await ask(call, await call.decoded(query_of, call.raft, body.query), policy)
 
 
 @route(

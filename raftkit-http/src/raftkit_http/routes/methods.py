@@ -86,7 +86,7 @@ async def _method_call(call: Call, kind: Literal["command", "query"]) -> MethodC
     rights.require_method(call, name)
     arguments = await call.json(dict[str, Any], limit_bytes=call.command_limit_bytes)
     try:
-        return call_from_json(call.raft.machine, kind, name, arguments)
+        return await call.decoded(call_from_json, call.raft.machine, kind, name, arguments)
     except NotFound as error:
         if call.caller.prefixes:  # the hint may suggest a method that the caller must not see
             error.hint = "raftkit call and GET /v1/methods list the methods"
