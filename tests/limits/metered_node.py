@@ -72,9 +72,9 @@ class MeteredNode:
     async def until_idle(self):
         """Wait until the node has done what it can, which is when it uses less than a fifth of a processor."""
         before = -1.0
-        while (seconds := self._cpu_seconds()) - before > 0.05:
+        while (seconds := self._cpu_seconds()) - before > 0.015:
             before = seconds
-            await asyncio.sleep(0.25)
+            await asyncio.sleep(0.1)
 
     def _longest_step(self):
         self._process.send_signal(signal.SIGUSR2)

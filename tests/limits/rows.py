@@ -7,10 +7,12 @@ from typing import Any
 
 import msgspec
 import stored_data as data
+from loaded_class import Loaded, Model
 from sending import pack
 from stored_data import VALUE
 
 from raftkit_core import Config
+from raftkit_core.replicated.schema import encode_wrapped
 from raftkit_core.types.keys import MAX_IF_ITEMS, DeleteRange, If, KeyRange, Range
 from raftkit_core.types.kv import MAX_KEY_BYTES, MAX_TRANSACTION_COMMANDS, Put
 from raftkit_core.types.locks import MAX_NAME_CHARS, MAX_VALUE_BYTES
@@ -80,6 +82,8 @@ CALLS = {
     "put_numbers": {f"k{number}": number for number in range(VALUES - 16)},
 }
 PACKED_CALLS = [pack({"type": name, "rows": rows}) for name, rows in CALLS.items()]
+_MODELS = Loaded.__raftkit__.methods["put_models"].call(([Model(**row) for row in ROWS],), {})
+PACKED_CALLS.append(encode_wrapped(_MODELS, is_wrapped=True))  # as a Python client sends models
 WIDEST_IF = If(then=nested(lambda n: Range(KeyRange.of_prefix(f"many/{n:04}")), lambda each: If(then=each)))
 STALE = {"if_membership": "T9-n9.9"}
 """With this condition a change of members is decoded and checked, but not made."""
@@ -232,6 +236,7 @@ ROUTES = {
     "POST /v3/watch": [
         *on_each(etcd_watch, deletes=True),
         crowd(Case(**etcd_watch("large"), needs=LARGE, deletes=True)),
+        crowd(Case(**etcd_watch("many"), needs=(data.many_keys,), deletes=True), 20),
     ],
     "POST /v3/lease/grant": [Case({"TTL": 3600})],
     "POST /v3/lease/keepalive": ETCD_OF_LEASE[:1],

@@ -5,6 +5,7 @@ The default suite runs a sample. All of it: ``pytest -m process -n 0 tests/limit
 """
 
 import asyncio
+import re
 import sys
 from contextlib import ExitStack, contextmanager, suppress
 from functools import cache
@@ -14,7 +15,7 @@ import aiohttp
 import msgspec
 import pytest
 from metered_node import BUDGET_MIB, MeteredNode
-from rows import FRAMES, ILLEGAL_SIZES, ROUTES, STREAMS, Case, illegal_json, illegal_msgpack, writes
+from rows import FRAMES, ILLEGAL_SIZES, ROUTES, STREAMS, VALUES, Case, illegal_json, illegal_msgpack, writes
 from sending import FRAMINGS, begin, exchange, post, session
 from yarl import URL
 
@@ -26,13 +27,11 @@ from raftkit_http.routes.websocket import Frame
 from redis_storage.redis_servers import BINARIES, NO_SERVER, STRICT, RedisServer
 
 STEP_SECONDS = 0.1
-CALL_STEP_SECONDS = 0.45
-"""The call of a replicated class cannot be split. It must stay below the election timeout."""
-CONNECTION_SECONDS = 0.0002
-"""What a step may take more for each further connection: all of them may arrive, wake up or end together."""
 REQUEST_MIB = 128
 CLASS = "import:loaded_class:Loaded"
 KV_MACHINES = ("kv", "sqlite-kv", "redis-kv")
+REACHES_KEYS = re.compile("kv|write|read|transaction|range|/if|lease|watch|snapshot|v1/status")
+"""The routes and frames whose cost depends on the key-value machine."""
 SERVED = {f"{each.method} {path_of(each).replace('/v3beta/', '/v3/')}": each for each in served_routes(etcd_routes())}
 
 needs_linux = pytest.mark.skipif(sys.platform != "linux", reason="memory is capped and measured through /proc")
@@ -77,10 +76,9 @@ def node_with(tmp_path_factory):
         yield node_with
 
 
-async def judge(node, label, send, case, connections=1):
+async def judge(node, label, send, case):
     """Measure ``send(fields)``, which returns a set of outcomes. A long step gets two more tries, because a full
     garbage collection or a busy machine may have caused it."""
-    step_limit = CALL_STEP_SECONDS if case.is_call else STEP_SECONDS + CONNECTION_SECONDS * (connections - 1)
     for _ in range(3):
         fields = {"url": node.url}
         for fill in case.needs:
@@ -93,7 +91,7 @@ async def judge(node, label, send, case, connections=1):
         print(f"{label}: {cost.step_seconds * 1000:.0f} ms, {cost.memory_mib:.0f} MiB, {outcomes}")
         assert outcomes <= set(case.outcomes), label
         assert cost.memory_mib < (REQUEST_MIB if case.at_once == 1 else BUDGET_MIB), label
-        if cost.step_seconds < step_limit:
+        if cost.step_seconds < STEP_SECONDS:
             return
     pytest.fail(f"{label}: a step took {cost.step_seconds * 1000:.0f} ms")
 
@@ -121,7 +119,7 @@ async def judge_request(node, label, name, case):
                 response.close()
         return {response.status for response in responses}
 
-    await judge(node, label, send, case, case.at_once)
+    await judge(node, label, send, case)
 
 
 async def drain(response):
@@ -150,7 +148,8 @@ def illegal_requests(name, sizes):
     known = [field.encode_name for field in msgspec.structs.fields(route.body)] if is_struct else ["rows", "success"]
     for size in sizes:
         for label, value in json_of(size).items():
-            for field in ("unknown", *known):
+            # A larger value has too many parts to be decoded, whichever field holds it.
+            for field in ("unknown", *(known if size < 2 * VALUES else known[:1])):
                 body = b'{"%s":%s}' % (field.encode(), value)
                 yield f"{label} of {size} bytes in {field}", Case(body, path, outcomes=answered)
         for label, value in msgpack_of(size).items() if route.raw_body == MSGPACK_TYPE else ():
@@ -168,13 +167,18 @@ def illegal_frames(op, sizes):
     yield "many frames", Case(None, at_once=sizes[-1] // 100, outcomes=(*refused, "OVERLOADED"))
 
 
+def has_calls(name):
+    """Illegal bodies are refused before a machine gets them, so only another codec is worth a second round."""
+    return any(case.is_call for case in (ROUTES | FRAMES)[name])
+
+
 def legal(table):
     return [
         pytest.param(machine, name, case, id=f"{machine.partition(':')[0]}-{name}-{number}")
         for machine in (*KV_MACHINES, CLASS)
         for name, cases in table.items()
         for number, case in enumerate(cases)
-        if case.is_call == (machine == CLASS)
+        if case.is_call == (machine == CLASS) and (machine in ("kv", CLASS) or REACHES_KEYS.search(name))
     ]
 
 
@@ -195,8 +199,9 @@ async def test_the_largest_frame(node_with, machine, framing, op, case):
 
 @needs_linux
 @pytest.mark.process
-@pytest.mark.parametrize("name", ROUTES)
-@pytest.mark.parametrize("machine", [*KV_MACHINES, CLASS])
+@pytest.mark.parametrize(
+    ("machine", "name"), [*(("kv", name) for name in ROUTES), *((CLASS, name) for name in ROUTES if has_calls(name))]
+)
 async def test_illegal_requests(node_with, machine, name):
     for label, case in illegal_requests(name, ILLEGAL_SIZES):
         await judge_request(node_with(machine), label, name, case)
@@ -205,8 +210,9 @@ async def test_illegal_requests(node_with, machine, name):
 @needs_linux
 @pytest.mark.process
 @pytest.mark.parametrize("framing", FRAMINGS)
-@pytest.mark.parametrize("op", FRAMES)
-@pytest.mark.parametrize("machine", [*KV_MACHINES, CLASS])
+@pytest.mark.parametrize(
+    ("machine", "op"), [*(("kv", op) for op in FRAMES), *((CLASS, op) for op in FRAMES if has_calls(op))]
+)
 async def test_illegal_frames(node_with, machine, framing, op):
     for label, case in illegal_frames(op, ILLEGAL_SIZES):
         await judge_frames(node_with(machine), label, framing, op, case)
