@@ -5,12 +5,12 @@ from __future__ import annotations
 import difflib
 import inspect
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import cache, reduce
 from operator import or_
 from types import NoneType, UnionType
-from typing import Annotated, Any, Literal, Union, get_args, get_origin
+from typing import Annotated, Any, Literal, TypeVar, Union, get_args, get_origin
 
 import msgspec
 from msgspec.structs import FieldInfo, fields
@@ -26,6 +26,7 @@ from raftkit_core.replicated.schema import Method, MethodCall, Schema
 from raftkit_core.state_machine.interface import RaftStateMachine
 from raftkit_core.types.methods import DEFINITIONS, MethodInfo, MethodList, ParameterInfo
 
+_T = TypeVar("_T")
 _LIST_HINT = "raftkit call and GET /v1/methods list the methods"
 
 
@@ -65,6 +66,14 @@ def call_from_json(
             raise BadCommand(f"{name}(): {each} must be {wanted}: {error}", hint=hint) from error
     call: MethodCall = method.sent_type(**converted)
     return call
+
+
+async def decode_large(machine: RaftStateMachine, decode: Callable[..., _T], *arguments: Any) -> _T:
+    """Return ``decode(*arguments)``, which makes commands or a query of a large request. It runs in a thread if
+    ``machine`` is a replicated class whose arguments are slow to decode, such as pydantic models."""
+    if isinstance(machine, ReplicatedMachine) and machine.has_slow_calls:
+        return await machine.in_thread(decode, *arguments)
+    return decode(*arguments)
 
 
 def _callable_methods(schema: Schema) -> dict[str, Method]:
@@ -211,4 +220,4 @@ def _annotation(type_: Any) -> str:
     return "..." if type_ is Ellipsis else getattr(type_, "__name__", str(type_))
 
 
-__all__ = ["call_from_json", "describe_methods"]
+__all__ = ["call_from_json", "decode_large", "describe_methods"]

@@ -20,7 +20,7 @@ import msgspec
 from aiohttp import web
 
 from raftkit_core import errors
-from raftkit_core.replicated.machine import ReplicatedMachine
+from raftkit_core.replicated.description import decode_large
 from raftkit_core.runtime.leader_contact import can_fail_over
 from raftkit_core.types.kv import KV_MACHINE
 from raftkit_core.util.checkpoint import checkpoint
@@ -342,9 +342,8 @@ class Call:
     async def decoded(self, decode: Callable[..., T], *arguments: Any) -> T:
         """Return ``decode(*arguments)``, which makes commands or a query of the body. Large calls of a replicated class
         are decoded in a thread."""
-        machine = self.raft.machine
-        if self.body_bytes > CALL_STEP_BYTES and isinstance(machine, ReplicatedMachine) and machine.has_slow_calls:
-            return await machine.in_thread(decode, *arguments)
+        if self.body_bytes > CALL_STEP_BYTES:
+            return await decode_large(self.raft.machine, decode, *arguments)
         return decode(*arguments)
 
     def to_receive(self) -> int:
