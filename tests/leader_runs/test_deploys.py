@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+from collections import deque
+from dataclasses import make_dataclass
+from typing import Any
 
 import pytest
 from tills import Till, call, everywhere, followers, in_flight, install, last_index, lead, running
@@ -76,6 +79,37 @@ async def test_a_node_that_lacks_a_recorded_type_stops_before_it_reads_the_data(
         assert "notes" in str(old.fatal)
         await install(cluster, "n3", Noting)
         assert await everywhere(cluster, "sold") == 1
+
+
+def parcels(*added):
+    parcel = make_dataclass("Parcel", [("size", int), *added])
+
+    class Parcels(Till):
+        __annotations__ = {"by_size": dict[int, parcel], "queued": deque[parcel]}
+
+        @command
+        def send(self) -> None:
+            self.by_size[1] = parcel(1)
+            self.queued.append(parcel(1))
+
+        @query
+        def untyped(self) -> Any:
+            return [self.by_size[1], self.queued, self.by_size]
+
+    return Parcels
+
+
+async def test_untyped_results_have_a_field_that_was_added_after_the_record_was_stored():
+    old, new = parcels(), parcels(("note", str, "none"))
+    async with running(machine=old) as (cluster, _):
+        await lead(cluster, "n1")
+        follower = await install(cluster, "n2", new)
+        await old(follower).send()
+        one, queued, by_size = await new(follower).untyped()
+        assert [one, *queued, *by_size.values()] == [{"size": 1, "note": "none"}] * 3
+        await install(cluster, "n3", new)
+        await asyncio.sleep(3)
+        assert len({each.machine.digest() for each in cluster.rafts.values()}) == 1
 
 
 async def test_an_old_voter_that_answers_but_cannot_lead_does_not_block_the_deploy():
