@@ -213,4 +213,4 @@ async def close_the_books(world):
             break
     for member in world.cluster.members:
         async with _client_of(member) as client:
-            await read_books(operator, client, 10**6, is_last=True)
+            await read_books(operator, client, 10**6, settled_up_to=call.result[0][-1].position)

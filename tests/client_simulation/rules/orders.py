@@ -64,8 +64,8 @@ def timers_outlast_deploys(history):
         _, _, pending, most_runs = call.result
         if most_runs > 1:
             raise Violation(f"a timer has fired {most_runs} times", call)
-        if hasattr(call, "is_last"):
-            if pending:
+        if hasattr(call, "settled_up_to"):  # an order that was under way may have come later
+            if any(position <= call.settled_up_to for position in pending):
                 raise Violation(f"the timers of the orders {pending} have not fired", call)
             yield "closed books"
 
