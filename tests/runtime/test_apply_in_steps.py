@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 
+import pydantic
 import pytest
 from misuse import block
 
@@ -111,6 +112,23 @@ async def test_batches_of_a_machine_that_takes_whole_batches_follow_its_speed() 
         Slow.seconds = 0
         await asyncio.gather(*(raft.client_write(Put("k", b"")) for _ in range(3000)))
         assert max(count for _, count in batches) == APPLY_ENTRIES
+
+
+class Row(pydantic.BaseModel):
+    id: int
+
+
+class Loader(Replicated, name="loader/1"):
+    @command
+    def load(self, rows: list[Row]) -> None:
+        block(0.3)
+
+
+async def test_a_slow_command_is_named_also_if_its_call_takes_several_steps() -> None:
+    async with memory_cluster(1, machine=Loader) as cluster:
+        raft = await cluster.leader()
+        await Loader(raft).load([Row(id=number) for number in range(300)])
+        assert raft._core.worker._stalls.figures.slow_commands == {"load": 1}
 
 
 async def test_a_slow_command_or_timer_is_named_in_the_log_and_counted(caplog) -> None:

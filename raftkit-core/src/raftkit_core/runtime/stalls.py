@@ -13,7 +13,7 @@ import logging
 import types
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator
 from contextlib import aclosing
-from typing import Any, TypeVar
+from typing import Any, Protocol, TypeVar
 
 from raftkit_core.clock import Clock, SystemClock
 from raftkit_core.errors import Fatal
@@ -36,7 +36,16 @@ class Busy:
         self.is_reported = False
 
 
-def timed_steps(result: Any, stalls: StallDetector, plugin: object, method: str) -> Coroutine[Any, Any, Any]:
+class StepTimer(Protocol):
+    """The part of :class:`StallDetector` that times the steps of an awaitable."""
+
+    @property
+    def now(self) -> Callable[[], float]: ...
+
+    def ran(self, plugin: object, method: str, started: float) -> None: ...
+
+
+def timed_steps(result: Any, stalls: StepTimer, plugin: object, method: str) -> Coroutine[Any, Any, Any]:
     """Wrap the awaitable ``result`` of ``plugin.method``, to measure how long it blocks the event loop between two
     suspensions."""
     watched: Any = _watch(result, stalls, plugin, method)
@@ -82,13 +91,13 @@ async def timed_chunks(
         ) from error
 
 
-async def _watch(awaitable: Awaitable[T], stalls: StallDetector, plugin: object, method: str) -> T:
+async def _watch(awaitable: Awaitable[T], stalls: StepTimer, plugin: object, method: str) -> T:
     found: T = await _timed(awaitable, stalls, plugin, method)
     return found
 
 
 @types.coroutine
-def _timed(awaitable: Awaitable[Any], stalls: StallDetector, plugin: object, method: str) -> Generator[Any, Any, Any]:
+def _timed(awaitable: Awaitable[Any], stalls: StepTimer, plugin: object, method: str) -> Generator[Any, Any, Any]:
     """As ``await awaitable``, but time each stretch of its code between two suspensions."""
     steps: Any = awaitable.__await__()
     if not hasattr(steps, "send"):
