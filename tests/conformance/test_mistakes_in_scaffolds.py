@@ -56,6 +56,7 @@ def test_every_mistake_fits_its_scaffold():
 
 
 @pytest.mark.process
+@pytest.mark.timeout(900)
 @pytest.mark.parametrize("kind", MISTAKES)
 def test_a_scaffold_passes_every_case_and_leaves_nothing_unshown(kind, kit_of):
     results = run_kit(kit_of(render(kind, NAMES)))

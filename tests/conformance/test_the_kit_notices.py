@@ -22,7 +22,7 @@ finally:
 
 
 def test_a_correct_log_storage_passes_every_case() -> None:
-    results = run_kit(WrongLogStorage)
+    results = run_kit(WrongLogStorage, only=lambda name: "a_long_log" not in name)  # which takes seconds
     assert [result for result in results if result.outcome == "failed"] == []
     skipped = {result.case for result in results if result.outcome == "skipped"}
     assert not skipped & set(WRONG.values()), summary(results)

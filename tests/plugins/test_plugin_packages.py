@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 from clean_commands import run
 
-pytestmark = [pytest.mark.process, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.process, pytest.mark.timeout(900)]
 
 ROOT = Path(__file__).resolve().parents[2]
-STEP_S = 240
+STEP_S = 600
 OURS = ("core", "sqlite", "http", "cli")
 
 

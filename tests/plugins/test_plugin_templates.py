@@ -116,8 +116,11 @@ def installed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Calla
 
 def _failures(kit: type[Any], **given: Any) -> list[str]:
     # test_mistakes_in_scaffolds runs the slow cases too, with -m process.
-    slow = ("ten_thousand", "another_process", "later_release", "megabytes", "connections_that_have", "slow_transfer")
-    results = run_kit(type("Check", (kit,), given), only=lambda name: not any(each in name for each in slow))
+    def is_quick(name: str) -> bool:
+        is_marked = any(mark.name == "process" for mark in getattr(getattr(kit, name), "pytestmark", []))
+        return "kill" in name or not (is_marked or "ten_thousand" in name or "megabytes" in name)
+
+    results = run_kit(type("Check", (kit,), given), only=is_quick)
     assert sum(result.outcome == "passed" for result in results) > 30, summary(results)
     return [f"{result.name}: {result.text}" for result in results if result.outcome == "failed"]
 

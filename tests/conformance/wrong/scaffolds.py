@@ -108,6 +108,31 @@ STORAGE = {
         "            os.close(descriptor)\n            os.rmdir(f'{self.path}.held')\n",
     ),
     "there is no lock": found_by("l1_an_opener_in_another", "self._lock.acquire(context.node_id)", "pass"),
+    "the lock is taken after the repair": found_by(
+        "l1_a_second_opener_does_not",
+        "        self._lock.acquire(context.node_id)\n",
+        "",
+        "        self._size = end\n",
+        "        self._lock.acquire(context.node_id)\n        self._size = end\n",
+    ),
+    "a scratch file is deleted before the lock": found_by(
+        "l1_a_second_opener_does_not",
+        "        self._lock.acquire(context.node_id)\n",
+        "        Path(f'{self.path}.new').unlink(missing_ok=True)\n        self._lock.acquire(context.node_id)\n",
+    ),
+    "a failed rewrite is not the last write": found_by(
+        "l7_whichever",
+        "            if self._size > REWRITE",
+        "        with self._guard.translating('write'):\n            if self._size > REWRITE",
+    ),
+    "a failed rename is ignored": found_by(
+        "l7_whichever",
+        "scratch.replace(self.path)",
+        "with __import__('contextlib').suppress(OSError):\n            scratch.replace(self.path)",
+    ),
+    "a rewrite keeps one page of entries": found_by(
+        "l2_a_long_log", "list(self._entries), self._c", "self._entries[:10_000], self._c"
+    ),
 }
 
 SAVE = "            self._save_position(db, batch.last_log_id,"
@@ -154,6 +179,19 @@ MACHINE = {
     "a digest ignores the data": found_by("m7_the_digest_changes", DIGEST, "return '00'"),
     "a digest ignores the balances": found_by(
         "m7_the_digest_changes", DIGEST, "return repr([name for name, _ in accounts.dump(self._reader)]).encode().hex()"
+    ),
+    "a digest covers one page of rows": found_by(
+        "m7_the_digest_covers_the_last_of_thousands",
+        DIGEST,
+        "return digest_of(RowSnapshot(accounts.dump(self._reader).fetchmany(1000), self._guard))",
+    ),
+    "a snapshot has one page of rows": found_by(
+        "m3_a_snapshot_of_thousands", 'ORDER BY name"', 'ORDER BY name LIMIT 2000"'
+    ),
+    "a restore deletes one page of rows": found_by(
+        "m4_thousands_of_rows",
+        '"DELETE FROM accounts"',
+        '"DELETE FROM accounts WHERE name IN (SELECT name FROM accounts LIMIT 1000)"',
     ),
     "queries read through the writer": found_by(
         "m8_a_query_does_not_see_an_unfinished",
@@ -230,6 +268,53 @@ NETWORK = {
         "t6_a_snapshot_is_read_only",
         "                    await writer.drain()\n                    progressed()",
         "                    progressed()",
+    ),
+    "a snapshot only yields to the loop": found_by(
+        "t6_a_snapshot_is_read_only",
+        "await writer.drain()\n                    progressed()",
+        "await asyncio.sleep(0)\n                    progressed()",
+    ),
+    "large frames are overtaken": found_by(
+        "t2_small_messages",
+        "            self._writer.write(framed(frame))",
+        "            if len(frame) > 256 * 1024:\n"
+        "                asyncio.get_running_loop().call_soon(self._writer.write, framed(frame))\n"
+        "            else:\n"
+        "                self._writer.write(framed(frame))",
+    ),
+    "a reset is not reported": found_by(
+        "t5_a_connection_that_breaks",
+        "(EOFError, OSError, FrameError) as error:\n            reason",
+        "(EOFError, FrameError) as error:\n            reason",
+    ),
+    "bare connects keep their slots": found_by(
+        "t7_strangers_who_have_left",
+        "del self._connections[task]",
+        "self._connections[task] and self._connections.pop(task)",
+    ),
+    "a greeting has no deadline": found_by(
+        "t7_strangers_who_stay", "HELLO_DEADLINE):\n                lane, group", "None):\n                lane, group"
+    ),
+    "a hello has no deadline": found_by(
+        "t7_strangers_who_stay", "None if served.peer else writer.transport.abort()", "None"
+    ),
+    "the deadline of the hello ends peers too": found_by("t7_strangers_who_stay", "None if served.peer else ", ""),
+    "a frame has no limit": found_by("t7_a_frame_without", "if length > max_bytes:", "if False:"),
+    "a length is read in one piece": found_by(
+        "t2_messages_that_arrive",
+        "readexactly(LENGTH_BYTES)",
+        "read(LENGTH_BYTES)",
+        "    if length > max_bytes:",
+        "    if length > max_bytes or reader.at_eof():",
+    ),
+    "a ticket is valid twice": found_by(
+        "t6_the_stream_of", "self._tickets.pop(offer.ticket, None)", "self._tickets.get(offer.ticket)"
+    ),
+    "groups are matched by prefix": found_by("t7_many_groups", " if served == group]", " if served.startswith(group)]"),
+    "all connections wait for room together": found_by(
+        "t3_a_heartbeat_gets_through_when_the_peer",
+        "                await served.wait_for_room()\n",
+        "                async with vars(self).setdefault('lock', asyncio.Lock()):\n                    await served.wait_for_room()\n",
     ),
     "sent chunks are no progress": found_by(
         "t6_a_slow_transfer", "await writer.drain()\n                    progressed()", "await writer.drain()"

@@ -123,14 +123,15 @@ class RaftNetwork(ABC):
     - **T3** A heartbeat or vote never waits behind an append or a snapshot.
     - **T4** Each call ends within ``timeout`` seconds with a response or an ``RPCError``; a late response is dropped.
       An error of the peer's handler is its response.
-    - **T5** When a connection breaks or is closed, every call pending on it fails at once, and not with ``Unreachable``
-      if it was sent; none is sent twice.
+    - **T5** When a connection breaks, is reset or is closed, every call pending on it fails at once, and not with
+      ``Unreachable`` if it was sent; none is sent twice.
     - **T6** A snapshot continues at the offset that the peer names, and is read only as fast as the peer takes it. Its
-      ``timeout`` limits the time without progress, and a peer that installs it makes progress. A transfer that breaks
-      raises in the receiver's ``chunks``.
+      ``timeout`` limits the time without progress, and the receiver signals progress while it installs. A transfer that
+      breaks raises in the receiver's ``chunks``. A stream without a handshake of its own is accepted only once.
     - **T7** A transport serves each group from ``serve`` until ``stop_serving``, which fails the pending calls of that
-      group only. Strangers who connect disturb nothing. An address that is taken raises ``AddressInUse``. ``close``
-      ends every task, thread and connection.
+      group only. Strangers who connect disturb nothing: they cannot keep peers out, and a frame above the limit is not
+      kept in memory. An address that is taken raises ``AddressInUse``. ``close`` ends every task, thread and
+      connection.
     - **T8** ``announce``, if a transport has it, needs no handshake, reaches the service of the announced group, and
       ends within ``timeout`` with the response, the receiver's error or an ``RPCError``.
     - **T9** A transport that leaves the client API to a second transport creates that with the node's context, and

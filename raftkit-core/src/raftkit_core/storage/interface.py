@@ -67,10 +67,10 @@ class RaftLogStorage(UsesDisk, ABC):
 
     The runtime calls one method at a time, except ``read`` and ``info``, which may overlap anything.
 
-    - **L1** ``open`` takes an exclusive lock, which ends with ``close`` or with its process. A second opener, in any
-      process, is refused at once with ``StorageLocked``, whose message names the holder's node. A store of another
-      node, group or format is refused with ``IdentityError`` and a hint, and left untouched. Any other failure is a
-      ``StorageError``.
+    - **L1** ``open`` takes an exclusive lock before it reads or repairs anything. The lock ends with ``close`` or with
+      its process. A second opener, in any process, changes nothing and is refused at once with ``StorageLocked``, whose
+      message names the holder's node. A store of another node, group or format is refused with ``IdentityError`` and a
+      hint, and left untouched. Any other failure is a ``StorageError``.
     - **L2** Returning means durable: the value read back after a kill or power loss equals the last one returned, in
       every field. Terms and indexes need 64 bits. The identity is stored as one encoded value, because later releases
       add fields to it.
@@ -82,7 +82,7 @@ class RaftLogStorage(UsesDisk, ABC):
       truncation never moves the last purged log id back.
     - **L6** A cancelled caller leaves no partial write: the write is done completely or not at all.
     - **L7** A failed ``write`` or ``save_identity`` raises ``StorageError`` and is never retried. It leaves the handle
-      unusable: every later write raises ``StorageError`` too.
+      unusable: every later write raises ``StorageError`` too. A compaction that fails a write counts as a failed write.
     - **L8** ``read`` returns a non-empty prefix of the entries in ``[start, stop)``, in order, at least one whole entry
       however small ``max_bytes``, and no further ones above ``max_bytes`` of payload; purged or absent indexes at
       ``start`` are a ``StorageError``.

@@ -24,6 +24,7 @@ from raftkit_core.testing.async_tests import in_a_loop
 from raftkit_core.testing.conformance.kit import NOT_SHOWN, ConformanceKit, case_names, clause_of, quote
 
 CASE_LIMIT_S = 60.0
+"""Seconds for one case. A case with the marker ``process`` gets five times as many."""
 
 Outcome = Literal["passed", "failed", "skipped"]
 
@@ -105,8 +106,10 @@ def _outcome(kit: type[ConformanceKit], name: str, arguments: dict[str, Any]) ->
 
 
 def _limited(case: Callable[..., Any]) -> Callable[..., Any]:
+    is_slow = any(mark.name == "process" for mark in getattr(case, "pytestmark", []))
+
     async def limited(**arguments: Any) -> None:
-        async with asyncio.timeout(CASE_LIMIT_S):
+        async with asyncio.timeout(CASE_LIMIT_S * (5 if is_slow else 1)):
             await case(**arguments)
 
     return limited

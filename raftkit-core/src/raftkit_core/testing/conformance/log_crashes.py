@@ -9,6 +9,7 @@ import stat
 import threading
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -18,7 +19,8 @@ import pytest
 from raftkit_core.errors import IdentityError, StorageCorrupt, StorageError
 from raftkit_core.storage.interface import LogBatch, RaftLogStorage
 from raftkit_core.testing.conformance.crash_states import CrashStates
-from raftkit_core.testing.conformance.kit import spoil
+from raftkit_core.testing.conformance.failing_files import failing_operation
+from raftkit_core.testing.conformance.kit import refused_as_locked, spoil
 from raftkit_core.testing.conformance.log_case import (
     NODE,
     LogStorageCase,
@@ -40,6 +42,8 @@ from raftkit_core.types.entry import Entry
 from raftkit_core.types.log_id import LogId, index_of
 from raftkit_core.types.vote import Vote
 
+OPERATIONS_MAX = 30
+"""How many file operations of one call fail in turn."""
 SPARE = b"spare" * 140
 """The payload of entries that are not committed, so that the next batch may replace them."""
 
@@ -96,6 +100,11 @@ def _batches_after(log: Log, count: int) -> tuple[list[LogBatch], list[list[Log]
         states.append(log.during(batches[-1]))
         log = states[-1][-1]
     return batches, states
+
+
+def _megabytes() -> LogBatch:
+    """Return a batch of which a purge up to ``log_id(2, 9)`` leaves almost nothing."""
+    return LogBatch(vote(3), entries=[*entries(1, 0, 9, b"m" * 2**20), *entries(2, 9, 12)], committed=log_id(2, 10))
 
 
 async def _check_recovery(opener: Opener, allowed: Sequence[Log]) -> Log:
@@ -172,7 +181,7 @@ class LogCrashCases(LogStorageCase):
         """Many stores rewrite or delete files at this point."""
         opener = self.opener()
         self._watched_files()
-        old = LogBatch(vote(3), entries=[*entries(1, 0, 9, b"m" * 2**20), *entries(2, 9, 12)], committed=log_id(2, 10))
+        old = _megabytes()
         async with opened(opener) as storage:
             await write(storage, old)
         batches = [LogBatch(purge_upto=log_id(2, 9)), LogBatch(entries=entries(3, 12, 13))]
@@ -197,6 +206,44 @@ class LogCrashCases(LogStorageCase):
                 after.get(path) == data for path, data in before.items() if data and b"%700d" % 1 in data
             )
             assert is_untouched, "the log of another node is changed"
+
+        await crashes.check_each(check)
+
+    @pytest.mark.process  # no process, but too slow for every run
+    async def test_l1_a_second_opener_does_not_repair_what_the_holder_is_writing(self) -> None:
+        """The files of an idle holder are made to look as in the middle of an append or a compaction."""
+        opener = self.opener()
+        with self._watched_files() as files:
+            crashes = CrashStates(files)
+            async with opened(opener) as storage:
+                await write(storage, _megabytes())
+                self._skip_sqlite()
+                for batch in (LogBatch(purge_upto=log_id(2, 9)), LogBatch(entries=entries(3, 12, 15, SPARE))):
+                    await crashes.during(0, partial(write, storage, batch))
+
+        async def check(number: int, has_returned: bool) -> None:
+            midway, holder = files_in(self.folder), opener()
+            await holder.open(context())
+            try:
+                idle = files_in(self.folder)
+                unfinished = {
+                    path: data
+                    for path, data in midway.items()
+                    if data and data != idle.get(path) and path.parent.is_dir()
+                }
+                for _ in range(3):  # a thread of the holder may change a file too, but not every time
+                    for path, data in unfinished.items():
+                        path.write_bytes(data)
+                    second = opener()
+                    await refused_as_locked(second.open(context()))
+                    await second.close()
+                    after = files_in(self.folder)
+                    if not (changed := [path.name for path, data in unfinished.items() if after.get(path) != data]):
+                        return
+                raise AssertionError(f"a refused opener has changed {changed}")
+            finally:
+                with suppress(StorageError):
+                    await holder.close()
 
         await crashes.check_each(check)
 
@@ -278,6 +325,81 @@ class LogCrashCases(LogStorageCase):
                 with pytest.raises(StorageError):
                     await storage.save_identity(identity())
         await _check_recovery(opener, Log().during(batch))
+
+    @pytest.mark.process  # no process, but too slow for every run
+    @pytest.mark.parametrize("what", ["append", "truncate", "purge"])
+    async def test_l7_whichever_file_operation_fails_nothing_acknowledged_is_lost(self, what: str) -> None:
+        """A store may get over a failure, as that of deleting an old file. If it reports one, the handle is dead."""
+        batch = {
+            "append": LogBatch(entries=entries(3, 12, 14, b"a" * 2**20)),
+            "truncate": LogBatch(vote(4), 11, entries=entries(4, 11, 12)),
+            "purge": LogBatch(purge_upto=log_id(2, 9)),
+        }[what]
+        opener, later = self.opener(), LogBatch(vote(5))
+        self._watched_files()
+        async with opened(opener) as storage:
+            await write(storage, _megabytes())
+        image, states = files_in(self.folder), Log().during(_megabytes())[-1].during(batch)
+        for number in range(OPERATIONS_MAX):
+            put_back(self.folder, image)
+            with self._watched_files() as files:
+                storage = opener()
+                await storage.open(context())
+                with failing_operation(self.folder, number) as calls:
+                    [first] = await asyncio.gather(write(storage, batch), return_exceptions=True)
+                [second] = await asyncio.gather(write(storage, later), return_exceptions=True)
+                files.cut()
+                with suppress(StorageError):
+                    await storage.close()
+                files.restore()
+            if len(calls) <= number:
+                return
+            failed = f"after os.{calls[number]} has failed, as call {number} of {calls}"
+            assert all(each is None or isinstance(each, StorageError) for each in (first, second)), failed
+            assert second or not first, f"a later write succeeds {failed}"
+            acknowledged = states[-1].during(later)
+            try:
+                await _check_recovery(opener, states if first else acknowledged if second else acknowledged[-1:])
+            except AssertionError as error:
+                raise AssertionError(f"{failed}: {error}") from error
+
+    @pytest.mark.process  # no process, but too slow for every run
+    async def test_l1_whichever_file_operation_fails_in_open_the_store_stays_whole_and_free(self) -> None:
+        opener, batch = self.opener(), Log().next_batch()
+        self._watched_files()
+        async with opened(opener) as storage:
+            await write(storage, batch)
+        image = files_in(self.folder)
+        for number in range(OPERATIONS_MAX):
+            put_back(self.folder, image)
+            storage = opener()
+            with failing_operation(self.folder, number) as calls, suppress(StorageError):
+                assert await storage.open(context()) == identity(), "a store that cannot be read counts as new"
+            with suppress(StorageError):
+                await storage.close()
+            await _check_recovery(opener, Log().during(batch)[-1:])
+            if len(calls) <= number:
+                return
+
+    @pytest.mark.process  # no process, but too slow for every run
+    async def test_l2_a_long_log_is_whole_after_each_large_append_truncation_and_purge(self) -> None:
+        """Its counts and sizes are beyond the pages, buffers and files that stores usually have."""
+        opener, expected = self.opener(), list[Entry]()
+        small = [entry(1, index, b"%d" % index) for index in range(20, 70_020)]
+        for batch in (
+            LogBatch(vote(1), entries=[*entries(1, 0, 20, b"m" * 2**20), *small]),
+            LogBatch(truncate_since=40_000),
+            LogBatch(purge_upto=log_id(1, 12_000), entries=entries(1, 40_000, 40_012, b"n" * 2**20)),
+            LogBatch(purge_upto=log_id(1, 40_010)),
+        ):
+            start, stop = index_of(batch.purge_upto) + 1, batch.truncate_since or 2**63
+            expected = [*(each for each in expected if start <= each.index < stop), *batch.entries]
+            for is_reopened in (False, True):
+                async with opened(opener) as storage:
+                    if not is_reopened:
+                        await write(storage, batch)
+                    is_whole = await Log.of(storage) == Log(vote(1), batch.purge_upto, tuple(expected))
+                assert is_whole, f"the log is not that from {expected[0].index} to {expected[-1].index}"
 
     async def test_l2_a_write_that_the_system_takes_in_part_is_finished_or_fails(self) -> None:
         """``os.write`` and ``os.pwrite`` may write fewer bytes than they are given, as on a nearly full disk."""

@@ -125,9 +125,9 @@ class MachineDurabilityCases(StateMachineCase):
         opener, machine = await self.open_durable()
         await apply(machine, batch_of(1, self.commands(10), records=[(b"a", b"1")]))
         before, state = await fingerprint(machine), await machine.applied_state()
-        made = batch_of(11, self.commands(30))
+        made = batch_of(11, self.commands(1100))  # more than a machine may want to commit at once
         with pytest.raises((RuntimeError, StorageError)):
-            await apply(machine, Unsealable(made.entries, 40))
+            await apply(machine, Unsealable(made.entries, 1110))
         await machine.close()
         async with self.opened(opener) as again:
             assert await again.applied_state() == state

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 from collections.abc import AsyncIterator, Sequence
+from hashlib import sha256
 from itertools import pairwise
 from typing import Any
 
@@ -17,7 +18,9 @@ from raftkit_core.testing.conformance.machine_case import (
     CHUNK_BYTES_MAX,
     StateMachineCase,
     apply,
+    apply_all,
     batch_of,
+    batches_of,
     chunks_of,
     comparable,
     fingerprint,
@@ -25,6 +28,9 @@ from raftkit_core.testing.conformance.machine_case import (
     snapshot_of,
     stream,
 )
+
+MANY = 9000
+"""So many commands should make more rows than a machine reads or writes at once."""
 
 
 async def _digest(machine: RaftStateMachine) -> str:
@@ -62,6 +68,31 @@ class MachineReadCases(StateMachineCase):
         else:
             missed = [number for number, (digest, snapshot) in enumerate(changes[1:]) if snapshot and not digest]
             assert not missed, f"commands(30)[{missed[0]}] changes the snapshot, but not the digest"
+
+    async def _check_digests_differ(self, base: Sequence[Any], variants: Sequence[Sequence[Any]]) -> None:
+        """Apply each variant to the state after ``base``. Equal digests must then come with equal snapshots."""
+        async with self.opened(self.opener()) as machine:
+            await _digest(machine)
+            await apply_all(machine, batches_of(base, 1000))
+            chunks, seen = await chunks_of(machine), dict[str, tuple[int, bytes]]()
+            for number, commands in enumerate([variants[0], variants[0], *variants], -2):
+                await machine.restore_all(meta_at(MANY), stream(chunks), {})
+                await apply(machine, batch_of(MANY + 1, commands))
+                snapshot = sha256(await snapshot_of(machine)).digest()
+                other, expected = seen.setdefault(await _digest(machine), (number, snapshot))
+                if snapshot != expected and number <= 0:
+                    pytest.skip("the snapshots of this machine differ even for equal states")
+                assert snapshot == expected, f"the variants {max(other, 0)} and {number} differ, but not their digests"
+
+    @pytest.mark.process  # no process, but too slow for every run
+    async def test_m7_the_digest_covers_the_last_of_thousands_of_rows(self) -> None:
+        commands = self.commands(MANY + 60)
+        await self._check_digests_differ(commands[:MANY], [[each] for each in commands[MANY:]])
+
+    @pytest.mark.process  # no process, but too slow for every run
+    async def test_m7_the_digest_covers_the_last_of_several_megabytes(self) -> None:
+        large = self.large_commands()
+        await self._check_digests_differ([], [large[:count] for count in range(len(large), 0, -1)][:10])
 
     @pytest.mark.parametrize("method", ["digest", "digest_in_steps"])
     async def test_m7_a_digest_is_of_the_moment_of_the_call(self, method: str) -> None:
@@ -154,6 +185,36 @@ class MachineReadCases(StateMachineCase):
             await other.restore_all(meta_at(900), stream(chunks), {})
             is_equal = await fingerprint(other) == expected
             assert is_equal, "the snapshot is not the state at the call"
+
+    @pytest.mark.process  # no process, but too slow for every run
+    async def test_m4_thousands_of_rows_are_replaced_all_or_not_at_all(self) -> None:
+        commands = self.commands(MANY)
+        async with self.opened(self.opener()) as machine, self.opened(self.opener()) as other:
+            empty, nothing = await fingerprint(other), await chunks_of(other)
+            await apply(machine, batch_of(1, commands))
+            chunks = await chunks_of(machine)
+            with pytest.raises(StorageCorrupt):
+                await other.restore_all(meta_at(MANY), stream(chunks, StorageCorrupt("the checksum does not fit")), {})
+            assert await fingerprint(other) == empty
+            await other.restore_all(meta_at(MANY), stream(chunks), {})
+            again = batches_of(commands, 1000, start=MANY + 1)
+            is_equal = await apply_all(other, again) == await apply_all(machine, again)
+            assert is_equal, "the restored machine gives other results"
+            await machine.restore_all(meta_at(3 * MANY), stream(nothing), {})
+            is_empty = await fingerprint(machine) == empty
+            assert is_empty, "rows of the state before the restore are left"
+
+    @pytest.mark.process  # no process, but too slow for every run
+    async def test_m3_a_snapshot_of_thousands_of_rows_gives_the_answers_of_its_moment(self) -> None:
+        queries, commands = self.queries(), self.commands(MANY)
+        async with self.opened(self.opener()) as machine, self.opened(self.opener()) as other:
+            await apply(machine, batch_of(1, commands))
+            expected, view = await _answers(machine, queries), machine.snapshot()
+            chunks = [await anext(view)]
+            await apply(machine, batch_of(MANY + 1, commands))
+            await other.restore_all(meta_at(MANY), stream(chunks + [chunk async for chunk in view]), {})
+            is_equal = await _answers(other, queries) == expected
+            assert is_equal, "the restored machine gives other answers"
 
     async def test_the_measured_size_follows_the_state(self) -> None:
         """The quota ``max_state_bytes`` depends on it."""

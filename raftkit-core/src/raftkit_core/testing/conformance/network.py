@@ -7,14 +7,14 @@
 
 The peers are :class:`~raftkit_core.testing.recording_service.RecordingService`, so no Raft runs here: only the
 transport is tested. Deadlines are tenths of a second, so cases run on the real clock in about that time. Further
-cases are in ``network_snapshots`` and ``network_serving`` (listening, announcements and the client API).
+cases are in ``network_snapshots``, ``network_serving`` (listening, announcements and the client API) and
+``network_connections`` (resets, stalls and strangers).
 """
 
 from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Awaitable
 from typing import Any
 from urllib.parse import quote
 
@@ -35,7 +35,7 @@ from raftkit_core.errors import (
     Unreachable,
 )
 from raftkit_core.network.calls import CALLS_MAX
-from raftkit_core.testing.conformance.kit import JUMPED
+from raftkit_core.testing.conformance.kit import JUMPED, same_bytes
 from raftkit_core.testing.conformance.network_case import (
     BEAT,
     LEADER,
@@ -46,12 +46,14 @@ from raftkit_core.testing.conformance.network_case import (
     Pair,
     announced,
     append,
+    fails_as_sent,
     future,
     retry,
     stalling,
     until,
+    until_steady,
 )
-from raftkit_core.testing.conformance.network_serving import NetworkServingCases
+from raftkit_core.testing.conformance.network_connections import NetworkConnectionCases
 from raftkit_core.testing.conformance.network_snapshots import NetworkSnapshotCases
 from raftkit_core.testing.recording_service import BytesSource, RecordingService
 from raftkit_core.types.ids import MAX_FRAME_BYTES
@@ -64,6 +66,7 @@ from raftkit_core.types.messages import (
     ForwardResponse,
     HeartbeatRequest,
     HigherVote,
+    InstallSnapshotResponse,
     ReadIndexRequest,
     ReadIndexResponse,
     Success,
@@ -75,7 +78,7 @@ from raftkit_core.types.messages import (
 from raftkit_core.types.vote import LeaderId, Vote
 
 
-class NetworkConformance(NetworkServingCases, NetworkSnapshotCases):
+class NetworkConformance(NetworkConnectionCases, NetworkSnapshotCases):
     """The kit for transports. A subclass sets ``url`` or overrides :meth:`factory`.
 
     :class:`~raftkit_core.testing.conformance.network_case.NetworkCase` describes all hooks.
@@ -152,6 +155,33 @@ class NetworkConformance(NetworkServingCases, NetworkSnapshotCases):
                 pytest.skip("the transport says pipelined = False")
             await asyncio.gather(*[p.net.append_entries(append(index), LONG) for index in range(300)])
             assert [message.entries[0].index for message in p.arrived("append_entries")] == list(range(300))
+
+    async def test_t2_small_messages_do_not_overtake_large_ones(self) -> None:
+        async with self.pair() as p:
+            if not p.net.pipelined:
+                pytest.skip("the transport says pipelined = False")
+            await retry(lambda: p.net.append_entries(append(0), LONG))
+            p.service.calls.clear()
+            calls: list[Any] = []
+            for size in (5 * MIB, 300_000, 70_000, 5000):
+                calls.append(p.net.append_entries(append(1, bytes(size)), LONG))
+                calls.append(p.net.forward(ForwardRequest("write", b"", 5), LONG))
+                calls.append(p.net.append_entries(append(2), LONG))
+            await asyncio.gather(*calls)
+            found = [
+                message.entries[0].index if kind == "append_entries" else 0
+                for kind, message, _ in p.service.calls
+                if kind != "hello"
+            ]
+            assert found == [1, 0, 2] * 4
+
+    @pytest.mark.process  # no process, but too slow for every run
+    async def test_t2_requests_and_responses_of_every_size_up_to_the_limit_arrive_whole(self) -> None:
+        sizes = [*range(300), *range(2**16 - 100, 2**16 + 2), MIB, MAX_FRAME_BYTES - 4096]
+        async with self.pair() as p:
+            for size in sizes:
+                body = (bytes(range(251)) * (size // 251 + 1))[:size]
+                assert same_bytes((await p.net.forward(ForwardRequest("write", body, 5), 3 * LONG)).body, body), size
 
     async def test_t2_control_messages_arrive_in_the_order_of_the_calls(self) -> None:
         async with self.pair() as p:
@@ -230,6 +260,38 @@ class NetworkConformance(NetworkServingCases, NetworkSnapshotCases):
             finally:
                 await p.net.close()
                 await waiting
+
+    @pytest.mark.process  # no process, but too slow for every run
+    async def test_t3_a_heartbeat_gets_through_when_the_peer_has_no_room_for_appends(self) -> None:
+        """The caller gives up its appends, while their handlers go on. So the peer stops reading that channel."""
+        async with self.pair() as p:
+            if not p.net.pipelined:
+                pytest.skip("the transport says pipelined = False")
+            await retry(lambda: p.net.heartbeat(BEAT, LONG))
+            await retry(lambda: p.net.append_entries(append(0), LONG))
+            p.service.reactions["append_entries"] = lambda request: future()
+            for _ in range(3):
+                calls = [
+                    asyncio.ensure_future(p.net.append_entries(append(0), 3 * LONG)) for _ in range(CALLS_MAX // 2)
+                ]
+                await until_steady(lambda: len(p.service.calls))
+                for call in calls:
+                    call.cancel()
+                await asyncio.gather(*calls, return_exceptions=True)
+            for _ in range(3):
+                await p.net.heartbeat(BEAT, LONG / 2)
+                await p.net.vote(VoteRequest(VOTE, None), LONG / 2)
+
+    async def test_t3_a_heartbeat_does_not_wait_for_the_installation_of_a_snapshot(self) -> None:
+        request, gate = announced(b"s"), future()
+        async with self.pair() as p:
+            p.service.reactions["install_snapshot"] = lambda request: gate
+            sending = asyncio.ensure_future(p.net.install_snapshot(request, BytesSource(request.meta, b"s"), LONG))
+            await until(lambda: p.service.snapshot_bytes.get("aa-01"))
+            await p.net.heartbeat(BEAT, LONG / 2)
+            await p.net.vote(VoteRequest(VOTE, None), LONG / 2)
+            gate.set_result(InstallSnapshotResponse(p.service.store_id, VOTE))
+            await sending
 
     async def test_t3_a_heartbeat_does_not_wait_for_a_snapshot(self) -> None:
         async with self.pair() as p:
@@ -334,7 +396,7 @@ class NetworkConformance(NetworkServingCases, NetworkSnapshotCases):
             await until(lambda: p.service.count("append_entries"))
             await p.net.close()
             await p.net.close()
-            await _fails_as_sent(waiting)
+            await fails_as_sent(waiting)
             with pytest.raises(RPCError):
                 await p.net.append_entries(append(1), LONG)
 
@@ -346,7 +408,7 @@ class NetworkConformance(NetworkServingCases, NetworkSnapshotCases):
             p.source.connect("n2", p.address, RecordingService("n1", group="other"))
             await p.source.close()
             await p.source.close()
-            await _fails_as_sent(waiting)
+            await fails_as_sent(waiting)
 
     async def test_t5_a_group_that_is_not_served_any_more_is_gone(self) -> None:
         async with self.pair() as p:
@@ -442,13 +504,6 @@ class NetworkConformance(NetworkServingCases, NetworkSnapshotCases):
             await net.append_entries(append(5), LONG)
             await p.net.append_entries(append(0), LONG)
             assert (other.count("append_entries"), p.service.count("append_entries")) == (1, 1)
-
-
-async def _fails_as_sent(call: Awaitable[Any]) -> None:
-    """Assert that ``call`` fails before its timeout, with an error that does not invite its caller to repeat it."""
-    with pytest.raises(RPCError) as failed:
-        await call
-    assert not isinstance(failed.value, RPCTimeout | Unreachable)
 
 
 def _hello_of(node_id: str) -> Any:

@@ -8,8 +8,11 @@ from contextlib import asynccontextmanager
 from hashlib import sha256
 from typing import Any
 
+import pytest
+
 from raftkit_core.errors import (
     NetworkError,
+    RPCError,
     RPCTimeout,
     Unreachable,
 )
@@ -69,6 +72,14 @@ async def until(condition: Callable[[], object]) -> None:
             await asyncio.sleep(0.001)
 
 
+async def until_steady(measure: Callable[[], object]) -> None:
+    """Wait until ``measure`` stays the same for 30 turns of the event loop, however slow the machine is."""
+    last, turns = measure(), 0
+    while turns < 30:
+        await asyncio.sleep(0.005)
+        last, turns = measure(), turns + 1 if measure() == last else 0
+
+
 def future() -> asyncio.Future[Any]:
     return asyncio.get_running_loop().create_future()
 
@@ -81,6 +92,13 @@ async def retry(call: Callable[[], Awaitable[Any]]) -> Any:
                 return await call()
             except (Unreachable, NetworkError, RPCTimeout):
                 await asyncio.sleep(0.02)
+
+
+async def fails_as_sent(call: Awaitable[Any]) -> None:
+    """Assert that ``call`` fails before its timeout, with an error that does not invite its caller to repeat it."""
+    with pytest.raises(RPCError) as failed:
+        await call
+    assert not isinstance(failed.value, RPCTimeout | Unreachable)
 
 
 class Pair:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from functools import partial
 from typing import Any, ClassVar
 from urllib.parse import quote, urlsplit
 
@@ -113,6 +114,7 @@ class NetworkServingCases(NetworkCase):
             going_on, stopped = (asyncio.ensure_future(each.append_entries(append(0), LONG)) for each in (net, p.net))
             await until(lambda: other.count("append_entries") and p.arrived("append_entries"))
             await p.target.stop_serving("default")
+            assert not gate.done(), "a call of another group was ended"
             gate.set_result(Success("s", None))
             assert await going_on == Success("s", None)
             await asyncio.wait([stopped], timeout=LONG / 4)
@@ -123,6 +125,37 @@ class NetworkServingCases(NetworkCase):
             await p.target.serve("default", restarted)
             await retry(lambda: p.net.heartbeat(BEAT, 1.0))
             assert (restarted.calls[0][0], p.arrived("heartbeat")) == ("hello", [])
+
+    @pytest.mark.process  # no process, but too slow for every run
+    async def test_t7_many_groups_with_similar_names_are_kept_apart(self) -> None:
+        groups = [*(f"g{number}" for number in range(1, 40)), "g" * 62 + "a", "g" * 62 + "b"]
+        async with self.pair() as p:
+            services = {group: RecordingService("n2", group=group) for group in groups}
+            nets = {group: p.source.connect("n2", p.address, RecordingService("n1", group=group)) for group in groups}
+            for group, net in nets.items():
+                await p.target.serve(group, services[group])
+                await retry(partial(net.heartbeat, BEAT, LONG))
+                await retry(partial(net.append_entries, append(0), LONG))
+
+            async def send_snapshot(group: str) -> None:
+                request = announced(group.encode())
+                await nets[group].install_snapshot(request, BytesSource(request.meta, group.encode()), LONG)
+                assert services[group].snapshot_bytes == {"aa-01": group.encode()}
+
+            await asyncio.gather(*map(send_snapshot, groups[-4:]))
+            gate = future()
+            for service in services.values():
+                service.reactions["append_entries"] = lambda request: asyncio.shield(gate)
+            calls = [nets[group].append_entries(append(1), LONG) for group in groups[1:]]
+            pending = asyncio.gather(*calls, return_exceptions=True)
+            await until(lambda: all(services[group].count("append_entries") > 1 for group in groups[1:]))
+            await p.target.stop_serving("g1")
+            gate.set_result(Success("s", None))
+            assert await pending == [Success("s", None)] * len(calls)
+            await p.source.close()
+            for net in nets.values():
+                with pytest.raises(RPCError):
+                    await net.heartbeat(BEAT, LONG)
 
     async def test_t7_strangers_disturb_neither_peers_nor_closing(self) -> None:
         """They connect to the port of the case's own transport: one stays silent, others send what is no message."""

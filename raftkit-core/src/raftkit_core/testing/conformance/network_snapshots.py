@@ -26,6 +26,7 @@ from raftkit_core.testing.conformance.network_case import (
     retry,
     stalling,
     until,
+    until_steady,
 )
 from raftkit_core.testing.recording_service import BytesSource, RecordingService
 from raftkit_core.types.identity import PeerIdentity
@@ -149,7 +150,7 @@ class NetworkSnapshotCases(NetworkCase):
             net = p.source.connect("n2", p.address, RecordingService("n1", group="other"))
             sending = asyncio.ensure_future(net.install_snapshot(request, source, LONG))
             await until(lambda: source.sent)
-            await asyncio.sleep(SHORT)
+            await until_steady(lambda: source.sent)
             sending.cancel()
             await asyncio.gather(sending, return_exceptions=True)
             assert source.sent < request.meta.size_bytes, "the whole snapshot is in the transport's buffers"

@@ -360,7 +360,7 @@ class StateMachineConformance(MachineDurabilityCases, MachineCrashCases, Machine
     async def test_m4_snapshots_go_between_all_implementations_of_the_machine(self) -> None:
         openers = [self.opener(), *self.relatives()]
         if len(openers) == 1:
-            pytest.skip("this machine has no relatives")
+            pytest.skip("relatives() names no other implementation of this machine to exchange snapshots with")
         commands = self.commands(500)
         found = []
         for opener in openers:

@@ -1,0 +1,274 @@
+"""Network cases for what happens to TCP connections: resets, stalls, pieces and strangers.
+
+They reach only the loopback port of the case's own transport, directly or through a relay. They start no process,
+but have the marker ``process`` because they are too slow for every run.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import tracemalloc
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from urllib.parse import urlsplit
+
+import msgspec
+import pytest
+
+from raftkit_core.errors import RPCError, RPCTimeout
+from raftkit_core.testing.conformance.kit import not_shown, same_bytes
+from raftkit_core.testing.conformance.network_case import (
+    BEAT,
+    LONG,
+    MIB,
+    SHORT,
+    VOTE,
+    Pair,
+    announced,
+    append,
+    fails_as_sent,
+    future,
+    retry,
+    stalling,
+    until,
+)
+from raftkit_core.testing.conformance.network_serving import NetworkServingCases
+from raftkit_core.testing.conformance.relay import Relay, reset
+from raftkit_core.testing.recording_service import BytesSource, RecordingService
+from raftkit_core.types.ids import MAX_FRAME_BYTES
+from raftkit_core.types.messages import ForwardRequest, ForwardResponse, VoteRequest
+
+ENDINGS = ["reset", "close", "garbage"]
+STRANGERS = 600
+"""More than the 512 connections that the scaffold takes."""
+FORWARD = ForwardRequest("write", b"body", 5)
+
+
+async def _connect(p: Pair) -> None:
+    await retry(lambda: p.net.heartbeat(BEAT, LONG))
+    await retry(lambda: p.net.append_entries(append(0), LONG))
+
+
+class NetworkConnectionCases(NetworkServingCases):
+    """Cases for transports whose address is a TCP port on loopback."""
+
+    @asynccontextmanager
+    async def _relayed(self) -> AsyncIterator[tuple[Pair, Relay]]:
+        """Make a pair whose two channels are connected through a relay."""
+        async with self.pair() as p:
+            address, relay = urlsplit(p.address.peer), None
+            try:
+                if address.hostname in ("127.0.0.1", "::1", "localhost") and address.port:
+                    relay = Relay(address.hostname.replace("localhost", "127.0.0.1"), address.port)
+                    peer = p.address.peer.replace(f":{address.port}", f":{await relay.listen()}", 1)
+                    p.address = msgspec.structs.replace(p.address, peer=peer)
+                    await p.net.close()
+                    p.net = p.source.connect("n2", p.address, p.caller)
+                    with suppress(TimeoutError):
+                        await _connect(p)
+                if relay is None or not p.arrived("append_entries") or not any(w.opening for w in relay.wires):
+                    not_shown(
+                        "what broken and stalled connections and strangers do",
+                        'url = "mynet://127.0.0.1:0"  # if the transport can use one TCP port on loopback',
+                    )
+                p.service.calls.clear()
+                yield p, relay
+            finally:
+                if relay is not None:
+                    await relay.close()
+
+    # --- Pieces and stalls --------------------------------------------------------------------------------------------
+
+    @pytest.mark.process
+    async def test_t2_messages_that_arrive_in_pieces_arrive_whole(self) -> None:
+        content = bytes(range(251)) * 400
+        request = announced(content)
+        async with self._relayed() as (p, relay):
+            relay.splits = True
+            p.net = p.source.connect("n2", p.address, p.caller)
+            await _connect(p)
+            assert same_bytes((await p.net.forward(ForwardRequest("write", content, 5), LONG)).body, content)
+            await p.net.install_snapshot(request, BytesSource(request.meta, content), LONG)
+            assert same_bytes(bytes(p.service.snapshot_bytes["aa-01"]), content)
+
+    @pytest.mark.process
+    @pytest.mark.parametrize("kind", ["append", "snapshot"])
+    async def test_t3_heartbeats_and_votes_pass_megabytes_that_are_stuck_on_their_way(self, kind: str) -> None:
+        """Closing must not wait for them either (T7)."""
+        content = os.urandom(8 * MIB)
+        request = announced(content)
+        async with self._relayed() as (p, relay):
+            relay.stalls_after = MIB // 4
+            stuck = asyncio.gather(
+                p.net.append_entries(append(1, content), 3 * LONG)
+                if kind == "append"
+                else p.net.install_snapshot(request, BytesSource(request.meta, content), 3 * LONG),
+                return_exceptions=True,
+            )
+            await until(lambda: relay.stalled)
+            for _ in range(3):
+                await p.net.heartbeat(BEAT, LONG / 2)
+                await p.net.vote(VoteRequest(VOTE, None), LONG / 2)
+                await p.net.pre_vote(VoteRequest(VOTE, None), LONG / 2)
+            async with asyncio.timeout(LONG):
+                await p.source.close()
+                await p.target.close()
+                assert isinstance((await stuck)[0], RPCError)
+
+    @pytest.mark.process
+    async def test_t4_calls_on_half_open_connections_end_in_time(self) -> None:
+        async with self._relayed() as (p, relay):
+            relay.stalls_after = 0
+            async with asyncio.timeout(LONG):
+                failures = await asyncio.gather(
+                    p.net.heartbeat(BEAT, SHORT),
+                    p.net.append_entries(append(1, bytes(8 * MIB)), SHORT),
+                    p.net.install_snapshot(*stalling(), SHORT),
+                    return_exceptions=True,
+                )
+            assert all(isinstance(failure, RPCError) for failure in failures), failures
+            relay.end("reset")
+            await _connect(p)
+
+    # --- Breaks -------------------------------------------------------------------------------------------------------
+
+    @pytest.mark.process
+    @pytest.mark.parametrize("ending", ENDINGS)
+    async def test_t5_a_broken_connection_fails_its_calls_and_the_next_begins_with_a_hello(self, ending: str) -> None:
+        async with self._relayed() as (p, relay):
+            p.service.reactions["forward"] = p.service.reactions["heartbeat"] = lambda request: future()
+            calls = asyncio.gather(
+                fails_as_sent(p.net.forward(FORWARD, LONG)), fails_as_sent(p.net.heartbeat(BEAT, LONG))
+            )
+            await until(lambda: p.arrived("forward") and p.arrived("heartbeat"))
+            p.service.reactions.clear()
+            p.service.calls.clear()
+            relay.end(ending)
+            await calls
+            await _connect(p)
+            assert (p.service.calls[0][0], p.arrived("forward")) == ("hello", [])
+
+    @pytest.mark.process
+    @pytest.mark.parametrize("ending", ["reset", "close"])
+    async def test_t5_a_connection_that_breaks_within_a_response_fails_its_call(self, ending: str) -> None:
+        async with self._relayed() as (p, relay):
+            relay.stalls_after = MIB // 4
+            p.service.reactions["forward"] = lambda request: ForwardResponse(os.urandom(MIB))
+            call = asyncio.ensure_future(p.net.forward(FORWARD, LONG))
+            await until(lambda: relay.stalled)
+            relay.end(ending)
+            await fails_as_sent(call)
+            await _connect(p)
+            assert p.arrived("forward") == [FORWARD]
+
+    @pytest.mark.process
+    @pytest.mark.parametrize("ending", ["reset", "close"])
+    async def test_t6_a_snapshot_whose_connection_breaks_fails_at_both_ends_and_goes_on(self, ending: str) -> None:
+        content = os.urandom(4 * MIB)
+        request = announced(content)
+        async with self._relayed() as (p, relay):
+            relay.stalls_after = 2 * MIB
+            sending = asyncio.ensure_future(p.net.install_snapshot(request, BytesSource(request.meta, content), LONG))
+            await until(lambda: relay.stalled and p.arrived("install_snapshot"))
+            relay.end(ending)
+            with pytest.raises(RPCError) as failed:
+                await sending
+            assert not isinstance(failed.value, RPCTimeout)
+            await until(lambda: p.service.stream_errors)
+            await retry(lambda: p.net.install_snapshot(request, BytesSource(request.meta, content), LONG))
+            assert same_bytes(bytes(p.service.snapshot_bytes["aa-01"]), content)
+
+    @pytest.mark.process
+    @pytest.mark.parametrize("ending", ENDINGS)
+    async def test_t8_an_announcement_whose_connection_breaks_is_an_rpc_error(self, ending: str) -> None:
+        async with self._relayed() as (p, relay):
+            await self._announce(p)
+
+            def break_instead(announcement: object) -> object:
+                relay.end(ending)
+                return future()
+
+            p.service.reactions["announce"] = break_instead
+            with pytest.raises(RPCError):
+                await self._announce(p)
+
+    # --- Strangers ----------------------------------------------------------------------------------------------------
+
+    @pytest.mark.process
+    async def test_t6_the_stream_of_a_snapshot_is_not_accepted_again_without_a_handshake(self) -> None:
+        request = announced(b"s" * 1000)
+        async with self._relayed() as (p, relay):
+            await p.net.install_snapshot(request, BytesSource(request.meta, b"s" * 1000), LONG)
+            for recorded in [bytes(wire.sent) for wire in relay.wires if b"s" * 1000 in wire.sent]:
+                p.service.calls.clear()
+                reader, writer = await asyncio.open_connection(relay.host, relay.port)
+                writer.write(recorded)
+                with suppress(OSError):
+                    await asyncio.wait_for(reader.read(), 1.0)
+                reset(writer)
+                assert p.arrived("hello") or not p.arrived("install_snapshot"), "a ticket is valid twice"
+
+    @pytest.mark.process
+    async def test_t7_strangers_who_have_left_do_not_count_against_peers(self) -> None:
+        """They leave at once, after garbage, or in the middle of a handshake."""
+        async with self._relayed() as (p, relay):
+            opening = max((wire.opening for wire in relay.wires), key=len)
+            for said, resets in ((b"", False), (b"", True), (b"\xff\xfe \0 x\n", False), (opening[:-1], False)):
+                for _ in range(STRANGERS):
+                    with suppress(OSError):
+                        writer = (await asyncio.open_connection(relay.host, relay.port))[1]
+                        writer.write(said)
+                        await asyncio.sleep(0)
+                        reset(writer) if resets else writer.close()
+            p.net = p.source.connect("n2", p.address, p.caller)
+            await _connect(p)
+
+    @pytest.mark.process
+    @pytest.mark.parametrize("said", ["nothing", "half a handshake"])
+    async def test_t7_strangers_who_stay_do_not_keep_peers_out(self, said: str) -> None:
+        """A transport that limits its connections must drop those without a handshake, and only those."""
+        if not hasattr(os, "sysconf") or 0 < os.sysconf("SC_OPEN_MAX") < 3 * STRANGERS:
+            pytest.skip(f"this process may not open {3 * STRANGERS} files")
+        async with self._relayed() as (p, relay):
+            opening, writers, gate = max((wire.opening for wire in relay.wires), key=len), [], future()
+            p.service.reactions["forward"] = lambda request: gate
+            pending = asyncio.gather(p.net.forward(FORWARD, 3 * LONG), return_exceptions=True)
+            await until(lambda: p.arrived("forward"))
+            try:
+                for _ in range(STRANGERS):
+                    with suppress(OSError):
+                        writers.append((await asyncio.open_connection(relay.host, relay.port))[1])
+                        writers[-1].write(b"" if said == "nothing" else opening[:-1])
+                await p.target.serve("other", RecordingService("n2", group="other"))
+                net = p.source.connect("n2", p.address, RecordingService("n1", group="other"))
+                await retry(lambda: net.heartbeat(BEAT, LONG))
+            finally:
+                for writer in writers:
+                    reset(writer)
+            assert not gate.done(), "the connection of a peer was dropped"
+            gate.set_result(ForwardResponse(b"late"))
+            assert list(await pending) == [ForwardResponse(b"late")]
+
+    @pytest.mark.process
+    async def test_t7_a_frame_without_an_end_is_not_kept_in_memory(self) -> None:
+        """In most formats, these bytes begin a frame of gigabytes."""
+        chunk, chunks = b"\x7f" * MIB, 4 * MAX_FRAME_BYTES // MIB
+        async with self._relayed() as (p, relay):
+            was_tracing = tracemalloc.is_tracing()
+            tracemalloc.start()
+            try:
+                tracemalloc.reset_peak()
+                before = tracemalloc.get_traced_memory()[0]
+                for wire in list(relay.wires):
+                    with suppress(OSError):  # the transport closes the connection, or stops reading
+                        for _ in range(chunks):
+                            wire.server.write(chunk)
+                            await asyncio.wait_for(wire.server.drain(), 2.0)
+                kept = tracemalloc.get_traced_memory()[1] - before
+            finally:
+                if not was_tracing:
+                    tracemalloc.stop()
+            assert kept < 3 * MAX_FRAME_BYTES, "the length of a frame has no limit"
+            relay.end("reset")
+            await _connect(p)
