@@ -203,7 +203,11 @@ MACHINE = {
         "return accounts.answer(db, query)",
         "return vars(self).setdefault(query.account, accounts.answer(db, query))",
     ),
-    "a refusal keeps its changes": found_by("m2_a_refusal_is_a_result", 'db.execute("ROLLBACK TO command")', "pass"),
+    "a refusal keeps its changes": found_by(
+        "m2_a_refusal_is_a_result",
+        'db.execute("ROLLBACK TO command")\n            result = refusal',
+        "result = refusal",
+    ),
     "a disk error is a refusal": found_by(
         "m10_a_failed_write",
         "        except CommandRejected as refusal:\n",
@@ -304,8 +308,6 @@ NETWORK = {
         "t2_messages_that_arrive",
         "readexactly(LENGTH_BYTES)",
         "read(LENGTH_BYTES)",
-        "    if length > max_bytes:",
-        "    if length > max_bytes or reader.at_eof():",
     ),
     "a ticket is valid twice": found_by(
         "t6_the_stream_of", "self._tickets.pop(offer.ticket, None)", "self._tickets.get(offer.ticket)"

@@ -35,6 +35,7 @@ from raftkit_core.errors import (
     Unreachable,
 )
 from raftkit_core.network.calls import CALLS_MAX
+from raftkit_core.network.reply import Reply
 from raftkit_core.testing.conformance.kit import JUMPED, same_bytes
 from raftkit_core.testing.conformance.network_case import (
     BEAT,
@@ -56,6 +57,7 @@ from raftkit_core.testing.conformance.network_case import (
 from raftkit_core.testing.conformance.network_connections import NetworkConnectionCases
 from raftkit_core.testing.conformance.network_snapshots import NetworkSnapshotCases
 from raftkit_core.testing.recording_service import BytesSource, RecordingService
+from raftkit_core.types.identity import PeerIdentity
 from raftkit_core.types.ids import MAX_FRAME_BYTES
 from raftkit_core.types.log_id import LogId
 from raftkit_core.types.membership import Node
@@ -76,6 +78,14 @@ from raftkit_core.types.messages import (
     VoteResponse,
 )
 from raftkit_core.types.vote import LeaderId, Vote
+
+
+class _Busy(RecordingService):
+    """Never ends a forwarded request. As in a node, its ``Reply`` has no deadline of the transport."""
+
+    def forward(self, request: ForwardRequest, peer: PeerIdentity) -> Reply[ForwardResponse]:
+        self.calls.append(("forward", request, peer))
+        return Reply()
 
 
 class NetworkConformance(NetworkConnectionCases, NetworkSnapshotCases):
@@ -262,25 +272,31 @@ class NetworkConformance(NetworkConnectionCases, NetworkSnapshotCases):
                 await waiting
 
     @pytest.mark.process  # no process, but too slow for every run
-    async def test_t3_a_heartbeat_gets_through_when_the_peer_has_no_room_for_appends(self) -> None:
-        """The caller gives up its appends, while their handlers go on. So the peer stops reading that channel."""
+    async def test_t3_a_heartbeat_gets_through_when_the_peer_has_no_room_for_requests(self) -> None:
+        """Calls time out while their handlers go on. After the next ones, the peer stops reading that channel."""
         async with self.pair() as p:
             if not p.net.pipelined:
                 pytest.skip("the transport says pipelined = False")
-            await retry(lambda: p.net.heartbeat(BEAT, LONG))
-            await retry(lambda: p.net.append_entries(append(0), LONG))
-            p.service.reactions["append_entries"] = lambda request: future()
-            for _ in range(3):
-                calls = [
-                    asyncio.ensure_future(p.net.append_entries(append(0), 3 * LONG)) for _ in range(CALLS_MAX // 2)
-                ]
-                await until_steady(lambda: len(p.service.calls))
-                for call in calls:
-                    call.cancel()
-                await asyncio.gather(*calls, return_exceptions=True)
-            for _ in range(3):
-                await p.net.heartbeat(BEAT, LONG / 2)
-                await p.net.vote(VoteRequest(VOTE, None), LONG / 2)
+            await p.target.serve("other", busy := _Busy("n2", group="other"))
+            net = p.source.connect("n2", p.address, RecordingService("n1", group="other"))
+            await retry(lambda: net.heartbeat(BEAT, LONG))
+            await retry(lambda: net.append_entries(append(0), LONG))
+
+            def fill(timeout: float) -> asyncio.Future[Any]:
+                calls = [net.forward(_message("forward"), timeout) for _ in range(CALLS_MAX * 3 // 4)]
+                return asyncio.gather(*calls, return_exceptions=True)
+
+            await fill(2.0)
+            await until_steady(lambda: len(busy.calls))
+            pending = fill(3 * LONG)
+            try:
+                await until_steady(lambda: len(busy.calls))
+                for _ in range(3):
+                    await net.heartbeat(BEAT, LONG / 2)
+                    await net.vote(VoteRequest(VOTE, None), LONG / 2)
+            finally:
+                await net.close()
+                await pending
 
     async def test_t3_a_heartbeat_does_not_wait_for_the_installation_of_a_snapshot(self) -> None:
         request, gate = announced(b"s"), future()
