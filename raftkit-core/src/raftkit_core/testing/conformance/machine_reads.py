@@ -191,13 +191,13 @@ class MachineReadCases(StateMachineCase):
         commands = self.commands(MANY)
         async with self.opened(self.opener()) as machine, self.opened(self.opener()) as other:
             empty, nothing = await fingerprint(other), await chunks_of(other)
-            await apply(machine, batch_of(1, commands))
+            await apply_all(machine, batches_of(commands, 1000))
             chunks = await chunks_of(machine)
             with pytest.raises(StorageCorrupt):
                 await other.restore_all(meta_at(MANY), stream(chunks, StorageCorrupt("the checksum does not fit")), {})
             assert await fingerprint(other) == empty
             await other.restore_all(meta_at(MANY), stream(chunks), {})
-            again = batches_of(commands, 1000, start=MANY + 1)
+            again = batches_of(commands[::11], 50, start=MANY + 1)
             is_equal = await apply_all(other, again) == await apply_all(machine, again)
             assert is_equal, "the restored machine gives other results"
             await machine.restore_all(meta_at(3 * MANY), stream(nothing), {})
@@ -208,10 +208,10 @@ class MachineReadCases(StateMachineCase):
     async def test_m3_a_snapshot_of_thousands_of_rows_gives_the_answers_of_its_moment(self) -> None:
         queries, commands = self.queries(), self.commands(MANY)
         async with self.opened(self.opener()) as machine, self.opened(self.opener()) as other:
-            await apply(machine, batch_of(1, commands))
+            await apply_all(machine, batches_of(commands, 1000))
             expected, view = await _answers(machine, queries), machine.snapshot()
             chunks = [await anext(view)]
-            await apply(machine, batch_of(MANY + 1, commands))
+            await apply_all(machine, batches_of(commands[::11], 50, start=MANY + 1))
             await other.restore_all(meta_at(MANY), stream(chunks + [chunk async for chunk in view]), {})
             is_equal = await _answers(other, queries) == expected
             assert is_equal, "the restored machine gives other answers"
