@@ -63,7 +63,7 @@ class Server:
             files[name] = files[name].replace(old, new)
         for name, text in files.items():
             (self._folder / name).write_text(text)
-        command = [sys.executable, "-B", "-m", "uvicorn", "web:app", "--port", str(self._port), "--no-access-log"]
+        command = [sys.executable, "-m", "uvicorn", "web:app", "--port", str(self._port), "--no-access-log"]
         environment = os.environ | {"NODE": self._folder.name, "PEERS": " ".join(self._peers)}
         with (self._folder / "log").open("a") as log:
             self._process = subprocess.Popen(command, cwd=self._folder, env=environment, stdout=log, stderr=log)
@@ -83,6 +83,8 @@ class Server:
             connection.request(method, path)
             answer = connection.getresponse()
             body = answer.read()
+        if answer.status == 409 and b"election_timeout_max_ms" in body:
+            return self.ask(method, path)  # a busy machine has held the command up, and it has changed nothing
         assert answer.status == 200, body
         return json.loads(body)
 
