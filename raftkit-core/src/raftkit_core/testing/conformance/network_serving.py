@@ -118,6 +118,7 @@ class NetworkServingCases(NetworkCase):
             gate.set_result(Success("s", None))
             assert await going_on == Success("s", None)
             await asyncio.wait([stopped], timeout=LONG / 4)
+            assert stopped.done(), "a call of the stopped group is still pending"
             assert isinstance(stopped.exception(), RPCError)
             with pytest.raises(RPCError):
                 await p.source.connect("n2", p.address, p.caller).heartbeat(BEAT, 2.0)
