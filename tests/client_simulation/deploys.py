@@ -211,6 +211,7 @@ async def close_the_books(world):
         await asyncio.sleep(1)
         if call.ok and not call.result[2]:
             break
+    settled = max((order.position for order in call.result[0]), default=-1)
     for member in world.cluster.members:
         async with _client_of(member) as client:
-            await read_books(operator, client, 10**6, settled_up_to=call.result[0][-1].position)
+            await read_books(operator, client, 10**6, settled_up_to=settled)
