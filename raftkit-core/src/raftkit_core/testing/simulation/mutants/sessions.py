@@ -9,10 +9,10 @@ from typing import Any
 from raftkit_core.config import ReadPolicy
 from raftkit_core.engine.engine import Engine
 from raftkit_core.errors import RaftError, SessionExpired
+from raftkit_core.runtime import batches
 from raftkit_core.runtime.session_expiry import SessionKeeper
 from raftkit_core.services.sessions import SessionService
 from raftkit_core.sessions import client as client_session
-from raftkit_core.sessions import state as sessions
 from raftkit_core.sessions.client import RETRY_SECONDS, ClientSession, Serials
 from raftkit_core.sessions.state import Change, Remembered, Sessions
 from raftkit_core.system.machine import SystemMachine
@@ -99,13 +99,7 @@ def _(patch: Patch) -> None:
     "A second command with a used serial gets the result of the first instead of an error.",
 )
 def _(patch: Patch) -> None:
-    patch.set(sessions, "zlib", _NoChecksum)
-
-
-class _NoChecksum:
-    @staticmethod
-    def crc32(content: bytes) -> int:
-        return 0
+    patch.set(batches, "check_of", lambda codec, call: 0)
 
 
 @mutant(
