@@ -443,3 +443,32 @@ async def test_a_timer_whose_effect_is_refused_stays_removed():
     leader.keep(leader.copy.reject(CommandRejected("too large")))
     assert leader.apply() == [None]
     assert (leader.machine.timers.count, leader.app.sizes().result()) == (0, (0, 0))
+
+
+class Swapper(Replicated):
+    first: dict[int, dict[int, int]]
+    second: dict[int, dict[int, int]]
+
+    @command
+    def fill(self) -> None:
+        self.first[1] = {1: 1}
+
+    @command
+    def swap(self) -> None:
+        self.first[1][1] = 2
+        self.second[1] = self.first[1]
+        self.first = self.second
+
+
+async def test_a_dict_that_returns_to_its_path_inside_another_dict_changes_the_hash_once():
+    kind = on_leader(Swapper)
+    leader = Leader(kind)
+    leader.write(call(kind, "fill"))
+    leader.write(call(kind, "swap"))
+    restored(leader.machine, kind)
+
+    every_node = machine_type(Swapper)()
+    every_node.apply(call(Swapper, "fill"))
+    every_node.apply(call(Swapper, "swap"))
+    assert every_node._state.is_exact
+    assert every_node._state.hash == sum(every_node._state.hashes())

@@ -290,7 +290,9 @@ class State:
             if not count % STEP_ITEMS:
                 yield
             found: Any = self.root
-            for key in container.path:
+            for depth, key in enumerate(container.path):
+                if depth and self.is_exact and isinstance(found, StateDict) and found.path != container.path[:depth]:
+                    found = None  # a dict from elsewhere, which holds the container by chance
                 found = _get(found, key) if isinstance(found, StateDict) else None
                 if self._rekeyed and id(found) in self._rekeyed:
                     found = None
