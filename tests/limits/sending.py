@@ -7,6 +7,7 @@ from contextlib import asynccontextmanager
 import aiohttp
 import msgspec
 from direct_connections import direct_connection
+from raftkit_core.contextlib import suppress
 from yarl import URL
 
 pack = msgspec.msgpack.encode
@@ -56,8 +57,9 @@ async def exchange(framing, url, op, bodies):
     its first failed write, or "closed"."""
 
     async def send():
-        for number, body in enumerate(bodies):
-            await connection.send(pack([number, op, body, TIMEOUT_MS]))
+        with suppress(ConnectionError):  # the node has closed the connection, which the receiver reports
+            for number, body in enumerate(bodies):
+                await connection.send(pack([number, op, body, TIMEOUT_MS]))
 
     async with framing(url) as connection, asyncio.TaskGroup() as tasks:
         tasks.create_task(send())
