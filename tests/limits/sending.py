@@ -2,12 +2,11 @@
 
 import asyncio
 import io
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 
 import aiohttp
 import msgspec
 from direct_connections import direct_connection
-from raftkit_core.contextlib import suppress
 from yarl import URL
 
 pack = msgspec.msgpack.encode
