@@ -89,7 +89,13 @@ async def test_a_skip_waits_is_withdrawn_and_takes_effect_once_a_member_is_decla
         assert "confirmed the request of n2" in storage(n1, "skip", index, "--withdraw")[1]
         assert storage(n2, "skip", index, "--withdraw")[0] == 0
         cluster.start("n1", "n2")
-        await logs(n1, "n2 has withdrawn it")
+
+        async def has_learned_of_the_withdrawal():
+            if n2.exit_code is not None:  # nothing holds the entry back on n2, so it may crash before n1 has asked it
+                cluster.start("n2")
+            return "n2 has withdrawn it" in n1.tail(1000)
+
+        await eventually(has_learned_of_the_withdrawal)
         kill_all(cluster)
 
         assert storage(n1, "skip", index, "--lost", "n3")[0] == 0
