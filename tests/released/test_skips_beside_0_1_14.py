@@ -92,6 +92,7 @@ async def test_a_skip_waits_is_withdrawn_and_takes_effect_once_a_member_is_decla
 
         async def has_learned_of_the_withdrawal():
             if n2.exit_code is not None:  # nothing holds the entry back on n2, so it may crash before n1 has asked it
+                cluster.kill("n2")
                 cluster.start("n2")
             return "n2 has withdrawn it" in n1.tail(1000)
 
