@@ -13,11 +13,11 @@ import posixpath
 import re
 import sys
 import tomllib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-import click
+import cli_page
 import figures
 import msgspec
 import python_api
@@ -25,7 +25,6 @@ import served_metrics
 
 from raftkit_cli.invocation.exit_codes import EXIT_CODES, exit_code_of
 from raftkit_cli.invocation.failures import HINTS
-from raftkit_cli.main import cli
 from raftkit_core.config import Config
 from raftkit_core.config_file import raft_text
 from raftkit_core.errors import ERRORS_BY_CODE
@@ -39,58 +38,13 @@ SECTION = re.compile(r"^## ([^\n]+)\n(.*?)(?=^## |\Z)", re.DOTALL | re.MULTILINE
 ITEM = re.compile(r"^- \[([^\]]+)\]\(([^)]+)\)", re.MULTILINE)
 
 
-def commands(
-    command: click.Command = cli, path: tuple[str, ...] = ()
-) -> Iterator[tuple[tuple[str, ...], click.Command, click.Context]]:
-    """Every command of the tree, parents first, by its path below ``raftkit``."""
-    # Use the command's own context settings. click caches the help option on first use, so other settings would remove
-    # -h for the rest of the process.
-    context = click.Context(command, info_name=" ".join(("raftkit", *path)), **command.context_settings)
-    yield path, command, context
-    if isinstance(command, click.Group):
-        for name in command.list_commands(context):
-            child = command.get_command(context, name)
-            assert child is not None, name
-            yield from commands(child, (*path, name))
-
-
-def render_cli() -> str:
-    lines: list[str] = []
-    for path, command, context in commands():
-        title = " ".join(("raftkit", *path))
-        usage = " ".join(command.collect_usage_pieces(context))
-        lines += ["#" * (2 if len(path) < 2 else 3) + f" {title}", "", f"`{title} {usage}`".rstrip(), ""]
-        if command.help:
-            lines += [_paragraphs(command.help), ""]
-        options = [param for param in command.get_params(context) if isinstance(param, click.Option)]
-        records = [record for option in options if (record := option.get_help_record(context))]
-        records = [(names, text) for names, text in records if not names.endswith("--help")]
-        if records:
-            lines += ["| option | |", "|---|---|"]
-            lines += [f"| `{_cell(names)}` | {_cell(text)} |" for names, text in records]
-            lines.append("")
-    return "\n".join(lines)
-
-
-def _paragraphs(text: str) -> str:
-    """Help as Markdown: a paragraph under click's ``\\b`` keeps its lines."""
-    shown = []
-    for paragraph in text.replace("\f", "").strip().split("\n\n"):
-        stripped = paragraph.strip()
-        if stripped.startswith("\b"):
-            shown.append("```\n" + "\n".join(line.strip() for line in stripped[1:].strip("\n").split("\n")) + "\n```")
-        else:
-            shown.append(" ".join(stripped.split()))
-    return "\n\n".join(shown)
-
-
 def render_settings() -> str:
     lines = ["| key | default | meaning |", "|---|---|---|"]
     about = python_api.fields_of(Config)
     for field in msgspec.structs.fields(Config):
         if field.name != "cluster":
             default = raft_text(field.name, field.default)
-            lines.append(f"| `{field.name}` | `{default}` | {_cell(about[field.name][1])} |")
+            lines.append(f"| `{field.name}` | `{default}` | {cli_page.cell(about[field.name][1])} |")
     return "\n".join(lines) + "\n"
 
 
@@ -106,7 +60,7 @@ def render_errors() -> str:
             fields[4] = kind.default_outcome + (", try again" if kind.default_retryable else "")
             meaning = " ".join((kind.__doc__ or "").split()).replace("``", "`")
             fields[5] = f"{meaning} **Next:** {fields[5]}" if fields[5] else meaning
-        lines.append(f"| {' | '.join(_cell(field) for field in fields)} |")
+        lines.append(f"| {' | '.join(cli_page.cell(field) for field in fields)} |")
     return "\n".join(lines) + "\n"
 
 
@@ -131,17 +85,13 @@ def render_pages() -> str:
     return "\n".join(lines) + "\n"
 
 
-def _cell(text: str) -> str:
-    return " ".join(text.split()).replace("|", "\\|")
-
-
 PARTS: dict[str, Callable[[], str]] = {
     **figures.PARTS,
     "metrics": served_metrics.table,
     "pages": render_pages,
     **{f"api_{page}": partial(python_api.render, page) for page in python_api.PAGES},
     "tested": render_tested,
-    "cli": render_cli,
+    "cli": cli_page.render,
     "settings": render_settings,
     "errors": render_errors,
 }

@@ -64,11 +64,11 @@ def test_pages_and_templates_import_only_public_names() -> None:
 def test_listing_all_commands_keeps_their_short_help_option(capsys: pytest.CaptureFixture[str]) -> None:
     """The command objects are shared by the whole process, so a change made while listing them would affect later
     tests."""
-    seen = [path for path, _, _ in reference.commands()]
+    seen = [path for path, _, _ in reference.cli_page.commands()]
     assert ("kv", "get") in seen
     for path in ((), ("kv",), ("kv", "get"), ("node", "run")):
         with pytest.raises(SystemExit) as ended:
-            reference.cli.main([*path, "-h"])
+            reference.cli_page.cli.main([*path, "-h"])
         assert ended.value.code == 0, path
     assert "Usage: raftkit kv get" in capsys.readouterr().out
 

@@ -1,0 +1,59 @@
+"""Writes the reference of the ``raftkit`` command for ``docs/cli.md``."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import click
+
+from raftkit_cli.main import cli
+
+
+def commands(
+    command: click.Command = cli, path: tuple[str, ...] = ()
+) -> Iterator[tuple[tuple[str, ...], click.Command, click.Context]]:
+    """Every command of the tree, parents first, by its path below ``raftkit``."""
+    # Use the command's own context settings. click caches the help option on first use, so other settings would remove
+    # -h for the rest of the process.
+    context = click.Context(command, info_name=" ".join(("raftkit", *path)), **command.context_settings)
+    yield path, command, context
+    if isinstance(command, click.Group):
+        for name in command.list_commands(context):
+            child = command.get_command(context, name)
+            assert child is not None, name
+            yield from commands(child, (*path, name))
+
+
+def render() -> str:
+    lines: list[str] = []
+    for path, command, context in commands():
+        title = " ".join(("raftkit", *path))
+        usage = " ".join(command.collect_usage_pieces(context))
+        lines += ["#" * (2 if len(path) < 2 else 3) + f" {title}", "", f"`{title} {usage}`".rstrip(), ""]
+        if command.help:
+            lines += [_paragraphs(command.help), ""]
+        options = [param for param in command.get_params(context) if isinstance(param, click.Option)]
+        records = [record for option in options if (record := option.get_help_record(context))]
+        records = [(names, text) for names, text in records if not names.endswith("--help")]
+        if records:
+            lines += ["| option | |", "|---|---|"]
+            lines += [f"| `{cell(names)}` | {cell(text)} |" for names, text in records]
+            lines.append("")
+    return "\n".join(lines)
+
+
+def _paragraphs(text: str) -> str:
+    """Help as Markdown: a paragraph under click's ``\\b`` keeps its lines."""
+    shown = []
+    for paragraph in text.replace("\f", "").strip().split("\n\n"):
+        stripped = paragraph.strip()
+        if stripped.startswith("\b"):
+            shown.append("```\n" + "\n".join(line.strip() for line in stripped[1:].strip("\n").split("\n")) + "\n```")
+        else:
+            shown.append(" ".join(stripped.split()))
+    return "\n\n".join(shown)
+
+
+def cell(text: str) -> str:
+    """``text`` as a cell of a Markdown table."""
+    return " ".join(text.split()).replace("|", "\\|")
