@@ -45,7 +45,8 @@ async def test_an_older_node_refuses_restricted_tokens_and_follows_the_rest_of_t
                 except aiohttp.ClientError:
                     return False
 
-            await eventually(lambda: gives(ACCEPTED, old, narrowed))
+            for url in cluster.addresses:
+                await eventually(lambda url=url: gives(ACCEPTED, url, narrowed))
             await client.kv_put("app/a", b"1")
             for token in newer:
                 assert await gives(REFUSED, old, token)
