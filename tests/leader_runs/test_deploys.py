@@ -11,7 +11,8 @@ import pytest
 from tills import Till, call, everywhere, followers, in_flight, install, last_index, lead, running
 
 from raftkit_core import Config, Replicated, command, query
-from raftkit_core.errors import LevelMismatch, NotApplied, Overloaded
+from raftkit_core.errors import LevelMismatch, NotApplied, Overloaded, RaftError
+from raftkit_core.replicated.schema import encode_call
 from raftkit_core.system.commands import RaiseLevel
 from raftkit_core.system.machine import system_payload
 from raftkit_core.testing.cluster import outcome
@@ -234,6 +235,31 @@ async def test_a_cluster_switches_node_by_node_and_keeps_its_data_timers_and_ses
         await install(cluster, leader.id, Edited)
         assert await Old(await lead(cluster, leader.id)).add() == 1006
         assert await everywhere(cluster, "value", of=Old) == 1006
+
+
+class Widened(Switched, name="counter/1", **SWITCH):
+    @command
+    def add(self, amount: int = 50, bonus: int = 7) -> int:
+        self.total += amount + bonus
+        return self.total
+
+
+@pytest.mark.parametrize("way", ["call", "session", "encoded"])
+async def test_a_node_without_state_learns_of_the_switch_before_it_encodes_a_call(way):
+    async with running(machine=Switched) as (cluster, leader):
+        session = await leader.open_session(ttl=60)
+        new = await cluster.start("n4", machine=Widened)
+        command = call("add", of=Widened)
+        if way == "encoded":
+            command = new.decode_command(encode_call(command))
+        with pytest.raises(RaftError) as refused:
+            await new.write(command, timeout=1)
+        assert refused.value.outcome == "not_applied"
+        once = SessionSerial(session.ref, 1, 0) if way == "session" else None
+        writing = asyncio.ensure_future(new.write(command, session=once))
+        await asyncio.sleep(0.1)
+        await leader.add_learner("n4", cluster.address("n4"))
+        assert (await writing).data == 1
 
 
 @pytest.mark.parametrize("in_session", [False, True])

@@ -75,7 +75,7 @@ def build_services(
     jobs, forwarder, reads = Jobs(core), Forwarder(core), LinearizableReads(core)
     sessions = SessionService(core, forwarder, reads, identity)
     envelopes = Envelopes(machine, levels, sessions, core.config)
-    writes = Writes(core, machine, envelopes, forwarder)
+    writes = Writes(core, machine, envelopes, forwarder, reads)
     host = ServiceHost(core, jobs, forwarder, reads, writes)
 
     peer.on_forward, peer.on_read_index = forwarder.serve, reads.serve_read_index

@@ -271,6 +271,12 @@ class Passed(NamedTuple):
     body: bytes
 
 
+class Undecoded(NamedTuple):
+    """A client's call that is decoded when it is written, because the node must first learn the cluster's level."""
+
+    body: bytes
+
+
 class LeaderCallCodec(CallCodec):
     """Codec of a class whose commands run on the leader, at least from some level on.
 
@@ -290,6 +296,8 @@ class LeaderCallCodec(CallCodec):
     def encode_checked(self, command: Any) -> tuple[bytes, Any]:
         if type(command) is Passed:
             return command.body, None
+        if type(command) is Undecoded:
+            return self.encode_checked(self.decode_request(command.body))
         if not isinstance(command, MethodCall):
             return super().encode_checked(command)
         call = plain_call(command)

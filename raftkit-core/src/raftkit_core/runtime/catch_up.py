@@ -47,6 +47,10 @@ class CatchUp:
 
     def is_behind(self, now: float) -> bool:
         self.observe(now)
+        return self.was_behind(now)
+
+    def was_behind(self, now: float) -> bool:
+        """As :meth:`is_behind`, judging by the last tick. Any thread may call this."""
         return now - self._current_at > self.limit or self._engine.is_installing
 
     def is_stalled(self, now: float) -> bool:

@@ -12,7 +12,7 @@ from msgspec import DecodeError
 
 from raftkit_core.client.calls import WriteCalls
 from raftkit_core.clock import Clock
-from raftkit_core.config import Config
+from raftkit_core.config import Config, ReadPolicy
 from raftkit_core.errors import (
     BadCommand,
     ForwardToLeader,
@@ -23,15 +23,17 @@ from raftkit_core.errors import (
     QuorumNotEnough,
     RaftError,
     RequestTooLarge,
+    WaitTimeout,
 )
 from raftkit_core.kv.rules import parts_of
 from raftkit_core.network.reply import Reply
 from raftkit_core.replicated.context import require_system_level
-from raftkit_core.replicated.machine import ReplicatedMachine
+from raftkit_core.replicated.machine import LeaderMachine, ReplicatedMachine
 from raftkit_core.runtime.inbox import ClientWrite
 from raftkit_core.runtime.pending import LastWrite
 from raftkit_core.runtime.views import QueueView
 from raftkit_core.services.forwarding import OPERATION_SHARE, Forwarder
+from raftkit_core.services.reads import LinearizableReads
 from raftkit_core.services.sessions import SessionService
 from raftkit_core.sessions.client import WRITE_TIMEOUT, ClientSession, OpeningSession, this_process
 from raftkit_core.sessions.retry import Attempts
@@ -187,9 +189,19 @@ def _checking_recipes(
 class Writes:
     """Writes commands from any node, leader or not."""
 
-    def __init__(self, core: QueueView, machine: RaftStateMachine, envelopes: Envelopes, forwarder: Forwarder) -> None:
+    def __init__(
+        self,
+        core: QueueView,
+        machine: RaftStateMachine,
+        envelopes: Envelopes,
+        forwarder: Forwarder,
+        reads: LinearizableReads,
+    ) -> None:
         self._core = core
         self._machine = machine
+        self._reads = reads
+        self._switching = machine if isinstance(machine, LeaderMachine) and machine.leader_runs_from > 1 else None
+        """The machine, if it is a class that switches to the leader at some level."""
         self.envelopes = envelopes
         self._in_order = asyncio.Lock()
         """Keeps forwarded writes in order while a long one is decoded."""
@@ -210,6 +222,27 @@ class Writes:
             (command,) = await self._encoded_ahead([command])
         payload, decoded = self.envelopes.of(command)
         return await self._core.propose(payload, timeout, condition, decoded)
+
+    def may_have_missed_switch(self) -> bool:
+        """Whether the leader may run the commands already, although this node's level is below that. A call must not be
+        encoded then: it would get this node's defaults, and the leader may run another release."""
+        machine, core = self._switching, self._core
+        if machine is None or machine.runs_on_leader:
+            return False
+        return core.contact.catch_up.was_behind(core.clock.monotonic())
+
+    async def _learn_level(self, timeout: float) -> float:
+        """Apply what the cluster has committed, and return the time left. Raises: QuorumNotEnough, ForwardToLeader."""
+        now = asyncio.get_running_loop().time
+        deadline = now() + timeout
+        try:
+            await self._reads.confirm(ReadPolicy.READ_INDEX, timeout)
+        except (QuorumNotEnough, WaitTimeout) as error:
+            raise QuorumNotEnough(
+                f"{self._core.engine.config.id} has not caught up with a leader in time; nothing was written",
+                hint="ask another node, or look at: raftkit status",
+            ) from error
+        return max(deadline - now(), 0.001)
 
     def _must_encode_ahead(self, commands: Sequence[Any]) -> bool:
         machine = self._class
@@ -291,6 +324,8 @@ class Writes:
         if type(command) in NEWER_COMMANDS:
             timeout = await self.reach_level(type(command), timeout)
         self._core.inbox.check_write_capacity()  # Refuse an overload now, before time is spent on encoding.
+        if self._switching is not None and self.may_have_missed_switch():
+            timeout = await self._learn_level(timeout)
         if self._must_encode_ahead([command]):
             (command,) = await self._encoded_ahead([command])
         body, decoded = self.envelopes.encode(command)
@@ -304,6 +339,8 @@ class Writes:
         session and sequence number, which keep the write from being applied twice."""
         if type(command) in NEWER_COMMANDS:
             timeout = await self.reach_level(type(command), timeout)
+        if self.may_have_missed_switch():
+            timeout = await self._learn_level(timeout)
         if self._must_encode_ahead([command]):
             (command,) = await self._encoded_ahead([command])
         body = self.envelopes.encode_once(command)
@@ -362,7 +399,7 @@ class Writes:
             timeout = max(deadline - loop.time(), 0.001)
         once: Sequence[SessionSerial | None] = [None] * len(commands) if serials is None else serials
         results: list[Any] = [None] * len(commands)
-        if self._core.engine.is_leader:
+        if self._core.engine.is_leader and not self.may_have_missed_switch():
             results[:] = await self._encoded(commands, once)
             numbers = [number for number, made in enumerate(results) if not isinstance(made, RaftError)]
             try:
@@ -384,7 +421,7 @@ class Writes:
         self, commands: Sequence[Any], serials: Sequence[SessionSerial] | None, timeout: float
     ) -> Reply[list[ClientWriteResponse | RaftError]] | None:
         """Write on the leader without a task; ``Raft.write_at_once`` describes the behaviour."""
-        if not self._core.engine.is_leader or self._must_encode_ahead(commands):
+        if not self._core.engine.is_leader or self._must_encode_ahead(commands) or self.may_have_missed_switch():
             return None
         try:
             if serials is None:
