@@ -16,9 +16,11 @@ import clean_commands
 import pytest
 from old_version import PACKAGES, ROOT
 
+from raftkit_core.testing.ports import free_ports
+
 README = (ROOT / "README.md").read_text()
 CONSOLE = re.compile(r"^```console\n(.*?)^```", re.DOTALL | re.MULTILINE)
-FOLDERS, WHEELS, PIP_FROM_GIT, UV_FROM_GIT = CONSOLE.findall(README.partition("\n## Install\n")[2])
+FOLDERS, TWO_PACKAGES, WHEELS, PIP_FROM_GIT, UV_FROM_GIT = CONSOLE.findall(README.partition("\n## Install\n")[2])
 MAKE_ENVIRONMENT = FOLDERS.splitlines(keepends=True)[0]
 STEP_S = 500
 
@@ -59,8 +61,15 @@ def type_in(folder: Path, block: str, **variables: str) -> str:
     )
 
 
-def test_the_first_command_runs_the_demo(source: Path) -> None:
-    assert "PASS" in type_in(source, CONSOLE.findall(README)[0].splitlines()[0] + " --deadline 180s")
+def test_the_first_commands_run_the_demo(source: Path) -> None:
+    install_uv, demo, _ = CONSOLE.findall(README)[0].splitlines()
+    assert "PASS" in type_in(source, f"{install_uv}\n{demo} --deadline 180s")
+
+
+def test_two_packages_are_enough_for_the_first_example(source: Path) -> None:
+    example = README.partition("```python\n")[2].partition("```")[0]
+    (source / "shop.py").write_text(example.replace("7401", str(free_ports(1)[0])))
+    assert "\norder " in type_in(source, f"{MAKE_ENVIRONMENT}{TWO_PACKAGES}python shop.py")
 
 
 @pytest.mark.parametrize(
