@@ -295,6 +295,17 @@ async def test_entries_ahead_of_the_vote_mean_that_a_vote_was_lost(found: Any) -
         await run(disk, Remembering())
 
 
+async def test_a_purged_log_without_its_snapshot_is_refused_with_its_location_and_the_remedy() -> None:
+    """This is what a node finds if its log is on a server and only its folder was deleted."""
+    disk = MemoryDisk()
+    disk.vote, disk.last_purged = vote(3), true_id(3)
+    with pytest.raises(
+        StoreLostWrites, match=f"the log in {disk.location} is purged .* but the saved state is missing"
+    ) as caught:
+        await run(disk, Remembering())
+    assert "raftkit storage erase), then: raftkit member rejoin n1;" in str(caught.value.hint)
+
+
 @pytest.mark.claim("fault-D10", "api-defensive-2")
 async def test_a_hole_in_the_log_is_found() -> None:
     disk = MemoryDisk()

@@ -365,9 +365,9 @@ def rejoin_hint(node_id: str = "ID") -> str:
     """Return advice for a node whose stored data is lost or unusable. The advice says to start with an empty folder
     only if a majority of the other nodes has the data, because otherwise that could create a second cluster."""
     return (
-        f"keep the files; if a majority of the others has the data, start {node_id} with an empty folder (for Redis"
-        f" also: raftkit storage erase), then: raftkit member rejoin {node_id}; if not, restore a backup: raftkit"
-        " storage restore"
+        f"keep the files; if a majority of the others has the data, start {node_id} with an empty folder (a store"
+        f" on a server must be deleted too: raftkit storage erase), then: raftkit member rejoin {node_id}; if not,"
+        " restore a backup: raftkit snapshot restore"
     )
 
 
@@ -381,8 +381,8 @@ class IdentityError(RaftError):
 
 
 class NeedsRejoin(IdentityError):
-    """The node's data was lost or replaced: its store id is not the one recorded in the membership. Remove the node,
-    add it as a learner, then promote it."""
+    """The node's data was lost or replaced: its store id is not the one recorded in the membership. The node must
+    catch up as a learner before it votes again."""
 
     code = "NEEDS_REJOIN"
 

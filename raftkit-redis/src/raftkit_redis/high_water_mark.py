@@ -206,8 +206,8 @@ def lost_writes(message: str) -> StoreLostWrites:
         message,
         subject="store",
         verb="open",
-        hint="is the storage URL right? If so, this store must not vote again: remove the node from the cluster and "
-        "add it as a new one",
+        hint="is the storage URL right? If so, and a majority of the others has the data: raftkit storage erase,"
+        " start the node with an empty folder, then: raftkit member rejoin ID",
     )
 
 

@@ -106,8 +106,9 @@ async def cover_purged(
         await machine.open(_may_create(context))
         held = await machine.applied_state()
         if index_of(held.applied) < purged.index:
+            state = "is empty" if held.applied is None else f"ends at {held.applied}"
             raise StorageError(
-                f"the log is purged up to {purged}, but the machine {machine.name} stands at {held.applied}",
+                f"the log is purged up to {purged}, but the state of {machine.name} {state}",
                 subject="state machine",
                 verb="read",
                 hint="check it: raftkit storage verify",

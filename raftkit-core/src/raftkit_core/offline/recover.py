@@ -233,7 +233,8 @@ async def apply_recovery(store: OfflineStore, plan: RecoveryPlan) -> None:
         identity, cluster_id=plan.new_cluster_id, retired=f"{RECOVERY}{plan.old_cluster_id}", needs_index_jump=True
     )
     await store.save_identity(marked)
-    state = await fit_log_to_snapshot(store.log, await store.snapshots.current(), await store.log.read_state())
+    snapshot = await store.snapshots.current()
+    state = await fit_log_to_snapshot(store.log, snapshot, await store.log.read_state(), identity.node_id)
     assert index_of(state.last_log_id) + 1 == plan.entry.index, "the plan is for this log"
     batch = LogBatch(vote=plan.vote, entries=[plan.entry], committed=plan.entry.log_id)
     await write_log(store.log, batch)

@@ -79,7 +79,9 @@ async def load_log_ids(storage: RaftLogStorage, log: LogState) -> LogIdList:
     return LogIdList(log.last_purged, runs, last)
 
 
-async def fit_log_to_snapshot(storage: RaftLogStorage, snapshot: SnapshotMeta | None, log: LogState) -> LogState:
+async def fit_log_to_snapshot(
+    storage: RaftLogStorage, snapshot: SnapshotMeta | None, log: LogState, node_id: str
+) -> LogState:
     """Repair the log if a crash interrupted the installation of a snapshot, and return the log's state.
 
     The log needs no repair if it contains the snapshot's last entry, or is purged at least that far. Otherwise its
@@ -91,14 +93,14 @@ async def fit_log_to_snapshot(storage: RaftLogStorage, snapshot: SnapshotMeta | 
     last = snapshot.last_log_id
     if last.index < next_index(log.last_purged):
         if log.last_purged is not None and last.index == log.last_purged.index and last != log.last_purged:
-            raise _contradiction(f"the snapshot ends at {last}", f"the log was purged up to {log.last_purged}")
+            raise _contradiction(f"the snapshot ends at {last}", f"the log was purged up to {log.last_purged}", node_id)
         return log
     if index_of(log.last_log_id) >= last.index:
         held = await log_id_at(storage, last.index)
         if held == last:
             return log
         if index_of(log.committed) >= last.index:
-            raise _contradiction(f"the snapshot ends at {last}", f"the log has committed {held}")
+            raise _contradiction(f"the snapshot ends at {last}", f"the log has committed {held}", node_id)
     truncate = next_index(log.committed) if index_of(log.last_log_id) > index_of(log.committed) else None
     if truncate is not None:
         truncate = max(truncate, next_index(log.last_purged))
@@ -110,16 +112,16 @@ async def fit_log_to_snapshot(storage: RaftLogStorage, snapshot: SnapshotMeta | 
     return await storage.read_state()
 
 
-def _contradiction(one: str, other: str) -> StoreLostWrites:
+def _contradiction(one: str, other: str, node_id: str) -> StoreLostWrites:
     """Build the error for two different committed entries at one index. Recovery never repairs this, because it cannot
     tell which entry is right."""
     return StoreLostWrites(
         f"{one}, but {other}: the parts of this node's data do not belong together",
-        hint=rejoin_hint(),
+        hint=rejoin_hint(node_id),
     )
 
 
-def _check_vote(log: LogState) -> None:
+def _check_vote(log: LogState, node_id: str) -> None:
     """Raise ``StoreLostWrites`` if the saved vote is missing or has an earlier term than the last entry. A vote is
     always saved before the entries of its term, so the storage must have lost it."""
     last = log.last_log_id
@@ -129,7 +131,7 @@ def _check_vote(log: LogState) -> None:
             f"the log ends at {last}, but the vote is {vote}: the store lost a vote it had confirmed",
             subject="vote",
             verb="read",
-            hint=rejoin_hint(),
+            hint=rejoin_hint(node_id),
         )
 
 
@@ -201,22 +203,23 @@ async def recover(
 
     Raises: StoreLostWrites, StorageError, Fatal.
     """
-    snapshot = await snapshots.current()
-    _check_vote(await storage.read_state())
-    log = await fit_log_to_snapshot(storage, snapshot, await storage.read_state())
+    node_id, snapshot = identity.node_id, await snapshots.current()
+    _check_vote(await storage.read_state(), node_id)
+    log = await fit_log_to_snapshot(storage, snapshot, await storage.read_state(), node_id)
     await _restore_machine(worker, snapshot)
     applied = worker.applied
     if index_of(applied) < index_of(log.last_purged):
+        state = "is missing" if applied is None else f"ends at {applied}"
         raise StoreLostWrites(
-            f"the log is purged up to {log.last_purged}, but the state machine stands at {applied}: the snapshot or the"
-            " machine's data lost what had been saved",
-            hint=rejoin_hint(),
+            f"the log in {(await storage.info()).location} is purged up to {log.last_purged}, but the saved state"
+            f" {state}: a snapshot or the state machine's data was lost",
+            hint=rejoin_hint(node_id),
         )
     committed = max_log_id(log.committed, applied)
     if index_of(committed) > index_of(log.last_log_id):
         raise StoreLostWrites(
             f"the log ends at {log.last_log_id}, but {committed} was committed here",
-            hint=rejoin_hint(),
+            hint=rejoin_hint(node_id),
         )
     log_ids = await load_log_ids(storage, log)
     for what, position in (
@@ -225,7 +228,7 @@ async def recover(
     ):
         held = None if position is None else log_ids.get(position.index)
         if held is not None and held != position:
-            raise _contradiction(f"{what} {position}", f"the log has {held}")
+            raise _contradiction(f"{what} {position}", f"the log has {held}", node_id)
     if worker.held_index is not None and index_of(applied) < worker.held_index <= index_of(committed):
         committed = log_ids.get(worker.held_index - 1)  # the next leader commits the rest again
     base = worker.membership

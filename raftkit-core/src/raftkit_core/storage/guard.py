@@ -11,7 +11,7 @@ from pathlib import Path
 
 import msgspec
 
-from raftkit_core.errors import StorageCorrupt, StorageError, StorageFull, StorageLocked
+from raftkit_core.errors import StorageCorrupt, StorageError, StorageFull, StorageLocked, rejoin_hint
 
 
 class StoreGuard:
@@ -104,8 +104,7 @@ def damage_error(location: Path | str, *, subject: str, verb: str, what: str) ->
         f"{location}: the {subject} is damaged: {what}",
         subject=subject,
         verb=verb,
-        hint="do not delete the file and start again under this name: remove the node from the cluster, "
-        "then let it join again as a learner with an empty folder",
+        hint=rejoin_hint(),
     )
 
 
