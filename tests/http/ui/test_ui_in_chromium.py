@@ -102,6 +102,17 @@ def check_pictures(small: dict[str, bytes]) -> None:
 
 
 FITS = "return document.documentElement.scrollWidth <= window.innerWidth"
+RED = """
+const isRed = (colour) => {
+  const [red, green, blue] = (colour.match(/[\\d.]+/g) || []).map(Number);
+  return colour.startsWith('rgb') && red > 1.3 * green && red > 1.3 * blue;
+};
+const places = [...document.querySelectorAll('main *')].filter((each) => each.checkVisibility()).filter((each) =>
+  [getComputedStyle(each), getComputedStyle(each, '::before')].some((style) =>
+    [style.color, style.backgroundColor, style.borderTopColor, style.fill, style.stroke].some(isRed)));
+return [...new Set(places.map((each) => each.closest('.member')?.querySelector('h3').innerText ?? each.outerHTML))];
+"""
+"""A script that lists what is red: the ids of members, and the markup of anything else."""
 
 
 async def started(stack: AsyncExitStack) -> tuple[dict[str, Raft], dict[str, str]]:
@@ -140,6 +151,7 @@ async def test_the_page_shows_the_cluster_and_its_changes(monkeypatch) -> None:
         await page.until("return document.querySelectorAll('#rate-chart .series').length", "a point on the chart")
         assert f"{leader} won the election and leads" in await page.text("#events")
         assert await page.run(FITS)
+        assert await page.run(RED) == []
         await picture(page, "wide.png", small)
         # Holders and waiters appear; their names and values are text, never markup.
         assert await page.run("return document.getElementById('places').hidden")
@@ -161,6 +173,7 @@ async def test_the_page_shows_the_cluster_and_its_changes(monkeypatch) -> None:
         await page.size(360, 740)
         await page.colours("dark")
         assert await page.run(FITS)
+        assert await page.run(RED) == []
         await picture(page, "narrow.png", small)
         # Stop a follower. The page learns of that through the node that serves it.
         gone = next(name for name in ("n3", "n2") if name != leader)
@@ -170,6 +183,7 @@ async def test_the_page_shows_the_cluster_and_its_changes(monkeypatch) -> None:
         assert await page.text("#health-next") == f"start {gone}"
         refused = "return document.querySelector('.member[data-state=down]').innerText.includes('connection refused')"
         await page.until(refused, "the reason")
+        assert await page.run(RED) == [gone]
         await page.size(1200, 900)
         await page.colours("light")
         await picture(page, "degraded.png", small)

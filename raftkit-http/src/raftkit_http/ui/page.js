@@ -165,7 +165,7 @@ function health(state, title, words, next) {
   say($("health-state"), title);
   say($("health-words"), words);
   $("health-next").hidden = !next;
-  say($("health-next"), next || "");
+  say($("health-next"), (next || "").replaceAll("; if ", ";\nif "));
 }
 
 function pulse(state, text) { $("pulse").dataset.state = state; say($("pulse-text"), text); }
@@ -233,7 +233,6 @@ const FACTS = [
 
 function card(id) {
   const item = make("li", {class: "member"});
-  item.style.setProperty("--node", colourOf(id));
   const parts = {item, name: make("h3", {text: id}), role: make("span", {class: "badge"}), voter: make("span", {class: "badge"}),
     zone: make("span", {class: "badge"}), reach: make("span", {class: "badge"}), trouble: make("p", {class: "trouble", hidden: ""}), facts: {}};
   parts.bar = draw("svg", {class: "bar", role: "img", preserveAspectRatio: "none", viewBox: "0 0 1000 22"});
@@ -283,8 +282,8 @@ function fill(parts, node, cluster, span) {
   say(parts.reach, !status ? "no answer" : status.fatal ? "stopped" : status.needs_rejoin ? "must rejoin" : alarm ? "diverged" : "answers");
   const facts = {
     term: status && count(status.term), last: status && count(status.last_log_index), commit: status && count(status.committed),
-    applied: status && count(status.applied), behind: isLeader ? "leads" : count(node.lag_entries),
-    contact: isLeader ? "leads" : age(node.last_contact_ms), snapshot: status && count(status.snapshot),
+    applied: status && count(status.applied), behind: !isLeader && count(node.lag_entries),
+    contact: !isLeader && age(node.last_contact_ms), snapshot: status && count(status.snapshot),
     store: status && bytes(status.storage.size_bytes), up: status && age(status.uptime_ms),
   };
   for (const [key] of FACTS) say(parts.facts[key], facts[key] || "–");
@@ -424,7 +423,7 @@ function charts() {
     const stroke = {x1: 0, x2: 22, y1: 4, y2: 4, stroke: colourOf(id), "stroke-width": 3};
     if (dashes[at % dashes.length]) stroke["stroke-dasharray"] = dashes[at % dashes.length];
     key.append(draw("line", stroke));
-    return make("li", {}, key, `${id}: ${id === cluster.leader ? "leads" : count(latest.lag.get(id))}`);
+    return make("li", {}, key, id === cluster.leader ? `${id} (leader)` : `${id}: ${count(latest.lag.get(id))}`);
   }));
   const rates = known.samples.map((one) => [one.at, one.rate]);
   const shown = latest.rate === null ? "not known yet" : count(Math.round(latest.rate));
