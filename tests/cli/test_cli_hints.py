@@ -57,8 +57,9 @@ def test_hints_for_a_wiped_majority_lead_to_recovery_and_never_to_a_second_clust
     members = [f"{node}={site.urls[node]}" for node in ("n1", "n2")]
     assert "must not begin a cluster" in site("cluster", "init", *members, code=10)["message"]
 
-    step = "if a majority lost its data for good, stop n3, then: raftkit recover n3=FOLDER"
+    step = "if a majority lost its data for good: raftkit recover --choose"
     site.eventually(lambda: step in told(site, "-e", site.urls["n3"], "status"), "the second hint")
+    assert "on the host of n3: raftkit recover SOURCE" in told(site, "-e", site.urls["n3"], "recover", "--choose")
     site.kill("n3")
     after = told(site, "recover", f"n3={site.data('n3')}", "--yes")
     assert "start n3 as before, and first" in after

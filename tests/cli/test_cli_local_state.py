@@ -15,6 +15,7 @@ import pytest
 
 from raftkit_cli.cluster.layout import ClusterFolder, LocalCluster, free_ports, is_port_free, tail
 from raftkit_cli.cluster.process import kill_now, send, start_token, state_of, wait_gone
+from raftkit_cli.invocation.contexts import save_context
 from raftkit_cli.invocation.failures import CliError
 from raftkit_cli.node.settings import with_etcd_api
 
@@ -68,6 +69,39 @@ def test_killing_what_does_not_run_says_how_to_start_it(raftkit: Any, tmp_path: 
     make_folder(tmp_path / "local").save()
     document = raftkit.json("local", "kill", "n2", code=8, endpoint=None)
     assert "raftkit local restart n2" in document["error"]["hint"]
+
+
+@pytest.mark.parametrize(
+    ("states", "hint"),
+    [
+        ({"n3": "gone"}, "raftkit local restart n3"),
+        ({"n3": "paused"}, "raftkit local resume n3"),
+        ({"n2": "gone", "n3": "gone"}, "raftkit local up"),
+        ({"n3": "running"}, "start n3"),
+    ],
+)
+def test_the_hint_for_a_silent_local_node_fits_its_process(
+    raftkit: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, states: dict[str, str], hint: str
+) -> None:
+    make_folder(tmp_path / "local").save()
+    save_context("local", endpoints=["fake://n1"], directory=tmp_path / "local")
+    monkeypatch.setattr(ClusterFolder, "state", lambda _, node: states.get(node.id, "running"))
+    raftkit.cluster.down = set(states)
+    assert raftkit("status", endpoint=None).stderr.endswith(f"Try:   {hint}\n")
+    assert f"Try:   {hint}   [" in raftkit("health").stderr, "-e names a node of the same cluster"
+    assert "raftkit local" not in raftkit("--context", "local", "status", endpoint="fake://other").stderr
+
+
+def test_the_hint_names_the_folder_of_another_local_cluster_and_survives_its_damage(
+    raftkit: Any, tmp_path: Path
+) -> None:
+    folder = tmp_path / "my cluster"
+    make_folder(folder).save()
+    save_context("mine", endpoints=["fake://n1"], directory=folder)
+    raftkit.cluster.down = {"n3"}
+    assert raftkit.json("health", code=5)["error"]["hint"] == f"raftkit local restart n3 --dir '{folder}'"
+    (folder / "cluster.json").write_text("{")
+    assert raftkit.json("health", code=5)["error"]["hint"] == "start n3"
 
 
 @pytest.mark.parametrize(

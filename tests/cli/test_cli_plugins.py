@@ -203,3 +203,9 @@ def test_a_configuration_chooses_plugins_for_every_subcommand(raftkit: Any, tabl
 def test_the_environment_disables_plugins_too(raftkit: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RAFTKIT_DISABLE_PLUGINS", "sqlite")
     assert state_of(raftkit, "sqlite") == "disabled"
+
+
+def test_checking_a_plugin_that_needs_a_server_asks_for_a_url(raftkit: Any) -> None:
+    pytest.importorskip("raftkit_redis")
+    hint = raftkit.json("plugins", "check", "redis", code=9)["error"]["hint"]
+    assert hint.startswith("give a URL with {case} in it: raftkit plugins check URL; write redis://HOST")

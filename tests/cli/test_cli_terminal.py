@@ -10,6 +10,7 @@ import pytest
 
 from raftkit_cli.invocation import output
 from raftkit_cli.invocation.contexts import home_folder
+from raftkit_cli.invocation.failures import Failure
 from raftkit_cli.invocation.output import never_fail_to_encode, plain_table
 
 
@@ -36,10 +37,54 @@ def test_a_narrow_terminal_gets_fewer_whole_columns(
     raftkit.cluster.down = {"n3"}
     terminal.setenv("COLUMNS", str(columns))
     lines = raftkit("status").stdout.splitlines()
-    header, rows = lines[2], lines[3:6]
+    header, *rows = lines[-5:-1]
     assert header.split() == left.split()
     assert all(len(line) <= columns for line in (header, *rows))
     assert [row[header.index("UP") :].split()[0] for row in rows] == ["ok", "ok", "NO"]
+
+
+@pytest.mark.parametrize("is_terminal", [False, True])
+def test_status_shows_every_column_of_16_digit_indexes_within_80_columns(
+    raftkit: Any, terminal: pytest.MonkeyPatch, is_terminal: bool
+) -> None:
+    terminal.setattr(output, "is_terminal", lambda _: is_terminal)
+    terminal.setenv("COLUMNS", "80")
+    raftkit.cluster.index, raftkit.cluster.snapshot = 1_885_667_000_002_101, 1_885_667_000_002_017
+    lines = raftkit("status").stdout.splitlines()
+    assert max(map(len, lines)) <= 80
+    assert "Indexes with … begin with 1885667000002." in lines
+    assert " ".join(lines[5].split()) == "n3 follower ok 7 …099 …099 …099 2 / 1.4 s 12 ms …017 96 KiB"
+    assert raftkit.json("status")["data"]["nodes"][2]["applied"] == 1_885_667_000_002_099
+
+
+@pytest.mark.parametrize("command", ["status", "health"])
+def test_each_remedy_for_a_lost_quorum_has_a_line(raftkit: Any, monkeypatch: pytest.MonkeyPatch, command: str) -> None:
+    monkeypatch.setenv("COLUMNS", "80")
+    raftkit.cluster.down = {"n2", "n3"}
+    assert raftkit(command).stderr.replace("   [NO_QUORUM]", "").splitlines()[-3:] == [
+        "Try:   start n2 or n3 with the data it had;",
+        "       if all nodes have moved: raftkit storage set-addresses --help;",
+        "       if a majority lost its data for good: raftkit recover --choose",
+    ]
+
+
+def test_a_long_error_is_broken_between_words_and_its_hint_never_within_a_command(
+    terminal: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    terminal.setenv("COLUMNS", "40")
+    command = "raftkit member rejoin n1 --url https://10.0.1.3:7401"
+    failure = Failure(
+        "RPC", "the connection to https://10.0.1.3:7401 broke", hint=f"see: raftkit status; then: {command}"
+    )
+    output.Output().failure("status", failure)
+    assert capsys.readouterr().err.splitlines() == [
+        "Error: the connection to",
+        "       https://10.0.1.3:7401 broke",
+        "Try:   see: raftkit status;",
+        "       then:",
+        f"       {command}",
+        "       [RPC]",
+    ]
 
 
 def test_a_pipe_gets_every_column(raftkit: Any, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -25,7 +25,7 @@ async def test_the_cluster_route_returns_every_member_a_verdict_and_the_next_ste
         assert data["verdict"] == "1 of 3 voters answer, 2 needed; missing: n2, n3"
         assert data["next_step"] == (
             "start n2 or n3 with the data it had; if all nodes have moved: raftkit storage set-addresses --help; if a"
-            " majority lost its data for good, stop n1, then: raftkit recover n1=FOLDER"
+            " majority lost its data for good: raftkit recover --choose"
         )
         assert data["quorum"] == {"working": 1, "needed": 2, "voters": 3}
         assert [member["id"] for member in data["nodes"]] == ["n1", "n2", "n3"]

@@ -30,7 +30,7 @@ class Target:
         ca: Path | None = None,
         *,
         context: str | None = None,
-        is_local: bool = False,
+        local_dir: Path | None = None,
     ) -> None:
         self.endpoints = endpoints
         self.source = source
@@ -38,8 +38,8 @@ class Target:
         self.ca = ca
         self.context = context
         """The name of the context (saved connection settings) that supplied the endpoints, or None."""
-        self.is_local = is_local
-        """Whether the cluster was started on this machine by ``raftkit local`` or ``demo --keep``."""
+        self.local_dir = local_dir
+        """The cluster's folder, if it was started on this machine by ``raftkit local`` or ``demo --keep``."""
         self.members: list[str] | None = None if context is None else members_of(context, endpoints)
         """The member addresses that an earlier command saved for this context, as a fallback; None if unknown."""
         self.withheld: str | None = None
@@ -49,11 +49,13 @@ class Target:
     @classmethod
     def of_context(cls, name: str, context: dict[str, Any]) -> Target:
         files = {key: None if context.get(key) is None else Path(context[key]) for key in ("token_file", "ca")}
-        return cls(context["endpoints"], f"context {name}", **files, context=name, is_local="dir" in context)
+        local_dir = Path(context["dir"]) if "dir" in context else None
+        return cls(context["endpoints"], f"context {name}", **files, context=name, local_dir=local_dir)
 
     def at(self, endpoints: list[str], source: str | None = None) -> Target:
         """A target with other endpoints and the same token and CA file."""
-        return Target(endpoints, source or self.source, self.token_file, self.ca)
+        local_dir = self.local_dir if self.has(endpoints) else None
+        return Target(endpoints, source or self.source, self.token_file, self.ca, local_dir=local_dir)
 
     def has(self, endpoints: list[str]) -> bool:
         """Whether all of ``endpoints`` are known to belong to this cluster."""

@@ -67,9 +67,9 @@ class Output:
             self.document(document)
             return
         label = self.style("Error:", "red", sys.stderr)
-        self._echo(f"{label} {failure.message}".replace("\n", "\n       "), sys.stderr)
+        self._echo(f"{label} {wrapped(failure.message, sys.stderr, len('Error: '))}", sys.stderr)
         if failure.hint:
-            self._echo(f"Try:   {failure.hint}   [{failure.label}]", sys.stderr)
+            self._echo(_hint_lines(f"{failure.hint}   [{failure.label}]"), sys.stderr)
         else:
             self._echo(f"       [{failure.label}]", sys.stderr)
 
@@ -104,9 +104,14 @@ class Output:
         if not self.quiet:
             self._echo(text, sys.stderr)
 
+    def hint(self, text: str) -> None:
+        """Print what to do next, as a note."""
+        self.note(_hint_lines(text))
+
     def warn(self, text: str) -> None:
         """Print a warning on stderr, also with ``-q``."""
-        self._echo(f"{self.style('Warning:', 'yellow', sys.stderr)} {text}", sys.stderr)
+        label = self.style("Warning:", "yellow", sys.stderr)
+        self._echo(f"{label} {wrapped(text, sys.stderr, len('Warning: '))}", sys.stderr)
 
     # --- style --------------------------------------------------------------------------------------------------
 
@@ -171,6 +176,35 @@ class Output:
 
 
 _GAP: Final = "  "
+_HINT_BREAKS: Final = (r"(?<=;) (?=if )", r"(?<=;) ", r"   (?=\[[A-Z])", r"(?<=:) (?=raftkit )")
+"""Where a long hint is broken, best first: before an alternative, a clause, an error code or a command."""
+
+
+def _hint_lines(text: str) -> str:
+    """A hint with its label. Long lines are broken only between clauses, so that commands can be copied. For a file or
+    a pipe, only alternatives get lines of their own."""
+    from shutil import get_terminal_size
+
+    label = "Try:   "
+    width, lines = get_terminal_size().columns - len(label), text.split("\n")
+    for place in _HINT_BREAKS if is_terminal(sys.stderr) else _HINT_BREAKS[:1]:
+        lines = [part for line in lines for part in (re.split(place, line) if _width(line) > width else [line])]
+    return label + f"\n{' ' * len(label)}".join(lines)
+
+
+def wrapped(text: str, stream: TextIO, indent: int = 0) -> str:
+    """``text``, which begins at the column ``indent``, with that indent for its further lines. For a terminal, long
+    lines are broken between words."""
+    lines = text.split("\n")
+    if is_terminal(stream):
+        from shutil import get_terminal_size
+        from textwrap import TextWrapper
+
+        wrapper = TextWrapper(
+            max(get_terminal_size().columns - indent, 1), break_long_words=False, break_on_hyphens=False
+        )
+        lines = [part for line in lines for part in wrapper.wrap(printable_lines(line)) or [""]]
+    return f"\n{' ' * indent}".join(lines)
 
 
 def plain_table(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:

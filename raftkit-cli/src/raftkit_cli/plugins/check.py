@@ -17,6 +17,7 @@ from raftkit_cli.invocation.failures import CliError
 from raftkit_cli.invocation.options import Invocation
 from raftkit_cli.invocation.output import is_terminal
 from raftkit_cli.invocation.plugins import loaded_plugins
+from raftkit_core.errors import BadAdapterUrl
 
 if TYPE_CHECKING:
     from raftkit_core.plugins import AdapterUrl, LoadedPlugins
@@ -48,7 +49,14 @@ def check_target(
         kit.python_files = python_files
         if kind == "state_machine" and (hook := _commands_of(plugins, url, commands)) is not None:
             kit = type("Check", (kit,), {"commands": hook})
-        _try_adapter(kind, kit)
+        try:
+            _try_adapter(kind, kit)
+        except BadAdapterUrl as error:
+            if url != target:  # the URL is one that this command made up
+                error.hint = (
+                    f"give a URL with {{case}} in it: raftkit plugins check URL; {error.hint or 'see its README'}"
+                )
+            raise
         progress = _progress(invocation)
         results[f"{kind} {url}"] = run_kit(kit, only=lambda name: only in name, told=progress)
     if not any(results.values()):
@@ -265,7 +273,7 @@ def _certified_context(kit: Any, node_id: str = "n1", group: str = "default") ->
 def _commands_of(plugins: LoadedPlugins, url: str, samples: Sequence[Any]) -> Callable[[Any, int], list[Any]] | None:
     """Return the kit's hook ``commands``, which repeats ``samples``; None if the kit's own key-value commands fit.
 
-    Raises: CliError if a sample is no command of the machine.
+    Raises: CliError if a sample is no command of the state machine.
     """
     from raftkit_core.clock import SystemClock
     from raftkit_core.errors import BadCommand

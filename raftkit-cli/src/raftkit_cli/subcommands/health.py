@@ -41,18 +41,20 @@ _CODES = {
 )
 @pass_invocation
 def health(invocation: Invocation, only_node: bool, can_stop: tuple[str, ...]) -> None:
-    """Whether the cluster is healthy, as an exit status.
+    """Report by the exit status whether the cluster is healthy.
 
     \b
     0  healthy; with --node: it serves; with --can-stop: it may be stopped
     4  no leader, no quorum, or no response
-    5  it works, but something is wrong: a node is missing or cut off, its state differs, or two clusters have one name
+    5  it works, but something is wrong: a node is missing or cut off,
+       its state differs, or two clusters have one name
 
-    What is wrong goes to standard error, so that cron sends mail only then: raftkit health >/dev/null
+    What is wrong goes to standard error. Warnings go there too, and leave the exit status as it is: a certificate
+    expires soon, or nodes ask in vain to join.
 
-    Warnings go there too, and leave the exit status as it is: a certificate expires soon, or nodes ask in vain to join.
-
-    To restart the nodes in turn: until raftkit health --can-stop n1; do sleep 1; done
+    \b
+    raftkit health >/dev/null   # cron sends mail only if something is wrong
+    until raftkit health --can-stop n1; do sleep 1; done   # before a restart
     """
     if can_stop:
         if only_node:
@@ -64,9 +66,9 @@ def health(invocation: Invocation, only_node: bool, can_stop: tuple[str, ...]) -
     if only_node:
         _show_node(invocation)
         return
+    from raftkit_cli.cluster.hints import hint_for
     from raftkit_cli.remote.cluster_status import as_data, collect_status
     from raftkit_cli.remote.dangers import find_dangers
-    from raftkit_core.admin.health import next_step
 
     per_node_s = min(2.0, invocation.timeout_s)
 
@@ -80,7 +82,8 @@ def health(invocation: Invocation, only_node: bool, can_stop: tuple[str, ...]) -
     data = {key: value for key, value in as_data(cluster).items() if key != "nodes"} | {"warnings": warnings}
     state, sentence = data["state"], data["verdict"]
     if state in _CODES:
-        raise CliError(_CODES[state], f"{state}: {sentence}", hint=next_step(cluster) or "raftkit status", data=data)
+        hint = hint_for(cluster, resolve(invocation).local_dir) or "raftkit status"
+        raise CliError(_CODES[state], f"{state}: {sentence}", hint=hint, data=data)
     invocation.out.result("health", data, lambda: invocation.out.line(f"{state}: {sentence}"))
 
 

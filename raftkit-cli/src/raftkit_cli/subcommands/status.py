@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import sys
 from typing import TYPE_CHECKING, Any, NoReturn
 
@@ -11,7 +12,7 @@ import click
 from raftkit_cli.invocation.endpoints import resolve
 from raftkit_cli.invocation.failures import CliError
 from raftkit_cli.invocation.options import Duration, Invocation, Subcommand, pass_invocation
-from raftkit_cli.invocation.output import Output, human_bytes, human_ms
+from raftkit_cli.invocation.output import Output, human_bytes, human_ms, wrapped
 from raftkit_cli.remote.client import make_client, opened, run, told_where, with_client
 from raftkit_cli.remote.holders import ask_locks, show_locks
 
@@ -27,6 +28,8 @@ if TYPE_CHECKING:
 HEADERS = ("NODE", "ROLE", "UP", "TERM", "LAST", "COMMIT", "APPLIED", "BEHIND", "SEEN", "SNAP", "SIZE")
 SPARE = ("SNAP", "SIZE", "LAST", "COMMIT", "TERM", "APPLIED", "SEEN", "BEHIND", "ROLE")
 """Columns that are dropped, in this order, if the terminal is too narrow."""
+LONG_INDEX = 2**40
+"""Indexes are this large only after a restore or a recovery, which lets them jump to 16 digits."""
 
 _COLOURS = {"healthy": "green", "degraded": "yellow"}
 
@@ -37,11 +40,16 @@ _COLOURS = {"healthy": "green", "degraded": "yellow"}
 @click.option("--digest", is_flag=True, help="Also a digest of every node's state (reads all of it).")
 @pass_invocation
 def status(invocation: Invocation, watch: bool, interval: float, digest: bool) -> None:
-    """Show the leader, every member, and the health of the cluster.
+    """Show the leader, the members and the health of the cluster.
 
     The command queries the endpoints and every member of their cluster. A node that does not answer stays in the list.
     Below the members it lists the ten locks, elections and registrations with the most waiters. The exit status is 5 if
     the state of a node differs from that of the others, or if two clusters have one name.
+
+    \b
+    raftkit status
+    raftkit status --watch
+    raftkit status -e http://127.0.0.1:7402 --json
     """
     from raftkit_cli.remote.cluster_status import collect_status
 
@@ -85,12 +93,12 @@ async def _watch(invocation: Invocation, once: Callable[[ClusterClient], Awaitab
 
 def show(invocation: Invocation, cluster: ClusterStatus, places: PlacesStatus | None) -> None:
     """Print the cluster status, as text or JSON."""
-    from raftkit_core.admin.health import next_step
+    from raftkit_cli.cluster.hints import hint_for
 
     def human() -> None:
         _show_human(invocation.out, cluster, places)
-        if (step := next_step(cluster)) is not None:
-            invocation.out.note(f"Try:   {step}")
+        if (step := hint_for(cluster, resolve(invocation).local_dir)) is not None:
+            invocation.out.hint(step)
 
     invocation.out.result("status", _data(cluster, places), human)
 
@@ -128,10 +136,13 @@ def _show_human(out: Output, cluster: ClusterStatus, places: PlacesStatus | None
     if state != "no leader":
         head.append(leader)
     out.line("  ".join([*head, f"term {cluster.term}"]))
-    out.line(sentence)
+    out.line(wrapped(sentence, sys.stdout))
     if cluster.autopilot is not None:
-        out.line(f"autopilot: {autopilot_sentence(cluster.autopilot)}")
-    out.table(HEADERS, [_row(out, cluster, node_id) for node_id in cluster.answers], spare=SPARE)
+        out.line(wrapped(f"autopilot: {autopilot_sentence(cluster.autopilot)}", sys.stdout))
+    shared = _shared_digits(cluster)
+    out.table(HEADERS, [_row(out, cluster, node_id, shared) for node_id in cluster.answers], spare=SPARE)
+    if shared:
+        out.line(f"Indexes with … begin with {shared}.")
     for text in release_lines(cluster):
         out.line(text)
     for node_id, answer in cluster.answers.items():
@@ -149,7 +160,18 @@ def _show_human(out: Output, cluster: ClusterStatus, places: PlacesStatus | None
         out.note(f"{node_id}: {error}")
 
 
-def _row(out: Output, cluster: ClusterStatus, node_id: str) -> list[str]:
+def _shared_digits(cluster: ClusterStatus) -> str:
+    """The leading digits of all long indexes, which the table leaves out. Their last three digits always stay."""
+    indexes = (
+        index
+        for node in cluster.reachable
+        for index in (node.last_log_index, node.committed, node.applied, node.snapshot)
+    )
+    heads = [str(index // 1000) for index in indexes if index is not None and index >= LONG_INDEX]
+    return os.path.commonprefix(heads)  # noqa: RUF071 (these are no paths)
+
+
+def _row(out: Output, cluster: ClusterStatus, node_id: str, shared: str) -> list[str]:
     from raftkit_core.admin.health import contact_ms, lag_entries, lag_ms
 
     answer = cluster.answers[node_id]
@@ -174,18 +196,20 @@ def _row(out: Output, cluster: ClusterStatus, node_id: str) -> list[str]:
         role,
         "ok",
         str(answer.term),
-        _index(answer.last_log_index),
-        _index(answer.committed),
-        _index(answer.applied),
+        _index(answer.last_log_index, shared),
+        _index(answer.committed, shared),
+        _index(answer.applied, shared),
         "-" if is_leader else _behind(lag_entries(cluster, node_id), lag_ms(cluster, node_id)),
         human_ms(contact_ms(cluster, node_id)),
-        _index(answer.snapshot),
+        _index(answer.snapshot, shared),
         human_bytes(answer.storage.size_bytes),
     ]
 
 
-def _index(index: int | None) -> str:
-    return "-" if index is None else str(index)
+def _index(index: int | None, shared: str = "") -> str:
+    if index is None:
+        return "-"
+    return f"…{str(index).removeprefix(shared)}" if shared and index >= LONG_INDEX else str(index)
 
 
 def _behind(entries: int | None, milliseconds: int | None) -> str:

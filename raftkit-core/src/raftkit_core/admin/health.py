@@ -421,18 +421,14 @@ def next_step(cluster: ClusterStatus) -> str | None:
         return "see what the nodes say of each other: raftkit ui"
     if state == "no quorum":
         missing = [member.id for member in cluster.members if member.voter and member.id in (*gone, *cluster.strangers)]
-        kept = [member.id for member in cluster.members if cluster.counts(member.id)]
         start = "repair the nodes that have stopped"
         if missing:
             start = f"start {_listed(missing, 'or')} with the data it had"
         if gone and len(gone) == len(cluster.members) - 1:
             start += "; if all nodes have moved: raftkit storage set-addresses --help"
-        if not kept:
-            return start
-        stop = f"stop {kept[0]}, then: raftkit recover {kept[0]}=FOLDER"
-        if len(kept) > 1:
-            stop = "find the best survivor: raftkit recover --choose"
-        return f"{start}; if a majority lost its data for good, {stop}"
+        if any(cluster.counts(member.id) for member in cluster.members):
+            start += "; if a majority lost its data for good: raftkit recover --choose"
+        return start
     rejoin = [status.id for status in cluster.reachable if status.needs_rejoin or status.id in cluster.strangers]
     if by_hand := [node_id for node_id in rejoin if not cluster.rejoins_by_itself(node_id)]:
         return f"raftkit member rejoin {by_hand[0]}"
