@@ -169,7 +169,7 @@ class RowDecoder(_Decoder):
         StorageCorrupt."""
         for row in self._split(chunk):
             if isinstance(row, bytes):
-                raise _corrupt("a row with a key of 0 bytes; such rows need a machine that supports level 3")
+                raise _corrupt("a row with a key of 0 bytes; such rows need a state machine that supports level 3")
             yield row
 
 

@@ -44,8 +44,8 @@ class RaftKeys(KeyCalls):
         worker = self._core.worker
         if worker.changes is None or not has_records(worker.machine):
             raise CommandRejected(
-                f"the machine {worker.machine.name} ({type(worker.machine).__name__}) has no ranges or leases",
-                hint=f"use a machine that supports level {RECORDS_LEVEL} of kv/1",
+                f"the state machine {worker.machine.name} ({type(worker.machine).__name__}) has no ranges or leases",
+                hint=f"use a state machine that supports level {RECORDS_LEVEL} of kv/1",
             )
         return worker.changes
 

@@ -106,8 +106,8 @@ async def seed_cluster(
     """
     if saved.header.machine != machine:
         raise IdentityError(
-            f"{path} has state of the machine {saved.header.machine}, the node would run {machine}",
-            hint="name the machine the snapshot was taken of: --state-machine NAME",
+            f"{path} holds the state machine {saved.header.machine}, the node would run {machine}",
+            hint="name the state machine the snapshot was taken of: --state-machine NAME",
         )
     last = saved.meta.last_log_id
     if last is None:

@@ -188,7 +188,7 @@ async def _check_snapshot(
         report.found("snapshot", "current snapshot", f"it has {size} bytes instead of {source.meta.size_bytes}")
     identity = report.identity
     if identity is not None and identity.machine and header.machine != identity.machine:
-        report.found("snapshot", "header", f"it holds the machine {header.machine}, the store {identity.machine}")
+        report.found("snapshot", "header", f"it holds the state machine {header.machine}, the store {identity.machine}")
 
 
 async def _read_container(meta: SnapshotMeta, chunks: object, progress: ProgressListener) -> tuple[SnapshotHeader, int]:

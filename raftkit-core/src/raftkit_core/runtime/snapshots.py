@@ -127,7 +127,7 @@ async def restore(
         reader = await read_snapshot(source.open(0))
         if reader.header.machine != machine.name:
             raise Fatal(
-                f"the snapshot holds the machine {reader.header.machine}, this node runs {machine.name}",
+                f"the snapshot holds the state machine {reader.header.machine}, this node runs {machine.name}",
                 hint="start every node of a cluster with the same state machine",
             )
         if reader.header.last_log_id != source.meta.last_log_id:

@@ -336,7 +336,7 @@ class RaftStateMachine(UsesDisk, ABC, Generic[BatchT, ResultsT]):
         The node has confirmed before that the read is linearizable. The machine may answer from any applied state that
         is not older than the one at the call.
         """
-        raise CommandRejected(f"the machine {self.name} answers no queries")
+        raise CommandRejected(f"the state machine {self.name} answers no queries")
 
     def frees_space(self, command: Any) -> bool:
         """Whether ``command`` only removes data. Such a command is accepted even while other commands are refused with

@@ -28,7 +28,7 @@ class StoreOwner(msgspec.Struct, frozen=True):
         """Refuse the data at ``location`` unless this stored owner is the one that opens it. Raises: IdentityError."""
         if self.machine != machine:
             raise IdentityError(
-                f"{location} holds the machine {self.machine}, not {machine}",
+                f"{location} holds the state machine {self.machine}, not {machine}",
                 hint=f"start it with the state machine {self.machine}, or give {machine} its own store",
             )
         _check_node(self, context, location)

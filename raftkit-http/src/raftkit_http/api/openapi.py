@@ -66,7 +66,10 @@ QUERY: dict[str, Json] = {
         "schema": {"type": "string", "contentMediaType": "application/json"},
         "description": "Watch the answer to this query, as in POST /v1/read, and not keys.",
     },
-    "digest": {"schema": {"enum": ["0", "1", "true", "false"]}, "description": "Also a digest of the machine's state."},
+    "digest": {
+        "schema": {"enum": ["0", "1", "true", "false"]},
+        "description": "Also a digest of the state machine's state.",
+    },
     "events_after": {
         "schema": {"type": "string", "pattern": "^[A-Za-z0-9._-]+:[0-9]{1,16}(,[A-Za-z0-9._-]+:[0-9]{1,16})*$"},
         "description": "ID:NUMBER,…: of each node only events with a higher number.",

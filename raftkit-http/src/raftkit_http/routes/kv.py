@@ -93,7 +93,7 @@ async def list_keys(call: Call) -> web.Response:
     example={"get": {"key": "greeting"}},
     answers={"kv-item": KeyValueAnswer, "kv-list": ListAnswer, "query": QueryResult},
     about="Exactly one of get, list and query. Unlike in a path, any key can be asked for, whatever is in it."
-    " `query` is for other state machines than kv, in the form that the machine defines.",
+    " `query` is for other state machines than kv, in the form that the state machine defines.",
 )
 async def post_read(call: Call) -> web.Response:
     body = await call.json(ReadRequest)

@@ -24,7 +24,7 @@ def query_of(raft: Raft, data: Any) -> Any:
     machine = raft.machine
     if machine.query_type is None:
         hint = "use get or list" if machine.name == KV_MACHINE else "give its class a query_type"
-        raise BadRequest(f"the machine {machine.name} takes no queries from other processes", hint=hint)
+        raise BadRequest(f"the state machine {machine.name} takes no queries from other processes", hint=hint)
     try:
         if (decode := getattr(machine.codec, "decode_query", None)) is not None:
             return decode(data)

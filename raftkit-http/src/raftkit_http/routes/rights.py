@@ -87,7 +87,7 @@ def _require_part(call: Call, part: Any) -> None:
     if isinstance(part, MethodCall):
         require_method(call, type(part).__name__)
     elif call.raft.machine.name != KV_MACHINE:
-        raise _denied(call, f"the machine {call.raft.machine.name}, which has neither keys nor methods")
+        raise _denied(call, f"the state machine {call.raft.machine.name}, which has neither keys nor methods")
     elif (keys := part.key if isinstance(part, Get) else named_keys(part)) is not None:
         require_keys(call, keys)
     elif not isinstance(part, Transaction | If | Grant | Revoke):
