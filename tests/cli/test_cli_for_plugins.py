@@ -83,7 +83,7 @@ def test_a_plugins_subcommand_gets_the_selected_cluster_and_the_shared_options(r
 
 
 def test_the_help_lists_a_plugins_subcommand_and_survives_broken_settings(raftkit):
-    assert "Commands of plugins:\n  tally  Count on the cluster." in raftkit("--help").stdout
+    assert "Commands of plugins:\n  tally      Count on the cluster." in raftkit("--help").stdout
     Path("raftkit.toml").write_text("[no toml")
     assert raftkit("--help").exit_code == 0
 
@@ -99,7 +99,7 @@ def test_the_help_finds_an_installed_plugin(tmp_path):
         "def raftkit_register_commands(cli): cli.add_command(click.Command('shout', help='Say it louder.'))\n"
     )
     command = [sys.executable, "-m", "raftkit_cli", "--help"]
-    assert "shout  Say it louder." in subprocess.check_output(
+    assert "shout      Say it louder." in subprocess.check_output(
         command, env=os.environ | {"PYTHONPATH": str(tmp_path)}, text=True
     )
 

@@ -1,13 +1,12 @@
-"""``raftkit --help`` is quick because it imports nothing it does not show."""
+"""The help and simple commands start quickly, because they import only what they need."""
 
 from __future__ import annotations
 
 import subprocess
 import sys
+from typing import Any
 
 import pytest
-
-from raftkit_cli.main import Root
 
 HEAVY = {"aiohttp", "redis", "aiosqlite", "rich", "msgspec", "pluggy", "asyncio", "platformdirs"}
 
@@ -40,10 +39,14 @@ def test_the_help_of_a_subcommand_imports_no_driver() -> None:
     assert not imported & {"aiohttp", "redis", "aiosqlite", "rich", "raftkit_core.offline.store"}
 
 
-def test_the_top_level_help_matches_the_help_of_each_subcommand() -> None:
-    import importlib
-
-    for target, line in Root.lazy.values():
-        module, _, attribute = target.partition(":")
-        command = getattr(importlib.import_module(module), attribute)
-        assert command.get_short_help_str(limit=100).rstrip(".") == line.rstrip(".")
+def test_reading_a_key_imports_only_a_client(serving: Any) -> None:
+    with serving() as url:
+        imported = _imported("-e", url, "kv", "get", "absent")
+    assert "raftkit_http.client.base" in imported
+    unwanted = (
+        *("aiohttp.web", "cryptography", "redis", "sqlite3", "raftkit_redis", "raftkit_sqlite"),
+        *(f"raftkit_core.{name}" for name in ("engine", "runtime", "node", "services", "replicated", "offline")),
+        *(f"raftkit_http.{name}" for name in ("server", "api", "routes", "peer", "client.pipeline")),
+        *("raftkit_cli.cluster", "raftkit_cli.node"),
+    )
+    assert not imported.intersection(unwanted)

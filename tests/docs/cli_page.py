@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Iterator
 
 import click
 
-from raftkit_cli.main import cli
+from raftkit_cli.main import Root, cli
 
 
 def commands(
@@ -32,6 +33,8 @@ def render() -> str:
         lines += ["#" * (2 if len(path) < 2 else 3) + f" {title}", "", f"`{title} {usage}`".rstrip(), ""]
         if command.help:
             lines += [_paragraphs(command.help), ""]
+        if command is cli:
+            lines += [_overview(), ""]
         options = [param for param in command.get_params(context) if isinstance(param, click.Option)]
         records = [record for option in options if (record := option.get_help_record(context))]
         records = [(names, text) for names, text in records if not names.endswith("--help")]
@@ -42,13 +45,22 @@ def render() -> str:
     return "\n".join(lines)
 
 
+def _overview() -> str:
+    """The commands under the headings of the help, with links to their sections."""
+    rows = [
+        f"| {title} | {', '.join(f'[{name}](#raftkit-{name})' for name in names)} |"
+        for title, names in Root.sections.items()
+    ]
+    return "\n".join(["| purpose | commands |", "|---|---|", *rows])
+
+
 def _paragraphs(text: str) -> str:
     """Help as Markdown: a paragraph under click's ``\\b`` keeps its lines."""
     shown = []
-    for paragraph in text.replace("\f", "").strip().split("\n\n"):
+    for paragraph in inspect.cleandoc(text).replace("\f", "").split("\n\n"):
         stripped = paragraph.strip()
         if stripped.startswith("\b"):
-            shown.append("```\n" + "\n".join(line.strip() for line in stripped[1:].strip("\n").split("\n")) + "\n```")
+            shown.append(f"```{stripped[1:]}\n```")
         else:
             shown.append(" ".join(stripped.split()))
     return "\n\n".join(shown)

@@ -30,7 +30,12 @@ _dry_run = click.option("--dry-run", is_flag=True, help="Only say what it would 
     synonyms={"on": "set", "enable": "set", "disable": "off", "status": "show"},
 )
 def autopilot() -> None:
-    """Let the leader add, replace and remove members."""
+    """Let the leader add, replace and remove members.
+
+    \b
+    raftkit autopilot set --voters 3 --admit 'db-*'
+    raftkit autopilot show
+    """
 
 
 @autopilot.command("set")
@@ -49,7 +54,9 @@ def autopilot() -> None:
 def set_policy(
     invocation: Invocation, /, voters: str | None, admit: tuple[str, ...], dry_run: bool, **timers: float | None
 ) -> None:
-    """Turn autopilot on, or change its policy. While it is on, it keeps the settings that you do not give.
+    """Turn autopilot on, or change its policy.
+
+    While it is on, it keeps the settings that you do not give.
 
     \b
     raftkit autopilot set --voters 3 --admit 'db-*'
@@ -79,9 +86,14 @@ def set_policy(
 @_dry_run
 @pass_invocation
 def turn_off(invocation: Invocation, dry_run: bool) -> None:
-    """Turn autopilot off. The members stay as they are, and a change of voters that has begun is finished.
+    """Turn autopilot off.
+
+    The members stay as they are, and a change of voters that has begun is finished.
 
     The cluster forgets the policy, so the command prints how to set it again.
+
+    \b
+    raftkit autopilot off
     """
     before = with_client(invocation, lambda client: client.autopilot_status()).policy
     _change(invocation, "autopilot.off", None, dry_run)
@@ -118,7 +130,9 @@ def _change(invocation: Invocation, verb: str, policy: AutopilotPolicy | None, d
 )
 @pass_invocation
 def show(invocation: Invocation, wait: float | None, nodes: tuple[str, ...]) -> None:
-    """Show the policy, the next step or what blocks it, the health of the members, and the nodes that ask to join.
+    """Show the policy, and the next step or what blocks it.
+
+    It also shows the health of the members, and the nodes that ask to join.
 
     The leader knows nothing of a node that has not asked yet, so name a node that you have just started:
 

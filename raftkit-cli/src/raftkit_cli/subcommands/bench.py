@@ -21,21 +21,40 @@ WHAT = {"put": "writes", "get": "linearizable reads", "lease": "lease reads", "s
 
 
 @click.command("bench", cls=Subcommand)
-@click.option("--operation", type=click.Choice(["put", "get", "lease", "stale"]), default="put", show_default=True)
-@click.option("--callers", type=click.IntRange(1, 4096), default=16, show_default=True, metavar="N", help="At once.")
-@click.option("--duration", type=Duration(), default="5s", show_default=True, metavar="TIME", help="How long.")
-@click.option("--size", type=click.IntRange(0, 1 << 20), default=84, show_default=True, metavar="BYTES", help="Values.")
+@click.option(
+    "--operation",
+    type=click.Choice(["put", "get", "lease", "stale"]),
+    default="put",
+    show_default=True,
+    help="What to measure.",
+)
+@click.option(
+    "--callers",
+    type=click.IntRange(1, 4096),
+    default=16,
+    show_default=True,
+    metavar="N",
+    help="How many requests at once.",
+)
+@click.option("--duration", type=Duration(), default="5s", show_default=True, help="How long to measure.")
+@click.option(
+    "--size", type=click.IntRange(0, 1 << 20), default=84, show_default=True, metavar="BYTES", help="Size of a value."
+)
 @click.option("--rate", type=click.FloatRange(min=0.1), metavar="N", help="At most N a second. [default: no limit]")
 @pass_invocation
 def bench(invocation: Invocation, operation: str, callers: int, duration: float, size: int, rate: float | None) -> None:
-    """Measure the throughput and latency of a running cluster. Each call is one request to the client API.
+    """Measure the throughput and latency of a running cluster.
 
-    The operation put writes to keys under raftkit-bench/, which are removed afterwards. The operation get reads one
-    such key linearizably; lease and stale read it with weaker guarantees.
+    Each call is one HTTP request. The operation put writes to keys under raftkit-bench/, which are removed afterwards.
+    The operation get reads one such key linearizably; lease and stale read it with weaker guarantees.
 
     This client can be the bottleneck: a client in Python makes a few thousand requests a second, even if the cluster
-    could handle more. Programs reach several times this throughput if they send many writes or reads in one frame of
-    the WebSocket at /v1/ws.
+    could handle more. Programs reach several times this throughput with raftkit_http.Client, which sends many writes or
+    reads in one frame.
+
+    \b
+    raftkit bench --duration 10s
+    raftkit bench --operation get --callers 64
     """
     load = Load(callers, duration, rate)
     try:

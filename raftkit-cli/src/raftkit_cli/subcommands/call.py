@@ -45,12 +45,13 @@ def call(
 
     METHOD is a command or query of the class that the cluster runs. Without it, all of them are listed.
 
-    \b
-    raftkit call add item=bolt count=3
-    raftkit call jobs.put item='{"url": "/a"}'
-
     Each VALUE is converted to the declared type of its parameter. Write lists, dicts and records as JSON. NAME:=VALUE
     always takes JSON, as in note:=null. Exit 8 if the method raises an exception.
+
+    \b
+    raftkit call
+    raftkit call add item=bolt count=3
+    raftkit call jobs.put item='{"url": "/a"}'
     """
     listed = with_client(invocation, lambda client: client.list_methods())
     if machine is not None and listed.machine not in (machine, f"{machine}/1"):
@@ -125,7 +126,7 @@ def _as_json(value: Any) -> Any:
 def _show_methods(out: Output, listed: MethodList) -> None:
     if not listed.methods:
         out.line(f"The cluster runs {listed.machine}, which is no replicated class and has no methods.")
-        out.note(f"Try: {_no_class_hint(listed)}")
+        out.hint(_no_class_hint(listed))
         return
     width = min(get_terminal_size().columns, 100) if is_terminal(sys.stdout) else sys.maxsize
 

@@ -13,7 +13,12 @@ DEFAULT_FOLDER = Path("certs")
 
 @click.group(cls=SubcommandGroup, name="certs", no_args_is_help=True)
 def certs() -> None:
-    """Make and show TLS certificates."""
+    """Make and show TLS certificates.
+
+    \b
+    raftkit certs dev n1 n2 n3 --host node.example
+    raftkit certs show certs/n1.pem
+    """
 
 
 @certs.command("dev")
@@ -35,7 +40,9 @@ def certs() -> None:
 def make_dev_certs(
     invocation: Invocation, /, node_ids: tuple[str, ...], hosts: tuple[str, ...], folder: Path | None
 ) -> None:
-    """Make a certificate for each node, signed by the CA in the folder. The CA is created if it is missing.
+    """Make a certificate for each node.
+
+    The CA in the folder signs them. It is created if it is missing.
 
     Run the same command again to renew the certificates. A new certificate keeps the hosts of the one that it replaces.
 
@@ -74,7 +81,11 @@ def make_dev_certs(
 @click.argument("files", nargs=-1, metavar="FILE…", required=True, type=click.Path(path_type=Path, dir_okay=False))
 @pass_invocation
 def show_certs(invocation: Invocation, /, files: tuple[Path, ...]) -> None:
-    """Show the subject, names and expiry of certificates."""
+    """Show the subject, names and expiry of certificates.
+
+    \b
+    raftkit certs show certs/ca.pem certs/n1.pem
+    """
     from raftkit_cli.node.cert_files import describe
 
     described = [describe(path) for path in files]

@@ -45,15 +45,27 @@ _budget = click.option(
 
 @click.group(cls=SubcommandGroup, name="check", no_args_is_help=True)
 def check() -> None:
-    """Check a cluster for linearizability and performance."""
+    """Check a cluster for linearizability and performance.
+
+    \b
+    raftkit check linearizable
+    raftkit check perf
+    """
 
 
 @check.command("linearizable")
-@click.option("--clients", type=click.IntRange(1, 64), default=6, show_default=True, metavar="N", help="At once.")
 @click.option(
-    "--keys", type=click.IntRange(1, 1000), default=4, show_default=True, metavar="N", help="In use at a time."
+    "--clients", type=click.IntRange(1, 64), default=6, show_default=True, metavar="N", help="How many clients at once."
 )
-@click.option("--duration", type=Duration(), default="10s", show_default=True, metavar="TIME", help="How long.")
+@click.option(
+    "--keys",
+    type=click.IntRange(1, 1000),
+    default=4,
+    show_default=True,
+    metavar="N",
+    help="How many keys are in use at a time.",
+)
+@click.option("--duration", type=Duration(), default="10s", show_default=True, help="How long to run.")
 @click.option("--operations", type=click.IntRange(min=1), metavar="N", help="End after N, if that comes first.")
 @click.option(
     "--consistency",
@@ -79,13 +91,17 @@ def linearizable(
     seed: int | None,
     budget: int,
 ) -> None:
-    """Use a running cluster with several clients, and judge whether every response was right.
+    """Check that a running cluster gives only right responses.
 
-    Reads, writes, comparisons and deletes go to fresh keys under raftkit-check/, which are removed afterwards. Every
-    call is recorded with its result, even if it is unknown whether it took effect; then the check searches for an order
-    that one correct register per key could have produced. Inject faults meanwhile to make the check meaningful.
+    Several clients send reads, writes, comparisons and deletes to fresh keys under raftkit-check/, which are removed
+    afterwards. Every call is recorded with its result, even if it is unknown whether it took effect; then the check
+    searches for an order that one correct register per key could have produced. Inject faults meanwhile to make the
+    check meaningful.
 
     Exit 0: linearizable. Exit 5: it is not, or the search ran out of its budget without a verdict.
+
+    \b
+    raftkit check linearizable --duration 1m --save history.jsonl
     """
     from raftkit_core.testing.linearizability.workload import Workload
 
@@ -113,7 +129,13 @@ def linearizable(
 @_budget
 @pass_invocation
 def history(invocation: Invocation, file: Path, budget: int) -> None:
-    """Judge the recorded history in FILE (JSON lines, as --save and the tests write them)."""
+    """Check a recorded history for linearizability.
+
+    FILE has JSON lines, as check linearizable --save writes them.
+
+    \b
+    raftkit check history history.jsonl
+    """
     from raftkit_core.testing.linearizability import History
 
     try:
@@ -130,15 +152,18 @@ def history(invocation: Invocation, file: Path, budget: int) -> None:
     type=click.Choice(["s", "m", "l"]),
     default="s",
     show_default=True,
-    help="150, 500 or 1500/s.",
+    help="150, 500 or 1500 writes a second.",
 )
-@click.option("--duration", type=Duration(), default="10s", show_default=True, metavar="TIME", help="How long.")
+@click.option("--duration", type=Duration(), default="10s", show_default=True, help="How long to run.")
 @pass_invocation
 def perf(invocation: Invocation, size: str, duration: float) -> None:
-    """Put a steady load of writes on a running cluster, and report whether it keeps up.
+    """Check that a cluster keeps up with a load of writes.
 
     The check passes if the cluster reached 90% of the target rate, no write failed, and none took longer than the
     shortest election timeout (500 ms), after which followers may start an election. Exit 0: PASS. Exit 5: FAIL.
+
+    \b
+    raftkit check perf --load m --duration 30s
     """
     from raftkit_cli.remote.load import Load
     from raftkit_cli.subcommands.bench import interrupted, measured
@@ -246,7 +271,7 @@ class _Recording:
             raise told_where(error, self._target) from error
         if status.state_machine not in (KV_MACHINE, "kv", ""):  # the client of a plugin may name it loosely
             raise NotFound(
-                f"this cluster runs the machine {status.state_machine}, which has no keys",
+                f"this cluster runs the state machine {status.state_machine}, which has no keys",
                 hint="this check reads and writes keys; try another state machine with raftkit demo --state-machine",
             )
         known = [member.node.client_address for member in status.members]

@@ -31,7 +31,12 @@ FOREVER_S = 10 * 365 * 86400.0
 
 @click.group(cls=SubcommandGroup, name="cluster", no_args_is_help=True)
 def cluster() -> None:
-    """Initialize a cluster, list its events, or prepare an edit."""
+    """Initialize a cluster, list its events, or prepare an edit.
+
+    \b
+    raftkit cluster init --discover https://db:7401 --expect 3
+    raftkit cluster events --follow
+    """
 
 
 @cluster.command("init")
@@ -49,7 +54,9 @@ def init(
     expect: int | None,
     wait: float,
 ) -> None:
-    """Make the nodes ID=URL …, or those that --discover finds, the voters of a new cluster.
+    """Begin a new cluster from running nodes.
+
+    Its voters are the nodes ID=URL …, or those that --discover finds.
 
     Every node must be running with an empty store. Without -e the request goes to the given addresses. Run the command
     once, and never from a start script: nodes that have lost their data would become a second cluster.
@@ -58,7 +65,8 @@ def init(
     of them belongs to a cluster, or has found one to join.
 
     \b
-    raftkit cluster init n1=http://127.0.0.1:7401 n2=http://127.0.0.1:7402 n3=http://127.0.0.1:7403
+    raftkit cluster init n1=http://127.0.0.1:7401 \\
+        n2=http://127.0.0.1:7402 n3=http://127.0.0.1:7403
     raftkit cluster init --discover https://db:7401 --expect 3
     """
     seeds = split_endpoints(discover)
@@ -90,11 +98,15 @@ def init(
 @click.option("--wait", type=Duration(), default="60s", show_default=True, help="How long it may take.")
 @pass_invocation
 def prepare_edit(invocation: Invocation, cancel: bool, wait: float) -> None:
-    """Prepare all nodes for a stop and an edit of their replicated class.
+    """Prepare all nodes for an edit of their replicated class.
 
     Every member pauses commands and timers, and builds a snapshot, so that the edited code replays no old command.
     Queries and locks go on working. Then stop all nodes, and start them with the edited code; the pause ends with the
     restart. If a member cannot be prepared, the cluster goes on as before.
+
+    \b
+    raftkit cluster prepare-edit
+    raftkit cluster prepare-edit --cancel
     """
     done = with_client(
         invocation,
@@ -168,9 +180,15 @@ def _discover_and_initialize(
 @click.option("--interval", type=Duration(), default="1s", show_default=True, help="How often --follow asks.")
 @pass_invocation
 def events(invocation: Invocation, follow: bool, only: str | None, limit: int, interval: float) -> None:
-    """Role changes, elections, membership changes, snapshots and stalls of every node, oldest first.
+    """List the events of every node, oldest first.
+
+    Events are role changes, elections, membership changes, snapshots and stalls.
 
     Each node keeps the last 512 events since it started. Times are those of the nodes' own clocks.
+
+    \b
+    raftkit cluster events
+    raftkit cluster events --node n1 --follow
     """
     from raftkit_core.admin.client import ClusterClient
 
@@ -208,6 +226,8 @@ def events(invocation: Invocation, follow: bool, only: str | None, limit: int, i
     def human() -> None:
         for _, event in told:
             invocation.out.line(_line(event))
+        if not seen:
+            invocation.out.note("no node reported events; a token with prefixes may not read them")
 
     invocation.out.result("cluster.events", data, human)
 

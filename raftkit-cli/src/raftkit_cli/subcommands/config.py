@@ -11,7 +11,11 @@ from raftkit_cli.invocation.options import Invocation, SubcommandGroup, pass_inv
 
 @click.group(cls=SubcommandGroup, name="config", no_args_is_help=True)
 def config() -> None:
-    """Check a raftkit.toml."""
+    """Check a raftkit.toml.
+
+    \b
+    raftkit config check raftkit.toml
+    """
 
 
 @config.command("check")
@@ -19,10 +23,10 @@ def config() -> None:
 @click.option("--id", "node_id", metavar="ID", help="The node, where the file does not name one.")
 @pass_invocation
 def check_config(invocation: Invocation, /, file: Path, node_id: str | None) -> None:
-    """Whether a node can start with FILE, every setting it would have, and where each comes from.
+    """Check whether a node can start with FILE.
 
-    Reads certificates and tokens too. Opens no store and no port. Exit 0 if the file is valid, also with warnings;
-    9 if it is not.
+    It shows every setting and where it comes from. It reads certificates and tokens too, but opens no store and no
+    port. Exit 0 if the file is valid, also with warnings; 9 if it is not.
 
     \b
     raftkit config check raftkit.toml

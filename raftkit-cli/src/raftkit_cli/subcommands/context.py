@@ -14,13 +14,22 @@ from raftkit_cli.invocation.options import Invocation, SubcommandGroup, complete
 
 @click.group(cls=SubcommandGroup, name="context", no_args_is_help=True)
 def context() -> None:
-    """Clusters known by name."""
+    """Save clusters under names, and switch between them.
+
+    \b
+    raftkit context set prod -e https://n1:7401 --token-file ops.token
+    raftkit context use local
+    """
 
 
 @context.command("list")
 @pass_invocation
 def list_contexts(invocation: Invocation, /) -> None:
-    """List every context (a cluster saved under a name), and show which one is in use."""
+    """List the saved clusters, and show which one is in use.
+
+    \b
+    raftkit context list
+    """
     from raftkit_cli.invocation.contexts import all_contexts
 
     current, known = all_contexts()
@@ -60,12 +69,13 @@ def list_contexts(invocation: Invocation, /) -> None:
 @click.argument("name")
 @pass_invocation
 def set_context(invocation: Invocation, /, name: str) -> None:
-    """Remember -e, --cacert and --token-file under NAME, and use it from now on.
+    """Save a cluster as NAME, and use it from now on.
 
-    If the context already exists, it keeps the settings that you do not give.
+    It saves -e, --cacert and --token-file. If the context already exists, it keeps the settings that you do not give.
 
     \b
-    raftkit context set prod -e https://n1:7501 --cacert certs/ca.pem --token-file ops.token
+    raftkit context set prod -e https://n1:7401 \\
+        --cacert certs/ca.pem --token-file ops.token
     """
     from raftkit_cli.invocation.contexts import all_contexts, save_context
     from raftkit_cli.invocation.endpoints import with_scheme
@@ -91,7 +101,11 @@ def set_context(invocation: Invocation, /, name: str) -> None:
 @click.argument("name", shell_complete=complete_context)
 @pass_invocation
 def use(invocation: Invocation, /, name: str) -> None:
-    """Make later commands use the cluster saved as NAME."""
+    """Make later commands use the cluster saved as NAME.
+
+    \b
+    raftkit context use prod
+    """
     from raftkit_cli.invocation.contexts import use_context
 
     use_context(name)
@@ -102,7 +116,11 @@ def use(invocation: Invocation, /, name: str) -> None:
 @click.argument("name", shell_complete=complete_context)
 @pass_invocation
 def delete(invocation: Invocation, /, name: str) -> None:
-    """Forget NAME; the cluster itself is not touched."""
+    """Forget NAME; the cluster itself is not touched.
+
+    \b
+    raftkit context delete staging
+    """
     from raftkit_cli.invocation.contexts import delete_context
 
     delete_context(name)

@@ -28,7 +28,7 @@ TAIL_LINES = 12
 
 
 @click.command(cls=Subcommand, name="demo")
-@click.option("--nodes", type=click.IntRange(1, 9), default=3, show_default=True, help="How many.")
+@click.option("--nodes", type=click.IntRange(1, 9), default=3, show_default=True, help="How many nodes, at most 9.")
 @click.option(
     "--storage",
     metavar="SCHEME:",
@@ -72,11 +72,15 @@ def demo(
     """Kill the leader of a real cluster and lose nothing.
 
     Starts real processes with durable storage, elects a leader, writes 200 keys, kills the leader with kill -9
-    half-way, keeps writing through the failover, restarts the dead node, reads everything back and compares the
-    state of all nodes. PASS (exit 0) only if no acknowledged write is missing; FAIL is exit 5.
+    half-way, keeps writing through the failover, restarts the dead node, reads everything back and compares the state
+    of all nodes. PASS (exit 0) only if no acknowledged write is missing; FAIL is exit 5.
 
-    A state machine without keys needs --commands. Their effects are not read back: PASS then means that all nodes,
-    the restarted one too, have the same state.
+    A state machine without keys needs --commands. Their effects are not read back: PASS then means that all nodes, the
+    restarted one too, have the same state.
+
+    \b
+    raftkit demo
+    raftkit demo --nodes 5 --keep cluster
     """
     is_durable = storage.partition(":")[0] != "memory"
     if not is_durable and nodes - 1 < nodes // 2 + 1:

@@ -27,8 +27,12 @@ _COLOURS = {"ok": "green", "warning": "yellow", "error": "red"}
 def doctor(invocation: Invocation, data_dir: Path | None) -> None:
     """Find problems and suggest fixes.
 
-    Checks this installation, its plugins, and a node's folder. Nothing is changed. Plugins bring checks of their
-    own. Exit 5 if anything is wrong; warnings alone are exit 0.
+    Checks this installation, its plugins, and a node's folder. Nothing is changed. Plugins bring checks of their own.
+    Exit 5 if anything is wrong; warnings alone are exit 0.
+
+    \b
+    raftkit doctor
+    raftkit doctor --data-dir raftkit-data/n1
     """
     from raftkit_cli.node.doctor import examine
 

@@ -81,6 +81,12 @@ def kv() -> None:
     """Read and write keys.
 
     Any node accepts any request. A value is text, or - for standard input (any bytes).
+
+    \b
+    raftkit kv put greeting hello
+    raftkit kv get greeting
+    raftkit kv list jobs/
+    raftkit kv watch jobs/
     """
 
 
@@ -105,13 +111,21 @@ _as_prefix = click.option("--prefix", is_flag=True, help="All keys that begin wi
 @click.argument("key", type=_Text(), shell_complete=keys)
 @click.argument("value")
 @_if_revision
-@click.option("--ttl", type=Duration(), metavar="TIME", help="Delete the key after this time, such as 30s.")
+@click.option("--ttl", type=Duration(), help="Delete the key after this time, such as 30s.")
 @click.option("--lease", type=LEASE_ID, metavar="ID", help="Delete the key when this lease ends.")
 @pass_invocation
 def put(
     invocation: Invocation, key: str, value: str, if_revision: int | None, ttl: float | None, lease: int | None
 ) -> None:
-    """Set KEY to VALUE (- reads standard input). Without --ttl and --lease, the key no longer expires."""
+    """Set KEY to VALUE.
+
+    A VALUE of - reads standard input. Without --ttl and --lease, the key no longer expires.
+
+    \b
+    raftkit kv put greeting hello
+    raftkit kv put session/17 ann --ttl 30m
+    raftkit kv put logo - < logo.png
+    """
     if ttl is not None and lease is not None:
         raise click.UsageError("give --ttl or --lease, not both")
     content = _read_value(value)
@@ -131,7 +145,15 @@ def put(
 @consistency_option
 @pass_invocation
 def get(invocation: Invocation, key: str, details: bool, consistency: Consistency, revision: int | None = None) -> None:
-    """Print the value of KEY, byte for byte. Exit 3 if there is none."""
+    """Print the value of KEY, byte for byte.
+
+    Exit 3 if the key does not exist.
+
+    \b
+    raftkit kv get greeting
+    raftkit kv get greeting --details
+    raftkit kv get greeting --consistency stale   # also without a quorum
+    """
 
     async def work(client: ClusterClient) -> KeyValue | KeyRecord | None:
         if details or revision is not None:
@@ -161,15 +183,15 @@ def get(invocation: Invocation, key: str, details: bool, consistency: Consistenc
 @click.option("--dry-run", is_flag=True, help="Only count the keys that would be deleted.")
 @pass_invocation
 def delete(invocation: Invocation, /, atomic: bool, dry_run: bool, **given: Any) -> None:
-    """Remove KEY, or a prefix or range of keys. Exit 3 if a single KEY does not exist.
+    """Delete KEY, or a prefix or range of keys.
+
+    Up to 10,000 keys and 16 MiB are deleted in one atomic step, and more in batches. Deleting all keys needs a
+    confirmation. Exit 3 if a single KEY does not exist.
 
     \b
     raftkit kv delete greeting
     raftkit kv delete --prefix cache/
     raftkit kv delete --start log/2024 --end log/2025
-
-    Up to 10,000 keys and 16 MiB are deleted in one atomic step, and more in batches. Deleting all keys needs a
-    confirmation.
     """
     selected, out = _selected(**given), invocation.out
     if dry_run:
@@ -226,11 +248,13 @@ def _selected(
 @click.option("--absent", is_flag=True, help="Expect that the key does not exist; give no EXPECTED.")
 @pass_invocation
 def cas(invocation: Invocation, key: str, values: tuple[str, ...], absent: bool) -> None:
-    """Set KEY to VALUE if it holds EXPECTED now. Exit 3 if it does not.
+    """Set KEY to VALUE if it holds EXPECTED now.
+
+    Exit 3 if it does not.
 
     \b
-    raftkit kv cas KEY EXPECTED VALUE
-    raftkit kv cas KEY VALUE --absent
+    raftkit kv cas owner ann bob        # from ann to bob
+    raftkit kv cas owner ann --absent   # only if there is no such key
     """
     wanted = _expected(values, absent)
     content = _read_value(values[-1])
@@ -245,17 +269,19 @@ def cas(invocation: Invocation, key: str, values: tuple[str, ...], absent: bool)
 def transaction(
     invocation: Invocation, lines: tuple[str, ...], conditions: tuple[str, ...], others: tuple[str, ...]
 ) -> None:
-    """Change several keys, all or none. Exit 3 if a condition does not hold and there is no --else.
-
-    \b
-    raftkit kv transaction 'cas stock 1 0' 'put order/17 ann --if-revision 0'
-    raftkit kv transaction --if 'owner version == 0' 'put owner ann' --else 'get owner'
+    """Change several keys, all or none.
 
     Each COMMAND is put, delete, cas or get with its usual arguments, quoted as in a shell: at most 128, and no two that
     change the same key. A single - reads them from standard input, one a line. Deleting an absent key is no error.
 
     A CONDITION is KEY FIELD OPERATOR OPERAND. FIELD is value, version, create_revision, revision or lease, and OPERATOR
     is ==, !=, < or >. An absent key has version 0. Like delete, a condition and get accept --prefix, --start and --end.
+    Exit 3 if a condition does not hold and there is no --else.
+
+    \b
+    raftkit kv transaction 'cas stock 1 0' 'put order/17 ann'
+    raftkit kv transaction --if 'owner version == 0' 'put owner ann' \\
+        --else 'get owner'
     """
     if lines == ("-",):
         lines = tuple(line for line in _read_value("-").decode("utf-8", "surrogateescape").split("\n") if line.strip())
@@ -399,7 +425,15 @@ def list_keys(
     revision: int | None = None,
     **given: Any,
 ) -> None:
-    """Keys that begin with PREFIX, in order. With --json also the revision of the list, for kv watch --from."""
+    """List the keys that begin with PREFIX, in order.
+
+    With --json it also gives the revision of the list, for kv watch --from.
+
+    \b
+    raftkit kv list
+    raftkit kv list jobs/ --count
+    raftkit kv list --start log/2024 --end log/2025 --details
+    """
     selected, out = Selection(**given), invocation.out
     if null and (count or details or out.as_json):
         raise click.UsageError("--null cannot be combined with --count, --details or --json")
@@ -476,10 +510,14 @@ def _show_keys(
 @consistency_option
 @pass_invocation
 def export(invocation: Invocation, prefix: str, path: Path | None, consistency: Consistency) -> None:
-    """Write the keys that begin with PREFIX as JSON Lines, for kv import.
+    """Write the keys that begin with PREFIX, for kv import.
 
-    Each line has key, value (or value_b64 if it is not text), and ttl_ms if the key expires. All keys are of one
-    revision. If the cluster changes too much meanwhile, the rest is of a later one, and a warning says so.
+    The format is JSON Lines. Each line has key, value (or value_b64 if it is not text), and ttl_ms if the key expires.
+    All keys are of one revision. If the cluster changes too much meanwhile, the rest is of a later one, and a warning
+    says so.
+
+    \b
+    raftkit kv export jobs/ --output jobs.jsonl
     """
     from raftkit_cli.remote.key_transfer import export_keys, new_file
 
@@ -496,7 +534,7 @@ def export(invocation: Invocation, prefix: str, path: Path | None, consistency: 
 
 @kv.command("import")
 @click.argument("path", metavar="FILE", type=click.Path(path_type=Path, exists=True, dir_okay=False, allow_dash=True))
-@click.option("--lease-ttl", type=Duration(), metavar="TIME", help="The time to live of etcd's keys that have a lease.")
+@click.option("--lease-ttl", type=Duration(), help="The time to live of etcd's keys that have a lease.")
 @click.option("--skip-leased", is_flag=True, help="Leave out the keys that expire.")
 @click.option("--empty-values", is_flag=True, help="Accept keys without values, and make their values empty.")
 @click.option("--dry-run", is_flag=True, help="Only check the file; ask no cluster.")
@@ -509,14 +547,14 @@ def import_keys(
     dry_run: bool,
     empty_values: bool = False,
 ) -> None:
-    """Put the keys of FILE (- reads standard input), from kv export or from etcdctl.
+    """Put the keys of FILE, from kv export or from etcdctl.
+
+    A FILE of - reads standard input. The whole file is checked before anything is written. Existing keys are
+    overwritten, and other keys stay. The import is not atomic; after a failure, run it again.
 
     \b
     raftkit kv import keys.jsonl
     etcdctl get --prefix '' -w json | raftkit kv import - --skip-leased
-
-    The whole file is checked before anything is written. Existing keys are overwritten, and other keys stay. The import
-    is not atomic; after a failure, run it again.
     """
     from raftkit_cli.remote.key_files import BadItem, NoValues, read_items
     from raftkit_cli.remote.key_transfer import Importer, Spool, UnknownTtl
@@ -567,11 +605,16 @@ def import_keys(
 @click.option("--list", "lists", is_flag=True, help="First show the present keys, each as a put.")
 @pass_invocation
 def watch(invocation: Invocation, prefix: str, from_revision: int | None, limit: int | None, lists: bool) -> None:
-    """Show changes of the keys that begin with PREFIX, as they happen, in order and without gaps.
+    """Show changes of the keys that begin with PREFIX.
 
-    If a node fails, the watch continues on another node. With --json each change is a document on a line of its own.
-    Exit 8 if no node still has the changes since REVISION, or if the cluster was built anew; then begin again with
-    --list. Exit 4 if no node serves the watch for --timeout; a longer one outlasts a restart or a loss of the quorum.
+    Changes appear as they happen, in order and without gaps. If a node fails, the watch continues on another node. With
+    --json each change is a document on a line of its own. Exit 8 if no node still has the changes since REVISION, or if
+    the cluster was built anew; then begin again with --list. Exit 4 if no node serves the watch for --timeout; a longer
+    one outlasts a restart or a loss of the quorum.
+
+    \b
+    raftkit kv watch jobs/
+    raftkit kv watch jobs/ --list --json
     """
     if lists and from_revision is not None:
         raise click.UsageError("give --list or --from, not both")

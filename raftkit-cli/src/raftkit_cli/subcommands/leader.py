@@ -13,13 +13,22 @@ from raftkit_cli.remote.client import with_client
 
 @click.group(cls=SubcommandGroup, name="leader", no_args_is_help=True)
 def leader() -> None:
-    """Show the leader, or transfer leadership."""
+    """Show the leader, or transfer leadership.
+
+    \b
+    raftkit leader show
+    raftkit leader transfer n2
+    """
 
 
 @leader.command("show")
 @pass_invocation
 def show(invocation: Invocation) -> None:
-    """Say who leads, and in which term."""
+    """Show the leader and its term.
+
+    \b
+    raftkit leader show
+    """
     from raftkit_cli.remote.cluster_status import PER_NODE_S, find_leader, warn_about
     from raftkit_core.admin.client import ClusterClient
     from raftkit_core.admin.health import doubt_about
@@ -54,7 +63,14 @@ def show(invocation: Invocation) -> None:
 @click.argument("node", required=False, shell_complete=members)
 @pass_invocation
 def transfer(invocation: Invocation, node: str | None) -> None:
-    """Transfer leadership to NODE, or to the voter with the most complete log."""
+    """Transfer leadership to another voter.
+
+    Without NODE, it chooses the voter with the most complete log.
+
+    \b
+    raftkit leader transfer
+    raftkit leader transfer n2
+    """
     from raftkit_cli.remote.cluster_status import PER_NODE_S, find_leader
     from raftkit_core.admin.client import ClusterClient
 

@@ -25,7 +25,12 @@ _id = click.argument("lease_id", metavar="ID", type=LEASE_ID)
 def lease() -> None:
     """Let groups of keys expire together.
 
-    Attach a key with raftkit kv put KEY VALUE --lease ID. When the lease ends, its keys are deleted.
+    When a lease ends, the keys that were put with it are deleted.
+
+    \b
+    raftkit lease grant 30s              # prints an id, such as 7031
+    raftkit kv put web/1 up --lease 7031
+    raftkit lease keep-alive 7031
     """
 
 
@@ -33,7 +38,13 @@ def lease() -> None:
 @click.argument("ttl", type=Duration())
 @pass_invocation
 def grant(invocation: Invocation, ttl: float) -> None:
-    """Create a lease that ends TTL (such as 30s) after its last keep-alive, and print its id."""
+    """Create a lease, and print its id.
+
+    The lease ends when the time TTL has passed since its last keep-alive.
+
+    \b
+    raftkit lease grant 30s
+    """
     granted = with_client(invocation, lambda client: record_calls(client).lease_grant(ttl), changes="the grant")
     data = {"id": granted.id, "ttl_ms": granted.ttl_ms}
     invocation.out.result("lease.grant", data, lambda: invocation.out.line(str(granted.id)))
@@ -44,10 +55,14 @@ def grant(invocation: Invocation, ttl: float) -> None:
 @click.option("--once", is_flag=True, help="Renew it once, and end.")
 @pass_invocation
 def keep_alive(invocation: Invocation, lease_id: int, once: bool) -> None:
-    """Renew a lease again and again, until interrupted. Exit 3 if it has ended.
+    """Renew a lease again and again, until interrupted.
 
     After the first renewal, the command outlasts failures of nodes and of the network. With --json each renewal is a
-    document on a line of its own.
+    document on a line of its own. Exit 3 if the lease has ended.
+
+    \b
+    raftkit lease keep-alive 7031
+    raftkit lease keep-alive 7031 --once
     """
     out = invocation.out
 
@@ -78,7 +93,13 @@ def keep_alive(invocation: Invocation, lease_id: int, once: bool) -> None:
 @_id
 @pass_invocation
 def show(invocation: Invocation, lease_id: int) -> None:
-    """Show the remaining time and the keys of a lease. Exit 3 if it has ended."""
+    """Show the remaining time and the keys of a lease.
+
+    Exit 3 if it has ended.
+
+    \b
+    raftkit lease show 7031
+    """
     status = with_client(invocation, lambda client: record_calls(client).lease_status(lease_id, keys=True))
 
     def human() -> None:
@@ -93,7 +114,13 @@ def show(invocation: Invocation, lease_id: int) -> None:
 @click.option("--limit", type=click.IntRange(min=1), default=None, metavar="N", help="At most N leases. [default: all]")
 @pass_invocation
 def list_leases(invocation: Invocation, limit: int | None) -> None:
-    """List the leases, oldest first. Each key that was put with --ttl has one of its own."""
+    """List the leases, oldest first.
+
+    Each key that was put with --ttl has one of its own.
+
+    \b
+    raftkit lease list --limit 20
+    """
     found = with_client(
         invocation, lambda client: record_calls(client).lease_list(limit=limit or sys.maxsize), limit_s=FOREVER_S
     )
@@ -115,7 +142,13 @@ def list_leases(invocation: Invocation, limit: int | None) -> None:
 @_id
 @pass_invocation
 def revoke(invocation: Invocation, lease_id: int) -> None:
-    """End a lease now, and delete its keys. Exit 3 if it has ended already."""
+    """End a lease now, and delete its keys.
+
+    Exit 3 if it has ended already.
+
+    \b
+    raftkit lease revoke 7031
+    """
     result = with_client(
         invocation, lambda client: record_calls(client).lease_revoke(lease_id), changes="the revocation"
     )

@@ -41,19 +41,19 @@ _dir = click.option(
 
 @click.group(cls=SubcommandGroup, name="local", no_args_is_help=True)
 def local() -> None:
-    """A persistent cluster on this machine.
+    """Run a persistent cluster on this machine.
 
     \b
-    raftkit local up        three nodes on ports 7401, 7402, 7403
-    raftkit local kill n1   kill -9; the others go on
-    raftkit local up        starts whatever does not run
-    raftkit local down      stops all; the data stays
+    raftkit local up           # three nodes on ports 7401, 7402, 7403
+    raftkit local kill n1      # kill -9; the others go on
+    raftkit local restart n1   # it catches up
+    raftkit local down         # stops all; the data stays
     """
 
 
 @local.command("up")
 @_dir
-@click.option("--nodes", type=click.IntRange(1, 25), help=f"How many. [default: {DEFAULT_NODES}]")
+@click.option("--nodes", type=click.IntRange(1, 25), help=f"How many nodes, at most 25. [default: {DEFAULT_NODES}]")
 @click.option(
     "--base-port",
     type=click.IntRange(1, 65535),
@@ -80,7 +80,12 @@ def up(
     etcd_api: bool,
     wait: float,
 ) -> None:
-    """Start the nodes that are not running, and wait until the cluster has a working leader."""
+    """Start the nodes that are not running, and wait for a leader.
+
+    \b
+    raftkit local up
+    raftkit local up --dir five --nodes 5 --base-port 7501
+    """
     from raftkit_cli.cluster.serving import wait_until_served
 
     path = (directory or default_dir()).absolute()
@@ -129,8 +134,8 @@ def up(
         invocation.out.line(f"{served.leader} leads, term {served.term}. Data in {path}")
         if folder.cluster.etcd_api:
             invocation.out.line("Every address also serves etcd's v3 JSON API.")
-        keys = "raftkit kv put hello world   " if served.has_keys else ""
-        invocation.out.note(f"Try:   raftkit status   raftkit ui   {keys}raftkit local kill {served.leader}")
+        keys = "raftkit kv put hello world\n" if served.has_keys else ""
+        invocation.out.hint(f"raftkit status\nraftkit ui\n{keys}raftkit local kill {served.leader}")
 
     invocation.out.result("local.up", data, human)
 
@@ -221,7 +226,13 @@ def _port_taken(folder: ClusterFolder, node: LocalNode) -> None:
 @_dir
 @pass_invocation
 def down(invocation: Invocation, directory: Path | None) -> None:
-    """Stop every node. The data is kept, and raftkit local up starts the cluster again with it."""
+    """Stop every node, and keep the data.
+
+    The next raftkit local up starts the cluster again with that data.
+
+    \b
+    raftkit local down
+    """
     folder = _existing(directory)
     with folder.locked():
         results = folder.stop_all()
@@ -243,7 +254,11 @@ def down(invocation: Invocation, directory: Path | None) -> None:
 @_dir
 @pass_invocation
 def ps(invocation: Invocation, directory: Path | None) -> None:
-    """The processes: running, paused or gone."""
+    """Show whether each node is running, paused or gone.
+
+    \b
+    raftkit local ps
+    """
     folder = _existing(directory)
     data = {
         "dir": str(folder.path),
@@ -258,7 +273,11 @@ def ps(invocation: Invocation, directory: Path | None) -> None:
 @_dir
 @pass_invocation
 def kill(invocation: Invocation, node: str, directory: Path | None) -> None:
-    """Kill NODE with SIGKILL, as in a crash."""
+    """Kill NODE with SIGKILL, as in a crash.
+
+    \b
+    raftkit local kill n1
+    """
     folder = _existing(directory)
     with folder.locked():
         found = folder.cluster.node(node)
@@ -273,7 +292,13 @@ def kill(invocation: Invocation, node: str, directory: Path | None) -> None:
 @_dir
 @pass_invocation
 def pause(invocation: Invocation, node: str, directory: Path | None) -> None:
-    """Pause NODE with SIGSTOP: it keeps its connections, but does not respond."""
+    """Pause NODE with SIGSTOP.
+
+    It keeps its connections, but does not respond.
+
+    \b
+    raftkit local pause n1
+    """
     pid = _signal(node, directory, "SIGSTOP")
     _done(invocation, "pause", node, f"{node} (pid {pid}) paused. Wake it: raftkit local resume {node}", pid)
 
@@ -283,7 +308,11 @@ def pause(invocation: Invocation, node: str, directory: Path | None) -> None:
 @_dir
 @pass_invocation
 def resume(invocation: Invocation, node: str, directory: Path | None) -> None:
-    """Resume a paused NODE with SIGCONT."""
+    """Resume a paused NODE with SIGCONT.
+
+    \b
+    raftkit local resume n1
+    """
     pid = _signal(node, directory, "SIGCONT")
     _done(invocation, "resume", node, f"{node} (pid {pid}) resumed", pid)
 
@@ -307,7 +336,11 @@ def _signal(node: str, directory: Path | None, name: str) -> int:
 @click.option("--wait", type=Duration(), default="15s", show_default=True, help="How long it may take to answer.")
 @pass_invocation
 def restart(invocation: Invocation, node: str, directory: Path | None, wait: float) -> None:
-    """Stop NODE if it runs, start it, and wait until it answers."""
+    """Stop NODE if it runs, start it, and wait until it answers.
+
+    \b
+    raftkit local restart n1
+    """
     from raftkit_cli.cluster.serving import wait_until_answers
 
     folder = _existing(directory)
@@ -332,7 +365,11 @@ def restart(invocation: Invocation, node: str, directory: Path | None, wait: flo
 @click.option("-f", "--follow", is_flag=True, help="Go on until Ctrl-C.")
 @pass_invocation
 def logs(invocation: Invocation, node: str | None, directory: Path | None, lines: int, follow: bool) -> None:
-    """Show the log of NODE, or of every node."""
+    """Show the log of NODE, or of every node.
+
+    \b
+    raftkit local logs n1 --follow
+    """
     folder = _existing(directory)
     nodes = [folder.cluster.node(node)] if node else folder.cluster.nodes
     if follow and invocation.out.as_json:

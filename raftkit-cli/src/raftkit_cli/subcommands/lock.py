@@ -63,7 +63,7 @@ class _Runner(Subcommand):
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         kwargs["params"] += [
             click.Option(
-                ["--wait"], type=_Wait(), help="Longest time to wait; 0 tries once. Default: until it is free."
+                ["--wait"], type=_Wait(), help="Longest time to wait; 0 tries once. [default: until it is free]"
             ),
             click.Option(
                 ["--ttl"], type=Duration(), help="How long the lock outlives a killed raftkit. [default: 15s]"
@@ -106,14 +106,15 @@ def lock(
 ) -> int:
     """Run a command while holding a lock.
 
-    \b
-    raftkit lock backup --wait 0 -- ./backup.sh
-    raftkit lock list    who holds what, and who waits
-
     Holds the lock until COMMAND and all its descendants have ended, and exits with the status of COMMAND. COMMAND gets
     raftkit's open files and signals. In its environment, RAFTKIT_FENCING_TOKEN is a number that is higher for each new
     holder of the lock. If the cluster cannot be reached, COMMAND and its descendants get SIGTERM a fifth of --ttl
     before the lock may expire, and SIGKILL at that expiry time. They also end if raftkit is killed or paused.
+
+    \b
+    raftkit lock backup -- ./backup.sh            # waits for the lock
+    raftkit lock backup --wait 0 -- ./backup.sh   # tries once
+    raftkit lock list                             # who holds, and who waits
     """
     if not command:
         if name != "list" or wait is not None or ttl is not None or leave_children:
@@ -141,11 +142,11 @@ def elect(
 ) -> int:
     """Run a command on one of several machines.
 
-    \b
-    raftkit elect scheduler -- ./scheduler
-
     Start it on every machine: one runs COMMAND, the others wait to take over. In all other respects it works like
     raftkit lock.
+
+    \b
+    raftkit elect scheduler -- ./scheduler
     """
     return _run_under(
         invocation, name, command, lambda client: client.elect(name, os.fsencode(value), wait=wait), ttl, leave_children

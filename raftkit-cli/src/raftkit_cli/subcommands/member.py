@@ -34,13 +34,25 @@ _force = click.option("--force", is_flag=True, help="Also if the running nodes w
 
 @click.group(cls=SubcommandGroup, name="member", no_args_is_help=True)
 def member() -> None:
-    """List, add, promote, demote and remove members."""
+    """List, add, promote, demote and remove members.
+
+    \b
+    raftkit member list
+    raftkit member add n4 http://127.0.0.1:7404 --voter
+    raftkit member remove n1
+    """
 
 
 @member.command("list")
 @pass_invocation
 def list_members(invocation: Invocation) -> None:
-    """Every member, voter or learner, with its address; with -v also its tags."""
+    """List the voters and learners, with their addresses.
+
+    With -v it also shows their tags.
+
+    \b
+    raftkit member list
+    """
     status = _leader_status(invocation)
     data = {
         "members": [_fields(item) for item in status.members],
@@ -87,8 +99,11 @@ def add(
 ) -> None:
     """Add NODE at URL as a learner, and wait until it has caught up.
 
-    Start it first: raftkit node run --id NODE --network URL …   Make it a voter at once by --voter, or afterwards by
+    Start it first, with raftkit node run --id NODE --network URL. Make it a voter at once by --voter, or afterwards by
     raftkit member promote. If NODE was removed before, autopilot accepts its id again.
+
+    \b
+    raftkit member add n4 http://127.0.0.1:7404 --voter
     """
     from raftkit_core.types.membership import Node
 
@@ -199,7 +214,11 @@ async def _catch_up(invocation: Invocation, client: ClusterClient, node: str, wa
 @_dry_run
 @pass_invocation
 def promote(invocation: Invocation, nodes: tuple[str, ...], force: bool, dry_run: bool) -> None:
-    """Make learners voters."""
+    """Turn learners into voters.
+
+    \b
+    raftkit member promote n4 n5
+    """
 
     status = _leader_status(invocation)
     known = {item.id for item in status.members}
@@ -229,9 +248,12 @@ def promote(invocation: Invocation, nodes: tuple[str, ...], force: bool, dry_run
 @_dry_run
 @pass_invocation
 def demote(invocation: Invocation, nodes: tuple[str, ...], force: bool, dry_run: bool) -> None:
-    """Make voters learners: they keep getting the log, but no longer vote.
+    """Turn voters into learners.
 
-    A demoted leader transfers its leadership to a voter.
+    They keep getting the log, but no longer vote. A demoted leader transfers its leadership to a voter.
+
+    \b
+    raftkit member demote n4 n5
     """
     status = _leader_status(invocation)
     for node in nodes:
@@ -267,6 +289,10 @@ def remove(invocation: Invocation, node: str, force: bool, dry_run: bool) -> Non
     """Take NODE out of the cluster, voter or learner.
 
     Its id is barred: autopilot does not admit it again until raftkit member add takes it back.
+
+    \b
+    raftkit member remove n4 --dry-run
+    raftkit member remove n4
     """
     from raftkit_core.types.autopilot import MANAGED_TAG
 
@@ -318,10 +344,17 @@ def rejoin(
     wait: float,
     dry_run: bool,
 ) -> None:
-    """Let NODE come back with an empty or restored store, or at another address: remove, add as a learner, promote.
+    """Bring back a member that has lost its data, or has moved.
+
+    NODE may have an empty or restored store, or another address. The command removes it, adds it as a learner, and
+    promotes it.
 
     Start it first. A node that lost its data has forgotten its votes and log entries, so it must not vote until it has
     been added again and has caught up. If the command is interrupted, run it again to do the remaining steps.
+
+    \b
+    raftkit member rejoin n3
+    raftkit member rejoin n3 --url https://10.0.1.3:7401
     """
     from raftkit_cli.remote.rejoin import Rejoin
 

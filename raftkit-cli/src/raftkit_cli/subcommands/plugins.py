@@ -19,13 +19,22 @@ _KINDS = ("storage", "snapshots", "network", "clients", "state_machine", "servic
 
 @click.group(cls=SubcommandGroup, name="plugins", no_args_is_help=True)
 def plugins() -> None:
-    """List, create and test plugins."""
+    """List, create and test plugins.
+
+    \b
+    raftkit plugins list
+    raftkit plugins new storage lmdb
+    """
 
 
 @plugins.command("list")
 @pass_invocation
 def list_plugins(invocation: Invocation) -> None:
-    """Every plugin: what it provides, where it comes from, whether it works."""
+    """List what each plugin provides, and whether it works.
+
+    \b
+    raftkit plugins list
+    """
     loaded = loaded_plugins(invocation)
     loaded.load_all()
     found = loaded.plugins()
@@ -45,7 +54,13 @@ def list_plugins(invocation: Invocation) -> None:
 @click.argument("name")
 @pass_invocation
 def show(invocation: Invocation, name: str) -> None:
-    """Show one plugin. NAME is the name of the plugin or of its Python package."""
+    """Show one plugin.
+
+    NAME is the name of the plugin or of its Python package.
+
+    \b
+    raftkit plugins show raftkit-sqlite
+    """
     loaded = loaded_plugins(invocation)
     loaded.load_all()
     info = _find(loaded.plugins(), name)
@@ -53,13 +68,13 @@ def show(invocation: Invocation, name: str) -> None:
     def human() -> None:
         out = invocation.out
         out.line(f"{info.name}   {info.distribution} {info.version or ''}".rstrip())
-        out.line(f"  module   {info.module}")
-        out.line(f"  API      {info.api if info.api is not None else '-'}")
-        out.line(f"  state    {info.state}" + (f": {info.reason}" if info.reason else ""))
+        out.line(f"  module         {info.module}")
+        out.line(f"  API            {info.api if info.api is not None else '-'}")
+        out.line(f"  state          {info.state}" + (f": {info.reason}" if info.reason else ""))
         for kind in _KINDS:
             if getattr(info, kind):
-                out.line(f"  {kind.replace('_', ' '):<8} {' '.join(getattr(info, kind))}")
-        out.line(f"  hooks    {' '.join(info.hooks) or '-'}")
+                out.line(f"  {kind.replace('_', ' '):<14} {' '.join(getattr(info, kind))}")
+        out.line(f"  hooks          {' '.join(info.hooks) or '-'}")
 
     invocation.out.result("plugins.show", _fields(info), human)
 
@@ -70,6 +85,9 @@ def trace(invocation: Invocation) -> None:
     """Load every plugin and print each import and hook call.
 
     RAFTKIT_TRACE_PLUGINS=1 does the same for any other command, on standard error.
+
+    \b
+    raftkit plugins trace
     """
     from raftkit_core.plugins.trace import Trace, TraceStep
 
@@ -103,7 +121,7 @@ def trace(invocation: Invocation) -> None:
 )
 @pass_invocation
 def new(invocation: Invocation, kind: str, name: str, where: Path | None) -> None:
-    """Write a package of your own: raftkit-NAME, with a working adapter and its tests.
+    """Write the package raftkit-NAME, with an adapter and its tests.
 
     \b
     raftkit plugins new storage lmdb
@@ -159,7 +177,7 @@ def _try_it(kind: str, name: str, folder: Path) -> list[str]:
 )
 @pass_invocation
 def check(invocation: Invocation, target: str, only: str, python_files: bool, commands: Path | None) -> None:
-    """Run raftkit's standard conformance tests on an installed adapter, without writing a test.
+    """Run the conformance tests on an installed adapter.
 
     TARGET is a plugin, a distribution, or an adapter URL (storage, network, or a state machine's name). Each test case
     needs an empty store. A relative path is therefore placed in a new folder for each case. Any other storage URL must

@@ -62,8 +62,9 @@ def recover(
     raftkit member rejoin ID. Autopilot is off in the new cluster; raftkit autopilot set does it for nodes with --join.
 
     \b
+    raftkit recover --choose
     raftkit recover --choose n5.json
-    raftkit recover n1=raftkit-data/n1
+    raftkit recover /var/lib/raftkit/raftkit.toml
     raftkit recover n1=raftkit-data/n1 n2=raftkit-data/n2 --yes
     """
     flags = {"storage": storage, "cluster": cluster, "state_machine": state_machine}
@@ -160,6 +161,7 @@ def _choose(invocation: Invocation, reports: tuple[str, ...]) -> None:
         out.warn(f"{leader} leads a quorum, so the cluster needs no recovery")
     else:
         out.note(f"stop all survivors, then on the host of {best.node_id}: raftkit recover SOURCE")
+        out.note("SOURCE is its raftkit.toml, or ID=FOLDER with its --storage and --cluster")
     data = {
         "survivor": best.node_id,
         "nodes": [

@@ -18,13 +18,22 @@ from raftkit_core.types.session import MAX_SERIAL
 
 @click.group(cls=SubcommandGroup, name="session", no_args_is_help=True)
 def session() -> None:
-    """List client sessions, or evict one with its locks."""
+    """List client sessions, or evict one with its locks.
+
+    \b
+    raftkit session list
+    raftkit session close 12
+    """
 
 
 @session.command("list")
 @pass_invocation
 def list_sessions(invocation: Invocation) -> None:
-    """Show each open session with its process and its locks."""
+    """Show each open session with its process and its locks.
+
+    \b
+    raftkit session list
+    """
 
     async def work(client: ClusterClient) -> SessionsStatus:
         address = await freshest_address(client, resolve(invocation).endpoints, invocation.out.warn)
@@ -63,10 +72,14 @@ def _names(first: list[str], count: int) -> str:
 @click.argument("number", metavar="SESSION", type=click.IntRange(1, MAX_SERIAL - 1))
 @pass_invocation
 def close(invocation: Invocation, number: int) -> None:
-    """Evict SESSION, a number from raftkit session list or raftkit lock list.
+    """Evict a session, so that its locks become free.
 
-    The cluster no longer renews the session, and its client is told that it has lost its locks. They become free when
-    the time to live is over, so that the client can stop first. Needs the role admin.
+    SESSION is a number from raftkit session list or raftkit lock list. The cluster no longer renews the session, and
+    its client is told that it has lost its locks. They become free when the time to live is over, so that the client
+    can stop first. Needs the role admin.
+
+    \b
+    raftkit session close 12
     """
     ttl = with_client(
         invocation,

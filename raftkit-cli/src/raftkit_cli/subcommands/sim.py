@@ -26,7 +26,7 @@ DEFAULT_SEEDS = 20
     "--profile", metavar="NAME", help="Which faults. [default: mixed; with --mutant those that show the planted bug]"
 )
 @click.option("--seconds", type=click.FloatRange(0.5, 3600), help="Simulated seconds of a seed. [default: by ring]")
-@click.option("--jobs", type=click.IntRange(1, 64), default=2, show_default=True, help="Processes.")
+@click.option("--jobs", type=click.IntRange(1, 64), default=2, show_default=True, help="How many processes.")
 @click.option("--mutant", metavar="ID", help="Plant a known bug; 'list' names them all.")
 @click.option(
     "--scripts",

@@ -42,7 +42,12 @@ LOOKS_S = 10.0
 
 @click.group(cls=SubcommandGroup, name="snapshot", no_args_is_help=True)
 def snapshot() -> None:
-    """Make, save, look into and restore snapshots."""
+    """Back up a running cluster, or restore one from a backup.
+
+    \b
+    raftkit snapshot save state.snapshot
+    raftkit snapshot inspect state.snapshot
+    """
 
 
 @snapshot.command("create")
@@ -50,7 +55,11 @@ def snapshot() -> None:
 @click.option("--wait", type=Duration(), default="60s", show_default=True, help="How long it may take.")
 @pass_invocation
 def create(invocation: Invocation, node: str | None, wait: float) -> None:
-    """Let a node write a snapshot of what it has applied."""
+    """Let a node write a snapshot of what it has applied.
+
+    \b
+    raftkit snapshot create --node n1
+    """
     from raftkit_cli.remote.backups import locate
     from raftkit_core.admin.health import ClusterStatus
 
@@ -101,7 +110,9 @@ def save(
     node: str | None,
     wait: float,
 ) -> None:
-    """Save the running cluster to a new FILE, to a new file in FOLDER, or with - to standard output.
+    """Save a backup of the running cluster.
+
+    It goes to a new FILE, to a new file in FOLDER, or with - to standard output.
 
     The backup has every write that was acknowledged before the command began, or the command fails. It comes from any
     sound node that can give it. The file gets its final name only after every byte was checked. Only then does --keep
@@ -181,7 +192,11 @@ def save(
 @click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
 @pass_invocation
 def inspect_file(invocation: Invocation, file: Path) -> None:
-    """Read the whole snapshot FILE, show what it contains, and check that it is intact."""
+    """Show what a snapshot FILE contains, and check all of it.
+
+    \b
+    raftkit snapshot inspect state.snapshot
+    """
     from raftkit_core.offline.seed import inspect
 
     saved = inspect(file, progress=Meter(invocation.out))
@@ -203,7 +218,7 @@ def _saved_fields(saved: SavedSnapshot) -> dict[str, Any]:
 
 def _show(line: Callable[[str], None], file: Path | str, saved: SavedSnapshot) -> None:
     line(f"{file}: {saved.header.machine} up to {saved.meta.last_log_id}, cluster {saved.header.cluster_id}")
-    line(f"{human_bytes(saved.meta.size_bytes)}, {human_bytes(saved.machine_bytes)} of them the machine's")
+    line(f"{human_bytes(saved.meta.size_bytes)}, {human_bytes(saved.machine_bytes)} of them the state machine's")
     line(f"members {', '.join(sorted(saved.meta.membership.membership.nodes))}")
     line(f"sha256 {saved.meta.sha256}")
 

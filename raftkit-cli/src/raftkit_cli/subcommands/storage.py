@@ -41,6 +41,10 @@ def storage() -> None:
 
     A store is a node's log, vote, identity and snapshot. The node must not run meanwhile. Select its store with the
     same options as for raftkit node run: --id, --data-dir, --storage, or -c.
+
+    \b
+    raftkit storage info --id n1
+    raftkit storage verify -c /var/lib/raftkit/raftkit.toml
     """
 
 
@@ -48,7 +52,11 @@ def storage() -> None:
 @store_options
 @pass_invocation
 def info(invocation: Invocation, /, **flags: Any) -> None:
-    """Show which node the stored data belongs to, its size, and where the log begins and ends."""
+    """Show a store's node, its size and the ends of its log.
+
+    \b
+    raftkit storage info --id n1
+    """
     from raftkit_core.offline.store import open_store
 
     parts = parts_of(settings_of(invocation, flags))
@@ -90,7 +98,13 @@ def _log_id_words(fields: dict[str, Any] | None) -> str:
 @store_options
 @pass_invocation
 def verify(invocation: Invocation, /, **flags: Any) -> None:
-    """Read every entry, the vote, the identity and the snapshot against their checksums. Exit 10 if any is damaged."""
+    """Check a whole store against its checksums.
+
+    It reads every entry, the vote, the identity and the snapshot. Exit 10 if any is damaged.
+
+    \b
+    raftkit storage verify -c /var/lib/raftkit/raftkit.toml
+    """
     from raftkit_core.errors import rejoin_hint
     from raftkit_core.offline.verify import StoreReport, verify_store
 
@@ -161,7 +175,7 @@ async def _check_coverage(report: StoreReport, parts: Parts) -> bool:
         report.found(
             "state machine",
             parts.machine.name,
-            f"the log is purged up to {purged}, the machine and the snapshot end at {covered}",
+            f"the log is purged up to {purged}, the state machine and the snapshot end at {covered}",
         )
         return False
     report.found("snapshot", "current snapshot", f"the log is purged up to {purged}, the snapshot ends at {covered}")
@@ -190,7 +204,13 @@ def _report_fields(report: StoreReport) -> dict[str, Any]:
 @_dry_run
 @pass_invocation
 def backup(invocation: Invocation, /, file: Path, dry_run: bool, **flags: Any) -> None:
-    """Write log, vote, identity and snapshot to one new FILE, checked and read back."""
+    """Write a store to one new FILE.
+
+    The file has the log, the vote, the identity and the snapshot. It is checked and read back.
+
+    \b
+    raftkit storage backup n1.backup --id n1
+    """
     check_free(file)
     parts = parts_of(settings_of(invocation, flags))
     if dry_run:
@@ -264,11 +284,16 @@ def _sound(invocation: Invocation, flags: dict[str, Any]) -> StoreReport:
 @_dry_run
 @pass_invocation
 def restore(invocation: Invocation, /, file: Path, dry_run: bool, **flags: Any) -> None:
-    """Restore a node's store (log, vote and snapshot) from a backup FILE. The location must not contain a store yet.
+    """Restore a store from a backup FILE.
+
+    It restores the log, the vote and the snapshot. The location must not contain a store yet.
 
     The backup may be outdated, so the restored store gets a new id, by which the cluster tells it from the original. A
     node started on it does not vote before it has rejoined (raftkit member rejoin), or the cluster was begun anew from
     it (raftkit recover).
+
+    \b
+    raftkit storage restore n1.backup --id n1
     """
     from raftkit_core.offline.archive import BackupFile
     from raftkit_core.offline.move import copied_of
@@ -324,10 +349,10 @@ def restore(invocation: Invocation, /, file: Path, dry_run: bool, **flags: Any) 
 @_dry_run
 @pass_invocation
 def erase(invocation: Invocation, /, dry_run: bool, **flags: Any) -> None:
-    """Delete the log and the state that a stopped node keeps on a server, such as Redis.
+    """Delete a node's data on a server, such as Redis.
 
-    It also deletes damaged data, but not that of another node. It deletes no files: remove the node's folder
-    afterwards. The node then starts empty, and must rejoin its cluster.
+    It deletes the log and the state of a stopped node, even if they are damaged, but never those of another node. It
+    deletes no files: remove the node's folder afterwards. The node then starts empty, and must rejoin its cluster.
 
     \b
     raftkit storage erase -c /var/lib/raftkit/raftkit.toml --yes
@@ -373,13 +398,13 @@ def erase(invocation: Invocation, /, dry_run: bool, **flags: Any) -> None:
 def migrate(
     invocation: Invocation, /, from_url: str, to_url: str, to_data_dir: Path | None, dry_run: bool, **flags: Any
 ) -> None:
-    """Move a node's log, vote, identity and snapshot to another adapter.
+    """Move a store to another storage adapter.
 
     The old copy is durably marked as unusable before the new one may be used, so the node can never run on both. If the
     command is interrupted, run it again. Afterwards start the node with --storage as given to --to.
 
     \b
-    raftkit storage migrate --id n1 --from sqlite:raft.db --to redis://127.0.0.1:6379/0
+    raftkit storage migrate --id n1 --from sqlite:raft.db --to segments:log
     """
     from raftkit_core.offline.machine import cover_purged
     from raftkit_core.offline.move import StoreLocation
@@ -429,7 +454,7 @@ def migrate(
 
     def human() -> None:
         invocation.out.line(f"{copied.location}: {copied.entries} entries, store {copied.identity.store_id}")
-        invocation.out.note(f"start the node with --storage {to_text}; the old store is retired and can be deleted")
+        invocation.out.note(f"start the node with --storage {to_text}; once it runs, the old store can be deleted")
 
     invocation.out.result("storage.migrate", data, human)
 
@@ -440,15 +465,16 @@ def migrate(
 @_dry_run
 @pass_invocation
 def set_addresses(invocation: Invocation, /, members: tuple[tuple[str, str], ...], dry_run: bool, **flags: Any) -> None:
-    """Record the members' new addresses in a stopped node's data: give ID=URL for each member that has moved.
+    """Record the members' new addresses in a store.
 
-    For a cluster that cannot elect a leader because most of its nodes have new addresses. Stop every node, run this for
-    each store with the same list, then start the nodes with their new --network. If the cluster still has a leader, use
-    raftkit member rejoin ID --url URL instead. If every member has moved, an --initial-cluster with all new addresses
-    does the same.
+    Use it if a cluster cannot elect a leader because most of its nodes have new addresses. Give ID=URL for each member
+    that has moved. Stop every node, run this for each store with the same list, then start the nodes with their new
+    --network. If the cluster still has a leader, use raftkit member rejoin ID --url URL instead. If every member has
+    moved, an --initial-cluster with all new addresses does the same.
 
     \b
-    raftkit storage set-addresses n1=http://10.0.1.1:7401 n2=http://10.0.1.2:7401 --id n1
+    raftkit storage set-addresses --id n1 \\
+        n1=http://10.0.1.1:7401 n2=http://10.0.1.2:7401
     """
     from raftkit_core.offline.addresses import set_addresses as give
     from raftkit_core.offline.machine import standing_of
@@ -491,7 +517,7 @@ def set_addresses(invocation: Invocation, /, members: tuple[tuple[str, str], ...
 def skip(
     invocation: Invocation, /, index: int, lost: tuple[str, ...], withdraw: bool, dry_run: bool, **flags: Any
 ) -> None:
-    """Skip the committed command at INDEX, if applying it crashes every node.
+    """Skip the command at INDEX if it crashes every node.
 
     A crashed node prints INDEX in its log output. Stop all nodes, run this for each store, then start them. The skip
     takes effect once every member, learners included, has confirmed that it has never applied the entry. If one has,

@@ -45,13 +45,22 @@ def _rights(role: str, prefixes: Sequence[str], expires: datetime | None) -> dic
 
 @click.group(cls=SubcommandGroup, name="token", no_args_is_help=True)
 def token() -> None:
-    """Make, list and revoke access tokens."""
+    """Make, list and revoke access tokens.
+
+    \b
+    raftkit token new ops --role admin
+    raftkit token revoke ops
+    """
 
 
 @token.command("new")
 @click.argument("name")
 @click.option(
-    "--role", type=click.Choice(["read", "write", "admin", "monitor", "backup"]), required=True, help="What it allows."
+    "--role",
+    type=click.Choice(["read", "write", "admin", "monitor", "backup"]),
+    required=True,
+    metavar="ROLE",
+    help="What it allows: read, write, admin, monitor or backup.",
 )
 @click.option(
     "--prefix",
@@ -82,12 +91,14 @@ def new(
     out: Path | None,
     show: bool,
 ) -> None:
-    """Make a token. Nodes get its hash only; the token itself is written once and cannot be shown again.
+    """Make an access token.
+
+    Nodes get only its hash. The token itself is written once, and cannot be shown again.
 
     \b
     raftkit token new ops --role admin
     raftkit --token-file ops.token status
-    raftkit token new patroni --role write --prefix /service/ --expires 2031-01-31
+    raftkit token new app --role write --prefix app/ --expires 2099-01-31
     """
     from raftkit_core.admin.tokens import new_token, write_private
     from raftkit_core.errors import ConfigError
@@ -127,7 +138,11 @@ def new(
 @_tokens_option
 @pass_invocation
 def list_tokens(invocation: Invocation, /, tokens: Path | None) -> None:
-    """List the name and rights of each access token, but never the token itself."""
+    """List the names and rights of the tokens, never their secrets.
+
+    \b
+    raftkit token list
+    """
     from raftkit_core.admin.tokens import read_tokens
 
     path = _tokens_file(invocation, tokens)
@@ -150,7 +165,13 @@ def list_tokens(invocation: Invocation, /, tokens: Path | None) -> None:
 @_tokens_option
 @pass_invocation
 def revoke(invocation: Invocation, /, name: str, tokens: Path | None) -> None:
-    """Take a token away. Nodes notice within seconds."""
+    """Revoke a token.
+
+    Nodes notice within seconds.
+
+    \b
+    raftkit token revoke ops
+    """
     from raftkit_core.admin.tokens import revoke_token
 
     path = _tokens_file(invocation, tokens)

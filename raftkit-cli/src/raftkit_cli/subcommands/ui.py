@@ -22,6 +22,9 @@ def ui(invocation: Invocation, opens: bool) -> None:
 
     Prints the address of the page of a node that answers. If the cluster requires access tokens, the page asks for a
     token. The role read is sufficient.
+
+    \b
+    raftkit ui --open
     """
 
     from raftkit_cli.remote.cluster_status import warn_about

@@ -28,7 +28,11 @@ def _version_or_none(package: str) -> str | None:
 @click.option("--all", "everything", is_flag=True, help="Also Python, the adapters and their dependencies.")
 @pass_invocation
 def version(invocation: Invocation, everything: bool) -> None:
-    """Versions of raftkit and its parts."""
+    """Show the versions of raftkit and its parts.
+
+    \b
+    raftkit version --all
+    """
     packages = {name: _version_or_none(name) for name in (PACKAGES if everything else PACKAGES[:2])}
     data: dict[str, object] = {"version": own_version(), "packages": packages}
     if everything:
