@@ -2,18 +2,21 @@
 
     uv run --group docs sphinx-build -aqW --keep-going -c docs . build/site
 
-The pages are plain Markdown, readable without the site. Its navigation is the list of pages in ``docs/index.md``.
+The pages are plain Markdown, readable without the site. The README is its landing page, and its navigation is the
+list of pages in ``docs/index.md``.
 """
 
 from __future__ import annotations
 
+import posixpath
 import re
+from pathlib import Path
 
 from sphinx.application import Sphinx
 
 project = "raftkit"
 author = "raftkit"
-root_doc = "docs/index"
+root_doc = "README"
 include_patterns = ["*.md", "raftkit-*/README.md", "docs/**.md", "tests/benchmarks/results.md"]
 extensions = ["myst_parser"]
 myst_heading_anchors = 4
@@ -21,21 +24,28 @@ html_theme = "furo"
 html_title = "raftkit"
 html_copy_source = False
 html_show_copyright = False
-html_extra_path = ["site"]  # index.html, which leads to docs/index.html
+html_extra_path = ["site"]  # index.html, which leads to README.html
 
 SECTION = re.compile(r"^## ([^\n]+)\n(.*?)(?=^## |\Z)", re.DOTALL | re.MULTILINE)
 PAGE = re.compile(r"\]\(([\w./-]+)\.md\)")
+SUBPAGES = {"docs/python-api": r"\]\((python/[\w-]+)\.md", "docs/decisions/index": r"\]\((\d[\w-]+)\.md"}
+"""Pages with pages below them in the sidebar, and the pattern of their links to those."""
+
+
+def _toctree(pages: list[str], *options: str) -> str:
+    return "\n".join(["", "```{toctree}", ":hidden:", *options, "", *pages, "```", ""])
 
 
 def _add_navigation(app: Sphinx, name: str, source: list[str]) -> None:
-    """Every section of the index, with the pages it links to, as a part of the sidebar."""
+    """Make each section of the index a part of the sidebar, with the pages that it links to."""
     if name == root_doc:
-        source[0] += "".join(
-            f"\n```{{toctree}}\n:hidden:\n:caption: {title}\n\n" + "\n".join(PAGE.findall(body)) + "\n```\n"
-            for title, body in SECTION.findall(source[0])
-        )
-    elif name == "docs/python-api":
-        source[0] += "\n```{toctree}\n:hidden:\n:glob:\n\npython/*\n```\n"
+        source[0] += _toctree(["All pages <docs/index>"])
+        for title, body in SECTION.findall(Path(app.confdir, "index.md").read_text()):
+            pages = [posixpath.normpath(f"docs/{page}") for page in PAGE.findall(body)]
+            if pages := [page for page in pages if page != root_doc]:
+                source[0] += _toctree(pages, f":caption: {title}")
+    elif name in SUBPAGES:
+        source[0] += _toctree(list(dict.fromkeys(re.findall(SUBPAGES[name], source[0]))))
 
 
 def setup(app: Sphinx) -> None:
