@@ -1,33 +1,53 @@
-"""Writes the Python API as Markdown: every name in an ``__all__``, with its signature and docstring."""
+"""Writes the Python API as Markdown: every name in an ``__all__``, with its signature and docstring.
+
+Sphinx's autodoc is not used. It triples the time to build the site, replaces type aliases by their expansion, and
+gives a constant without a docstring that of ``int``. Its pages could not be read in the repository either.
+"""
 
 from __future__ import annotations
 
 import ast
+import dataclasses
 import inspect
 import re
 import sys
 import textwrap
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterator
+from enum import Enum
 from fnmatch import fnmatchcase
 from functools import cache
 from importlib import import_module
-from itertools import groupby
 from pathlib import Path
 from types import ModuleType
-from typing import Any
+from typing import Any, NamedTuple, Protocol
 
 import msgspec
 
 from raftkit_core.errors import RaftError
+from raftkit_core.replicated.methods import MarkedMethod
 
 ROOT = Path(__file__).resolve().parents[2]
 ROLE = re.compile(r":\w+:`[~.]?([^`]+)`")
-FIRST = (
-    *("open_raft", "Raft", "Replicated", "command", "query", "Config"),
-    *("RaftLogStorage", "RaftStateMachine", "RaftNetwork", "RaftNetworkFactory"),
-)
 CODE = re.compile(r"::\n\n((?:    .*\n|\n)+)")
+SECTION = re.compile(r"^(Args|Raises):\n((?:    .*\n)+)", re.MULTILINE)
+DECORATORS = ("classmethod", "staticmethod", "contextmanager", "asynccontextmanager", "command", "query", "procedure")
+STATEMENTS = {
+    "__enter__": "with",
+    "__aenter__": "async with",
+    "__await__": "await",
+    "__iter__": "for",
+    "__aiter__": "async for",
+}
+
+OPENINGS = {
+    "applications": (
+        "Nodes, classes and clients",
+        ("open_raft", "Raft", "SyncRaft", "Replicated", "command", "query", "Client", "SyncClient", "Config"),
+    ),
+    "plugins": ("The three contracts", ("RaftLogStorage", "RaftStateMachine", "RaftNetwork", "RaftNetworkFactory")),
+}
+"""The title and the names of the section that opens a page. All other names stand under their module."""
 
 SHOWS_INTERNALS = ("Inside",)
 """Classes whose purpose is to show internal objects to tests."""
@@ -98,7 +118,7 @@ def public_modules() -> list[ModuleType]:
 
 def public_names() -> Iterator[tuple[ModuleType, str, Any]]:
     for module in public_modules():
-        for name in sorted(module.__all__, key=lambda name: FIRST.index(name) if name in FIRST else len(FIRST)):
+        for name in module.__all__:
             yield module, name, getattr(module, name)
 
 
@@ -113,29 +133,80 @@ def page_of(module: ModuleType) -> str:
     )
 
 
+class Home(NamedTuple):
+    """Where a class or function is described."""
+
+    page: str
+    module: ModuleType
+    name: str
+    opens_page: bool
+    anchor: str = ""
+
+
+@cache
+def _homes() -> dict[Any, Home]:
+    """The home of each public class and function, in the order of the pages. Errors have a page of their own."""
+    homes: dict[Any, Home] = {}
+    for module, name, thing in public_names():
+        if _is_definition(thing) and not _is_error(thing):
+            page = page_of(module)
+            homes.setdefault(thing, Home(page, module, name, page in OPENINGS and name in OPENINGS[page][1]))
+    first = sorted(
+        (thing for thing, home in homes.items() if home.opens_page),
+        key=lambda thing: OPENINGS[homes[thing].page][1].index(homes[thing].name),
+    )
+    homes = {thing: homes[thing] for thing in [*first, *homes]}
+    used: Counter[tuple[str, str]] = Counter()
+    for thing, home in homes.items():  # Markdown numbers the headings that differ only in case, such as query and Query
+        slug = home.name.lower()
+        homes[thing] = home._replace(anchor=f"{slug}-{used[home.page, slug]}".removesuffix("-0"))
+        used[home.page, slug] += 1
+    return homes
+
+
+def _is_definition(thing: Any) -> bool:
+    return (inspect.isclass(thing) or inspect.isroutine(thing)) and _is_ours(thing)
+
+
+def _is_error(thing: Any) -> bool:
+    return inspect.isclass(thing) and issubclass(thing, RaftError) and thing is not RaftError
+
+
+def _link(thing: Any, page: str) -> str:
+    home = _homes()[thing]
+    file = "" if home.page == page else home.page.replace("_", "-") + ".md"
+    return f"[`{home.name}`]({file}#{home.anchor})"
+
+
 def render(page: str) -> str:
-    lines: list[str] = []
-    homes: dict[int, str] = {}
-    for module, names in groupby(public_names(), key=lambda each: each[0]):
-        described, values, elsewhere = [], [], defaultdict(list)
-        for _, name, thing in names:
-            if inspect.ismodule(thing):
-                continue
-            if not (inspect.isclass(thing) or inspect.isroutine(thing)) or not _is_ours(thing):
-                values.append(name)
-            elif (home := homes.setdefault(id(thing), module.__name__)) != module.__name__:
-                elsewhere[home].append(f"`{name}`")
-            elif inspect.isclass(thing) and issubclass(thing, RaftError) and thing is not RaftError:
-                elsewhere["[Errors](../errors.md)"].append(f"`{name}`")
-            else:
-                described.append((name, thing))
+    lines = [f"## {OPENINGS[page][0]}", ""] if page in OPENINGS else []
+    for thing, home in _homes().items():
+        if home.page == page and home.opens_page:
+            lines += [f"### {home.name}", "", f"Import it from `{home.module.__name__}`.", "", *_described(thing)]
+    for module in public_modules():
         if page_of(module) == page:
-            values = [line for name in values for line in _value(module, name)]
-            lines += [f"## {module.__name__}", "", *(_code("\n".join(values)) if values else ())]
-            for home, listed in elsewhere.items():
-                lines += [f"{', '.join(listed)}: see {home if home.startswith('[') else f'`{home}`'}.", ""]
-            lines += [line for name, thing in described for line in (f"### {name}", "", *_described(name, thing, page))]
+            lines += _module(module, page)
     return "\n".join(lines)
+
+
+def _module(module: ModuleType, page: str) -> Iterator[str]:
+    values, errors, elsewhere, described = [], [], [], []
+    for name in module.__all__:
+        thing = getattr(module, name)
+        if not _is_definition(thing):
+            values += [] if inspect.ismodule(thing) else _value(module, name)
+        elif _is_error(thing):
+            errors.append(f"`{name}`")
+        elif _homes()[thing].module is not module or _homes()[thing].opens_page:
+            elsewhere.append(_link(thing, page))
+        else:
+            described += [f"### {name}", "", *_described(thing)]
+    yield from (f"## {module.__name__}", "", *(_code("\n".join(values)) if values else ()))
+    if elsewhere:
+        yield from (f"It also exports {', '.join(elsewhere)}.", "")
+    if errors:
+        yield from (f"Its [errors](../errors.md) are {', '.join(errors)}.", "")
+    yield from described
 
 
 @cache
@@ -161,6 +232,9 @@ def _value(module: ModuleType, name: str) -> list[str]:
             text = f"{name} = {ast.unparse(each.value)}"
             about = markdown_of(after.value.value) if _is_text(after) else ""
             return [*_comment(about), *textwrap.wrap(text, 100, subsequent_indent="    ")]
+    for each in ast.walk(_tree(module)):
+        if isinstance(each, ast.ImportFrom) and name in (alias.name for alias in each.names):
+            return _value(import_module(each.module), name)
     return [name]
 
 
@@ -186,51 +260,88 @@ def _results(thing: Any) -> Iterator[tuple[str, str, str]]:
             yield from ((name, str(annotation), base.__module__) for name, annotation in fields)
         for name, member in vars(base).items():
             if not name.startswith(("_", "test_")):
-                yield from _results(
-                    member.fget if isinstance(member, property) else getattr(member, "__func__", member)
-                )
+                yield from _results(_function_of(member))
 
 
-def _described(name: str, thing: Any, page: str) -> Iterator[str]:
-    """Yield the Markdown for one name. Fields and undocumented methods are listed inside the class definition, and each
-    documented method gets its own heading. Only the page for applications repeats what a public base class has."""
+def _function_of(member: Any) -> Any:
+    """The function behind a property, a class method, a static method, a command or a query."""
+    if isinstance(member, property):
+        return member.fget
+    return member.function if isinstance(member, MarkedMethod) else getattr(member, "__func__", member)
+
+
+def _described(thing: Any) -> Iterator[str]:
+    """The Markdown for one name. The constructor, fields and methods without a description stand inside the class
+    definition, and each other method gets a heading. What a public base class describes is only named."""
+    name, page = _homes()[thing].name, _homes()[thing].page
     if not inspect.isclass(thing):
-        yield from _code(signature(name, thing))
-        yield from (markdown_of(thing.__doc__), "")
+        yield from (*_code(signature(name, thing)), markdown_of(thing.__doc__), "")
         return
-    bases = _public_bases(thing)
-    shown_there = [] if page == "applications" else bases
-    inherited_fields = [item for base in shown_there for item in fields_of(base).items()]
-    inherited_methods = [each for base in shown_there for each in _methods(base)]
-    fields = dict(item for item in fields_of(thing).items() if item not in inherited_fields)
-    methods = [*_constructor(thing), *(each for each in _methods(thing) if each not in inherited_methods)]
-    name_and_bases = f"{name}({', '.join(base.__name__ for base in bases)})" if bases else name
-    body = [f"    {line}" for how, about in fields.values() for line in [*_comment(about), how]]
-    body += [f"    {line}" for _, how, about in methods if not about for line in _undescribed(how).split("\n")]
-    yield from _code("\n".join([f"class {name_and_bases}{':' if body else ''}", *body]))
+    members, inherited = {}, defaultdict(list)
+    for member, (how, about) in _members(thing).items():
+        above = [base for base in thing.__mro__[1:] if base in _homes() and member in _members(base)]
+        same = [base for base in above if _members(base)[member] == (how, about)]
+        if same:
+            inherited[same[-1]].append(f"`{member}`")
+        else:
+            members[member] = how, "" if any(_members(base)[member][1] == about for base in above) else about
+    headed = {member: text for member, text in members.items() if text[1] and member not in fields_of(thing)}
+    body = []
+    for member, (how, about) in members.items():
+        if member not in headed:
+            body += [*_comment(about), *_undescribed(how).split("\n")]
+    yield from _code("\n".join([_class_line(name, thing) + (":" if body else ""), *(f"    {line}" for line in body)]))
     if text := markdown_of(thing.__doc__):
         yield from (text, "")
-    for member, how, about in methods:
-        if about:
-            yield from (f"#### {name}.{member}", "", *_code(how), about, "")
+    notes = []
+    if abstract := [f"`{member}`" for member in _members(thing) if member in getattr(thing, "__abstractmethods__", ())]:
+        notes.append(f"**A subclass must implement** {', '.join(abstract)}.")
+    if uses := [f"`{word}`" for method, word in STATEMENTS.items() if method in _own_names(thing)]:
+        notes.append(f"**It works with** {', '.join(uses)}.")
+    notes += [f"**From {_link(base, page)}:** {', '.join(names)}." for base, names in inherited.items()]
+    yield from (line for note in notes for line in (note, ""))
+    for member, (how, about) in headed.items():
+        yield from (f"#### {name}.{member}".replace("__init__", r"\_\_init\_\_"), "", *_code(how), about, "")
 
 
-def _public_bases(cls: type) -> list[type]:
-    """The nearest classes of raftkit that ``cls`` derives from, and that a module exports."""
-    bases = [base for base in cls.__mro__[1:] if id(base) in _public_ids()]
-    return [base for base in bases if not any(base in other.__mro__[1:] for other in bases)]
+def _class_line(name: str, cls: type) -> str:
+    """The line ``class Name(Bases)``. An internal base class is replaced by its own bases."""
+    bases = list(dict.fromkeys(_base_names(cls)))
+    bases += [ast.unparse(keyword) for keyword in _definition(cls).keywords if keyword.arg in ("frozen", "kw_only")]
+    line = f"class {name}({', '.join(bases)})" if bases else f"class {name}"
+    return f"@dataclass\n{line}" if dataclasses.is_dataclass(cls) else line
 
 
-def _constructor(cls: type) -> Iterator[tuple[str, str, str]]:
-    """The ``__init__`` of a class, if it is written out, has arguments, and needs no internal class as one."""
+def _base_names(cls: type) -> Iterator[str]:
+    for base in cls.__bases__:
+        if _is_ours(base) and id(base) not in _public_ids():
+            yield from _base_names(base)
+        elif base is tuple and hasattr(cls, "_fields"):
+            yield "NamedTuple"
+        elif base.__name__ not in ("object", "Generic") and not base.__name__.startswith("_"):
+            yield base.__name__
+
+
+def _constructor(cls: type) -> dict[str, tuple[str, str]]:
+    """The member ``__init__``. There is none if it has no arguments, or if the fields are its arguments."""
     function = cls.__init__
     if not _is_ours(function) or function.__code__.co_filename.startswith("<"):
-        return
-    named = [function.__globals__.get(word) for word in re.findall(r"\w+", str([*function.__annotations__.values()]))]
-    if len(inspect.signature(function).parameters) > 1 and not any(
-        inspect.isclass(each) and _is_ours(each) and id(each) not in _public_ids() for each in named
-    ):
-        yield "__init__", signature("__init__", function), ""
+        return {}
+    parameters = list(inspect.signature(function).parameters.values())[1:]
+    required = " ".join(str(each.annotation) for each in parameters if each.default is each.empty)
+    if any(_is_internal_class(word, function) for word in re.findall(r"\w+", required)):
+        return {"__init__": ("# The constructor is internal.", "")}
+    return {"__init__": (signature("__init__", function), markdown_of(function.__doc__))} if parameters else {}
+
+
+def _is_internal_class(name: str, function: Any) -> bool:
+    """Whether ``name`` in an annotation of ``function`` is a class of which other code cannot make an instance."""
+    found = function.__globals__.get(name)
+    for each in ast.walk(_tree(sys.modules[function.__module__])) if found is None and name[0].isupper() else ():
+        if isinstance(each, ast.ImportFrom) and name in (alias.name for alias in each.names):
+            found = getattr(import_module(each.module), name)  # imported only for type checkers
+    is_internal = inspect.isclass(found) and _is_ours(found) and id(found) not in _public_ids()
+    return is_internal and (Protocol not in found.__bases__ or found.__module__.startswith("raftkit_core.runtime."))
 
 
 def _undescribed(how: str) -> str:
@@ -245,17 +356,25 @@ def _comment(text: str) -> list[str]:
     return textwrap.wrap(" ".join(text.split()), 84, initial_indent="# ", subsequent_indent="# ")
 
 
-def _methods(cls: type) -> Iterator[tuple[str, str, str]]:
-    """Name, signature and description of every public method and property."""
-    for name in dict.fromkeys(name for base in cls.__mro__ if _is_ours(base) for name in vars(base)):
+def _own_names(cls: type) -> list[str]:
+    """The names that ``cls`` and its base classes in raftkit define."""
+    return list(dict.fromkeys(name for base in cls.__mro__ if _is_ours(base) for name in vars(base)))
+
+
+@cache
+def _members(cls: type) -> dict[str, tuple[str, str]]:
+    """Declaration and description of the constructor, and of every public field, property and method."""
+    members = _constructor(cls) | fields_of(cls)
+    for name in _own_names(cls):
         value = inspect.getattr_static(cls, name)
         if name.startswith(("_", "test_")):  # skip private methods and the test cases of the conformance kits
             continue
         if isinstance(value, property):
-            yield name, f"{name}: {value.fget.__annotations__['return']}", markdown_of(_docstring(cls, name))
-        elif inspect.isfunction(function := getattr(value, "__func__", value)) and _is_ours(function):
+            members[name] = f"{name}: {value.fget.__annotations__['return']}", markdown_of(_docstring(cls, name))
+        elif inspect.isfunction(function := _function_of(value)) and _is_ours(function):
             mark = "@abstractmethod\n" if getattr(function, "__isabstractmethod__", False) else ""
-            yield name, mark + signature(name, function), markdown_of(_docstring(cls, name))
+            members[name] = mark + signature(name, function), markdown_of(_docstring(cls, name))
+    return members
 
 
 def _docstring(cls: type, name: str) -> str | None:
@@ -264,13 +383,14 @@ def _docstring(cls: type, name: str) -> str | None:
     Docstrings inherited from the standard library are ignored, because they differ between Python versions.
     """
     members = [vars(base)[name] for base in cls.__mro__ if _is_ours(base) and name in vars(base)]
-    return next((text for member in members if (text := getattr(member, "__func__", member).__doc__)), None)
+    return next((text for member in members if (text := _function_of(member).__doc__)), None)
 
 
 def _is_ours(thing: Any) -> bool:
     return str(getattr(thing, "__module__", "")).startswith("raftkit_")
 
 
+@cache
 def fields_of(cls: type) -> dict[str, tuple[str, str]]:
     """Declaration and description of the fields of structs, and of attributes that have a description or a type."""
     found: dict[str, tuple[str, str]] = {}
@@ -278,34 +398,45 @@ def fields_of(cls: type) -> dict[str, tuple[str, str]]:
         if not _is_ours(base):
             continue
         tree = _definition(base)
-        bodies = [tree.body, *(each.body for each in tree.body if getattr(each, "name", "") == "__init__")]
-        for body in bodies:
-            for each, after in zip(body, [*body[1:], None], strict=True):
+        for scope in [tree, *(each for each in tree.body if getattr(each, "name", "") == "__init__")]:
+            for each, after in zip(scope.body, [*scope.body[1:], None], strict=True):
                 about = after.value.value if _is_text(after) else ""
                 target = each.target if isinstance(each, ast.AnnAssign) else None
-                if isinstance(each, ast.Assign) and (about or isinstance(each.targets[0], ast.Attribute)):
+                if isinstance(each, ast.Assign) and (
+                    about or isinstance(each.targets[0], ast.Attribute) or _is_choice(cls, ast.unparse(each.targets[0]))
+                ):
                     target = each.targets[0]
                 name = ast.unparse(target).removeprefix("self.") if target is not None else "_"
                 if name.isidentifier() and not name.startswith("_"):
-                    found.setdefault(name, (_declared(cls, name, each), markdown_of(about)))
+                    found.setdefault(name, (_declared(name, each, scope), markdown_of(about)))
     return found
+
+
+def _is_choice(cls: type, name: str) -> bool:
+    """Whether ``cls.name`` is a member of an enum, or a class in a namespace such as ``SnapshotPolicy``."""
+    return isinstance(vars(cls).get(name), Enum | type)
 
 
 def _is_text(node: Any) -> bool:
     return isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant) and isinstance(node.value.value, str)
 
 
-def _declared(cls: type, name: str, node: ast.AnnAssign | ast.Assign) -> str:
-    if isinstance(node, ast.Assign):
-        return name
-    default = f" = {ast.unparse(node.value)}" if node.value is not None and issubclass(cls, msgspec.Struct) else ""
-    return f"{name}: {ast.unparse(node.annotation)}{default}"
+def _declared(name: str, node: ast.AnnAssign | ast.Assign, scope: ast.ClassDef | ast.FunctionDef) -> str:
+    """A field with its type, and with its value if the class sets one. A copy of an argument has that one's type."""
+    annotation = getattr(node, "annotation", None)
+    if isinstance(scope, ast.FunctionDef) and annotation is None:
+        arguments = {each.arg: each.annotation for each in [*scope.args.args, *scope.args.kwonlyargs]}
+        annotation = arguments.get(ast.unparse(node.value))
+    text = name if annotation is None else f"{name}: {ast.unparse(annotation)}"
+    return f"{text} = {ast.unparse(node.value)}" if isinstance(scope, ast.ClassDef) and node.value else text
 
 
+@cache
 def signature(name: str, function: Any) -> str:
     """Format a signature on one line if it is short, else with one line for each argument."""
     node = ast.parse(textwrap.dedent(inspect.getsource(inspect.unwrap(function)))).body[0]
     assert isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef), name
+    decorators = [f"@{text}" for text in map(ast.unparse, node.decorator_list) if text.split("(")[0] in DECORATORS]
     node.name, node.decorator_list, node.body = name, [], [ast.Pass()]
     node.args.posonlyargs, node.args.args = (
         [each for each in some if each.arg not in ("self", "cls")] for some in (node.args.posonlyargs, node.args.args)
@@ -314,13 +445,13 @@ def signature(name: str, function: Any) -> str:
     if is_wrapped and "return" in function.__annotations__:  # a decorator may have changed the return type
         node.returns = ast.parse(function.__annotations__["return"], mode="eval").body
     text = ast.unparse(node).removesuffix(":\n    pass")
-    if is_wrapped and not inspect.iscoroutinefunction(function):
+    if is_wrapped and not decorators and not inspect.iscoroutinefunction(function):
         text = text.removeprefix("async ")
     arguments = _arguments(node.args)
     head, tail = text.split(f"({ast.unparse(node.args)})", 1)
     if len(text) <= 100:
-        return f"{head}({', '.join(arguments)}){tail}"
-    return "\n".join([f"{head}(", *(f"    {argument}," for argument in arguments), f"){tail}"])
+        return "\n".join([*decorators, f"{head}({', '.join(arguments)}){tail}"])
+    return "\n".join([*decorators, f"{head}(", *(f"    {argument}," for argument in arguments), f"){tail}"])
 
 
 def _arguments(arguments: ast.arguments) -> list[str]:
@@ -337,4 +468,5 @@ def _arguments(arguments: ast.arguments) -> list[str]:
 
 def markdown_of(docstring: str | None) -> str:
     text = ROLE.sub(r"`\1`", inspect.cleandoc(docstring or "") + "\n").replace("``", "`")
+    text = SECTION.sub(lambda part: f"{part[1]}:\n\n" + re.sub(r"(?m)^    (\w+):", r"- `\1`:", part[2]), text)
     return CODE.sub(lambda code: ":\n\n```py\n" + textwrap.dedent(code[1]).strip() + "\n```\n\n", text).strip()
