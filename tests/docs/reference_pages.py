@@ -1,4 +1,4 @@
-"""Writes the generated parts of ``docs/``: the command line, the settings and the errors.
+"""Writes the generated parts of ``docs/``: the command line, the settings, the errors and the Python API.
 
     uv run python tests/docs/reference_pages.py --write
 
@@ -9,7 +9,6 @@ these parts are up to date.
 from __future__ import annotations
 
 import argparse
-import posixpath
 import re
 import sys
 import tomllib
@@ -23,7 +22,7 @@ import msgspec
 import python_api
 import served_metrics
 
-from raftkit_cli.invocation.exit_codes import EXIT_CODES, exit_code_of
+from raftkit_cli.invocation.exit_codes import exit_code_of
 from raftkit_cli.invocation.failures import HINTS
 from raftkit_core.config import Config
 from raftkit_core.config_file import raft_text
@@ -34,33 +33,29 @@ from raftkit_http.api.envelope import status_of
 ROOT = Path(__file__).resolve().parents[2]
 PART = re.compile(r"(<!-- generated: (?P<name>\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
 
-SECTION = re.compile(r"^## ([^\n]+)\n(.*?)(?=^## |\Z)", re.DOTALL | re.MULTILINE)
-ITEM = re.compile(r"^- \[([^\]]+)\]\(([^)]+)\)", re.MULTILINE)
-
 
 def render_settings() -> str:
     lines = ["| key | default | meaning |", "|---|---|---|"]
     about = python_api.fields_of(Config)
     for field in msgspec.structs.fields(Config):
         if field.name != "cluster":
-            default = raft_text(field.name, field.default)
+            default = raft_text(field.name, field.default) or '""'
             lines.append(f"| `{field.name}` | `{default}` | {cli_page.cell(about[field.name][1])} |")
     return "\n".join(lines) + "\n"
 
 
 def render_errors() -> str:
-    """Errors of the nodes, then those of the command line alone."""
-    lines = ["| code | class | exit | HTTP | outcome | meaning, and what to do |", "|---|---|---|---|---|---|"]
-    for code in [*ERRORS_BY_CODE, *(code for code in EXIT_CODES if code not in ERRORS_BY_CODE)]:
-        fields = [f"`{code}`", "", str(exit_code_of(code)), "", "", HINTS.get(code, "")]
-        kind = ERRORS_BY_CODE.get(code)
-        if kind is not None:
-            fields[1] = f"`{kind.__name__}`"
-            fields[3] = str(status_of(kind.__new__(kind)))
-            fields[4] = kind.default_outcome + (", try again" if kind.default_retryable else "")
-            meaning = " ".join((kind.__doc__ or "").split()).replace("``", "`")
-            fields[5] = f"{meaning} **Next:** {fields[5]}" if fields[5] else meaning
-        lines.append(f"| {' | '.join(cli_page.cell(field) for field in fields)} |")
+    lines = ["| code and class | meaning, and what to do | outcome | exit | HTTP |", "|---|---|---|---|---|"]
+    for code, kind in ERRORS_BY_CODE.items():
+        meaning = python_api.markdown_of(kind.__doc__)
+        fields = [
+            f"`{code}` `{kind.__name__}`",
+            f"{meaning} **Next:** {HINTS[code]}" if code in HINTS else meaning,
+            kind.default_outcome + (", retryable" if kind.default_retryable else ""),
+            str(exit_code_of(code)),
+            str(status_of(kind.__new__(kind))),
+        ]
+        lines.append(f"| {' | '.join(map(cli_page.cell, fields))} |")
     return "\n".join(lines) + "\n"
 
 
@@ -76,19 +71,9 @@ def render_tested() -> str:
     return "\n".join(f"- {line}" for line in lines) + "\n"
 
 
-def render_pages() -> str:
-    """Render the sections of the docs index with their pages. The links are relative to the folder above ``docs/``."""
-    lines = ["| | |", "|---|---|"]
-    for title, body in SECTION.findall((ROOT / "docs/index.md").read_text()):
-        links = [f"[{name}]({posixpath.normpath('docs/' + path)})" for name, path in ITEM.findall(body)]
-        lines.append(f"| {title} | {' · '.join(link for link in links if '(README.md)' not in link)} |")
-    return "\n".join(lines) + "\n"
-
-
 PARTS: dict[str, Callable[[], str]] = {
     **figures.PARTS,
     "metrics": served_metrics.table,
-    "pages": render_pages,
     **{f"api_{page}": partial(python_api.render, page) for page in python_api.PAGES},
     "tested": render_tested,
     "cli": cli_page.render,

@@ -487,7 +487,7 @@ def _query(data: bytes) -> object:
 
 def _configuration() -> dict[str, Target]:
     page = (ROOT / "docs/configuration.md").read_text()
-    example = page.split("```toml\n")[1].split("```")[0].encode()
+    examples = [block.split("```")[0].encode() for block in page.split("```toml\n")[1:]]
     urls = [
         b"redis://user:pw@host:6379/0?prefix=n1",
         b"http://0.0.0.0:7401?advertise=https://n1:7401&insecure=true",
@@ -499,7 +499,7 @@ def _configuration() -> dict[str, Target]:
         b"http://[::1]:7401",
     ]
     return {
-        "config.file": Target(lambda data: parse_node_file(_text(data)), [example], (ConfigError,), None),
+        "config.file": Target(lambda data: parse_node_file(_text(data)), examples, (ConfigError,), None),
         "cli.import": Target(
             lambda data: list(read_items(io.StringIO(_text(data)))),
             [

@@ -142,8 +142,8 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     """Disk space kept free in addition to the space for the next snapshot, at most a quarter of the disk. Writes are
     refused if a majority of the nodes has less free space. With 0, no write is refused for lack of disk space."""
     max_state_bytes: int = 0
-    """Quota for the size of the ``kv`` state machine's data: above it, writes other than deletes are refused. 0 means
-    no quota."""
+    """Quota for the size of the state machine's data, if it measures that, as ``kv`` does. Above it, only writes that
+    free space are accepted. 0 means no quota."""
     max_leases: int = 1_000_000
     """Number of leases, including those of keys with a time to live, from which the leader refuses new ones with
     ``NO_SPACE``. 0 means no limit."""
