@@ -105,7 +105,7 @@ FITS = "return document.documentElement.scrollWidth <= window.innerWidth"
 RED = """
 const isRed = (colour) => {
   const [red, green, blue] = (colour.match(/[\\d.]+/g) || []).map(Number);
-  return colour.startsWith('rgb') && red > 1.3 * green && red > 1.3 * blue;
+  return colour.startsWith('rgb') && red > 1.6 * green && red > 1.3 * blue;
 };
 const places = [...document.querySelectorAll('main *')].filter((each) => each.checkVisibility()).filter((each) =>
   [getComputedStyle(each), getComputedStyle(each, '::before')].some((style) =>

@@ -198,7 +198,8 @@ function figures(cluster) {
   say($("f-leader"), cluster.leader || "none");
   say($("f-term"), count(cluster.term));
   say($("f-quorum"), cluster.quorum.voters ? `${cluster.quorum.working} of ${cluster.quorum.voters}` : "–");
-  say($("f-commit"), count(committed));
+  // After a restore an index has 16 digits, and only the last ones fit.
+  say($("f-commit"), committed < 2 ** 40 ? count(committed) : `…${count(committed).slice(-7)}`);
   say($("f-rate"), rate === null ? "–" : count(Math.round(rate)));
   const worst = Math.max(-1, ...[...lag.values()].filter((value) => value !== null));
   say($("f-lag"), worst < 0 ? "–" : count(worst));
@@ -461,7 +462,7 @@ function showEvents() {
     const at = new Date(event.at_ms);
     const clock = `${at.toTimeString().slice(0, 8)}.${String(at.getMilliseconds()).padStart(3, "0")}`;
     const kind = make("span", {class: "kind", text: event.kind});
-    kind.style.setProperty("--node", colourOf(event.node));
+    if (event.kind !== "silent") kind.style.setProperty("--node", colourOf(event.node));
     const said = make("p", {text: event.message});
     if (event.term) said.append(" ", make("span", {class: "term", text: `term ${count(event.term)}`}));
     return make("li", {}, make("time", {datetime: at.toISOString(), text: clock}), kind, said);
