@@ -289,7 +289,8 @@ class KvSession(FileSession):
 
     def _sync_every_commit(self, connection: sqlite3.Connection, wanted: bool) -> None:
         level = schema.SYNCHRONOUS["full" if wanted else "relaxed"]
-        connection.execute(f"PRAGMA synchronous={level}").fetchall()
+        with self._guard.writing():
+            connection.execute(f"PRAGMA synchronous={level}").fetchall()
         self._syncs_every_commit = wanted
         if not wanted:
             # Commits are no longer synced, so after a crash a bad frame in the write-ahead log must not be reported as
@@ -299,8 +300,10 @@ class KvSession(FileSession):
     def drop_unused(self, connection: sqlite3.Connection) -> None:
         """Drop all key-value tables except the current one. Read transactions that are already open can still read a
         dropped table."""
-        names = [name for (name,) in connection.execute("SELECT name FROM sqlite_schema WHERE name GLOB 'data_[0-9]*'")]
-        unused = [name for name in names if name != table_of(self.position.generation)]
-        if unused and self.failure is None:
+        if self.failure is not None:
+            return
+        with self._guard.writing():
+            names = connection.execute("SELECT name FROM sqlite_schema WHERE name GLOB 'data_[0-9]*'").fetchall()
+        if unused := [name for (name,) in names if name != table_of(self.position.generation)]:
             drops = [f"DROP TABLE {name}" for name in unused]
             self._transaction(connection, lambda: [connection.execute(drop) for drop in drops], subject=_SUBJECT)
