@@ -19,6 +19,9 @@ def found_by(case, *edits):
 SYNC = "        os.fsync(descriptor)\n        self._size += len(data)"
 IDENTITY = "Record(identity=identity)"
 APPEND = "            self._append(record)\n"
+REMOVED = "l2_every_promise_holds"
+LOCK = "self._lock.acquire(context.node_id)"
+MKDIR = "self.path.parent.mkdir(parents=True, exist_ok=True)"
 
 STORAGE = {
     "no sync": found_by("l2_entries_survive_a_power", SYNC, "        self._size += len(data)"),
@@ -133,12 +136,63 @@ STORAGE = {
     "a rewrite keeps one page of entries": found_by(
         "l2_a_long_log", "list(self._entries), self._c", "self._entries[:10_000], self._c"
     ),
+    "a rewrite releases the lock": found_by(REMOVED, "os.close(old)", "os.close(old)\n        self._lock.release()"),
+    "a rewrite leaves the old file open": found_by(REMOVED, "        os.close(old)\n", ""),
+    "a rewrite of an empty log forgets the purged id": found_by(
+        REMOVED, "None, self._last_purged, list(", "None, self._last_purged if self._entries else None, list("
+    ),
+    "a rewrite keeps the first identity": found_by(
+        REMOVED,
+        "self._identity = record.identity",
+        "self._identity = record.identity\n            vars(self).setdefault('first', record.identity)",
+        "identity=self._identity, batch",
+        "identity=self.first, batch",
+    ),
+    "an old scratch file is not emptied": found_by("l3_a_crash_while_megabytes", " | os.O_TRUNC", ""),
+    "a new folder is not synced": found_by("l2_a_folder_that", "make_durable_folder(self.path.parent)", MKDIR),
+    "a tool takes no lock": found_by("l1_every_opener", LOCK, f"context.creates and {LOCK}"),
+    "a truncation below the first entry counts from the end": found_by(
+        "l2_every_kind",
+        "max(batch.truncate_since - self._first_index(), 0)",
+        "batch.truncate_since - self._first_index()",
+    ),
+    "a batch with committed is not synced": found_by(
+        "l2_every_kind",
+        SYNC,
+        "        (record.batch and record.batch.committed and not record.batch.vote) or" + SYNC[7:],
+    ),
+    "a failed write releases the lock": found_by(
+        "l7_a_failed_sync",
+        "        self._guard.check_writable()\n",
+        "        self._guard.failure and self._close()\n        self._guard.check_writable()\n",
+    ),
+    "close releases the lock before it waits": found_by(
+        "l6_a_write_that_waits",
+        "async def close(self) -> None:\n",
+        "async def close(self) -> None:\n        self._lock.release()\n",
+    ),
+    "a cancelled save of the identity is left running": found_by(
+        "l6_a_write_that_waits",
+        "in_thread(self._write, Record(identity",
+        "asyncio.to_thread(self._write, Record(identity",
+    ),
+    "a cancelled open is left running": found_by(
+        "l6_a_write_that_waits", "in_thread(self._open", "asyncio.to_thread(self._open"
+    ),
+    "a checksum covers the first 64 KiB": found_by(
+        "l9_a_changed_byte_in_mega", "crc32(body) !=", "crc32(body[:65536]) !=", "crc32(body))", "crc32(body[:65536]))"
+    ),
+    "damage is reported once and cut off": found_by(
+        "l9_a_damaged_entry", "!= checksum:\n", "!= checksum:\n                os.truncate(self.path, position)\n"
+    ),
 }
 
 SAVE = "            self._save_position(db, batch.last_log_id,"
 RESTORED = "        self._save_position(db, meta.last_log_id,"
 DIGEST = "return digest_of(self.snapshot())"
 EXECUTE = "    if command.amount <= 0:\n"
+LIVES = "m5_every_promise_holds"
+BEGIN_RESTORE = "    def _begin_restore(self, db: sqlite3.Connection) -> None:\n"
 
 MACHINE = {
     "data and position in two transactions": found_by("m5_a_crash_leaves", SAVE, "            db.commit()\n" + SAVE),
@@ -237,6 +291,66 @@ MACHINE = {
     "close leaves a connection open": found_by(
         "m11_a_closed_machine_keeps", "reader, self._reader = self._reader, None", "reader = None"
     ),
+    "a snapshot is read in pages without a transaction": found_by(
+        "m3_views_of_thousands",
+        'db.execute("BEGIN")\n                db.execute("SELECT 1 FROM raft_state").fetchall()',
+        "",
+        '    return db.execute("SELECT name, balance FROM accounts ORDER BY name")',
+        "    def page(at):\n"
+        '        return db.execute("SELECT * FROM accounts ORDER BY name LIMIT 1000 OFFSET ?", (at,)).fetchall()\n'
+        "    import itertools as i\n"
+        "    return i.chain(page(0), i.chain.from_iterable(i.takewhile(bool, map(page, i.count(1000, 1000)))))",
+    ),
+    "an operational error is a refusal": found_by(
+        "m10_whichever", "except sqlite3.IntegrityError:", "except (sqlite3.IntegrityError, sqlite3.OperationalError):"
+    ),
+    "a failed commit of a restore is ignored": found_by(
+        "m10_whichever",
+        "        db.commit()\n",
+        "        with suppress(sqlite3.OperationalError):\n            db.commit()\n",
+    ),
+    "sync stays off after a failed restore": found_by(
+        LIVES,
+        BEGIN_RESTORE,
+        BEGIN_RESTORE + '        db.execute("PRAGMA synchronous = NORMAL")\n',
+        "        db.commit()\n",
+        '        db.commit()\n        db.execute("PRAGMA synchronous = FULL")\n        db.execute("PRAGMA user_version = 1")\n',
+    ),
+    "only damage and cancellation undo a restore": found_by(
+        LIVES,
+        "except BaseException:\n            with suppress",
+        "except (StorageError, __import__('asyncio').CancelledError):\n            with suppress",
+    ),
+    "a refused query leaves its transaction open": found_by(
+        LIVES,
+        'translating("read"), db:',
+        'translating("read"):',
+        "return accounts.answer(db, query)",
+        "answer = accounts.answer(db, query)\n            db.commit()\n            return answer",
+    ),
+    "a cache is emptied before the write": found_by(
+        LIVES,
+        "return accounts.answer(db, query)",
+        "return self.answers.setdefault(query, accounts.answer(db, query))",
+        "        self.path = path\n",
+        "        self.path, self.answers = path, {}\n",
+        BEGIN_RESTORE,
+        BEGIN_RESTORE + "        self.answers.clear()\n",
+        "        return results\n",
+        "        self.answers.clear()\n        return results\n",
+    ),
+    "a tool takes no lock": found_by(LIVES, LOCK, f"context.creates and {LOCK}"),
+    "a restore revives a failed machine": found_by(
+        "m10_a_failed_write",
+        "            await self._write(self._begin_restore)",
+        "            self._guard.failure = None\n            await self._write(self._begin_restore)",
+    ),
+    "a restore at the same position is skipped": found_by(
+        "m5_a_restore_of_an_older",
+        "            await self._write(self._begin_restore)",
+        "            if (await self.applied_state()).applied == meta.last_log_id:\n                return\n            await self._write(self._begin_restore)",
+    ),
+    "a new folder is not synced": found_by("m5_a_folder_that", "make_durable_folder(self.path.parent)", MKDIR),
 }
 
 NETWORK = {
@@ -348,6 +462,77 @@ NETWORK = {
     ),
     "a refused announcement looks like no answer": found_by(
         "t8_an_announcement_reaches", "else from_info(refusal)", "else Unreachable('refused')"
+    ),
+    "an idle link connects again by itself": found_by(
+        "t1_an_idle_connection",
+        "                self._connection.received(await read_frame(self._reader, self._limit))\n",
+        "                try:\n"
+        "                    self._connection.received(await read_frame(self._reader, self._limit))\n"
+        "                except (EOFError, OSError):\n"
+        "                    self._writer.transport.abort()\n"
+        "                    await asyncio.sleep(0.05)\n"
+        "                    self._reader, self._writer = await self._connection.redial()\n"
+        "                    self._writer.write(framed(self.hello))\n"
+        "                    await read_frame(self._reader, self._limit)\n",
+        "        if not self._aborted and not",
+        "        vars(self).setdefault('hello', frame)\n        if not self._aborted and not",
+        "                return PlantedLink(",
+        "                connection.redial = lambda: _connect(address, name, service.group)\n                return PlantedLink(",
+    ),
+    "a link closes gracefully": found_by(
+        "t3_heartbeats_and_votes_pass",
+        "self._writer.transport.abort()\n            self._task",
+        "self._writer.close()\n            self._task",
+        "finally:\n            self._writer.transport.abort()",
+        "finally:\n            self._writer.close()",
+    ),
+    "a served connection closes gracefully": found_by(
+        "t3_heartbeats_and_votes_pass",
+        "[task]\n            writer.transport.abort()",
+        "[task]\n            writer.close()",
+    ),
+    "a link drops frames when its buffer is full": found_by(
+        "t2_requests_and_responses",
+        "not self._writer.is_closing():",
+        "self._writer.transport.get_write_buffer_size() < 2**24:",
+    ),
+    "a quiet connection counts as dead": found_by(
+        "t6_only_the_timeout",
+        "await read_frame(reader, limit)",
+        "await asyncio.wait_for(read_frame(reader, limit), 10)",
+    ),
+    "a stalled snapshot counts as progress": found_by("t6_only_the_timeout", "body.is_read and not", "not"),
+    "an installation gives one sign of life": found_by(
+        "t6_only_the_timeout",
+        "if body.is_read and not install.done():\n",
+        "if body.is_read and not install.done():\n                    body.is_read = False\n",
+    ),
+    "a response has no limit": found_by("t7_a_frame_without", "self._limit = limit", "self._limit = 2**32"),
+    "a ticket has no limit": found_by("t7_a_frame_without", "read_frame(reader, 4096)", "read_frame(reader, 2**32)"),
+    "a chunk has no limit": found_by("t7_a_frame_without", "(self._reader, CHUNK_BYTES)", "(self._reader, 2**32)"),
+    "a ticket has no deadline": found_by(
+        "t7_strangers_who_stay", "HELLO_DEADLINE):\n            shown", "None):\n            shown"
+    ),
+    "a bad ticket is an unhandled error": found_by(
+        "t7_strangers_who_have_left", "except msgspec.MsgspecError as", "except msgspec.ValidationError as"
+    ),
+    "the newest ticket is dropped": found_by(
+        "t7_hundreds", "next(iter(self._tickets))", "next(reversed(self._tickets))"
+    ),
+    "a group has one ticket": found_by("t6_snapshots_of_two", "secrets.token_hex(16)", "group"),
+    "a long error breaks the control channel": found_by(
+        "t4_an_error_of_the_peer", "            max_frame_bytes=limit,\n", ""
+    ),
+    "a group counts as served before the port is bound": found_by(
+        "t7_serving_can_begin",
+        "        if self._server is None:\n",
+        "        self._acceptor.services[group] = service\n        if self._server is None:\n",
+    ),
+    "an IPv6 address has no brackets": found_by("t1_an_ipv6", "[{self.host}]", "{self.host}"),
+    "the client API is closed only if the node has listened": found_by(
+        "t9_an_error",
+        "        self._closed = True\n",
+        "        self._closed = True\n        self._client_api = self._server and self._client_api\n",
     ),
 }
 

@@ -35,7 +35,7 @@ def in_a_loop(
             # A failed task reports its unhandled exception only when it is garbage-collected, so collect now.
             gc.collect(1)
             problems = [f"leaked task: {text}" for text in leaked]
-            problems += [f"unhandled in the loop: {_describe(context)}" for context in unhandled]
+            problems += [f"unhandled in the loop: {_describe(context)}" for context in unhandled[:20]]
         if problems:
             raise LeftBehind("\n".join(problems))
 

@@ -18,7 +18,7 @@ from urllib.parse import unquote, urlsplit
 
 _PRAGMA = re.compile(r"\s*pragma\s+(?:main\.)?(synchronous|journal_mode|wal_checkpoint)\b(?:\s*[=(]\W*(\w+))?")
 _ENDS = re.compile(r"\s*(commit|end|release)\b")
-_WRITES = re.compile(r"\s*(insert|update|delete|replace|create|drop|alter)\b")
+_WRITES = re.compile(r"\s*(insert|update|delete|replace|create|drop|alter|pragma\s+user_version(?=\s*=))\b")
 _JOURNALS = ("-wal", "-journal")
 
 

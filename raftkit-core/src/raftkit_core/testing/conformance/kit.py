@@ -7,12 +7,13 @@ subclass overrides.
 from __future__ import annotations
 
 import asyncio
+import copy
 import inspect
 import re
 import secrets
 import textwrap
 import threading
-from collections.abc import Awaitable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
 from typing import Any, ClassVar, NoReturn, Protocol, TypeVar
@@ -112,19 +113,52 @@ class ConformanceKit:
         url: str | None = getattr(self, "url", None)
         return url and self.last_place(url)
 
+    def _maker_in(self, data_dir: Path, kind: str) -> tuple[Callable[[], Any], AdapterContext]:
+        """Return a function that makes adapters of this ``kind`` with another ``data_dir``, and their context."""
+        self._watched_files()
+        url, context = self._last_url(), changed(self.context(), data_dir=data_dir)
+        if url is None:
+            pytest.skip("only for adapters whose url has a relative path")
+        return lambda: getattr(load_plugins(), kind)(url, context), context
+
     async def _check_unusable_folder(self, kind: str) -> None:
         """Assert that opening the adapter of this ``kind`` raises StorageError if a file stands where its folder
         should."""
-        self._watched_files()
-        url, context = self._last_url(), self.context()
-        if url is None:
-            pytest.skip("only for adapters whose url has a relative path")
+        make, context = self._maker_in(self.folder / "file" / "data", kind)
         (self.folder / "file").touch()
-        context.data_dir = self.folder / "file" / "data"
-        adapter = getattr(load_plugins(), kind)(url, context)
+        adapter = make()
         with pytest.raises(StorageError):
             await adapter.open(context)
         await adapter.close()
+
+    async def _check_new_folder(self, kind: str, write: Callable[[Any], Awaitable[object]]) -> None:
+        """Assert that a ``data_dir`` which the adapter creates is durable when its first ``write`` has returned."""
+        make, context = self._maker_in(folder := self.folder / "new" / "data", kind)
+        adapter = make()
+        with self._life() as cut:
+            try:
+                await adapter.open(context)
+                await write(adapter)
+                cut()
+            except StorageError:
+                pytest.skip("this adapter does not create its folder")
+            finally:
+                await adapter.close()
+            is_created = folder.exists()
+        assert folder.exists() == is_created, "a power loss takes the new folder: sync the parent of each one"
+
+    @contextmanager
+    def _life(self) -> Iterator[Callable[[], None]]:
+        """Yield a function that cuts the power if ``python_files`` is set. The block must close its handle.
+
+        This is for cases with many lives, for which a ``power`` that restarts a server would be too slow.
+        """
+        if not self.python_files:
+            yield lambda: None
+            return
+        with self._watched_files() as files:
+            yield files.cut
+            files.restore()
 
     def power(self) -> AbstractContextManager[PowerSwitch]:
         """Track syncs from now on, so that a power loss can be simulated. Skips the case if that is not possible."""
@@ -228,6 +262,22 @@ async def refused_as_locked(opening: Awaitable[object]) -> StorageLocked:
     with pytest.raises(StorageLocked) as refused:
         task.result()
     return refused.value
+
+
+async def check_locked(opener: Callable[[], Any], context: AdapterContext) -> None:
+    """Assert that neither a node nor a tool can open the store, which another handle holds."""
+    for creates in (True, False):
+        second = opener()
+        try:
+            await refused_as_locked(second.open(changed(context, creates=creates)))
+        finally:
+            await second.close()
+
+
+def changed(context: AdapterContext, **fields: Any) -> AdapterContext:
+    context = copy.copy(context)
+    vars(context).update(fields)
+    return context
 
 
 async def cancelled_after(turns: int, work: Awaitable[object]) -> None:

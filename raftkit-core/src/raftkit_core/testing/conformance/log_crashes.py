@@ -8,7 +8,7 @@ import os
 import stat
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -16,11 +16,11 @@ from typing import Any
 import msgspec
 import pytest
 
-from raftkit_core.errors import IdentityError, StorageCorrupt, StorageError
+from raftkit_core.errors import IdentityError, StorageCorrupt, StorageError, StorageLocked
 from raftkit_core.storage.interface import LogBatch, RaftLogStorage
 from raftkit_core.testing.conformance.crash_states import CrashStates
 from raftkit_core.testing.conformance.failing_files import failing_operation
-from raftkit_core.testing.conformance.kit import refused_as_locked, spoil
+from raftkit_core.testing.conformance.kit import check_locked, refused_as_locked, spoil
 from raftkit_core.testing.conformance.log_case import (
     NODE,
     LogStorageCase,
@@ -107,7 +107,7 @@ def _megabytes() -> LogBatch:
     return LogBatch(vote(3), entries=[*entries(1, 0, 9, b"m" * 2**20), *entries(2, 9, 12)], committed=log_id(2, 10))
 
 
-async def _check_recovery(opener: Opener, allowed: Sequence[Log]) -> Log:
+async def _check_recovery(opener: Opener, allowed: Sequence[Log], purge_upto: LogId | None = None) -> Log:
     """Check that the store holds one of ``allowed``, and that a write which is shorter than a torn one survives the
     next start. Returns the log after that write."""
     storage = opener()
@@ -116,7 +116,7 @@ async def _check_recovery(opener: Opener, allowed: Sequence[Log]) -> Log:
         found = await Log.of(storage)
         if found not in allowed:
             raise AssertionError(f"the store holds: {found}; expected: {allowed[-1]}, or the first parts of that batch")
-        batch = LogBatch(vote=vote(1 if found.vote is None else found.vote.leader_id.term + 1))
+        batch = LogBatch(vote=vote(1 if found.vote is None else found.vote.leader_id.term + 1), purge_upto=purge_upto)
         await write(storage, batch)
     finally:
         await storage.close()
@@ -162,7 +162,9 @@ class LogCrashCases(LogStorageCase):
 
     # --- L3: a crash at every sync ------------------------------------------------------------------------------------
 
-    async def _crash_during(self, opener: Opener, batches: Sequence[LogBatch], states: Sequence[list[Log]]) -> None:
+    async def _crash_during(
+        self, opener: Opener, batches: Sequence[LogBatch], states: Sequence[list[Log]], purge_upto: LogId | None = None
+    ) -> None:
         with self._watched_files() as files:
             crashes = CrashStates(files)
             async with opened(opener) as storage:
@@ -170,7 +172,7 @@ class LogCrashCases(LogStorageCase):
                     await crashes.during(number, partial(write, storage, batch))
 
         async def check(number: int, has_returned: bool) -> None:
-            await _check_recovery(opener, states[number][-1:] if has_returned else states[number])
+            await _check_recovery(opener, states[number][-1:] if has_returned else states[number], purge_upto)
 
         await crashes.check_each(check)
 
@@ -178,7 +180,7 @@ class LogCrashCases(LogStorageCase):
         await self._crash_during(self.opener(), *_batches_after(Log(), 2))
 
     async def test_l3_a_crash_while_megabytes_are_purged_loses_nothing_else(self) -> None:
-        """Many stores rewrite or delete files at this point."""
+        """Many stores rewrite or delete files at this point. The purge after the crash meets what that has left."""
         opener = self.opener()
         self._watched_files()
         old = _megabytes()
@@ -186,7 +188,7 @@ class LogCrashCases(LogStorageCase):
             await write(storage, old)
         batches = [LogBatch(purge_upto=log_id(2, 9)), LogBatch(entries=entries(3, 12, 13))]
         purging = Log().during(old)[-1].during(batches[0])
-        await self._crash_during(opener, batches, [purging, purging[-1].during(batches[1])])
+        await self._crash_during(opener, batches, [purging, purging[-1].during(batches[1])], log_id(3, 12))
 
     async def test_l1_another_node_does_not_repair_a_torn_write(self) -> None:
         opener = self.opener()
@@ -272,11 +274,11 @@ class LogCrashCases(LogStorageCase):
 
     # --- A slow or faulty disk ----------------------------------------------------------------------------------------
 
-    @pytest.mark.parametrize("ending", ["cancelled", "closed"])
+    @pytest.mark.parametrize("ending", ["cancelled", "closed", "identity cancelled", "open cancelled"])
     async def test_l6_a_write_that_waits_for_the_disk_is_not_left_behind(self, ending: str) -> None:
         """The caller is cancelled, or the store is closed (L11), while a thread syncs."""
         opener, syncing, (batches, states) = self.opener(), threading.Event(), _batches_after(Log(), 1)
-        synced = threading.Event()
+        synced, storage, second = threading.Event(), opener(), opener()
 
         def slowly(descriptor: int | None) -> None:
             if not syncing.is_set():
@@ -285,18 +287,35 @@ class LogCrashCases(LogStorageCase):
                 synced.set()
 
         with self._watched_files() as files:
-            async with opened(opener) as storage:
-                files.before_sync = slowly
-                task = asyncio.ensure_future(write(storage, batches[0]))
-                while not syncing.is_set() and not task.done():  # noqa: ASYNC110 (a thread sets it)
-                    await asyncio.sleep(0.001)
-                if ending == "cancelled":
-                    task.cancel()
-                    await asyncio.gather(task, return_exceptions=True)
-                await storage.close()
-                assert synced.is_set() or not syncing.is_set(), "close has returned while a thread still writes"
-                if ending == "closed":
-                    await task
+            async with opened(opener):
+                pass
+            if ending == "open cancelled":
+                work: Awaitable[object] = storage.open(context())
+            else:
+                await storage.open(context())
+                is_identity = ending == "identity cancelled"
+                work = storage.save_identity(identity_with_lease(900)) if is_identity else write(storage, batches[0])
+            files.before_sync = slowly
+            task = asyncio.ensure_future(work)
+            while not syncing.is_set() and not task.done():  # noqa: ASYNC110 (a thread sets it)
+                await asyncio.sleep(0.001)
+            if not syncing.is_set():
+                files.before_sync = lambda descriptor: None
+                synced.set()
+            if ending != "closed":
+                task.cancel()
+                await asyncio.gather(task, return_exceptions=True)
+            closing = asyncio.ensure_future(storage.close())
+            try:
+                await asyncio.wait([closing], timeout=0.02)
+                assert synced.is_set() or not closing.done(), "close has returned while a thread still writes"
+                with suppress(StorageLocked):
+                    await second.open(context())
+                    assert synced.is_set(), "the lock is released while a thread still writes"
+            finally:
+                await asyncio.gather(closing, second.close())
+            if ending == "closed":
+                await task
         await _check_recovery(opener, [states[0][-1]] if ending == "closed" else [Log(), states[0][-1]])
 
     @pytest.mark.parametrize("what", ["entries", "vote", "identity"])
@@ -324,6 +343,7 @@ class LogCrashCases(LogStorageCase):
                     await write(storage, LogBatch(vote=vote(3)))
                 with pytest.raises(StorageError):
                     await storage.save_identity(identity())
+                await check_locked(opener, context())  # L1: until it is closed
         await _check_recovery(opener, Log().during(batch))
 
     @pytest.mark.process  # no process, but too slow for every run
@@ -433,11 +453,18 @@ class LogCrashCases(LogStorageCase):
                 await Log.of(storage)
 
     async def test_l9_a_changed_byte_in_an_earlier_write_is_found_or_does_no_harm(self) -> None:
+        await self._check_changed_bytes(LogBatch(vote(2), entries=[entry(2, 0)]))
+
+    @pytest.mark.process  # no process, but too slow for every run
+    async def test_l9_a_changed_byte_in_megabytes_is_found_or_does_no_harm(self) -> None:
+        await self._check_changed_bytes(LogBatch(vote(2), entries=entries(2, 0, 2, b"m" * 2**20)))
+
+    async def _check_changed_bytes(self, earlier: LogBatch) -> None:
         """The last write is spared, because damage there may look like a write that a crash has cut short."""
         opener = self.opener()
         self._watched_files()
-        images = []
-        for batch in (LogBatch(), LogBatch(vote(2), entries=[entry(2, 0)]), LogBatch(entries=entries(2, 1, 3))):
+        images, count = [], len(earlier.entries)
+        for batch in (LogBatch(), earlier, LogBatch(entries=entries(2, count, count + 2))):
             async with opened(opener) as storage:
                 await write(storage, batch)
                 expected = await Log.of(storage)
@@ -458,4 +485,5 @@ class LogCrashCases(LogStorageCase):
                     continue
                 finally:
                     await storage.close()
-                assert found == (identity(), expected), f"damage at byte {at} of {path.name} is not noticed"
+                is_harmless = found == (identity(), expected)
+                assert is_harmless, f"damage at byte {at} of {path.name} is not noticed"

@@ -9,7 +9,13 @@ import pytest
 
 from raftkit_core.errors import IdentityError, StorageError
 from raftkit_core.storage.interface import LogBatch, LogState, RaftLogStorage
-from raftkit_core.testing.conformance.kit import cancelled_after, check_released, refused_as_locked, resources
+from raftkit_core.testing.conformance.kit import (
+    cancelled_after,
+    check_locked,
+    check_released,
+    refused_as_locked,
+    resources,
+)
 from raftkit_core.testing.conformance.log_case import (
     LogStorageCase,
     Opener,
@@ -35,22 +41,10 @@ class LogDurabilityCases(LogStorageCase):
     async def test_l1_every_opener_is_refused_until_the_holder_has_closed(self) -> None:
         opener = self.opener()
         async with opened(opener):
-            for _ in range(3):  # closing a refused handle must not release the holder's lock
-                refused = opener()
-                await refused_as_locked(refused.open(context()))
-                await refused.close()
+            for _ in range(2):  # closing a refused handle must not release the holder's lock
+                await check_locked(opener, context())
         async with opened(opener):
             pass
-
-    async def test_l1_a_refused_opener_can_open_once_the_holder_has_closed(self) -> None:
-        opener = self.opener()
-        second = opener()
-        async with opened(opener) as holder:
-            await write(holder, LogBatch(vote=vote(4)))
-            await refused_as_locked(second.open(context()))
-            await second.close()
-        async with opened(lambda: opener()) as again:
-            assert (await again.read_state()).vote == vote(4)
 
     async def test_l1_a_store_that_never_got_an_identity_is_still_new(self) -> None:
         opener = self.opener()
@@ -103,6 +97,9 @@ class LogDurabilityCases(LogStorageCase):
 
     async def test_l2_an_identity_survives_a_power_loss(self) -> None:
         assert await self._after_power_loss(self.opener()) == LogState()
+
+    async def test_l2_a_folder_that_the_store_creates_survives_a_power_loss(self) -> None:
+        await self._check_new_folder("log_storage", lambda storage: storage.save_identity(identity()))
 
     async def test_l2_power_losses_one_after_the_other_lose_nothing(self) -> None:
         opener = self.opener()

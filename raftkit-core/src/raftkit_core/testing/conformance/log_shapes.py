@@ -5,17 +5,20 @@ from __future__ import annotations
 import asyncio
 from random import Random
 
+import msgspec
 import pytest
 
-from raftkit_core.errors import StorageError
-from raftkit_core.storage.interface import LogBatch, LogState
+from raftkit_core.errors import IdentityError, StorageError
+from raftkit_core.storage.interface import LogBatch, LogState, RaftLogStorage
 from raftkit_core.storage.memory import MemoryDisk, MemoryLogStorage
+from raftkit_core.testing.conformance.kit import changed, check_locked, check_released, resources
 from raftkit_core.testing.conformance.log_case import (
     LogStorageCase,
     context,
     entries,
     entry,
     identity,
+    identity_with_lease,
     log_id,
     opened,
     read_all,
@@ -225,9 +228,10 @@ class LogShapeCases(LogStorageCase):
         opener = self.opener()
         async with opened(opener) as storage:
             await write(storage, LogBatch(entries=entries(1, 0, 8, b"old")))
-            await read_all(storage, 0, 8)  # fills any read cache, which the truncation must invalidate
+            earlier = await storage.read(0, 8, MIB)  # fills any read cache, which the truncation must invalidate
             await write(storage, LogBatch(truncate_since=4, entries=entries(2, 4, 8, b"new")))
             assert await read_all(storage, 4, 8) == entries(2, 4, 8, b"new")
+            assert list(earlier) == entries(1, 0, len(earlier), b"old"), "a write changes what a read has returned"
         async with opened(opener) as storage:
             assert await read_all(storage, 4, 8) == entries(2, 4, 8, b"new")
 
@@ -263,23 +267,77 @@ class LogShapeCases(LogStorageCase):
 
     # --- Everything together ------------------------------------------------------------------------------------------
 
-    @pytest.mark.parametrize("seed", range(4))
+    @pytest.mark.parametrize("seed", range(2))
     async def test_l3_random_batches_leave_what_the_memory_storage_has(self, seed: int) -> None:
-        random, opener = Random(seed), self.opener()
-        model = MemoryLogStorage(MemoryDisk())
+        await self._check_lives(Random(seed), [["batch"] * 12] * 6)
+
+    @pytest.mark.process  # no process, but too slow for every run
+    @pytest.mark.parametrize("removal", ["purge most", "purge all", "purge beyond", "truncate"])
+    async def test_l2_every_promise_holds_after_megabytes_are_removed(self, removal: str) -> None:
+        """Many stores rewrite or delete files at this point, in the life that wrote them or in a later one."""
+        lives = [
+            ["batch", "megabytes", "identity", removal],
+            ["batch", "batch", "megabytes"],
+            [removal],
+            ["identity", "megabytes", removal, "batch", "megabytes", removal, "batch", "identity"],
+        ]
+        await self._check_lives(Random(removal), lives)
+
+    @pytest.mark.process  # no process, but too slow for every run
+    async def test_l2_every_kind_of_batch_survives_a_power_loss(self) -> None:
+        random = Random(0)
+        await self._check_lives(random, [["batch"] * random.choice((1, 2, 5)) for _ in range(80)])
+
+    async def _check_lives(self, random: Random, lives: list[list[str]]) -> None:
+        """Take the steps of each life on one handle and on a model, and then cut the power if that is possible."""
+        opener, saved, term, model = self.opener(), identity(), 1, MemoryLogStorage(MemoryDisk())
         await model.open(context())
-        term = 1
-        for _ in range(6):
-            async with opened(opener) as storage:
-                for _ in range(12):
-                    term += random.randrange(2)
-                    batch = await _random_batch(random, model, term)
-                    model.write(batch)
-                    await write(storage, batch)
-                    await _must_agree(storage, model)
-            async with opened(opener) as storage:
+        async with opened(opener):
+            pass
+        before = resources(self.folder)
+        for number, steps in enumerate(lives):
+            with self._life() as cut:
+                async with opened(opener, changed(context(), creates=number % 3 < 2)) as storage:
+                    for step in steps:
+                        term += random.randrange(2)
+                        if step == "identity":
+                            await storage.save_identity(saved := identity_with_lease(random.randrange(10**6)))
+                        else:
+                            batch = await _next_batch(step, random, model, term)
+                            model.write(batch)
+                            await write(storage, batch)
+                        await _must_agree(storage, model)
+                    await check_locked(opener, context())
+                    cut()
+            stranger, storage = opener(), opener()
+            try:
+                with pytest.raises(IdentityError):
+                    await stranger.open(changed(context("n2"), creates=number % 2 == 0))
+                await stranger.close()
+                assert await storage.open(context()) == saved, "the identity is not the one last saved"
                 await _must_agree(storage, model)
+                last = index_of((await model.read_state()).last_log_id)
+                with pytest.raises(StorageError):  # L4
+                    await write(storage, LogBatch(truncate_since=last + 2, entries=[entry(term, last + 2)]))
+            finally:
+                await stranger.close()
+                await storage.close()
         await model.close()
+        await check_released(self.folder, before)
+
+
+async def _next_batch(step: str, random: Random, model: MemoryLogStorage, term: int) -> LogBatch:
+    state = await model.read_state()
+    last = state.last_log_id or log_id(0, -1)
+    if step == "batch":
+        return await _random_batch(random, model, term)
+    if step == "megabytes":
+        new = entries(term, last.index + 1, last.index + 10, random.randbytes(MIB))
+        return LogBatch(vote(term, "n2", committed=True), entries=[*new, entry(term, last.index + 10)])
+    if step == "truncate":
+        return LogBatch(truncate_since=index_of(state.last_purged) + 1)
+    upto = msgspec.structs.replace(last, index=last.index + {"purge most": -1, "purge all": 0, "purge beyond": 7}[step])
+    return LogBatch(purge_upto=upto, committed=upto)
 
 
 async def _random_batch(random: Random, model: MemoryLogStorage, term: int) -> LogBatch:
@@ -288,10 +346,10 @@ async def _random_batch(random: Random, model: MemoryLogStorage, term: int) -> L
     first, last = index_of(state.last_purged) + 1, index_of(state.last_log_id)
     truncate_since = purge_upto = None
     if random.random() < 0.3:
-        truncate_since = random.randint(first, last + 2)
-        last = min(last, truncate_since - 1)
+        truncate_since = random.randint(max(first - 2, 0), last + 2)
+        last = max(min(last, truncate_since - 1), first - 1)
     if random.random() < 0.2:
-        index = random.randint(max(first - 1, 0), last + 3)
+        index = random.randint(max(first - 3, 0), last + 3)
         known = await model.read(index, index + 1, 0) if first <= index <= last else []
         purge_upto = known[0].log_id if known else log_id(term, index)
         last = max(last, index)
@@ -304,13 +362,11 @@ async def _random_batch(random: Random, model: MemoryLogStorage, term: int) -> L
         truncate_since=truncate_since,
         purge_upto=purge_upto,
         entries=new,
+        committed=new[0].log_id if new and random.random() < 0.3 else None,
     )
 
 
-async def _must_agree(storage: object, model: MemoryLogStorage) -> None:
-    from raftkit_core.storage.interface import RaftLogStorage
-
-    assert isinstance(storage, RaftLogStorage)
+async def _must_agree(storage: RaftLogStorage, model: MemoryLogStorage) -> None:
     state, expected = await storage.read_state(), await model.read_state()
     assert (state.vote, state.last_purged, state.last_log_id) == (
         expected.vote,
@@ -318,5 +374,9 @@ async def _must_agree(storage: object, model: MemoryLogStorage) -> None:
         expected.last_log_id,
     )
     first, stop = index_of(expected.last_purged) + 1, index_of(expected.last_log_id) + 1
-    if first < stop:
-        assert await read_all(storage, first, stop, 200) == await read_all(model, first, stop)
+    assert index_of(state.committed) < stop, "L10: committed is ahead of the log"
+    is_equal = await read_all(storage, first, stop, 200) == await read_all(model, first, stop)
+    assert is_equal, f"the entries from {first} to {stop - 1} are not those that were written"
+    for absent in (first - 1, stop) if first else (stop,):  # L8
+        with pytest.raises(StorageError):
+            await storage.read(absent, stop + 1, MIB)

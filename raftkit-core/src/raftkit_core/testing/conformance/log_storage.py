@@ -23,7 +23,7 @@ import pytest
 
 from raftkit_core.errors import IdentityError, StorageCorrupt, StorageError
 from raftkit_core.storage.interface import LogBatch, LogState
-from raftkit_core.testing.conformance.kit import JUMPED, refused_as_locked
+from raftkit_core.testing.conformance.kit import JUMPED, changed, refused_as_locked
 from raftkit_core.testing.conformance.log_batches import LogBatchCases
 from raftkit_core.testing.conformance.log_case import (
     NODE,
@@ -368,9 +368,10 @@ class LogStorageConformance(LogBatchCases, LogCrashCases, LogDurabilityCases, Lo
         async with opened(opener) as storage:
             await write(storage, LogBatch(entries=entries(1, 0, 10, b"payload")))
         await self.damage_entry(opener, index)
-        with pytest.raises(StorageCorrupt):
-            async with opened(opener) as storage:
-                await read_all(storage, 0, 10)
+        for _ in range(2):  # the first attempt must not remove the damaged part
+            with pytest.raises(StorageCorrupt):
+                async with opened(opener) as storage:
+                    await read_all(storage, 0, 10)
 
     @pytest.mark.parametrize("index", [0, 5])
     async def test_l9_a_missing_entry_is_found_and_is_never_the_end_of_the_log(self, index: int) -> None:
@@ -454,7 +455,7 @@ class LogStorageConformance(LogBatchCases, LogCrashCases, LogDurabilityCases, Lo
         opener = self.opener()
         storage = opener()
         with suppress(StorageError):
-            assert await storage.open(_of_a_tool()) is None
+            assert await storage.open(changed(context(), creates=False)) is None
         await storage.close()
         assert not await self.store_exists(opener)
         async with opened(opener):
@@ -464,7 +465,7 @@ class LogStorageConformance(LogBatchCases, LogCrashCases, LogDurabilityCases, Lo
         opener = self.opener()
         async with opened(opener) as storage:
             await write(storage, LogBatch(entries=entries(1, 0, 3)))
-        async with opened(opener, _of_a_tool()) as storage:
+        async with opened(opener, changed(context(), creates=False)) as storage:
             await write(storage, LogBatch(entries=entries(1, 3, 4)))
             assert await read_all(storage, 0, 4) == entries(1, 0, 4)
 
@@ -488,12 +489,6 @@ class LogStorageConformance(LogBatchCases, LogCrashCases, LogDurabilityCases, Lo
             await write(storage, LogBatch(purge_upto=log_id(1, 7_999)))
         async with opened(opener) as storage:
             _is_sequence(await read_all(storage, 8_000, 10_000, 64 * 1024), 8_000, 10_000)
-
-
-def _of_a_tool() -> AdapterContext:
-    at = context()
-    at.creates = False
-    return at
 
 
 def _threads() -> set[threading.Thread]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import copy
 import random
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager
@@ -12,9 +11,10 @@ from typing import Any, TypeAlias
 import msgspec
 import pytest
 
+from raftkit_core.errors import CommandRejected
 from raftkit_core.plugins import load_plugins
 from raftkit_core.state_machine.interface import AppliedEntry, AppliedState, NoneRefused, RaftStateMachine
-from raftkit_core.testing.conformance.kit import ConformanceKit, not_shown, settled
+from raftkit_core.testing.conformance.kit import ConformanceKit, changed, not_shown, settled
 from raftkit_core.types.adapter import AdapterContext
 from raftkit_core.types.kv import KV_MACHINE, CompareAndSet, Delete, ListKeys, Put
 from raftkit_core.types.log_id import LogId
@@ -127,6 +127,16 @@ async def fingerprint(machine: RaftStateMachine) -> Any:
     """Return the machine's digest, or the bytes of its snapshot if it has no digest."""
     found = await settled(machine.digest())
     return await snapshot_of(machine) if found is None else found
+
+
+async def answers(machine: RaftStateMachine, queries: Sequence[Any]) -> list[Any]:
+    found = []
+    for query in queries:
+        try:
+            found.append(await settled(machine.query_in_steps(query)))
+        except CommandRejected as refusal:
+            found.append(comparable(refusal))
+    return found
 
 
 async def stream(chunks: Iterable[bytes], error: Exception | None = None) -> AsyncIterator[bytes]:
@@ -281,9 +291,7 @@ class StateMachineCase(ConformanceKit):
         return opener
 
     def _changed_context(self, opener: Opener, **fields: Any) -> AdapterContext:
-        context = copy.copy(self.context_of(opener))
-        vars(context).update(fields)
-        return context
+        return changed(self.context_of(opener), **fields)
 
     async def _check_same_state(self, found: bytes, expected: bytes) -> None:
         """Assert that two snapshots hold the same state. Their bytes may differ, as those of a database's file do."""

@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 import time
 from functools import partial
+from itertools import product
 from typing import Any
 
 import msgspec
 import pytest
 
+from raftkit_core.errors import StorageError
 from raftkit_core.state_machine.interface import AppliedState
 from raftkit_core.testing.conformance.crash_states import CrashStates
 from raftkit_core.testing.conformance.machine_case import (
@@ -21,7 +23,11 @@ from raftkit_core.testing.conformance.machine_case import (
     fingerprint,
 )
 from raftkit_core.testing.conformance.other_process import KILLED_STEPS, KILLS, Job, after_kill, other_process
+from raftkit_core.testing.power import files_in, put_back
 from raftkit_core.types.log_id import index_of
+
+STATEMENTS_MAX = 40
+"""How many statements of one write fail in turn."""
 
 
 class Script(msgspec.Struct):
@@ -34,7 +40,7 @@ class Script(msgspec.Struct):
 
 
 class MachineCrashCases(StateMachineCase):
-    """Cases for the clauses M1 (other processes), M4 and M5 (crashes), and M9 (the lock)."""
+    """Cases for the clauses M1 (other processes), M4 and M5 (crashes), M9 (the lock) and M10 (errors)."""
 
     async def _script(self, count: int, write: str = "apply") -> Script:
         """Run ``count`` steps on a machine of its own. With ``write="restore"``, each step of the script restores the
@@ -102,6 +108,37 @@ class MachineCrashCases(StateMachineCase):
                 steps = script.steps[at : at + KILLED_STEPS]
                 done = at + len(run(Job("state_machine", "kill", steps=steps, share=kill / KILLS)))
                 at = await after_kill(partial(self._check_recovery, opener, script, done, done + 1))
+
+    @pytest.mark.process  # no process, but too slow for every run
+    @pytest.mark.parametrize("write", ["apply", "restore"])
+    async def test_m10_whichever_statement_of_sqlite_fails_nothing_is_refused_or_half_done(self, write: str) -> None:
+        """A machine may get over an error by trying again. If it reports one, that is a ``StorageError``."""
+        pytest.importorskip("sqlite3")
+        from raftkit_core.testing.conformance.failing_statements import ERRORS, failing_statements
+
+        opener = self._durable_opener()
+        self._watched_files()
+        script, applied = await self._script(3, write), await self._script(3)
+        async with self.opened(opener) as machine:
+            await script.steps[0].perform(machine)
+        image, step = files_in(self.folder), script.steps[1]
+        for number, name in product(range(STATEMENTS_MAX), ERRORS):
+            put_back(self.folder, image)
+            with failing_statements() as statements:
+                async with self.opened(opener) as machine:
+                    statements.fail(number, name)
+                    [first] = await asyncio.gather(step.perform(machine), return_exceptions=True)
+                    statements.fail(-1)
+                    if statements.failed is None:
+                        return None if number else pytest.skip("this machine does not write through sqlite3")
+                    at = 1 if isinstance(first, BaseException) else 2
+                    [second] = await asyncio.gather(applied.steps[at].perform(machine), return_exceptions=True)
+            failed, has_stopped = f"after {name} at {statements.failed[:80]!r}", isinstance(second, StorageError)
+            is_right = first == (script.results[1] if write == "apply" else []) or isinstance(first, StorageError)
+            assert is_right, f"the outcome is {first!r} {failed}"
+            assert has_stopped or (second == script.results[at] and (at, write) != (1, "apply")), f"it goes on {failed}"
+            await self._check_recovery(opener, script, at + (not has_stopped), 2 if has_stopped else at + 1)
+        return None
 
     @pytest.mark.process
     async def test_m1_another_process_gives_equal_results_and_states_at_another_time(self) -> None:

@@ -102,10 +102,16 @@ class MachineDurabilityCases(StateMachineCase):
     async def test_m5_thousands_of_records_are_kept(self) -> None:
         opener, machine = await self.open_durable()
         records = {b"s%d" % number: b"x" * (number % 50) for number in range(3000)}
+        records |= {b"k" * 300: b"v" * 2**20}
         await apply(machine, batch_of(1, [], records=list(records.items())))
         await machine.close()
         async with self.opened(opener) as again:
-            assert (await again.applied_state()).records == records
+            is_kept = (await again.applied_state()).records == records
+            await apply(again, batch_of(2, [], records=[(key, None) for key in records]))
+            is_deleted = not (await again.applied_state()).records
+            await again.restore_all(meta_at(3), stream(await chunks_of(again)), records)
+            is_restored = (await again.applied_state()).records == records
+        assert (is_kept, is_deleted, is_restored) == (True, True, True)
 
     async def test_m5_a_batch_is_sealed_once_with_its_results(self) -> None:
         _, machine = await self.open_durable()
@@ -164,16 +170,17 @@ class MachineDurabilityCases(StateMachineCase):
             assert await again.applied_state() == state
             assert await fingerprint(again) == before
 
-    async def test_m5_a_restore_of_an_older_state_is_believed(self) -> None:
-        """The runtime decides which snapshot to restore. The machine must not refuse one for being older."""
+    @pytest.mark.parametrize("index", [10, 40])
+    async def test_m5_a_restore_of_an_older_state_is_believed(self, index: int) -> None:
+        """The runtime decides which snapshot to restore. The machine must not refuse one for not being newer."""
         opener, machine = await self.open_durable()
         await apply(machine, batch_of(1, self.commands(10)))
         chunks, older = await chunks_of(machine), await fingerprint(machine)
-        await apply(machine, batch_of(11, self.commands(30)))
-        await machine.restore_all(meta_at(10), stream(chunks), {})
+        await apply(machine, batch_of(11, self.commands(30), records=[(b"a", b"1")]))
+        await machine.restore_all(meta_at(index), stream(chunks), {})
         await machine.close()
         async with self.opened(opener) as again:
-            assert index_of((await again.applied_state()).applied) == 10
+            assert await again.applied_state() == AppliedState(log_id(index), meta_at(index).membership)
             assert await fingerprint(again) == older
 
     async def test_m5_positions_are_exact_at_sixteen_digits_and_after_entries_without_commands(self) -> None:
@@ -210,6 +217,10 @@ class MachineDurabilityCases(StateMachineCase):
                 await apply(other, batch)
             assert await again.applied_state() == await other.applied_state()
             assert await fingerprint(again) == await fingerprint(other)
+
+    async def test_m5_a_folder_that_the_machine_creates_survives_a_power_loss(self) -> None:
+        self._durable_opener()
+        await self._check_new_folder("state_machine", lambda machine: apply(machine, batch_of(1, [])))
 
     async def test_m5_a_machine_that_is_not_durable_starts_empty(self) -> None:
         """The node applies the whole log to such a machine at each start."""
@@ -297,6 +308,7 @@ class MachineDurabilityCases(StateMachineCase):
             empty = await chunks_of(machine)
             await apply(machine, batch_of(1, self.commands(10), records=[(b"a", b"1")]))
             before, state = await fingerprint(machine), await machine.applied_state()
+            chunks = await chunks_of(machine)
             await self.make_next_write_fail(machine)
             if write == "restore":
                 with pytest.raises(StorageError):
@@ -305,6 +317,8 @@ class MachineDurabilityCases(StateMachineCase):
                 for count in (2000, 1):
                     with pytest.raises(StorageError):
                         await apply(machine, batch_of(11, self.commands(count), records=[*records.items()][:count]))
+                    with suppress(StorageError):  # a restore does not revive it
+                        await machine.restore_all(meta_at(10, state.membership), stream(chunks), state.records)
         async with self.opened(opener) as again:
             assert await again.applied_state() == state
             assert await fingerprint(again) == before

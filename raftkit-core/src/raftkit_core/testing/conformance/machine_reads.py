@@ -5,24 +5,25 @@ from __future__ import annotations
 import asyncio
 import inspect
 from collections.abc import AsyncIterator, Sequence
+from contextlib import suppress
 from hashlib import sha256
 from itertools import pairwise
 from typing import Any
 
 import pytest
 
-from raftkit_core.errors import CommandRejected, StorageCorrupt
+from raftkit_core.errors import StorageCorrupt
 from raftkit_core.state_machine.interface import RaftStateMachine
 from raftkit_core.testing.conformance.kit import settled
 from raftkit_core.testing.conformance.machine_case import (
     CHUNK_BYTES_MAX,
     StateMachineCase,
+    answers,
     apply,
     apply_all,
     batch_of,
     batches_of,
     chunks_of,
-    comparable,
     fingerprint,
     meta_at,
     snapshot_of,
@@ -41,14 +42,12 @@ async def _digest(machine: RaftStateMachine) -> str:
     return digest
 
 
-async def _answers(machine: RaftStateMachine, queries: Sequence[Any]) -> list[Any]:
-    answers = []
-    for query in queries:
-        try:
-            answers.append(await settled(machine.query_in_steps(query)))
-        except CommandRejected as refusal:
-            answers.append(comparable(refusal))
-    return answers
+async def _take_digest(machine: RaftStateMachine, method: str) -> Any:
+    """Ask for a digest as the node does. Returns the digest, or an awaitable of it."""
+    taken = getattr(machine, method)()
+    if inspect.iscoroutinefunction(machine.digest) or inspect.iscoroutinefunction(machine.digest_in_steps):
+        return await settled(taken)  # the node applies nothing meanwhile
+    return taken
 
 
 class MachineReadCases(StateMachineCase):
@@ -100,9 +99,7 @@ class MachineReadCases(StateMachineCase):
         async with self.opened(self.opener()) as machine:
             await apply(machine, batch_of(1, commands[:20]))
             expected = await _digest(machine)
-            taken = getattr(machine, method)()
-            if inspect.iscoroutinefunction(machine.digest) or inspect.iscoroutinefunction(machine.digest_in_steps):
-                taken = await settled(taken)  # the node applies nothing meanwhile
+            taken = await _take_digest(machine, method)
             await apply(machine, batch_of(21, commands[20:]))
             assert await settled(taken) == expected
 
@@ -111,17 +108,17 @@ class MachineReadCases(StateMachineCase):
     async def test_m8_answers_follow_batches_and_restores_and_change_nothing(self) -> None:
         queries, commands = self.queries(), self.commands(40)
         async with self.opened(self.opener()) as asked, self.opened(self.opener()) as other:
-            await _answers(asked, queries)  # fills any cache
+            await answers(asked, queries)  # fills any cache
             for machine in (asked, other):
                 await apply(machine, batch_of(1, commands[:20]))
             chunks, untouched = await chunks_of(other), await fingerprint(other)
-            expected = await _answers(other, queries)
-            assert await _answers(asked, queries) == expected
+            expected = await answers(other, queries)
+            assert await answers(asked, queries) == expected
             assert await fingerprint(asked) == untouched
             await apply(asked, batch_of(21, commands[20:]))
-            await _answers(asked, queries)
+            await answers(asked, queries)
             await asked.restore_all(meta_at(20), stream(chunks), {})
-            assert await _answers(asked, queries) == expected
+            assert await answers(asked, queries) == expected
 
     async def test_m8_a_snapshot_that_is_being_read_does_not_make_answers_old(self) -> None:
         queries, batch = self.queries(), batch_of(1, self.commands(20))
@@ -129,7 +126,7 @@ class MachineReadCases(StateMachineCase):
             view = machine.snapshot()
             for each in (machine, other):
                 await apply(each, batch)
-            assert await _answers(machine, queries) == await _answers(other, queries)
+            assert await answers(machine, queries) == await answers(other, queries)
             async for _ in view:
                 pass
 
@@ -139,12 +136,12 @@ class MachineReadCases(StateMachineCase):
         async with self.opened(self.opener()) as machine, self.opened(self.opener()) as source:
             await apply(machine, batch_of(1, commands[:20]))
             await apply(source, batch_of(1, commands))
-            expected, whole = await _answers(machine, queries), await snapshot_of(source)
+            expected, whole = await answers(machine, queries), await snapshot_of(source)
 
             async def interrupted() -> AsyncIterator[bytes]:
                 for chunk in (whole[:-1], whole[-1:]):
                     yield chunk
-                    asked.append(asyncio.ensure_future(_answers(machine, queries)))
+                    asked.append(asyncio.ensure_future(answers(machine, queries)))
                     await asyncio.wait(asked, timeout=0.1)  # a query may also wait for the end of the restore
                 raise StorageCorrupt("the checksum does not fit")
 
@@ -155,15 +152,18 @@ class MachineReadCases(StateMachineCase):
     async def test_m8_a_query_does_not_see_half_a_batch(self) -> None:
         queries, commands = self.queries(), self.commands(300)
         async with self.opened(self.opener()) as machine:
-            before = await _answers(machine, queries)
+            before = await answers(machine, queries)
             seen: list[list[Any]] = []
             applying = asyncio.ensure_future(apply(machine, batch_of(1, commands)))
             while not applying.done() and len(seen) < 200:
                 await asyncio.sleep(0.001)
-                seen.append(await _answers(machine, queries))
+                seen.append(await answers(machine, queries))
             await applying
-            after = await _answers(machine, queries)
-        assert all(answer in (before[at], after[at]) for answers in seen for at, answer in enumerate(answers))
+            after = await answers(machine, queries)
+        assert all(answer in (before[at], after[at]) for each in seen for at, answer in enumerate(each))
+        async with self.opened(self.opener()) as other:
+            await apply(other, batch_of(1, commands))
+            assert after == await answers(other, queries), "an answer from before the batch is kept"
 
     # --- M3, M4: a state of several chunks ----------------------------------------------------------------------------
 
@@ -188,32 +188,50 @@ class MachineReadCases(StateMachineCase):
 
     @pytest.mark.process  # no process, but too slow for every run
     async def test_m4_thousands_of_rows_are_replaced_all_or_not_at_all(self) -> None:
-        commands = self.commands(MANY)
+        commands, count = self.commands(3 * MANY), 3 * MANY
         async with self.opened(self.opener()) as machine, self.opened(self.opener()) as other:
             empty, nothing = await fingerprint(other), await chunks_of(other)
             await apply_all(machine, batches_of(commands, 1000))
             chunks = await chunks_of(machine)
             with pytest.raises(StorageCorrupt):
-                await other.restore_all(meta_at(MANY), stream(chunks, StorageCorrupt("the checksum does not fit")), {})
+                await other.restore_all(meta_at(count), stream(chunks, StorageCorrupt("the checksum does not fit")), {})
             assert await fingerprint(other) == empty
-            await other.restore_all(meta_at(MANY), stream(chunks), {})
-            again = batches_of(commands[::11], 50, start=MANY + 1)
+            await other.restore_all(meta_at(count), stream(chunks), {})
+            again = batches_of(commands[::33], 50, start=count + 1)
             is_equal = await apply_all(other, again) == await apply_all(machine, again)
             assert is_equal, "the restored machine gives other results"
-            await machine.restore_all(meta_at(3 * MANY), stream(nothing), {})
+            await machine.restore_all(meta_at(2 * count), stream(nothing), {})
             is_empty = await fingerprint(machine) == empty
             assert is_empty, "rows of the state before the restore are left"
+
+    @pytest.mark.process  # no process, but too slow for every run
+    async def test_m3_views_of_thousands_of_rows_outlive_every_row(self) -> None:
+        """So does a digest (M7). A batch changes some rows, and then a restore removes them all."""
+        commands = self.commands(3 * MANY)
+        with suppress(pytest.skip.Exception):
+            commands += self.large_commands()
+        async with self.opened(self.opener()) as machine:
+            nothing = await chunks_of(machine)
+            await apply_all(machine, batches_of(commands, 1000))
+            expected, digest = await snapshot_of(machine), await settled(machine.digest())
+            unread, begun, taken = machine.snapshot(), machine.snapshot(), await _take_digest(machine, "digest")
+            first = await anext(begun)
+            await apply(machine, batch_of(len(commands) + 1, commands[:-8:33]))
+            await machine.restore_all(meta_at(2 * len(commands)), stream(nothing), {})
+            assert await settled(taken) == digest, "M7: the digest is not that of the moment of the call"
+            for start, view in ((b"", unread), (first, begun)):
+                await self._check_same_state(start + b"".join([chunk async for chunk in view]), expected)
 
     @pytest.mark.process  # no process, but too slow for every run
     async def test_m3_a_snapshot_of_thousands_of_rows_gives_the_answers_of_its_moment(self) -> None:
         queries, commands = self.queries(), self.commands(MANY)
         async with self.opened(self.opener()) as machine, self.opened(self.opener()) as other:
             await apply_all(machine, batches_of(commands, 1000))
-            expected, view = await _answers(machine, queries), machine.snapshot()
+            expected, view = await answers(machine, queries), machine.snapshot()
             chunks = [await anext(view)]
             await apply_all(machine, batches_of(commands[::11], 50, start=MANY + 1))
             await other.restore_all(meta_at(MANY), stream(chunks + [chunk async for chunk in view]), {})
-            is_equal = await _answers(other, queries) == expected
+            is_equal = await answers(other, queries) == expected
             assert is_equal, "the restored machine gives other answers"
 
     async def test_the_measured_size_follows_the_state(self) -> None:

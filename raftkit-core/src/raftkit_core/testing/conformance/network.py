@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+from contextlib import AsyncExitStack, suppress
 from typing import Any
 from urllib.parse import quote
 
@@ -157,6 +158,24 @@ class NetworkConformance(NetworkConnectionCases, NetworkSnapshotCases):
             await retry(lambda: p.net.append_entries(append(1), 1.0))
             assert p.service.count("hello") > before
 
+    async def test_t1_an_idle_connection_is_not_made_again_without_a_new_handshake(self) -> None:
+        """Some libraries reconnect by themselves. Meanwhile, another node has taken the address."""
+        async with self.pair() as p:
+            await p.net.heartbeat(BEAT, LONG)
+            await p.net.append_entries(append(0), LONG)
+            p.service.reactions["hello"] = lambda request: _hello_of("n9")
+            await p.restart_target()
+            p.service.calls.clear()
+            for _ in range(3):
+                await asyncio.sleep(SHORT / 3)
+                calls = p.net.heartbeat(BEAT, 2.0), p.net.append_entries(append(1), 2.0)
+                await asyncio.gather(*calls, return_exceptions=True)
+            assert p.arrived("heartbeat") == p.arrived("append_entries") == []
+            p.service.reactions.clear()
+            p.caller.store_id = "5a" * 16
+            await retry(lambda: p.net.heartbeat(BEAT, LONG))
+            assert p.arrived("hello")[-1].store_id == p.caller.store_id, "an old hello is sent again"
+
     # --- T2: order ----------------------------------------------------------------------------------------------------
 
     async def test_t2_appends_arrive_in_the_order_of_the_calls(self) -> None:
@@ -192,6 +211,7 @@ class NetworkConformance(NetworkConnectionCases, NetworkSnapshotCases):
             for size in sizes:
                 body = (bytes(range(251)) * (size // 251 + 1))[:size]
                 assert same_bytes((await p.net.forward(ForwardRequest("write", body, 5), 3 * LONG)).body, body), size
+            await asyncio.gather(*[p.net.forward(ForwardRequest("write", bytes(MIB), 5), LONG) for _ in range(48)])
 
     async def test_t2_control_messages_arrive_in_the_order_of_the_calls(self) -> None:
         async with self.pair() as p:
@@ -440,11 +460,12 @@ class NetworkConformance(NetworkConnectionCases, NetworkSnapshotCases):
         async with self.pair() as p:
 
             def fail(request: Any) -> Any:
-                raise StorageError("the disk of the peer")
+                raise StorageError(text)
 
-            p.service.reactions["append_entries"] = fail
-            with pytest.raises(RemoteError, match="the disk of the peer"):
-                await p.net.append_entries(append(0), LONG)
+            for kind, text in (("append_entries", "the disk of the peer"), ("vote", "€" * 4000)):
+                p.service.reactions[kind] = fail
+                with pytest.raises(RemoteError, match=text if kind != "vote" else None):
+                    await getattr(p.net, kind)(_message(kind), LONG)
 
     async def test_t4_a_client_gets_the_peers_own_typed_error(self) -> None:
         async with self.pair() as p:
@@ -469,6 +490,8 @@ class NetworkConformance(NetworkConnectionCases, NetworkSnapshotCases):
         async with self.pair() as p:
             with pytest.raises(PayloadTooLarge):
                 await p.net.forward(ForwardRequest("write", b"x" * MAX_FRAME_BYTES, 5), LONG)
+            with suppress(PayloadTooLarge):  # the control channel may have a lower limit
+                await p.net.transfer_leader(TransferLeaderRequest(VOTE, None, dict.fromkeys(range(9000), 7)), LONG)
             assert await p.net.append_entries(append(0), LONG) == Success(p.service.store_id, LogId(LEADER, 0))
 
     # --- Addresses ----------------------------------------------------------------------------------------------------
@@ -478,6 +501,19 @@ class NetworkConformance(NetworkConnectionCases, NetworkSnapshotCases):
             p.target.validate_address(p.address.peer)
             assert p.address.store_id is None
             assert (await p.net.hello(LONG)).node_id == "n2"
+
+    async def test_t1_an_ipv6_address_is_advertised_so_that_it_can_be_connected_to(self) -> None:
+        if "//127.0.0.1:" not in (self.url or ""):
+            pytest.skip("only for a url on 127.0.0.1")
+        async with self.pair() as p, AsyncExitStack() as stack:
+            try:
+                other = self.factory("n3", str(self.url).replace("//127.0.0.1:", "//[::1]:"))
+                stack.push_async_callback(other.close)
+                await other.serve("default", RecordingService("n3"))
+            except Exception:
+                pytest.skip("this transport or this host has no IPv6")
+            p.source.validate_address(other.advertised().peer)
+            await p.source.connect("n3", other.advertised(), p.caller).hello(LONG)
 
     async def test_t1_the_option_advertise_sets_the_address_if_there_is_such_an_option(self) -> None:
         async with self.pair() as p:

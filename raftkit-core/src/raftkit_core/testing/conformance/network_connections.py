@@ -9,15 +9,16 @@ from __future__ import annotations
 import asyncio
 import os
 import tracemalloc
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Awaitable
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from itertools import product
 from urllib.parse import urlsplit
 
 import msgspec
 import pytest
 
 from raftkit_core.errors import RPCError, RPCTimeout
-from raftkit_core.testing.conformance.kit import not_shown, same_bytes
+from raftkit_core.testing.conformance.kit import check_released, not_shown, resources, same_bytes
 from raftkit_core.testing.conformance.network_case import (
     BEAT,
     LONG,
@@ -32,6 +33,7 @@ from raftkit_core.testing.conformance.network_case import (
     retry,
     stalling,
     until,
+    until_steady,
 )
 from raftkit_core.testing.conformance.network_serving import NetworkServingCases
 from raftkit_core.testing.conformance.relay import Relay, reset
@@ -78,6 +80,16 @@ class NetworkConnectionCases(NetworkServingCases):
                 if relay is not None:
                     await relay.close()
 
+    async def _first_lines(self, p: Pair, relay: Relay) -> dict[str, bytes]:
+        """Return how each kind of connection begins: its first line, or else its first bytes."""
+        request, wires = announced(b"s"), {"call": relay.wires[-1]}
+        await p.net.install_snapshot(request, BytesSource(request.meta, b"s"), LONG)
+        wires["snapshot"] = relay.wires[-1]
+        with suppress(pytest.skip.Exception):
+            await self._announce(p)
+        wires["announcement"] = relay.wires[-1]
+        return {kind: bytes(wire.sent[: wire.sent.find(b"\n", 0, 300) + 1 or 8]) for kind, wire in wires.items()}
+
     # --- Pieces and stalls --------------------------------------------------------------------------------------------
 
     @pytest.mark.process
@@ -93,19 +105,24 @@ class NetworkConnectionCases(NetworkServingCases):
             assert same_bytes(bytes(p.service.snapshot_bytes["aa-01"]), content)
 
     @pytest.mark.process
-    @pytest.mark.parametrize("kind", ["append", "snapshot"])
+    @pytest.mark.parametrize("kind", ["append", "snapshot", "response"])
     async def test_t3_heartbeats_and_votes_pass_megabytes_that_are_stuck_on_their_way(self, kind: str) -> None:
         """Closing must not wait for them either (T7)."""
-        content = os.urandom(8 * MIB)
+        content = os.urandom(24 * MIB)
         request = announced(content)
+        async with self.pair() as p:  # a library may set up something for the whole process
+            await _connect(p)
+        before = resources(self.folder)
         async with self._relayed() as (p, relay):
             relay.stalls_after = MIB // 4
-            stuck = asyncio.gather(
-                p.net.append_entries(append(1, content), 3 * LONG)
-                if kind == "append"
-                else p.net.install_snapshot(request, BytesSource(request.meta, content), 3 * LONG),
-                return_exceptions=True,
-            )
+            p.service.reactions["forward"] = lambda request: ForwardResponse(content)
+            if kind == "snapshot":
+                call: Awaitable[object] = p.net.install_snapshot(request, BytesSource(request.meta, content), 3 * LONG)
+            elif kind == "append":
+                call = p.net.append_entries(append(1, content), 3 * LONG)
+            else:
+                call = p.net.forward(FORWARD, 3 * LONG)
+            stuck = asyncio.gather(call, return_exceptions=True)
             await until(lambda: relay.stalled)
             for _ in range(3):
                 await p.net.heartbeat(BEAT, LONG / 2)
@@ -115,6 +132,10 @@ class NetworkConnectionCases(NetworkServingCases):
                 await p.source.close()
                 await p.target.close()
                 assert isinstance((await stuck)[0], RPCError)
+            if kind == "snapshot":
+                return  # an HTTP library may keep the socket of an upload until the peer has read or reset it
+            own = tuple(f"(descriptor {number})" for number in relay.descriptors())
+            await check_released(self.folder, before | {each for each in resources(self.folder) if each.endswith(own)})
 
     @pytest.mark.process
     async def test_t4_calls_on_half_open_connections_end_in_time(self) -> None:
@@ -214,7 +235,8 @@ class NetworkConnectionCases(NetworkServingCases):
         """They leave at once, after garbage, or in the middle of a handshake."""
         async with self._relayed() as (p, relay):
             opening = max((wire.opening for wire in relay.wires), key=len)
-            for said, resets in ((b"", False), (b"", True), (b"\xff\xfe \0 x\n", False), (opening[:-1], False)):
+            garbled = [line + b"\0\0\0\1\xc1" for line in (await self._first_lines(p, relay)).values()]
+            for said, resets in [(b"", True), *product([b"", b"\xff\xfe \0 x\n", opening[:-1], *garbled], [False])]:
                 for _ in range(STRANGERS):
                     with suppress(OSError):
                         writer = (await asyncio.open_connection(relay.host, relay.port))[1]
@@ -225,13 +247,14 @@ class NetworkConnectionCases(NetworkServingCases):
             await _connect(p)
 
     @pytest.mark.process
-    @pytest.mark.parametrize("said", ["nothing", "half a handshake"])
+    @pytest.mark.parametrize("said", ["nothing", "half a handshake", "snapshot", "announcement"])
     async def test_t7_strangers_who_stay_do_not_keep_peers_out(self, said: str) -> None:
         """A transport that limits its connections must drop those without a handshake, and only those."""
         if not hasattr(os, "sysconf") or 0 < os.sysconf("SC_OPEN_MAX") < 3 * STRANGERS:
             pytest.skip(f"this process may not open {3 * STRANGERS} files")
         async with self._relayed() as (p, relay):
             opening, writers, gate = max((wire.opening for wire in relay.wires), key=len), [], future()
+            texts = {"nothing": b"", "half a handshake": opening[:-1], **await self._first_lines(p, relay)}
             p.service.reactions["forward"] = lambda request: gate
             pending = asyncio.gather(p.net.forward(FORWARD, 3 * LONG), return_exceptions=True)
             await until(lambda: p.arrived("forward"))
@@ -239,7 +262,7 @@ class NetworkConnectionCases(NetworkServingCases):
                 for _ in range(STRANGERS):
                     with suppress(OSError):
                         writers.append((await asyncio.open_connection(relay.host, relay.port))[1])
-                        writers[-1].write(b"" if said == "nothing" else opening[:-1])
+                        writers[-1].write(texts[said])
                 await p.target.serve("other", RecordingService("n2", group="other"))
                 net = p.source.connect("n2", p.address, RecordingService("n1", group="other"))
                 await retry(lambda: net.heartbeat(BEAT, LONG))
@@ -251,24 +274,36 @@ class NetworkConnectionCases(NetworkServingCases):
             assert list(await pending) == [ForwardResponse(b"late")]
 
     @pytest.mark.process
-    async def test_t7_a_frame_without_an_end_is_not_kept_in_memory(self) -> None:
-        """In most formats, these bytes begin a frame of gigabytes."""
+    @pytest.mark.parametrize("place", ["request", "response", "chunk", "greeting", "call", "snapshot", "announcement"])
+    async def test_t7_a_frame_without_an_end_is_not_kept_in_memory(self, place: str) -> None:
+        """In most formats, these bytes begin a frame of gigabytes. They go to a connection of a peer, or to a new one
+        after its first line."""
         chunk, chunks = b"\x7f" * MIB, 4 * MAX_FRAME_BYTES // MIB
-        async with self._relayed() as (p, relay):
-            was_tracing = tracemalloc.is_tracing()
-            tracemalloc.start()
-            try:
-                tracemalloc.reset_peak()
-                before = tracemalloc.get_traced_memory()[0]
-                for wire in list(relay.wires):
-                    with suppress(OSError):  # the transport closes the connection, or stops reading
-                        for _ in range(chunks):
-                            wire.server.write(chunk)
-                            await asyncio.wait_for(wire.server.drain(), 2.0)
-                kept = tracemalloc.get_traced_memory()[1] - before
-            finally:
-                if not was_tracing:
-                    tracemalloc.stop()
+        async with self._relayed() as (p, relay), AsyncExitStack() as stack:
+            writers = [wire.caller if place == "response" else wire.server for wire in relay.wires]
+            if place == "chunk":
+                sending = asyncio.ensure_future(p.net.install_snapshot(*stalling(), LONG))
+                stack.push_async_callback(lambda: asyncio.gather(sending, return_exceptions=True))
+                stack.callback(sending.cancel)
+                await until(lambda: p.service.snapshot_bytes.get("aa-01"))
+                await until_steady(lambda: relay.wires[-1].carried)
+                writers = [relay.wires[-1].server]
+            elif place not in ("request", "response"):
+                line = (await self._first_lines(p, relay)).get(place, b"")
+                writers = [(await asyncio.open_connection(relay.host, relay.port))[1]]
+                stack.callback(reset, writers[0])
+                writers[0].write(line)
+            if not tracemalloc.is_tracing():
+                tracemalloc.start()
+                stack.callback(tracemalloc.stop)
+            tracemalloc.reset_peak()
+            before = tracemalloc.get_traced_memory()[0]
+            for writer in writers:
+                with suppress(OSError):  # the transport closes the connection, or stops reading
+                    for _ in range(chunks):
+                        writer.write(chunk)
+                        await asyncio.wait_for(writer.drain(), 2.0)
+            kept = tracemalloc.get_traced_memory()[1] - before
             assert kept < 3 * MAX_FRAME_BYTES, "the length of a frame has no limit"
             relay.end("reset")
             await _connect(p)

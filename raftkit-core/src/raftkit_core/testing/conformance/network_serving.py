@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext, suppress
 from functools import partial
 from typing import Any, ClassVar
 from urllib.parse import quote, urlsplit
@@ -53,22 +53,25 @@ class ClientApiRecorder(RaftNetworkFactory):
     def __init__(self, context: AdapterContext) -> None:
         self.context = context
         self.calls: list[tuple[Any, ...]] = []
-        self.refusal: Exception | None = None
+        self.refusals: dict[str, Exception] = {}
         self.made.append(self)
+
+    def _called(self, name: str, *arguments: object) -> None:
+        self.calls.append((name, *arguments))
+        if name in self.refusals:
+            raise self.refusals.pop(name)
 
     @asynccontextmanager
     async def answer_probes(self, node_id: str) -> AsyncIterator[None]:
-        self.calls.append(("answer_probes", node_id))
+        self._called("answer_probes", node_id)
         yield
         self.calls.append(("end of answer_probes",))
 
     def attach(self, raft: object) -> None:
-        self.calls.append(("attach", raft))
+        self._called("attach", raft)
 
     async def serve(self, group: str, service: RaftService) -> None:
-        if self.refusal is not None:
-            raise self.refusal
-        self.calls.append(("serve", group))
+        self._called("serve", group)
 
     def connect(self, target: str, node: Node, service: RaftService) -> RaftNetwork:
         raise AssertionError("peers must not be called through the transport of the client API")
@@ -77,13 +80,13 @@ class ClientApiRecorder(RaftNetworkFactory):
         return Node("http://127.0.0.1:8401")
 
     def reload(self) -> None:
-        self.calls.append(("reload",))
+        self._called("reload")
 
     async def stop_serving(self, group: str) -> None:
-        self.calls.append(("stop_serving", group))
+        self._called("stop_serving", group)
 
     async def close(self) -> None:
-        self.calls.append(("close",))
+        self._called("close")
 
 
 class NetworkServingCases(NetworkCase):
@@ -127,6 +130,19 @@ class NetworkServingCases(NetworkCase):
             await retry(lambda: p.net.heartbeat(BEAT, 1.0))
             assert (restarted.calls[0][0], p.arrived("heartbeat")) == ("hello", [])
 
+    async def test_t7_serving_can_begin_after_a_refusal_and_after_the_last_group_has_stopped(self) -> None:
+        async with self.pair() as p:
+            holder, p.target = p.target, self.factory("n2", p.address.peer)
+            try:
+                with pytest.raises(AddressInUse):
+                    await p.target.serve("default", p.service)
+            finally:
+                await holder.close()
+            for _ in range(2):
+                await p.target.serve("default", p.service)
+                await retry(lambda: p.net.heartbeat(BEAT, 1.0))
+                await p.target.stop_serving("default")
+
     @pytest.mark.process  # no process, but too slow for every run
     async def test_t7_many_groups_with_similar_names_are_kept_apart(self) -> None:
         groups = [*(f"g{number}" for number in range(1, 40)), "g" * 62 + "a", "g" * 62 + "b"]
@@ -161,22 +177,24 @@ class NetworkServingCases(NetworkCase):
     async def test_t7_strangers_disturb_neither_peers_nor_closing(self) -> None:
         """They connect to the port of the case's own transport: one stays silent, others send what is no message."""
         async with self.pair() as p:
-            address, writers = urlsplit(p.address.peer), []
+            address, strangers = urlsplit(p.address.peer), []
             if address.hostname not in ("127.0.0.1", "::1", "localhost") or not address.port:
                 pytest.skip("this transport has no port on this host")
             try:
                 for garbage in (b"", b"\xff" * 2000, b"\xff\xfe \0 x\n", b"\n", b"GET / HTTP/1.0\r\n\r\n"):
                     try:
-                        writers.append((await asyncio.open_connection(address.hostname, address.port))[1])
+                        strangers.append(await asyncio.open_connection(address.hostname, address.port))
                     except ConnectionRefusedError:
                         pytest.skip("this transport does not use TCP")
-                    writers[-1].write(garbage)
+                    strangers[-1][1].write(garbage)
                 await p.net.append_entries(append(0), LONG)
                 await p.net.heartbeat(BEAT, LONG)
                 async with asyncio.timeout(LONG / 5):
                     await p.target.close()
+                    with suppress(ConnectionError):
+                        await strangers[0][0].read()  # close ends this connection too
             finally:
-                for writer in writers:
+                for _, writer in strangers:
                     writer.transport.abort()
 
     @pytest.mark.process  # no process, but too slow for every run
@@ -186,6 +204,24 @@ class NetworkServingCases(NetworkCase):
                 net = p.source.connect("n2", p.address, p.caller)
                 await net.hello(LONG)
                 await net.close()
+
+    @pytest.mark.process  # no process, but too slow for every run
+    @pytest.mark.parametrize("kind", ["snapshot", "abandoned snapshot", "announcement"])
+    async def test_t7_hundreds_of_requests_with_their_own_connection_leave_nothing(self, kind: str) -> None:
+        request = announced(b"s")
+        async with self.pair() as p:
+            await retry(lambda: p.net.append_entries(append(0), LONG))
+            before = len(resources(self.folder))
+            p.service.reactions["snapshot_offset"] = lambda request: 0 if kind == "snapshot" else 9  # beyond its end
+            for _ in range(600):
+                if kind == "announcement":
+                    await self._announce(p)
+                else:
+                    with nullcontext() if kind == "snapshot" else suppress(RPCError):
+                        await p.net.install_snapshot(request, BytesSource(request.meta, b"s"), LONG)
+            await until(lambda: len(resources(self.folder)) < before + 300)
+            p.service.reactions.clear()
+            await retry(lambda: p.net.install_snapshot(request, BytesSource(request.meta, b"s"), LONG))
 
     async def test_t7_closing_ends_every_handler_thread_and_connection(self) -> None:
         async with self.pair() as p:  # a library may set up something for the whole process
@@ -227,6 +263,18 @@ class NetworkServingCases(NetworkCase):
             p.service.reactions["announce"] = lambda *_: future()
             with pytest.raises(RPCError):
                 await self._announce(p, SHORT)
+
+    @pytest.mark.parametrize("ending", ["stop_serving", "close"])
+    async def test_t7_an_announcement_does_not_hold_up_a_peer_that_stops(self, ending: str) -> None:
+        async with self.pair() as p:
+            await self._announce(p)
+            p.service.reactions["announce"] = lambda *_: future()
+            pending = asyncio.ensure_future(self._announce(p))
+            await until(lambda: p.service.count("announce") == 2)
+            async with asyncio.timeout(LONG / 2):
+                await (p.target.close() if ending == "close" else p.target.stop_serving("default"))
+            pending.cancel()
+            await asyncio.gather(pending, return_exceptions=True)
 
     async def test_t8_an_announcement_reaches_its_group_or_fails_with_a_typed_error(self) -> None:
         def refuse(announcement: Any) -> Any:
@@ -283,10 +331,15 @@ class NetworkServingCases(NetworkCase):
             await transport.close()
             assert ("close",) in api.calls
 
-    async def test_t9_a_client_api_that_cannot_start_is_an_error_and_is_closed(self) -> None:
+    @pytest.mark.parametrize("failing", ["answer_probes", "attach", "serve", "reload", "stop_serving"])
+    async def test_t9_an_error_of_the_client_api_is_passed_on_and_it_is_still_closed(self, failing: str) -> None:
         async with self._with_client_api() as (transport, api):
-            api.refusal = AddressInUse("the port for clients is in use")
-            transport.attach(object())
-            with pytest.raises(AddressInUse):
+            api.refusals[failing] = ConfigError("no certificate") if failing == "reload" else AddressInUse("in use")
+            with pytest.raises(type(api.refusals[failing])):  # noqa: PT012
+                async with transport.answer_probes("n1"):
+                    pass
+                transport.attach(object())
                 await transport.serve("default", RecordingService("n1"))
+                transport.reload()
+                await transport.stop_serving("default")
         assert ("close",) in api.calls

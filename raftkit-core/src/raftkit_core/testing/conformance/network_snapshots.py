@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AsyncExitStack, suppress
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -14,14 +16,17 @@ from raftkit_core.errors import (
     RPCTimeout,
     StorageError,
 )
+from raftkit_core.network.interface import RaftNetwork
 from raftkit_core.testing.conformance.kit import same_bytes
 from raftkit_core.testing.conformance.network_case import (
+    BEAT,
     LONG,
     MIB,
     SHORT,
     VOTE,
     NetworkCase,
     announced,
+    append,
     future,
     retry,
     stalling,
@@ -31,12 +36,31 @@ from raftkit_core.testing.conformance.network_case import (
 from raftkit_core.testing.recording_service import BytesSource, RecordingService
 from raftkit_core.types.identity import PeerIdentity
 from raftkit_core.types.messages import (
+    ForwardRequest,
+    ForwardResponse,
     InstallSnapshotRequest,
     InstallSnapshotResponse,
+    ReadIndexRequest,
+    ReadIndexResponse,
 )
 
 PATIENT = 2.0
 """A timeout in seconds that a busy machine can keep, and that leaves room for a sign of life every second."""
+
+
+def _hurried_clock() -> Callable[[], Awaitable[None]]:
+    """Return a function that puts the clock of asyncio's own event loop forward by a quarter of a second."""
+    loop, skew = asyncio.get_running_loop(), 0.0
+    if type(loop).time is asyncio.BaseEventLoop.time:
+        real = loop.time
+        vars(loop)["time"] = lambda: real() + skew
+
+    async def hurry() -> None:
+        nonlocal skew
+        skew += 0.25
+        await asyncio.sleep(0.005)
+
+    return hurry
 
 
 class _Endless(BytesSource):
@@ -110,6 +134,27 @@ class NetworkSnapshotCases(NetworkCase):
             with pytest.raises(RPCError, match="no room for it"):
                 await p.net.install_snapshot(request, BytesSource(request.meta, b"s" * 1000), LONG)
 
+    async def test_t6_snapshots_of_two_senders_at_once_are_kept_apart(self) -> None:
+        """An old leader may still be sending when the new one begins."""
+        async with self.pair() as p, AsyncExitStack() as stack:
+            stack.push_async_callback((third := self.factory("n3")).close)
+            nets = {"n1": p.net, "n3": third.connect("n2", p.address, RecordingService("n3"))}
+            requests = {name: announced(name.encode(), f"aa-0{name[1]}") for name in nets}
+            gate = future()
+            p.service.reactions["snapshot_offset"] = lambda request: asyncio.shield(gate)
+            sending = asyncio.gather(
+                *[
+                    nets[name].install_snapshot(request, BytesSource(request.meta, name.encode()), LONG)
+                    for name, request in requests.items()
+                ]
+            )
+            await until(lambda: p.service.count("snapshot_offset") == 2)
+            gate.set_result(0)
+            await sending
+            assert p.service.snapshot_bytes == {"aa-01": b"n1", "aa-03": b"n3"}
+            calls = p.service.calls
+            assert {peer.node_id: each for kind, each, peer in calls if peer and kind == "install_snapshot"} == requests
+
     async def test_t5_closing_ends_a_snapshot_under_way(self) -> None:
         async with self.pair() as p:
             request, source = stalling()
@@ -141,6 +186,57 @@ class NetworkSnapshotCases(NetworkCase):
             )
             assert list(outcomes) == [done, done]
             assert bytes(p.service.snapshot_bytes["aa-01"]) == bytes(other.snapshot_bytes["aa-02"]) == content
+
+    @pytest.mark.process  # no process, but too slow for every run
+    async def test_t6_only_the_timeout_of_the_caller_limits_a_slow_snapshot_or_call(self) -> None:
+        """The clock of the event loop runs fast. That may confuse a transport with timers of its own, so only a failure
+        at the real speed counts."""
+        try:
+            await self._take_a_minute(is_hurried=True)
+        except Exception:
+            await self._take_a_minute(is_hurried=False)
+
+    async def _take_a_minute(self, *, is_hurried: bool) -> None:
+        content, hurry = bytes(70 * 64 * 1024), _hurried_clock()
+        request = announced(content)
+        slow, done = BytesSource(request.meta, content), InstallSnapshotResponse("s", VOTE)
+        slow.before_chunk = lambda offset: asyncio.sleep(1)  # 64 KiB a second
+
+        async def stalls(net: RaftNetwork) -> None:
+            with suppress(RPCError):
+                await asyncio.wait_for(net.install_snapshot(*stalling(), 5.0), 5.0 + LONG)
+
+        async with self.pair() as p:
+            services = [RecordingService("n2", group=group) for group in "abc"]
+            nets = [p.source.connect("n2", p.address, RecordingService("n1", group=group)) for group in "abc"]
+            for service, net in zip(services, nets, strict=True):
+                await p.target.serve(service.group, service)
+                await retry(partial(net.append_entries, append(0), LONG))
+            await retry(lambda: p.net.heartbeat(BEAT, LONG))
+            await retry(lambda: p.net.append_entries(append(0), LONG))
+            services[1].reactions["install_snapshot"] = lambda _: asyncio.sleep(70, done)
+            p.service.reactions["forward"] = lambda _: asyncio.sleep(45, ForwardResponse(b""))
+            p.service.reactions["read_index"] = lambda _: asyncio.sleep(45, ReadIndexResponse(None))
+            calls = (
+                nets[0].install_snapshot(request, slow, LONG),
+                nets[1].install_snapshot(request, BytesSource(request.meta, content), LONG),
+                stalls(nets[2]),
+                p.net.forward(ForwardRequest("write", b"", 60_000), 60.0),
+                p.net.read_index(ReadIndexRequest("lease", 60_000), 60.0),
+            )
+            tasks: list[asyncio.Future[Any]] = [asyncio.ensure_future(each) for each in calls]
+            try:
+                await until(lambda: all(service.count("install_snapshot") for service in services))
+                await until(lambda: p.arrived("forward") and p.arrived("read_index"))
+                waited = asyncio.gather(*tasks)
+                while is_hurried and not waited.done():
+                    await hurry()
+                await waited
+                await retry(lambda: nets[2].append_entries(append(1), LONG))  # after it has been idle
+            finally:
+                for task in tasks:
+                    task.cancel()
+                await asyncio.gather(*tasks, return_exceptions=True)
 
     async def test_t6_a_snapshot_is_read_only_as_fast_as_the_peer_takes_it(self) -> None:
         request = InstallSnapshotRequest(VOTE, msgspec.structs.replace(announced(b"").meta, size_bytes=192 * MIB))

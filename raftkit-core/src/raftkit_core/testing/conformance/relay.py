@@ -66,7 +66,7 @@ class Relay:
     async def _pass(self, wire: Wire, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with suppress(OSError):
             while (data := await reader.read(65536)) and not writer.is_closing():
-                if self.stalls_after is not None and wire.carried >= self.stalls_after:
+                if self._is_stalled(wire):
                     self.stalled += 1
                     await asyncio.Event().wait()
                 wire.carried += len(data)
@@ -78,7 +78,16 @@ class Relay:
                     writer.write(piece)
                     await writer.drain()
                     await asyncio.sleep(0.001 if self.splits else 0)
-        writer.close()
+        if not self._is_stalled(wire):
+            writer.close()
+
+    def _is_stalled(self, wire: Wire) -> bool:
+        return self.stalls_after is not None and wire.carried >= self.stalls_after
+
+    def descriptors(self) -> set[int]:
+        """Return the relay's own file descriptors."""
+        writers = [writer for wire in self.wires for writer in (wire.caller, wire.server)]
+        return {each.fileno() for each in (*self._server.sockets, *(w.get_extra_info("socket") for w in writers))}
 
     def end(self, how: str) -> None:
         """End every connection by a ``reset``, a ``close``, or ``garbage`` and a close. Later ones do not stall."""

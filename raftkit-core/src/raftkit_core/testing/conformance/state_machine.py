@@ -13,7 +13,7 @@
             return [Add(amount=1)], Add(amount=-5)
 
 Further cases are in ``machine_durability`` and ``machine_crashes`` (durable machines), ``machine_reads`` (digests and
-queries) and ``kv_machine`` (levels 3 and 4 of ``kv/1``).
+queries), ``machine_lives`` (sequences of events) and ``kv_machine`` (levels 3 and 4 of ``kv/1``).
 """
 
 from __future__ import annotations
@@ -45,6 +45,7 @@ from raftkit_core.testing.conformance.machine_case import (
 )
 from raftkit_core.testing.conformance.machine_crashes import MachineCrashCases
 from raftkit_core.testing.conformance.machine_durability import MachineDurabilityCases
+from raftkit_core.testing.conformance.machine_lives import MachineLifeCases
 from raftkit_core.testing.conformance.machine_reads import MachineReadCases
 
 __all__ = ["Opener", "StateMachineConformance"]
@@ -52,7 +53,9 @@ __all__ = ["Opener", "StateMachineConformance"]
 VOLUME = 10_000
 
 
-class StateMachineConformance(MachineDurabilityCases, MachineCrashCases, MachineReadCases, KvMachineCases):
+class StateMachineConformance(
+    MachineDurabilityCases, MachineCrashCases, MachineReadCases, MachineLifeCases, KvMachineCases
+):
     """The kit for state machines. A subclass sets ``url`` or overrides :meth:`opener`.
 
     Unless the machine is ``kv/1``, the subclass also overrides :meth:`commands`.
