@@ -20,11 +20,14 @@ root_doc = "README"
 include_patterns = ["*.md", "raftkit-*/README.md", "docs/**.md", "tests/benchmarks/results.md"]
 extensions = ["myst_parser"]
 myst_heading_anchors = 4
+smartquotes = False  # they would turn --force into a dash and a word
 html_theme = "furo"
 html_title = "raftkit"
 html_copy_source = False
 html_show_copyright = False
 html_extra_path = ["site"]  # index.html, which leads to README.html
+html_static_path = ["site.css"]
+html_css_files = ["site.css"]
 
 SECTION = re.compile(r"^## ([^\n]+)\n(.*?)(?=^## |\Z)", re.DOTALL | re.MULTILINE)
 PAGE = re.compile(r"\]\(([\w./-]+)\.md\)")
@@ -48,5 +51,12 @@ def _add_navigation(app: Sphinx, name: str, source: list[str]) -> None:
         source[0] += _toctree(list(dict.fromkeys(re.findall(SUBPAGES[name], source[0]))))
 
 
+def _shorten_contents(app: Sphinx, name: str, source: list[str]) -> None:
+    """Leave methods out of the table of contents of the Python API, so that it gives an overview of the classes."""
+    if name.startswith("docs/python/"):
+        source[0] = "---\ntocdepth: 3\n---\n" + source[0]
+
+
 def setup(app: Sphinx) -> None:
+    app.connect("source-read", _shorten_contents)
     app.connect("source-read", _add_navigation)
