@@ -135,9 +135,8 @@ def test_the_other_samples_of_raftkit_toml_are_read() -> None:
 
 
 def test_every_key_of_raftkit_toml_has_its_line() -> None:
-    described, section = {}, ""
-    for named, keys in re.findall(r"^\|(?: `\[(\w+)\]`)? \| (`[^|]+`) \|", CONFIGURATION, re.MULTILINE):
-        section = named or section
+    described = {}
+    for section, keys in re.findall(r"^\| `\[(\w+)\]` ([^|]+) \|", CONFIGURATION, re.MULTILINE):
         described.setdefault(section, set()).update(re.findall(r"\w+", keys))
     assert described == {name: set(kind.__struct_fields__) for name, kind in SECTIONS.items() if name != "raft"}
 
