@@ -526,7 +526,7 @@ class PluginError(RaftError):
 
 
 class UnknownScheme(PluginError):
-    """No adapter is registered for a URL's scheme or a machine's name."""
+    """No adapter is registered for a URL's scheme or a state machine's name."""
 
     code = "UNKNOWN_SCHEME"
 
