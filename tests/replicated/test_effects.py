@@ -20,6 +20,7 @@ from working_copies import Leader, apply, machine_of, no_checkpoints, on_leader,
 from raftkit_core import Part, Replicated, command, query
 from raftkit_core.errors import CommandRejected, ConfigError
 from raftkit_core.replicated import working_copy
+from raftkit_core.replicated.effects import Assignment, decode_effect
 from raftkit_core.replicated.machine import machine_type
 from raftkit_core.replicated.timers import Fire
 from raftkit_core.testing.conformance.machine_case import batch_of
@@ -140,6 +141,59 @@ async def test_emptying_a_dict_and_reading_a_record_are_logged_briefly():
     leader.app.prune(0).result()
     assert leader.app.total().result() == 20
     assert max(map(len, leader.log[-2:])) < 25
+
+
+class Labels(Replicated, run_on="leader"):
+    by_number: dict[int, str | int | tuple[int, ...] | None]
+
+    @command
+    def put(self, key: Any, value: Any, removals: int = 0) -> list[int]:
+        for _ in range(removals):
+            self.by_number[int(key)] = None
+            del self.by_number[key]
+        self.by_number[key] = 2**70 if value == "huge" else value
+        return list(self.by_number)
+
+    @command
+    def put_and_repeat(self, key: int) -> None:
+        self.by_number[key] = "first"
+        self.after(ms=1).put(key, "second")
+
+    @query
+    def see(self) -> list[Any]:
+        return list(self.by_number.items())
+
+
+@pytest.mark.parametrize(
+    ("arguments", "is_short", "expected"),
+    [
+        ((3, "new"), True, [[1, None], [2, [2]], [3, "new"]]),
+        ((1, 7), True, [[1, 7], [2, [2]]]),
+        ((2, 7), False, [[1, None], [2, 7]]),
+        ((1, 7, 1), False, [[2, [2]], [1, 7]]),
+        ((3.0, 7, 1), False, None),
+        (("1", 7), False, None),
+        ((1, 0.5), False, None),
+        ((1, "huge"), False, None),
+    ],
+)
+async def test_one_plain_value_for_a_dict_has_a_short_effect_with_the_same_rules(arguments, is_short, expected):
+    leader = Leader(Labels, followers=[follower := machine_of(Labels)])
+    for key, value in (1, None), (2, [2]):
+        leader.write(call(Labels, "put", key, value))
+    before = leader.app.see().result()
+    with suppress(CommandRejected):
+        leader.write(call(Labels, "put", *arguments))
+    assert isinstance(decode_effect(leader.log[-1]), Assignment) == is_short
+    assert msgspec.json.encode(leader.app.see().result()) == msgspec.json.encode(expected or before)
+    assert follower.digest() == leader.machine.digest() == restored(follower, Labels).digest()
+
+
+async def test_a_command_that_assigns_one_value_keeps_its_timer():
+    leader = Leader(Labels)
+    leader.write(call(Labels, "put_and_repeat", 1))
+    leader.write(Fire())
+    assert (dict(leader.app.see().result()), leader.machine.timers.count) == ({1: "second"}, 0)
 
 
 async def test_the_leader_keeps_each_value_once_and_gives_small_copies_back():

@@ -51,7 +51,7 @@ HASHES_IN_A_STEP = 16
 _get = dict.get
 
 
-class Effect(msgspec.Struct, array_like=True, omit_defaults=True):
+class Effect(msgspec.Struct, array_like=True, omit_defaults=True, tag=0):
     changes: list[Change]
     """In the log, only the small changes whose keys and values are all numbers, text, bytes or None."""
     result: Any = None
@@ -62,7 +62,17 @@ class Effect(msgspec.Struct, array_like=True, omit_defaults=True):
     refusal: ErrorInfo | None = None
 
 
-decode_effect = partial(with_stack_headroom, msgspec.msgpack.Decoder(Effect).decode)
+class Assignment(msgspec.Struct, array_like=True, gc=False, tag=1):
+    """The short form of an effect that only puts one value into a dict attribute. The key, the value and any replaced
+    value are numbers, text, bytes or None. It gives the garbage collector no work while it waits for a quorum."""
+
+    attribute: str
+    key: Any
+    value: Any
+    result: Any = None
+
+
+decode_effect = partial(with_stack_headroom, msgspec.msgpack.Decoder(Effect | Assignment).decode)
 _by_name = msgspec.msgpack.Decoder(dict[str, Raw]).decode
 
 # --- encoding ---------------------------------------------------------------------------------------------------------
@@ -136,6 +146,20 @@ def _add_part(state: State, container: Any, action: int, found: Any, part: Raw) 
 
 
 # --- applying ---------------------------------------------------------------------------------------------------------
+
+
+def make_assignment(state: State, assignment: Assignment) -> int:
+    """Apply ``assignment``, and return by how much it has changed the state's hash."""
+    container: Any = _get(state.root, assignment.attribute)
+    key, value = assignment.key, assignment.value
+    change = crc32(encode((key, value)), container.seed) ** 2
+    if (old := _get(container, key, ABSENT)) is not ABSENT:
+        change -= crc32(encode((key, old)), container.seed) ** 2
+    if state.views:
+        state.keep_for_views(container)
+    dict.__setitem__(container, key, value)
+    state.hash += change
+    return change
 
 
 def hash_changes(state: State, changes: list[Change], later: list[Iterator[int]]) -> int:

@@ -21,7 +21,16 @@ from raftkit_core.replicated.base import Replicated
 from raftkit_core.replicated.codec import CallCodec, LeaderCallCodec
 from raftkit_core.replicated.datatypes import all_fields, to_builtins, with_sorted_sets
 from raftkit_core.replicated.direct_reads import run_guarded
-from raftkit_core.replicated.effects import HASHES_IN_A_STEP, decode_effect, decode_typed, hash_changes, make_changes
+from raftkit_core.replicated.effects import (
+    HASHES_IN_A_STEP,
+    Assignment,
+    Effect,
+    decode_effect,
+    decode_typed,
+    hash_changes,
+    make_assignment,
+    make_changes,
+)
 from raftkit_core.replicated.frames import chunks_of
 from raftkit_core.replicated.layouts import Edit, check_defaults, encoded_layout
 from raftkit_core.replicated.legacy import LegacyState
@@ -605,32 +614,41 @@ class LeaderMachine(ReplicatedMachine, EffectMachine):
 
     def _applying(self, batch: ApplyBatch, results: list[Any]) -> Generator[None]:
         state: Any = self._state
-        later: list[Iterator[int]] = []
         outcomes = self.outcomes = []
         for log_index, time_ms, command in commands_of(batch):
             unapplied = self._unapplied
             own = unapplied.take(command) if unapplied.effects else None
-            effect, refusal = own or (decode_effect(command), None)
-            if effect.typed_changes:
-                yield from decode_typed(state, effect)
-            change = hash_changes(state, effect.changes, later)
-            if later:
-                amounts = chain.from_iterable(later)
-                while len(step := list(islice(amounts, HASHES_IN_A_STEP))) == HASHES_IN_A_STEP:
-                    change += sum(step)
-                    yield
-                change += sum(step)
-                later.clear()
-            state.hash += change
-            with unapplied.lock:
-                change += make_changes(state, effect.changes)
-                if effect.timers or effect.last_id:
-                    change += self.timers.apply(effect.timers, effect.last_id)
+            _, effect, refusal = own or (command, decode_effect(command), None)
+            if isinstance(effect, Assignment):
+                with unapplied.lock:
+                    change = make_assignment(state, effect)
+            else:
+                change = yield from self._applying_effect(state, effect)
+                refusal = None if effect.refusal is None else refusal or from_info(effect.refusal)
             if own is not None:
                 unapplied.applied += 1
             self.log_index, self.time_ms = log_index, time_ms
-            results.append(effect.result if effect.refusal is None else refusal or from_info(effect.refusal))
-            outcomes.append(change & MASK if effect.refusal is None else REFUSED)
+            results.append(effect.result if refusal is None else refusal)
+            outcomes.append(change & MASK if refusal is None else REFUSED)
+
+    def _applying_effect(self, state: State, effect: Effect) -> Generator[None, None, int]:
+        """Apply ``effect`` in steps, and return by how much it has changed the hash that nodes compare."""
+        if effect.typed_changes:
+            yield from decode_typed(state, effect)
+        later: list[Iterator[int]] = []
+        change = hash_changes(state, effect.changes, later)
+        if later:
+            amounts = chain.from_iterable(later)
+            while len(step := list(islice(amounts, HASHES_IN_A_STEP))) == HASHES_IN_A_STEP:
+                change += sum(step)
+                yield
+            change += sum(step)
+        state.hash += change
+        with self._unapplied.lock:
+            change += make_changes(state, effect.changes)
+            if effect.timers or effect.last_id:
+                change += self.timers.apply(effect.timers, effect.last_id)
+        return change
 
 
 @cache

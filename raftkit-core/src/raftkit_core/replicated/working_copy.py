@@ -34,6 +34,7 @@ from raftkit_core.replicated.effects import (
     REMOVE,
     REPLACE,
     WINDOW,
+    Assignment,
     Change,
     Effect,
     Step,
@@ -62,8 +63,8 @@ PUT_OFF_MS = 5000
 _NO_KEYS: Mapping[Any, Any] = {}
 _get = dict.get
 
-_Made: TypeAlias = tuple[Effect, CommandRejected | None]
-"""An effect with the working copy's own values, and its refusal with the method's traceback."""
+_Made: TypeAlias = tuple[bytes, Effect | Assignment, CommandRejected | None]
+"""An encoded effect, the same with the working copy's own values, and its refusal with the method's traceback."""
 
 
 class Unapplied:
@@ -72,14 +73,14 @@ class Unapplied:
 
     def __init__(self, lock: threading.Lock) -> None:
         self.lock = lock
-        self.effects: deque[tuple[bytes, _Made]] = deque()
+        self.effects: deque[_Made] = deque()
         self.kept = self.applied = 0
         """The numbers of effects so far."""
 
     def take(self, encoded: bytes) -> _Made | None:
         """Return the effect that is about to be applied, if it is the next of these."""
         if self.effects[0][0] == encoded:
-            return self.effects.popleft()[1]
+            return self.effects.popleft()
         self.effects.clear()  # another leader's effect has come between
         return None
 
@@ -95,7 +96,7 @@ class WorkingCopy:
         self.copy_large = self._state.copy_large
         self.fired: Timer | None = None
         self.refusal: CommandRejected | None = None
-        self._made: tuple[bytes, _Made]
+        self._made: _Made
 
     def __del__(self) -> None:
         dict.clear(self._state.root)  # frees the copies now; the state is in a cycle of references
@@ -160,12 +161,16 @@ class WorkingCopy:
 
     def _effect(self, result: Any = None, refusal: CommandRejected | None = None) -> bytes:
         state, self.refusal = self._state, refusal
+        if (assignment := state.assignment) is not None:
+            assignment.result = result
+            self._made = with_stack_headroom(encode, assignment), assignment, None
+            return self._made[0]
         logged, own = Effect(state.plain_changes, result, state.typed_changes), Effect(state.changes, result)
         if self._timers.has_changes:
             logged.timers, logged.last_id = own.timers, own.last_id = self._timers.changes()
         if refusal is not None and self.fired is None:
             logged.refusal = own.refusal = to_info(refusal)
-        self._made = with_stack_headroom(encode, logged), (own, refusal)
+        self._made = with_stack_headroom(encode, logged), own, refusal
         return self._made[0]
 
     def keep(self) -> None:
@@ -203,6 +208,8 @@ class _WorkingState(State):
         self.plain_changes: list[Any] = []
         self.typed_changes: list[TypedChange] = []
         """The ``changes`` in the two forms that the log has."""
+        self.assignment: Assignment | None = None
+        """Takes the place of the ``changes``."""
 
     # --- copies of containers -----------------------------------------------------------------------------------------
 
@@ -284,7 +291,35 @@ class _WorkingState(State):
     # --- the end of a command -----------------------------------------------------------------------------------------
 
     def commit(self) -> Generator[None, None, int]:
-        return self.prepare(self._writes)
+        self.assignment = self._only_assignment()
+        if self.assignment is None:
+            return (yield from self.prepare(self._writes))
+        self.is_open = self.is_command = False
+        return 0
+
+    def _only_assignment(self) -> Assignment | None:
+        """Return the command's change if that is all it has done, and :meth:`prepare` would have nothing to check."""
+        container = self._touched[0] if len(self._touched) == 1 else None
+        if (
+            type(container) is not StateDict
+            or len(container.before) != 1
+            or _get(self.root, container.path[0]) is not container
+        ):
+            return None
+        ((key, old),), entries = container.before.items(), container.entries
+        new = _get(container, key, ABSENT)
+        if type(key) not in entries.exact_keys or type(new) not in entries.value.plain_types or new is old:
+            return None
+        was_removed = len(container.added) > (1 if old is ABSENT else 0)
+        if was_removed or not (old is ABSENT or type(old) in PLAIN):
+            return None
+        if entries.has_length_limit or self._guarded or self._machine.timers.has_changes:
+            return None
+        try:
+            encode((key, new))
+        except ENCODING_ERRORS:
+            return None
+        return Assignment(container.path[0], key, new)
 
     def keep(self) -> None:
         for write in self._writes:
@@ -294,11 +329,16 @@ class _WorkingState(State):
         for container in self._touched:
             container.commit()
         self._touched.clear()
-        self._writes, self.changes, self.plain_changes, self.typed_changes = [], [], [], []
+        self._forget_changes()
 
     def roll_back(self) -> None:
         super().roll_back()
-        self._writes, self.changes, self.plain_changes, self.typed_changes = [], [], [], []
+        self._forget_changes()
+
+    def _forget_changes(self) -> None:
+        if self.assignment is None:
+            self._writes, self.changes, self.plain_changes, self.typed_changes = [], [], [], []
+        self.assignment = None
 
     def _record(self, container: Container, steps: list[Step]) -> int:
         if steps:
