@@ -15,7 +15,7 @@ from raftkit_core.errors import LevelMismatch, NotApplied, Overloaded, RaftError
 from raftkit_core.replicated.schema import encode_call
 from raftkit_core.system.commands import RaiseLevel
 from raftkit_core.system.machine import system_payload
-from raftkit_core.testing.cluster import outcome
+from raftkit_core.testing.cluster import memory_cluster, outcome
 from raftkit_core.types.autopilot import AutopilotPolicy
 from raftkit_core.types.operations import PrepareEdit
 from raftkit_core.types.session import SessionSerial
@@ -67,6 +67,7 @@ async def test_a_node_that_lacks_a_recorded_type_stops_before_it_reads_the_data(
     async with running(config=Config(max_in_snapshot_log_to_keep=0, purge_batch_size=1)) as (cluster, _):
         await lead(cluster, "n1")
         await cluster.stop("n3")
+        await Till(cluster.raft("n1")).issue()  # n3 will meet the new types in the midst of a batch
         for node_id in ("n2", "n1"):
             await install(cluster, node_id, Noting)
         leader = await cluster.leader()
@@ -77,7 +78,8 @@ async def test_a_node_that_lacks_a_recorded_type_stops_before_it_reads_the_data(
         old = await cluster.start("n3")
         await asyncio.sleep(2)
         assert stopped(cluster) == {"n3": LevelMismatch}
-        assert "notes" in str(old.fatal)
+        assert "notes" in old.fatal.message
+        assert "may only grow" in old.fatal.hint
         await install(cluster, "n3", Noting)
         assert await everywhere(cluster, "sold") == 1
 
@@ -299,3 +301,13 @@ async def test_run_on_cannot_be_added_or_removed_without_a_level(before, after, 
             await cluster.start("n1", machine=after)
         assert hint in refused.value.hint
         assert await before(await cluster.start("n1")).value() == 1
+
+
+@pytest.mark.parametrize(("one", "other"), [(Switched, Widened), (Old, counter(run_on="leader"))])
+async def test_founders_with_different_releases_are_told_to_use_one(one, other):
+    async with memory_cluster(0) as cluster:
+        nodes = [await cluster.start("n1", machine=one), await cluster.start("n2", machine=other)]
+        for raft in nodes:
+            with pytest.raises(LevelMismatch) as refused:
+                await raft.initialize(cluster.members("n1", "n2"))
+            assert "one release" in refused.value.hint

@@ -373,10 +373,17 @@ class ClusterLevels:
                 f"{name}: {difference.what} in the code of {self._node_id}, and {peer} does not know it",
                 hint=difference.hint + _ALL_AT_ONCE * bool(stored and stored.layout),
             )
+        hint = (
+            "add what is new to new_in of the newer code, like"
+            f" {max(released + 1, code.newest)}: [Command, (Command, 'field')]"
+        )
+        if name in self._stored_types or self.stored_types_of(peer) != OLDER.stored_types:
+            hint = (
+                "give both nodes the same run_on and since. Found a cluster with one release of the class, and deploy"
+                " edits only when raftkit status shows the level that since names"
+            )
         return LevelMismatch(
-            f"{name}: {self._node_id} and {peer} read different commands or state at the same level {level}",
-            hint="add what is new to new_in of the newer code, like"
-            f" {max(released + 1, code.newest)}: [Command, (Command, 'field')]",
+            f"{name}: {self._node_id} and {peer} read different commands or state at the same level {level}", hint=hint
         )
 
     def _newest_elsewhere(self, name: str) -> int:
