@@ -25,12 +25,13 @@ class World:
     gate: threading.Event
     in_loop: list[bool]
     is_mended: bool
+    stalls: list[float]
 
 
 @pytest.fixture(autouse=True)
 def _world(monkeypatch):
     monkeypatch.setattr(timers, "RETRY_MS", (6000, 60_000))
-    World.gate, World.in_loop, World.is_mended = threading.Event(), [], False
+    World.gate, World.in_loop, World.is_mended, World.stalls = threading.Event(), [], False, []
     yield
     World.gate.set()
 
@@ -52,6 +53,14 @@ class Slow(Till):
         return self.count
 
     @command
+    def stall(self, bonus: list[int]) -> int:
+        """The whole process stands still for the next of ``World.stalls``."""
+        World.in_loop.append(threading.current_thread() is threading.main_thread())
+        World.loop._virtual_now += World.stalls.pop() if World.stalls else 0
+        self.count += bonus.pop() if bonus else 0
+        return self.count
+
+    @command
     def crash(self) -> None:
         RUNS["crash"] += 1
         raise MemoryError
@@ -67,9 +76,9 @@ class Slow(Till):
         self.after(seconds=1).sell()
 
     @command
-    def plan_many(self, count: int, poisoned: int) -> None:
+    def plan_many(self, count: int, poisoned: int, ms: int = 100) -> None:
         for number in range(count):
-            self.after(ms=100).crash() if number == poisoned else self.after(ms=100).sell()
+            self.after(ms=ms).crash() if number == poisoned else self.after(ms=ms).sell()
 
 
 def term_of(raft):
@@ -135,14 +144,64 @@ async def test_a_quick_method_that_turns_slow_blocks_one_leader_only():
             for _ in range(QUICK_RUNS):
                 await Slow(leader).work(0)
         async with leader.open_session() as session:
-            with pytest.raises(CommandRejected, match=r"work\(\) took 3000 ms"):
+            with pytest.raises(CommandRejected, match=r"work\(\) .*election_timeout_max_ms"):
                 await Slow(session).work(3)
             await asyncio.sleep(2)
             await lead(cluster, followers(cluster, first)[0].id)
             with pytest.raises(CommandRejected, match="has not finished in time"):
                 await Slow(session).work(3)  # as a retry would arrive
-        assert World.in_loop == [True, False]
+        assert World.in_loop[0]
+        assert not any(World.in_loop[1:])
         assert await everywhere(cluster, "sold") == 2 * QUICK_RUNS * 100
+
+
+async def test_a_quick_method_that_turns_slow_fails_a_caller_without_a_session():
+    World.loop = asyncio.get_running_loop()
+    async with running(machine=Slow) as (cluster, leader):
+        for _ in range(QUICK_RUNS):
+            await Slow(leader).work(0)
+        slow, _ = await asyncio.gather(Slow(leader).work(3), Slow(leader).sell(), return_exceptions=True)
+        assert "work() took 3000 ms" in str(slow)
+        assert await everywhere(cluster, "sold") // 100 == QUICK_RUNS
+
+
+async def test_the_time_for_which_the_process_was_stopped_does_not_count_for_a_thread():
+    World.loop = asyncio.get_running_loop()
+    async with running(1, machine=Slow) as (_, leader):
+        work = asyncio.ensure_future(Slow(leader).work(3))
+        await asyncio.sleep(0.1)
+        World.loop._virtual_now += 3
+        await finish_threads()
+        assert await work == 100
+
+
+async def test_a_quick_command_is_not_refused_because_the_process_was_stopped():
+    World.loop = asyncio.get_running_loop()
+    async with running(1, machine=Slow) as (_, leader):
+        for _ in range(QUICK_RUNS):
+            await Slow(leader).stall([])
+        World.stalls = [3]
+        assert await Slow(leader).stall([1]) == 1
+        for _ in range(QUICK_RUNS + 1):
+            await Slow(leader).stall([])
+        assert World.in_loop[-1]
+
+
+async def test_timers_of_a_quick_method_need_no_thread_and_a_slow_one_blocks_one_leader_only():
+    World.loop = asyncio.get_running_loop()
+    async with running(machine=Slow) as (cluster, first):
+        World.is_mended = True
+        for node_id in [each.id for each in cluster.rafts.values() if each is not first] + [first.id]:
+            leader = await lead(cluster, node_id)
+            await asyncio.gather(*[Slow(leader).plan("work") for _ in range(QUICK_RUNS)])
+            await asyncio.sleep(1.2)
+        World.is_mended = False
+        await Slow(leader).plan("work")
+        await asyncio.sleep(0.9)
+        cluster.hub.pre_hook = lambda src, dst, kind, message: "drop" if World.in_loop and src == leader.id else None
+        await asyncio.sleep(6)
+        (timer,) = await Slow(followers(cluster, leader)[0]).failed_timers()
+        assert (timer.method, World.in_loop) == ("work", [True, False, False])
 
 
 @pytest.mark.parametrize(("method", "failure"), [("work", "has not finished in time"), ("grow", "MAX_EFFECT_BYTES")])
@@ -177,7 +236,6 @@ async def test_the_threads_of_timers_that_never_end_are_bounded(monkeypatch):
 
 async def test_a_timer_that_ends_the_process_is_put_off_by_the_third_leader():
     async with running(5, machine=Slow) as (cluster, leader):
-        await asyncio.sleep(2)  # the timer is none that an earlier leader may have died of
         await Slow(leader).plan("crash")
         await asyncio.sleep(4)
         stopped = [node_id for node_id, raft in cluster.rafts.items() if raft.fatal]
@@ -195,6 +253,7 @@ async def test_a_timer_that_ends_the_process_is_put_off_by_the_third_leader():
 async def test_only_the_timer_that_ends_the_process_is_put_off_among_many():
     async with running(5, machine=Slow) as (cluster, leader):
         await Slow(leader).plan_many(12, 7)
+        await leader.transfer_leader(followers(cluster, leader)[0].id)
         await asyncio.sleep(4)
         slow = Slow(next(raft for raft in cluster.rafts.values() if not raft.fatal))
         assert [timer.method for timer in await slow.failed_timers()] == ["crash"]
@@ -204,8 +263,9 @@ async def test_only_the_timer_that_ends_the_process_is_put_off_among_many():
 async def test_a_new_leader_marks_its_timers_in_few_rounds():
     async with running(machine=Slow) as (cluster, leader):
         cluster.hub.latency = 0.045
-        await Slow(leader).plan_many(100, -1)
-        await asyncio.sleep(1.5)
+        await Slow(leader).plan_many(100, -1, 800)
+        await leader.transfer_leader(followers(cluster, leader)[0].id)
+        await asyncio.sleep(2.2)
         assert await Slow(leader).sold() == 100
 
 
@@ -217,4 +277,4 @@ async def test_a_timer_that_goes_on_ending_the_process_waits_longer_each_time():
             for node_id in [node_id for node_id, raft in cluster.rafts.items() if raft.fatal]:
                 await cluster.restart(node_id)
         (timer,) = await Slow(await cluster.leader()).failed_timers()
-        assert (RUNS["crash"], timer.due_ms // 60_000) == (2, 1)
+        assert (RUNS["crash"], timer.due_ms // 60_000) == (3, 1)

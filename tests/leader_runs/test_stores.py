@@ -102,13 +102,15 @@ async def test_an_effect_that_cannot_be_applied_can_be_skipped(tmp_path, monkeyp
 async def test_an_operator_drops_the_timer_that_has_ended_a_lone_node(tmp_path):
     url = f"http://127.0.0.1:{free_ports(1)[0]}"
 
-    async def run_until_the_crash():
+    async def run_until_the_crash(is_first):
         async with running(tmp_path / "n1", Edited, network=url) as raft:
-            await Edited(raft).crash_soon()
+            if is_first:
+                await Edited(raft).crash_soon()
             await Edited(raft).sold().until(timeout=30)
 
-    with pytest.raises(Fatal):
-        await run_until_the_crash()
+    for is_first in True, False:
+        with pytest.raises(Fatal):
+            await run_until_the_crash(is_first)
     async with running(tmp_path / "n1", Edited, network=url) as raft:
         await Edited(raft).failed_timers().until(timeout=30)
         (timer,) = json.loads(await raftkit("-e", url, "call", "failed_timers"))

@@ -162,6 +162,11 @@ class Timers:
     def count(self) -> int:
         return self._timers.count
 
+    @property
+    def last_id(self) -> int:
+        """No timer has a higher number, and all later ones will."""
+        return self._last_id
+
     def failed_timer(self, number: int) -> Timer | None:
         return self.failed.get(number)
 

@@ -24,7 +24,7 @@ from typing import Any, TypeAlias
 import msgspec
 from msgspec import Raw
 
-from raftkit_core.errors import BadCommand, CommandRejected, to_info
+from raftkit_core.errors import BadCommand, CommandRejected, RaftError, to_info
 from raftkit_core.replicated.containers import ABSENT, Container, StateDict, StateSet
 from raftkit_core.replicated.deques import StateDeque
 from raftkit_core.replicated.effects import (
@@ -63,7 +63,7 @@ PUT_OFF_MS = 5000
 _NO_KEYS: Mapping[Any, Any] = {}
 _get = dict.get
 
-_Made: TypeAlias = tuple[bytes, Effect | Assignment, CommandRejected | None]
+_Made: TypeAlias = tuple[bytes, Effect | Assignment, RaftError | None]
 """An encoded effect, the same with the working copy's own values, and its refusal with the method's traceback."""
 
 
@@ -125,10 +125,13 @@ class WorkingCopy:
         except (*ENCODING_ERRORS, RecursionError) as error:
             return self.reject(refusal_of(TypeError(f"the result cannot be encoded: {error}")))
 
+    def due_timer(self, fire: Fire, time_ms: int) -> Timer | None:
+        timer = self._timers.earliest() if fire.key is None else self._timers.get(fire.key)
+        return timer if timer is not None and timer.due_ms <= time_ms else None
+
     def _take_timer(self, fire: Fire, time_ms: int) -> Any:
         """Remove the timer that is due, and return its call; None if nothing is to run."""
-        timer = self._timers.earliest() if fire.key is None else self._timers.get(fire.key)
-        if timer is None or timer.due_ms > time_ms:
+        if (timer := self.due_timer(fire, time_ms)) is None:
             return None
         self.fired, successor, call = timer, None, None
         if fire.begins_with:
@@ -299,12 +302,9 @@ class _WorkingState(State):
 
     def _only_assignment(self) -> Assignment | None:
         """Return the command's change if that is all it has done, and :meth:`prepare` would have nothing to check."""
-        container = self._touched[0] if len(self._touched) == 1 else None
-        if (
-            type(container) is not StateDict
-            or len(container.before) != 1
-            or _get(self.root, container.path[0]) is not container
-        ):
+        if len(self._touched) != 1 or type(container := self._touched[0]) is not StateDict:
+            return None
+        if len(container.before) != 1 or _get(self.root, container.path[0]) is not container:
             return None
         ((key, old),), entries = container.before.items(), container.entries
         new = _get(container, key, ABSENT)

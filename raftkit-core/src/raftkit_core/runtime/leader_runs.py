@@ -46,6 +46,12 @@ class _Run(NamedTuple):
     thread: Future[bytes]
 
 
+def _method_of(command: Any, timer: Any) -> type | str:
+    """The key under which ``SlowMethods`` knows the method that ``command`` has run. A ``Fire`` with a key may
+    only have marked its timer."""
+    return type(command) if timer is None or command.key is not None else str(timer.method)
+
+
 class LeaderRuns:
     """Turns calls into entries with effects while this node leads."""
 
@@ -132,10 +138,12 @@ class LeaderRuns:
 
     def _run_held(self, copy: WorkingCopy, now: float) -> None:
         held, until = self._held.calls, self._now() + STEP_SECONDS
+        if self._run is None:
+            self._slow.idle_seconds()  # it counts from here
         while held:
             if self._run is not None:
                 outcome = self._resume(copy, held[0], self._run, now)
-            elif (outcome := self._run_plain(copy, now, until)) is None:
+            elif (outcome := self._run_plain(copy, now, until)) is None and copy is self._keeper.copy:
                 outcome = self._begin(copy, held[0], now)
             if outcome is None:
                 break
@@ -205,7 +213,7 @@ class LeaderRuns:
             return self._keep(copy, call, self._refusing(command, call.verdict, copy, now), now)
         method, began = type(command), self._now()
         place = self._place(now)
-        if self._needs_no_thread(method, envelope):
+        if self._is_quick_timer(copy, command, place[1]) if method is Fire else self._is_quick_call(method, envelope):
             return self._finish(copy, call, command, copy.run(command, *place), self._now() - began, now)
         if self._slow.stuck_runs(method) >= (STUCK_TIMERS_MAX if method is Fire else 1):
             stuck = self._too_slow(f"{self._name(command, None)} is still running an earlier call")
@@ -225,15 +233,25 @@ class LeaderRuns:
             self._append(now)
         return self._engine.write_refusal(now, 0, call.condition)
 
-    def _needs_no_thread(self, method: type, call: Envelope) -> bool:
+    def _is_quick_call(self, method: type, call: Envelope) -> bool:
         return not (call.session and self._slow.may_be_carried_over(call)) and method in self._slow.quick
+
+    def _is_quick_timer(self, copy: WorkingCopy, fire: Fire, time_ms: int) -> bool:
+        """A marked timer needs a thread. So does one that is fired by key, which the next leader might not mark."""
+        if fire.begins_with or fire.failure:
+            return True  # no method runs
+        timer = copy.due_timer(fire, time_ms) if fire.key is None else None
+        return timer is not None and not (timer.begun_with or timer.failures) and timer.method in self._slow.quick
 
     def _resume(self, copy: WorkingCopy, call: HeldCall, run: _Run, now: float) -> bytes | RaftError | None:
         """As :meth:`_begin`, for a call that has begun in a thread. Other entries may have been appended since."""
+        if self._is_too_slow(stalled := self._slow.idle_seconds()):  # the event loop did not run either
+            self._run = run = run._replace(began=run.began + stalled)
         seconds = self._now() - run.began
         if not run.thread.done():
             if self._is_too_slow(seconds):
-                self._abandon(copy, call, run)
+                self._slow.note_stuck(type(run.command), run.thread)
+                self._abandon(call, run.command, copy.fired, "has not finished in time")
             return None
         effect, refusal = run.thread.result(), self._refusal_before(call, now)
         self._run = None
@@ -245,21 +263,23 @@ class LeaderRuns:
     def _is_too_slow(self, seconds: float) -> bool:
         return seconds > self._engine.config.election_timeout_max
 
-    def _abandon(self, copy: WorkingCopy, call: HeldCall, run: _Run) -> None:
-        """Leave ``copy`` to the thread, which cannot be stopped. The next copy refuses the call."""
-        self._slow.note_too_slow(type(run.command), run.thread)
-        call.verdict = self._too_slow(f"{self._name(run.command, copy.fired)} has not finished in time")
+    def _abandon(self, call: HeldCall, command: Any, timer: Any, fault: str) -> CommandRejected:
+        """Leave the copy to the thread, which cannot be stopped. The next copy refuses the call."""
+        self._slow.note_too_slow(_method_of(command, timer))
+        call.verdict = self._too_slow(f"{self._name(command, timer)} {fault}")
         self._run = None
         self._keeper.drop()
+        return call.verdict
 
     def _finish(
         self, copy: WorkingCopy, call: HeldCall, command: Any, effect: bytes, seconds: float, now: float
-    ) -> bytes | RaftError:
-        """Judge the run of ``command``, which can still be undone."""
-        if type(command) is not Fire:  # timers always get a thread, because the next leader would fire them again
-            self._slow.note(type(command), seconds)
+    ) -> bytes | RaftError | None:
+        """Judge the run of ``command``, which can still be undone. The result is as that of :meth:`_begin`."""
+        self._slow.note(_method_of(command, copy.fired), seconds)
         if self._is_too_slow(seconds):
-            self._slow.note_too_slow(type(command), None)
+            if self._is_too_slow(self._slow.idle_seconds()):
+                return self._run_again(copy, call, command, seconds, now)
+            self._slow.note_too_slow(_method_of(command, copy.fired))
             error = self._too_slow(f"{self._name(command, copy.fired)} took {seconds * 1000:.0f} ms")
         elif len(effect) > MAX_EFFECT_BYTES:
             error = CommandRejected(
@@ -273,6 +293,22 @@ class LeaderRuns:
         if type(command) is not Fire and not call.envelope.session:
             return error  # without an entry, which a leader that was just deposed could not commit
         return self._keep(copy, call, self._refusing(command, error, copy, now), now)
+
+    def _run_again(
+        self, copy: WorkingCopy, call: HeldCall, command: Any, seconds: float, now: float
+    ) -> bytes | RaftError | None:
+        """The event loop has stood still in ``command``. Either the process was stopped, or the method waits for
+        something. A second run, in a thread, is quick only in the first case."""
+        fired, began = copy.fired, self._now()
+        copy.undo()
+        command = self._machine.codec.decode_command(call.envelope.body)  # the first run may have changed the arguments
+        thread = self._slow.in_thread(partial(copy.run, command, *self._place(now)))
+        if thread.done():
+            return self._finish(copy, call, command, thread.result(), self._now() - began, now)
+        error = self._abandon(call, command, fired, f"took {seconds * 1000:.0f} ms")
+        if type(command) is not Fire and not call.envelope.session:
+            refuse([call.future], lambda: error)  # now, because this leader may have been deposed
+        return None
 
     def _refusing(self, command: Any, error: CommandRejected, copy: WorkingCopy, now: float) -> bytes:
         """The effect that refuses a call, or that puts off a timer, because that has no caller to tell."""

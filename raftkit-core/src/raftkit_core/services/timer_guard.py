@@ -24,13 +24,16 @@ class TimerGuard:
         self._round_size = round_size
         self._term = 0
         self._inherited_until_ms = 0.0
+        self._last_inherited = 0
+        """Timers with a higher number were scheduled in this term."""
         self._marked: set[int] = set()
         """The numbers of the timers that this node has marked in this term and this process."""
 
-    def follow(self, term: int, time_ms: int) -> None:
+    def follow(self, machine: RaftStateMachine, term: int, time_ms: int) -> None:
         """Note that this node leads in ``term``. The last leader's cluster time was up to a tick ahead of its log."""
         if term != self._term:
             self._term, self._marked, self._inherited_until_ms = term, set(), time_ms + 2000 * TICK_SECONDS
+            self._last_inherited = machine.timers.last_id if isinstance(machine, LeaderMachine) else 0
 
     def due_commands(self, machine: RaftStateMachine, time_ms: int, limit: int, has_space: bool) -> Sequence[Any]:
         """As ``machine.due_commands``. Suspect timers take two rounds: their marks, and their commands."""
@@ -55,4 +58,4 @@ class TimerGuard:
     def _is_inherited(self, timer: Timer) -> bool:
         """Whether ``timer`` may have been in the last leader's final round, and nothing else speaks against it."""
         is_early = len(self._marked) < self._round_size and timer.due_ms <= self._inherited_until_ms
-        return is_early and not timer.begun_with and not timer.failures
+        return is_early and timer.number <= self._last_inherited and not timer.begun_with and not timer.failures

@@ -34,7 +34,7 @@ class TimerService:
 
     async def _run(self, leadership: Leadership) -> None:
         applied, pause = asyncio.Event(), self._heartbeat * PAUSE_HEARTBEATS
-        self._guard.follow(leadership.term, leadership.cluster_time_ms())
+        self._guard.follow(self._host.machine, leadership.term, leadership.cluster_time_ms())
         with self._host.on_applied(lambda results: applied.set()):
             while True:
                 applied.clear()

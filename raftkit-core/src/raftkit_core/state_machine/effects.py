@@ -31,6 +31,9 @@ class WorkingCopy(Protocol):
     def refusal(self) -> CommandRejected | None:
         """The refusal in the last effect."""
 
+    def due_timer(self, fire: Any, time_ms: int) -> Any:
+        """The timer that the command ``fire`` would take now; None if it is not due."""
+
     def run(self, command: Any, log_index: int, time_ms: int) -> bytes:
         """Run a decoded command, and return its effect, which is never empty. A refusal is an effect too.
 
