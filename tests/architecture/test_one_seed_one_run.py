@@ -23,6 +23,7 @@ MAY = {
     "recipes/work_queue.py": {"time", "uuid"},  # a caller's deadline without an event loop, and the name of its call
     "storage/lock.py": {"time"},  # waits briefly for the name of another process that has the lock
     "storage/segments/store.py": {"secrets"},  # a salt that no payload may guess, and that no caller sees
+    "runtime/slow_methods.py": {"time"},  # CPU time; it counts only if virtual time passes within a command
     "node/open.py": {"random"},
     "node/parts.py": {"random"},  # the type of an argument
 }
