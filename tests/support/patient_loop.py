@@ -42,7 +42,7 @@ class PatientLoop(asyncio.SelectorEventLoop):
         self._seen = now
 
     def begins_to_wait(self) -> float:
-        self._counted = self.time()
+        self._counted = PatientLoop.time(self)  # the conformance kit may add to ``self.time``
         self._seen = time.monotonic()
         return self._counted
 

@@ -34,6 +34,7 @@ from raftkit_core.testing.conformance.network_case import (
     until_steady,
 )
 from raftkit_core.testing.recording_service import BytesSource, RecordingService
+from raftkit_core.testing.virtual_time import VirtualTimeLoop
 from raftkit_core.types.identity import PeerIdentity
 from raftkit_core.types.messages import (
     ForwardRequest,
@@ -51,7 +52,7 @@ PATIENT = 2.0
 def _hurried_clock() -> Callable[[], Awaitable[None]]:
     """Return a function that puts the clock of asyncio's own event loop forward by a quarter of a second."""
     loop, skew = asyncio.get_running_loop(), 0.0
-    if type(loop).time is asyncio.BaseEventLoop.time:
+    if isinstance(loop, asyncio.BaseEventLoop) and not isinstance(loop, VirtualTimeLoop):
         real = loop.time
         vars(loop)["time"] = lambda: real() + skew
 
