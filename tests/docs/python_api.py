@@ -414,7 +414,7 @@ def fields_of(cls: type) -> dict[str, tuple[str, str]]:
 
 def _is_choice(cls: type, name: str) -> bool:
     """Whether ``cls.name`` is a member of an enum, or a class in a namespace such as ``SnapshotPolicy``."""
-    return isinstance(vars(cls).get(name), Enum | type)
+    return isinstance(getattr(cls, name, None), Enum | type)
 
 
 def _is_text(node: Any) -> bool:
