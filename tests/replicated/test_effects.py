@@ -189,6 +189,30 @@ async def test_one_plain_value_for_a_dict_has_a_short_effect_with_the_same_rules
     assert follower.digest() == leader.machine.digest() == restored(follower, Labels).digest()
 
 
+class Archiving(Replicated, run_on="leader"):
+    current: dict[int, int]
+    archive: dict[int, dict[int, int]]
+
+    @command
+    def keep(self) -> int:
+        self.archive[0] = self.current
+        return len(self.archive[0])
+
+    @command
+    def count(self) -> int:
+        self.current[0] = self.current.get(0, 0) + 1
+        return self.current[0]
+
+
+async def test_an_attribute_that_was_read_inside_another_keeps_its_unapplied_changes(monkeypatch):
+    monkeypatch.setattr(working_copy, "KEPT_COPIES", 0)
+    leader = Leader(Archiving)
+    for name in "keep", "count":
+        leader.keep(leader.run(call(Archiving, name)))
+    leader.apply(left=1)
+    assert leader.write(call(Archiving, "count")) == 2
+
+
 async def test_a_command_that_assigns_one_value_keeps_its_timer():
     leader = Leader(Labels)
     leader.write(call(Labels, "put_and_repeat", 1))

@@ -228,7 +228,7 @@ class _WorkingState(State):
             if parent.before.get(key) is container:  # a failed inner command has put it back
                 parent.before[key] = copied
             dict.__setitem__(parent, key, container := copied)
-        if parent.path:
+        if len(container.path) > 1:  # not ``parent.path``: a command may have put an attribute into ``parent``
             self.used[container.path] = self._unapplied.kept + 1
             self.used.move_to_end(container.path)
         return container
