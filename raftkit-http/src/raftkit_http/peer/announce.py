@@ -33,6 +33,7 @@ from raftkit_core.network.interface import RaftService
 from raftkit_core.types.autopilot import Announcement, AnnounceResponse
 from raftkit_http.client.exchange import reason_of
 from raftkit_http.protocol.certificates import NODE_URI, uri_ids
+from raftkit_http.protocol.frames import abort
 from raftkit_http.protocol.printable import quoted
 from raftkit_http.protocol.settings import Address
 from raftkit_http.server.access import audit_log
@@ -170,14 +171,23 @@ class SeedResolver:
 
 class CertifiedResponse(aiohttp.ClientResponse):
     """A response that keeps the server's certificate. aiohttp releases the connection as soon as a short body has
-    arrived."""
+    arrived.
+
+    If no response comes, the connection is aborted. aiohttp would close it gracefully, so the unsent bytes of a stalled
+    upload would keep its socket open.
+    """
 
     certificate: Mapping[str, Any] | None = None
 
     async def start(self, connection: aiohttp.connector.Connection) -> aiohttp.ClientResponse:
-        if connection.transport is not None:
-            self.certificate = connection.transport.get_extra_info("peercert")
-        return await super().start(connection)
+        if (transport := connection.transport) is not None:
+            self.certificate = transport.get_extra_info("peercert")
+        try:
+            return await super().start(connection)
+        except BaseException:
+            if transport is not None:
+                abort(transport)
+            raise
 
 
 async def send_announcement(
