@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
 from typing import Any
 
@@ -112,6 +113,18 @@ class TestSqliteKv(StateMachineConformance):
         assert isinstance(machine, SqliteKvStateMachine)
         _, database = machine._opened()
         await database.run(lambda connection: connection.execute("PRAGMA max_page_count=1").fetchall())
+
+    async def test_an_open_that_is_cancelled_twice_leaves_no_lock(self) -> None:
+        opener = self.opener()
+        machine = opener()
+        opening = asyncio.ensure_future(machine.open(self.context()))
+        for _ in range(2):
+            await asyncio.sleep(0)
+            opening.cancel()
+        await asyncio.wait([opening])
+        await machine.close()
+        async with self.opened(opener):
+            pass
 
 
 class _Promised(list[Any], NoneRefused[Any]):

@@ -73,8 +73,7 @@ class SqliteKvStateMachine(KvMachineBase):
         try:
             await asyncio.shield(self._opening)
         except BaseException:
-            # A cancelled caller must not leave a lock and a thread behind: finish opening, then close.
-            await asyncio.wait([self._opening])
+            # A cancelled caller must not leave a lock and a thread behind.
             await self.close()
             raise
 
@@ -96,6 +95,8 @@ class SqliteKvStateMachine(KvMachineBase):
         await asyncio.shield(self._closing)
 
     async def _close(self) -> None:
+        if self._opening is not None and not self._opening.done():
+            await asyncio.wait([self._opening])
         readers, store, database = self._readers, self._store, self._database
         self._readers = self._store = self._database = self._key_connection = None
         try:
