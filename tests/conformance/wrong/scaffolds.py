@@ -185,6 +185,68 @@ STORAGE = {
     "damage is reported once and cut off": found_by(
         "l9_a_damaged_entry", "!= checksum:\n", "!= checksum:\n                os.truncate(self.path, position)\n"
     ),
+    "the log is read before the lock is taken": found_by(
+        "l1_an_opener_that_overlaps",
+        f"        {LOCK}\n",
+        "",
+        "        check_store_identity(",
+        f"        {LOCK}\n        check_store_identity(",
+    ),
+    "the file is opened before the lock is taken": found_by(
+        "l1_an_opener_that_overlaps",
+        f"        {LOCK}\n",
+        "",
+        "        end, size =",
+        f"        {LOCK}\n        end, size =",
+    ),
+    "a vote within the same term is not synced": found_by(
+        "l3_every_shape",
+        SYNC,
+        "        vote = record.batch and not record.batch.entries and record.batch.vote\n"
+        "        (vote and self._vote and vote.term == self._vote.term) or" + SYNC[7:],
+    ),
+    "a large batch is split, with the vote in its last piece": found_by(
+        "l3_every_size",
+        APPEND,
+        "            rest = record.batch\n"
+        "            while rest and len(rest.entries) > 1000:\n"
+        "                self._append(Record(batch=LogBatch(None, rest.truncate_since, rest.purge_upto, rest.entries[:1000])))\n"
+        "                rest = LogBatch(rest.vote, None, None, rest.entries[1000:], rest.committed)\n"
+        "            self._append(Record(record.identity, rest))\n",
+    ),
+    "the store is closed during a rewrite": found_by(
+        "l8_entries_that_stay",
+        "        descriptor = os.open(scratch,",
+        "        old, self._descriptor = self._descriptor, None\n        descriptor = os.open(scratch,",
+        'self._check_open("write"), descriptor, 0',
+        "old, descriptor, 0",
+    ),
+    "zeros count as the end of the file": found_by(
+        "l9_a_changed_byte",
+        "            if crc_of_length(length) !=",
+        "            if not length:\n                break\n            if crc_of_length(length) !=",
+    ),
+    "the identity has no checksum": found_by(
+        "l9_a_changed_byte_in_the_identity", "if zlib.crc32(body) !=", "if position and zlib.crc32(body) !="
+    ),
+    "entries out of order are no hole": found_by(
+        "l2_every_kind",
+        "        for entry in batch.entries:\n",
+        "        for entry in sorted(batch.entries, key=lambda each: each.index):\n",
+    ),
+    "a tool does not repair a torn record": found_by(
+        "l3_every_size", "if end < size:", "if end < size and context.creates:"
+    ),
+    "each node has its own lock": found_by(
+        "l1_a_new_store_is_locked",
+        LOCK,
+        f"self._lock = StoreLock(Path(f'{{self.path}}.{{context.node_id}}'))\n        {LOCK}",
+    ),
+    "a tool creates the folder": found_by(
+        "l12_a_tool_creates_no_folder",
+        "        if not context.creates and",
+        "        make_durable_folder(self.path.parent)\n        if not context.creates and",
+    ),
 }
 
 SAVE = "            self._save_position(db, batch.last_log_id,"
@@ -278,6 +340,9 @@ MACHINE = {
     "a restore keeps old records": found_by("m5_a_restore_sets", 'db.execute("DELETE FROM raft_records")', "pass"),
     "a command reads the day": found_by(
         "m1_another_process", EXECUTE, "    _add(db, 'days', int(__import__('time').time() // 86400))\n" + EXECUTE
+    ),
+    "a command reads the time zone": found_by(
+        "m1_another_process", EXECUTE, "    _add(db, __import__('time').strftime('%z'), 1)\n" + EXECUTE
     ),
     "a command uses hash": found_by(
         "m1_another_process", EXECUTE, "    _add(db, 'hashes', hash('a') % 10**9)\n" + EXECUTE
@@ -533,6 +598,50 @@ NETWORK = {
         "t9_an_error",
         "        self._closed = True\n",
         "        self._closed = True\n        self._client_api = self._server and self._client_api\n",
+    ),
+    "an address is cached by node id": found_by(
+        "t1_each_client", "Address.of_peer(node.peer)", "vars(self).setdefault(target, Address.of_peer(node.peer))"
+    ),
+    "a cached address goes past the relay": found_by(
+        "t2_messages_that_arrive",
+        "Address.of_peer(node.peer)",
+        "vars(self).setdefault(target, Address.of_peer(node.peer))",
+    ),
+    "connecting blocks the event loop": found_by(
+        "t1_hello_says",
+        "open_connection(address.host, address.port,",
+        "open_connection(sock=__import__('socket').create_connection((address.host, address.port), 5),",
+    ),
+    "resolving blocks the event loop": found_by(
+        "t4_calls_to_a_host",
+        "open_connection(address.host,",
+        "open_connection(__import__('socket').gethostbyname(address.host),",
+    ),
+    "the timeout of an announcement begins after connecting": found_by(
+        "t4_calls_to_a_host",
+        "            async with asyncio.timeout(timeout):\n                reader, writer = await _connect(target, ANNOUNCE, announcement.group)\n",
+        "            reader, writer = await _connect(target, ANNOUNCE, announcement.group)\n            async with asyncio.timeout(timeout):\n",
+    ),
+    "a connection above the limit keeps its slot": found_by(
+        "t7_strangers_who_have_left",
+        "        try:\n            if len(self._connections) > CONNECTIONS_MAX:\n                return\n",
+        "        if len(self._connections) > CONNECTIONS_MAX:\n            return writer.transport.abort()\n        try:\n",
+    ),
+    "each byte of a greeting renews its deadline": found_by(
+        "t7_strangers_who_stay",
+        "HELLO_DEADLINE):\n                lane, group",
+        "None):\n                lane, group",
+        'line = await reader.readuntil(b"\\n")',
+        "line = b''\n        while not line.endswith(b'\\n') and len(line) < 256:\n"
+        "            line += await asyncio.wait_for(reader.readexactly(1), 5)",
+    ),
+    "a broken snapshot counts as not sent": found_by(
+        "t5_every_ending", 'NetworkError(f"the snapshot stream to', 'Unreachable(f"the snapshot stream to'
+    ),
+    "the last group is not stopped in the client API": found_by(
+        "t9_the_client_api_follows",
+        "await self._client_api.stop_serving(group)",
+        "self._acceptor.services and await self._client_api.stop_serving(group)",
     ),
 }
 

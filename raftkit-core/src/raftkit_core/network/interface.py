@@ -116,13 +116,14 @@ class RaftNetwork(ABC):
     - **T1** Every new connection sends ``service.local_hello(target)`` first and passes the response to
       ``service.check_hello`` before anything else is sent; a refusal closes the connection and is ``Unreachable``.
       Each handler is told who calls. What a transport advertises can be connected to; text that is no address of the
-      transport raises ``ConfigError``.
+      transport raises ``ConfigError``. Each ``connect`` uses the ``node.peer`` that it is given, because a node may
+      move, and another may take its address.
     - **T2** Requests to one peer arrive whole and in the order of the calls, per channel (control: vote, pre_vote,
       heartbeat, read_index, transfer_leader; data: append_entries, forward); a transport that cannot keep the order
       sets ``pipelined = False``. A message above ``MAX_FRAME_BYTES`` fails with ``PayloadTooLarge``.
     - **T3** A heartbeat or vote never waits behind an append or a snapshot.
     - **T4** Each call ends within ``timeout`` seconds with a response or an ``RPCError``; a late response is dropped.
-      An error of the peer's handler is its response.
+      That includes connecting, and nothing blocks the event loop. An error of the peer's handler is its response.
     - **T5** When a connection breaks, is reset or is closed, every call pending on it fails at once, and not with
       ``Unreachable`` if it was sent; none is sent twice.
     - **T6** A snapshot continues at the offset that the peer names, and is read only as fast as the peer takes it. Its

@@ -1,43 +1,55 @@
-"""Makes one file operation of a store fail, so that a case can try each of them in turn."""
+"""Interrupts a store at each of its file operations in turn: with a failure, or with the work of somebody else."""
 
 from __future__ import annotations
 
 import errno
 import os
 import stat
+import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+LOCKS = ("flock", "lockf")
 OPERATIONS = (
     *("open", "write", "writev", "pwrite", "pwritev", "fsync", "fdatasync"),
     *("ftruncate", "truncate", "posix_fallocate", "replace", "rename", "unlink", "remove"),
 )
 
 
+def failing_operation(folder: Path, number: int) -> AbstractContextManager[list[str]]:
+    """Fail the one of the :func:`watched_operations` that has this ``number``."""
+
+    def fail(at: int) -> None:
+        if at == number:
+            raise OSError(errno.EIO, os.strerror(errno.EIO))
+
+    return watched_operations(folder, fail)
+
+
 @contextmanager
-def failing_operation(folder: Path, number: int) -> Iterator[list[str]]:
-    """Count the calls of ``os`` on descriptors of files and on paths below ``folder``, and fail the one with this
-    ``number``. Yields the names of the calls so far."""
+def watched_operations(folder: Path, before: Callable[[int], object]) -> Iterator[list[str]]:
+    """Count the calls of ``os`` and ``fcntl`` on descriptors of files and on paths below ``folder``, and pass the
+    number of each to ``before``, in the calling thread. Yields the names of the calls so far."""
     calls: list[str] = []
 
     def counted(name: str, real: Callable[..., Any], target: Any, *more: Any, **options: Any) -> Any:
         if isinstance(target, int):
             is_counted = stat.S_IFMT(os.fstat(target).st_mode) in (stat.S_IFREG, stat.S_IFDIR)
         else:
-            is_counted = isinstance(target, str | Path) and Path(target).is_relative_to(folder)
+            is_counted = Path(target).is_relative_to(folder) if isinstance(target, str | Path) else name in LOCKS
         if is_counted:
             calls.append(name)
-            if len(calls) == number + 1:
-                raise OSError(errno.EIO, os.strerror(errno.EIO))
+            before(len(calls) - 1)
         return real(target, *more, **options)
 
     with pytest.MonkeyPatch.context() as patch:
-        for name in OPERATIONS:
-            if hasattr(os, name):
-                patch.setattr(os, name, partial(counted, name, getattr(os, name)))
+        for module, names in ((os, OPERATIONS), (sys.modules.get("fcntl"), LOCKS)):
+            for name in names:
+                if hasattr(module, name):
+                    patch.setattr(module, name, partial(counted, name, getattr(module, name)))
         yield calls

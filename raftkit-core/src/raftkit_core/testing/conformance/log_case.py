@@ -78,6 +78,8 @@ async def read_all(storage: RaftLogStorage, start: int, stop: int, max_bytes: in
         got = [item.index for item in part]
         assert got == list(range(start, start + len(part))), f"read({start}, {stop}) gave {got[:10]}"
         assert got[-1] < stop, f"read({start}, {stop}) gave {got[-1]}"
+        size = sum(len(item.payload) for item in part)
+        assert len(part) == 1 or size <= max_bytes, f"L8: read({start}, {stop}, {max_bytes}) gave {size} bytes"
         found += part
         start = part[-1].index + 1
     return found
@@ -123,7 +125,8 @@ class LogStorageCase(ConformanceKit):
         if self.url is None:
             raise NotImplementedError("give url = '…' or opener() in the subclass")
         url, at = self.new_place(self.url)
-        return lambda: load_plugins().log_storage(url, at)
+        plugins = load_plugins()
+        return lambda: plugins.log_storage(url, at)
 
     async def make_next_write_fail(self, storage: RaftLogStorage) -> None:
         """Make the next write of the open ``storage`` fail, as on a disk error."""

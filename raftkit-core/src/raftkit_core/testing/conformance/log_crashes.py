@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import concurrent.futures
 import errno
 import os
 import stat
 import threading
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import pairwise, product
 from typing import Any
 
 import msgspec
@@ -19,8 +21,8 @@ import pytest
 from raftkit_core.errors import IdentityError, StorageCorrupt, StorageError, StorageLocked
 from raftkit_core.storage.interface import LogBatch, RaftLogStorage
 from raftkit_core.testing.conformance.crash_states import CrashStates
-from raftkit_core.testing.conformance.failing_files import failing_operation
-from raftkit_core.testing.conformance.kit import check_locked, refused_as_locked, spoil
+from raftkit_core.testing.conformance.failing_files import failing_operation, watched_operations
+from raftkit_core.testing.conformance.kit import changed, check_locked, refused_as_locked, spoil
 from raftkit_core.testing.conformance.log_case import (
     NODE,
     LogStorageCase,
@@ -39,6 +41,7 @@ from raftkit_core.testing.conformance.log_case import (
 from raftkit_core.testing.conformance.other_process import KILLED_STEPS, KILLS, Job, after_kill, other_process
 from raftkit_core.testing.power import files_in, put_back
 from raftkit_core.types.entry import Entry
+from raftkit_core.types.identity import StoreIdentity
 from raftkit_core.types.log_id import LogId, index_of
 from raftkit_core.types.vote import Vote
 
@@ -46,6 +49,13 @@ OPERATIONS_MAX = 30
 """How many file operations of one call fail in turn."""
 SPARE = b"spare" * 140
 """The payload of entries that are not committed, so that the next batch may replace them."""
+VOTES = {
+    "no vote": None,
+    "next term": vote(3),
+    "same term": vote(2, "n2"),
+    "same leader": vote(2, committed=True),
+}
+"""What may follow ``vote(2)``."""
 
 
 class Log(msgspec.Struct, frozen=True):
@@ -56,7 +66,8 @@ class Log(msgspec.Struct, frozen=True):
     entries: tuple[Entry, ...] = ()
 
     def __repr__(self) -> str:
-        return f"vote {self.vote}, purged {self.purged}, entries {[str(each.log_id) for each in self.entries]}"
+        last = [str(each.log_id) for each in self.entries[-10:]]
+        return f"vote {self.vote}, purged {self.purged}, {len(self.entries)} entries that end with {last}"
 
     @classmethod
     async def of(cls, storage: RaftLogStorage) -> Log:
@@ -82,14 +93,21 @@ class Log(msgspec.Struct, frozen=True):
         def change(**fields: Any) -> None:
             states.append(msgspec.structs.replace(states[-1], **fields))
 
-        for each in self.entries:
-            if batch.truncate_since is not None and each.index >= batch.truncate_since:
-                change(entries=states[-1].entries[:-1])
+        if batch.truncate_since is not None:
+            change(entries=tuple(each for each in self.entries if each.index < batch.truncate_since))
         if (upto := batch.purge_upto) is not None:
             change(purged=upto, entries=tuple(each for each in states[-1].entries if each.index > upto.index))
-        for each in batch.entries:
-            change(entries=(*states[-1].entries, each))
+        change(entries=(*states[-1].entries, *batch.entries))
         return states
+
+    def is_between(self, before: Log, after: Log) -> bool:
+        """Whether this log is a part of the way through one truncation, purge or append."""
+        count, (shorter, longer) = len(self.entries), sorted((before.entries, after.entries), key=len)
+        if before.vote != after.vote or not len(shorter) < count < len(longer):
+            return False
+        if before.purged == after.purged:
+            return self == Log(before.vote, before.purged, longer[:count])
+        return self == Log(before.vote, longer[-count - 1].log_id, longer[-count:])
 
 
 def _batches_after(log: Log, count: int) -> tuple[list[LogBatch], list[list[Log]]]:
@@ -107,14 +125,17 @@ def _megabytes() -> LogBatch:
     return LogBatch(vote(3), entries=[*entries(1, 0, 9, b"m" * 2**20), *entries(2, 9, 12)], committed=log_id(2, 10))
 
 
-async def _check_recovery(opener: Opener, allowed: Sequence[Log], purge_upto: LogId | None = None) -> Log:
+async def _check_recovery(
+    opener: Opener, allowed: Sequence[Log], purge_upto: LogId | None = None, *, creates: bool = True
+) -> Log:
     """Check that the store holds one of ``allowed``, and that a write which is shorter than a torn one survives the
     next start. Returns the log after that write."""
     storage = opener()
     try:
-        assert await storage.open(context()) in (identity(), identity_with_lease(900)), "the identity is lost"
+        saved = await storage.open(changed(context(), creates=creates))
+        assert saved in (identity(), identity_with_lease(900)), "the identity is lost"
         found = await Log.of(storage)
-        if found not in allowed:
+        if found not in allowed and not any(found.is_between(*step) for step in pairwise(allowed)):
             raise AssertionError(f"the store holds: {found}; expected: {allowed[-1]}, or the first parts of that batch")
         batch = LogBatch(vote=vote(1 if found.vote is None else found.vote.leader_id.term + 1), purge_upto=purge_upto)
         await write(storage, batch)
@@ -179,6 +200,54 @@ class LogCrashCases(LogStorageCase):
     async def test_l3_a_crash_during_a_write_leaves_the_first_parts_of_its_batch(self) -> None:
         await self._crash_during(self.opener(), *_batches_after(Log(), 2))
 
+    async def _crash_during_each(self, count: int, payload: bytes, shapes: Iterable[tuple[Any, ...]]) -> None:
+        """Give a new store ``2 * count + 2`` entries, and crash it during one more batch and during its closing. A
+        shape has the vote of that batch, and says whether it truncates, purges, appends and commits."""
+        opener = self.opener()
+        self._watched_files()
+        empty, stop = files_in(self.folder), 2 * count + 2
+        first = LogBatch(vote(2), entries=entries(1, 0, stop, payload), committed=log_id(1, 0))
+        for voted, truncates, purges, appends, commits in shapes:
+            start = count + 2 if truncates else stop
+            upto = {"nothing": None, "some": log_id(1, count), "all": log_id(1, start - 1), "more": log_id(2, stop)}
+            new = max(start, index_of(upto[purges]) + 1)
+            added = entries(2, new, new + count * appends, payload)
+            committed = added[-1].log_id if added else log_id(2 if purges == "more" else 1, new - 1)
+            batch = LogBatch(voted, start if truncates else None, upto[purges], added, committed if commits else None)
+            states = Log().during(first)[-1].during(batch)
+            put_back(self.folder, empty)
+            with self._watched_files() as files:
+                crashes = CrashStates(files)
+                async with opened(opener) as storage:
+                    await write(storage, first)
+                    await crashes.during(0, partial(write, storage, batch))
+                    await crashes.during(1, storage.close)
+
+            async def check(
+                number: int, has_returned: bool, states: list[Log] = states, by_tool: bool = commits
+            ) -> None:
+                await _check_recovery(opener, states[-1:] if number or has_returned else states, creates=not by_tool)
+
+            await crashes.check_each(check)
+
+    @pytest.mark.process  # no process, but too slow for every run
+    @pytest.mark.parametrize("voted", VOTES)
+    async def test_l3_every_shape_of_batch_is_ordered_and_then_durable(self, voted: str) -> None:
+        either = (False, True)
+        shapes = product([VOTES[voted]], either, ("nothing", "some", "all", "more"), either, either)
+        await self._crash_during_each(2, b"payload", shapes)
+
+    @pytest.mark.process  # no process, but too slow for every run
+    @pytest.mark.parametrize(("count", "size"), [(1, 0), (12_000, 1), (5, 2**20)])
+    async def test_l3_every_size_of_batch_is_ordered_and_then_durable(self, count: int, size: int) -> None:
+        """Many stores split a large batch, or take a short cut for a small one."""
+        shapes = [
+            (None, False, "nothing", True, False),
+            (vote(3), False, "nothing", True, True),
+            (vote(3), True, "some", True, True),
+        ]
+        await self._crash_during_each(count, b"p" * size, shapes)
+
     async def test_l3_a_crash_while_megabytes_are_purged_loses_nothing_else(self) -> None:
         """Many stores rewrite or delete files at this point. The purge after the crash meets what that has left."""
         opener = self.opener()
@@ -240,14 +309,57 @@ class LogCrashCases(LogStorageCase):
                     await refused_as_locked(second.open(context()))
                     await second.close()
                     after = files_in(self.folder)
-                    if not (changed := [path.name for path, data in unfinished.items() if after.get(path) != data]):
+                    if not (touched := [path.name for path, data in unfinished.items() if after.get(path) != data]):
                         return
-                raise AssertionError(f"a refused opener has changed {changed}")
+                raise AssertionError(f"a refused opener has changed {touched}")
             finally:
                 with suppress(StorageError):
                     await holder.close()
 
         await crashes.check_each(check)
+
+    @pytest.mark.process  # no process, but too slow for every run
+    async def test_l1_an_opener_that_overlaps_the_end_of_the_holder_sees_all_it_wrote(self) -> None:
+        """The opener pauses at each file operation in turn, while the holder compacts, appends and closes."""
+        opener, loop = self.opener(), asyncio.get_running_loop()
+        self._watched_files()
+        empty, later = files_in(self.folder), LogBatch(vote(5))
+        last = LogBatch(vote(4), purge_upto=log_id(2, 9), entries=entries(4, 12, 14))
+        expected = Log().during(_megabytes())[-1].during(last)[-1]
+
+        async def succeed() -> tuple[StoreIdentity | None, Log] | None:
+            storage = opener()
+            try:
+                found = await storage.open(context()), await Log.of(storage)
+                await write(storage, later)
+                return found
+            except StorageLocked:
+                return None
+            finally:
+                await storage.close()
+
+        async def end(holder: RaftLogStorage) -> None:
+            await write(holder, last)
+            await holder.save_identity(identity_with_lease(900))
+            await holder.close()
+
+        def pause(number: int, holder: RaftLogStorage, at: int) -> None:
+            if at == number:
+                ending.append(asyncio.run_coroutine_threadsafe(end(holder), loop))
+                concurrent.futures.wait(ending, timeout=2.0)  # the holder may be waiting for this thread
+
+        for number in range(OPERATIONS_MAX):
+            put_back(self.folder, empty)
+            ending: list[concurrent.futures.Future[None]] = []
+            async with opened(opener) as holder:
+                await write(holder, _megabytes())
+                with watched_operations(self.folder, partial(pause, number, holder)):
+                    found = await asyncio.to_thread(asyncio.run, succeed())
+                if not ending:
+                    return
+                await asyncio.wrap_future(ending[0])
+            assert found in (None, (identity_with_lease(900), expected)), "open reads before it has the lock"
+            await _check_recovery(opener, [expected.during(later)[-1] if found else expected])
 
     def _skip_sqlite(self) -> None:
         heads = [data[:18] for data in files_in(self.folder).values() if data]
@@ -303,7 +415,9 @@ class LogCrashCases(LogStorageCase):
                 files.before_sync = lambda descriptor: None
                 synced.set()
             if ending != "closed":
-                task.cancel()
+                for _ in range(2):  # as by a timeout, and then by a shutdown
+                    task.cancel()
+                    await asyncio.sleep(0)
                 await asyncio.gather(task, return_exceptions=True)
             closing = asyncio.ensure_future(storage.close())
             try:
@@ -318,6 +432,26 @@ class LogCrashCases(LogStorageCase):
                 await task
         await _check_recovery(opener, [states[0][-1]] if ending == "closed" else [Log(), states[0][-1]])
 
+    @pytest.mark.process  # no process, but too slow for every run
+    async def test_l8_entries_that_stay_can_be_read_at_every_step_of_a_write(self) -> None:
+        opener, loop = self.opener(), asyncio.get_running_loop()
+        self._watched_files()
+        reads: list[concurrent.futures.Future[list[Entry]]] = []
+
+        def read(at: int) -> None:
+            if is_writing:
+                reads.append(asyncio.run_coroutine_threadsafe(read_all(storage, 10, 11), loop))
+                concurrent.futures.wait(reads[-1:], timeout=0.05)  # a read may wait for the write
+
+        async with opened(opener) as storage:
+            await write(storage, _megabytes())
+            is_writing = True
+            with watched_operations(self.folder, read):
+                await write(storage, LogBatch(vote(4), 11, log_id(2, 9), entries(4, 11, 14)))
+            is_writing = False
+            for each in reads:
+                assert await asyncio.wrap_future(each) == entries(2, 10, 11)
+
     @pytest.mark.parametrize("what", ["entries", "vote", "identity"])
     async def test_l7_a_failed_sync_is_an_error_and_ends_the_handle(self, what: str) -> None:
         """After a failed sync, the kernel may have dropped the data, and report success the next time."""
@@ -326,7 +460,8 @@ class LogCrashCases(LogStorageCase):
         def fail_once(descriptor: int | None) -> None:
             if descriptor is not None and not failed:
                 failed.append(descriptor)
-                raise OSError(errno.EIO, os.strerror(errno.EIO))
+                code = errno.ENOSPC if what == "entries" else errno.EIO
+                raise OSError(code, os.strerror(code))
 
         opener = self.opener()
         batch = LogBatch(vote=vote(2)) if what == "vote" else LogBatch(entries=entries(1, 0, 3))
@@ -459,29 +594,36 @@ class LogCrashCases(LogStorageCase):
     async def test_l9_a_changed_byte_in_megabytes_is_found_or_does_no_harm(self) -> None:
         await self._check_changed_bytes(LogBatch(vote(2), entries=entries(2, 0, 2, b"m" * 2**20)))
 
-    async def _check_changed_bytes(self, earlier: LogBatch) -> None:
-        """The last write is spared, because damage there may look like a write that a crash has cut short."""
+    @pytest.mark.process  # no process, but too slow for every run
+    async def test_l9_a_changed_byte_in_the_identity_is_found_or_does_no_harm(self) -> None:
+        await self._check_changed_bytes(LogBatch(vote(2), entries=[entry(2, 0)]), damaged=0)
+
+    async def _check_changed_bytes(self, earlier: LogBatch, damaged: int = 1) -> None:
+        """Flip a bit or zero a range of what the write with the number ``damaged`` has changed. The last write is
+        spared, because damage there may look like a write that a crash has cut short."""
         opener = self.opener()
         self._watched_files()
-        images, count = [], len(earlier.entries)
+        images, count = [files_in(self.folder)], len(earlier.entries)
         for batch in (LogBatch(), earlier, LogBatch(entries=entries(2, count, count + 2))):
             async with opened(opener) as storage:
                 await write(storage, batch)
                 expected = await Log.of(storage)
             images.append(files_in(self.folder))
         self._skip_sqlite()
-        for path, last in images[2].items():
-            before, written = images[0].get(path) or b"", images[1].get(path) or b""
+        refusal = StorageCorrupt if damaged else (StorageError, IdentityError)  # it may look like another format
+        for path, last in images[-1].items():
+            before, written = images[damaged].get(path) or b"", images[damaged + 1].get(path) or b""
             if last is None or before == written:
                 continue
             common = range(min(len(written), len(last)))
             places = [at for at in common if written[at] == last[at] and before[at : at + 1] != written[at : at + 1]]
-            for at in [*places[:16], *places[16 :: len(places) // 12 + 1]]:
-                put_back(self.folder, images[2] | {path: last[:at] + bytes([last[at] ^ 0x10]) + last[at + 1 :]})
+            flips = [(at, bytes([last[at] ^ 0x10])) for at in [*places[:16], *places[16 :: len(places) // 12 + 1]]]
+            for at, damage in [*flips, *((at, bytes(len(places[:16]))) for at in places[:1])]:
+                put_back(self.folder, images[-1] | {path: last[:at] + damage + last[at + len(damage) :]})
                 storage = opener()
                 try:
                     found = (await storage.open(context()), await Log.of(storage))
-                except StorageCorrupt:
+                except refusal:
                     continue
                 finally:
                     await storage.close()

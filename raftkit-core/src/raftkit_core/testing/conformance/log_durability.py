@@ -46,6 +46,17 @@ class LogDurabilityCases(LogStorageCase):
         async with opened(opener):
             pass
 
+    @pytest.mark.process  # no process, but not worth every run
+    async def test_l1_a_new_store_is_locked_for_other_nodes_too(self) -> None:
+        opener = self.opener()
+        holder, second = opener(), opener()
+        try:
+            await holder.open(context())
+            assert "n1" in (await refused_as_locked(second.open(context("n2")))).message
+        finally:
+            await second.close()
+            await holder.close()
+
     async def test_l1_a_store_that_never_got_an_identity_is_still_new(self) -> None:
         opener = self.opener()
         for _ in range(2):

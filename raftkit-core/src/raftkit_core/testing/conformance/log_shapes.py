@@ -316,9 +316,8 @@ class LogShapeCases(LogStorageCase):
                 await stranger.close()
                 assert await storage.open(context()) == saved, "the identity is not the one last saved"
                 await _must_agree(storage, model)
-                last = index_of((await model.read_state()).last_log_id)
                 with pytest.raises(StorageError):  # L4
-                    await write(storage, LogBatch(truncate_since=last + 2, entries=[entry(term, last + 2)]))
+                    await write(storage, await _batch_with_a_hole(Random(number), model, term))
             finally:
                 await stranger.close()
                 await storage.close()
@@ -364,6 +363,14 @@ async def _random_batch(random: Random, model: MemoryLogStorage, term: int) -> L
         entries=new,
         committed=new[0].log_id if new and random.random() < 0.3 else None,
     )
+
+
+async def _batch_with_a_hole(random: Random, model: MemoryLogStorage, term: int) -> LogBatch:
+    while not (batch := await _random_batch(random, model, term)).entries:
+        pass
+    start = batch.entries[0].index
+    offsets = random.choice([[1], [-1 if start else 1, 0], [0, 2], [0, 0, 2], [0, 2, 1, 3], [*range(1500), 1501]])
+    return msgspec.structs.replace(batch, entries=[entry(term, start + each) for each in offsets], committed=None)
 
 
 async def _must_agree(storage: RaftLogStorage, model: MemoryLogStorage) -> None:

@@ -461,6 +461,15 @@ class LogStorageConformance(LogBatchCases, LogCrashCases, LogDurabilityCases, Lo
         async with opened(opener):
             assert await self.store_exists(opener), "store_exists does not see the store"
 
+    @pytest.mark.process  # no process, but not worth every run
+    async def test_l12_a_tool_creates_no_folder(self) -> None:
+        make, at = self._maker_in(self.folder / "mistyped", "log_storage")
+        storage = make()
+        with suppress(StorageError):
+            await storage.open(changed(at, creates=False))
+        await storage.close()
+        assert not await self.store_exists(make)
+
     async def test_l12_a_tool_opens_and_changes_a_store_that_exists(self) -> None:
         opener = self.opener()
         async with opened(opener) as storage:

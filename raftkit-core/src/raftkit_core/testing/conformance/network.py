@@ -16,6 +16,7 @@ from __future__ import annotations
 import asyncio
 import re
 from contextlib import AsyncExitStack, suppress
+from functools import partial
 from typing import Any
 from urllib.parse import quote
 
@@ -23,6 +24,7 @@ import msgspec
 import pytest
 
 from raftkit_core.errors import (
+    AddressInUse,
     ConfigError,
     ForwardToLeader,
     IdentityError,
@@ -501,6 +503,27 @@ class NetworkConformance(NetworkConnectionCases, NetworkSnapshotCases):
             p.target.validate_address(p.address.peer)
             assert p.address.store_id is None
             assert (await p.net.hello(LONG)).node_id == "n2"
+
+    @pytest.mark.process  # no process, but not worth every run
+    async def test_t1_each_client_reaches_the_node_and_the_address_that_it_was_made_for(self) -> None:
+        """The node moves and moves back, while something still answers in its name at the other address."""
+        request, moved = announced(b"s"), RecordingService("n2", store_id="5a" * 16)
+        async with self.pair() as p, AsyncExitStack() as stack:
+            stack.push_async_callback((other := self.factory("n2")).close)
+            with suppress(AddressInUse):
+                await other.serve("default", moved)
+            if other.advertised().peer == p.address.peer:
+                pytest.skip("the address of a node follows from its id")
+            for node, service in [(p.address, p.service), (other.advertised(), moved)] * 2:
+                net = p.source.connect("n2", node, p.caller)
+                responses = [
+                    await retry(partial(net.heartbeat, BEAT, LONG)),
+                    await retry(partial(net.append_entries, append(0), LONG)),
+                    await net.install_snapshot(request, BytesSource(request.meta, b"s"), LONG),
+                ]
+                assert {each.store_id for each in responses} == {service.store_id}, "an earlier address is used"
+            with pytest.raises(RPCError):
+                await p.source.connect("n3", other.advertised(), p.caller).heartbeat(BEAT, 2.0)
 
     async def test_t1_an_ipv6_address_is_advertised_so_that_it_can_be_connected_to(self) -> None:
         if "//127.0.0.1:" not in (self.url or ""):

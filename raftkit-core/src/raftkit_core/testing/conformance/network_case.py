@@ -18,6 +18,7 @@ from raftkit_core.errors import (
 )
 from raftkit_core.network.interface import RaftNetwork, RaftNetworkFactory
 from raftkit_core.plugins import load_plugins
+from raftkit_core.testing.conformance.blocking_calls import no_blocking_calls
 from raftkit_core.testing.conformance.kit import ConformanceKit
 from raftkit_core.testing.recording_service import BytesSource, RecordingService
 from raftkit_core.types.entry import NORMAL, Entry
@@ -143,8 +144,9 @@ class NetworkCase(ConformanceKit):
         try:
             await made.target.serve("default", made.service)
             made.address = made.target.advertised()
-            made.net = made.source.connect("n2", made.address, made.caller)
-            yield made
+            with no_blocking_calls():
+                made.net = made.source.connect("n2", made.address, made.caller)
+                yield made
         finally:
             await made.source.close()
             await made.target.close()

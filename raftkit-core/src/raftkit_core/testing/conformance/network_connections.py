@@ -8,16 +8,18 @@ from __future__ import annotations
 
 import asyncio
 import os
+import socket
 import tracemalloc
 from collections.abc import AsyncIterator, Awaitable
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, suppress
 from itertools import product
+from typing import Any
 from urllib.parse import urlsplit
 
 import msgspec
 import pytest
 
-from raftkit_core.errors import RPCError, RPCTimeout
+from raftkit_core.errors import ConfigError, RPCError, RPCTimeout, StorageError
 from raftkit_core.testing.conformance.kit import check_released, not_shown, resources, same_bytes
 from raftkit_core.testing.conformance.network_case import (
     BEAT,
@@ -39,12 +41,25 @@ from raftkit_core.testing.conformance.network_serving import NetworkServingCases
 from raftkit_core.testing.conformance.relay import Relay, reset
 from raftkit_core.testing.recording_service import BytesSource, RecordingService
 from raftkit_core.types.ids import MAX_FRAME_BYTES
+from raftkit_core.types.membership import Node
 from raftkit_core.types.messages import ForwardRequest, ForwardResponse, VoteRequest
 
 ENDINGS = ["reset", "close", "garbage"]
 STRANGERS = 600
 """More than the 512 connections that the scaffold takes."""
 FORWARD = ForwardRequest("write", b"body", 5)
+KINDS = {
+    "forward": "forward",
+    "heartbeat": "heartbeat",
+    "transfer": "install_snapshot",
+    "installation": "install_snapshot",
+    "announcement": "announce",
+}
+"""What may be under way on a connection, and the handler that it reaches."""
+
+
+def _may_open_files() -> bool:
+    return hasattr(os, "sysconf") and not 0 < os.sysconf("SC_OPEN_MAX") < 3 * STRANGERS
 
 
 async def _connect(p: Pair) -> None:
@@ -69,6 +84,8 @@ class NetworkConnectionCases(NetworkServingCases):
                     p.net = p.source.connect("n2", p.address, p.caller)
                     with suppress(TimeoutError):
                         await _connect(p)
+                    if p.arrived("append_entries") and urlsplit(self.url or "").port == 0:  # not the port of a broker
+                        assert relay.wires, "T1: connect does not use the address that it is given"
                 if relay is None or not p.arrived("append_entries") or not any(w.opening for w in relay.wires):
                     not_shown(
                         "what broken and stalled connections and strangers do",
@@ -132,8 +149,6 @@ class NetworkConnectionCases(NetworkServingCases):
                 await p.source.close()
                 await p.target.close()
                 assert isinstance((await stuck)[0], RPCError)
-            if kind == "snapshot":
-                return  # an HTTP library may keep the socket of an upload until the peer has read or reset it
             own = tuple(f"(descriptor {number})" for number in relay.descriptors())
             await check_released(self.folder, before | {each for each in resources(self.folder) if each.endswith(own)})
 
@@ -152,7 +167,92 @@ class NetworkConnectionCases(NetworkServingCases):
             relay.end("reset")
             await _connect(p)
 
+    @pytest.mark.process
+    @pytest.mark.parametrize("host", ["127.0.0.1", "localhost"])
+    async def test_t4_calls_to_a_host_that_does_not_answer_end_in_time(self, host: str) -> None:
+        """A listener whose queue is full ignores further connections, as a host that is switched off does."""
+        async with self._relayed() as (p, _):
+            with ExitStack() as stack:
+                listener = stack.enter_context(socket.create_server(("127.0.0.1", 0), backlog=0))
+                for _number in range(3):
+                    (waiting := stack.enter_context(socket.socket())).setblocking(False)
+                    waiting.connect_ex(listener.getsockname())
+                peer = urlsplit(p.address.peer)._replace(netloc=f"{host}:{listener.getsockname()[1]}").geturl()
+                try:
+                    p.address = Node(peer)
+                    net = p.source.connect("n2", p.address, p.caller)
+                except ConfigError:
+                    pytest.skip(f"{host} is no address of this transport")
+                calls = net.hello(SHORT), net.append_entries(append(0), SHORT), net.install_snapshot(*stalling(), SHORT)
+                async with asyncio.timeout(SHORT + 4):
+                    failures = await asyncio.gather(*calls, return_exceptions=True)
+                assert all(isinstance(failure, RPCError) for failure in failures), failures
+                with pytest.raises(RPCError):
+                    await self._announce(p, SHORT)
+
     # --- Breaks -------------------------------------------------------------------------------------------------------
+
+    def _begin(self, p: Pair, kind: str, gate: asyncio.Event | None = None) -> asyncio.Future[Any]:
+        """Begin a request of one of the ``KINDS``. With a ``gate``, it reaches its handler and waits there."""
+
+        async def wait(request: object) -> None:
+            assert gate is not None
+            await gate.wait()
+            raise StorageError("too late")
+
+        content = bytes(64 * 1024 * (100 if gate and kind == "transfer" else 1))
+        request = announced(content, os.urandom(4).hex() + "-01")
+        source = BytesSource(request.meta, content, 4096)
+        p.service.calls.clear()
+        p.service.reactions = {KINDS[kind]: wait} if gate else {}
+        if gate and kind == "transfer":
+            source.before_chunk = lambda offset: asyncio.sleep(0.02 if offset else 0)
+        if kind == "announcement":
+            return asyncio.ensure_future(self._announce(p))
+        if kind in ("transfer", "installation"):
+            return asyncio.ensure_future(p.net.install_snapshot(request, source, LONG))
+        if kind == "heartbeat":
+            return asyncio.ensure_future(p.net.heartbeat(BEAT, LONG))
+        return asyncio.ensure_future(p.net.forward(FORWARD, LONG))
+
+    @pytest.mark.process
+    @pytest.mark.parametrize("kind", KINDS)
+    async def test_t5_every_ending_fails_a_request_once_and_leaves_nothing_behind(self, kind: str) -> None:
+        """Each ending comes more often than a transport is likely to allow such requests at once."""
+        async with self._relayed() as (p, relay):  # a library may set up something for the whole process
+            await (self._announce(p) if kind == "announcement" else self._begin(p, kind))
+        before = resources(self.folder)
+        async with self._relayed() as (p, relay):
+            for ending in [*["cancel", "reset", "close", "stop_serving", "client"] * 9, "factory"]:
+                call = self._begin(p, kind, gate := asyncio.Event())
+                await until(lambda: p.arrived(KINDS[kind]))
+                await asyncio.sleep(0.005)
+                is_own = ending in ("client", "factory")
+                async with asyncio.timeout(LONG / 2):
+                    if ending == "stop_serving":
+                        await p.target.stop_serving("default")
+                        await p.target.serve("default", p.service)
+                    elif is_own:
+                        await (p.net if ending == "client" else p.source).close()
+                    elif ending != "cancel":
+                        relay.end(ending)
+                    if ending == "cancel" or (kind == "announcement" and ending not in ("reset", "close")):
+                        call.cancel()
+                        await asyncio.gather(call, return_exceptions=True)
+                    elif kind == "announcement" or (is_own and KINDS[kind] == "install_snapshot"):
+                        with pytest.raises(RPCError):
+                            await call
+                    else:
+                        await fails_as_sent(call)
+                assert len(p.arrived(KINDS[kind])) == 1, f"a request is sent again after {ending}"
+                gate.set()
+                if ending == "client":
+                    p.net = p.source.connect("n2", p.address, p.caller)
+                if ending != "factory":
+                    p.service.reactions.clear()
+                    await _connect(p)
+                    await retry(lambda: self._begin(p, kind))
+        await check_released(self.folder, before)
 
     @pytest.mark.process
     @pytest.mark.parametrize("ending", ENDINGS)
@@ -232,32 +332,53 @@ class NetworkConnectionCases(NetworkServingCases):
 
     @pytest.mark.process
     async def test_t7_strangers_who_have_left_do_not_count_against_peers(self) -> None:
-        """They leave at once, after garbage, or in the middle of a handshake."""
+        """They come in crowds above the limit, and leave in silence, after garbage, or during or after a handshake."""
         async with self._relayed() as (p, relay):
             opening = max((wire.opening for wire in relay.wires), key=len)
-            garbled = [line + b"\0\0\0\1\xc1" for line in (await self._first_lines(p, relay)).values()]
-            for said, resets in [(b"", True), *product([b"", b"\xff\xfe \0 x\n", opening[:-1], *garbled], [False])]:
-                for _ in range(STRANGERS):
-                    with suppress(OSError):
-                        writer = (await asyncio.open_connection(relay.host, relay.port))[1]
-                        writer.write(said)
+            lines = dict.fromkeys((await self._first_lines(p, relay)).values())
+            garbled = [line + b"\0\0\0\1\xc1" for line in lines]
+            texts = [b"", b"\xff\xfe \0 x\n", opening[:-1], opening, *lines, *garbled]
+            crowd, before = STRANGERS if _may_open_files() else 1, len(resources(self.folder))
+            for said, leave in product(texts, [reset, asyncio.StreamWriter.close]):
+                for _ in range(STRANGERS // crowd):
+                    with ExitStack() as stack:
+                        for _ in range(crowd):
+                            with suppress(OSError):
+                                writer = (await asyncio.open_connection(relay.host, relay.port))[1]
+                                stack.callback(leave, writer)
+                                writer.write(said)
                         await asyncio.sleep(0)
-                        reset(writer) if resets else writer.close()
+                await until(lambda: len(resources(self.folder)) < before + 10)
             p.net = p.source.connect("n2", p.address, p.caller)
             await _connect(p)
 
     @pytest.mark.process
-    @pytest.mark.parametrize("said", ["nothing", "half a handshake", "snapshot", "announcement"])
+    @pytest.mark.parametrize("said", ["nothing", "half a handshake", "a trickle", "snapshot", "announcement"])
     async def test_t7_strangers_who_stay_do_not_keep_peers_out(self, said: str) -> None:
         """A transport that limits its connections must drop those without a handshake, and only those."""
-        if not hasattr(os, "sysconf") or 0 < os.sysconf("SC_OPEN_MAX") < 3 * STRANGERS:
+        if not _may_open_files():
             pytest.skip(f"this process may not open {3 * STRANGERS} files")
         async with self._relayed() as (p, relay):
-            opening, writers, gate = max((wire.opening for wire in relay.wires), key=len), [], future()
-            texts = {"nothing": b"", "half a handshake": opening[:-1], **await self._first_lines(p, relay)}
+            opening, gate = max((wire.opening for wire in relay.wires), key=len), future()
+            writers: list[asyncio.StreamWriter] = []
+            texts = {
+                "nothing": b"",
+                "a trickle": b"",
+                "half a handshake": opening[:-1],
+                **await self._first_lines(p, relay),
+            }
             p.service.reactions["forward"] = lambda request: gate
             pending = asyncio.gather(p.net.forward(FORWARD, 3 * LONG), return_exceptions=True)
             await until(lambda: p.arrived("forward"))
+
+            async def trickle() -> None:
+                for byte in opening[:-1] if said == "a trickle" else b"":
+                    await asyncio.sleep(1)
+                    for writer in writers:
+                        if not writer.is_closing():
+                            writer.write(bytes([byte]))
+
+            trickling = asyncio.ensure_future(trickle())
             try:
                 for _ in range(STRANGERS):
                     with suppress(OSError):
@@ -267,6 +388,7 @@ class NetworkConnectionCases(NetworkServingCases):
                 net = p.source.connect("n2", p.address, RecordingService("n1", group="other"))
                 await retry(lambda: net.heartbeat(BEAT, LONG))
             finally:
+                trickling.cancel()
                 for writer in writers:
                     reset(writer)
             assert not gate.done(), "the connection of a peer was dropped"

@@ -200,6 +200,12 @@ class NetworkServingCases(NetworkCase):
     @pytest.mark.process  # no process, but too slow for every run
     async def test_t7_connections_that_have_ended_do_not_count_against_new_ones(self) -> None:
         async with self.pair() as p:
+            for _ in range(600):
+                net = p.source.connect("n2", p.address, RecordingService("n1", cluster="another"))
+                with pytest.raises((IdentityError, RPCError)):
+                    await net.hello(LONG)
+                await net.close()
+            await retry(lambda: p.net.hello(LONG))
             for _ in range(1100):
                 net = p.source.connect("n2", p.address, p.caller)
                 await net.hello(LONG)
@@ -317,17 +323,20 @@ class NetworkServingCases(NetworkCase):
 
     async def test_t9_the_client_api_follows_the_life_of_the_node(self) -> None:
         async with self._with_client_api() as (transport, api):
-            async with transport.answer_probes("n1"):
-                assert api.calls == [("answer_probes", "n1")], "/livez does not answer while the node starts"
-            expected: list[tuple[Any, ...]] = [("answer_probes", "n1"), ("end of answer_probes",)]
-            for group in ("default", "other"):
-                transport.attach(raft := object())
-                await transport.serve(group, RecordingService("n1", group=group))
-                expected += [("attach", raft), ("serve", group)]
-            assert transport.advertised().client == api.advertised().peer
-            transport.reload()
-            await transport.stop_serving("other")
-            assert api.calls == [*expected, ("reload",), ("stop_serving", "other")]
+            for groups in (("default", "other"), ("default",)):  # a group starts again after the last one has stopped
+                for group in groups:
+                    api.calls.clear()
+                    async with transport.answer_probes("n1"):
+                        assert api.calls == [("answer_probes", "n1")], "/livez does not answer while the node starts"
+                    transport.attach(raft := object())
+                    await transport.serve(group, RecordingService("n1", group=group))
+                    transport.reload()
+                    assert api.calls[1:] == [("end of answer_probes",), ("attach", raft), ("serve", group), ("reload",)]
+                assert transport.advertised().client == api.advertised().peer
+                for group in reversed(groups):
+                    api.calls.clear()
+                    await transport.stop_serving(group)
+                    assert api.calls == [("stop_serving", group)]
             await transport.close()
             assert ("close",) in api.calls
 

@@ -62,6 +62,7 @@ def other_process(url: str | None, folder: Path, hash_seed: int = 1) -> Iterator
         pytest.skip("this system cannot fork")
     command = [sys.executable, "-m", __name__, url, str(folder)]
     env = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path), "PYTHONHASHSEED": str(hash_seed)}
+    env["TZ"] = "FAR-23:59"  # the local date is another one, also for code in C
     with (
         tempfile.TemporaryFile("w+") as errors,
         subprocess.Popen(
