@@ -13,10 +13,11 @@ from weakref import WeakKeyDictionary, WeakSet
 from raftkit_core.util.thread_future import ThreadFuture
 
 SLOW_SHARE = 0.5
+SLOW_WAITS = 32
 PAUSE_SECONDS = 1.0
-"""When the average wait exceeds ``SLOW_SHARE`` of the time limit, nothing is waited for during this time."""
-NEWEST_WEIGHT = 0.25
-"""The weight of the newest wait in that average."""
+"""After ``SLOW_WAITS`` waits in a row that took more than ``SLOW_SHARE`` of the time limit, nothing is waited for
+during ``PAUSE_SECONDS``. A slow disk makes every wait long. A busy processor makes only some long, and a pause would
+then cost the most, because the log's thread would compete with the event loop for the interpreter."""
 
 _of_loop: WeakKeyDictionary[asyncio.AbstractEventLoop, WeakSet[SyncWait]] = WeakKeyDictionary()
 
@@ -27,7 +28,7 @@ class SyncWait:
     def __init__(self, limit_seconds: float, now: Callable[[], float]) -> None:
         self._limit_seconds = limit_seconds
         self._now = now
-        self._average_seconds = 0.0
+        self._slow_waits = 0
         self._paused_until = float("-inf")
         self._nodes: WeakSet[SyncWait] = WeakSet()
         """The running nodes of this node's event loop."""
@@ -45,7 +46,7 @@ class SyncWait:
         if not self._limit_seconds or began < self._paused_until or len(self._nodes) > 1:
             return
         write.block(self._limit_seconds)
-        seconds = min(self._now() - began, self._limit_seconds) if write.done() else self._limit_seconds
-        self._average_seconds += NEWEST_WEIGHT * (seconds - self._average_seconds)
-        if self._average_seconds > SLOW_SHARE * self._limit_seconds:
+        is_quick = write.done() and self._now() - began <= SLOW_SHARE * self._limit_seconds
+        self._slow_waits = 0 if is_quick else self._slow_waits + 1
+        if self._slow_waits >= SLOW_WAITS:
             self._paused_until = began + PAUSE_SECONDS
