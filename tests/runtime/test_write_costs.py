@@ -13,7 +13,7 @@ import pytest
 
 from raftkit_core import Raft
 from raftkit_core.engine.engine import Engine
-from raftkit_core.runtime.command_runner import APPLY_SECONDS
+from raftkit_core.runtime.command_runner import APPLY_SECONDS, UNWATCHED_APPLY_SECONDS
 from raftkit_core.storage.memory import MemoryLogStorage
 from raftkit_core.testing.cluster import MemoryCluster, memory_cluster
 from raftkit_core.testing.inside import Inside
@@ -121,6 +121,26 @@ async def test_a_follower_answers_every_append_and_applies_several_together(monk
         assert seen == ["answer"] * 5
         await asyncio.sleep(2 * APPLY_SECONDS)
         assert seen[:6] == [*["answer"] * 5, "apply 4"], "the fifth was not known to be committed yet"
+
+
+@pytest.mark.parametrize("is_watched", [False, True])
+async def test_a_busy_follower_applies_less_often_unless_somebody_watches(is_watched) -> None:
+    async with memory_cluster(3) as cluster:
+        await settled(cluster)
+        leader = await cluster.leader()
+        worker = followers_of(cluster, leader)[0]._core.worker
+
+        async def watch():
+            while is_watched:
+                await worker.changes.changed()
+
+        watching, behind = asyncio.create_task(watch()), []
+        for _ in range(100):
+            behind.append((await leader.client_write(Put("k", b"v"))).log_id.index - worker.applied_index)
+            await asyncio.sleep(0.001)
+        watching.cancel()
+        milliseconds = 1000 * (APPLY_SECONDS if is_watched else UNWATCHED_APPLY_SECONDS)
+        assert milliseconds <= max(behind) <= milliseconds + 2
 
 
 async def test_a_reader_that_waits_for_an_entry_has_it_applied_at_once() -> None:

@@ -30,6 +30,10 @@ class LockWaiters:
         """Lock names that are missing from ``_changed_at`` have not changed since this index."""
         self._is_closed = False
 
+    @property
+    def has_waiters(self) -> bool:
+        return bool(self._waiters)
+
     def changed_at(self, name: str) -> int:
         """The index at which the wait queue of the lock ``name`` last changed. If that is no longer known, an upper
         bound of it."""
