@@ -13,6 +13,7 @@ from raftkit_core.errors import BadCommand, Fatal, Overloaded
 from raftkit_core.kv.codec import KvCodec
 from raftkit_core.node.raft import Raft
 from raftkit_core.runtime import inbox
+from raftkit_core.runtime.proposals import BUSY_ENTRIES, GATHER_SECONDS
 from raftkit_core.testing.cluster import memory_cluster, outcome
 from raftkit_core.testing.inside import Inside
 from raftkit_core.types.entry import NORMAL, Envelope, encode_body, encode_envelope, envelope_head
@@ -47,6 +48,40 @@ async def test_a_read_between_writes_keeps_its_position_in_the_queue() -> None:
         await asyncio.gather(*before, after)
         assert (await read).value in (b"1", b"2")
         assert sent == [2, 1]
+
+
+@pytest.mark.parametrize(
+    ("waiting", "value", "appends"),
+    [(BUSY_ENTRIES, b"v", 1), (BUSY_ENTRIES - 1, b"v", 2), (BUSY_ENTRIES, bytes(inbox.SMALL_BYTES), 2)],
+    ids=["many wait", "few wait", "large"],
+)
+async def test_small_writes_gather_for_a_moment_while_many_wait_for_a_quorum(waiting, value, appends) -> None:
+    async with memory_cluster(3) as cluster:
+        leader = await cluster.leader()
+        await leader.client_write(Put("k", b"v"))
+        cluster.hub.isolate(leader.id)
+        futures = [leader.client_write_ff(Put("k", b"v")) for _ in range(waiting)]
+        await asyncio.sleep(0.001)
+        before = len(cluster.log(leader.id))
+        futures.append(leader.client_write_ff(Put("k", value)))
+        await asyncio.sleep(GATHER_SECONDS / 2)
+        assert len(cluster.log(leader.id)) - before == appends - 1
+        futures.append(leader.client_write_ff(Put("k", value)))
+        await asyncio.sleep(GATHER_SECONDS + 0.001)
+        assert len(cluster.log(leader.id)) - before == 2
+        cluster.hub.heal()
+        await asyncio.gather(*futures)
+
+
+async def test_gathered_writes_go_on_as_soon_as_the_earlier_ones_are_committed() -> None:
+    async with memory_cluster(3) as cluster:
+        leader, loop = await cluster.leader(), asyncio.get_running_loop()
+        await leader.client_write(Put("k", b"v"))
+        sent, began = sizes_of_appends(cluster), loop.time()
+        futures = [leader.client_write_ff(Put("k", b"v")) for _ in range(BUSY_ENTRIES)]
+        await asyncio.sleep(0)
+        await asyncio.gather(*futures, leader.client_write(Put("k", b"v")))
+        assert (sent, loop.time()) == ([BUSY_ENTRIES, 1], began)
 
 
 async def test_an_inbox_message_holds_a_limited_number_of_writes(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -18,7 +18,7 @@ from raftkit_core.runtime.inbox import ClientWrite, Inbox, refuse
 from raftkit_core.runtime.leader_runs import LeaderRuns
 from raftkit_core.runtime.pending import WaitingClients
 from raftkit_core.runtime.write_limit import WriteLimit
-from raftkit_core.types.log_id import LogId
+from raftkit_core.types.log_id import LogId, index_of
 from raftkit_core.types.response import ClientWriteResponse
 
 LATE_SECONDS = 0.05
@@ -27,6 +27,10 @@ AFTER_ONE_AT_ONCE = -1000
 """Makes about 1000 single writes go through the queue after one has finished synchronously, so that their caller yields
 to other asyncio tasks. ``_alone`` is set to this value, and must climb back before a write is proposed at once again. A
 write that does not arrive alone resets ``_alone`` to 0."""
+GATHER_SECONDS = 0.005
+BUSY_ENTRIES = 8
+"""While ``BUSY_ENTRIES`` wait for a quorum, single writes gather for up to ``GATHER_SECONDS``. Each append costs a
+message and a sync on every node, whatever its size. A few callers are never delayed."""
 
 
 class ClientWrites:
@@ -46,6 +50,13 @@ class ClientWrites:
     def arrive_singly(self) -> bool:
         """Whether writes come one at a time, so that waiting for more to join is useless."""
         return self._alone > 1 and not self._waiting.writers
+
+    def gathering_left(self, now: float) -> float:
+        """The seconds for which the only queued request should wait for more writes to join it; 0 or less if none."""
+        write, state = self._inbox.open_write(), self._engine.state
+        if write is None or state.log.last_index - index_of(state.committed) < BUSY_ENTRIES:
+            return 0.0
+        return write.since + GATHER_SECONDS - now if self._engine.is_leader else 0.0
 
     def note_immediate_result(self) -> None:
         """Record that a write finished synchronously. Later writes are then queued instead of being proposed at once,
