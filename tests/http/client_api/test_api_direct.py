@@ -82,7 +82,7 @@ def hold_writes(raft):
     held = asyncio.Queue()
 
     def hold(*_):
-        held.put_nowait(future := LastWrite([]))
+        held.put_nowait(future := LastWrite([], asyncio.get_running_loop()))
         return future.reply
 
     raft.write_at_once = hold

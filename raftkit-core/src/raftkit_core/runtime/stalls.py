@@ -20,6 +20,7 @@ from raftkit_core.errors import Fatal
 from raftkit_core.instrument import Instruments
 from raftkit_core.network.reply import Reply
 from raftkit_core.runtime.stats import NodeStats
+from raftkit_core.util.thread_future import ThreadFuture
 
 T = TypeVar("T")
 
@@ -224,7 +225,7 @@ class StallDetector:
         log.warning("node %s: %s%s", self._node_id, text, f" ({more} more since the last warning)" if more else "")
 
 
-_UNWRAPPED_TYPES = frozenset((type(None), list, tuple, asyncio.Future, Reply))
+_UNWRAPPED_TYPES = frozenset((type(None), list, tuple, asyncio.Future, ThreadFuture, Reply))
 """Common result types that need no wrapping."""
 
 

@@ -330,8 +330,10 @@ class Writes:
             (command,) = await self._encoded_ahead([command])
         body, decoded = self.envelopes.encode(command)
         if self._core.engine.is_leader:
-            with suppress(ForwardToLeader, QuorumNotEnough):
+            try:
                 return await self._core.propose(self.envelopes.around(body), timeout, command=decoded)
+            except (ForwardToLeader, QuorumNotEnough):
+                pass
         return self._response(await self._forwarder.call(Write(body), timeout))
 
     async def write_once(self, command: Any, once: Callable[[], SessionSerial], timeout: float) -> ClientWriteResponse:
@@ -428,8 +430,9 @@ class Writes:
                 made = list(map(self.envelopes.of, commands))
             else:
                 made = list(map(self.envelopes.of_once, commands, serials))
-            earlier: list[asyncio.Future[Any]] = [asyncio.Future() for _ in range(len(made) - 1)]
-            last = LastWrite(earlier)
+            loop = self._core.loop
+            earlier = [loop.create_future() for _ in made[1:]] if len(made) > 1 else []
+            last = LastWrite(earlier, loop)
             self._propose(made, [*earlier, last], timeout, None)
         except RaftError:
             return None

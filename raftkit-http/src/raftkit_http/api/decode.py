@@ -182,9 +182,10 @@ class Query:
 
     def __init__(self, request: web.Request, *known: str, ignores_others: bool = False) -> None:
         self._values: dict[str, str] = {}
+        if not (query := request.rel_url.raw_query_string):
+            return
         allowed = {*known, "timeout_ms"}
-        query = request.rel_url.raw_query_string
-        if query and ignores_others:
+        if ignores_others:
             query = "&".join(pair for pair in query.split("&") if pair.partition("=")[0] in allowed)
         for name, value in _pairs(query):
             if name not in allowed:

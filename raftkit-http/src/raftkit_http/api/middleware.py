@@ -301,14 +301,8 @@ class Call:
                 )
             await self.occupy(budget, size)
 
-        async def run() -> T:
-            try:
-                return await operation()
-            finally:
-                budget.release(self.host, size)
-
         if self._owned or CONNECTION not in self.request:
-            return await self.change(run())
+            return await self.change(self._releasing(operation, size))
         # raftkit's own server, unlike an application's, does not cancel the handler if the client disconnects. So the
         # write needs no task of its own.
         self.changing = True
@@ -316,9 +310,16 @@ class Call:
         assert handler is not None, "a handler runs in a task"
         self.api.changes.add(handler)
         try:
-            return await run()
+            return await operation()
         finally:
+            budget.release(self.host, size)
             self.api.changes.discard(handler)
+
+    async def _releasing(self, operation: Callable[[], Coroutine[Any, Any, T]], size: int) -> T:
+        try:
+            return await operation()
+        finally:
+            self.api.writing.release(self.host, size)
 
     async def json(self, into: type[T], *, limit_bytes: int = SMALL_BODY_BYTES) -> T:
         """Decode the JSON body strictly as ``into``. An empty body means ``{}``."""
@@ -370,6 +371,8 @@ class RunningRequests:
     def __init__(self, api: ClientApi) -> None:
         self._api = api
         self.count = 0
+        self._without_task = 0
+        self._none_left: asyncio.Future[None] | None = None
 
     def check(self) -> None:
         """Raises: Stopped or Overloaded if no further request may start."""
@@ -382,6 +385,24 @@ class RunningRequests:
             raise errors.Overloaded(
                 f"{api.raft.id} serves {api.limits.max_requests} requests already", hint="try again in a second"
             )
+
+    def begin_without_task(self) -> None:
+        """Count a request that a callback will answer, until :meth:`end_without_task`."""
+        self.count += 1
+        self._without_task += 1
+
+    def end_without_task(self) -> None:
+        self.count -= 1
+        self._without_task -= 1
+        if self._none_left is not None and not self._without_task:
+            self._none_left.cancel()
+
+    def without_task(self) -> set[asyncio.Future[Any]]:
+        """A future that is done when those requests have ended; none if there are no such requests."""
+        if not self._without_task:
+            return set()
+        self._none_left = self._none_left or asyncio.get_running_loop().create_future()
+        return {self._none_left}
 
     def __enter__(self) -> None:
         self.check()
@@ -421,7 +442,7 @@ class ClientApi:
         self.requests = RunningRequests(self)
         self._waiting = 0
         self.changes: set[asyncio.Future[Any]] = set()
-        """The tasks, and the futures of requests without one, that :meth:`close` waits for."""
+        """The tasks that :meth:`close` waits for."""
 
     def share_budget(self, other: ClientApi) -> None:
         """Share the memory limits and their counters with ``other``, which serves another Raft group in the same
@@ -446,8 +467,8 @@ class ClientApi:
         """Refuse new requests, wait up to ``close_timeout`` for running changes to finish, then close the WebSockets.
         Idempotent."""
         self.closing = True
-        if self.changes:
-            await asyncio.wait(self.changes, timeout=self.limits.close_timeout)
+        if running := self.changes | self.requests.without_task():
+            await asyncio.wait(running, timeout=self.limits.close_timeout)
         await asyncio.gather(*(close() for close in list(self.sockets)))
         # A watch ends by itself when its node stops. If the node continues without this API, watches must be cancelled.
         remaining: set[asyncio.Future[Any]] = self.changes | self.watches

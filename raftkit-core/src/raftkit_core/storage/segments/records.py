@@ -100,15 +100,14 @@ class Framing(NamedTuple):
     salt: bytes
     number: int
 
-    def framed(self, body: bytes, offset: int) -> bytearray:
+    def framed(self, body: bytes, offset: int) -> bytes:
         """Return the bytes to write at ``offset``."""
         room, step = SECTOR_BYTES - offset % SECTOR_BYTES - _HEAD.size, SECTOR_BYTES - 1
-        rest = [body[at : at + step] for at in range(room, len(body), step)]
-        record = bytearray(_WRITTEN).join([bytes(_HEAD.size) + body[:room], *rest])
-        size, checksum = len(record) - _HEAD.size, crc32(memoryview(record)[_HEAD.size :])
-        _HEAD.pack_into(record, 0, self.salt, size, checksum, self._head_checksum(size, checksum, offset))
-        record += bytes(-size % _HEAD.size)
-        return record
+        if len(body) > room:
+            body = _WRITTEN.join([body[:room], *[body[at : at + step] for at in range(room, len(body), step)]])
+        size, checksum = len(body), crc32(body)
+        head = _HEAD.pack(self.salt, size, checksum, self._head_checksum(size, checksum, offset))
+        return b"".join((head, body, bytes(-size % _HEAD.size)))
 
     def read(self, file: BinaryIO, offset: int) -> tuple[Record, int]:
         """Return the record at ``offset``, and the offset of the next one. Raises: Damage, OSError."""
