@@ -20,7 +20,17 @@ from msgspec.structs import replace
 
 from . import results
 from .baselines import etcd
-from .cases import beside_etcd, classes, containers, groups, in_process, large_state, lock_queue, many_keys, operating
+from .cases import (
+    beside_etcd,
+    classes,
+    containers,
+    groups,
+    large_state,
+    lock_queue,
+    many_keys,
+    operating,
+    previous_release,
+)
 from .measure import FULL, ON_SQLITE, SMOKE, SQLITE, Pace, Row, tell
 
 CASES: dict[str, Callable[[Pace], Awaitable[list[Row]]]] = {
@@ -28,7 +38,7 @@ CASES: dict[str, Callable[[Pace], Awaitable[list[Row]]]] = {
     "reads": beside_etcd.reads,
     "locks": beside_etcd.locks,
     "classes": classes.beside_pysyncobj,
-    "in-process": in_process.against_first_release,
+    "previous-release": previous_release.against_previous_release,
     "containers": containers.containers,
     "choices": operating.choices,
     "operating": operating.operating,
@@ -45,9 +55,8 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks", description=__doc__)
     parser.add_argument("--smoke", action="store_true", help="one short run of each, to see that it works")
     parser.add_argument("--both-logs", action="store_true", help=f"also on SQLite: {', '.join(ONE_LOG_AT_A_TIME)}")
-    what = parser.add_mutually_exclusive_group()
-    what.add_argument("--case", action="append", choices=list(CASES), help="only this one; may be repeated")
-    what.add_argument("--write", action="store_true", help="replace results.md, if every case succeeds")
+    parser.add_argument("--case", action="append", choices=list(CASES), help="only this one; may be repeated")
+    parser.add_argument("--write", action="store_true", help="put the results into results.md")
     arguments = parser.parse_args()
     if not all(map(shutil.which, ("etcd", "h2load"))) or not all(map(find_spec, ("aetcd", "pysyncobj", "uvloop"))):
         parser.error("needs `apt-get install etcd-server nghttp2-client`, and `uv run --group bench`")
@@ -64,10 +73,9 @@ def main() -> None:
             on_sqlite = _measure(name, replace(pace, storage=SQLITE))
             rows[name] += [replace(row, who=row.who + ON_SQLITE) for row in on_sqlite]
         tell(f"--- {name}: {time.monotonic() - began:.0f} s")
-    page = results.render(conditions, rows)
-    sys.stdout.write(page)
-    if arguments.write:
-        results.FILE.write_text(page)
+        if arguments.write:
+            results.update(conditions, name, rows[name], order=CASES)
+    sys.stdout.write(results.render(conditions, {name: results.cells(each) for name, each in rows.items()}))
 
 
 def _measure(name: str, pace: Pace) -> list[Row]:

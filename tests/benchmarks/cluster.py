@@ -5,16 +5,19 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import subprocess
 import sys
 import tempfile
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any, TypeVar
 
 import aiohttp
 
+from raftkit_core.errors import RaftError
 from raftkit_core.testing.ports import free_ports
+from raftkit_http import Client
 
 TESTS = Path(__file__).resolve().parents[1]
 RAFTKIT = str(Path(sys.executable).with_name("raftkit"))
@@ -67,9 +70,16 @@ class Servers:
     def pids(self) -> list[int]:
         return [process.pid for process in self.processes.values()]
 
+    def client(self, url: str) -> Client:
+        return Client([url])
+
+    def own_flags(self, node_id: str) -> list[str]:
+        return []
+
     async def start(self, node_id: str) -> None:
         members = ",".join(f"{name}={url}" for name, url in self.urls.items())
         flags = ["--id", node_id, "--network", self.urls[node_id], "--initial-cluster", members, *self._flags]
+        flags += self.own_flags(node_id)
         nowhere = asyncio.subprocess.DEVNULL
         self.processes[node_id] = await asyncio.create_subprocess_exec(
             *self._command, *flags, cwd=self.folder, env=self._environment, stdout=nowhere, stderr=nowhere
@@ -88,12 +98,47 @@ class Servers:
         return await until(agreed)
 
 
+class SecuredServers(Servers):
+    """Nodes that use TLS among each other and with clients, and demand a token."""
+
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self.urls = {name: url.replace("http:", "https:") for name, url in self.urls.items()}
+        for command in (("certs", "dev", *self.urls), ("token", "new", "app", "--role", "write")):
+            subprocess.run([RAFTKIT, *command], cwd=self.folder, check=True, capture_output=True)
+
+    def client(self, url: str) -> Client:
+        return Client([url], ca=self.folder / "certs/ca.pem", token=(self.folder / "app.token").read_text().strip())
+
+    def own_flags(self, node_id: str) -> list[str]:
+        files = {
+            "ca": "certs/ca.pem",
+            "cert": f"certs/{node_id}.pem",
+            "key": f"certs/{node_id}.key",
+            "tokens": "tokens",
+        }
+        lines = "".join(f'{name} = "{path}"\n' for name, path in files.items())
+        (self.folder / f"{node_id}.toml").write_text(f"[security]\n{lines}")
+        return ["-c", f"{node_id}.toml"]
+
+    async def leader(self) -> str:
+        async def known() -> str | None:
+            with suppress(RaftError):
+                async with self.client(self.urls["n1"]) as client:
+                    return self.urls.get((await client.status()).leader)
+
+        return await until(known)
+
+
 @asynccontextmanager
 async def raftkit_servers(
-    *flags: str, program: tuple[str, ...] = (RAFTKIT,), environment: dict[str, str] | None = None
+    *flags: str,
+    program: tuple[str, ...] = (RAFTKIT,),
+    environment: dict[str, str] | None = None,
+    kind: type[Servers] = Servers,
 ) -> AsyncIterator[Servers]:
     with tempfile.TemporaryDirectory(prefix="raftkit-bench-") as folder:
-        servers = Servers(Path(folder), flags, program, environment)
+        servers = kind(Path(folder), flags, program, environment)
         try:
             for node_id in servers.urls:
                 await servers.start(node_id)
@@ -107,12 +152,15 @@ async def raftkit_servers(
 class Program:
     """A module of this package as a process that answers each line of JSON with one. See :func:`answer_requests`."""
 
-    def __init__(self, module: str, **arguments: Any) -> None:
+    def __init__(self, module: str, environment: dict[str, str] | None = None, /, **arguments: Any) -> None:
+        self._environment = os.environ | (environment or {})
         self._command = [sys.executable, "-m", f"benchmarks.{module}", json.dumps(arguments)]
 
     async def start(self) -> None:
         pipe = asyncio.subprocess.PIPE
-        self.process = await asyncio.create_subprocess_exec(*self._command, cwd=TESTS, stdin=pipe, stdout=pipe)
+        self.process = await asyncio.create_subprocess_exec(
+            *self._command, cwd=TESTS, env=self._environment, stdin=pipe, stdout=pipe
+        )
 
     async def ask(self, method: str, **arguments: Any) -> Any:
         self.process.stdin.write(json.dumps([method, arguments]).encode() + b"\n")

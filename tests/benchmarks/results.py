@@ -1,8 +1,9 @@
-"""``results.md``: one run, with a section for each case. The pages take their figures from it."""
+"""``results.md``, which has a section for each case. The pages take their figures from it."""
 
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from pathlib import Path
 
 import msgspec
@@ -12,7 +13,7 @@ from .measure import Row
 FILE = Path(__file__).with_name("results.md")
 HEAD = """# Measurements
 
-One run of `python -m benchmarks`. [Performance](../../docs/performance.md) explains the rows and says how to repeat it.
+From `python -m benchmarks`. [Performance](../../docs/performance.md) explains the rows and says how to repeat it.
 """
 COLUMNS = ("what", "who", "median", "unit", "lowest to highest", "p50 / p99 ms", "server CPU, µs per operation")
 
@@ -34,9 +35,19 @@ def table(header: tuple[str, ...], lines: list[tuple[str, ...]]) -> str:
     return "".join([first, "|---" * len(header) + "|\n", *others])
 
 
-def render(conditions: str, cases: dict[str, list[Row]]) -> str:
-    sections = [f"## {name}\n\n{table(COLUMNS, [_cells(row) for row in rows])}" for name, rows in cases.items()]
+def cells(rows: list[Row]) -> list[tuple[str, ...]]:
+    return [_cells(row) for row in rows]
+
+
+def render(conditions: str, cases: dict[str, list[tuple[str, ...]]]) -> str:
+    sections = [f"## {name}\n\n{table(COLUMNS, lines)}" for name, lines in cases.items()]
     return "\n".join([HEAD, f"{conditions}\n", *sections])
+
+
+def update(conditions: str, case: str, rows: list[Row], order: Iterable[str]) -> None:
+    """Replace the section of ``case``, so that an interrupted run keeps what it has measured."""
+    cases = {name: list(map(msgspec.structs.astuple, lines)) for name, lines in read()[1].items()} | {case: cells(rows)}
+    FILE.write_text(render(conditions, {name: cases[name] for name in order if name in cases}))
 
 
 def read() -> tuple[str, dict[str, list[Line]]]:

@@ -9,13 +9,18 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from benchmarks.cases.beside_etcd import BLOCKING, NATIVE, PYTHON, RAFTKIT
+from benchmarks.cases.beside_etcd import ALONE, BLOCKING, MANY_CALLERS, NATIVE, PYTHON, RAFTKIT
 from benchmarks.cases.operating import FAILOVER, IDLE
 from benchmarks.measure import ON_SQLITE
 from benchmarks.results import Line, read, table
 
 Cell = Callable[[Line, Line], str]
 """Formats the table cell of a compared system, given its result line and raftkit's result line."""
+HEADLINES = (
+    f"durable writes: {MANY_CALLERS.name}",
+    f"durable writes: {ALONE.name}",
+    f"linearizable reads: {MANY_CALLERS.name}",
+)
 
 
 def _lines(*cases: str) -> list[Line]:
@@ -30,15 +35,17 @@ def _rate(line: Line, ours: Line) -> str:
 
 
 def beside_etcd(heading: str, cell: Cell, *, brief: bool = False) -> str:
-    """A row for each measurement of raftkit. ``brief`` leaves out those of SQLite, ``SyncClient`` and plain HTTP."""
+    """A row for each measurement of raftkit. ``brief`` leaves out SQLite, and all rows but those of ``HEADLINES``."""
     lines = _lines("writes", "reads", "locks")
-    rows = []
-    for ours in (line for line in lines if line.who.removesuffix(ON_SQLITE) in (RAFTKIT, BLOCKING)):
-        others = {line.who: cell(line, ours) for line in lines if line.what == ours.what}
-        if not brief or (ours.who == RAFTKIT and PYTHON in others):
-            what = ours.what + ours.who.removeprefix(RAFTKIT).replace(ON_SQLITE, f",{ON_SQLITE}")
-            rows.append((what, cell(ours, ours), others.get(PYTHON, ""), others[NATIVE]))
-    return table((heading, RAFTKIT, PYTHON, NATIVE), rows)
+    rows = [(heading, RAFTKIT, PYTHON, NATIVE, RAFTKIT + ON_SQLITE)]
+    for ours in (line for line in lines if line.who in (RAFTKIT, BLOCKING)):
+        all_of = {line.who: line for line in lines if line.what == ours.what}
+        what, on_sqlite = ours.what + ours.who.removeprefix(RAFTKIT), all_of[ours.who + ON_SQLITE]
+        others = [cell(all_of[who], ours) if who in all_of else "" for who in (PYTHON, NATIVE)]
+        if not brief or what in HEADLINES:
+            rows.append((what, cell(ours, ours), *others, cell(on_sqlite, on_sqlite)))
+    header, *rows = [row[:-1] if brief else row for row in rows]
+    return table(header, rows)
 
 
 def headlines() -> str:
@@ -93,6 +100,6 @@ PARTS: dict[str, Callable[[], str]] = {
     "choices": partial(rates, "choices"),
     "operating": partial(values, "operating", "lock-queue", "large-state", "many-keys"),
     "containers": containers,
-    "in_process": partial(values, "in-process"),
+    "previous_release": partial(values, "previous-release"),
     "groups": partial(values, "groups"),
 }

@@ -33,6 +33,8 @@ MANY_CALLERS = Load("one client, 256 outstanding", 256, clients=1, etcd_clients=
 MANY_CLIENTS = Load("64 clients, one outstanding each", 64, clients=64, etcd_clients=64)
 ALONE = Load("one at a time", 1, clients=1, etcd_clients=1)
 LOADS = (MANY_CALLERS, MANY_CLIENTS, ALONE)
+POSTS = "durable writes: 64 connections, JSON by POST"
+PUT = {"put": {"key": "k", "value": VALUE.decode()}}
 
 
 @asynccontextmanager
@@ -49,7 +51,7 @@ def _on_each(clusters: dict[str, Servers], who: str, run: Callable[..., Any], *a
 async def with_clients(servers: Servers, load: Load, operation: Operation, seconds: float) -> Sample:
     url = await servers.leader()
     async with AsyncExitStack() as stack:
-        clients = [await stack.enter_async_context(Client([url])) for _ in range(load.clients)]
+        clients = [await stack.enter_async_context(servers.client(url)) for _ in range(load.clients)]
         return await closed_loop(_callers(clients, load, operation), seconds, servers.pids)
 
 
@@ -78,16 +80,16 @@ async def writes(pace: Pace) -> list[Row]:
                 NATIVE: partial(_natively, etcd, load, "Put", PutRequest(key=b"k", value=VALUE)),
             }
             if load is ALONE:
-                contenders |= _on_each(clusters, BLOCKING, _write_blocking)
+                contenders |= _on_each(clusters, BLOCKING, write_blocking)
             rows += await with_checkpoints(f"durable writes: {load.name}", contenders, pace)
         posts = {
-            **_on_each(clusters, RAFTKIT, _post, "/v1/write", {"put": {"key": "k", "value": VALUE.decode()}}),
-            NATIVE: partial(_post, etcd, "/v3/kv/put", {"key": b"k", "value": VALUE}),
+            **_on_each(clusters, RAFTKIT, post, "/v1/write", PUT),
+            NATIVE: partial(post, etcd, "/v3/kv/put", {"key": b"k", "value": VALUE}),
         }
-        return rows + await with_checkpoints("durable writes: 64 connections, JSON by POST on both sides", posts, pace)
+        return rows + await with_checkpoints(f"{POSTS} on both sides", posts, pace)
 
 
-async def _write_blocking(servers: Servers, seconds: float) -> Sample:
+async def write_blocking(servers: Servers, seconds: float) -> Sample:
     def write(url: str) -> Sample:
         with SyncClient([url]) as client:
             client.kv_put("k", VALUE)
@@ -100,7 +102,7 @@ async def _write_blocking(servers: Servers, seconds: float) -> Sample:
     return await asyncio.to_thread(write, await servers.leader())
 
 
-async def _post(cluster: Servers | Etcd, path: str, document: object, seconds: float) -> Sample:
+async def post(cluster: Servers | Etcd, path: str, document: object, seconds: float) -> Sample:
     url = await cluster.leader() + path
     return await h2load.post_json(url, msgspec.json.encode(document), 64, seconds, cluster.pids)
 

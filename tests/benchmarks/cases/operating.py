@@ -12,12 +12,18 @@ from functools import partial
 from raftkit_core.errors import RaftError
 from raftkit_http import Client
 
-from ..cluster import LIMIT_SECONDS, RAFTKIT, Servers, kill, raftkit_servers
+from ..cluster import LIMIT_SECONDS, RAFTKIT, SecuredServers, Servers, kill, raftkit_servers
 from ..measure import VALUE, Pace, Row, figure, resident_mib, share_of_a_core, with_checkpoints
-from .beside_etcd import ALONE, MANY_CALLERS, with_clients
+from .beside_etcd import ALONE, LOADS, with_clients
 
 FAILOVER = "from `kill -9` of the leader to a client's next acknowledged write"
 IDLE = "CPU of an idle node"
+
+
+class _Unwaiting(Servers):
+    def own_flags(self, node_id: str) -> list[str]:
+        (self.folder / f"{node_id}.toml").write_text("[raft]\nsync_wait_ms = 0\n")
+        return ["-c", f"{node_id}.toml"]
 
 
 async def choices(pace: Pace) -> list[Row]:
@@ -25,17 +31,27 @@ async def choices(pace: Pace) -> list[Row]:
         return client.kv_put("k", VALUE)
 
     storage = ("--storage", pace.storage)
-    async with raftkit_servers(*storage) as usual, raftkit_servers(*storage, "--loop", "asyncio") as plain:
-        loops = {"nodes on uvloop": usual, "nodes on asyncio": plain}
-        writers = {who: partial(with_clients, servers, MANY_CALLERS, write) for who, servers in loops.items()}
+    async with (
+        raftkit_servers(*storage) as usual,
+        raftkit_servers(*storage, kind=SecuredServers) as secured,
+        raftkit_servers(*storage, "--loop", "asyncio") as plain,
+        raftkit_servers(*storage, kind=_Unwaiting) as unwaiting,
+    ):
+        clusters = {
+            "defaults": usual,
+            "TLS and a token": secured,
+            "nodes on asyncio": plain,
+            "`sync_wait_ms = 0`": unwaiting,
+        }
+        rows = []
+        for load in LOADS:
+            writers = {who: partial(with_clients, servers, load, write) for who, servers in clusters.items()}
+            rows += await with_checkpoints(f"durable writes: {load.name}", writers, pace)
         readers = {
             f"`{name}`": partial(with_clients, usual, ALONE, partial(Client.kv_get, key="k", consistency=name))
             for name in ("linearizable", "lease", "stale")
         }
-        return [
-            *await with_checkpoints(f"durable writes: {MANY_CALLERS.name}", writers, pace),
-            *await with_checkpoints(f"reads: {ALONE.name}", readers, pace),
-        ]
+        return rows + await with_checkpoints(f"reads: {ALONE.name}", readers, pace)
 
 
 async def operating(pace: Pace) -> list[Row]:
