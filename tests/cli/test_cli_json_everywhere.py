@@ -194,15 +194,14 @@ def _documented() -> tuple[set[int], dict[str, int]]:
     page = (Path(__file__).parents[2] / "docs" / "errors.md").read_text()
     statuses, codes = page.split("## Exit statuses")[1].split("<!-- generated: errors -->")
     listed = {int(text) for row in re.findall(r"^\| ([\d, ]+) \|", statuses, re.MULTILINE) for text in row.split(",")}
-    return listed, {
-        code: int(status) for code, status in re.findall(r"^\| `(\w+)` \| \S* ?\| (\d+) \|", codes, re.MULTILINE)
-    }
+    rows = re.findall(r"^\| `(\w+)`.*? \| (\d+) \|", codes, re.MULTILINE)  # the first number is the exit status
+    return listed, {code: int(status) for code, status in rows}
 
 
 def test_every_exit_status_is_documented() -> None:
     statuses, codes = _documented()
     assert statuses == {0, *EXIT_CODES.values()}
-    assert codes == {code: EXIT_CODES[code] for code in codes}
+    assert codes == EXIT_CODES
 
 
 @pytest.mark.parametrize("verb", [verb for verb in SUCCESS if verb.split()[0] in ASK_A_CLUSTER])
