@@ -16,6 +16,7 @@ import msgspec
 
 VALUE = b"v" * 100
 WARM_UP_SECONDS = 0.3
+WARM_UP_CALLS = 16
 SEGMENTS, SQLITE = "segments:log", "sqlite:raft.db"
 ON_SQLITE = " on SQLite"
 """The suffix of a contender whose nodes do not use the segment log."""
@@ -118,8 +119,9 @@ class Meter:
 async def closed_loop(
     callers: Sequence[Callable[[], Awaitable[object]]], seconds: float, servers: Sequence[int]
 ) -> Sample:
-    """Each caller repeats its operation, one at a time. The first call opens connections and does not count."""
-    await asyncio.gather(*(operation() for operation in callers))
+    """Each caller repeats its operation, one at a time. The first calls open connections, and do not count."""
+    for _ in range(WARM_UP_CALLS):
+        await asyncio.gather(*(operation() for operation in callers))
     latencies: list[float] = []
     meter = Meter(servers)
     end = meter.began + seconds

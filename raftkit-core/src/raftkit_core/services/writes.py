@@ -430,7 +430,7 @@ class Writes:
                 made = list(map(self.envelopes.of, commands))
             else:
                 made = list(map(self.envelopes.of_once, commands, serials))
-            loop = self._core.loop
+            loop = asyncio.get_running_loop()
             earlier = [loop.create_future() for _ in made[1:]] if len(made) > 1 else []
             last = LastWrite(earlier, loop)
             self._propose(made, [*earlier, last], timeout, None)
