@@ -12,6 +12,8 @@ import os
 import signal
 import sys
 from collections.abc import Iterator
+from functools import cache
+from importlib import metadata
 from pathlib import Path
 from typing import Any
 
@@ -73,6 +75,26 @@ def pytest_collection() -> Iterator[Any]:
         given(strategies.none())(lambda _: None)()
         gc.collect()
         gc.freeze()
+        gc.set_threshold(10_000)  # most tests end before they have made so many objects
+
+
+@pytest.fixture(autouse=True, scope="module")
+def _freeze_survivors() -> Iterator[None]:
+    """What outlives a module of tests is imports and caches. Later collections need not search them again."""
+    yield
+    gc.collect()
+    gc.freeze()
+
+
+@pytest.fixture(autouse=True, scope="session")
+def _read_entry_points_once() -> Iterator[None]:
+    """Every node and command searches all installed packages for plugins. Only a test that changes the import path can
+    get another result."""
+    usual_path, search = list(sys.path), metadata.entry_points
+    cached = cache(search)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(metadata, "entry_points", lambda **what: (cached if sys.path == usual_path else search)(**what))
+        yield
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
