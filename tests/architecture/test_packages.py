@@ -52,15 +52,17 @@ def test_everybody_requires_the_others_of_this_version_or_a_later_one() -> None:
         assert all(one.endswith(f"~={version}") for one in ours), ours
 
 
-def sources() -> Iterator[tuple[Path, ast.Module]]:
+def sources_with(words: set[str]) -> Iterator[tuple[Path, ast.Module]]:
     for path in sorted(ROOT.glob("raftkit-*/src/**/*.py")):
-        yield path, ast.parse(path.read_text())
+        text = path.read_text()
+        if any(word in text for word in words):
+            yield path, ast.parse(text)
 
 
 @pytest.mark.claim("threat-T1")
 def test_nothing_pickles_or_evaluates() -> None:
     found = []
-    for path, tree in sources():
+    for path, tree in sources_with(FORBIDDEN_MODULES | FORBIDDEN_CALLS):
         for node in ast.walk(tree):
             names: list[str] = []
             if isinstance(node, ast.Import):

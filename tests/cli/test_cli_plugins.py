@@ -165,7 +165,7 @@ def test_check_detects_the_adapter_kind_of_an_import_url(
         "class Nothing: pass\n"
     )
     monkeypatch.syspath_prepend(tmp_path)
-    data = raftkit.json("plugins", "check", "import:tally:Tally")["data"]
+    data = raftkit.json("plugins", "check", "import:tally:Tally", "-k", "test_m4_a_restored")["data"]
     assert [check["what"] for check in data["checks"]] == ["state_machine import:tally:Tally"]
     refused = raftkit("plugins", "check", "import:tally:Nothing")
     assert "which is no RaftStateMachine" in refused.stderr

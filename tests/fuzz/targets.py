@@ -475,9 +475,12 @@ def _tree(data: bytes) -> Any:
         raise BadRequest("not MessagePack") from error
 
 
+_REQUEST = make_mocked_request("GET", "/")  # made once, because its mocks take milliseconds
+
+
 def _query(data: bytes) -> object:
     text = "".join(char if "!" <= char <= "~" and char != "#" else "%00" for char in data.decode("latin-1"))
-    request = make_mocked_request("GET", f"/v1/kv?{text}")
+    request = _REQUEST.clone(rel_url=f"/v1/kv?{text}")
     query = Query(request, "prefix", "limit", "after", "consistency", "if_revision")
     return query.limit(), query.consistency(), query.revision(), query.integer("timeout_ms", minimum=1, maximum=2**31)
 
