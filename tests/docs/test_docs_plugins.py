@@ -83,11 +83,18 @@ def test_a_missing_sync_fails_the_cases_of_its_clause(package: Package) -> None:
         assert line in told
 
 
-def test_the_option_works_and_the_kit_passes_with_it(package: Package) -> None:
+@pytest.mark.parametrize(
+    "selection",
+    [
+        pytest.param(("-m", "not process", "-k", "small_limit or misspelt or (purge and not megabytes)"), id="purges"),
+        pytest.param((), id="whole kit", marks=pytest.mark.process),
+    ],
+)
+def test_the_option_works_and_the_kit_passes_with_it(package: Package, selection: tuple[str, ...]) -> None:
     package.apply(DIFFS[1])
     for path, text in FILES.items():
         package.write(path, text)
-    told = package.pytest("tests/test_options.py", "-k", "not ten_thousand and not kill_9")
+    told = package.pytest("tests/test_options.py", *selection)
     assert " passed" in told
 
 
