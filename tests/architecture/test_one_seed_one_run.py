@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import ast
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 CORE = Path(__file__).resolve().parents[2] / "raftkit-core/src/raftkit_core"
@@ -39,10 +39,15 @@ def modules() -> Iterator[tuple[str, str]]:
             yield name, path.read_text()
 
 
+def nodes(text: str, *words: str) -> Iterable[ast.AST]:
+    """The syntax nodes of a module. Parsing is slow, so a module that has none of ``words`` gives none."""
+    return ast.walk(ast.parse(text)) if any(re.search(rf"\b{word}\b", text) for word in words) else ()
+
+
 def test_time_and_randomness_come_as_arguments() -> None:
     for name, text in modules():
         imported: set[str] = set()
-        for node in ast.walk(ast.parse(text)):
+        for node in nodes(text, *SOURCES, *CALLS):
             if isinstance(node, ast.Import):
                 imported |= {alias.name.partition(".")[0] for alias in node.names}
             elif isinstance(node, ast.ImportFrom) and node.module is not None:
@@ -55,7 +60,7 @@ def test_time_and_randomness_come_as_arguments() -> None:
 def test_random_is_used_through_an_instance() -> None:
     """``random.random()`` draws from a stream everybody shares."""
     for name, text in modules():
-        for node in ast.walk(ast.parse(text)):
+        for node in nodes(text, "random"):
             if isinstance(node, ast.Attribute) and isinstance(node.value, ast.Name):
                 assert node.value.id != "random", f"{name}:{node.lineno}: random.{node.attr}"
 
@@ -65,7 +70,7 @@ def test_tasks_and_callbacks_are_kept_in_order() -> None:
     that ``asyncio.wait`` gives."""
     for name, text in modules():
         assert not UNORDERED.search(text), f"{name}: keep them in a dict"
-        for node in ast.walk(ast.parse(text)):
+        for node in nodes(text, r"asyncio\.wait"):
             if isinstance(node, ast.Assign) and isinstance(node.value, ast.Await):
                 call = node.value.value
                 used = isinstance(call, ast.Call) and ast.unparse(call.func) == "asyncio.wait"
