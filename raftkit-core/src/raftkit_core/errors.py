@@ -198,7 +198,7 @@ class LevelTooLow(RaftError):
 
 
 class CommandRejected(RaftError):
-    """The state machine rejected the command on every node. Nothing was changed."""
+    """The state machine rejected the command. Nothing was changed."""
 
     code = "COMMAND_REJECTED"
     raised: str | None = None
