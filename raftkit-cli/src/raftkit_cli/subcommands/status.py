@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import sys
 from typing import TYPE_CHECKING, Any, NoReturn
 
@@ -168,7 +167,10 @@ def _shared_digits(cluster: ClusterStatus) -> str:
         for index in (node.last_log_index, node.committed, node.applied, node.snapshot)
     )
     heads = [str(index // 1000) for index in indexes if index is not None and index >= LONG_INDEX]
-    return os.path.commonprefix(heads)  # noqa: RUF071 (these are no paths)
+    shared = heads[0] if heads else ""
+    while not all(head.startswith(shared) for head in heads):
+        shared = shared[:-1]
+    return shared
 
 
 def _row(out: Output, cluster: ClusterStatus, node_id: str, shared: str) -> list[str]:
