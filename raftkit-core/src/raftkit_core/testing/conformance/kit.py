@@ -141,6 +141,8 @@ class ConformanceKit:
                 await write(adapter)
                 cut()
             except StorageError:
+                if folder.exists():
+                    raise
                 pytest.skip("this adapter does not create its folder")
             finally:
                 await adapter.close()

@@ -527,7 +527,7 @@ class NetworkConformance(NetworkConnectionCases, NetworkSnapshotCases):
 
     async def test_t1_an_ipv6_address_is_advertised_so_that_it_can_be_connected_to(self) -> None:
         if "//127.0.0.1:" not in (self.url or ""):
-            pytest.skip("only for a url on 127.0.0.1")
+            pytest.skip("the url has no 127.0.0.1 that the case could replace by ::1")
         async with self.pair() as p, AsyncExitStack() as stack:
             try:
                 other = self.factory("n3", str(self.url).replace("//127.0.0.1:", "//[::1]:"))
