@@ -28,6 +28,7 @@ default ``max_uncommitted_bytes``, so that a burst of writes is limited by that 
 MAX_JOINED = 256
 """Limit of single writes joined into one request, so that processing the request blocks the event loop only briefly."""
 SMALL_BYTES = 64 * 1024
+"""Writes of this total size are worth an append of their own, so they wait for no further ones."""
 
 
 class ClientWrite(msgspec.Struct):
