@@ -423,6 +423,19 @@ async def test_a_snapshot_transfer_times_out_only_if_it_makes_no_progress() -> N
             await p.net.install_snapshot(request, source, 1)
 
 
+async def test_a_snapshot_that_a_fault_breaks_does_not_count_as_unsent() -> None:
+    async with pair() as p:
+        request, source = _snapshot(16 * 1024)
+
+        async def refuse(offset: int) -> None:
+            if offset:
+                p.hub.cut("n1", "n2", silent=False)
+
+        source.before_chunk = refuse
+        with pytest.raises(NetworkError, match="stream from n1 to n2 broke"):
+            await p.net.install_snapshot(request, source, 60)
+
+
 async def test_closing_ends_a_snapshot_under_way() -> None:
     async with pair() as p:
         request, source = _snapshot(16 * 1024)
@@ -434,7 +447,7 @@ async def test_closing_ends_a_snapshot_under_way() -> None:
         call = asyncio.ensure_future(p.net.install_snapshot(request, source, 60))
         await asyncio.sleep(0.1)
         await p.net.close()
-        with pytest.raises(Unreachable, match="closed"):
+        with pytest.raises(NetworkError, match="closed"):
             await call
 
 

@@ -10,7 +10,7 @@ import aiohttp
 import pytest
 from peer_pairs import AMPLE, BEAT, LEADER, MIB, VOTE, pair, until
 
-from raftkit_core.errors import IdentityError, NetworkError, RemoteError, RPCTimeout, Unreachable
+from raftkit_core.errors import IdentityError, NetworkError, RemoteError, RPCTimeout
 from raftkit_core.testing.recording_service import BytesSource, RecordingService
 from raftkit_core.types.log_id import LogId
 from raftkit_core.types.membership import StoredMembership
@@ -201,6 +201,6 @@ async def test_closing_ends_a_snapshot_under_way_on_both_sides() -> None:
         call = asyncio.ensure_future(p.net.install_snapshot(request, source, 60))
         await until(lambda: p.service.count("install_snapshot"))
         await p.net.close()
-        with pytest.raises(Unreachable, match="closed"):
+        with pytest.raises(NetworkError, match="closed"):
             await call
         await until(lambda: p.service.stream_errors)

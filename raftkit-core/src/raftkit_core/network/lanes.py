@@ -97,7 +97,8 @@ class LaneNetwork(RaftNetwork):
                 return await self.stream_snapshot(request, source, offer, progressed)
         except TimeoutError:
             if self._closed:
-                raise Unreachable(f"the connections to {self.target} were closed") from None
+                # Not ``Unreachable``, which means "not sent": the peer may already be installing the snapshot.
+                raise NetworkError(f"the connections to {self.target} were closed") from None
             raise RPCTimeout(f"the snapshot for {self.target} made no progress for {timeout:g} s") from None
         finally:
             self._transfers.remove(scope)

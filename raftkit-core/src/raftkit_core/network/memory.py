@@ -399,11 +399,11 @@ class MemoryNetwork(LaneNetwork):
         return self._response(stream.task)
 
     async def _passage(self) -> None:
-        """Wait until no simulated fault blocks either direction. Raises: Unreachable if a fault refuses connections."""
+        """Wait until no simulated fault blocks either direction. Raises: NetworkError if one breaks the stream."""
         hub, src, dst = self._factory.hub, self._factory.node_id, self._address
         while (fault := hub.fault(src, dst) or hub.fault(dst, src)) is not None:
             if fault == "refused":
-                raise Unreachable(f"{dst} cannot be reached from {src}")
+                raise NetworkError(f"the snapshot stream from {src} to {dst} broke")
             await asyncio.sleep(KEEPALIVE_INTERVAL)
 
     def _response(self, task: asyncio.Task[InstallSnapshotResponse]) -> InstallSnapshotResponse:

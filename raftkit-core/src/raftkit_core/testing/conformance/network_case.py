@@ -99,7 +99,8 @@ async def fails_as_sent(call: Awaitable[Any]) -> None:
     """Assert that ``call`` fails before its timeout, with an error that does not invite its caller to repeat it."""
     with pytest.raises(RPCError) as failed:
         await call
-    assert not isinstance(failed.value, RPCTimeout | Unreachable)
+    assert not isinstance(failed.value, RPCTimeout), "T5: the call must fail at once, not at its timeout"
+    assert not isinstance(failed.value, Unreachable), "T5: Unreachable means 'not sent', but this call was sent"
 
 
 class Pair:

@@ -227,19 +227,18 @@ class NetworkConnectionCases(NetworkServingCases):
                 call = self._begin(p, kind, gate := asyncio.Event())
                 await until(lambda: p.arrived(KINDS[kind]))
                 await asyncio.sleep(0.005)
-                is_own = ending in ("client", "factory")
                 async with asyncio.timeout(LONG / 2):
                     if ending == "stop_serving":
                         await p.target.stop_serving("default")
                         await p.target.serve("default", p.service)
-                    elif is_own:
+                    elif ending in ("client", "factory"):
                         await (p.net if ending == "client" else p.source).close()
                     elif ending != "cancel":
                         relay.end(ending)
                     if ending == "cancel" or (kind == "announcement" and ending not in ("reset", "close")):
                         call.cancel()
                         await asyncio.gather(call, return_exceptions=True)
-                    elif kind == "announcement" or (is_own and KINDS[kind] == "install_snapshot"):
+                    elif kind == "announcement":
                         with pytest.raises(RPCError):
                             await call
                     else:

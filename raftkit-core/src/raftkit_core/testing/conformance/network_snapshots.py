@@ -27,6 +27,7 @@ from raftkit_core.testing.conformance.network_case import (
     NetworkCase,
     announced,
     append,
+    fails_as_sent,
     future,
     retry,
     stalling,
@@ -163,8 +164,7 @@ class NetworkSnapshotCases(NetworkCase):
             await until(lambda: p.service.count("install_snapshot"))
             await p.net.close()
             async with asyncio.timeout(LONG):
-                with pytest.raises(RPCError):
-                    await sending
+                await fails_as_sent(sending)
 
     @pytest.mark.process  # no process, but too slow for every run
     async def test_t6_a_slow_transfer_and_a_slow_installation_are_progress(self) -> None:
