@@ -42,7 +42,7 @@ def test_a_case_that_fails_quotes_its_clause(pytester: pytest.Pytester) -> None:
     pytester.makepyfile(KIT.replace("return lambda: MemoryLogStorage(disk)", "return lambda: Wrong(disk)") + WRONG)
     result = _run(pytester, "-k", "cancelled_read or test_l4")
     assert result.parseoutcomes()["failed"] >= 1
-    result.stdout.fnmatch_lines(["*contract*", "L4: *a hole is refused*"])
+    result.stdout.fnmatch_lines(["*contract*", "L4: *a hole is refused*", "expected: *"])
 
 
 WRONG = """

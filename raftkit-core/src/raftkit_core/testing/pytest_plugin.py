@@ -104,11 +104,11 @@ def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) ->
     report = yield
     kit = getattr(item, "cls", None)
     if report.failed and getattr(kit, "raftkit_kit", False):
-        from raftkit_core.testing.conformance.kit import quote
+        from raftkit_core.testing.conformance.kit import expectation, quote
 
-        clause = quote(kit, getattr(item, "originalname", item.name))
+        clause = quote(kit, case := getattr(item, "originalname", item.name))
         if clause is not None:
-            report.sections.append(("contract", clause))
+            report.sections.append(("contract", f"{clause}\n{expectation(case)}"))
     return report
 
 

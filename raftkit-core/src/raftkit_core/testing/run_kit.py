@@ -21,7 +21,15 @@ import msgspec
 import pytest
 
 from raftkit_core.testing.async_tests import in_a_loop
-from raftkit_core.testing.conformance.kit import NOT_SHOWN, ConformanceKit, case_names, clause_of, quote
+from raftkit_core.testing.conformance.kit import (
+    NOT_SHOWN,
+    ConformanceKit,
+    case_names,
+    clause_of,
+    expectation,
+    quote,
+    within,
+)
 
 CASE_LIMIT_S = 60.0
 """Seconds for one case. A case with the marker ``process`` gets five times as many."""
@@ -96,12 +104,12 @@ def _outcome(kit: type[ConformanceKit], name: str, arguments: dict[str, Any]) ->
     except pytest.skip.Exception as skipped:
         return "skipped", str(skipped.msg)
     except pytest.fail.Exception as failed:
-        return "failed", str(failed.msg)
-    except Exception as error:
+        return "failed", _explained(failed, name)
+    except (Exception, asyncio.CancelledError) as error:  # an adapter may cancel a call that it should fail
         expected = next((mark for mark in getattr(case, "pytestmark", []) if mark.name == "xfail"), None)
         if expected is not None:
             return "skipped", str(expected.kwargs.get("reason", "expected to fail"))
-        return "failed", _explained(error)
+        return "failed", _explained(error, name)
     return "passed", ""
 
 
@@ -109,7 +117,7 @@ def _limited(case: Callable[..., Any]) -> Callable[..., Any]:
     is_slow = any(mark.name == "process" for mark in getattr(case, "pytestmark", []))
 
     async def limited(**arguments: Any) -> None:
-        async with asyncio.timeout(CASE_LIMIT_S * (5 if is_slow else 1)):
+        async with within(CASE_LIMIT_S * (5 if is_slow else 1), "the case ends, but it still waits at this line"):
             await case(**arguments)
 
     return limited
@@ -119,12 +127,13 @@ def _is_virtual(kit: type[ConformanceKit]) -> bool:
     return any(mark.name == "virtual_time" for mark in getattr(kit, "pytestmark", []))
 
 
-def _explained(error: Exception) -> str:
+def _explained(error: BaseException, case: str) -> str:
     """Format the error with the failing source line, because pytest does not rewrite the asserts here."""
-    frames = traceback.extract_tb(error.__traceback__)
+    steps = traceback.walk_tb(error.__traceback__)
+    frames = traceback.StackSummary.extract(step for step in steps if "__tracebackhide__" not in step[0].f_locals)
     cases = [frame for frame in frames if "raftkit_core/testing/conformance" in frame.filename.replace("\\", "/")]
     frame = (cases or frames)[-1]
-    told = f"{type(error).__name__}: {error}".rstrip(": ")
+    told = f"{type(error).__name__}: {str(error) or expectation(case)}"
     return f"{Path(frame.filename).name}:{frame.lineno}: {frame.line}: {told}"
 
 

@@ -13,8 +13,8 @@ import re
 import secrets
 import textwrap
 import threading
-from collections.abc import Awaitable, Callable, Iterable, Iterator
-from contextlib import AbstractContextManager, contextmanager, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
+from contextlib import AbstractContextManager, asynccontextmanager, contextmanager, suppress
 from pathlib import Path
 from typing import Any, ClassVar, NoReturn, Protocol, TypeVar
 
@@ -220,6 +220,11 @@ def quote(kit: Any, case: str) -> str | None:
     return None if text is None else f"{clause}: {text}"
 
 
+def expectation(case: str) -> str:
+    """Return the name of a case as a sentence, for a failure that has no words of its own."""
+    return f"expected: {_CLAUSE_OF_NAME.sub('', case).removeprefix('test_').replace('_', ' ')}"
+
+
 def case_names(kit: type[ConformanceKit]) -> list[str]:
     """Return the names of all tests of the conformance suite ``kit``, in source order."""
     return list(dict.fromkeys(name for name, _ in _cases(kit)))
@@ -254,6 +259,21 @@ def not_shown_report(skipped: Iterable[tuple[str, str]]) -> list[str]:
         for reason, at in clauses.items()
         for line in reason.replace("\n", f" ({', '.join(sorted(at))})\n", 1).split("\n")
     ]
+
+
+@asynccontextmanager
+async def within(seconds: float, expected: str) -> AsyncIterator[None]:
+    """Assert that the block ends within ``seconds``. Cases use this instead of ``asyncio.timeout``, whose error says
+    neither what was ``expected`` nor where the case was waiting."""
+    __tracebackhide__ = True
+    try:
+        async with asyncio.timeout(seconds) as limit:
+            yield
+    except TimeoutError as error:
+        if not limit.expired():
+            raise
+        waited_at = (error.__context__ or error).__traceback__
+        raise AssertionError(f"expected within {seconds:g} s: {expected}").with_traceback(waited_at) from None
 
 
 async def refused_as_locked(opening: Awaitable[object]) -> StorageLocked:

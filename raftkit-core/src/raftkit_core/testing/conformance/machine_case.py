@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import random
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager
@@ -14,7 +13,7 @@ import pytest
 from raftkit_core.errors import CommandRejected
 from raftkit_core.plugins import load_plugins
 from raftkit_core.state_machine.interface import AppliedEntry, AppliedState, NoneRefused, RaftStateMachine
-from raftkit_core.testing.conformance.kit import ConformanceKit, changed, not_shown, settled
+from raftkit_core.testing.conformance.kit import ConformanceKit, changed, not_shown, settled, within
 from raftkit_core.types.adapter import AdapterContext
 from raftkit_core.types.kv import KV_MACHINE, CompareAndSet, Delete, ListKeys, Put
 from raftkit_core.types.log_id import LogId
@@ -98,7 +97,7 @@ def meta_at(index: int, membership: StoredMembership | None = None) -> SnapshotM
 
 async def apply(machine: RaftStateMachine, batch: MadeBatch) -> Sequence[Any]:
     """Apply ``batch`` and return its results. The machine's ``apply`` may return them at once or as an awaitable."""
-    async with asyncio.timeout(WRITE_S):
+    async with within(WRITE_S, "apply returns"):
         done: Sequence[Any] = await settled(machine.apply(batch))
     if isinstance(done, NoneRefused):
         assert not any(isinstance(result, Exception) for result in done), "M2: a refusal among results without refusals"

@@ -39,7 +39,7 @@ from raftkit_core.errors import (
 )
 from raftkit_core.network.calls import CALLS_MAX
 from raftkit_core.network.reply import Reply
-from raftkit_core.testing.conformance.kit import JUMPED, same_bytes
+from raftkit_core.testing.conformance.kit import JUMPED, same_bytes, within
 from raftkit_core.testing.conformance.network_case import (
     BEAT,
     LEADER,
@@ -390,7 +390,7 @@ class NetworkConformance(NetworkConnectionCases, NetworkSnapshotCases):
         async with self.pair() as p:
             p.service.reactions["hello"] = lambda request: future()
             calls = p.net.hello(SHORT), p.net.heartbeat(BEAT, SHORT), p.net.install_snapshot(*stalling(), SHORT)
-            async with asyncio.timeout(SHORT + 4):
+            async with within(SHORT + 4, "each call ends at its timeout"):
                 failures = await asyncio.gather(*calls, return_exceptions=True)
             assert all(isinstance(failure, RPCError) for failure in failures), failures
 
@@ -398,7 +398,7 @@ class NetworkConformance(NetworkConnectionCases, NetworkSnapshotCases):
         async with self.pair() as p:
             await p.target.close()
             for call in (p.net.append_entries(append(0), 2.0), p.net.vote(VoteRequest(VOTE, None), 2.0)):
-                async with asyncio.timeout(LONG):
+                async with within(LONG, "each call ends at its timeout"):
                     with pytest.raises(Unreachable):
                         await call
             with pytest.raises(RPCError):

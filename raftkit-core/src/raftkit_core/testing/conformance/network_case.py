@@ -19,7 +19,7 @@ from raftkit_core.errors import (
 from raftkit_core.network.interface import RaftNetwork, RaftNetworkFactory
 from raftkit_core.plugins import load_plugins
 from raftkit_core.testing.conformance.blocking_calls import no_blocking_calls
-from raftkit_core.testing.conformance.kit import ConformanceKit
+from raftkit_core.testing.conformance.kit import ConformanceKit, within
 from raftkit_core.testing.recording_service import BytesSource, RecordingService
 from raftkit_core.types.entry import NORMAL, Entry
 from raftkit_core.types.log_id import LogId
@@ -66,9 +66,10 @@ def stalling() -> tuple[InstallSnapshotRequest, BytesSource]:
     return request, source
 
 
-async def until(condition: Callable[[], object]) -> None:
+async def until(condition: Callable[[], object], expected: str = "what was sent reaches the peer's handler") -> None:
     """Wait until ``condition`` holds, for at most ``LONG`` seconds."""
-    async with asyncio.timeout(LONG):
+    __tracebackhide__ = True
+    async with within(LONG, expected):
         while not condition():  # noqa: ASYNC110 (what is waited for is plain data)
             await asyncio.sleep(0.001)
 
@@ -87,7 +88,8 @@ def future() -> asyncio.Future[Any]:
 
 async def retry(call: Callable[[], Awaitable[Any]]) -> Any:
     """Retry ``call`` until the transport has reconnected and it succeeds."""
-    async with asyncio.timeout(LONG):
+    __tracebackhide__ = True
+    async with within(LONG, "the transport connects, and a repeated call succeeds"):
         while True:
             try:
                 return await call()
@@ -97,6 +99,7 @@ async def retry(call: Callable[[], Awaitable[Any]]) -> Any:
 
 async def fails_as_sent(call: Awaitable[Any]) -> None:
     """Assert that ``call`` fails before its timeout, with an error that does not invite its caller to repeat it."""
+    __tracebackhide__ = True
     with pytest.raises(RPCError) as failed:
         await call
     assert not isinstance(failed.value, RPCTimeout), "T5: the call must fail at once, not at its timeout"

@@ -20,7 +20,7 @@ import msgspec
 import pytest
 
 from raftkit_core.errors import ConfigError, RPCError, RPCTimeout, StorageError
-from raftkit_core.testing.conformance.kit import check_released, not_shown, resources, same_bytes
+from raftkit_core.testing.conformance.kit import check_released, not_shown, resources, same_bytes, within
 from raftkit_core.testing.conformance.network_case import (
     BEAT,
     LONG,
@@ -82,7 +82,7 @@ class NetworkConnectionCases(NetworkServingCases):
                     p.address = msgspec.structs.replace(p.address, peer=peer)
                     await p.net.close()
                     p.net = p.source.connect("n2", p.address, p.caller)
-                    with suppress(TimeoutError):
+                    with suppress(AssertionError):
                         await _connect(p)
                     if p.arrived("append_entries") and urlsplit(self.url or "").port == 0:  # not the port of a broker
                         assert relay.wires, "T1: connect does not use the address that it is given"
@@ -140,12 +140,12 @@ class NetworkConnectionCases(NetworkServingCases):
             else:
                 call = p.net.forward(FORWARD, 3 * LONG)
             stuck = asyncio.gather(call, return_exceptions=True)
-            await until(lambda: relay.stalled)
+            await until(lambda: relay.stalled, "the large message is sent")
             for _ in range(3):
                 await p.net.heartbeat(BEAT, LONG / 2)
                 await p.net.vote(VoteRequest(VOTE, None), LONG / 2)
                 await p.net.pre_vote(VoteRequest(VOTE, None), LONG / 2)
-            async with asyncio.timeout(LONG):
+            async with within(LONG, "close returns and fails the stuck call"):
                 await p.source.close()
                 await p.target.close()
                 assert isinstance((await stuck)[0], RPCError)
@@ -156,7 +156,7 @@ class NetworkConnectionCases(NetworkServingCases):
     async def test_t4_calls_on_half_open_connections_end_in_time(self) -> None:
         async with self._relayed() as (p, relay):
             relay.stalls_after = 0
-            async with asyncio.timeout(LONG):
+            async with within(LONG, "each call ends at its timeout"):
                 failures = await asyncio.gather(
                     p.net.heartbeat(BEAT, SHORT),
                     p.net.append_entries(append(1, bytes(8 * MIB)), SHORT),
@@ -184,7 +184,7 @@ class NetworkConnectionCases(NetworkServingCases):
                 except ConfigError:
                     pytest.skip(f"{host} is no address of this transport")
                 calls = net.hello(SHORT), net.append_entries(append(0), SHORT), net.install_snapshot(*stalling(), SHORT)
-                async with asyncio.timeout(SHORT + 4):
+                async with within(SHORT + 4, "each call ends at its timeout"):
                     failures = await asyncio.gather(*calls, return_exceptions=True)
                 assert all(isinstance(failure, RPCError) for failure in failures), failures
                 with pytest.raises(RPCError):
@@ -227,7 +227,7 @@ class NetworkConnectionCases(NetworkServingCases):
                 call = self._begin(p, kind, gate := asyncio.Event())
                 await until(lambda: p.arrived(KINDS[kind]))
                 await asyncio.sleep(0.005)
-                async with asyncio.timeout(LONG / 2):
+                async with within(LONG / 2, f"the ending {ending!r} completes and ends the request"):
                     if ending == "stop_serving":
                         await p.target.stop_serving("default")
                         await p.target.serve("default", p.service)
@@ -276,7 +276,7 @@ class NetworkConnectionCases(NetworkServingCases):
             relay.stalls_after = MIB // 4
             p.service.reactions["forward"] = lambda request: ForwardResponse(os.urandom(MIB))
             call = asyncio.ensure_future(p.net.forward(FORWARD, LONG))
-            await until(lambda: relay.stalled)
+            await until(lambda: relay.stalled, "the large response is sent")
             relay.end(ending)
             await fails_as_sent(call)
             await _connect(p)
@@ -295,7 +295,7 @@ class NetworkConnectionCases(NetworkServingCases):
             with pytest.raises(RPCError) as failed:
                 await sending
             assert not isinstance(failed.value, RPCTimeout)
-            await until(lambda: p.service.stream_errors)
+            await until(lambda: p.service.stream_errors, "the receiver's chunks raise an error")
             await retry(lambda: p.net.install_snapshot(request, BytesSource(request.meta, content), LONG))
             assert same_bytes(bytes(p.service.snapshot_bytes["aa-01"]), content)
 
@@ -347,7 +347,7 @@ class NetworkConnectionCases(NetworkServingCases):
                                 stack.callback(leave, writer)
                                 writer.write(said)
                         await asyncio.sleep(0)
-                await until(lambda: len(resources(self.folder)) < before + 10)
+                await until(lambda: len(resources(self.folder)) < before + 10, "the sockets of strangers are closed")
             p.net = p.source.connect("n2", p.address, p.caller)
             await _connect(p)
 

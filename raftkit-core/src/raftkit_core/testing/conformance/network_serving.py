@@ -22,7 +22,7 @@ from raftkit_core.errors import (
 )
 from raftkit_core.network.interface import RaftNetwork, RaftNetworkFactory, RaftService
 from raftkit_core.plugins import load_plugins
-from raftkit_core.testing.conformance.kit import check_released, not_shown, resources
+from raftkit_core.testing.conformance.kit import check_released, not_shown, resources, within
 from raftkit_core.testing.conformance.network_case import (
     BEAT,
     LONG,
@@ -189,7 +189,7 @@ class NetworkServingCases(NetworkCase):
                     strangers[-1][1].write(garbage)
                 await p.net.append_entries(append(0), LONG)
                 await p.net.heartbeat(BEAT, LONG)
-                async with asyncio.timeout(LONG / 5):
+                async with within(LONG / 5, "close returns, and ends the connection of a silent stranger"):
                     await p.target.close()
                     with suppress(ConnectionError):
                         await strangers[0][0].read()  # close ends this connection too
@@ -225,7 +225,7 @@ class NetworkServingCases(NetworkCase):
                 else:
                     with nullcontext() if kind == "snapshot" else suppress(RPCError):
                         await p.net.install_snapshot(request, BytesSource(request.meta, b"s"), LONG)
-            await until(lambda: len(resources(self.folder)) < before + 300)
+            await until(lambda: len(resources(self.folder)) < before + 300, "the sockets of ended requests are closed")
             p.service.reactions.clear()
             await retry(lambda: p.net.install_snapshot(request, BytesSource(request.meta, b"s"), LONG))
 
@@ -254,7 +254,7 @@ class NetworkServingCases(NetworkCase):
             intent="join", cluster="default", cluster_id=None, group=group, node_id="n1", node=node, start="0"
         )
         try:
-            async with asyncio.timeout(timeout + 2):
+            async with within(timeout + 2, "announce ends at its timeout (T8)"):
                 assert (await p.source.announce(p.address.peer, sent, timeout)).node_id == "n2"
         except AccessDenied:
             pytest.skip("the transport's credentials do not allow announcing")
@@ -277,7 +277,7 @@ class NetworkServingCases(NetworkCase):
             p.service.reactions["announce"] = lambda *_: future()
             pending = asyncio.ensure_future(self._announce(p))
             await until(lambda: p.service.count("announce") == 2)
-            async with asyncio.timeout(LONG / 2):
+            async with within(LONG / 2, f"{ending} returns without waiting for the announcement"):
                 await (p.target.close() if ending == "close" else p.target.stop_serving("default"))
             pending.cancel()
             await asyncio.gather(pending, return_exceptions=True)

@@ -17,7 +17,7 @@ from raftkit_core.errors import (
     StorageError,
 )
 from raftkit_core.network.interface import RaftNetwork
-from raftkit_core.testing.conformance.kit import same_bytes
+from raftkit_core.testing.conformance.kit import same_bytes, within
 from raftkit_core.testing.conformance.network_case import (
     BEAT,
     LONG,
@@ -120,10 +120,10 @@ class NetworkSnapshotCases(NetworkCase):
     async def test_t6_a_snapshot_without_progress_ends_in_time(self) -> None:
         async with self.pair() as p:
             request, source = stalling()
-            async with asyncio.timeout(LONG):
+            async with within(LONG, "a snapshot without progress fails at its timeout"):
                 with pytest.raises(RPCError):
                     await p.net.install_snapshot(request, source, SHORT)
-            await until(lambda: p.service.stream_errors)
+            await until(lambda: p.service.stream_errors, "the receiver's chunks raise an error")
 
     async def test_t6_an_error_of_the_installation_is_the_answer(self) -> None:
         async with self.pair() as p:
@@ -163,7 +163,7 @@ class NetworkSnapshotCases(NetworkCase):
             sending = asyncio.ensure_future(p.net.install_snapshot(request, source, LONG))
             await until(lambda: p.service.count("install_snapshot"))
             await p.net.close()
-            async with asyncio.timeout(LONG):
+            async with within(LONG, "close fails the snapshot"):
                 await fails_as_sent(sending)
 
     @pytest.mark.process  # no process, but too slow for every run
@@ -204,8 +204,9 @@ class NetworkSnapshotCases(NetworkCase):
         slow.before_chunk = lambda offset: asyncio.sleep(1)  # 64 KiB a second
 
         async def stalls(net: RaftNetwork) -> None:
-            with suppress(RPCError):
-                await asyncio.wait_for(net.install_snapshot(*stalling(), 5.0), 5.0 + LONG)
+            async with within(5.0 + LONG, "a snapshot without progress fails at its timeout"):
+                with suppress(RPCError):
+                    await net.install_snapshot(*stalling(), 5.0)
 
         async with self.pair() as p:
             services = [RecordingService("n2", group=group) for group in "abc"]
@@ -246,7 +247,7 @@ class NetworkSnapshotCases(NetworkCase):
             await p.target.serve("other", _Stuck("n2", group="other"))
             net = p.source.connect("n2", p.address, RecordingService("n1", group="other"))
             sending = asyncio.ensure_future(net.install_snapshot(request, source, LONG))
-            await until(lambda: source.sent)
+            await until(lambda: source.sent, "the transport begins to read the snapshot")
             await until_steady(lambda: source.sent)
             sending.cancel()
             await asyncio.gather(sending, return_exceptions=True)
@@ -277,7 +278,7 @@ class NetworkSnapshotCases(NetworkCase):
             source.before_chunk = fail
             with pytest.raises((StorageError, RPCError)):
                 await p.net.install_snapshot(request, source, LONG)
-            await until(lambda: p.service.stream_errors)
+            await until(lambda: p.service.stream_errors, "the receiver's chunks raise an error")
             await retry(lambda: p.net.install_snapshot(request, BytesSource(request.meta, content), LONG))
             assert same_bytes(bytes(p.service.snapshot_bytes["aa-01"]), content)
 
@@ -295,7 +296,7 @@ class NetworkSnapshotCases(NetworkCase):
             sending = asyncio.ensure_future(
                 p.net.install_snapshot(request, BytesSource(request.meta, b"s" * 1000), LONG)
             )
-            async with asyncio.timeout(LONG / 2):
+            async with within(LONG / 2, f"the installation begins, and {ending} returns and fails the snapshot"):
                 await installing.wait()
                 await (p.target.close() if ending == "close" else p.target.stop_serving("default"))
                 with pytest.raises(RPCError):
