@@ -23,6 +23,7 @@ class TestHttpNetwork(NetworkConformance):
 class TestHttpsNetwork(NetworkConformance):
     """The same with TLS: every node has a certificate for its own id."""
 
+    url = "https://127.0.0.1:0"
     authority: ClassVar[trustme.CA]
 
     @pytest.fixture(autouse=True)
@@ -31,13 +32,13 @@ class TestHttpsNetwork(NetworkConformance):
         self.authority.cert_pem.write_to_path(str(tmp_path / "ca.pem"))
 
     def factory(self, node_id: str, peer: str | None = None) -> RaftNetworkFactory:
-        issued = self.authority.issue_cert(node_id, "127.0.0.1")
+        issued = self.authority.issue_cert(node_id, "127.0.0.1", "::1")
         cert, key = self.folder / f"{node_id}.pem", self.folder / f"{node_id}.key"
         cert.write_bytes(b"".join(blob.bytes() for blob in issued.cert_chain_pems))
         issued.private_key_pem.write_to_path(str(key))
         key.chmod(0o600)
         security = Security(ca=self.folder / "ca.pem", cert=cert, key=key)
-        return HttpNetworkFactory(HttpSettings.parse(peer or "https://127.0.0.1:0", security))
+        return HttpNetworkFactory(HttpSettings.parse(peer or self.url, security))
 
 
 TestHttpsNetwork.authority = trustme.CA(key_type=trustme.KeyType.ECDSA)

@@ -100,7 +100,7 @@ def _not_shown(cases: list[CaseResult]) -> list[str]:
     from raftkit_core.testing.conformance.kit import not_shown_report
 
     lines = not_shown_report((case.name, case.text) for case in cases if case.outcome == "skipped")
-    if lines:
+    if any(line.startswith(" ") for line in lines):
         lines.append("Put such lines into the plugin's test class, and run pytest.")
     if any("python_files" in line for line in lines):
         lines.append("The option --python-files sets python_files here.")

@@ -115,9 +115,9 @@ class RaftNetwork(ABC):
 
     - **T1** Every new connection sends ``service.local_hello(target)`` first and passes the response to
       ``service.check_hello`` before anything else is sent; a refusal closes the connection and is ``Unreachable``.
-      Each handler is told who calls. What a transport advertises can be connected to; text that is no address of the
-      transport raises ``ConfigError``. Each ``connect`` uses the ``node.peer`` that it is given, because a node may
-      move, and another may take its address.
+      Each handler is told who calls. What a transport advertises can be connected to, also if its host is an IPv6
+      address; text that is no address of the transport raises ``ConfigError``. Each ``connect`` uses the ``node.peer``
+      that it is given, because a node may move, and another may take its address.
     - **T2** Requests to one peer arrive whole and in the order of the calls, per channel (control: vote, pre_vote,
       heartbeat, read_index, transfer_leader; data: append_entries, forward); a transport that cannot keep the order
       sets ``pipelined = False``. A message above ``MAX_FRAME_BYTES`` fails with ``PayloadTooLarge``.

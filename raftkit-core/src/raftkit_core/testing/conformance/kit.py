@@ -33,7 +33,7 @@ AT_ONCE_S = 4.0
 """Seconds within which opening an already open store must fail, even on a busy machine. This is below SQLite's own lock
 timeout of 5 s."""
 NOT_SHOWN = "not shown: "
-"""Begins the reason of a case that is skipped for want of a hook."""
+"""Begins the reason of a case that is skipped although it applies to the adapter."""
 JUMPED = 2 * 10**15 - 3
 """An index like those of a restored cluster: it has 16 digits, all of which change within the next few entries."""
 
@@ -242,8 +242,9 @@ def _is_excused(replacement: Any) -> bool:
     return any(mark.name == "xfail" and mark.kwargs.get("reason") for mark in marks)
 
 
-def not_shown(what: str, lines: str) -> NoReturn:
-    """Skip the running case for want of a hook. ``lines`` would enable it, in the body of the test class."""
+def not_shown(what: str, lines: str = "") -> NoReturn:
+    """Skip the running case, although it applies. ``lines`` would enable it, in the body of the test class; there are
+    none if this computer lacks something."""
     pytest.skip(f"{NOT_SHOWN}{what}\n{textwrap.indent(textwrap.dedent(lines).strip(), '    ')}")
 
 
@@ -257,7 +258,7 @@ def not_shown_report(skipped: Iterable[tuple[str, str]]) -> list[str]:
     return [
         line
         for reason, at in clauses.items()
-        for line in reason.replace("\n", f" ({', '.join(sorted(at))})\n", 1).split("\n")
+        for line in reason.replace("\n", f" ({', '.join(sorted(at))})\n", 1).splitlines()
     ]
 
 

@@ -15,10 +15,11 @@ from __future__ import annotations
 
 import asyncio
 import re
+import socket
 from contextlib import AsyncExitStack, suppress
 from functools import partial
 from typing import Any
-from urllib.parse import quote
+from urllib.parse import quote, urlsplit
 
 import msgspec
 import pytest
@@ -39,7 +40,7 @@ from raftkit_core.errors import (
 )
 from raftkit_core.network.calls import CALLS_MAX
 from raftkit_core.network.reply import Reply
-from raftkit_core.testing.conformance.kit import JUMPED, same_bytes, within
+from raftkit_core.testing.conformance.kit import JUMPED, not_shown, same_bytes, within
 from raftkit_core.testing.conformance.network_case import (
     BEAT,
     LEADER,
@@ -526,15 +527,19 @@ class NetworkConformance(NetworkConnectionCases, NetworkSnapshotCases):
                 await p.source.connect("n3", other.advertised(), p.caller).heartbeat(BEAT, 2.0)
 
     async def test_t1_an_ipv6_address_is_advertised_so_that_it_can_be_connected_to(self) -> None:
-        if "//127.0.0.1:" not in (self.url or ""):
-            pytest.skip("the url has no 127.0.0.1 that the case could replace by ::1")
         async with self.pair() as p, AsyncExitStack() as stack:
+            if not urlsplit(p.address.peer).hostname:
+                pytest.skip("the addresses of this transport have no host")
+            # Only with port 0 is the host known to be the transport's own, and not that of a broker.
+            url, count = re.subn(r"//(127\.0\.0\.1|localhost|\[::1\]):0\b", "//[::1]:0", self.url or "")
+            if not count:
+                not_shown("that IPv6 works", 'url = "mynet://127.0.0.1:0"  # if the transport listens on a port')
             try:
-                other = self.factory("n3", str(self.url).replace("//127.0.0.1:", "//[::1]:"))
-                stack.push_async_callback(other.close)
-                await other.serve("default", RecordingService("n3"))
-            except Exception:
-                pytest.skip("this transport or this host has no IPv6")
+                socket.create_server(("::1", 0), family=socket.AF_INET6).close()
+            except OSError:
+                not_shown("that IPv6 works, because this computer does not have the address ::1")
+            stack.push_async_callback((other := self.factory("n3", url)).close)
+            await other.serve("default", RecordingService("n3"))
             p.source.validate_address(other.advertised().peer)
             await p.source.connect("n3", other.advertised(), p.caller).hello(LONG)
 

@@ -356,7 +356,7 @@ class NetworkConnectionCases(NetworkServingCases):
     async def test_t7_strangers_who_stay_do_not_keep_peers_out(self, said: str) -> None:
         """A transport that limits its connections must drop those without a handshake, and only those."""
         if not _may_open_files():
-            pytest.skip(f"this process may not open {3 * STRANGERS} files")
+            not_shown(f"what a crowd of strangers does, because it needs ulimit -n {3 * STRANGERS}")
         async with self._relayed() as (p, relay):
             opening, gate = max((wire.opening for wire in relay.wires), key=len), future()
             writers: list[asyncio.StreamWriter] = []

@@ -19,7 +19,6 @@ from pathlib import Path
 from typing import Any, Literal
 
 import msgspec
-import pytest
 
 from raftkit_core.clock import SystemClock
 from raftkit_core.errors import StorageLocked
@@ -59,7 +58,7 @@ def other_process(url: str | None, folder: Path, hash_seed: int = 1) -> Iterator
     if url is None:
         not_shown("what happens in a second process, or at a kill", 'url = "myplugin:data"  # as given to a node')
     if not hasattr(os, "fork"):
-        pytest.skip("this system cannot fork")
+        not_shown("what happens in a second process, or at a kill, because this system cannot fork")
     command = [sys.executable, "-m", __name__, url, str(folder)]
     env = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path), "PYTHONHASHSEED": str(hash_seed)}
     env["TZ"] = "FAR-23:59"  # the local date is another one, also for code in C

@@ -21,7 +21,7 @@ from raftkit_core.errors import RaftError, StorageCorrupt, StorageError
 from raftkit_core.plugins import load_plugins
 from raftkit_core.storage.interface import RaftSnapshotStorage
 from raftkit_core.storage.snapshot_format import SnapshotHeader, encode_snapshot
-from raftkit_core.testing.conformance.kit import ConformanceKit, same_bytes
+from raftkit_core.testing.conformance.kit import ConformanceKit, not_shown, same_bytes
 from raftkit_core.types.log_id import LogId
 from raftkit_core.types.membership import StoredMembership
 from raftkit_core.types.snapshot import SnapshotMeta, SnapshotSource
@@ -79,7 +79,13 @@ class SnapshotStorageConformance(ConformanceKit):
 
     async def damage(self, opener: SnapshotOpener) -> None:
         """Flip some bits in the published snapshot of a closed store, bypassing the adapter."""
-        pytest.skip("this adapter gives no way to damage a snapshot (damage)")
+        not_shown(
+            "what a damaged snapshot does",
+            """
+            async def damage(self, opener):
+                ...  # flip a bit of the published snapshot, bypassing the adapter
+            """,
+        )
 
     @asynccontextmanager
     async def opened(self, opener: SnapshotOpener) -> AsyncIterator[RaftSnapshotStorage]:
