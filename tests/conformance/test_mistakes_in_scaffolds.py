@@ -1,5 +1,6 @@
 """The kit finds the mistakes planted in the scaffolds. A sample runs by default, and all with ``-m process``."""
 
+import asyncio
 import importlib
 import sys
 from pathlib import Path
@@ -7,6 +8,8 @@ from pathlib import Path
 import pytest
 
 from raftkit_cli.plugins.scaffold import check_name, render, write_package
+from raftkit_core.testing.conformance.kit import check_released, resources
+from raftkit_core.testing.recording_service import RecordingService
 from raftkit_core.testing.run_kit import run_kit, summary
 
 sys.path.insert(0, str(Path(__file__).parent))  # test folders are not packages, so shared helpers are imported by path
@@ -15,7 +18,12 @@ try:
 finally:
     sys.path.pop(0)
 
-SAMPLE = {"entries are written before the vote", "data and position in two transactions", "probes are not passed on"}
+SAMPLE = {
+    "entries are written before the vote",
+    "data and position in two transactions",
+    "probes are not passed on",
+    "groups that start together listen twice",
+}
 NAMES = check_name("planted")
 
 
@@ -53,6 +61,19 @@ def test_every_mistake_fits_its_scaffold():
             for path, text in planted(kind, mistake.edits).items():
                 if path.endswith(".py") and any(new in text for new in mistake.edits[1::2] if new):
                     compile(text, name, "exec")
+
+
+def test_the_network_scaffold_listens_once_for_groups_that_start_together(kit_of):
+    [result] = run_kit(kit_of(render("network", NAMES)), only=lambda case: "t7_groups_that_start" in case)
+    assert result.outcome == "passed", result.text
+
+
+@pytest.mark.parametrize("scheme", [NAMES.name, "http"])
+async def test_a_network_that_is_closed_during_serve_leaves_no_listener(scheme, kit_of, tmp_path):
+    network = kit_of(render("network", NAMES))().factory("n1", f"{scheme}://127.0.0.1:0")
+    before = resources(tmp_path)
+    await asyncio.gather(network.serve("default", RecordingService("n1")), network.close())
+    await check_released(tmp_path, before)
 
 
 @pytest.mark.process

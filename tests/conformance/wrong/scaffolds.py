@@ -590,14 +590,17 @@ NETWORK = {
     ),
     "a group counts as served before the port is bound": found_by(
         "t7_serving_can_begin",
-        "        if self._server is None:\n",
-        "        self._acceptor.services[group] = service\n        if self._server is None:\n",
+        "if self._server is None:\n",
+        "self._acceptor.services[group] = service\n            if self._server is None:\n",
+    ),
+    "groups that start together listen twice": found_by(
+        "t7_groups_that_start", "self._starting:  # groups", "nullcontext():  # groups"
     ),
     "an IPv6 address has no brackets": found_by("t1_an_ipv6", "[{self.host}]", "{self.host}"),
     "the client API is closed only if the node has listened": found_by(
         "t9_an_error",
-        "        self._closed = True\n",
-        "        self._closed = True\n        self._client_api = self._server and self._client_api\n",
+        "self._closed = True\n",
+        "self._closed = True\n        self._client_api = self._server and self._client_api\n",
     ),
     "an address is cached by node id": found_by(
         "t1_each_client", "Address.of_peer(node.peer)", "vars(self).setdefault(target, Address.of_peer(node.peer))"

@@ -317,7 +317,8 @@ class HttpNetworkFactory(RaftNetworkFactory):
             await self._apis.close(group)
 
     async def close(self) -> None:
-        self._closed = True
+        async with self._starting:  # a serve that is under way would listen after the close
+            self._closed = True
         for network in self._networks:
             await network.close()
         self._networks.clear()
