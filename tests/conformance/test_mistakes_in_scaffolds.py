@@ -79,9 +79,10 @@ async def test_a_network_that_is_closed_during_serve_leaves_no_listener(scheme, 
 @pytest.mark.process
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("kind", MISTAKES)
-def test_a_scaffold_passes_every_case_and_leaves_nothing_unshown(kind, kit_of):
+def test_a_scaffold_passes_every_case_and_lacks_no_hook(kind, kit_of):
     results = run_kit(kit_of(render(kind, NAMES)))
-    assert [result for result in results if result.outcome == "failed" or result.is_not_shown] == []
+    assert [result for result in results if result.outcome == "failed"] == []
+    assert [result for result in results if result.is_not_shown and "\n " in result.text] == [], "a hook is missing"
 
 
 @pytest.mark.filterwarnings("ignore::ResourceWarning")

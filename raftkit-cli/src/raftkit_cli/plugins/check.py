@@ -96,7 +96,7 @@ def check_target(
 
 
 def _not_shown(cases: list[CaseResult]) -> list[str]:
-    """Return output lines that say which cases were skipped for want of a hook, and how to enable them."""
+    """Return output lines that say which cases were skipped although they apply, and how to enable them."""
     from raftkit_core.testing.conformance.kit import not_shown_report
 
     lines = not_shown_report((case.name, case.text) for case in cases if case.outcome == "skipped")

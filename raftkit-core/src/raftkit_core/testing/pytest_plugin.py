@@ -113,7 +113,7 @@ def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) ->
 
 
 def pytest_terminal_summary(terminalreporter: Any) -> None:
-    """List the cases of kits that were skipped for want of a hook, with the lines that would enable them."""
+    """List the cases of kits that were skipped although they apply, with the lines that would enable them."""
     skipped = [
         (report.nodeid.partition("[")[0].rpartition("::")[2], report.longrepr[2].removeprefix("Skipped: "))
         for report in terminalreporter.stats.get("skipped", ())

@@ -58,7 +58,7 @@ class CaseResult(msgspec.Struct, frozen=True):
 
     @property
     def is_not_shown(self) -> bool:
-        """Whether the case applies to the adapter, but was skipped for want of a hook or of something on this computer."""
+        """Whether the case applies to the adapter, but was skipped for want of a hook or a system feature."""
         return self.outcome == "skipped" and self.text.startswith(NOT_SHOWN)
 
 
