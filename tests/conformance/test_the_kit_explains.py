@@ -67,7 +67,8 @@ class WithoutIpv6(NetworkConformance):
 
 
 def report_of(results):
-    return not_shown_report((result.name, result.text) for result in results)
+    """pytest strips the end of a reason."""
+    return not_shown_report((result.name, result.text.rstrip()) for result in results)
 
 
 def test_a_transport_without_ipv6_fails_on_a_computer_with_it(monkeypatch):

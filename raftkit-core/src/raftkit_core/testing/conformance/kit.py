@@ -258,7 +258,7 @@ def not_shown_report(skipped: Iterable[tuple[str, str]]) -> list[str]:
     return [
         line
         for reason, at in clauses.items()
-        for line in reason.replace("\n", f" ({', '.join(sorted(at))})\n", 1).splitlines()
+        for line in f"{reason.rstrip()}\n".replace("\n", f" ({', '.join(sorted(at))})\n", 1).splitlines()
     ]
 
 

@@ -59,6 +59,7 @@ def stalling() -> tuple[InstallSnapshotRequest, BytesSource]:
     source = BytesSource(request.meta, content)
 
     async def never(offset: int) -> None:
+        __tracebackhide__ = True
         if offset:
             await asyncio.Event().wait()
 
