@@ -11,8 +11,9 @@ import pytest
 from tills import Till, call, everywhere, followers, in_flight, install, last_index, lead, running
 
 from raftkit_core import Config, Replicated, command, query
-from raftkit_core.errors import LevelMismatch, NotApplied, Overloaded, RaftError
+from raftkit_core.errors import LevelMismatch, NotApplied, Overloaded, RaftError, SerialReused
 from raftkit_core.replicated.schema import encode_call
+from raftkit_core.runtime.leader_runs import LeaderRuns
 from raftkit_core.system.commands import RaiseLevel
 from raftkit_core.system.machine import system_payload
 from raftkit_core.testing.cluster import memory_cluster, outcome
@@ -237,6 +238,27 @@ async def test_a_cluster_switches_node_by_node_and_keeps_its_data_timers_and_ses
         await install(cluster, leader.id, Edited)
         assert await Old(await lead(cluster, leader.id)).add() == 1006
         assert await everywhere(cluster, "value", of=Old) == 1006
+
+
+@pytest.mark.parametrize("forms", [((1,), ()), ((), (1,))], ids=["older form first", "older form last"])
+async def test_a_retry_is_recognised_if_one_attempt_was_encoded_before_the_switch(forms):
+    """Before the switch, a node adds the defaults to a call. Such a call may reach the leader afterwards."""
+    async with running(machine=Switched) as (cluster, leader), leader.open_session() as session:
+        once = SessionSerial(session.ref, 1, 0)
+        for arguments in forms:
+            assert (await leader.write(call("add", *arguments, of=Switched), session=once)).data == 1
+        with pytest.raises(SerialReused):
+            await leader.write(call("add", 2, of=Switched), session=once)
+        assert await everywhere(cluster, "value", of=Old) == 1
+
+
+async def test_a_retry_is_recognised_if_a_new_leader_appends_it_before_it_has_applied_the_switch(monkeypatch):
+    async with running(machine=Switched) as (cluster, leader), leader.open_session() as session:
+        once = SessionSerial(session.ref, 1, 0)
+        await leader.write(call("add", of=Switched), session=once)
+        monkeypatch.setattr(LeaderRuns, "is_on", False)
+        assert (await leader.write(call("add", 1, of=Switched), session=once)).data == 1
+        assert b"counter/1" in cluster.log(leader.id)[last_index(leader)].payload
 
 
 class Widened(Switched, name="counter/1", **SWITCH):

@@ -344,6 +344,14 @@ class LeaderCallCodec(CallCodec):
             return call.check
         return crc32(self._schema.name.encode() + b"\x00" + (call.used or bytes(call.call)))
 
+    def check_with_defaults(self, body: bytes) -> int:
+        """Return a checksum of 31 bits that is the same for the forms of a call before and after the switch to the
+        leader; 0 if there is none. Unlike :meth:`check_of`, it may differ from release to release."""
+        try:
+            return crc32(encode_with(encode, plain_call(self.decode_command(body)))) >> 1
+        except Exception:  # a validator of an argument may raise anything
+            return 0
+
 
 def _limited(body: bytes) -> bytes:
     if is_deeper(body, MAX_COMMAND_DEPTH):

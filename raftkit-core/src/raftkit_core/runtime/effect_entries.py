@@ -17,7 +17,7 @@ from raftkit_core.sessions.state import Remembered
 from raftkit_core.state_machine.effects import LARGE_EFFECT_BYTES, EffectMachine
 from raftkit_core.system.machine import SystemMachine
 from raftkit_core.types.decoding import DECODE_ERRORS
-from raftkit_core.types.entry import NORMAL, EffectEnvelope, Entries, Envelope
+from raftkit_core.types.entry import EFFECTS, NORMAL, EffectEnvelope, Entries, Envelope
 from raftkit_core.types.log_id import LogId
 
 
@@ -98,6 +98,13 @@ class EffectEntries:
     ) -> Remembered | RaftError | None:
         once = entry.session, entry.serial, entry.acknowledged_floor
         known = self._system.sessions.remembered(entry.session, entry.serial)
-        if known is not None and known.log_id.index < self._system.raised_at(self._machine.name):
-            check = known.check  # before the switch, a call also had the arguments that were not passed
+        if known is not None and self._may_be_retry(entry, check, known):
+            check = known.check
         return self._system.sessions.admit(log_id, *once, check, self._encode_result, log_id.index, refusal)
+
+    def _may_be_retry(self, entry: Envelope, check: int, known: Remembered) -> bool:
+        """Before the switch, a call also had the arguments that were not passed. So a call that entered the log cannot
+        be compared with an effect. For two effects, one equal checksum is enough; see ``LeaderRuns._check_of``."""
+        if entry.machine != EFFECTS or known.log_id.index < self._system.raised_at(self._machine.name):
+            return True
+        return 0 < check >> 32 == known.check >> 32 or check % 2**32 == known.check % 2**32

@@ -351,8 +351,13 @@ class LeaderRuns:
         return entry
 
     def _check_of(self, call: Envelope, effect: bytes) -> int:
-        """The checksum by which a session recognises a retry. A second run may give another ``effect``."""
-        return check_of(self._machine.codec, call)
+        """The checksum by which a session recognises a retry. A second run may give another ``effect``.
+
+        If the class has switched to the leader, a second checksum stands above the 32 bits of the first, because one
+        attempt may have been encoded before the switch."""
+        codec: Any = self._machine.codec
+        second: int = codec.check_with_defaults(call.body) if self._since > 1 else 0
+        return second << 32 | check_of(codec, call)
 
     def _refusal_after(self, call: HeldCall, size_bytes: int, now: float) -> RaftError | None:
         limit = self._core.write_limit
