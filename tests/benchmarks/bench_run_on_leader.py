@@ -3,15 +3,17 @@
 ``uv run --directory tests python -m benchmarks.bench_run_on_leader rates`` compares a dict write with that of the same
 class without the option. Targets: 0.7 times its rate with 256 callers, and 0.9 times with one.
 
-``… large [ATTRIBUTE …]`` fills an attribute with a million items, hands the leadership over, and measures the new
-leader until its first command is applied. Targets: no step of the event loop above 100 ms, and at most 30 % more
-memory. It then deletes 100,000 keys in one command. Steps are in CPU time, so that other processes do not count.
+``… large [ATTRIBUTE …]`` fills an attribute with a million items, restarts a follower, hands the leadership to it, and
+measures it until its first command is applied. Targets: no step of the event loop above 100 ms, and at most 30 % more
+memory. It then deletes 100,000 keys in one command. Steps are in CPU time of all threads, so that a command's thread
+counts and other processes do not.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
+import ctypes
 import json
 import os
 import sys
@@ -48,10 +50,14 @@ class Order:
 class Large(Replicated, run_on="leader"):
     texts: dict[str, int]
     numbers: dict[int, int]
+    flags: dict[int, int]
+    """The worst shape: the values need no memory, so the table is more than half of the dict."""
+    nested: dict[str, dict[int, int]]
     records: dict[int, Order]
     groups: dict[int, set[int]]
     members: set[int]
     queue: deque[int]
+    row: list[int]
 
     @command
     def fill(self, name: str, start: int, stop: int) -> None:
@@ -61,6 +67,10 @@ class Large(Replicated, run_on="leader"):
                 self.texts.update({f"key{each:08d}": 1 for each in numbers})
             case "numbers":
                 self.numbers.update({each: each for each in numbers})
+            case "flags":
+                self.flags.update(dict.fromkeys(numbers, 1))
+            case "nested":
+                self.nested.setdefault("inner", {}).update(dict.fromkeys(numbers, 1))
             case "records":
                 self.records.update({each: Order("bolt", 1) for each in numbers})
             case "groups":
@@ -70,6 +80,8 @@ class Large(Replicated, run_on="leader"):
                 self.members.update(numbers)
             case "queue":
                 self.queue.extend(numbers)
+            case "row":
+                self.row.extend(numbers)
 
     @command
     def delete(self, count: int) -> None:
@@ -87,8 +99,9 @@ class MeasuringSteps(Measuring):
         self._large = partial(Large, raft, timeout=LIMIT_SECONDS)
 
     async def fill_attribute(self, name: str, start: int, stop: int) -> None:
-        for first in range(start, stop, FILL_BATCH):
-            await self._large().fill(name, first, min(first + FILL_BATCH, stop))
+        batch = ITEMS // 4 if name == "row" else FILL_BATCH  # each command logs the whole list
+        for first in range(start, stop, batch):
+            await self._large().fill(name, first, min(first + batch, stop))
 
     async def delete(self) -> None:
         await self._large().delete(DELETED)
@@ -104,14 +117,15 @@ class MeasuringSteps(Measuring):
         await self._raft.wait(LIMIT_SECONDS).metrics(lambda now: now.snapshot and now.snapshot >= applied, "a snapshot")
 
     async def begin(self) -> None:
+        ctypes.CDLL(None).malloc_trim(0)  # or the copy would hide in memory that the filling has freed
         self._longest, self._term, self._mib = 0.0, self._raft.metrics().value.current_term, resident_mib([os.getpid()])
         self._timing = asyncio.create_task(self._time_steps())
 
     async def _time_steps(self) -> None:
         while True:
-            began = time.thread_time()
+            began = time.process_time()
             await asyncio.sleep(0.001)
-            self._longest = max(self._longest, time.thread_time() - began)
+            self._longest = max(self._longest, time.process_time() - began)
 
     async def end(self) -> dict[str, float]:
         await self._large().size()
@@ -166,13 +180,18 @@ async def large(name: str) -> None:
             await each.ask("settle")
         old = await leader_of(programs)
         new = next(each for each in programs if each is not old)
-        await new.ask("begin")
+        await new.kill()  # a node that has restored a snapshot has the least other memory
+        await new.start()
+        await new.ask("settle")
+        follower = next(each for each in programs if each not in (new, old))
+        for each in (new, follower):
+            await each.ask("begin")
         await old.ask("hand_over", node_id=f"n{programs.index(new) + 1}")
         await new.ask("fill_attribute", name=name, start=ITEMS, stop=ITEMS + 1)
-        seen = await new.ask("end")
+        seen, beside = await new.ask("end"), await follower.ask("end")
         print(
             f"{name}: longest step {seen['ms']:.0f} ms, memory {seen['from']:.0f} to {seen['to']:.0f} MiB"
-            f" (+{seen['to'] / seen['from'] - 1:.0%})"
+            f" (+{seen['to'] / seen['from'] - 1:.1%}); a follower {beside['to'] - beside['from']:+.0f} MiB"
         )
         if name == "texts":
             for each in programs:

@@ -1,12 +1,14 @@
 """The working copy of a class with ``run_on="leader"``, and its effects."""
 
 import enum
+import sys
 import threading
 import time
 from collections import deque
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
+from itertools import groupby
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -19,9 +21,10 @@ from working_copies import Leader, apply, machine_of, no_checkpoints, on_leader,
 
 from raftkit_core import Part, Replicated, command, query
 from raftkit_core.errors import CommandRejected, ConfigError
-from raftkit_core.replicated import working_copy
+from raftkit_core.replicated import effects, hashing, working_copy
 from raftkit_core.replicated.effects import Assignment, decode_effect
 from raftkit_core.replicated.machine import machine_type
+from raftkit_core.replicated.stored_types import stored_types_of
 from raftkit_core.replicated.timers import Fire
 from raftkit_core.testing.conformance.machine_case import batch_of
 
@@ -126,6 +129,75 @@ async def test_a_large_effect_is_prepared_in_steps_and_becomes_visible_at_once(m
     assert len(seen) > 10
     assert set(seen) == {100_000}
     assert follower.get_state().numbers == {0: 1}
+
+
+async def test_the_old_and_the_new_value_of_a_long_list_are_hashed_in_different_steps(monkeypatch):
+    class Row(Replicated, run_on="leader"):
+        row: list[int]
+
+        @command
+        def extend(self, count: int) -> None:
+            self.row += range(count)
+
+    leader, events = Leader(Row), []
+    leader.app.extend(effects.LONG_LIST_ITEMS + 1).result()
+    leader.keep(leader.run(call(Row, "extend", 1)))
+
+    async def pause(*_):
+        events.append("pause")
+
+    monkeypatch.setattr("raftkit_core.util.checkpoint._Scheduler.take", pause)
+    monkeypatch.setattr(effects, "entry_hash", lambda *each: events.append("hash") or hashing.entry_hash(*each))
+    leader.apply()
+    assert [event for event, _ in groupby(events)].count("hash") == 2
+    restored(leader.machine, Row)  # checks the hash
+
+
+async def test_memory_is_touched_in_steps_shortly_before_a_large_copy_takes_its_last_table(monkeypatch):
+    leader, sizes = Leader(Shop), []
+    leader.app.fill(12_000).result()
+    copied, touch = working_copy._copied, working_copy._touch_memory
+
+    def copying(*arguments):
+        for own in copied(*arguments):
+            sizes.append(sys.getsizeof(own))
+            yield own
+
+    def touching(size_bytes):
+        touches.append((len(sizes), size_bytes))
+        return touch(size_bytes)
+
+    touches = []
+    for name, value in (("STEP_ITEMS", 1000), ("HUGE_ITEMS", 0), ("_copied", copying), ("_touch_memory", touching)):
+        monkeypatch.setattr(working_copy, name, value)
+    leader.elect()
+    ((step, size_bytes),) = touches
+    assert sizes[step - 1] < sizes[step + 1] == sizes[-1] <= size_bytes
+    assert sum(1 for _ in touch(4 * 2**20)) == 4
+
+
+async def test_records_get_their_added_fields_at_any_depth_of_a_result():
+    @dataclass
+    class Line:
+        parts: list[Any]
+        note: str = "none"
+
+    class Lines(Replicated, run_on="leader"):
+        lines: dict[int, Line]
+
+        @command
+        def clear(self) -> None: ...
+
+    class Page(pydantic.BaseModel, extra="allow"):
+        first: Any
+
+    lines = [Line([]) for _ in range(5)]
+    for each in lines:
+        del each.note  # as msgspec decodes a record that was stored without it
+    result = {"pages": (1, deque([Page(first=lines[0], other=lines[1])]), lines[2], "text", lines[3])}
+    lines[3].parts += lines[4], result
+    stored_types_of(Lines.__raftkit__).complete(result)
+    assert [vars(each).get("note") for each in lines] == ["none"] * 5
 
 
 async def test_emptying_a_dict_and_reading_a_record_are_logged_briefly():

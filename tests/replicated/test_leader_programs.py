@@ -41,6 +41,7 @@ def check_containers(seed, monkeypatch):
         (working_copy, "KEPT_COPIES", (0, 0, 2)),
     ):
         monkeypatch.setattr(module, name, random.choice(values))
+    monkeypatch.setattr(effects, "LONG_LIST_ITEMS", seed % 3)
     leader = Leader(kind, followers=[machine_of(kind), machine_of(kind)])
     committed, expected, snapshot, since = copy.copy(model), deque(), None, 0
 

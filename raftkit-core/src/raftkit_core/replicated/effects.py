@@ -48,6 +48,7 @@ TypedChange: TypeAlias = tuple[str | None, list[Raw], list[tuple[int, list[Raw]]
 the attributes), the further keys of the path, and the steps. Their data is split into parts, as in a snapshot."""
 
 HASHES_IN_A_STEP = 16
+LONG_LIST_ITEMS = 10_000
 _get = dict.get
 
 
@@ -193,6 +194,9 @@ def _entry_hash(
         return crc32(encode((key, value)), seed) ** 2
     if isinstance(value, Tracked):
         later.append(map(sign, partial_hashes(value, newer)))
+        return 0
+    if type(value) is list and len(value) > LONG_LIST_ITEMS:  # the zeros give it a step of its own
+        later += repeat(0, HASHES_IN_A_STEP), (sign(entry_hash(seed, key, each, newer)) for each in [value])
         return 0
     return entry_hash(seed, key, value, newer)
 

@@ -7,11 +7,12 @@ out what stored data does not depend on: the names of classes, their code, and t
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import MISSING, fields, is_dataclass
 from enum import Enum
 from functools import cache
+from itertools import chain, groupby, repeat
 from typing import Any
 from zlib import crc32
 
@@ -26,12 +27,12 @@ from raftkit_core.replicated.readers import Reader, constant_defaults
 from raftkit_core.replicated.schema import Schema
 from raftkit_core.replicated.values import (
     ENCODING_ERRORS,
+    PLAIN,
     EncodedDefaults,
-    Tracked,
     canonical,
     encode,
     is_scalar,
-    objects_in,
+    record_type,
 )
 
 _REQUIRED, _VARYING = "a required field", "a field whose default varies"
@@ -68,14 +69,18 @@ class StoredTypes:
     def complete(self, result: Any) -> None:
         """Give the dataclasses in ``result`` the fields that were added after they were stored. msgspec leaves such a
         default in the class when it decodes, and then omits the field when it encodes."""
-        for each in objects_in(result, {}) if self._class_defaults else ():
-            if isinstance(each, dict) and isinstance(each, Tracked):
-                self.complete([*dict.values(each)])
-            elif isinstance(each, deque) and isinstance(each, Tracked):
-                self.complete([*deque.__iter__(each)])
-            elif hasattr(each, "__dict__"):
-                for name in self._class_defaults.get(type(each), ()):
-                    vars(each).setdefault(name, getattr(each, name))
+        level, seen = [result] if self._class_defaults else [], set[int]()
+        while level:  # objects of one class are handled together, which is several times as fast as ``objects_in``
+            inner: list[Any] = []
+            for kind, group in groupby(level, type):
+                found = [] if kind in PLAIN else [each for each in group if id(each) not in seen]
+                seen.update(map(id, found))
+                inner += _objects_below(kind, found)
+                for name in self._class_defaults.get(kind, ()):
+                    for each in found:
+                        if name not in getattr(each, "__dict__", (name,)):
+                            vars(each)[name] = getattr(each, name)
+            level = inner
 
     def check(self, recorded: Mapping[str, str]) -> None:
         """Raises: LevelMismatch unless this class has the ``recorded`` types, and otherwise only harmless additions."""
@@ -179,6 +184,18 @@ class _Defaults(EncodedDefaults):
                     forms.append(Reader(field.type, is_bare=True).read(exact.encode(forms[0])))
                 found[field.name] = {encode(canonical(each, self)) for each in forms}
         return found
+
+
+def _objects_below(kind: type, objects: list[Any]) -> Iterable[Any]:
+    """The values, items or fields of ``objects``, which are all of the class ``kind``."""
+    if issubclass(kind, dict):
+        return chain.from_iterable(map(dict.values, objects))
+    if issubclass(kind, list | tuple | deque):
+        return chain.from_iterable(map(deque.__iter__, objects) if issubclass(kind, deque) else objects)
+    if (record := record_type(kind)) is None:
+        return ()
+    names = [*record.fields.values(), *["model_extra"] * record.is_model]
+    return chain.from_iterable(map(getattr, objects, repeat(name), repeat(None)) for name in names)
 
 
 def _check_key(place: str, info: Any) -> None:
