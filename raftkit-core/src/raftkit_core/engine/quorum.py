@@ -37,7 +37,7 @@ def quorum_value(configs: Sequence[Sequence[str]], values: Mapping[str, float], 
     """The greatest value that a quorum of every configuration has reached; missing voters count as ``default``."""
     lowest: float | None = None
     for config in configs:
-        reached = sorted((values.get(voter, default) for voter in config), reverse=True)
+        reached = sorted([values.get(voter, default) for voter in config], reverse=True)
         position = reached[len(config) // 2]
         if lowest is None or position < lowest:
             lowest = position

@@ -61,7 +61,13 @@ class LaneNetwork(RaftNetwork):
         return self._data.call(_APPEND_ENTRIES, self._encoder.encode(request), timeout)
 
     def heartbeat(self, request: HeartbeatRequest, timeout: float) -> Reply[AppendEntriesResponse]:
+        if (shared := self.share_heartbeat(request, timeout)) is not None:
+            return shared
         return self._control.call(Kind.HEARTBEAT, encode_request(Kind.HEARTBEAT, request), timeout)
+
+    def share_heartbeat(self, request: HeartbeatRequest, timeout: float) -> Reply[AppendEntriesResponse] | None:
+        """Send a heartbeat together with those of other groups; or return None to have it sent alone."""
+        return None
 
     def vote(self, request: VoteRequest, timeout: float) -> Reply[VoteResponse]:
         return self._control.call(Kind.VOTE, encode_request(Kind.VOTE, request), timeout)

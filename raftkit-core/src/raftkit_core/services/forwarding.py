@@ -25,6 +25,7 @@ from raftkit_core.errors import (
     Stopped,
     Unreachable,
 )
+from raftkit_core.network.reply import Reply
 from raftkit_core.runtime.leader_contact import can_fail_over
 from raftkit_core.runtime.views import PeersView
 from raftkit_core.sessions.retry import Attempts
@@ -350,7 +351,9 @@ class Forwarder:
         request = ForwardRequest(handler.name, _encoder.encode(operation), max(1, int(timeout * 1000)))
         try:
             sent: Awaitable[ForwardResponse] = self._core.stalls.call(client, "forward", request, timeout)
-            response = await within(sent, timeout + OVERDUE_SECONDS, f"a call to {leader}")
+            if not isinstance(sent, Reply):  # a Reply ends by its deadline, so it needs no task that watches it
+                sent = within(sent, timeout + OVERDUE_SECONDS, f"a call to {leader}")
+            response = await sent
         except TimeoutError as error:
             raise OutcomeUnknown(
                 f"{leader} did not answer in time", hint="check first: the change may have happened"

@@ -371,7 +371,7 @@ class PeerService:
     def heartbeat(self, request: HeartbeatRequest, peer: PeerIdentity) -> Awaitable[AppendEntriesResponse]:
         core = self._check_sender(request.vote.leader_id, peer, request.leader_commit)
         self.processes.heard_leader(request.vote, peer)
-        return core.ask(PEER_DEADLINE, core.engine.handle_heartbeat, request)
+        return core.ask_now(PEER_DEADLINE, core.engine.handle_heartbeat, request)
 
     def vote(self, request: VoteRequest, peer: PeerIdentity) -> Awaitable[VoteResponse]:
         return self._vote(request, peer, is_pre_vote=False)

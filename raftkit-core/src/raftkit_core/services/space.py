@@ -203,7 +203,7 @@ class SpaceMonitor:
         if self._core.engine.state.log.last == seen and self._warning is None:
             idle_seconds = max(IDLE_SECONDS, IDLE_HEARTBEATS * self._core.engine.config.heartbeat_interval)
             with self._host.on_applied(lambda results: self._is_wanted.set()):
-                await until_set(self._is_wanted, idle_seconds - PAUSE_SECONDS)
+                await until_set(self._is_wanted, idle_seconds - asyncio.get_running_loop().time() % idle_seconds)
 
     async def _update(self) -> None:
         """Update the limit above which writes are refused, from the free space of the voters.

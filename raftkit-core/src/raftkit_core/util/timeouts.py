@@ -87,8 +87,8 @@ async def until_set(event: asyncio.Event, seconds: float | None) -> None:
             await event.wait()
 
 
-async def sleep_in_step(seconds: float) -> None:
-    """Sleep until a multiple of ``seconds``, for at least half of that. The periodic jobs of all groups in a process
-    then share one wake-up."""
+def in_step(seconds: float) -> float:
+    """The time until a multiple of ``seconds`` that is at least half of that away. The periodic jobs of all groups in a
+    process then share one wake-up."""
     now = asyncio.get_running_loop().time()
-    await asyncio.sleep((round(now / seconds) + 1) * seconds - now)
+    return (round(now / seconds) + 1) * seconds - now

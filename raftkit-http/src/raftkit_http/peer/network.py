@@ -99,14 +99,14 @@ class HttpNetwork(LaneNetwork):
 
         super().__init__(channel("control"), channel("data"), factory.encoder)
 
-    def heartbeat(self, request: HeartbeatRequest, timeout: float) -> Reply[AppendEntriesResponse]:
+    def share_heartbeat(self, request: HeartbeatRequest, timeout: float) -> Reply[AppendEntriesResponse] | None:
         if self._factory.serves_several_groups:
             if not self._control.is_open:
                 if (refusal := self._gate.refusal()) is not None:
                     return failed_reply(refusal)
             elif self._ticket is not None:
                 return self._factory.heartbeats.send(self._peer, self._control, self._ticket, request, timeout)
-        return super().heartbeat(request, timeout)
+        return None
 
     async def stream_snapshot(
         self,

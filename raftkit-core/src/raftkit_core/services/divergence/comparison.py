@@ -27,7 +27,7 @@ from raftkit_core.types.divergence import DIGEST, OUTCOMES, Divergence
 from raftkit_core.types.ids import NodeId
 from raftkit_core.types.operations import CompareState, StateReport
 from raftkit_core.types.soundness import flaws
-from raftkit_core.util.timeouts import sleep_in_step
+from raftkit_core.util.timeouts import in_step
 
 PAUSE_SECONDS = 1.0
 IDLE_HEARTBEATS = 10
@@ -92,7 +92,8 @@ class Comparison:
         core = self._core
         try:
             while True:
-                await sleep_in_step(core.engine.config.heartbeat_interval if self._must_not_lead() else PAUSE_SECONDS)
+                seconds = core.engine.config.heartbeat_interval if self._must_not_lead() else PAUSE_SECONDS
+                await asyncio.sleep(in_step(seconds))
                 if core.worker.system.hashes_outcomes and not self._is_idle():
                     await self._compare()
                     if self._must_not_lead():
@@ -136,11 +137,13 @@ class Comparison:
                 self._findings[node, store_id] = Finding(before.vitals, agrees=False)
         is_quiet = not verdict and not any(flaws(each.vitals) for each in reports.values())
         self._agreed_index = index if is_quiet and len(_hashes_at(index, reports)) == len(nodes) else None
-        if engine.is_leader:
-            outdated = [node for node, report in reports.items() if report.alarms != verdict]
-            await asyncio.gather(
-                self._ask_all(outdated, CompareState(-1, alarms=verdict, stores=stores)), self._record(verdict, stores)
-            )
+        if not engine.is_leader:
+            return
+        if outdated := [node for node, report in reports.items() if report.alarms != verdict]:
+            telling = self._ask_all(outdated, CompareState(-1, alarms=verdict, stores=stores))
+            await asyncio.gather(telling, self._record(verdict, stores))
+        else:
+            await self._record(verdict, stores)
 
     async def _record(self, verdict: list[Divergence], stores: Mapping[NodeId, str | None]) -> None:
         """Write to the log who was found wrong, if that has changed. A former member stays on record for a while,

@@ -24,7 +24,7 @@ from raftkit_core.types.ids import NodeId
 from raftkit_core.types.kv import KV_MACHINE
 from raftkit_core.types.operations import CompareState, StateReport
 from raftkit_core.types.soundness import Vitals
-from raftkit_core.util.timeouts import forget, until_set, within
+from raftkit_core.util.timeouts import forget, in_step, until_set, within
 
 log = logging.getLogger("raftkit.runtime")
 
@@ -83,13 +83,15 @@ class Member:
 
     async def _follow_alarms(self, host: ServiceHost) -> None:
         """An alarm also begins or ends without a message: with a replay, a change of the members, or a snapshot."""
-        applied = asyncio.Event()
-        with host.on_applied(lambda results: applied.set()):
-            while self._core.fatal is None:
+        applied, worker = asyncio.Event(), self._core.worker
+        while self._core.fatal is None:
+            seen = worker.applied_index
+            self.act_on_alarms()
+            await asyncio.sleep(in_step(ALARMS_SECONDS))
+            if worker.applied_index == seen:
                 applied.clear()
-                self.act_on_alarms()
-                await asyncio.sleep(ALARMS_SECONDS)
-                await until_set(applied, ALARMS_IDLE_SECONDS)
+                with host.on_applied(lambda results: applied.set()):
+                    await until_set(applied, ALARMS_IDLE_SECONDS)
 
     @property
     def alarms(self) -> list[Divergence]:
