@@ -144,11 +144,11 @@ def test_deletions_that_find_the_limit_used_up_read_little(monkeypatch) -> None:
     ],
 )
 def test_a_batch_holds_few_stored_values(command, length) -> None:
-    assert batch_length([payload(command)] * 100, 0) == length
+    assert batch_length([payload(command)] * 100) == length
 
 
 def test_a_command_with_many_ranges_begins_a_batch() -> None:
-    assert batch_length([payload(Delete("k")), payload(If([], [Range()] * 5))], 0) == 1
+    assert batch_length([payload(Delete("k")), payload(If([], [Range()] * 5))]) == 1
 
 
 @pytest.mark.parametrize("order", [{}, {"descending": True}, {"sort_by": "revision"}])

@@ -258,7 +258,7 @@ async def test_a_watch_of_records_fails_where_a_store_has_dropped_the_previous_v
 )
 def test_a_command_that_may_touch_many_keys_ends_its_batch(command: Any, length: int) -> None:
     payloads = [payload(Put("a", b"")), payload(command), payload(Put("a", b""))]
-    assert batch_length(payloads, sum(map(len, payloads))) == length
+    assert batch_length(payloads) == length
 
 
 def nested(depth: int) -> If:

@@ -15,7 +15,7 @@ async def run(timeouts: Timeouts, limit: float, takes: float) -> tuple[str, floa
     now = asyncio.get_running_loop().time
     began, outcome = now(), "done"
     try:
-        with timeouts.at(began + limit):
+        with timeouts.at(began + limit, asyncio.get_running_loop()):
             await asyncio.sleep(takes)
     except TimeoutError:
         outcome = "late"

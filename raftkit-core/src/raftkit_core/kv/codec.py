@@ -139,8 +139,8 @@ class KvCodec(MsgspecCodec):
 _decode_record_command = msgspec.msgpack.Decoder(RecordCommand).decode
 
 
-def batch_length(payloads: Sequence[bytes], size_bytes: int) -> int:
-    """Return how many of the first ``payloads``, which have ``size_bytes`` in all, fit into one batch.
+def batch_length(payloads: Sequence[bytes]) -> int:
+    """Return how many of the first ``payloads`` fit into one batch.
 
     Transactions must not take the batch beyond ``BATCH_COMMANDS`` commands. Those of level 2 are not decoded, so their
     size is estimated, and never too low. A command on a range or a lease may touch more keys, so it ends the batch.

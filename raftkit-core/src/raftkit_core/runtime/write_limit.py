@@ -51,6 +51,8 @@ class WriteLimit:
 
     def __init__(self, engine: Engine, machine: RaftStateMachine, system: SystemMachine) -> None:
         self._engine = engine
+        self._state = engine.state
+        self._max_uncommitted_bytes = engine.config.max_uncommitted_bytes
         self._machine = machine
         self._system = system
         self._limit = NO_LIMIT
@@ -108,8 +110,8 @@ class WriteLimit:
                 self._refusing = quota
                 return needing
         self._refusing = None
-        total = self._engine.state.log_sizes.total
-        if total + self._engine.config.max_uncommitted_bytes < self._half_way:
+        total = self._state.log_sizes.total
+        if total + self._max_uncommitted_bytes < self._half_way:
             return None
         if total + sum(map(len, payloads)) < self._half_way or not self._engine.is_leader:
             return None

@@ -214,8 +214,18 @@ class Writes:
         forwarder.handle(Write, self._write_encoded, WriteDone)
         forwarder.handle(RequestLevel, self._request_level, LevelReached, idempotent=True)
 
-    async def write_here(self, command: Any, timeout: float, condition: WriteCondition | None) -> ClientWriteResponse:
-        """Write on the leader; ``Raft.client_write`` describes the behaviour."""
+    def write_here(
+        self, command: Any, timeout: float, condition: WriteCondition | None
+    ) -> Awaitable[ClientWriteResponse]:
+        """Write on the leader; ``Raft.client_write`` describes the behaviour. The usual write needs no coroutine."""
+        if type(command) in NEWER_COMMANDS or (self._class is not None and self._must_encode_ahead([command])):
+            return self._prepare_and_write(command, timeout, condition)
+        payload, decoded = self.envelopes.of(command)
+        return self._core.propose(payload, timeout, condition, decoded)
+
+    async def _prepare_and_write(
+        self, command: Any, timeout: float, condition: WriteCondition | None
+    ) -> ClientWriteResponse:
         if type(command) in NEWER_COMMANDS:
             timeout = await self.reach_level(type(command), timeout)
         if self._must_encode_ahead([command]):

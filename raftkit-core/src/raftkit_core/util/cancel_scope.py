@@ -12,8 +12,8 @@ class CancelScope:
     """Lets other code cancel the task that created this object, until the task calls :meth:`withdraw` at the end of its
     block. As in ``asyncio.timeout``, this cancellation is told apart from cancellations by other code."""
 
-    def __init__(self) -> None:
-        task = asyncio.current_task()
+    def __init__(self, loop: asyncio.AbstractEventLoop | None = None) -> None:
+        task = asyncio.current_task(loop)
         assert task is not None, "a coroutine runs in a task"
         self._task = task
         self._cancelled_before = task.cancelling()

@@ -58,7 +58,7 @@ class Encoding:
         self._parts: list[_Deferred] = []
         encode = msgspec.msgpack.encode if as_msgpack else msgspec.json.encode
         self._rest = encode(document, enc_hook=self._defer) + end
-        self.size = sum(part.size for part in self._parts)
+        self.size = sum(part.size for part in self._parts) if self._parts else 0
         """About the memory that the deferred parts take."""
         self.is_large = self.size > PIECE_BYTES
 

@@ -52,7 +52,7 @@ from raftkit_http.server.access import (
     audit,
     bearer_secret,
 )
-from raftkit_http.server.connection import CONNECTION
+from raftkit_http.server.connection import CONNECTION, GuardedConnection
 
 if TYPE_CHECKING:
     from raftkit_core import Raft
@@ -170,12 +170,15 @@ class Call:
         owned: bool = False,
         caller: Caller = ANYONE,
         is_deadline_given: bool = False,
+        connection: GuardedConnection | None = None,
     ) -> None:
         self.api = api
         self.raft = api.raft
         self.request = request
         self.query = query
         self.caller = caller
+        self.connection = connection
+        """None if the connection has ended, or if an application's own server serves the request."""
         self.changing = False
         """Whether a change has been passed to ``Raft``. If the request times out after that, the client must be told
         that the change may or may not have happened."""
@@ -188,7 +191,7 @@ class Call:
         self._deadline = deadline
         self._is_deadline_given = is_deadline_given
         self._timeout: Timeout | None = None
-        self._half_time = self.remaining / 2
+        self._half_time = max(deadline - api.now(), 0.001) / 2
         self._budget_wait_seconds = min(api.limits.patience, self._half_time)
         # True if the handler already runs in a task from ``ClientApi.own``, which a disconnect does not cancel.
         self._owned = owned
@@ -201,7 +204,7 @@ class Call:
 
     def timeout(self) -> AbstractContextManager[None]:
         """A context manager that cancels its block ``GRACE_SECONDS`` after the deadline. Raises: TimeoutError."""
-        self._timeout = self.api.timeouts.at(self._deadline + GRACE_SECONDS)
+        self._timeout = self.api.timeouts.at(self._deadline + GRACE_SECONDS, self.api.loop)
         return self._timeout
 
     def allow_wait(self, seconds: float) -> float:
@@ -220,7 +223,7 @@ class Call:
     def require_slot(self) -> None:
         """Raises: Overloaded if the request's connection was accepted although the server had reached its connection
         limit. Such a connection is only for peers and health probes."""
-        if is_surplus(self.request):
+        if self.connection is not None and self.connection.is_surplus:
             raise errors.Overloaded(
                 f"{self.raft.id} has too many connections at work", hint="share connections, or ask another node"
             )
@@ -301,12 +304,12 @@ class Call:
                 )
             await self.occupy(budget, size)
 
-        if self._owned or CONNECTION not in self.request:
+        if self._owned or self.connection is None:
             return await self.change(self._releasing(operation, size))
         # raftkit's own server, unlike an application's, does not cancel the handler if the client disconnects. So the
         # write needs no task of its own.
         self.changing = True
-        handler = asyncio.current_task()
+        handler = asyncio.current_task(self.api.loop)
         assert handler is not None, "a handler runs in a task"
         self.api.changes.add(handler)
         try:
@@ -482,7 +485,7 @@ class ClientApi:
         a response."""
 
         async def handle(request: web.Request) -> web.StreamResponse:
-            caller = NOBODY
+            caller, connection = NOBODY, request.get(CONNECTION)
             response: web.StreamResponse | None = None
             try:
                 caller = self.access.identify(
@@ -492,16 +495,18 @@ class ClientApi:
             except errors.AccessDenied as error:
                 response = _refused(route, request, error)
             if response is None:
-                response = await self._respond(route, request, caller)
-            if self.closing or self.raft.is_stopping or is_surplus(request):
+                response = await self._respond(route, request, caller, connection)
+            if self.closing or self.raft.is_stopping or (connection is not None and connection.is_surplus):
                 response.force_close()  # so that a proxy sends no further request on this connection
             self.metrics.request(route.path, response.status)
             if route.role in ("admin", "backup") and (
                 caller is not NOBODY or self.access.strangers.take(request.remote or "", self.now())
             ):
                 audit(caller, request, response.status)
-            body = response.body if isinstance(response, web.Response) else None
-            if isinstance(response, DeferredResponse):
+            if not isinstance(response, web.Response):
+                return response
+            body = response.body
+            if type(response) is DeferredResponse:
                 size = response.encoding.size
                 piece_bytes = 2 * min(size, self.raft.config.max_entry_bytes)  # the encoding of one value
                 with self.sending(request.remote or "", size + piece_bytes):
@@ -509,7 +514,7 @@ class ClientApi:
             elif isinstance(body, bytes) and len(body) > LARGE_ANSWER_BYTES:
                 with self.sending(request.remote or "", len(body)):
                     response = await send_in_pieces(request, response, body)
-            elif isinstance(response, web.Response) and response.status == 503 and request.can_read_body:
+            elif response.status == 503 and request.can_read_body:
                 await refuse_body(request, response, command_limit_bytes(self.raft))
             return response
 
@@ -525,14 +530,21 @@ class ClientApi:
             self.unsent.release(host, size)
 
     @cached_property
+    def loop(self) -> asyncio.AbstractEventLoop:
+        """Kept, because asking for the running loop costs a system call in Python 3.11."""
+        return asyncio.get_running_loop()
+
+    @cached_property
     def now(self) -> Callable[[], float]:
         """The clock of the event loop, on which all deadlines are."""
-        return asyncio.get_running_loop().time
+        return self.loop.time
 
-    async def _respond(self, route: Route, request: web.Request, caller: Caller) -> web.StreamResponse:
+    async def _respond(
+        self, route: Route, request: web.Request, caller: Caller, connection: GuardedConnection | None
+    ) -> web.StreamResponse:
         call: Call | None = None
         try:
-            call = self._call(route, request, caller)
+            call = self._call(route, request, caller, connection)
             if route.long_lived:
                 return await self._stream(route, call)
             if not route.any_host:
@@ -589,8 +601,9 @@ class ClientApi:
                 abort(call.request.transport)
             return call.begun
 
-    def _call(self, route: Route, request: web.Request, caller: Caller) -> Call:
-        can_fail_over.set(request.headers.get(FAILOVER_HEADER) == "1")
+    def _call(self, route: Route, request: web.Request, caller: Caller, connection: GuardedConnection | None) -> Call:
+        if request.headers.get(FAILOVER_HEADER) == "1":
+            can_fail_over.set(True)  # each request has a context of its own
         query = Query(request, *route.query, ignores_others=route.ignores_other_query)
         limits = self.limits
         asked_ms = query.integer("timeout_ms", minimum=1, maximum=2**31)
@@ -603,6 +616,7 @@ class ClientApi:
             self.now() + timeout,
             caller=caller,
             is_deadline_given=asked_ms is not None,
+            connection=connection,
         )
 
     def admitted(self, *, count: bool = True) -> AbstractContextManager[None]:
@@ -643,13 +657,6 @@ class ClientApi:
         return errors.RPCTimeout(
             "not finished within the deadline; nothing was changed", hint="raise timeout_ms", outcome="not_applied"
         )
-
-
-def is_surplus(request: web.Request) -> bool:
-    """Whether the connection of ``request`` was accepted beyond the server's connection limits. Such a connection is
-    only for peers and health probes."""
-    connection = request.get(CONNECTION)
-    return connection is not None and connection.is_surplus
 
 
 def _refused(route: Route, request: web.Request, error: errors.AccessDenied) -> web.Response:

@@ -244,7 +244,6 @@ def _to_allow(host: str) -> str:
 
 
 @lru_cache(maxsize=64)
-@lru_cache(maxsize=64)
 def host_of(header: str) -> str:
     """The host of a ``Host`` header in lower case, without port and brackets; "" if it is not valid."""
     if any(char in header for char in "@/?#\\"):
