@@ -234,9 +234,9 @@ class FakeRaft:
         return Written(LogId(LeaderId(1, self.id), self.index), result)
 
     def write_at_once(self, *_: object) -> None:
-        """Leaves every write and read to a task."""
+        """Leaves every write, read and lock to a task."""
 
-    confirm_at_once = write_at_once
+    confirm_at_once = lock_at_once = write_at_once
 
     async def write_many(
         self, commands: Sequence[Any], serials: Sequence[SessionSerial] | None = None, *, timeout: float = 5.0

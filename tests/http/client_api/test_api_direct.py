@@ -31,6 +31,14 @@ def reads(*keys, timeout_ms=30_000):
     return pack([1, "reads", ["linearizable", keys], timeout_ms])
 
 
+def acquire(session, serial, **more):
+    return pack([1, "/v1/places", {"session": session.token, "serial": serial, "name": "lock/a", **more}])
+
+
+def release(session, serial):
+    return pack([1, "/v1/places/leave", {"session": session.token, "place": serial}])
+
+
 async def response(connection):
     """The data of the next response, or the code of its error."""
     _, ok, data = msgspec.msgpack.decode(await asyncio.wait_for(connection.receive(), 60))
@@ -105,6 +113,43 @@ async def test_ordinary_writes_and_reads_start_no_task(connected):
         assert is_idle(node.api)
         async with node.http.get(f"{node.url}/metrics") as metrics:
             assert "\nraftkit_proposal_seconds_count 6.0\n" in await metrics.text()
+
+
+async def test_locks_start_no_task_and_are_answered_and_counted_as_with_one(connected):
+    async with connected() as (node, connection):
+        session, other = await node.raft.open_session(), await node.raft.open_session()
+        with frame_tasks() as started:
+            first = await ask(connection, acquire(session, 1))  # it prepares the fencing tokens
+            assert started.pop() == "FrameServer._serve"
+            assert await ask(connection, acquire(session, 1)) == first
+            assert await ask(connection, acquire(other, 1, now_or_never=True)) == {"token": None, "slot": 0}
+            assert await ask(connection, release(session, 1)) == {"existed": True}
+            assert await ask(connection, release(session, 1)) == {"existed": False}
+            assert (await ask(connection, acquire(other, 2)))["token"] > first["token"] > 0
+            await other.close()
+            assert await ask(connection, acquire(other, 3)) == "SESSION_EXPIRED"
+        assert started == []
+        assert await ask(connection, acquire(session, 2, acknowledged_floor=2)) == "BAD_REQUEST"
+        assert is_idle(node.api)
+        async with node.http.get(f"{node.url}/metrics") as metrics:
+            text = await metrics.text()
+        for labels, count in (('places",status="200', 4), ('places",status="409', 1), ('places/leave",status="200', 2)):
+            assert f'\nraftkit_http_requests_total{{route="/v1/{labels}"}} {count}.0\n' in text
+
+
+async def test_a_lock_request_that_meets_a_leadership_transfer_is_forwarded(tmp_path):
+    async with cluster(tmp_path, 3, "kv") as nodes, direct_connection(nodes.urls[await nodes.leader()]) as connection:
+        leader = nodes.rafts[await nodes.leader()]
+        session, propose = await leader.open_session(), leader.lock_at_once
+        await ask(connection, acquire(session, 1, name="lock/other"))
+
+        def transfer_first(*arguments):
+            leader.trigger().transfer_leader(nodes.followers[0])
+            return propose(*arguments)
+
+        leader.lock_at_once = transfer_first
+        assert (await ask(connection, acquire(session, 2)))["token"] > 0
+        assert not leader.is_leader
 
 
 async def test_the_offer_opens_a_websocket_if_a_proxy_has_rewritten_it(api_node):

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+from typing import Any
 
 from raftkit_core.config import ReadPolicy
-from raftkit_core.errors import BadRequest, NotFound, Overloaded, SessionExpired, WaitTimeout
+from raftkit_core.errors import BadRequest, NotFound, Overloaded, RaftError, SessionExpired, WaitTimeout
 from raftkit_core.locks.client import SESSION_SECONDS
+from raftkit_core.network.reply import Reply
 from raftkit_core.runtime.index_jump import jumped_at
+from raftkit_core.runtime.pending import LastWrite
 from raftkit_core.runtime.views import SessionsView
 from raftkit_core.services.host import ServiceHost
 from raftkit_core.services.level_raising import LevelRaising
@@ -19,8 +22,11 @@ from raftkit_core.system.levels import ClusterLevels
 from raftkit_core.system.machine import EVICTION_LEVEL, LOCKS_LEVEL, SYSTEM_MACHINE, system_payload
 from raftkit_core.types.locks import Entered, Granted, Holder, Line
 from raftkit_core.types.operations import AcquireLock, Evict, Evicted, LockReleased, ReleaseLock
+from raftkit_core.types.response import ClientWriteResponse
 from raftkit_core.types.session import MAX_SERIAL, SessionRef
 from raftkit_core.util.checkpoint import checkpoint
+
+LockChange = AcquireLock | ReleaseLock
 
 TOKENS_PER_SECOND = 2**21
 """How far fencing tokens advance per second of wall time. A fencing token is the number that a lock holder gets with
@@ -72,8 +78,26 @@ class LockService:
             await asyncio.sleep(min(seconds, self._left(deadline) / 2))
             if (seconds := self._former_holders_seconds()) > 0:
                 raise Overloaded(_not_yet(seconds))
-        done = await self._core.propose(system_payload(operation.enter, operation.once), self._left(deadline))
-        return Entered(None) if done.data is None else Entered(*done.data)
+        return _entered(await self._core.propose(_payload(operation), self._left(deadline)))
+
+    def at_once(self, operation: LockChange, timeout: float) -> Reply[Entered | LockReleased] | None:
+        """:meth:`enter` or :meth:`leave` without a task; ``Raft.lock_at_once`` describes the behaviour."""
+        core = self._core
+        is_prepared = self._are_tokens_raised() and not core.sessions.needs_wall_clock(core.engine)
+        if not core.engine.is_leader or not is_prepared or self._former_holders_seconds() > 0:
+            return None
+        write = LastWrite([], asyncio.get_running_loop())
+        try:
+            if isinstance(operation, AcquireLock):
+                self._sessions.heard(operation.once)
+            else:
+                self._sessions.check(operation.session)
+            core.propose(_payload(operation), timeout, future=write)
+        except RaftError:
+            return None
+        reply: Reply[Entered | LockReleased] = Reply()
+        write.reply.then(_pass_on, (operation, reply))
+        return reply
 
     def _former_holders_seconds(self) -> float:
         """Return the seconds for which locks from before a restore or recovery may still be held; 0 or less if none can
@@ -145,9 +169,7 @@ class LockService:
         deadline = asyncio.get_running_loop().time() + timeout
         self._sessions.check(operation.session)
         await self._prepare(deadline)
-        leave = Leave(operation.session.id, operation.place, operation.acknowledged_floor)
-        done = await self._core.propose(system_payload(leave), self._left(deadline))
-        return LockReleased(bool(done.data[0]))
+        return _released(await self._core.propose(_payload(operation), self._left(deadline)))
 
     async def granted(self, session: SessionRef, after: int, timeout: float) -> list[Granted]:
         """Wait until the session holds locks whose fencing tokens are greater than ``after``, and return those grants.
@@ -205,6 +227,28 @@ class LockService:
     @staticmethod
     def _left(deadline: float) -> float:
         return max(deadline - asyncio.get_running_loop().time(), 0.001)
+
+
+def _payload(operation: LockChange) -> bytes:
+    if isinstance(operation, AcquireLock):
+        return system_payload(operation.enter, operation.once)
+    return system_payload(Leave(operation.session.id, operation.place, operation.acknowledged_floor))
+
+
+def _entered(done: ClientWriteResponse) -> Entered:
+    return Entered(None) if done.data is None else Entered(*done.data)
+
+
+def _released(done: ClientWriteResponse) -> LockReleased:
+    return LockReleased(bool(done.data[0]))
+
+
+def _pass_on(written: Reply[list[Any]], asked: tuple[LockChange, Reply[Any]]) -> None:
+    (operation, reply), (outcome,) = asked, written.outcome
+    if isinstance(outcome, RaftError):
+        reply.set_exception(outcome)
+    else:
+        reply.set_result(_entered(outcome) if isinstance(operation, AcquireLock) else _released(outcome))
 
 
 def _not_yet(seconds: float) -> str:

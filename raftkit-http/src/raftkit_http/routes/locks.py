@@ -55,12 +55,19 @@ async def post_lock_request(call: Call) -> web.Response:
 
 
 async def enter(call: Call, body: EnterRequest) -> EnteredAnswer:
-    once = SessionSerial(session_ref(body.session), body.serial, body.acknowledged_floor)
-    operation = AcquireLock(body.to_enter(), once)
+    operation = acquisition_of(body)
     entered: Entered = await change(call, operation)
     if entered.token == 0 and body.wait_ms:
-        return await _wait_for_grant(call, once, body.wait_ms)
+        return await _wait_for_grant(call, operation.once, body.wait_ms)
     return EnteredAnswer(token=entered.token, slot=entered.slot)
+
+
+def acquisition_of(body: EnterRequest) -> AcquireLock:
+    return AcquireLock(body.to_enter(), SessionSerial(session_ref(body.session), body.serial, body.acknowledged_floor))
+
+
+def release_of(body: LeaveRequest) -> ReleaseLock:
+    return ReleaseLock(session_ref(body.session), body.place, body.acknowledged_floor)
 
 
 async def _wait_for_grant(call: Call, place: SessionSerial, wait_ms: int) -> EnteredAnswer:
@@ -125,8 +132,7 @@ async def post_leave(call: Call) -> web.Response:
 
 
 async def leave(call: Call, body: LeaveRequest) -> PlaceLeftAnswer:
-    operation = ReleaseLock(session_ref(body.session), body.place, body.acknowledged_floor)
-    left: LockReleased = await change(call, operation)
+    left: LockReleased = await change(call, release_of(body))
     return PlaceLeftAnswer(existed=left.existed)
 
 
