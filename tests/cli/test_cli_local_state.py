@@ -15,8 +15,9 @@ import pytest
 
 from raftkit_cli.cluster.layout import ClusterFolder, LocalCluster, free_ports, is_port_free, tail
 from raftkit_cli.cluster.process import kill_now, send, start_token, state_of, wait_gone
-from raftkit_cli.invocation.contexts import save_context
+from raftkit_cli.invocation.contexts import remember_local, save_context
 from raftkit_cli.invocation.failures import CliError
+from raftkit_cli.invocation.options import Invocation
 from raftkit_cli.node.settings import with_etcd_api
 
 needs_proc = pytest.mark.skipif(not Path("/proc/self/stat").exists(), reason="needs /proc")
@@ -203,3 +204,12 @@ def test_the_flag_for_the_etcd_api_becomes_an_option_of_the_network(network: str
 def test_the_etcd_api_needs_the_http_network(raftkit: Any) -> None:
     document = raftkit.json("node", "run", "--id", "n1", "--network", "memory:", "--etcd-api", code=9, endpoint=None)
     assert document["error"]["message"] == "--etcd-api needs the network http or https, not memory"
+
+
+def test_a_local_cluster_says_how_to_get_back_to_the_earlier_context(raftkit: Any, tmp_path: Path, capsys) -> None:
+    save_context("prod", endpoints=["http://127.0.0.1:1"])
+    folder = make_folder(tmp_path / "local")
+    folder.save()
+    remember_local(Invocation().out, "local", endpoints=folder.cluster.endpoints, directory=folder.path)
+    assert "raftkit context use prod" in capsys.readouterr().err
+    assert "raftkit context use prod" in raftkit("local", "down", endpoint=None).stderr

@@ -77,9 +77,13 @@ def save_context(
 def remember_local(out: Output, name: str, *, endpoints: list[str], directory: Path) -> None:
     """Save a context like :func:`save_context`, but only warn if that fails, because the cluster is already running."""
     try:
+        before = current_context()
         save_context(name, endpoints=endpoints, directory=directory)
     except CliError as error:
         out.warn(f"{error.message}; reach the cluster by -e {endpoints[0]}")
+    else:
+        if before is not None and before[0] != name:
+            out.note(f"Commands now go to this cluster. To switch back: raftkit context use {before[0]}")
 
 
 def members_of(name: str, endpoints: list[str]) -> list[str] | None:

@@ -19,7 +19,7 @@ from raftkit_cli.cluster.layout import (
     is_port_free,
 )
 from raftkit_cli.completion import local_nodes
-from raftkit_cli.invocation.contexts import forget_directory, remember_local
+from raftkit_cli.invocation.contexts import all_contexts, forget_directory, remember_local
 from raftkit_cli.invocation.failures import CliError
 from raftkit_cli.invocation.options import Duration, Invocation, SubcommandGroup, pass_invocation
 from raftkit_cli.invocation.plugins import check_schemes, has_keys
@@ -246,6 +246,9 @@ def down(invocation: Invocation, directory: Path | None) -> None:
             invocation.out.line("nothing ran")
         named = "" if folder.path == default_dir() else f" --dir {folder.path}"
         invocation.out.note(f"The data stays in {folder.path}. Start again: raftkit local up{named}")
+        current, saved = all_contexts()
+        if current is None and saved:
+            invocation.out.note(f"No context is in use. Choose one, for example: raftkit context use {min(saved)}")
 
     invocation.out.result("local.down", {"dir": str(folder.path), "stopped": stopped}, human)
 
