@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import sys
 from collections.abc import Callable
 from functools import partial
@@ -50,8 +51,9 @@ def beside_etcd(heading: str, cell: Cell, *, brief: bool = False) -> str:
 
 def headlines() -> str:
     found = {line.what: line.median for line in _lines("operating") if line.who == RAFTKIT}
+    conditions = re.sub(r", PySyncObj [\d.]*\d", "", read()[0])
     return (
-        f"{beside_etcd('per second', _rate, brief=True)}\n{read()[0]}\n\n"
+        f"{beside_etcd('per second', _rate, brief=True)}\n{conditions}\n\n"
         f"After the leader is killed, a client writes again in {found[FAILOVER]} s."
         f" An idle node uses {found[IDLE]} % of a core."
     )
