@@ -75,6 +75,7 @@ class Orchestrator:
         for name in names:
             text = block[2].replace("$(POD)", name).replace("0.0.0.0", ADDRESSES[name])
             text = text.replace("=/data/", f"=data/{name}/").replace("=/secrets/", "=secrets/")
+            text = text.replace(".$(NAMESPACE).svc", "").replace("=/identity/node.", f"=secrets/{name}.")
             arguments = [line.strip().removeprefix("- ") for line in text.splitlines()]
             with Path(f"{name}.log").open("ab") as log:
                 self.running[name] = subprocess.Popen(
