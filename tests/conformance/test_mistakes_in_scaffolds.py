@@ -22,7 +22,6 @@ SAMPLE = {
     "entries are written before the vote",
     "data and position in two transactions",
     "probes are not passed on",
-    "groups that start together listen twice",
 }
 NAMES = check_name("planted")
 
@@ -63,9 +62,20 @@ def test_every_mistake_fits_its_scaffold():
                     compile(text, name, "exec")
 
 
-def test_the_network_scaffold_listens_once_for_groups_that_start_together(kit_of):
-    [result] = run_kit(kit_of(render("network", NAMES)), only=lambda case: "t7_groups_that_start" in case)
-    assert result.outcome == "passed", result.text
+@pytest.mark.parametrize("scheme", [NAMES.name, "http"])
+async def test_a_network_listens_once_for_groups_that_start_together(scheme, kit_of):
+    """The kit does not demand this, because plugins made from a released scaffold must keep passing it."""
+    network = kit_of(render("network", NAMES))().factory("n1", f"{scheme}://127.0.0.1:0")
+
+    async def serve(group):
+        await network.serve(group, RecordingService("n1", group=group))
+        return network.advertised()
+
+    try:
+        first, second = await asyncio.gather(serve("a"), serve("b"))
+    finally:
+        await network.close()
+    assert first == second
 
 
 @pytest.mark.parametrize("scheme", [NAMES.name, "http"])

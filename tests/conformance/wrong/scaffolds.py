@@ -593,9 +593,6 @@ NETWORK = {
         "if self._server is None:\n",
         "self._acceptor.services[group] = service\n            if self._server is None:\n",
     ),
-    "groups that start together listen twice": found_by(
-        "t7_groups_that_start", "self._starting:  # groups", "nullcontext():  # groups"
-    ),
     "an IPv6 address has no brackets": found_by("t1_an_ipv6", "[{self.host}]", "{self.host}"),
     "the client API is closed only if the node has listened": found_by(
         "t9_an_error",

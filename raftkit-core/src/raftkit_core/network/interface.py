@@ -130,9 +130,9 @@ class RaftNetwork(ABC):
       ``timeout`` limits the time without progress, and the receiver signals progress while it installs. A transfer that
       breaks raises in the receiver's ``chunks``. A stream without a handshake of its own is accepted only once.
     - **T7** A transport serves each group from ``serve`` until ``stop_serving``, which fails the pending calls of that
-      group only. All groups share one address, also if their calls of ``serve`` overlap. Strangers who connect disturb
-      nothing: they cannot keep peers out, and a frame above the limit is not kept in memory. An address that is taken
-      raises ``AddressInUse``. ``close`` ends every task, thread and connection.
+      group only. Strangers who connect disturb nothing: they cannot keep peers out, and a frame above the limit is not
+      kept in memory. An address that is taken raises ``AddressInUse``. ``close`` ends every task, thread and
+      connection.
     - **T8** ``announce``, if a transport has it, needs no handshake, reaches the service of the announced group, and
       ends within ``timeout`` with the response, the receiver's error or an ``RPCError``.
     - **T9** A transport that leaves the client API to a second transport creates that with the node's context, and

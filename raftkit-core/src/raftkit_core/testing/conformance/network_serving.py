@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager, nullcontext, suppress
+from contextlib import asynccontextmanager, nullcontext, suppress
 from functools import partial
 from typing import Any, ClassVar
 from urllib.parse import quote, urlsplit
@@ -106,19 +106,6 @@ class NetworkServingCases(NetworkCase):
                 await p.target.serve("default", RecordingService("n2"))
             await p.net.heartbeat(BEAT, LONG)
             assert p.arrived("heartbeat")
-
-    async def test_t7_groups_that_start_at_the_same_time_share_one_address(self) -> None:
-        async def serve(group: str) -> Node:
-            await third.serve(group, RecordingService("n3", group=group))
-            return third.advertised()
-
-        async with self.pair() as p, AsyncExitStack() as stack:
-            stack.push_async_callback((third := self.factory("n3")).close)
-            addresses = await asyncio.gather(serve("a"), serve("b"), return_exceptions=True)
-            assert list(addresses) == [third.advertised()] * 2, f"only the first serve must listen: {addresses}"
-            for group in "ab":
-                net = p.source.connect("n3", third.advertised(), RecordingService("n1", group=group))
-                await retry(partial(net.heartbeat, BEAT, LONG))
 
     async def test_t7_a_group_stops_without_the_others_and_can_be_served_again(self) -> None:
         async with self.pair() as p:
