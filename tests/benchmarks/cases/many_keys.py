@@ -41,7 +41,7 @@ async def many_keys(pace: Pace, machine: str = "kv") -> list[Row]:
         await leader.ask("fill", first=0, count=leases, ttl=ttl)
         await leader.ask("transfer")
         rows = await _measured(programs, f"{leases:,} leases with a key each expire together", "await_expiry", leases)
-    async with _cluster(machine) as programs:
+    async with _cluster(pace.storage, machine) as programs:
         for first in range(0, pace.keys, FILL_STEP):
             await (await leader_of(programs)).ask("fill", first=first, count=FILL_STEP)
         what = f"a prefix with {pace.keys:,} keys is deleted in batches"
