@@ -22,7 +22,7 @@ from raftkit_core.testing.ports import free_ports
 DOCS = Path(__file__).resolve().parents[2] / "docs"
 BLOCK = re.compile(r"^(?P<indent> *)```console\n(?P<body>.*?)^(?P=indent)```$", re.DOTALL | re.MULTILINE)
 PLACE = re.compile(r"\bon (each machine|n\d)\b", re.IGNORECASE)
-INSTALLS = ("/opt/raftkit/bin/pip ", "chown ")
+INSTALLS = ("umask 022 && /opt/raftkit/bin/pip ", "chown ")
 HOME = "/var/lib/raftkit"
 PROGRAM = Path(sys.executable).with_name("raftkit")
 PATIENT = '\n[raft]\nelection_timeout_min_ms = "2s"\nelection_timeout_max_ms = "3s"\n'
