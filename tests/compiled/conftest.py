@@ -14,7 +14,7 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 STEP_S = 300
-SAME_AS_HERE = ("msgspec", "pluggy", "pytest", "pytest-timeout", "pytest-xdist", "hypothesis")
+SAME_AS_HERE = ("msgspec", "pluggy", "pytest", "pytest-timeout", "pytest-xdist", "hypothesis", "pydantic")
 
 
 def why_not() -> str | None:
