@@ -12,11 +12,13 @@ import msgspec
 import pytest
 from aiohttp import web
 
+from raftkit_http.protocol.frames import DIRECT_HEADERS, LENGTH_BYTES
 from raftkit_http.routes import websocket
 
 LARGE = b"v" * 900_000
 KEYS = 12
 """So many large values fill the buffers of a connection."""
+WEBSOCKET = f"Upgrade: websocket\r\nSec-WebSocket-Version: 13\r\nSec-WebSocket-Key: {'A' * 22}==\r\n"
 
 
 @pytest.fixture
@@ -81,8 +83,7 @@ async def leave_amid_a_watch(node: Any) -> None:
 
 async def leave_amid_websocket_responses(node: Any) -> None:
     await fill(node)
-    upgrade = "Connection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\n"
-    writer = await send(node, "GET /v1/ws", f"{upgrade}Sec-WebSocket-Key: {'A' * 22}==\r\n")
+    writer = await send(node, "GET /v1/ws", f"Connection: Upgrade\r\n{WEBSOCKET}")
     await until(lambda: node.api.sockets)
     for number in range(KEYS):
         frame = msgspec.msgpack.encode([number, "read", {"get": {"key": f"k{number}"}}])
@@ -91,9 +92,39 @@ async def leave_amid_websocket_responses(node: Any) -> None:
     writer.transport.abort()
 
 
+async def connect_directly(node: Any) -> asyncio.StreamWriter:
+    upgrade = "".join(f"{name}: {value}\r\n" for name, value in DIRECT_HEADERS.items())
+    writer = await send(node, "GET /v1/ws", upgrade + WEBSOCKET)
+    await until(lambda: node.api.sockets)
+    return writer
+
+
+async def close_a_direct_connection(node: Any) -> None:
+    writer = await connect_directly(node)
+    writer.transport.abort()
+
+
+async def leave_amid_direct_responses(node: Any) -> None:
+    await fill(node)
+    writer = await connect_directly(node)
+    for number in range(KEYS):
+        frame = msgspec.msgpack.encode([number, "read", {"get": {"key": f"k{number}"}}])
+        writer.write(len(frame).to_bytes(LENGTH_BYTES, "big") + frame)
+    await until(lambda: node.api.unsent.used_bytes)
+    writer.transport.abort()
+
+
 @pytest.mark.parametrize(
     "leave",
-    [close_a_websocket, leave_amid_a_body, leave_amid_a_response, leave_amid_a_watch, leave_amid_websocket_responses],
+    [
+        close_a_websocket,
+        close_a_direct_connection,
+        leave_amid_a_body,
+        leave_amid_a_response,
+        leave_amid_a_watch,
+        leave_amid_websocket_responses,
+        leave_amid_direct_responses,
+    ],
 )
 async def test_a_request_is_freed_when_its_client_has_left(api_node: Any, no_collector: None, leave: Any) -> None:
     async with api_node() as node:

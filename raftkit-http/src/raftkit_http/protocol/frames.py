@@ -250,6 +250,8 @@ class FrameProtocol(asyncio.BufferedProtocol):
         self._wake_writer()
         self._former.connection_lost(exc)
         self._lost(exc)
+        # The callbacks refer to this object. Break the cycle, so that the connection's buffers are freed at once.
+        self._received = self._broken = self._lost = lambda _: None
 
     def _wake_writer(self) -> None:
         waiter, self._writable = self._writable, None
