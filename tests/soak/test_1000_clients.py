@@ -3,8 +3,9 @@
     uv run pytest -m soak tests/soak/test_1000_clients.py -n 0 -s
     MINUTES=1 CLIENTS=100 uv run pytest -m soak tests/soak/test_1000_clients.py -n 0 -s
 
-Nothing fails meanwhile, so there must be no election and no write with an unknown outcome, and the nodes must give back
-the memory that they needed for their clients. The machine must have time for them: about one core.
+Nothing fails meanwhile, so there must be no election and no write with an unknown outcome. Afterwards a node may keep a
+fifth more memory than before: Python's allocator does not return a block of pages while one object in it lives. The
+machine must have time for the clients: about one core.
 """
 
 from __future__ import annotations
@@ -16,19 +17,21 @@ import sys
 from collections import Counter
 from pathlib import Path
 
+import aiohttp
 import pytest
 from ledger import say
 from many_clients import KEYS, VALUE
 from node_processes import Nodes, cluster
 
 from raftkit_core.kv.watch import RING_ENTRIES
+from raftkit_core.runtime.log_writer import TAIL_BYTES
 from raftkit_core.types.kv import Put
 from raftkit_http import Client
 
 MINUTES = float(os.environ.get("MINUTES", "10"))
 PROCESSES = 4
 CLIENTS = int(os.environ.get("CLIENTS", "1000"))
-FILL = 50_000
+FILL = TAIL_BYTES // len(VALUE)
 """Writes before the start, so that what a node always keeps in memory (the end of its log) is there."""
 SETTLE_SECONDS = 45.0
 MORE_MEMORY = 1.2
@@ -56,10 +59,18 @@ async def fill(client: Client) -> None:
                 raise answer
 
 
-async def fill_history(client: Client) -> None:
-    """Fill what nodes keep for watches with single writes, as the clients do: each takes more than one of a batch."""
-    for number in range(RING_ENTRIES):
-        await client.kv_put(f"key{number % KEYS:05d}", VALUE)
+async def fill_history(client: Client, nodes: Nodes) -> None:
+    """Fill what nodes keep for watches with single writes, as the clients do: each takes more than one of a batch. A
+    read from every node follows each write, because followers would otherwise apply several writes together."""
+
+    async def read(url: str) -> None:
+        async with http.get(f"{url}/v1/kv/key00000") as response:
+            await response.read()
+
+    async with aiohttp.ClientSession(raise_for_status=True) as http:
+        for number in range(RING_ENTRIES):
+            await client.kv_put(f"key{number % KEYS:05d}", VALUE)
+            await asyncio.gather(*map(read, nodes.urls.values()))
 
 
 async def terms(client: Client, nodes: Nodes) -> list[int]:
@@ -97,7 +108,7 @@ async def test_1000_clients_cause_no_election_no_unknown_outcome_and_no_memory_l
             await nodes.caught_up(client, name)
         await fill(client)
         say(f"with the keys: {told(memory(nodes))}")
-        await fill_history(client)
+        await fill_history(client, nodes)
         await asyncio.sleep(SETTLE_SECONDS)
         before, terms_before = memory(nodes), await terms(client, nodes)
         say(f"before: {told(before)}")
