@@ -10,13 +10,14 @@ from typing import Any
 import aiohttp
 import pytest
 from aiohttp import web
+from library_nodes import cluster
 
 from raftkit_core.admin.tokens import new_token
 from raftkit_core.errors import AccessDenied, OutcomeUnknown, Unreachable
 from raftkit_core.types.kv import Put
 from raftkit_core.types.security import Security
 from raftkit_http import Client
-from raftkit_http.client import pipeline
+from raftkit_http.client import pipeline, transport
 from raftkit_http.server.access import Access
 
 
@@ -29,6 +30,8 @@ class Proxy:
         self.upgrade_status = upgrade_status
         self.breaks = False
         self.is_silent = False
+        self.loses_response_to: str | None = None
+        """A path whose next response is never passed on."""
         self.over = asyncio.Event()
         self.seen: list[str] = []
 
@@ -54,6 +57,9 @@ class Proxy:
             ) as answer,
         ):
             body = await answer.read()
+            if request.path == self.loses_response_to:
+                self.loses_response_to = None
+                await self.over.wait()
             if self.breaks and request.method == "POST":
                 assert request.transport is not None
                 request.transport.abort()
@@ -144,6 +150,30 @@ async def test_a_lost_response_behind_a_proxy_is_an_unknown_outcome(api_node: An
         with pytest.raises(OutcomeUnknown):
             await client.kv_put("b", b"2")
         assert len(node.raft.written) == 2
+
+
+async def test_a_lock_is_taken_soon_although_the_response_with_its_grant_vanishes(
+    api_node: Any, tmp_path: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(transport, "POLL_SECONDS", 0.5)
+
+    async def take(client: Client) -> int:
+        async with asyncio.timeout(15), client.lock("a") as held:
+            return held.token
+
+    async with (
+        cluster(tmp_path, machine="kv") as nodes,
+        api_node(nodes.rafts[await nodes.leader()]) as node,
+        proxy(node.url, 502) as between,
+        Client([between.url], discover=False) as client,
+    ):
+        between.loses_response_to = "/v1/places/granted"
+        async with node.raft.lock("a") as first:
+            taking = asyncio.create_task(take(client))
+            while "POST /v1/places/granted" not in between.seen and not taking.done():  # noqa: ASYNC110
+                await asyncio.sleep(0.01)
+        assert await taking > first.token
+        assert between.loses_response_to is None
 
 
 async def test_a_missing_or_wrong_token_raises_access_denied(api_node: Any, tmp_path: Any) -> None:

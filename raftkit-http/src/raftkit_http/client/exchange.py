@@ -66,7 +66,8 @@ class Post(Outgoing, frozen=True, kw_only=True):
 
     document: dict[str, Any]
     waits: bool
-    """Whether this is a long poll, for which a slow response does not mean that the node has failed."""
+    """Whether this is a long poll, for which a slow response does not mean that the node has failed. Its ``document``
+    has ``wait_ms``."""
 
     @classmethod
     def of(cls, path: str, document: dict[str, Any], *, waits: bool = False) -> Post:
