@@ -16,6 +16,10 @@ def test_an_old_release_may_refuse_a_level_that_only_its_own_node_committed() ->
     assert run_seed(912247, "upgrades").violation is None
 
 
+def test_a_wrong_state_that_reaches_most_voters_unnoticed_just_after_the_faults_need_not_be_mended() -> None:
+    assert run_seed(42000021, "soundness").violation is None
+
+
 def test_a_vote_request_may_leave_after_its_sender_has_learned_of_its_removal() -> None:
     assert engine_run.run_seed(28124586).violation is None
 

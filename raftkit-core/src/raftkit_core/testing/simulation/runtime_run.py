@@ -245,6 +245,8 @@ class RuntimeRun:
         await self._calm_down()
         if self.autopilot is not None:
             await self.autopilot.check_ending()
+            if self.autopilot.is_beyond_repair:
+                return
         core = await self._core()
         present = [node for node in core if node not in self.player.lost]
         config = sim.config

@@ -141,12 +141,19 @@ class SimAutopilot:
 
     # --- after the faults ---------------------------------------------------------------------------------------------
 
+    @property
+    def is_beyond_repair(self) -> bool:
+        """Whether the faults have done harm that no rule promises to mend."""
+        return False
+
     async def check_ending(self) -> None:
         """V50: with all nodes healthy and autopilot on, the goal is reached, and then the steps end."""
         sim = self._sim
         deadline = sim.now + GOAL_SECONDS
         since, last = sim.now, self.judge.membership()
         while (lack := self._lack()) is not None or sim.now - since < QUIET_SECONDS:
+            if self.is_beyond_repair:
+                return
             if sim.now > deadline:
                 joining = {node: sim.raft(node).joining for node in sim.running}
                 raise AssertionError(f"V50 {lack or 'the steps do not end'}: {last}; {joining}; {sim.describe()}")

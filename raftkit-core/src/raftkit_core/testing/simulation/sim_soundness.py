@@ -117,7 +117,12 @@ class SimSoundness(SimAutopilot):
         sim, judge = self._sim, self.judge
         members = judge.membership().membership
         sound = (node for node in members.nodes if is_intact(sim, members, node) and node not in judge.wrong)
-        return not judge.was_outvoted and members.is_quorum(sound)
+        return not self.is_beyond_repair and members.is_quorum(sound)
+
+    @property
+    def is_beyond_repair(self) -> bool:
+        """This can begin after the faults: a leader that was not found wrong yet may still send its snapshot."""
+        return self.judge.was_outvoted
 
     async def check_ending(self) -> None:
         """V50, while an operator mends the settings and replaces the data of wrong nodes, one after the other."""
