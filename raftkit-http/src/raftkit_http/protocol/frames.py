@@ -251,12 +251,16 @@ class FrameProtocol(asyncio.BufferedProtocol):
         self._former.connection_lost(exc)
         self._lost(exc)
         # The callbacks refer to this object. Break the cycle, so that the connection's buffers are freed at once.
-        self._received = self._broken = self._lost = lambda _: None
+        self._received = self._broken = self._lost = _ignore
 
     def _wake_writer(self) -> None:
         waiter, self._writable = self._writable, None
         if waiter is not None and not waiter.done():
             waiter.set_result(None)
+
+
+def _ignore(_: object) -> None:
+    pass
 
 
 def bytes_unsent(transport: asyncio.WriteTransport) -> int:
