@@ -15,6 +15,7 @@ from raftkit_core.errors import QuorumNotEnough
 from raftkit_core.types.kv import Put
 from raftkit_http.api.middleware import ApiLimits
 from raftkit_http.routes import frames as socket_module
+from raftkit_http.routes.websocket import SocketConnection
 
 pack = msgspec.msgpack.encode
 
@@ -189,7 +190,7 @@ async def test_a_socket_is_closed_when_the_node_stops(api_node: Any) -> None:
         await socket.receive(timeout=5)
         await closing
         assert socket.close_code == 1001
-        assert node.api.sockets == set()
+        assert not node.api.sockets
 
 
 async def test_a_page_of_another_origin_gets_no_socket(api_node: Any) -> None:
@@ -245,3 +246,19 @@ async def test_reads_are_refused_while_other_clients_leave_too_many_responses_un
         node.api.unsent.release("127.0.0.1", 1001)
         await socket.send_bytes(pack([2, "reads", ["stale", ["k"]]]))
         assert await receive(socket) == [2, True, [None]]
+
+
+async def test_connections_are_closed_in_the_order_of_their_arrival_so_that_simulated_runs_repeat(
+    api_node: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    closed, shut_down = [], SocketConnection.shut_down
+
+    async def noted(connection: SocketConnection) -> None:
+        closed.append(int(connection._call.request.headers["X-Number"]))
+        await shut_down(connection)
+
+    monkeypatch.setattr(SocketConnection, "shut_down", noted)
+    async with api_node() as node:
+        sockets = [await node.http.ws_connect(f"{node.url}/v1/ws", headers={"X-Number": str(n)}) for n in range(12)]
+        await asyncio.gather(node.api.close(), *(socket.receive() for socket in sockets))
+    assert closed == list(range(12))

@@ -430,7 +430,7 @@ class ClientApi:
         self.expiring_certificates: Callable[[], list[str]] = list
         self.timeouts = Timeouts()
         self.closing = False
-        self.sockets: set[Callable[[], Awaitable[None]]] = set()
+        self.sockets: dict[Callable[[], Awaitable[None]], None] = {}  # ordered, so that simulated runs repeat
         """For each WebSocket and direct connection, the function that closes it once all requests are refused."""
         self.watches: set[asyncio.Task[None]] = set()
         self.received = ByteBudget(self.limits.max_received_bytes, "being received")
