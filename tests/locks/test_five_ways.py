@@ -127,7 +127,7 @@ async def test_a_waiter_outlasts_an_outage_and_its_old_session_is_closed(way, tm
         await scene.start(ttl=2)
 
         async def waiters():
-            return (await scene.rival.list_places()).lines[0].waiters
+            return [waiter for line in (await scene.rival.list_places()).lines for waiter in line.waiters]
 
         (waiter,) = await until(waiters)
         assert waiter.pid == scene.process.pid
