@@ -121,7 +121,8 @@ class SimSoundness(SimAutopilot):
 
     @property
     def is_beyond_repair(self) -> bool:
-        """This can begin after the faults: a leader that was not found wrong yet may still send its snapshot."""
+        """Whether a wrong state has reached most voters unnoticed. That can happen even after the faults have ended,
+        because a leader that was not yet found wrong still sends its snapshot."""
         return self.judge.was_outvoted
 
     async def check_ending(self) -> None:
