@@ -3,6 +3,7 @@
 import errno
 import os
 import shutil
+import threading
 from contextlib import closing
 from types import SimpleNamespace
 
@@ -37,6 +38,13 @@ def append(log, start, stop):
 
 def sizes(data_dir):
     return [path.stat().st_size for path in sorted(data_dir.glob("log/*.seg"))]
+
+
+def raising(error):
+    def fail(*_, **__):
+        raise error
+
+    return fail
 
 
 def calls_of(monkeypatch, owner, name):
@@ -113,14 +121,31 @@ def test_on_a_full_disk_a_write_fails_but_the_log_opens_and_can_be_purged(log, d
     assert held_in(tmp_path).entries == tuple(entries(1, 98, 100, PAYLOAD))
 
 
-def test_a_disk_that_was_full_only_while_the_spare_was_filled_stops_nothing(log, disk):
+@pytest.mark.parametrize("code", [errno.ENOSPC, errno.EMFILE, errno.EIO], ids=errno.errorcode.get)
+def test_an_error_while_the_spare_was_filled_stops_nothing(log, code, monkeypatch):
     append(log, 0, 1)
-    disk.is_full = True
-    append(log, 1, 4)
-    assert isinstance(log._files._spare.exception(), OSError)
-    disk.is_full = False
+    with monkeypatch.context() as patch:
+        patch.setattr(files, "open_file", raising(OSError(code, os.strerror(code))))
+        tries = calls_of(patch, files, "open_file")
+        append(log, 1, 4)
+    assert len(tries) == 1
     append(log, 4, 40)
-    assert len(log.read(0, 40, 10**6)) == 40
+    assert log.read(0, 40, 10**6) == entries(1, 0, 40, PAYLOAD)
+
+
+def test_a_log_needs_no_thread_for_the_spare(log, monkeypatch):
+    monkeypatch.setattr(files, "Thread", threading.Thread)
+    with monkeypatch.context() as patch:
+        patch.setattr(threading.Thread, "start", raising(RuntimeError("can't start new thread")))
+        append(log, 0, 20)
+    append(log, 20, 60)
+    assert log.read(0, 60, 10**6) == entries(1, 0, 60, PAYLOAD)
+
+
+def test_a_segment_is_filled_a_few_pages_at_a_time(log, monkeypatch):
+    writes = calls_of(monkeypatch, files, "write_at")
+    log.write(LogBatch(entries=entries(1, 0, 1, b"p" * 200_000)))
+    assert max(len(data) for _, data, _ in writes) <= 4 * 4096
 
 
 def test_opening_a_closed_log_changes_no_file(tmp_path):

@@ -1,7 +1,6 @@
 """Small segment logs for tests, random batches for them, and a model of what they must hold."""
 
 import os
-from concurrent.futures import Future
 from contextlib import closing
 from typing import NamedTuple
 
@@ -15,20 +14,12 @@ from raftkit_core.types.log_id import index_of, next_index
 
 
 class NoThread:
-    """An executor that works in the caller's thread, so that a seed decides everything."""
+    """Works in the caller's thread, so that a seed decides everything."""
 
-    def __init__(self, *_):
-        pass
+    def __init__(self, target, args, **_):
+        self.start = lambda: target(*args)
 
-    def submit(self, function, *arguments):
-        future = Future()
-        try:
-            future.set_result(function(*arguments))
-        except OSError as error:
-            future.set_exception(error)
-        return future
-
-    def shutdown(self):
+    def join(self):
         pass
 
 
@@ -36,7 +27,7 @@ def make_small(monkeypatch):
     """Give segments a few sectors, prepare them without a thread, and skip the real syncs."""
     monkeypatch.setattr(files, "SEGMENT_BYTES_MIN", 2048)
     monkeypatch.setattr(files, "SEGMENT_BYTES_MAX", 8192)
-    monkeypatch.setattr(files, "ThreadPoolExecutor", NoThread)
+    monkeypatch.setattr(files, "Thread", NoThread)
     monkeypatch.setattr(store, "MARK_BYTES", 700)
     monkeypatch.setattr("raftkit_core.util.durable_files._FULL_SYNC", None)
     for name in ("fsync", "fdatasync"):

@@ -55,7 +55,7 @@ from raftkit_core.types.snapshot import SnapshotMeta
 from raftkit_core.util.checkpoint import checkpoint, with_checkpoints
 from raftkit_core.util.digest import digest_of
 from raftkit_core.util.escaping import escape_traceback, escaped
-from raftkit_core.util.loop_thread import running_loop
+from raftkit_core.util.loop_thread import running_loop, start_in_thread
 from raftkit_core.util.profiling import in_new_thread, profiled
 
 T = TypeVar("T")
@@ -126,7 +126,7 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine, EditableMachine):
         """Decode or encode large calls beside the event loop. That work cannot be split, and does not read the state.
         Only one thread runs at a time, because each competes with the event loop for the interpreter."""
         async with self._thread:
-            return await asyncio.to_thread(function, *arguments)
+            return await start_in_thread(function, *arguments)
 
     @property
     def runs_on_leader(self) -> bool:

@@ -23,6 +23,7 @@ from raftkit_core.types.ids import NodeId
 from raftkit_core.types.log_id import LogId, index_of
 from raftkit_core.types.operations import MeasureSpace, SpaceReport
 from raftkit_core.types.space import Space, UsesDisk
+from raftkit_core.util.loop_thread import start_in_thread
 from raftkit_core.util.timeouts import forget, seconds_for_bytes, until_set, within
 
 log = logging.getLogger("raftkit.runtime")
@@ -110,7 +111,7 @@ class SpaceMonitor:
         if not self._folders:
             return None
         if self._disk is None or self._disk.done():
-            self._disk = asyncio.get_running_loop().run_in_executor(None, fullest_disk, self._folders)
+            self._disk = start_in_thread(fullest_disk, self._folders)
             self._disk.add_done_callback(forget)
         disk = self._disk
         await asyncio.wait([disk], timeout=MEASURE_SECONDS)

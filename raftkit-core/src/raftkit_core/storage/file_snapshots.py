@@ -29,6 +29,7 @@ from raftkit_core.types.snapshot import SnapshotMeta, SnapshotSource
 from raftkit_core.util.durable_files import make_durable_folder as make_durable_folder  # plugins import it from here
 from raftkit_core.util.durable_files import open_file, read_at, sync_data, sync_file, write_at
 from raftkit_core.util.durable_files import sync_folder as sync_folder
+from raftkit_core.util.loop_thread import start_in_thread
 
 T = TypeVar("T")
 
@@ -317,7 +318,7 @@ async def in_thread(function: Callable[..., T], *args: object, undo: Callable[[T
     A thread cannot be interrupted, and without this wait the caller could close or rename files that the thread still
     uses. ``undo`` is called with the result if the caller was cancelled.
     """
-    future = asyncio.get_running_loop().run_in_executor(None, function, *args)
+    future = start_in_thread(function, *args)
     try:
         return await asyncio.shield(future)
     except asyncio.CancelledError:

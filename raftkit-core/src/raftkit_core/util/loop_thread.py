@@ -12,6 +12,8 @@ import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager, nullcontext, suppress
+from contextvars import copy_context
+from functools import partial
 from typing import Any, ParamSpec, TypeVar
 
 from raftkit_core.errors import Stopped
@@ -74,6 +76,17 @@ class LastingExecutor(ThreadPoolExecutor):
         super().shutdown(wait=False, cancel_futures=cancel_futures)
         if wait:
             self._wait_for(self._last)
+
+
+def start_in_thread(function: Callable[..., T], *args: object) -> asyncio.Future[T]:
+    """Like ``asyncio.to_thread``, but it also works in a program's own event loop after the main thread has ended."""
+    loop, work = asyncio.get_running_loop(), partial(copy_context().run, function, *args)
+    try:
+        return loop.run_in_executor(None, work)
+    except RuntimeError as error:
+        if "shutdown" not in str(error):
+            raise
+    return loop.run_in_executor(LastingExecutor(1), work)
 
 
 def _gevent() -> Any:

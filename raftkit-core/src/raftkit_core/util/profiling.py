@@ -6,18 +6,19 @@ import gc
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from contextvars import copy_context
 from types import FrameType, FunctionType
 from typing import Any, TypeVar
+
+from raftkit_core.util.loop_thread import LastingExecutor
 
 T = TypeVar("T")
 
 
 def in_new_thread(function: Callable[..., T], *args: Any) -> T:
     """Call ``function`` in a thread of its own, which has an empty stack and its own profiler."""
-    with ThreadPoolExecutor(1) as thread:
+    with LastingExecutor(1) as thread:
         return thread.submit(copy_context().run, function, *args).result()
 
 

@@ -5,12 +5,10 @@ from __future__ import annotations
 import os
 import re
 import shutil
-from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
+from threading import Thread
 
-from raftkit_core.errors import StorageFull
-from raftkit_core.storage.guard import StoreGuard
 from raftkit_core.util.durable_files import open_file, sync_file, sync_folder, write_at
 
 SEGMENT_BYTES_MIN = 64 * 1024
@@ -18,7 +16,8 @@ SEGMENT_BYTES_MAX = 8 * 1024 * 1024
 """Each segment is twice as large as the one before it, up to this size. Only a larger record makes it larger."""
 FREE_SHARE_MAX = 1 / 32
 """On a nearly full disk, a new segment takes at most this share of the free space."""
-_ZEROS_BYTES = 1024 * 1024
+_ZEROS_BYTES = 16 * 1024
+"""Linux may cache a file in pieces as large as the writes that made it, and counts a whole piece for each change."""
 _NAME = re.compile(r"([0-9]{8,20})\.seg")
 
 
@@ -32,12 +31,13 @@ def give_to_folder_owner(path: Path) -> None:
 
 class SegmentFiles:
     """A new segment is filled with zeros, so that syncing a record changes no metadata and needs no free space. The
-    next segment, the *spare*, is filled in a thread while records are written to the current one."""
+    next segment, the *spare*, is filled in a thread while records are written to the current one. The spare only saves
+    time: if it cannot be made, the segment is filled when it is needed."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
-        self._thread = ThreadPoolExecutor(1, "raftkit-segments-spare")
-        self._spare: Future[int] | None = None
+        self._filler: Thread | None = None
+        self._spare_bytes = 0
 
     def path(self, number: int) -> Path:
         return self._folder / f"{number:08}.seg"
@@ -52,26 +52,38 @@ class SegmentFiles:
 
     def prepare(self, number: int, previous_bytes: int) -> None:
         """Begin to fill the spare, unless that has begun already."""
-        if self._spare is None:
-            self._spare = self._thread.submit(self._fill, number, previous_bytes, 0)
+        if self._filler is None:
+            # A pool that cannot start its thread keeps the job, and would blank the segment when it is in use.
+            filler = Thread(
+                target=self._fill_spare, args=(number, previous_bytes), name="raftkit-segments-spare", daemon=True
+            )
+            with suppress(RuntimeError):  # the system has no thread left, or the interpreter is ending
+                filler.start()
+                self._filler = filler
 
     def take(self, number: int, previous_bytes: int, needed_bytes: int) -> int:
         """Make the file ``number`` a durable blank segment of at least ``needed_bytes``, and return its size."""
-        spare, self._spare = self._spare, None
-        if spare is not None:
-            # The disk may have had no room for the spare, and have some now.
-            with suppress(StorageFull), StoreGuard(self._folder, subject="log").translating("write"):
-                if spare.result() >= needed_bytes:
-                    return spare.result()
-        return self._fill(number, previous_bytes, needed_bytes)
+        size = self._finish_spare()
+        return size if size >= needed_bytes else self._fill(number, previous_bytes, needed_bytes)
 
     def discard_spare(self, number: int) -> None:
-        spare, self._spare = self._spare, None
-        if spare is not None and spare.exception() is None:
+        if self._finish_spare():
             self.path(number).unlink(missing_ok=True)
 
     def close(self) -> None:
-        self._thread.shutdown()
+        self._finish_spare()
+
+    def _fill_spare(self, number: int, previous_bytes: int) -> None:
+        with suppress(OSError):
+            self._spare_bytes = self._fill(number, previous_bytes, 0)
+
+    def _finish_spare(self) -> int:
+        """Wait for the spare, forget it, and return its size; 0 if there is none."""
+        if self._filler is not None:
+            self._filler.join()
+            self._filler = None
+        size, self._spare_bytes = self._spare_bytes, 0
+        return size
 
     def _affordable_bytes(self) -> int:
         with suppress(OSError):
