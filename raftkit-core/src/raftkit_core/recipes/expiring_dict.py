@@ -20,7 +20,7 @@ class DictFull(Exception):
     """An ``ExpiringDict`` has reached its limit of keys."""
 
 
-class _Entry(msgspec.Struct, Generic[V], frozen=True, array_like=True, gc=False):
+class _Entry(msgspec.Struct, Generic[V], frozen=True, array_like=True, gc=False):  # stored format
     value: V
     expires_ms: int
 

@@ -72,7 +72,7 @@ class QueueCounts(msgspec.Struct, frozen=True):
     waiting: int
 
 
-class _Job(msgspec.Struct, Generic[T], frozen=True, array_like=True, gc=False):
+class _Job(msgspec.Struct, Generic[T], frozen=True, array_like=True, gc=False):  # stored format
     item: T
     priority: int
     max_attempts: int

@@ -3,6 +3,9 @@
 The functions here replace msgspec's functions of the same names, and behave like them for all other types. A deque is
 encoded as an array, or as ``{"maxlen": …, "items": […]}`` if it has a ``maxlen``. A path is a string, and the others
 are maps.
+
+Stored descriptions name a type after the class that describes it, such as "deque" after :class:`DequeType`. So the
+names of these classes are a stored format.
 """
 
 from __future__ import annotations
@@ -30,7 +33,7 @@ T = TypeVar("T")
 # --- descriptions of types --------------------------------------------------------------------------------------------
 
 
-class DequeType(inspect.ListType, kw_only=True):
+class DequeType(inspect.ListType, kw_only=True):  # stored format
     annotation: Any
 
 
@@ -39,19 +42,19 @@ class MappingType(inspect.DictType, kw_only=True):
     kind: ClassVar[type]
 
 
-class CounterType(MappingType):
+class CounterType(MappingType):  # stored format
     kind = Counter
 
 
-class DefaultDictType(MappingType):
+class DefaultDictType(MappingType):  # stored format
     kind = defaultdict
 
 
-class OrderedDictType(MappingType):
+class OrderedDictType(MappingType):  # stored format
     kind = OrderedDict
 
 
-class PathType(inspect.StrType, kw_only=True):
+class PathType(inspect.StrType, kw_only=True):  # stored format
     annotation: Any
 
 
@@ -67,7 +70,7 @@ class ParsedType(inspect.StrType, kw_only=True):
     """A field of a model that is stored as text, such as a URL. Descriptions of levels show it as ``str``."""
 
     annotation: Any
-    described_as: ClassVar[str] = "str"
+    described_as: ClassVar[str] = "str"  # stored format
 
     def parse(self, text: str) -> Any:
         return models.parser_of(self.annotation)(text)
@@ -214,7 +217,7 @@ SCALARS: dict[type, type] = {
     inspect.DecimalType: Decimal,
 }
 _OTHERS: dict[type, Any] = {inspect.AnyType: Any, inspect.RawType: msgspec.Raw, inspect.ExtType: msgspec.msgpack.Ext}
-_LIMITS = ("gt", "ge", "lt", "le", "multiple_of", "min_length", "max_length", "pattern", "tz")
+_LIMITS = ("gt", "ge", "lt", "le", "multiple_of", "min_length", "max_length", "pattern", "tz")  # stored format
 
 
 def python_type(info: Any) -> Any:
@@ -300,7 +303,7 @@ _EMPTY: dict[type, Callable[[], Any]] = {
 # --- encoding ---------------------------------------------------------------------------------------------------------
 
 
-def deque_data(items: list[Any], maxlen: int | None) -> Any:
+def deque_data(items: list[Any], maxlen: int | None) -> Any:  # stored format
     """Return the form in which a deque is encoded."""
     return items if maxlen is None else {"maxlen": maxlen, "items": items}
 

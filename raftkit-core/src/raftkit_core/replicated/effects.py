@@ -29,7 +29,7 @@ from raftkit_core.replicated.view import View
 from raftkit_core.state_machine.effects import LARGE_EFFECT_BYTES
 from raftkit_core.state_machine.nesting import with_stack_headroom
 
-CLEAR, REMOVE, REPLACE, ADD, MOVE, WINDOW = range(6)
+CLEAR, REMOVE, REPLACE, ADD, MOVE, WINDOW = range(6)  # stored format
 """What a step does, and what its data is:
 
 - CLEAR empties a dict or set.
@@ -52,7 +52,7 @@ LONG_LIST_ITEMS = 10_000
 _get = dict.get
 
 
-class Effect(msgspec.Struct, array_like=True, omit_defaults=True, tag=0):
+class Effect(msgspec.Struct, array_like=True, omit_defaults=True, tag=0):  # stored format
     changes: list[Change]
     """In the log, only the small changes whose keys and values are all numbers, text, bytes or None."""
     result: Any = None
@@ -63,7 +63,7 @@ class Effect(msgspec.Struct, array_like=True, omit_defaults=True, tag=0):
     refusal: ErrorInfo | None = None
 
 
-class Assignment(msgspec.Struct, array_like=True, gc=False, tag=1):
+class Assignment(msgspec.Struct, array_like=True, gc=False, tag=1):  # stored format
     """The short form of an effect that only puts one value into a dict attribute. The key, the value and any replaced
     value are numbers, text, bytes or None. It gives the garbage collector no work while it waits for a quorum."""
 

@@ -20,7 +20,7 @@ from raftkit_core.replicated.values import (
     record_type,
 )
 
-MARK = "<pydantic model>"
+MARK = "<pydantic model>"  # stored format
 """The key of the :class:`Mark` among the fields of a model."""
 
 Classes: TypeAlias = Mapping[str, int]
@@ -73,7 +73,9 @@ def classes_in(value: Any) -> dict[str, int]:
 
 
 _CHECKED_FOR_CYCLES_AT = 100_000
-COLLECTIONS = frozenset(("tuple", "set", "frozenset", "deque", "defaultdict", "Counter", "OrderedDict"))
+COLLECTIONS = frozenset(  # stored format
+    ("tuple", "set", "frozenset", "deque", "defaultdict", "Counter", "OrderedDict")
+)
 
 
 def _encodable(value: Any) -> Any:

@@ -2,6 +2,9 @@
 
 Snapshots and a node's identity carry a :class:`Layout` of the code that wrote them. Where the running code has another,
 :class:`Edit` reads the data itself. So an edit is refused only if a stored value contradicts it.
+
+The lines of a layout appear in hints, but they are a stored format: they are compared with the stored lines, and
+:func:`_enum_members` parses them.
 """
 
 from __future__ import annotations
@@ -34,7 +37,7 @@ from raftkit_core.state_machine.levels import Levels
 from raftkit_core.state_machine.nesting import with_stack_headroom
 
 SHOWN_LINES = 4
-_SET = "<set>"
+_SET = "<set>"  # stored format
 
 
 class RecordLayout(msgspec.Struct, array_like=True):
@@ -65,7 +68,7 @@ def encoded_layout(schema: Schema) -> bytes:
 
 
 @cache
-def layout_of(schema: Schema) -> Layout:
+def layout_of(schema: Schema) -> Layout:  # stored format
     layout, owner = Layout({}, [], {}, schema.leader_runs_from), schema.owner.__name__
     for name, attribute in schema.attributes.items():
         first = f" = {_shown(attribute.initial)}" if is_scalar(attribute.initial) else ""
@@ -80,7 +83,7 @@ def layout_of(schema: Schema) -> Layout:
     return layout
 
 
-def _describe(root: Any, records: list[RecordLayout]) -> list[tuple[str, str]]:
+def _describe(root: Any, records: list[RecordLayout]) -> list[tuple[str, str]]:  # stored format
     """Return the lines of all records and enums in the type ``root``, and add the former to ``records``."""
     lines = []
     for info in types_in(root):
@@ -112,7 +115,7 @@ def _encoded_default(value: Any) -> bytes:
     return encode({_SET: sorted(map(encode, value))} if isinstance(value, set | frozenset) else value)
 
 
-def _class_line(info: Any) -> str:
+def _class_line(info: Any) -> str:  # stored format
     kind = class_of(info.cls)
     options = {
         "tag": getattr(info, "tag", None),
@@ -123,20 +126,20 @@ def _class_line(info: Any) -> str:
     return f"class {kind.__name__}({', '.join(f'{name}={each!r}' for name, each in options.items() if each)})"
 
 
-def _field_line(field: Any) -> str:
+def _field_line(field: Any) -> str:  # stored format
     line = f"{field.encode_name}: {_spelled(field.type)}"
     if has_varying_default(field):
         return f"{line} = field(default_factory={getattr(field.default_factory, '__name__', '…')})"
     return line if field.required else f"{line} = {_shown(default_of(field))}"
 
 
-def _shown(value: Any) -> str:
+def _shown(value: Any) -> str:  # stored format
     if isinstance(value, set | frozenset) and value:
         return f"{{{', '.join(sorted(map(repr, value)))}}}"
     return f"{type(value).__name__}({value.value!r})" if isinstance(value, Enum) else repr(value)
 
 
-def _spelled(info: Any) -> str:
+def _spelled(info: Any) -> str:  # stored format
     """Write a type as an annotation."""
     info, *others = members = members_of(info)
     if others:

@@ -18,7 +18,7 @@ TEXT_CHARACTERS = 64 * 1024
 ATTRIBUTES_BYTES = 16 * 1024
 _COLLECTIONS = 100
 """The most lists and dicts in one attribute, which also limits how deep they nest."""
-_CLASSES = "<classes>"
+_CLASSES = "<classes>"  # stored format
 _STANDARD = {each.__name__: each for each in SCALARS.values()}
 _CAUSES = 16
 

@@ -25,11 +25,11 @@ from raftkit_core.util.checkpoint import checkpoint
 
 log = logging.getLogger("raftkit")
 
-HEADER_FRAME = "<header>"
+HEADER_FRAME = "<header>"  # stored format
 HASHES_IN_A_STEP = 32
 
 
-class Header(msgspec.Struct):
+class Header(msgspec.Struct):  # stored format
     hash: int
     """The hash of the attributes, as the commands have left them."""
     layout: bytes

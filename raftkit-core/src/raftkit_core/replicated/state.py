@@ -51,6 +51,7 @@ from raftkit_core.replicated.view import View
 from raftkit_core.state_machine.nesting import with_stack_headroom
 
 T = TypeVar("T")
+_BARE = "<bare>"  # stored format
 log = logging.getLogger("raftkit")
 
 LARGE_BYTES = 64 * 1024
@@ -108,7 +109,7 @@ class State:
         self._schema = schema
         self._machine = machine
         self.newer = newer
-        self.newer_names = sorted(name for fields in newer.values() for name in fields) + ["<bare>"] * is_bare
+        self.newer_names = sorted(name for fields in newer.values() for name in fields) + [_BARE] * is_bare
         """What the hash depends on besides the values."""
         self.instance: Any = object.__new__(schema.owner)
         """The object that methods run on."""

@@ -2,6 +2,9 @@
 
 A description has a path for each attribute, field, member of an enum or union, and value of a ``Literal``. It leaves
 out what stored data does not depend on: the names of classes, their code, and the limits that pydantic checks.
+
+The paths and their English phrases are a stored format: they enter the log and are compared for equality. If one is
+reworded, nodes no longer start on their data.
 """
 
 from __future__ import annotations
@@ -35,8 +38,8 @@ from raftkit_core.replicated.values import (
     record_type,
 )
 
-_REQUIRED, _VARYING = "a required field", "a field whose default varies"
-_KINDS: dict[type, str] = {ModelType: "a model", inspect.TypedDictType: "a TypedDict"}
+_REQUIRED, _VARYING = "a required field", "a field whose default varies"  # stored format
+_KINDS: dict[type, str] = {ModelType: "a model", inspect.TypedDictType: "a TypedDict"}  # stored format
 _KEEP = (
     "stored types may only grow: put it back, add a new attribute or field, and move the data with a command;"
     " a roll-back keeps the added types"
@@ -46,7 +49,7 @@ _KEEP = (
 class StoredTypes:
     """Raises: ConfigError for a type that cannot be restored without running its code."""
 
-    def __init__(self, schema: Schema) -> None:
+    def __init__(self, schema: Schema) -> None:  # stored format
         self._name = schema.name
         self.defaults = _Defaults(schema)
         self._class_defaults: dict[type, list[str]] = {
@@ -96,7 +99,7 @@ class StoredTypes:
                     hint="give it a constant or empty default, such as None",
                 )
 
-    def _describe(self, place: str, info: Any) -> None:
+    def _describe(self, place: str, info: Any) -> None:  # stored format
         members = members_of(info)
         has_choice = sum(hasattr(each, "fields") and getattr(each, "tag", None) is None for each in members) > 1
         for each in members:
@@ -112,7 +115,7 @@ class StoredTypes:
             else:
                 self._describe_other(place, each)
 
-    def _describe_other(self, place: str, info: Any) -> None:
+    def _describe_other(self, place: str, info: Any) -> None:  # stored format
         kind = type(info).__name__.removesuffix("Type").lower()
         if isinstance(info, ParsedType):
             kind = class_of(info.annotation).__name__
@@ -131,7 +134,7 @@ class StoredTypes:
                 _check_key(place, info.item_type)
             self._describe(f"{path}[]", info.item_type)
 
-    def _describe_record(self, place: str, info: Any) -> None:
+    def _describe_record(self, place: str, info: Any) -> None:  # stored format
         path = f"{place}:record"
         if id(info) in self._around:
             self.paths[path] = f"the record at {self._around[id(info)]}"
@@ -154,7 +157,7 @@ class StoredTypes:
             self._describe(inner, field.type)
         del self._around[id(info)]
 
-    def _shown(self, value: Any) -> str:
+    def _shown(self, value: Any) -> str:  # stored format
         if is_scalar(value):
             return repr(value.value if isinstance(value, Enum) else value)
         if isinstance(value, list | dict | set | frozenset | tuple | deque) and not value:

@@ -28,8 +28,8 @@ MAX_TIMER_BYTES = 64 * 1024
 RETRY_MS = (60_000, 600_000, 3_600_000, 86_400_000)
 """How long a timer is put off after each failure."""
 
-TIMERS_FRAME = "<timers>"
-LAST_ID_FRAME = "<last id>"
+TIMERS_FRAME = "<timers>"  # stored format
+LAST_ID_FRAME = "<last id>"  # stored format
 """Names of snapshot frames. No attribute can have these names."""
 
 _DIGITS = 16
@@ -37,7 +37,7 @@ _SHARDS = 64
 _encode = msgspec.msgpack.encode
 
 
-class Fire(msgspec.Struct, frozen=True, omit_defaults=True, tag="<timer>"):
+class Fire(msgspec.Struct, frozen=True, omit_defaults=True, tag="<timer>"):  # stored format
     """The command that fires the earliest timer. It does nothing if that timer is not due at the entry's time."""
 
     key: bytes | None = None
@@ -313,7 +313,7 @@ class Timers:
             other._insert(timer)
         return other
 
-    def digested(self) -> bytes:
+    def digested(self) -> bytes:  # stored format
         """The bytes that the timers add to the state's digest."""
         return b" %x %x" % (self._last_id, self._hash) if self._last_id else b""
 

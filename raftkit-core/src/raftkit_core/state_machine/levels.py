@@ -35,7 +35,7 @@ from raftkit_core.state_machine.interface import RaftStateMachine
 Description: TypeAlias = dict[str, str]
 """A schema of commands, results and state. It maps each field path, such as ``command[add].count``, to its type and
 default, such as ``int = 0``."""
-RUNS_ON_LEADER: Description = {"run_on": "leader"}
+RUNS_ON_LEADER: Description = {"run_on": "leader"}  # stored format
 """The schema of every level at which only the leader runs the commands. Calls and results are then no part of the log,
 and the log itself records the stored types."""
 
@@ -215,7 +215,7 @@ class Levels:
         equal schemas decode the same bytes alike."""
         return self._describe(level).paths
 
-    def fingerprint(self, level: int) -> str:
+    def fingerprint(self, level: int) -> str:  # stored format
         """Return a hash of the schema of version ``level``, as 16 hex digits. Nodes compare it to detect incompatible
         code."""
         text = "\n".join(f"{path}: {what}" for path, what in sorted(self.description(level).items()))
@@ -440,7 +440,7 @@ def _holds(value: Any, member: Any) -> bool:
     )
 
 
-class _Describer:
+class _Describer:  # stored format
     """Builds the schema of one version of a machine in ``paths``. ``sources`` maps each field path to the source text
     that would declare the field as new, for use in error hints."""
 
@@ -555,7 +555,7 @@ class _Describer:
         return f"{kind}({', '.join(said)})" if said else kind
 
 
-_LIMITS = ("gt", "ge", "lt", "le", "multiple_of", "min_length", "max_length", "pattern", "tz")
+_LIMITS = ("gt", "ge", "lt", "le", "multiple_of", "min_length", "max_length", "pattern", "tz")  # stored format
 
 
 _PLAIN = frozenset((bool, int, float, str, bytes, type(None)))

@@ -1,0 +1,110 @@
+"""Replicated classes store, send and compare exactly what 0.1.15 did. ``write_formats.py`` has recorded that.
+
+If a test here fails, take the change back or tie it to a new level. The golden files must never be written again.
+"""
+
+import ast
+import json
+from pathlib import Path
+from urllib.parse import unquote, unquote_to_bytes
+
+import msgspec
+import pytest
+from msgspec import inspect
+from write_formats import GOLDEN, RULES, apply, descriptions, formats, new_machine, values
+
+import raftkit_core
+from raftkit_core.replicated import datatypes, effects
+from raftkit_core.replicated.timers import Timer
+from raftkit_core.testing.conformance.machine_case import meta_at, stream
+
+FOLDER = GOLDEN / "0.1.15"
+MARK = "# stored format"
+each_rules = pytest.mark.parametrize("rules", RULES)
+
+
+def recorded(name):
+    return json.loads((FOLDER / f"class-{name}.json").read_text())
+
+
+def test_a_class_is_described_in_the_released_words():
+    today = descriptions()
+    for name, description in recorded("descriptions").items():
+        assert today[name] == description, name
+
+
+@each_rules
+async def test_calls_give_the_released_entries_hashes_and_snapshot(rules):
+    today, released = await formats(rules), recorded(rules)
+    for name, step in released["log"].items():
+        assert today["log"][name] == step, name
+    assert today == released
+
+
+@each_rules
+async def test_a_follower_applies_the_released_log(rules):
+    machine, released = new_machine(rules), recorded(rules)
+    for name, step in released["log"].items():
+        applied = await apply(machine, step["index"], step["time_ms"], unquote_to_bytes(step["entry"]))
+        assert applied == step["applied"], name
+    assert values(machine) == released["values"]
+
+
+@each_rules
+async def test_the_released_snapshot_is_restored(rules):
+    machine, released = new_machine(rules), recorded(rules)
+    *_, last = released["log"].values()
+    meta = msgspec.structs.replace(meta_at(last["index"]), time_ms=last["time_ms"])
+    await machine.restore(meta, stream([unquote_to_bytes(chunk) for chunk in released["snapshot"]]))
+    assert not machine.has_other_hash
+    assert machine.digest() == last["applied"]["digest"]
+    assert values(machine) == released["values"]
+
+
+# --- the sample is complete -------------------------------------------------------------------------------------------
+
+
+def test_the_sample_has_every_form_of_effect():
+    log = [effects.decode_effect(unquote_to_bytes(step["entry"])) for step in recorded("on-leader")["log"].values()]
+    long = [each for each in log if isinstance(each, effects.Effect)]
+    timers = [timer for each in long for _, timer in each.timers]
+    for kind in (effects.Effect, effects.Assignment, Timer):
+        for field in kind.__struct_fields__:
+            assert any(getattr(each, field) for each in log + timers if isinstance(each, kind)), field
+    assert None in timers
+
+    plain = [step for each in long for _, steps in each.changes for step in steps]
+    typed = [step for each in long for _, _, steps in each.typed_changes for step in steps]
+    actions = {effects.CLEAR, effects.REMOVE, effects.REPLACE, effects.ADD, effects.MOVE, effects.WINDOW}
+    assert {action for action, _ in plain} == {action for action, _ in typed} == actions
+    assert any(len(parts) > 1 for _, parts in typed)
+
+
+def test_the_sample_has_every_supported_type():
+    classes = [each for module in (inspect, datatypes) for each in vars(module).values() if isinstance(each, type)]
+    known = {each.__name__ for each in classes if issubclass(each, inspect.Type)}
+    abstract = {"Type", "CollectionType", "MappingType"}
+    unsupported = {"CustomType", "RawType", "ExtType", "MemoryViewType", "FrozenDictType"}  # not in docs/types.md
+    attributes = new_machine("on-leader").schema.attributes.values()
+    used = {type(info).__name__ for each in attributes for info in datatypes.types_in(each.shape.info)}
+    assert known - abstract - unsupported - used == set()
+
+
+def marked_texts(source):
+    """Yield the string literals in the statements that are marked as a stored format, without docstrings."""
+    lines = source.splitlines()
+    for statement in ast.walk(ast.parse(source)):
+        if isinstance(statement, ast.stmt) and lines[statement.lineno - 1].endswith(MARK):
+            docstrings = [each.value for each in ast.walk(statement) if isinstance(each, ast.Expr)]
+            for each in ast.walk(statement):
+                if isinstance(each, ast.Constant) and isinstance(each.value, str) and each not in docstrings:
+                    yield each
+
+
+def test_the_sample_has_every_stored_phrase():
+    sources = [path.read_text() for path in Path(raftkit_core.__file__).parent.rglob("*.py")]
+    texts = {each.value for source in sources if MARK in source for each in marked_texts(source)}
+    phrases = {text for text in texts if " " in text or text.startswith("<")}
+    sample = unquote("".join(path.read_text() for path in FOLDER.glob("class-*.json")))
+    assert "a type" in phrases
+    assert {phrase for phrase in phrases if phrase not in sample} == set()
