@@ -8,7 +8,7 @@ from contextlib import suppress
 from inspect import iscoroutinefunction
 from typing import NamedTuple
 
-from raftkit_core.errors import PluginError, RaftError
+from raftkit_core.errors import PluginError, RaftError, Stopped
 from raftkit_core.locks.client import LockKeeper
 from raftkit_core.network.shared import shared_networks
 from raftkit_core.node.parts import Adapters, NodeParts
@@ -39,6 +39,7 @@ from raftkit_core.services.watched_queries import WatchedQueries
 from raftkit_core.services.writes import Envelopes, HeldSessions, Writes
 from raftkit_core.sessions.client import WRITE_TIMEOUT
 from raftkit_core.system.outcomes import HashingMachine
+from raftkit_core.types.log_id import index_of
 from raftkit_core.util.timeouts import CLOSE_SECONDS, bounded
 
 
@@ -129,6 +130,7 @@ async def close_node(parts: NodeParts, adapters: Adapters, services: Services, c
         # writes, so that the senders know that nothing was written. After a broken connection they could not know.
         await asyncio.sleep(core.config.heartbeat_interval_ms / 1000)
     forwarder.stop()
+    core.write_limit.pause = lambda: Stopped(f"{node} is shutting down", outcome="not_applied")
     await _finish_writes(core, forwarder)
     await bounded(adapters.network.stop_serving(parts.service.group), CLOSE_SECONDS, f"{node}: its listener")
     await services.edits.prepare_at_stop()
@@ -154,12 +156,18 @@ async def _transfer_leadership(core: RaftCore, members: MembershipChanges) -> bo
 
 
 async def _finish_writes(core: RaftCore, forwarder: Forwarder) -> None:
-    """Wait for pending writes before the connections close, for at most an election timeout. The next leader commits
-    this node's entries quickly, so the callers get a result instead of an unknown outcome."""
+    """Wait for pending writes before the connections close, so that their callers get a result instead of an unknown
+    outcome. The wait ends after an election timeout if there is no leader, and otherwise after ``WRITE_TIMEOUT``."""
+    engine, now = core.engine, core.clock.monotonic
     loop = asyncio.get_running_loop()
-    deadline = loop.time() + core.config.election_timeout_max_ms / 1000
+    began, last_index = loop.time(), engine.state.log.last_index
     waited = False
-    while (len(core.waiting) > 0 or forwarder.under_way > 0) and core.fatal is None and loop.time() < deadline:
+    while (len(core.waiting) > 0 or forwarder.under_way > 0) and core.fatal is None:
+        # The pause lets commands of sessions and locks pass. Those that came after it do not prolong the wait.
+        is_owed = forwarder.under_way > 0 or index_of(engine.state.committed) < last_index
+        may_finish = is_owed and (core.leads_alone or (not engine.is_leader and engine.hears_leader(now())))
+        if loop.time() - began >= max(core.config.election_timeout_max_ms / 1000, WRITE_TIMEOUT if may_finish else 0):
+            break
         waited = True
         await asyncio.sleep(ANSWER_SECONDS)
     if waited and core.fatal is None:

@@ -24,7 +24,6 @@ from raftkit_core.errors import (
     NotApplied,
     Overloaded,
     RaftError,
-    Stopped,
     WaitTimeout,
 )
 from raftkit_core.runtime.views import WriteLimitView
@@ -71,7 +70,8 @@ class EditService:
     # --- the only member ----------------------------------------------------------------------------------------------
 
     async def prepare_at_stop(self) -> None:
-        """If this node runs a replicated class alone, build its last snapshot. A failure is only logged."""
+        """If this node runs a replicated class alone, build its last snapshot. Commands must be paused. A failure
+        is only logged."""
         core = self._core
         if (
             not core.leads_alone
@@ -81,7 +81,6 @@ class EditService:
             or isinstance(core.config.snapshot_policy, Never)
         ):
             return
-        core.write_limit.pause = lambda: Stopped(f"{self._id} is shutting down", outcome="not_applied")
         try:
             await within(self._compact_whole_log(), STOP_SNAPSHOT_SECONDS, "it")
         except (RaftError, TimeoutError) as error:

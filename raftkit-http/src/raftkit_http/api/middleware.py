@@ -381,9 +381,7 @@ class RunningRequests:
         """Raises: Stopped or Overloaded if no further request may start."""
         api = self._api
         if api.closing:
-            raise errors.Stopped(
-                f"{api.raft.id} is shutting down", hint="ask another node", retryable=True, outcome="not_applied"
-            )
+            raise api.stop_error()
         if self.count >= api.limits.max_requests:
             raise errors.Overloaded(
                 f"{api.raft.id} serves {api.limits.max_requests} requests already", hint="try again in a second"
@@ -466,12 +464,20 @@ class ClientApi:
         if not task.cancelled():
             task.exception()  # mark the exception as retrieved, because the client may have disconnected
 
+    def stop_error(self) -> errors.Stopped:
+        """The refusal of a request that arrives after :meth:`close`."""
+        return errors.Stopped(
+            f"{self.raft.id} is shutting down", hint="ask another node", retryable=True, outcome="not_applied"
+        )
+
     async def close(self) -> None:
         """Refuse new requests, wait up to ``close_timeout`` for running changes to finish, then close the WebSockets.
         Idempotent."""
         self.closing = True
-        if running := self.changes | self.requests.without_task():
-            await asyncio.wait(running, timeout=self.limits.close_timeout)
+        deadline = self.now() + self.limits.close_timeout
+        # A frame that ends lets the queued ones begin, and those must get their refusals too.
+        while (running := self.changes | self.requests.without_task()) and self.now() < deadline:
+            await asyncio.wait(running, timeout=deadline - self.now())
         await asyncio.gather(*(close() for close in list(self.sockets)))
         # A watch ends by itself when its node stops. If the node continues without this API, watches must be cancelled.
         remaining: set[asyncio.Future[Any]] = self.changes | self.watches

@@ -8,7 +8,7 @@ from contextlib import aclosing
 
 from aiohttp import web
 
-from raftkit_core.errors import NotFound, Stopped
+from raftkit_core.errors import NotFound
 from raftkit_http.api.middleware import Call
 from raftkit_http.routes.declare import Routes
 
@@ -31,7 +31,7 @@ async def get_snapshot(call: Call) -> web.StreamResponse:
     """Stream the snapshot. Its digest is sent in a header, so that the client can check that the stream is complete."""
     call.require_slot()
     if call.api.closing:
-        raise Stopped(f"{call.raft.id} is shutting down", hint="ask another node", retryable=True)
+        raise call.api.stop_error()
     call.raft.check_readable()
     source = await call.raft.get_snapshot()
     if source is None:

@@ -10,10 +10,11 @@ from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from typing import Any
 
+import msgspec
 from aiohttp import web
 from aiohttp.http_exceptions import LineTooLong
 
-from raftkit_core.errors import AddressInUse, ConfigError
+from raftkit_core.errors import AddressInUse, ConfigError, Stopped
 from raftkit_http.protocol.settings import Address
 from raftkit_http.server.connection import KEEPALIVE_TIMEOUT, READ_BYTES, GuardedConnection
 from raftkit_http.server.listener import Listener
@@ -131,8 +132,24 @@ class HttpServer:
         await self.listener.stop_accepting()
         for callback in self._on_close:
             await callback()
+        await self.listener.dismiss_idle(_goodbye())
         await runner.cleanup()
         await self.listener.close()
+
+
+def _goodbye() -> bytes:
+    """The response on idle connections at a stop. HTTP clients expect 408 there, and may repeat their request after it
+    (RFC 9110, section 15.5.9)."""
+    error = {
+        "code": Stopped.code,
+        "message": "the node is shutting down",
+        "hint": "ask another node",
+        "retryable": True,
+        "outcome": "not_applied",
+    }
+    body = msgspec.json.encode({"schema": "raftkit.error/1", "ok": False, "error": error})
+    head = b"HTTP/1.1 408 Request Timeout\r\nConnection: close\r\nContent-Type: application/json\r\n"
+    return b"%bContent-Length: %d\r\n\r\n%b" % (head, len(body), body)
 
 
 class _QuietHandler(web.RequestHandler):

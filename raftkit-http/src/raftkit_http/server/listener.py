@@ -51,6 +51,10 @@ read, because the system reports progress only after a third of the buffer has b
 MESSAGE_DEADLINE = 20.0
 """Seconds from the first byte of a WebSocket message to its last, checked every ``SWEEP_INTERVAL``."""
 SWEEP_INTERVAL = 5.0
+GOODBYE_SECONDS = 0.25
+"""A stopping node leaves a connection open for up to this long after its last message. A request that met a closed
+socket would reset the connection, and the client might not see that message."""
+GOODBYE_POLL_SECONDS = 0.002
 CONNECTIONS_MAX = 6144
 """Maximum number of open connections. The limit is lowered if the process may not open enough file descriptors."""
 CONNECTIONS_PER_ADDRESS_MAX = 4096
@@ -267,7 +271,23 @@ class Listener:
             task.cancel()
         if tasks:
             await asyncio.wait(tasks)
-        self._close_sockets()
+        for sock in self._sockets:
+            # The system would reset the connections in the backlog, whose clients may have sent a write.
+            with contextlib.suppress(OSError):
+                for _ in range(BACKLOG):
+                    connection, address = sock.accept()
+                    self._arrived(connection, str(address[0]))
+            sock.close()
+        self._sockets = []
+
+    async def dismiss_idle(self, response: bytes) -> None:
+        """Send ``response`` on all idle connections, and give the clients ``GOODBYE_SECONDS`` to close theirs."""
+        now = asyncio.get_running_loop().time
+        deadline = now() + GOODBYE_SECONDS
+        for accepted in self._slots.connections():
+            accepted.handler.dismiss(response)
+        while self.connections and now() < deadline:  # noqa: ASYNC110
+            await asyncio.sleep(GOODBYE_POLL_SECONDS)
 
     async def close(self) -> None:
         """Close all connections at once. Idempotent."""
