@@ -60,7 +60,11 @@ async def test_a_snapshot_stream_that_differs_from_its_announcement_is_an_error(
         request.transport.close()
         return response
 
+    async def members(request: web.Request) -> web.Response:
+        return web.json_response({"schema": "raftkit.members/1", "ok": True, "data": {}})
+
     app = web.Application()
+    app.router.add_get("/v1/members", members)
     app.router.add_get("/v1/snapshot", answer)
     runner = web.AppRunner(app)
     await runner.setup()

@@ -135,9 +135,10 @@ async def test_a_silent_node_counts_as_unreachable_and_is_retried(
             assert not node.raft.written
 
 
-async def test_a_websocket_is_tried_again_after_a_while(api_node: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pipeline, "REFUSED_SECONDS", 0.0)
-    async with api_node() as node, proxy(node.url, 502) as between, Client([between.url], discover=False) as client:
+@pytest.mark.parametrize(("status", "pause"), [(400, "REFUSED_SECONDS"), (502, "RECONNECT_SECONDS")])
+async def test_a_websocket_is_tried_again_after_a_while(api_node, monkeypatch, status, pause):
+    monkeypatch.setattr(pipeline, pause, 0.0)
+    async with api_node() as node, proxy(node.url, status) as between, Client([between.url], discover=False) as client:
         await client.kv_put("a", b"1")
         await client.kv_put("b", b"2")
         assert between.seen.count("GET /v1/ws") == 2

@@ -147,7 +147,8 @@ async def test_tls_and_a_token_go_through_both_kinds_of_socket(tmp_path, hops):
         with pytest.raises(AccessDenied):
             await asyncio.to_thread(guest.kv_put, "k", b"v")
         stranger = thread_sockets.ThreadSockets({}, ssl.create_default_context())
-        refusal = await asyncio.to_thread(stranger.ask, url, "reads", "stale", "k", 30)
+        address = connection_of(client).address
+        refusal = await asyncio.to_thread(stranger.ask, url, "reads", "stale", "k", 30, lambda _: address)
         assert "CERTIFICATE_VERIFY_FAILED" in str(refusal)
 
 

@@ -169,7 +169,7 @@ async def test_closing_a_client_gives_sent_writes_an_unknown_outcome(tmp_path: P
         client = await Client([before.url], discover=False, timeout=3).__aenter__()
         session = await client.open_session()
         await session.write(encode(Add(1)))
-        before.hold = 1  # hold the WebSocket, which reuses the connection on which the session was opened
+        before.hold = before.connections
         writing = [asyncio.ensure_future(outcome(session.write(encode(Add(1))))) for _ in range(3)]
         writing += [asyncio.ensure_future(outcome(client.write(encode(Add(1))))) for _ in range(3)]
         async with asyncio.timeout(10):

@@ -86,7 +86,7 @@ async def test_a_sync_client_that_is_closed_by_another_thread_leaves_nobody_wait
         client = SyncClient([url], discover=False).__enter__()
         session = client.open_session()
         session.write(encode(Add(1)))
-        client.write(encode(Add(1)))  # opens a second connection, in this thread
+        client.write(encode(Add(1)))  # opens another connection, in this thread
         hold()
         told: list[Any] = []
 
@@ -111,7 +111,7 @@ async def test_a_sync_client_that_is_closed_by_another_thread_leaves_nobody_wait
         told = await asyncio.to_thread(
             program,
             before.url,
-            lambda: setattr(before, "hold", 2),
+            lambda: setattr(before, "hold", before.connections),
             lambda: asyncio.run_coroutine_threadsafe(nodes.total(4), loop).result(60),
         )
         assert told == [OutcomeUnknown, OutcomeUnknown, False]

@@ -110,7 +110,7 @@ async def test_a_connection_that_arrives_while_the_accept_is_cancelled_is_closed
             # Timers run after the I/O callbacks of the same iteration.
             asyncio.get_running_loop().call_later(0, accepting.cancel)
             await asyncio.wait([accepting])
-            await server.listener.stop_accepting()
+            await server.listener.close()
             caller.settimeout(2)
             with suppress(ConnectionResetError):
                 assert await asyncio.to_thread(caller.recv, 1) == b""

@@ -85,6 +85,9 @@ class LockCalls(ABC):
         """Return the holders of the lock ``name``. With ``after``, first wait up to ``timeout`` seconds until the
         lock's revision, which grows when the lock changes, exceeds ``after``."""
 
+    def check_caller(self) -> None:
+        """Raise an error if the current event loop may not use these calls."""
+
     def is_final(self, error: RaftError) -> bool:
         """Whether ``error`` is permanent, so that retrying the call cannot succeed."""
         return not error.retryable and error.outcome != "unknown"
@@ -265,6 +268,7 @@ class LockKeeper:
 
         Raises: WaitTimeout, LockHeld, TooManyPlaces, TooManySessions, LevelTooLow, Unreachable, Stopped.
         """
+        self.calls.check_caller()
         self._admit(request)
         now, wait = asyncio.get_running_loop().time, request.wait
         until = inf if wait is None else now() + wait

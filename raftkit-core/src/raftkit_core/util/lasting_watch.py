@@ -9,6 +9,8 @@ from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import suppress
 from typing import Any, TypeVar
 
+from raftkit_core.errors import ConfigError
+
 T = TypeVar("T")
 
 
@@ -24,6 +26,7 @@ class LastingWatch(AsyncGenerator[T, None]):
         self._resume = batches
         self._batches: AsyncGenerator[Sequence[T], None] | None = None
         self._is_closed = False
+        self._loop: asyncio.AbstractEventLoop | None = None
         self._ready: deque[T] = deque()
         self._reading: asyncio.Future[Sequence[T]] | None = None
 
@@ -31,6 +34,10 @@ class LastingWatch(AsyncGenerator[T, None]):
         while not self._ready:
             if self._is_closed:
                 raise StopAsyncIteration
+            if self._batches is None:
+                self._loop = asyncio.get_running_loop()
+            elif self._loop is not asyncio.get_running_loop():
+                raise ConfigError("the watch runs in another event loop", hint="read it in the loop where it began")
             if self._reading is None:
                 self._batches = self._batches or self._resume()
                 self._reading = asyncio.ensure_future(anext(self._batches))

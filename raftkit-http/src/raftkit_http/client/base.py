@@ -72,8 +72,17 @@ from raftkit_core.types.operations import EditPrepared
 from raftkit_core.util.lasting_watch import LastingWatch
 from raftkit_http.client.download import download_snapshot
 from raftkit_http.client.endpoints import Endpoints
-from raftkit_http.client.exchange import Lost, NotSent, Outgoing, exchange, make_session
-from raftkit_http.client.retry import Attempt, send_change, unreachable
+from raftkit_http.client.exchange import (
+    Answer,
+    Lost,
+    NotSent,
+    Outgoing,
+    check_loop,
+    exchange,
+    make_session,
+    retire_connections,
+)
+from raftkit_http.client.retry import Attempt, checked_timeout, hedged, send_change, share_of, unreachable
 from raftkit_http.client.watch import Follower
 from raftkit_http.protocol.autopilot_schema import DiscoveredAnswer
 from raftkit_http.protocol.record_schema import LeasesAnswer, RangeAnswer, range_body
@@ -160,6 +169,7 @@ class HttpClusterClient(WriteCalls, ReadCalls, KeyCalls, ClusterClient):
             raise ConfigError("this client is open already")
         self._session = make_session(self._token, self._tls, group=self._group)
         self._machine, self._asking_machine = None, asyncio.Lock()
+        self._own_loop = asyncio.get_running_loop()
         return self
 
     async def __aexit__(self, *exc_info: object) -> None:
@@ -342,8 +352,8 @@ class HttpClusterClient(WriteCalls, ReadCalls, KeyCalls, ClusterClient):
         await self._call(json_post("/v1/snapshot", {}), dict, changes=True, only=address)
 
     def read_snapshot(self, address: str | None = None) -> AsyncGenerator[bytes, None]:
-        endpoints = self._endpoints.order() if address is None else [self._endpoints.checked(address)]
-        return download_snapshot(self._http(), endpoints)
+        only = None if address is None else self._endpoints.checked(address)
+        return download_snapshot(self._http, self._endpoints, only, self._timeout)
 
     def learned(self) -> list[str]:
         return self._endpoints.learned
@@ -644,8 +654,9 @@ class HttpClusterClient(WriteCalls, ReadCalls, KeyCalls, ClusterClient):
 
         Raises: ``refusal`` if the cluster does not run the class of ``call``.
         """
+        self._http()
         now = asyncio.get_running_loop().time
-        deadline = now() + (self._timeout if timeout is None else timeout)
+        deadline = now() + (self._timeout if timeout is None else checked_timeout(timeout))
         try:
             async with asyncio.timeout_at(deadline):
                 await self._asking_machine.acquire()
@@ -678,21 +689,29 @@ class HttpClusterClient(WriteCalls, ReadCalls, KeyCalls, ClusterClient):
         """Ask one node after the other until one returns a result or an error that must not be retried, or the time is
         up."""
         session, endpoints = self._http(), self._endpoints
-        attempt = Attempt(endpoints, self._timeout if timeout is None else timeout, changes=changes, only=only)
-        if changes:
-            return await attempt.run(
-                lambda endpoint, timeout, _: send_change(session, endpoints, endpoint, outgoing, into, timeout)
-            )
-        return await attempt.run(
-            lambda endpoint, timeout, attempt_timeout: exchange(
-                session, endpoint, outgoing, into, timeout, attempt_timeout
-            )
-        )
+        seconds = self._timeout if timeout is None else timeout
+
+        def send(endpoint: str, timeout: float, attempt_timeout: float) -> Awaitable[Answer[T]]:
+            if changes:
+                return send_change(session, endpoints, endpoint, outgoing, into, timeout)
+            return exchange(session, endpoint, outgoing, into, timeout, attempt_timeout)
+
+        if changes or only is not None or len(endpoints.order()) > 1:
+            return await Attempt(endpoints, seconds, changes=changes, only=only).run(send)
+        # Silence may mean a slow query or a dead connection. So the request goes on, beside one on a new connection.
+        first = Attempt(endpoints, seconds, divides_time=False)
+
+        def second() -> Awaitable[T]:
+            retire_connections(session, endpoints.order()[0])
+            return Attempt(endpoints, first.remaining()).run(send)
+
+        return await hedged(first.run(send), second, share_of(first.remaining(), 3))
 
     def _http(self) -> aiohttp.ClientSession:
-        """Return the HTTP session. Raises: ConfigError if the client is not open."""
+        """Return the HTTP session. Raises: ConfigError if the client is not open in the caller's event loop."""
         if self._session is None:
             raise ConfigError("the client is not open", hint="async with Client([...]) as client: …")
+        check_loop(self._own_loop)
         return self._session
 
 

@@ -2,41 +2,71 @@
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, Callable
 
 import aiohttp
 import msgspec
 
-from raftkit_core.errors import NetworkError, StorageCorrupt, Unreachable
-from raftkit_http.client.exchange import CONNECT_SECONDS, Lost, NotSent, decode_answer
+from raftkit_core.errors import Diverged, NetworkError, StorageCorrupt
+from raftkit_http.client.endpoints import Endpoints
+from raftkit_http.client.exchange import (
+    CONNECT_SECONDS,
+    Answer,
+    Lost,
+    Outgoing,
+    answer_of,
+    exchange,
+    not_sent,
+    retire_connections,
+)
+from raftkit_http.client.retry import Attempt
 
 CHUNK_BYTES = 256 * 1024
 STALL_SECONDS = 60.0
 
 
-async def download_snapshot(session: aiohttp.ClientSession, endpoints: Sequence[str]) -> AsyncGenerator[bytes, None]:
-    """Download from the first of ``endpoints`` that can be reached.
+async def download_snapshot(
+    http: Callable[[], aiohttp.ClientSession], endpoints: Endpoints, only: str | None, timeout: float
+) -> AsyncGenerator[bytes, None]:
+    """Download from ``only``, or else from any node. A node must be reached within ``timeout`` seconds.
 
     Raises: the node's error; Unreachable; NetworkError and StorageCorrupt for a stream that breaks off or has another
     digest.
     """
-    reasons: dict[str, str] = {}
-    timeout = aiohttp.ClientTimeout(total=None, connect=CONNECT_SECONDS, sock_read=STALL_SECONDS)
-    for endpoint in endpoints:
-        try:
-            response = await session.get(f"{endpoint}/v1/snapshot", allow_redirects=False, timeout=timeout)
-        except (aiohttp.ClientError, TimeoutError, OSError) as error:
-            reasons[endpoint] = str(error) or type(error).__name__
-            continue
-        async with response:
-            if response.status != 200:
-                await _refused(response, endpoint)
-            async for chunk in _checked(response, endpoint):
-                yield chunk
-        return
-    tried = ", ".join(f"{endpoint} ({reason})" for endpoint, reason in reasons.items())
-    raise Unreachable(f"no node answers: {tried}", outcome="not_applied")
+
+    async def send(endpoint: str, left: float, attempt_timeout: float) -> Answer[aiohttp.ClientResponse]:
+        # A node checks its whole snapshot before it responds, so only a probe can tell it from a silent one in time.
+        probe = Outgoing(method="GET", path="/v1/members")
+        await exchange(http(), endpoint, probe, msgspec.Raw, left, attempt_timeout)
+        answer = await _begin(http(), endpoint)
+        if only is not None and isinstance(answer.error, Diverged):
+            raise answer.error  # only another node can help
+        return answer
+
+    async with await Attempt(endpoints, timeout, only=only).run(send) as response:
+        async for chunk in _checked(response, str(response.url.origin())):
+            yield chunk
+
+
+async def _begin(session: aiohttp.ClientSession, endpoint: str) -> Answer[aiohttp.ClientResponse]:
+    """Return the response whose body is the snapshot, or the node's error. Raises: NotSent, Lost."""
+    limits = aiohttp.ClientTimeout(total=None, connect=CONNECT_SECONDS, sock_read=STALL_SECONDS)
+    try:
+        async with asyncio.timeout(STALL_SECONDS):
+            response = await session.get(f"{endpoint}/v1/snapshot", allow_redirects=False, timeout=limits)
+            if response.status == 200:
+                return Answer(response, None)
+            retire_connections(session, endpoint)
+            async with response:
+                refusal = (await answer_of(response, msgspec.Raw)).error
+    except (aiohttp.ClientError, TimeoutError, OSError) as error:
+        retire_connections(session, endpoint)
+        raise not_sent(error) from error
+    if refusal is None:
+        raise Lost(f"HTTP {response.status}")
+    return Answer(None, refusal)
 
 
 async def _checked(response: aiohttp.ClientResponse, endpoint: str) -> AsyncGenerator[bytes, None]:
@@ -48,21 +78,11 @@ async def _checked(response: aiohttp.ClientResponse, endpoint: str) -> AsyncGene
             size += len(chunk)
             yield chunk
     except (aiohttp.ClientError, TimeoutError, OSError) as error:
-        raise NetworkError(f"the snapshot of {endpoint} broke off after {size} bytes: {error}") from error
+        raise NetworkError(
+            f"the snapshot of {endpoint} broke off after {size} bytes: {error}", outcome="not_applied"
+        ) from error
     promised = response.headers.get("Raftkit-Snapshot-Sha256")
     if digest.hexdigest() != promised:
         raise StorageCorrupt(
             f"the {size} bytes from {endpoint} do not have the sha256 it announced", subject="snapshot", verb="read"
         )
-
-
-async def _refused(response: aiohttp.ClientResponse, endpoint: str) -> None:
-    """Raise the error in the node's response."""
-    body = await response.content.read(64 * 1024)
-    try:
-        answer = decode_answer(response, body, msgspec.Raw)
-    except (NotSent, Lost) as error:
-        raise NetworkError(f"{endpoint}: {error}") from error
-    if answer.error is not None:
-        raise answer.error
-    raise NetworkError(f"{endpoint} answered HTTP {response.status}")

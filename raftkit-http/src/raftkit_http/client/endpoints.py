@@ -43,6 +43,8 @@ class Endpoints:
         """The term for which the leader was looked up. None after a node has failed: it must be looked up again."""
         self._failed: set[str] = set()
         self._answered: dict[str, float] = {}
+        self.has_connected = False
+        """Whether any node has ever responded, which shows that the addresses are right."""
         self._order: list[str] | None = None
         """The result of :meth:`order`; None after a change that may affect it."""
         self.discover: Callable[[str], None] | None = None
@@ -82,6 +84,7 @@ class Endpoints:
             self._failed.discard(endpoint)
             self._order = None
         self._answered[endpoint] = now
+        self.has_connected = True
         if now >= self.discover_at and self.discover is not None:
             self.discover(endpoint)
 

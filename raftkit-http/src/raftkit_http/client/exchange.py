@@ -10,14 +10,29 @@ import asyncio
 import io
 import ssl
 from collections import deque
+from math import inf
 from types import SimpleNamespace
 from typing import Any, Generic, TypeVar
-from urllib.parse import quote
+from urllib.parse import quote, urlsplit
+from weakref import WeakKeyDictionary
 
 import aiohttp
 import msgspec
+from aiohttp.connector import Connection
 
-from raftkit_core.errors import ConfigError, ErrorInfo, RaftError, from_info
+from raftkit_core.errors import (
+    ConfigError,
+    Diverged,
+    ErrorInfo,
+    Fatal,
+    ForwardToLeader,
+    NeedsRejoin,
+    QuorumNotEnough,
+    RaftError,
+    from_info,
+)
+from raftkit_core.util.loop_thread import running_loop
+from raftkit_http.client.resolver import DetachedResolver
 from raftkit_http.protocol.certificates import why_refused
 from raftkit_http.protocol.results import MSGPACK, RESULTS_HEADER
 from raftkit_http.protocol.schema import FAILOVER_HEADER, GROUP_HEADER, JSON_TYPE
@@ -34,6 +49,8 @@ KEEPALIVE_SECONDS = 10.0
 """Seconds that the client keeps an idle connection. This is shorter than the idle timeout of any server, so that a
 write is not sent on a connection that the server is closing (aiohttp issue 13283)."""
 
+OF_ONE_NODE = (Diverged, Fatal, ForwardToLeader, NeedsRejoin, QuorumNotEnough)
+"""Errors after which the client opens a new connection, which a load balancer may pass to a better node."""
 
 NO_TLS = "it does not speak TLS"
 BROKE = "the connection broke"
@@ -41,6 +58,10 @@ BROKE = "the connection broke"
 
 class NotSent(Exception):
     """The node did not get the request, or provably did nothing. Another node may be asked."""
+
+
+class NoListener(NotSent):
+    """No node seems to be at the address: the connection or the certificate is refused, or the name is unknown."""
 
 
 class QueueTimeout(NotSent):
@@ -157,8 +178,43 @@ class Connections(aiohttp.TCPConnector):
     """
 
     def __init__(self, **options: Any) -> None:
-        super().__init__(limit=0, **options)
+        super().__init__(limit=0, resolver=DetachedResolver(), **options)
         self.slots = Turns(CALLS_MAX)
+        self.now = asyncio.get_running_loop().time
+        self.retired_before: dict[tuple[str | None, int | None], float] = {}
+        """For each host and port: a connection whose last request began before this time is not used again."""
+        self._used_at: WeakKeyDictionary[object, float] = WeakKeyDictionary()
+
+    async def connect(self, req: aiohttp.ClientRequest, *args: Any, **options: Any) -> Connection:
+        """Return a connection that has not been retired."""
+        while True:
+            connection = await super().connect(req, *args, **options)
+            if (transport := connection.transport) is None:
+                return connection
+            protocol = transport.get_protocol()
+            if self._used_at.get(protocol, inf) >= self.retired_before.get((req.url.host, req.url.port), -inf):
+                self._used_at[protocol] = self.now()
+                return connection
+            transport.abort()
+            connection.close()
+
+
+def retire_connections(session: aiohttp.ClientSession, endpoint: str, unused_seconds: float = 0.0) -> None:
+    """Begin no further request on the HTTP connections to ``endpoint`` that have had none for ``unused_seconds``. If
+    one connection leads to a failed node, or was forgotten by a load balancer, that is probably true of others too."""
+    if isinstance(pool := session.connector, Connections):
+        url = urlsplit(endpoint)
+        key = url.hostname, url.port
+        pool.retired_before[key] = max(pool.retired_before.get(key, -inf), pool.now() - unused_seconds)
+
+
+def check_loop(own: asyncio.AbstractEventLoop) -> None:
+    """Raises: ConfigError if the caller runs in an event loop other than the client's ``own``."""
+    if running_loop() not in (own, None):
+        raise ConfigError(
+            "the client was opened in another event loop; nothing was sent",
+            hint="open a Client in each event loop, or share a SyncClient",
+        )
 
 
 def common_headers(token: str | None, group: str | None) -> dict[str, str]:
@@ -220,7 +276,13 @@ async def exchange(
     await connections.slots.acquire(timeout)
     try:
         left = min(began + timeout - now(), attempt_timeout)
-        return await _exchange(session, endpoint, outgoing, into, max(left, 0.001))
+        answer = await _exchange(session, endpoint, outgoing, into, max(left, 0.001))
+        if isinstance(answer.error, OF_ONE_NODE):
+            retire_connections(session, endpoint)
+        return answer
+    except (NotSent, Lost):
+        retire_connections(session, endpoint)
+        raise
     finally:
         connections.slots.release()
 
@@ -251,7 +313,7 @@ async def _exchange(
         ):
             return await answer_of(response, into)
     except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError, aiohttp.InvalidURL) as error:
-        raise NotSent(reason_of(error)) from error
+        raise not_sent(error) from error
     except (aiohttp.ClientError, TimeoutError, OSError) as error:
         raise Lost(reason_of(error)) from error
 
@@ -300,6 +362,14 @@ def decode_answer(response: aiohttp.ClientResponse, body: bytes, into: type[T]) 
     if 300 <= status < 500 and status != 408:
         raise NotSent(reason) from failure
     raise Lost(reason) from failure
+
+
+def not_sent(error: BaseException) -> NotSent:
+    """Convert the error of a connection that could not be opened. A load balancer without a node accepts a connection
+    and breaks it, so that does not suggest a wrong address."""
+    reason = reason_of(error)
+    is_absent = isinstance(error, aiohttp.ClientConnectorError | aiohttp.InvalidURL) and reason != BROKE
+    return NoListener(reason) if is_absent else NotSent(reason)
 
 
 def reason_of(error: BaseException) -> str:

@@ -23,6 +23,7 @@ from raftkit_http.protocol.schema import ALL_ANSWERED
 FRAMES_HEADER = "Raftkit-Frames"
 CLOSE_SECONDS = 1.0
 
+SocketAddress = tuple[str, int] | tuple[str, int, int, int]
 Received = Callable[[list[memoryview]], None]
 """Gets the frames that arrived together, which are valid until it returns. An empty frame is the last one of a node
 that stops: the requests that it has not answered had no effect."""
@@ -30,6 +31,16 @@ that stops: the requests that it has not answered had no effect."""
 
 class NoUpgrade(NotSent):
     """The node answers, but allows neither kind of connection: use POST."""
+
+
+class NoUpgradeNow(NoUpgrade):
+    """The upgrade was refused for a reason that passes, such as a restart."""
+
+
+def refusal_of(status: int) -> NoUpgrade:
+    """Return the error for an upgrade that was answered with ``status``."""
+    kind = NoUpgradeNow if status in (408, 429, 502, 503, 504) else NoUpgrade
+    return kind(f"HTTP {status}, it takes no WebSocket")
 
 
 class Link(Protocol):
@@ -60,12 +71,12 @@ async def open_link(session: aiohttp.ClientSession, url: str, received: Received
         return DirectLink(response, received, lost)
     response.close()  # aiohttp cannot make a WebSocket of a response, so that needs a second request
     if not is_upgraded:
-        raise NoUpgrade(f"HTTP {response.status}, it takes no WebSocket")
+        raise refusal_of(response.status)
     try:
         timeout = aiohttp.ClientWSTimeout(ws_close=CLOSE_SECONDS)
         socket = await session.ws_connect(url, max_msg_size=MAX_ANSWER_BYTES, timeout=timeout)
     except aiohttp.WSServerHandshakeError as refusal:
-        raise NoUpgrade(f"HTTP {refusal.status}, it takes no WebSocket") from refusal
+        raise refusal_of(refusal.status) from refusal
     return WebSocketLink(socket, received, lost)
 
 
@@ -78,6 +89,7 @@ class DirectLink:
             response.close()
             raise NotSent(BROKE)
         self._response = response
+        self.address: SocketAddress | None = transport.get_extra_info("peername")
         self._is_lost = asyncio.Event()
 
         def ended(_: Exception | None) -> None:
@@ -109,8 +121,8 @@ class WebSocketLink:
         self._socket = socket
         self._unsent: asyncio.Queue[bytes] = asyncio.Queue()
         self._tasks = [asyncio.create_task(self._read(received)), asyncio.create_task(self._write())]
-        for task in self._tasks:
-            task.add_done_callback(lambda _: lost())
+        # Only the reader reports the end. After a write has failed, it may still find the node's last message.
+        self._tasks[0].add_done_callback(lambda _: lost())
 
     def send(self, frame: bytes) -> None:
         self._unsent.put_nowait(frame)

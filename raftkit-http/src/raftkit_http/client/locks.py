@@ -13,7 +13,7 @@ from raftkit_core.locks.client import LockCalls
 from raftkit_core.sessions.client import ClientSession
 from raftkit_core.types.locks import Enter, Granted, Line
 from raftkit_core.types.session import SessionRef, SessionSerial
-from raftkit_http.client.exchange import CALLS_MAX, Outgoing, Post
+from raftkit_http.client.exchange import CALLS_MAX, Outgoing, Post, check_loop
 from raftkit_http.protocol.lock_schema import GrantedAnswer, LineAnswer, PlaceLeftAnswer
 
 T = TypeVar("T")
@@ -54,6 +54,10 @@ class HttpLockCalls(LockCalls):
         self._open_session = open_session
         self._timeout = timeout
         self._watches = 0
+        self._loop = asyncio.get_running_loop()
+
+    def check_caller(self) -> None:
+        check_loop(self._loop)
 
     def is_final(self, error: RaftError) -> bool:
         """Whether a retry cannot succeed. A client does retry after Fatal and NeedsRejoin, because these errors concern

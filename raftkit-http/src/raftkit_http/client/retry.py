@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from typing import NamedTuple, TypeVar
 
 import aiohttp
 
 from raftkit_core.errors import (
+    BadRequest,
     ConfigError,
     Diverged,
     Fatal,
@@ -20,12 +22,25 @@ from raftkit_core.errors import (
     QuorumNotEnough,
     RaftError,
     RPCTimeout,
+    Stopped,
     Unreachable,
     WaitTimeout,
 )
 from raftkit_core.sessions.retry import Attempts
-from raftkit_http.client.endpoints import Endpoints
-from raftkit_http.client.exchange import BROKE, NO_TLS, Answer, Lost, NotSent, Outgoing, QueueTimeout, exchange
+from raftkit_core.util.timeouts import cancelled
+from raftkit_http.client.endpoints import WARM_SECONDS, Endpoints
+from raftkit_http.client.exchange import (
+    BROKE,
+    NO_TLS,
+    Answer,
+    Lost,
+    NoListener,
+    NotSent,
+    Outgoing,
+    QueueTimeout,
+    exchange,
+    retire_connections,
+)
 from raftkit_http.protocol.certificates import HINTS
 from raftkit_http.protocol.schema import MembersAnswer
 
@@ -43,6 +58,26 @@ ATTEMPT_SECONDS = 1.0
 time is doubled after each pass over all nodes, up to ``ATTEMPT_SECONDS_MAX``."""
 ATTEMPT_SECONDS_MAX = 4.0
 _MIN_SHARE_SECONDS = 0.25
+_MAX_SHARE_SECONDS = 300.0
+"""By default, a node works on no request for longer."""
+LAST_TRY_SECONDS = 0.2
+"""A pause ends this long before the deadline, so that the last try can get a response."""
+REFUSAL_SECONDS_MAX = 1.0
+"""A change that a node was slow to refuse is still sent again if this much time is left."""
+TIMEOUT_SECONDS_MAX = 20 * 86400.0
+"""Longer timeouts are cut to this. Requests and the system's timers count milliseconds in 31 bits."""
+
+
+def checked_timeout(timeout: float) -> float:
+    """Return the seconds that a call with ``timeout`` may take. Raises: BadRequest if that is no number."""
+    try:
+        if timeout <= TIMEOUT_SECONDS_MAX:
+            return timeout
+        if timeout > TIMEOUT_SECONDS_MAX:  # NaN is neither
+            return TIMEOUT_SECONDS_MAX
+    except TypeError:
+        pass
+    raise BadRequest(f"timeout must be a number of seconds, not {timeout!r}")
 
 
 class Tried(NamedTuple):
@@ -65,9 +100,13 @@ class Tried(NamedTuple):
 class Attempt:
     """One call of a client, with all its retries and its deadline.
 
+    It is retried until the deadline, unless nothing listens at any endpoint and none has ever responded.
+
     Args:
         changes: The call changes something: it is sent to another node only if it provably had no effect.
-        only: Ask this node only.
+        only: Ask this node only, and fail at once if nothing listens there.
+        awaits_restart: If False, fail at once whenever nothing listens at any endpoint.
+        divides_time: If False, each try of a read may take all the time that is left.
         again: Given for a write in a client session, which the cluster applies only once. Such a write is retried
             until it is known whether it took effect.
     """
@@ -80,14 +119,19 @@ class Attempt:
         changes: bool = False,
         only: str | None = None,
         again: Attempts | None = None,
+        awaits_restart: bool = True,
+        divides_time: bool = True,
     ) -> None:
+        self._awaits_restart = awaits_restart and only is None
+        self._divides_time = divides_time and only is None and not changes
+        self._has_found_listener = False
         self._endpoints = endpoints
         self._changes = changes or again is not None
         self._again = again
         self._attempt_timeout = ATTEMPT_SECONDS
         self._only = None if only is None else endpoints.checked(only)
         self._now = asyncio.get_running_loop().time
-        self._deadline = self._now() + timeout
+        self._deadline = self._now() + checked_timeout(timeout)
         self._needed = 0.0
         """The longest time, in seconds, that a node has taken to refuse this change. The change is not sent again if
         less time is left: a refusal could then come after the deadline, and the caller would not learn that the change
@@ -112,14 +156,15 @@ class Attempt:
             answered = await self._round(send)
             if answered is not None:
                 return answered
-            if self._refusal is None and self._again is None:
+            if not self._has_found_listener and not (self._awaits_restart and self._endpoints.has_connected):
                 raise self._unreachable()
-            if self.remaining() <= delay + self._needed:
+            spare = self.remaining() - self._needed - min(delay, LAST_TRY_SECONDS)
+            if spare < BACKOFF_SECONDS / 2:
                 refusal = self._unreachable() if self._refusal is None else self._refusal
                 raise refusal if self._again is None else self._again.given_up(refusal)
             self._attempt_timeout = min(2 * self._attempt_timeout, ATTEMPT_SECONDS_MAX)
             # Jitter: clients refused together must not come back together.
-            await asyncio.sleep(delay * (0.5 + random.random() / 2))
+            await asyncio.sleep(min(delay * (0.5 + random.random() / 2), spare))
             delay = min(delay * 2, BACKOFF_SECONDS_MAX)
 
     async def _round(self, send: Send[T]) -> T | None:
@@ -136,7 +181,7 @@ class Attempt:
             share = remaining
             if self._again is not None:
                 share = min(remaining, self._attempt_timeout)
-            elif not self._changes:
+            elif self._divides_time:
                 share = share_of(remaining, len(candidates) - position)
             try:
                 answer = await send(endpoint, max(remaining, 0.001), max(share, 0.001))
@@ -156,12 +201,13 @@ class Attempt:
 
     def _failed(self, endpoint: str, error: RaftError | NotSent | Lost, seconds: float) -> None:
         """Record a try that took ``seconds``. Returns if the next node may be tried. Raises: the call's error."""
+        self._has_found_listener |= not isinstance(error, NoListener)
         if isinstance(error, RaftError):
             if self._only is None:
                 self._endpoints.answered(endpoint, self._now())
             self._handle_error(endpoint, error)
             if self._changes and self._again is None:
-                self._needed = max(self._needed, seconds)
+                self._needed = max(self._needed, min(seconds, REFUSAL_SECONDS_MAX))
             return
         if isinstance(error, QueueTimeout):
             raise crowded(error) if self._again is None else self._again.given_up(crowded(error))
@@ -220,8 +266,34 @@ class Attempt:
 
 
 def share_of(seconds: float, nodes: int) -> float:
-    """Return how much of ``seconds`` a read may spend on the first of ``nodes`` nodes."""
-    return min(seconds, max(seconds / nodes, _MIN_SHARE_SECONDS))
+    """Return how much of ``seconds`` a read may spend on the first of ``nodes`` nodes. Even the last node gets
+    only half, because its connection may be dead, and a new one may work."""
+    return min(seconds, max(seconds / (nodes if nodes > 1 else 2), _MIN_SHARE_SECONDS), _MAX_SHARE_SECONDS)
+
+
+async def hedged(first: Awaitable[T], second: Callable[[], Awaitable[T]], seconds: float) -> T:
+    """Await ``first``. After ``seconds``, also run ``second``, and return the earlier result. Raises: the error of
+    ``first``."""
+    loop = asyncio.get_running_loop()
+    tasks: list[asyncio.Task[None]] = []
+    results: list[T] = []
+
+    async def overtake() -> None:
+        with suppress(RaftError):
+            results.append(await second())
+            waiting.reschedule(loop.time())
+
+    timer = loop.call_later(seconds, lambda: tasks.append(loop.create_task(overtake())))
+    try:
+        async with asyncio.timeout(None) as waiting:
+            return await first
+    except TimeoutError:
+        if not results:
+            raise
+        return results[0]
+    finally:
+        timer.cancel()
+        await cancelled(*tasks)
 
 
 def crowded(error: QueueTimeout) -> Overloaded:
@@ -254,8 +326,11 @@ async def send_change(
     outgoing: Outgoing,
     into: type[T],
     seconds: float,
+    *,
+    is_doubtful: bool = False,
 ) -> Answer[T]:
-    """Send a change that must not be sent twice. Probes the node first, unless it has just responded to a request.
+    """Send a change that must not be sent twice. Probes the node first, unless it has just responded to a request
+    and nothing ``is_doubtful`` about it.
 
     So a dead node or a stale connection is noticed while it is still certain that nothing was sent.
 
@@ -263,7 +338,7 @@ async def send_change(
     """
     now = asyncio.get_running_loop().time
     until = now() + seconds
-    if endpoints.is_warm(endpoint, now()):
+    if not is_doubtful and endpoints.is_warm(endpoint, now()):
         # Yield to asyncio twice, so that the connection pool notices connections that the node has closed meanwhile.
         # Otherwise the change might be sent on a dead connection, and the caller could not know whether it took effect.
         await asyncio.sleep(0)
@@ -274,8 +349,11 @@ async def send_change(
             answer = await exchange(session, endpoint, probe, MembersAnswer, seconds, min(PROBE_SECONDS, seconds / 2))
         except Lost as error:
             raise NotSent(str(error)) from error
+        if isinstance(answer.error, Stopped):
+            raise NotSent(answer.error.message)
         if answer.data is not None:
             endpoints.learn(answer.data.members)
+    retire_connections(session, endpoint, WARM_SECONDS)  # the last response may have come on another connection
     return await exchange(session, endpoint, outgoing, into, max(until - now(), 0.001))
 
 

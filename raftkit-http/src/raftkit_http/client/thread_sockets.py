@@ -16,11 +16,19 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from raftkit_core.errors import Diverged, QuorumNotEnough
 from raftkit_core.util.forks import close_in_children
 from raftkit_http.client.endpoints import WARM_SECONDS
-from raftkit_http.client.exchange import BROKE, CONNECT_SECONDS, MAX_ANSWER_BYTES, Answer, Lost, NotSent, reason_of
-from raftkit_http.client.links import NoUpgrade, is_direct, upgrade_headers
+from raftkit_http.client.exchange import (
+    BROKE,
+    CONNECT_SECONDS,
+    MAX_ANSWER_BYTES,
+    OF_ONE_NODE,
+    Answer,
+    Lost,
+    NotSent,
+    reason_of,
+)
+from raftkit_http.client.links import SocketAddress, is_direct, refusal_of, upgrade_headers
 from raftkit_http.client.pipeline import IDLE_SECONDS, PING_SECONDS
 from raftkit_http.client.queue import Kind
 from raftkit_http.client.request_frames import PROBE_FRAME, answers_of, decode_reply, encode_frame
@@ -28,6 +36,10 @@ from raftkit_http.client.transport import DATA_SOCKET
 from raftkit_http.protocol.frames import LENGTH_BYTES
 
 T = TypeVar("T")
+
+AddressOf = Callable[[str], SocketAddress | None]
+"""Returns the address at which the event loop has reached an endpoint. A caller's thread never resolves a name, because
+that has no timeout, and never tries addresses that may be silent."""
 
 SOCKETS_MAX = 4
 """Callers beyond this many at once use the event loop, where their requests share frames."""
@@ -47,15 +59,16 @@ class ThreadSockets:
         close_in_children(self)
 
     def ask(
-        self, endpoint: str, kind: Kind, group: str | None, item: Any, timeout: float
+        self, endpoint: str, kind: Kind, group: str | None, item: Any, timeout: float, address_of: AddressOf
     ) -> Answer[Any] | NotSent | Lost | None:
-        """Send one request, and return its response or why there is none. Returns None if no socket is free."""
+        """Send one request, and return its response or why there is none. Returns None if no socket is free,
+        or if the address for a new one is unknown."""
         try:
             taken = self._free.pop()
         except IndexError:
             return None
         try:
-            return taken.ask(endpoint, kind, group, item, timeout)
+            return taken.ask(endpoint, kind, group, item, timeout, address_of)
         except (NotSent, Lost) as error:
             return error
         finally:
@@ -113,23 +126,26 @@ class ThreadSocket:
         self._deadline = 0.0
         self.heard_at = float("-inf")
 
-    def ask(self, endpoint: str, kind: Kind, group: str | None, item: Any, timeout: float) -> Answer[Any]:
-        """Raises: NotSent, NoUpgrade, Lost."""
+    def ask(
+        self, endpoint: str, kind: Kind, group: str | None, item: Any, timeout: float, address_of: AddressOf
+    ) -> Answer[Any] | None:
+        """Returns None if nothing was sent for lack of an address. Raises: NotSent, NoUpgrade, Lost."""
         now = monotonic()
         deadline = now + timeout
         is_open, self._ready_for = self._ready_for == endpoint, None
         failure: type[Exception] = NotSent
         try:
             if not is_open or self._has_ended():
-                self._open(endpoint, now + min(CONNECT_SECONDS, timeout / 2))
+                if (address := address_of(endpoint)) is None:
+                    return None
+                self._open(endpoint, address, now + min(CONNECT_SECONDS, timeout / 2))
             elif kind == "writes" and now - self.heard_at > WARM_SECONDS:
                 self._send(PROBE_FRAME, deadline)  # a write cannot be retried at another node once it is sent
                 self._receive(now + min(CONNECT_SECONDS, timeout / 2))
             failure = Lost
             self._send(encode_frame(1, kind, group, [item], deadline - monotonic()), deadline)
             answer, is_reusable = self._answer(kind, item, deadline)
-            # After these errors a load balancer may route a new connection to a better node.
-            if is_reusable and not isinstance(answer.error, (QuorumNotEnough, Diverged)):
+            if is_reusable and not isinstance(answer.error, OF_ONE_NODE):
                 self._ready_for = endpoint
             return answer
         except OSError as error:
@@ -169,11 +185,12 @@ class ThreadSocket:
             return not isinstance(error, BlockingIOError)
         return True
 
-    def _open(self, endpoint: str, deadline: float) -> None:
+    def _open(self, endpoint: str, address: SocketAddress, deadline: float) -> None:
         self.close()
         url = urlsplit(endpoint)
         host = url.hostname or ""
-        self._socket = socket.create_connection((host, url.port or 0), self._left(deadline))
+        self._socket = socket.socket(socket.AF_INET if len(address) == 2 else socket.AF_INET6)
+        self._until(deadline).connect(address)
         if self._is_interrupted:
             raise NotSent("the client is closed")
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -191,7 +208,7 @@ class ThreadSocket:
         head, _, rest = head.partition(b"\r\n\r\n")
         status, _, fields = head.partition(b"\r\n")
         if not (status.startswith(b"HTTP/1.1 101 ") and is_direct(http.client.parse_headers(io.BytesIO(fields)).get)):
-            raise NoUpgrade("it takes no direct connection")
+            raise refusal_of(int(status[9:12]))
         self._unread += rest
 
     def _send(self, frame: bytes, deadline: float) -> None:

@@ -29,7 +29,17 @@ from raftkit_core.errors import (
 from raftkit_core.types.keys import MAX_CHANGES_AT_ONCE
 from raftkit_core.types.kv import KvEvent
 from raftkit_http.client.endpoints import Endpoints
-from raftkit_http.client.exchange import CONNECT_SECONDS, MAX_ANSWER_BYTES, Lost, answer_of, reason_of
+from raftkit_http.client.exchange import (
+    CONNECT_SECONDS,
+    MAX_ANSWER_BYTES,
+    Lost,
+    NotSent,
+    answer_of,
+    check_loop,
+    reason_of,
+    retire_connections,
+)
+from raftkit_http.client.retry import share_of
 from raftkit_http.protocol.results import json_result
 from raftkit_http.protocol.schema import CLUSTER_HEADER, PROGRESS_HEADER, KvEventBody, QueryEventBody, Revision
 
@@ -146,7 +156,8 @@ class Follower:
         self._begun: list[KvEvent] = []
         """Events of a transaction whose last event has not arrived. A new stream sends them again."""
         self._timeout = timeout
-        self._now = asyncio.get_running_loop().time
+        self._loop = asyncio.get_running_loop()
+        self._now = self._loop.time
         self._answered_at = self._now()
         self._reasons: dict[str, str] = {}
         self._last_result: Any = msgspec.UNSET
@@ -172,21 +183,23 @@ class Follower:
 
         Raises: Compacted; Unreachable after ``timeout`` seconds without service; any error that is not retryable.
         """
+        check_loop(self._loop)
         delay = BACKOFF_SECONDS
         self._answered_at = self._now()
         while True:
             compacted: list[Compacted] = []
             started = self._answered_at
             endpoints = self._endpoints.order()
-            share = max(self._timeout / len(endpoints), SHARE_SECONDS_MIN)
-            for endpoint in endpoints:
+            for position, endpoint in enumerate(endpoints):
+                left = max(started + self._timeout - self._now(), SHARE_SECONDS_MIN)
+                share = share_of(left, len(endpoints) - position)
                 try:
                     async with aclosing(self._stream(endpoint, share)) as stream:
                         async for batch in stream:
                             yield batch
                 except Compacted as error:
                     compacted.append(error)
-                except Lost as error:
+                except (NotSent, Lost) as error:
                     self._endpoints.failed(endpoint)
                     self._reasons[endpoint] = str(error)
                 except RaftError as error:
@@ -194,6 +207,7 @@ class Follower:
                         raise
                     self._reasons[endpoint] = error.message
                     self._endpoints.failed(endpoint)
+                retire_connections(self._session, endpoint)
                 if self._answered_at > started:
                     # This node did serve the watch for a while, so start a new pass with the endpoints in their current
                     # order.
@@ -205,7 +219,8 @@ class Follower:
                 raise min(compacted, key=lambda error: error.oldest)
             elif self._now() - self._answered_at >= self._timeout:
                 raise self._unreachable()
-            await asyncio.sleep(delay * (0.5 + random.random() / 2))
+            left = self._answered_at + self._timeout - self._now()
+            await asyncio.sleep(min(delay * (0.5 + random.random() / 2), left))
             delay = min(delay * 2, BACKOFF_SECONDS_MAX)
 
     async def _stream(self, endpoint: str, seconds: float) -> AsyncGenerator[list[KvEvent | QueryEventBody], None]:
