@@ -1,7 +1,6 @@
 """Runs seeds of the simulation of clients. The exit status is 1 if one violates a rule."""
 
 import argparse
-import itertools
 import json
 import multiprocessing
 import secrets
@@ -13,22 +12,30 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
-from client_simulation.plan import LeaderPlan, Plan
-from client_simulation.planted import PLANTED, SEEDS_FILE, finds, recorded_seeds, run_planted
+from client_simulation.plan import LeaderPlan, plan_of
+from client_simulation.planted import (
+    PLANTED,
+    SEEDS_FILE,
+    check_planted,
+    finds,
+    recorded_seeds,
+    run_planted,
+    suited_seeds,
+)
 from client_simulation.run import run
 
-TRIED_SEEDS, RECORDED_SEEDS = 8, 3
+RECORDED_SEEDS = 3
 
 
 def main():
     parser = argparse.ArgumentParser(prog="python tests/client_simulation", description=__doc__)
     parser.add_argument("--first", type=int, default=secrets.randbelow(10**9), help="the first seed (default: random)")
-    parser.add_argument("--count", type=int, default=4, help="the number of seeds (default: 4)")
+    parser.add_argument("--count", type=int, default=8, help="the number of seeds (default: 8)")
     parser.add_argument("--jobs", type=int, default=2, help="the number of processes (default: 2)")
     parser.add_argument("--verbose", action="store_true", help="print the nodes' logs, the faults and every call")
-    parser.add_argument("--leader", action="store_true", help="choose plans whose commands run on the leader")
+    parser.add_argument("--leader", action="store_true", help="use the recommended set-up for all seeds, not half")
     mode = parser.add_mutually_exclusive_group()
-    mode.add_argument("--ci", action="store_true", help="add two --leader seeds, and find each planted fault")
+    mode.add_argument("--ci", action="store_true", help="also find each planted fault")
     mode.add_argument("--plant", choices=PLANTED, help="run the seeds with this fault")
     mode.add_argument("--record", choices=PLANTED, nargs="+", help="only choose new seeds that find these faults")
     options = parser.parse_args()
@@ -37,8 +44,6 @@ def main():
             return int(not all([record(pool, name, options.first) for name in options.record]))  # noqa: C419
         planted = pool.imap(check_planted, PLANTED if options.ci else ())
         is_clean = run_seeds(pool, options)
-        if options.ci and not options.leader:
-            is_clean &= run_seeds(pool, argparse.Namespace(**vars(options) | {"leader": True, "count": 2}))
         return int(not (all(list(planted)) and is_clean))
 
 
@@ -61,23 +66,14 @@ def run_seeds(pool, options):
 def run_seed(options, seed):
     if options.plant:
         return run_planted(options.plant, seed, is_verbose=options.verbose)
-    return run((LeaderPlan if options.leader else Plan)(seed), is_verbose=options.verbose)
-
-
-def check_planted(name):
-    seed = next((seed for seed in recorded_seeds()[name] if finds(name, seed)), None)
-    verdict = f"NOT found; try: --record {name}" if seed is None else f"found by seed {seed}"
-    print(f"the planted fault {name} is {verdict}", flush=True)
-    return seed is not None
+    return run((LeaderPlan if options.leader else plan_of)(seed), is_verbose=options.verbose)
 
 
 def record(pool, name, first):
     """Record the fastest seeds that find the fault ``name``."""
-    fault = PLANTED[name]
-    suited = (seed for seed in itertools.count(first) if fault.can_occur(fault.make_plan(seed)))
-    timed = pool.map(partial(time_to_find, name), itertools.islice(suited, TRIED_SEEDS), chunksize=1)
+    timed = pool.map(partial(time_to_find, name), suited_seeds(name, first), chunksize=1)
     found = [seed for _, seed in sorted(filter(None, timed))]
-    print(f"{len(found)} of {TRIED_SEEDS} seeds find {name}", flush=True)
+    print(f"{len(found)} of {len(timed)} seeds find {name}", flush=True)
     if found:
         SEEDS_FILE.write_text(json.dumps(recorded_seeds() | {name: found[:RECORDED_SEEDS]}, indent=2) + "\n")
     return bool(found)

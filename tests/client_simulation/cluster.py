@@ -6,6 +6,7 @@ from contextvars import Context, ContextVar
 from random import Random
 
 from client_simulation.history import Run
+from client_simulation.segment_disk import SegmentDisk, SegmentLog
 from raftkit_core import Node, Raft
 from raftkit_core.errors import Stopped
 from raftkit_core.testing.inside import Inside
@@ -38,6 +39,7 @@ class Host:
         self._network = cluster.loop.network
         self._random = random
         self._starts = itertools.count(1)
+        self._disks = itertools.count(1)
         self.name = name
         self.make_machine = make_machine
         self.url = f"http://{self._network.ip_of(name)}:7401"
@@ -47,12 +49,16 @@ class Host:
         self.wipe()
 
     def wipe(self):
-        self.disk = SimDisk(self.name, self._random)
+        if (folder := self._cluster.segment_folder) is None:
+            self.disk = SimDisk(self.name, self._random)
+        else:
+            self.disk = SegmentDisk(self.name, self._random, folder / f"{self.name}-{next(self._disks)}")
         self.disk.at_once, self.disk.latency = 0.5, (0.0005, 0.005)
 
     def store(self):
         """Return what offline tools open: the log, the snapshots, and their context."""
-        return SimLogStorage(self.disk), SimSnapshotStorage(self.disk), AdapterContext(self.name, clock=self.clock)
+        log = SegmentLog(self.disk) if isinstance(self.disk, SegmentDisk) else SimLogStorage(self.disk)
+        return log, SimSnapshotStorage(self.disk), AdapterContext(self.name, clock=self.clock)
 
     async def start(self):
         self._network.powered_off.discard(self.name)
@@ -105,7 +111,8 @@ class Host:
 class Cluster:
     """Four hosts, of which three are members. The fourth replaces one of them now and then."""
 
-    def __init__(self, loop, plan, runs):
+    def __init__(self, loop, plan, runs, folder):
+        self.segment_folder = folder if plan.has_segments else None
         self.loop = loop
         self.config = plan.config
         self.runs = runs

@@ -90,6 +90,9 @@ class History:
     clusters: list[Founding] = field(default_factory=list)
     options: dict[str, dict[str, Any]] = field(default_factory=dict)
     """The arguments of each user's ``Client``. Users of the gateway have none."""
+    balanced: set[str] = field(default_factory=set)
+    """The users whose only endpoint is the balancer."""
+    forgotten_connections: int = 0
     failures: list[str] = field(default_factory=list)
     """The tracebacks of exceptions that ended the run or were logged."""
     ended: float = inf

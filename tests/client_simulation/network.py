@@ -43,6 +43,7 @@ class Network:
         """Processes that were killed. They can open no more sockets."""
         self.sockets = {}
         self.listeners = {}
+        self.balancer = None
         self.stirred = {}
         """The sockets that may be ready to read or write."""
         self.numbers = itertools.count(FIRST_DESCRIPTOR)
@@ -132,6 +133,8 @@ class Socket:
         self._descriptor = next(network.numbers)
         self._address = (network.ip_of(self.host), 10_000 + self._descriptor % 50_000)
         self.peer = None
+        self.balanced_at = None
+        """When the balancer last passed a packet, if this socket has connected to it."""
         self._route = None
         self._backlog = None
         self._received = bytearray()
@@ -240,6 +243,8 @@ class Socket:
         return accepted, accepted.getpeername()
 
     def connect(self, address):
+        if (balancer := self._network.balancer) is not None and address == balancer.address:
+            address, self.balanced_at = balancer.choose(self.host), self._network.loop.time()
         self._route = Route(self._network, self.host, self._network.host_at(address[0]))
         self._route.send(self._request, address)
         raise BlockingIOError
@@ -249,6 +254,9 @@ class Socket:
             raise error_of(self._error)
         if self._unread >= WINDOW_BYTES:
             raise BlockingIOError
+        for end in (self, self.peer):
+            if end.balanced_at is not None and end.peer is not None:
+                self._network.balancer.pass_packet(end)
         taken = bytes(data[: WINDOW_BYTES - self._unread])
         self._unread += len(taken)
         self._route.send(self.peer._receive, taken)

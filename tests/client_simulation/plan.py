@@ -120,9 +120,17 @@ SLOW_TIMING = {
 COMPACTING = {"snapshot_policy": LogsSinceLast(100), "max_in_snapshot_log_to_keep": 10, "purge_batch_size": 10}
 
 
+def plan_of(seed):
+    """Of any four seeds in a row, two have the recommended set-up, one has keys, and one a class on every node."""
+    return LeaderPlan(seed) if seed % 4 < 2 else Plan(seed)
+
+
 class Plan:
     """Even seeds run the key-value machine, odd ones a replicated class."""
 
+    has_segments = False
+    balanced_share = 0.4
+    """The share of users whose only endpoint is the balancer."""
     pauses = (0, 1), (2, 8), (2, 8)
     """The shortest and the longest time before a scene."""
 
@@ -162,9 +170,11 @@ class Plan:
 
 
 class LeaderPlan:
-    """A class whose commands run on the leader, with other methods on each node. Every fourth seed begins with
-    commands that run on every node, and switches. ``only`` replaces the scenes."""
+    """The recommended set-up: a class whose commands run on the leader, on the segment log. Each node has other
+    methods. Every eighth seed begins with commands that run on every node, and switches. ``only`` replaces the scenes.
+    """
 
+    has_segments, balanced_share = True, Plan.balanced_share
     has_keys, gateway_workloads = False, ()
     pauses = (0, 1), (1, 3)
     ending = staticmethod(deploys.close_the_books)
@@ -187,7 +197,7 @@ class LeaderPlan:
         random.shuffle(self.scenes)
         if only is not None:
             self.scenes = only
-        elif seed % 4 == 0:
+        elif seed % 8 == 0:
             self.machines = [Release("everywhere")] * 4
             rebuilt = {operations.rebuild: deploys.rebuild_with_one_release}
             self.scenes = [deploys.switch, *(rebuilt.get(scene, scene) for scene in self.scenes[1:])]

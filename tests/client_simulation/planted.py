@@ -1,9 +1,10 @@
 """Faults that raftkit once had, or easily could have. Each is planted, to show that the simulation finds it.
 
 ``planted_seeds.json`` has some seeds for each. A change of the code or of the plans may change what a seed does; if
-none finds its fault any more, choose new ones with ``--record``.
+none finds its fault any more, ``--ci`` searches for another, and says how to record it.
 """
 
+import itertools
 import json
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -22,8 +23,10 @@ from raftkit_core.services.leases import LeaseService
 from raftkit_core.services.watched_queries import WatchedQueries
 from raftkit_core.system.machine import SystemMachine
 from raftkit_core.types.keys import LeaseStatus
+from raftkit_http.client.retry import Attempt
 
 SEEDS_FILE = Path(__file__).with_name("planted_seeds.json")
+SEARCHED_SEEDS = 8
 
 
 @dataclass
@@ -34,6 +37,8 @@ class PlantedFault:
     """The rule that must find it."""
     can_occur: Callable[[Plan], bool] = lambda plan: True
     make_plan: Callable[[int], Plan | LeaderPlan] = Plan
+    needs_its_rule: bool = False
+    """Whether a seed counts only if no other rule is violated."""
 
 
 def _on_the_leader(patches, rule, *only):
@@ -51,7 +56,27 @@ async def _renew_only_after_the_wait(self, operation, timeout):
     return LeaseStatus(operation.lease, timers.ttl_ms(operation.lease), timers.ttl_ms(operation.lease))
 
 
+@leader.around(Attempt, "_round")
+async def _ends_after_one_pass(original, self, send):
+    answered = await original(self, send)
+    if answered is None and self._refusal is None and self._again is None and self._changes:
+        raise self._unreachable()
+    return answered
+
+
+def _crashes_behind_the_balancer(seed):
+    plan = LeaderPlan(seed, only=[scenes.crash] * 3)
+    plan.balanced_share = 1
+    return plan
+
+
 PLANTED = {
+    "unsent_write_ends_after_one_pass": PlantedFault(
+        [_ends_after_one_pass],
+        "safe_calls_are_repeated_until_the_deadline",
+        make_plan=_crashes_behind_the_balancer,
+        needs_its_rule=True,
+    ),
     "watch_takes_only_128_changes": PlantedFault(
         [(raftkit_http.client.watch, "MAX_CHANGES_AT_ONCE", 128)],
         "watches_are_never_silent",
@@ -122,7 +147,31 @@ def run_planted(name, seed, *, is_verbose=False):
 
 
 def finds(name, seed):
-    return PLANTED[name].rule in run_planted(name, seed).violations
+    fault, violations = PLANTED[name], run_planted(name, seed).violations
+    return fault.rule in violations and (len(violations) == 1 or not fault.needs_its_rule)
+
+
+def suited_seeds(name, first):
+    """Return the next ``SEARCHED_SEEDS`` seeds from ``first`` on in whose plans the fault can occur."""
+    fault = PLANTED[name]
+    suited = (seed for seed in itertools.count(first) if fault.can_occur(fault.make_plan(seed)))
+    return list(itertools.islice(suited, SEARCHED_SEEDS))
+
+
+def check_planted(name):
+    """Return whether a recorded seed finds the fault, or else one of the next suited seeds. Print the verdict."""
+    recorded = recorded_seeds()[name]
+    searched = suited_seeds(name, max(recorded) + 1)
+    seed = next((seed for seed in recorded + searched if finds(name, seed)), None)
+    command = f"uv run python tests/client_simulation --record {name}"
+    if seed is None:
+        verdict = f"NOT found, neither by {len(searched)} further seeds; try others: {command}"
+    elif seed in recorded:
+        verdict = f"found by seed {seed}"
+    else:
+        verdict = f"found by seed {seed}, but by no recorded one; record it: {command} --first {seed}"
+    print(f"the planted fault {name} is {verdict}", flush=True)
+    return seed is not None
 
 
 def recorded_seeds():

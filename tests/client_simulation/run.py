@@ -7,6 +7,7 @@ import traceback
 from collections import Counter
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from random import Random
 
 from client_simulation import operations
 from client_simulation.cluster import spawn
@@ -14,6 +15,7 @@ from client_simulation.etcd_client import EtcdClient
 from client_simulation.history import History
 from client_simulation.loop import simulated_machine
 from client_simulation.rules import Violation, all_rules
+from client_simulation.segment_disk import segment_folder
 from client_simulation.workloads.ledger import audit
 from client_simulation.world import User, World
 from raftkit_core.testing.virtual_time import OWNER, VirtualDeadlock
@@ -48,11 +50,16 @@ def run(plan, *, is_verbose=False):
 
 def play(plan, *, is_verbose=False):
     history = History()
-    with _logging_to(history.failures, is_verbose), suppress(VirtualDeadlock), simulated_machine(plan.seed) as runner:
+    with (
+        _logging_to(history.failures, is_verbose),
+        segment_folder() as folder,
+        suppress(VirtualDeadlock),
+        simulated_machine(plan.seed) as runner,
+    ):
         loop = runner.get_loop()
         loop.ends_at = RUN_SECONDS_MAX
         try:
-            runner.run(_play(World(plan, loop, history)))
+            runner.run(_play(World(plan, loop, history, folder)))
         except Exception:
             history.failures.append(traceback.format_exc())
         history.ended = min(history.ended, loop.time())
@@ -63,6 +70,7 @@ def play(plan, *, is_verbose=False):
 def judge(history):
     """Return the first violation of each rule by the rule's name, and how much the rules have judged."""
     violations, covered = {}, Counter(calls=len(history.calls), seconds=round(history.ended))
+    covered["forgotten connections"] = history.forgotten_connections
     for rule in all_rules():
         try:
             covered.update(rule(history))
@@ -82,13 +90,13 @@ async def _play(world):
         world.set_busy(True)
         users = [_start_user(world, "user", workload) for workload in plan.workloads]
         users += [_start_user(world, "etcd", workload) for workload in plan.gateway_workloads]
-        scenes = asyncio.create_task(_play_scenes(world))
+        tasks = [asyncio.create_task(_play_scenes(world)), asyncio.create_task(world.balancer.check_nodes()), *users]
         try:
-            done, _ = await asyncio.wait([scenes, *users], return_when=asyncio.FIRST_COMPLETED)
+            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         finally:
-            for task in scenes, *users:
+            for task in tasks:
                 task.cancel()
-            await asyncio.wait([scenes, *users])
+            await asyncio.wait(tasks)
         for task in done:
             task.result()
     for host in world.cluster.running:
@@ -105,6 +113,7 @@ async def _play_scenes(world):
     await world.plan.ending(world)
     assert (call := await audit(world.operator, "ledger/")).ok, f"the last audit has failed: {call}"
     world.history.ended = world.now()
+    world.history.forgotten_connections = world.balancer.forgotten
 
 
 def _start_user(world, kind, workload):
@@ -115,6 +124,9 @@ def _start_user(world, kind, workload):
     timeout = random.choice([2, 5, 5, 10])
     options = {"timeout": timeout, "discover": random.random() < 0.7, "lock_ttl": random.choice([4, 15, 15])}
     if kind != "etcd":
+        if Random(f"{world.plan.seed}/{user.name}/route").random() < world.plan.balanced_share:
+            urls, options["discover"] = [world.balancer.url], False
+            world.history.balanced.add(user.name)
         world.history.options[user.name] = options
 
     async def work():

@@ -8,13 +8,14 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from client_simulation import operations, scenes
+from client_simulation import operations, planted, scenes
 from client_simulation.etcd_client import StreamEnded
 from client_simulation.plan import LeaderPlan, Plan
 from client_simulation.planted import PLANTED, recorded_seeds
 from client_simulation.rules import Violation, all_rules
+from client_simulation.rules.availability import SETTLING_SECONDS
 from client_simulation.run import judge, play
-from raftkit_core.errors import BadCommand, Compacted, Diverged, LockLost, NotApplied
+from raftkit_core.errors import BadCommand, Compacted, Diverged, LockLost, NotApplied, Unreachable
 from raftkit_http.client.links import DirectLink, WebSocketLink
 
 
@@ -23,6 +24,10 @@ def short_run(seed):
     plan.expensive_limit = None
     plan.scenes = [scenes.rolling_restart, operations.rebuild] if plan.has_keys else [operations.replace_member]
     return play(plan)
+
+
+def shop_run():
+    return play(LeaderPlan(1, only=[scenes.crash]))
 
 
 def done(calls, **details):
@@ -41,7 +46,15 @@ def falsifications_of_keys(history):
     foreign = next(call for call in history.having("uses") if call.cluster != call.uses.cluster)
     at_the_end = {"called": history.ended, "returned": history.ended + 1}
     last_read = done(expired.reads)[-1]
+    stop = next(fault for fault in history.faults if fault.name == "graceful_stop")
+    patient = next(user for user, options in history.options.items() if options["timeout"] >= 5)
+    last_get = done(history.of("get"))[-1]
+    failed = {"user": patient, "ok": False, "error": Unreachable()}
+    after_the_stop = history.faults[0].ended + SETTLING_SECONDS + 0.01
+    during_the_stop = dict.fromkeys(["called", "returned"], max(stop.ended, after_the_stop))
     return {
+        "safe_calls_are_repeated_until_the_deadline": (last_get, failed | {"returned": last_get.called}),
+        "orderly_stops_cost_no_error": (last_get, failed | during_the_stop),
         "nothing_fails_unexpectedly": (history, {"failures": ["a traceback"]}),
         "outcomes_are_true": (entry, {"ok": False, "error": NotApplied()}),
         "limits_are_as_stated": (entry, {"is_allowed": False}),
@@ -98,16 +111,18 @@ def test_short_runs(monkeypatch):
     monkeypatch.setattr(DirectLink, "send", lambda link, frame: frames.append(frame) or send(link, frame))
     monkeypatch.delattr(WebSocketLink, "__init__")  # so that a fallback fails the run
     # Another process has other hashes of strings, and other addresses of objects.
-    program = "from client_simulation.test_short_runs import short_run; print(short_run(4).digest())"
+    program = "from client_simulation.test_short_runs import *; print(short_run(4).digest(), shop_run().digest())"
     environment = os.environ | {"PYTHONHASHSEED": "random"}
     repeated = subprocess.check_output([sys.executable, "-c", program], cwd=Path(__file__).parents[1], env=environment)
-    keys, workshop = short_run(4), short_run(5)
-    assert keys.digest() == repeated.decode().strip() != workshop.digest()
+    keys, workshop, shop = short_run(4), short_run(5), shop_run()
+    assert [keys.digest(), shop.digest()] == repeated.decode().split()
+    assert keys.digest() != workshop.digest()
+    assert keys.balanced
+    assert keys.forgotten_connections + workshop.forgotten_connections
     for operation in b"writes", b"reads", b"/v1/places":
         assert sum(operation in frame[:20] for frame in frames) > 20, "clients use the direct connection"
 
     rules = {rule.__name__: rule for rule in all_rules()}
-    shop = play(LeaderPlan(1, only=[]))
     for history, falsifications in (
         (keys, falsifications_of_keys),
         (workshop, falsifications_of_the_class),
@@ -128,6 +143,14 @@ def is_violated(rule, history):
     except Violation:
         return True
     return False
+
+
+@pytest.mark.parametrize(("finding", "verdict"), [(1, "seed 1\n"), (9, "--first 9\n"), (10, "NOT found")])
+def test_a_bounded_search_replaces_a_stale_seed(monkeypatch, capsys, finding, verdict):
+    monkeypatch.setattr(planted, "recorded_seeds", lambda: {"call_carries_defaults": [1]})
+    monkeypatch.setattr(planted, "finds", lambda name, seed: seed == finding)
+    assert planted.check_planted("call_carries_defaults") == (verdict != "NOT found")
+    assert verdict in capsys.readouterr().out
 
 
 def test_each_planted_fault_has_seeds_whose_plans_can_find_it():

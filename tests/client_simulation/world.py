@@ -5,6 +5,7 @@ import itertools
 from contextlib import asynccontextmanager
 from random import Random
 
+from client_simulation.balancer import Balancer
 from client_simulation.cluster import Cluster
 from client_simulation.history import Call, Fault
 from raftkit_core.errors import RaftError
@@ -14,13 +15,14 @@ RECOVERY_SECONDS = 60
 
 
 class World:
-    def __init__(self, plan, loop, history):
+    def __init__(self, plan, loop, history, folder):
         self.plan = plan
         self.loop = loop
         self.now = self.loop.time
         self.network = self.loop.network
         self.random = Random(f"{plan.seed}/scenes")
-        self.cluster = Cluster(self.loop, plan, history.runs)
+        self.cluster = Cluster(self.loop, plan, history.runs, folder)
+        self.balancer = Balancer(self.cluster, plan.seed)
         self.history = history
         self.users = []
         self.operator = None

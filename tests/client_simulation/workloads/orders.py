@@ -14,6 +14,7 @@ def shop(user, connection, **options):
 
 
 async def place(user, session=None, padding=0, client=None, **details):
+    details |= {"has_own_client": True} if client else {}
     client, entry = client or user.client, f"ledger/{user.unique()}"
     arguments = {"entry": entry} | ({"padding": padding} if padding else {})
 
