@@ -31,7 +31,6 @@ from raftkit_core.errors import (
     RaftError,
     from_info,
 )
-from raftkit_core.util.loop_thread import running_loop
 from raftkit_http.client.resolver import DetachedResolver
 from raftkit_http.protocol.certificates import why_refused
 from raftkit_http.protocol.results import MSGPACK, RESULTS_HEADER
@@ -210,7 +209,11 @@ def retire_connections(session: aiohttp.ClientSession, endpoint: str, unused_sec
 
 def check_loop(own: asyncio.AbstractEventLoop) -> None:
     """Raises: ConfigError if the caller runs in an event loop other than the client's ``own``."""
-    if running_loop() not in (own, None):
+    try:
+        running = asyncio.get_running_loop()
+    except RuntimeError:  # any thread may make a lock or a call that the client's loop will run
+        return
+    if running is not own:
         raise ConfigError(
             "the client was opened in another event loop; nothing was sent",
             hint="open a Client in each event loop, or share a SyncClient",

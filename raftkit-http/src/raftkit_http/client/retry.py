@@ -27,7 +27,6 @@ from raftkit_core.errors import (
     WaitTimeout,
 )
 from raftkit_core.sessions.retry import Attempts
-from raftkit_core.util.timeouts import cancelled
 from raftkit_http.client.endpoints import WARM_SECONDS, Endpoints
 from raftkit_http.client.exchange import (
     BROKE,
@@ -293,7 +292,8 @@ async def hedged(first: Awaitable[T], second: Callable[[], Awaitable[T]], second
         return results[0]
     finally:
         timer.cancel()
-        await cancelled(*tasks)
+        if tasks and tasks[0].cancel():
+            await asyncio.wait(tasks)
 
 
 def crowded(error: QueueTimeout) -> Overloaded:
