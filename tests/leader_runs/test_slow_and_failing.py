@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from dataclasses import dataclass
 
 import pytest
 from tills import RUNS, Till, everywhere, followers, lead, running
@@ -278,3 +279,47 @@ async def test_a_timer_that_goes_on_ending_the_process_waits_longer_each_time():
                 await cluster.restart(node_id)
         (timer,) = await Slow(await cluster.leader()).failed_timers()
         assert (RUNS["crash"], timer.due_ms // 60_000) == (3, 1)
+
+
+async def test_slow_commands_are_named_in_the_log_and_counted(caplog):
+    World.loop = asyncio.get_running_loop()
+    async with running(machine=Slow) as (_, leader):
+        await Slow(leader).sell()
+        World.stalls = [0.3]
+        await Slow(leader).stall([])
+        with pytest.raises(CommandRejected):
+            await Slow(leader).work(3)
+        await finish_threads()
+        assert leader._core.stalls.figures.slow_commands == {"stall": 1, "work": 1}
+    assert "the command stall took " in caplog.text
+    assert "the command work has not finished in time" in caplog.text
+
+
+@dataclass
+class Checked:
+    text: str
+
+    def __post_init__(self):
+        if self.text.startswith("slow"):
+            take(3)
+
+
+class Loading(Slow):
+    @command
+    def load(self, row: Checked) -> tuple[int, bool]:
+        self.count += 1
+        return self.count, threading.current_thread() is threading.main_thread()
+
+
+async def test_a_large_call_of_a_quick_method_is_decoded_and_run_in_a_thread_and_keeps_its_place():
+    World.loop = asyncio.get_running_loop()
+    async with running(machine=Loading) as (_, leader):
+        small, large = Checked(""), Checked("")
+        large.text = "slow" * 1000
+        for _ in range(2 * QUICK_RUNS):
+            before, _ = await Loading(leader).load(small)
+        calls = asyncio.gather(*(Loading(leader).load(row) for row in (small, large, small)))
+        await asyncio.sleep(0.2)
+        assert (World.in_loop, await Loading(leader).sold()) == ([False], before + 1)
+        await finish_threads()
+        assert await calls == [(before + 1, True), (before + 2, False), (before + 3, True)]

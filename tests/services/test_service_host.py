@@ -206,7 +206,7 @@ async def test_a_job_of_the_leader_starts_again_after_a_raft_error_and_stops_the
     assert "starts its job test again" in warning
 
 
-class Alarm(Replicated, name="alarm/1"):
+class Alarm(Replicated, name="alarm/1", run_on="leader"):
     rung: int
 
     @command

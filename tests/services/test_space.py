@@ -4,6 +4,7 @@ import asyncio
 from pathlib import Path
 
 import pytest
+from class_forms import both_forms
 
 from raftkit_core import Config, Replicated, SnapshotPolicy, command
 from raftkit_core.admin.health import ClusterStatus, verdict
@@ -177,9 +178,10 @@ class Documents(Replicated):
         del self.texts[name]
 
 
-async def test_a_replicated_class_marks_the_commands_allowed_on_a_full_disk(disks):
-    async with memory_cluster(1, snapshots=disks.snapshots, machine=Documents) as cluster:
-        documents = Documents(await cluster.leader())
+@both_forms(Documents)
+async def test_a_replicated_class_marks_the_commands_allowed_on_a_full_disk(disks, kind):
+    async with memory_cluster(1, snapshots=disks.snapshots, machine=kind) as cluster:
+        documents = kind(await cluster.leader())
         await documents.store("a", "text")
         await disks.fill("n1")
         with pytest.raises(NoSpace):

@@ -541,6 +541,8 @@ class LeaderMachine(ReplicatedMachine, EffectMachine):
     def __init__(self, state_class: type[State] = State) -> None:
         self._unapplied = Unapplied(threading.Lock())
         super().__init__(state_class)
+        if self.has_slow_calls:
+            self.large_call_bytes = 2 * 1024
 
     @property
     def stored_types(self) -> Mapping[str, str]:

@@ -6,6 +6,7 @@ from __future__ import annotations
 from asyncio import Future
 from collections import deque
 from collections.abc import Callable
+from concurrent.futures import Future as ThreadResult
 from math import inf
 from typing import Any
 
@@ -34,6 +35,8 @@ class HeldCall(msgspec.Struct, gc=False):
     retry finds the outcome."""
     verdict: CommandRejected | None = None
     """The refusal that its entry will carry, because its run was abandoned."""
+    decoding: ThreadResult[Any] | None = None
+    """Set while a thread decodes this call, because it is large."""
 
 
 class HeldCalls:

@@ -22,6 +22,7 @@ from raftkit_core.runtime.held_calls import HeldCall, HeldCalls
 from raftkit_core.runtime.inbox import ClientWrite, definite, refuse
 from raftkit_core.runtime.session_forecast import SessionForecast
 from raftkit_core.runtime.slow_methods import SlowMethods
+from raftkit_core.runtime.stalls import STALL_SECONDS
 from raftkit_core.runtime.views import QueueView, SessionsView, WriteLimitView
 from raftkit_core.state_machine.effects import MAX_EFFECT_BYTES, EffectMachine, WorkingCopy
 from raftkit_core.types.entry import EFFECTS, ENVELOPE_VERSION, EffectEnvelope, Envelope, encode_envelope
@@ -62,6 +63,7 @@ class LeaderRuns:
         self._keeper = CopyKeeper(core, effects, partial(core.notify, self.advance))
         self._forecast = SessionForecast(core.worker.system, core.sessions)
         self._slow = SlowMethods(self._now)
+        self._large_bytes = effects.large_call_bytes
         self._leadership: LogId | None = None
         self._is_pausing = False
         self._run: _Run | None = None
@@ -102,12 +104,14 @@ class LeaderRuns:
             self._run = None
         if not self._held.calls:
             return
-        if (refusal := self._refusal_of_all(now)) is not None:
+        if (refusal := self._engine.write_refusal(now)) is not None:
             self._refuse_held(lambda: refusal)
             return
         self._held.refuse_late(now, self._keeper.why_late)
         if self._keeper.copy is not None and not self._is_pausing:
             self._run_held(self._keeper.copy, now)
+        elif self._keeper.copy is None and self._core.write_limit.pause is not None:
+            self._answer_paused(now)
 
     def close(self, make_error: Callable[[], RaftError]) -> None:
         """Fail all callers because the node has stopped."""
@@ -123,10 +127,12 @@ class LeaderRuns:
             self._forecast.forget(inf)
             self._slow.begin_leadership(0 if first is None else first.index)
 
-    def _refusal_of_all(self, now: float) -> RaftError | None:
-        limit = self._core.write_limit
-        is_paused = limit.pause is not None and self._keeper.copy is None  # no copy is made before the pause ends
-        return self._engine.write_refusal(now) or (limit.error() if is_paused else None)
+    def _answer_paused(self, now: float) -> None:
+        """No copy is made before a pause ends. Only retries of applied calls pass it, and they need none."""
+        while self._held.calls:
+            call = self._held.pop()
+            self._settle(call, self._refusal_before(call, now) or self._entry(call, b"", now))
+        self._append(now)
 
     def _refuse_held(self, make_error: Callable[[], RaftError]) -> None:
         if self._run is not None:
@@ -161,7 +167,8 @@ class LeaderRuns:
             self._entry_bytes += len(outcome)
         elif not call.future.done():
             call.future.set_exception(outcome)
-            if isinstance(outcome, Overloaded):  # no later call may overtake this one
+            if isinstance(outcome, Overloaded) and not self._core.write_limit.bars(call.payload):
+                # No later call may overtake this one. A pause or a quota judges each call by itself.
                 self._refuse_held(partial(Overloaded, outcome.message, hint=outcome.hint))
 
     def _run_plain(self, copy: WorkingCopy, now: float, until: float) -> bytes | RaftError | None:
@@ -173,6 +180,8 @@ class LeaderRuns:
         decode, quick = self._machine.codec.decode_command, self._slow.quick
         (index, time_ms), began = self._place(now), clock()
         while not ((call := held[0]).envelope.session or call.condition or call.has_begun or call.future.done()):
+            if len(call.payload) > self._large_bytes:
+                break
             try:
                 command = decode(call.envelope.body)
             except Exception:
@@ -204,7 +213,8 @@ class LeaderRuns:
         if envelope.session and not self._forecast.admits(envelope):
             return self._entry(call, b"", now)
         try:
-            command = self._machine.codec.decode_command(envelope.body)
+            if (command := self._decoded(call)) is None:
+                return None
         except MemoryError:
             raise
         except Exception as error:  # a validator of an argument may raise anything
@@ -213,7 +223,7 @@ class LeaderRuns:
             return self._keep(copy, call, self._refusing(command, call.verdict, copy, now), now)
         method, began = type(command), self._now()
         place = self._place(now)
-        if self._is_quick_timer(copy, command, place[1]) if method is Fire else self._is_quick_call(method, envelope):
+        if self._is_quick_timer(copy, command, place[1]) if method is Fire else self._is_quick_call(method, call):
             return self._finish(copy, call, command, copy.run(command, *place), self._now() - began, now)
         if self._slow.stuck_runs(method) >= (STUCK_TIMERS_MAX if method is Fire else 1):
             stuck = self._too_slow(f"{self._name(command, None)} is still running an earlier call")
@@ -225,16 +235,29 @@ class LeaderRuns:
     def _refusal_before(self, call: HeldCall, now: float) -> RaftError | None:
         if call.future.done() and not call.has_begun:
             return Overloaded("its caller has given up")
-        if self._core.write_limit.is_paused_for(call.payload):
-            return self._core.write_limit.error()
+        if (refusal := self._core.write_limit.bars(call.payload)) is not None:
+            return refusal
         if call.condition is None:
             return None
         if call.condition.last_log_id is not None:
             self._append(now)
         return self._engine.write_refusal(now, 0, call.condition)
 
-    def _is_quick_call(self, method: type, call: Envelope) -> bool:
-        return not (call.session and self._slow.may_be_carried_over(call)) and method in self._slow.quick
+    def _decoded(self, call: HeldCall) -> Any:
+        """Return the command of ``call``; None while a thread decodes it. Raises: whatever its validators raise."""
+        decode = self._machine.codec.decode_command
+        if len(call.payload) <= self._large_bytes:
+            return decode(call.envelope.body)
+        thread = call.decoding = call.decoding or self._slow.in_thread(partial(decode, call.envelope.body))
+        if not thread.done():
+            return None
+        call.decoding = None  # a run may change the arguments, so a second run must not get them
+        return thread.result()
+
+    def _is_quick_call(self, method: type, call: HeldCall) -> bool:
+        if call.envelope.session and self._slow.may_be_carried_over(call.envelope):
+            return False
+        return method in self._slow.quick and len(call.payload) <= self._large_bytes
 
     def _is_quick_timer(self, copy: WorkingCopy, fire: Fire, time_ms: int) -> bool:
         """A marked timer needs a thread. So does one that is fired by key, which the next leader might not mark."""
@@ -266,6 +289,7 @@ class LeaderRuns:
     def _abandon(self, call: HeldCall, command: Any, timer: Any, fault: str) -> CommandRejected:
         """Leave the copy to the thread, which cannot be stopped. The next copy refuses the call."""
         self._slow.note_too_slow(_method_of(command, timer))
+        self._report_slow(command, timer, fault)
         call.verdict = self._too_slow(f"{self._name(command, timer)} {fault}")
         self._run = None
         self._keeper.drop()
@@ -276,9 +300,12 @@ class LeaderRuns:
     ) -> bytes | RaftError | None:
         """Judge the run of ``command``, which can still be undone. The result is as that of :meth:`_begin`."""
         self._slow.note(_method_of(command, copy.fired), seconds)
-        if self._is_too_slow(seconds):
-            if self._is_too_slow(self._slow.idle_seconds()):
-                return self._run_again(copy, call, command, seconds, now)
+        is_too_slow = self._is_too_slow(seconds)
+        if is_too_slow and self._is_too_slow(self._slow.idle_seconds()):
+            return self._run_again(copy, call, command, seconds, now)
+        if seconds > STALL_SECONDS:
+            self._report_slow(command, copy.fired, f"took {seconds * 1000:.0f} ms")
+        if is_too_slow:
             self._slow.note_too_slow(_method_of(command, copy.fired))
             error = self._too_slow(f"{self._name(command, copy.fired)} took {seconds * 1000:.0f} ms")
         elif len(effect) > MAX_EFFECT_BYTES:
@@ -323,6 +350,9 @@ class LeaderRuns:
             hint="split it into smaller commands, and do not wait in a command",
         )
 
+    def _report_slow(self, command: Any, timer: Any, fault: str) -> None:
+        self._core.stalls.slow_run(self._name(command, timer).removesuffix("()"), fault)
+
     def _name(self, command: Any, timer: Any) -> str:
         if type(command) is Fire:
             return "a timer" if timer is None else f"{timer.method}()"
@@ -361,7 +391,7 @@ class LeaderRuns:
 
     def _refusal_after(self, call: HeldCall, size_bytes: int, now: float) -> RaftError | None:
         limit = self._core.write_limit
-        return self._engine.write_refusal(now, size_bytes) if limit.allows(call.payload, size_bytes) else limit.error()
+        return limit.lacks_space(call.payload, size_bytes) or self._engine.write_refusal(now, size_bytes)
 
     def _next_index(self) -> int:
         return self._engine.state.log.last_index + 1 + len(self._entries)

@@ -6,9 +6,8 @@ before it enters the log, or registered under its log id until its outcome is kn
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from itertools import chain, compress, islice
-from operator import not_
 from typing import Any
 
 from raftkit_core.engine.engine import Engine
@@ -78,8 +77,8 @@ class ClientWrites:
         payloads = writes[0].payloads
         if len(writes) > 1:
             payloads = list(chain.from_iterable([write.payloads for write in writes]))
-        if (refused := self._limit.refused(payloads)) is not None:
-            self._append_without(writes, refused, now)
+        if (refusals := self._limit.refusals(payloads)) is not None:
+            self._append_without(writes, refusals, now)
             return
         self._alone = self._alone + 1 if len(payloads) == 1 and not self._waiting.writers else 0
         first = self._engine.handle_client_write(payloads, now, writes[0].condition)
@@ -99,10 +98,10 @@ class ClientWrites:
             self._inbox.take()
             self.append([part], now)
 
-    def _append_without(self, writes: Sequence[ClientWrite], refused: list[bool], now: float) -> None:
-        """Refuse the commands for which there is no space, and append the others."""
-        marks = iter(refused)
-        rests = [_without(write, list(islice(marks, len(write.payloads))), self._limit.error) for write in writes]
+    def _append_without(self, writes: Sequence[ClientWrite], refusals: list[RaftError | None], now: float) -> None:
+        """Refuse the commands that have an error in ``refusals``, and append the others."""
+        errors = iter(refusals)
+        rests = [_without(write, list(islice(errors, len(write.payloads)))) for write in writes]
         if rest := [write for write in rests if write is not None]:
             self.append(rest, now)
 
@@ -154,13 +153,16 @@ def _in_time(write: ClientWrite, now: float) -> ClientWrite | None:
         return write
     if not write.is_joined and not all(late):
         return write  # these writes are one caller's request, so they are refused only if all of them are late
-    return _without(write, late, lambda: Overloaded("the write was still queued at its deadline; nothing was written"))
+    text = "the write was still queued at its deadline; nothing was written"
+    return _without(write, [Overloaded(text) if is_late else None for is_late in late])
 
 
-def _without(write: ClientWrite, refused: list[bool], make_error: Callable[[], RaftError]) -> ClientWrite | None:
-    """Fail the writes in ``write`` whose flag in ``refused`` is set. Return the others, or None if none is left."""
-    refuse(compress(write.futures, refused), make_error)
-    kept = list(map(not_, refused))
+def _without(write: ClientWrite, refusals: list[RaftError | None]) -> ClientWrite | None:
+    """Fail the writes in ``write`` that have an error in ``refusals``. Return the others, or None if none is left."""
+    for future, refusal in zip(write.futures, refusals, strict=True):
+        if refusal is not None and not future.done():
+            future.set_exception(refusal)
+    kept = [refusal is None for refusal in refusals]
     if not any(kept):
         return None
     return ClientWrite(

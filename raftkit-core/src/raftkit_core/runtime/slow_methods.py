@@ -14,9 +14,12 @@ from contextvars import copy_context
 from math import inf
 from threading import Thread
 from time import process_time
+from typing import TypeVar
 
 from raftkit_core.sessions.state import MAX_RESULTS
 from raftkit_core.types.entry import Envelope
+
+T = TypeVar("T")
 
 QUICK_SECONDS = 0.005
 QUICK_RUNS = 32
@@ -79,10 +82,10 @@ class SlowMethods:
         seconds = self._looked_at[0] - began
         return seconds if self._looked_at[1] - cpu_began < seconds / 2 else 0.0
 
-    def in_thread(self, run: Callable[[], bytes]) -> Future[bytes]:
+    def in_thread(self, run: Callable[[], T]) -> Future[T]:
         """Start ``run`` in a thread, and wait for it up to ``PATIENCE_SECONDS`` on the node's clock. Virtual time
         stands still meanwhile, so simulations stay deterministic."""
-        result: Future[bytes] = Future()
+        result: Future[T] = Future()
 
         def work() -> None:
             try:

@@ -195,6 +195,11 @@ class StallDetector:
         self._log(f"{name} {command}", f"{text}: split it into smaller commands")
         self._instruments.on_plugin_stall(name, seconds)
 
+    def slow_run(self, command: str, fault: str) -> None:
+        """Report a slow command that only the leader has run. It delays other commands even if it has a thread."""
+        self.figures.slow_commands[command] += 1
+        self._log(f"command {command}", f"the command {command} {fault}: split it into smaller commands")
+
     def unfinished(self, plugin: object, method: str, seconds: float) -> None:
         """Report that ``plugin.method`` has not finished after ``seconds``. The caller must report each call only
         once."""

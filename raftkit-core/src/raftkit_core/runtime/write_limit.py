@@ -62,8 +62,6 @@ class WriteLimit:
         self.pause: Callable[[], RaftError] | None = None
         """While this is set, every new command of the application is refused with the error that it returns."""
         self.quotas: list[Quota] = []
-        self._refusing: Quota | None = None
-        """The quota that the last call of :meth:`refused` has named commands for."""
 
     def limit_of(self, node: NodeId, report: SpaceReport) -> Limit:
         """Compute the limit on log growth from the space report of ``node``. Entries that the node had not applied at
@@ -100,47 +98,42 @@ class WriteLimit:
         """Why every write that takes space is refused; None if there is space."""
         return self._limit.reason if self._engine.state.log_sizes.total >= self._limit.total_bytes else None
 
-    def refused(self, payloads: Sequence[bytes]) -> list[bool] | None:
-        """For each of ``payloads`` whether it must be refused; None if all may be appended."""
-        if self.pause is not None and self._engine.is_leader:
-            paused = list(map(self.is_paused_for, payloads))
-            return paused if any(paused) else None
-        for quota in self.quotas:
-            if quota.is_used_up() and any(needing := [self._needs(quota, payload) for payload in payloads]):
-                self._refusing = quota
-                return needing
-        self._refusing = None
-        total = self._state.log_sizes.total
-        if total + self._max_uncommitted_bytes < self._half_way:
+    def refusals(self, payloads: Sequence[bytes]) -> list[RaftError | None] | None:
+        """The error for each of ``payloads`` that must not be appended; None if all may be."""
+        if self.is_far(self._max_uncommitted_bytes) or not self._engine.is_leader:
             return None
-        if total + sum(map(len, payloads)) < self._half_way or not self._engine.is_leader:
+        if self.is_far(sum(map(len, payloads))):
             return None
-        self.on_half_way()
-        refused = []
+        refusals, size_bytes = [], 0
         for payload in payloads:
-            refused.append(total + len(payload) > self._limit.total_bytes and not self._always_passes(payload))
-            total += 0 if refused[-1] else len(payload)
-        return refused if any(refused) else None
-
-    def is_paused_for(self, payload: bytes) -> bool:
-        return self.pause is not None and self._new_command(payload) is not None
+            refusal = self.bars(payload) or self.lacks_space(payload, size_bytes + len(payload))
+            refusals.append(refusal)
+            size_bytes += 0 if refusal else len(payload)
+        return refusals if any(refusals) else None
 
     def is_far(self, size_bytes: int) -> bool:
-        """Whether any commands may let the log grow by ``size_bytes``."""
-        return self.pause is None and self._engine.state.log_sizes.total + size_bytes < self._half_way
+        """Whether any commands may let the log grow by ``size_bytes``, so that none needs a check of its own."""
+        for quota in self.quotas:
+            if quota.is_used_up():
+                return False
+        return self.pause is None and self._state.log_sizes.total + size_bytes < self._half_way
 
-    def allows(self, call: bytes, size_bytes: int) -> bool:
-        """Whether the log may grow by ``size_bytes``, of which the last are the effect of ``call``."""
-        total = self._engine.state.log_sizes.total + size_bytes
+    def bars(self, payload: bytes) -> RaftError | None:
+        """The error of a pause or a quota that keeps ``payload`` out of the log, whatever its size."""
+        if self.pause is not None:
+            return None if self._new_command(payload) is None else self.pause()
+        for quota in self.quotas:
+            if quota.is_used_up() and self._needs(quota, payload):
+                return quota.error()
+        return None
+
+    def lacks_space(self, payload: bytes, size_bytes: int) -> NoSpace | None:
+        """The error if the log may not grow by ``size_bytes``, of which the last are ``payload`` or its effect."""
+        total = self._state.log_sizes.total + size_bytes
         if total >= self._half_way:
             self.on_half_way()
-        return total <= self._limit.total_bytes or self._always_passes(call)
-
-    def error(self) -> RaftError:
-        if self.pause is not None:
-            return self.pause()
-        if self._refusing is not None:
-            return self._refusing.error()
+        if total <= self._limit.total_bytes or self._always_passes(payload):
+            return None
         rest = "" if self._limit.is_used_up else ", and this write with those in progress may take more than the rest"
         return NoSpace(f"there is no space for this write: {self._limit.reason}{rest}", hint=self._limit.hint)
 

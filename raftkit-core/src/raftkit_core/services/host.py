@@ -13,6 +13,7 @@ import msgspec
 
 from raftkit_core.config import ReadPolicy
 from raftkit_core.errors import BadRequest, Fatal, ForwardToLeader, OutcomeUnknown, PluginError, RaftError
+from raftkit_core.replicated.schema import plain_call
 from raftkit_core.runtime.views import LeaderView
 from raftkit_core.runtime.write_limit import Quota
 from raftkit_core.services.forwarding import OVERDUE_SECONDS, Forwarder
@@ -149,7 +150,7 @@ class ServiceHost:
     ) -> Iterator[None]:
         """Within the ``with`` block, and while ``is_used_up()``, keep each new command for which ``needs(command)`` is
         true out of the log. Its caller gets ``error()``. ``is_used_up`` runs before each append and must be quick."""
-        quota = Quota(is_used_up, needs, error)
+        quota = Quota(is_used_up, lambda command: needs(plain_call(command)), error)
         self._core.write_limit.quotas.append(quota)
         try:
             yield

@@ -58,6 +58,8 @@ class EffectMachine(ABC):
     name: ClassVar[str]
     leader_runs_from: ClassVar[float] = inf
     """The machine's level from which it does so. The methods below are called only if this is finite."""
+    large_call_bytes = 64 * 1024
+    """A larger call is decoded and run in a thread, however quick its method has been."""
 
     @property
     @abstractmethod
