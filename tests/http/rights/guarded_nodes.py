@@ -29,7 +29,7 @@ class MineRecord(msgspec.Struct):
     count: int
 
 
-class Counters(Replicated):
+class Counters(Replicated, run_on="leader"):
     name = "counters/1"
     count: int = 0
 
@@ -92,7 +92,7 @@ class Guarded:
             is_stream = got.status == 200 and ("/watch" in path or path == "/v1/snapshot")
             return Reply(got.status, "" if is_stream else await got.text())
 
-    async def frame(self, who: str | None, op: str, body: Any, *, is_direct: bool = False) -> Reply:
+    async def frame(self, who: str | None, op: str, body: Any, *, is_direct: bool = True) -> Reply:
         """Send one frame on a new connection. The status is 403 if anything in it was denied, or 400 if it failed."""
         if (opening := await self.ask(who, "GET", "/v1/ws")).status in (401, 403):
             return opening

@@ -132,7 +132,9 @@ async def responses(folder: Path, seed: int, world: int) -> list[tuple[Any, ...]
         for _ in range(REQUESTS):
             method, path, body = requests.next()
             reply = await (
-                node.frame("mine", path, body) if method == "frame" else node.ask("mine", method, path, body)
+                node.frame("mine", path, body, is_direct=seed % 2 == 0)
+                if method == "frame"
+                else node.ask("mine", method, path, body)
             )
             text = re.sub(r'"(remaining_ms|cluster_id)":"?\w+"?', "", reply.text)
             seen.append((reply.status, re.sub(r"\b\d{16}\b", lambda lease: str(int(lease[0]) - base), text)))

@@ -12,17 +12,20 @@ from types import SimpleNamespace
 
 import msgspec
 import pytest
+from class_forms import both_forms
 from direct_connections import direct_connection
-from guarded_nodes import Counters, Tokens, guarded_node, guarding
+from guarded_nodes import Counters, MineRecord, Tokens, guarded_node, guarding
 from served_gateway import b64
 from shop import Release1
 
 from raftkit_cli.remote.key_ranges import Selection, count_keys
-from raftkit_core import Replicated
+from raftkit_core import Replicated, command
 from raftkit_core.admin import tokens as tokens_module
 from raftkit_core.admin.tokens import new_token, revoke_token
 from raftkit_core.errors import AccessDenied, ConfigError, LeaseNotFound
 from raftkit_core.recipes import WorkQueue
+from raftkit_core.replicated.schema import Exact
+from raftkit_core.services.writes import Writes
 from raftkit_core.testing.cluster import memory_cluster
 from raftkit_core.types.keys import Compare, DeleteRange, If, KeyRange, PutRecord, Revoke
 from raftkit_core.types.kv import Put
@@ -33,7 +36,7 @@ from raftkit_http.server import access as access_module
 @pytest.mark.parametrize("has_snapshot", [False, True])
 async def test_owners_outlast_a_restart(tmp_path: Path, machine: str, has_snapshot: bool) -> None:
     tokens = Tokens(tmp_path)
-    options = {"storage": "sqlite:raft.db", "state_machine": machine, "data_dir": tmp_path}
+    options = {"storage": "segments:log", "state_machine": machine, "data_dir": tmp_path}
     async with guarded_node(tokens, **options) as node, node.client("theirs") as theirs:
         url = node.raft.metrics().value.membership.membership.nodes["n1"].peer
         await theirs.lease_grant(600)
@@ -129,7 +132,7 @@ async def test_the_client_fails_only_the_denied_calls_of_a_frame(tmp_path: Path)
 
 
 async def test_writes_of_a_socket_keep_their_order_while_a_lease_is_looked_up(tmp_path: Path) -> None:
-    options = {"storage": "sqlite:raft.db", "state_machine": "sqlite-kv:kv.db", "data_dir": tmp_path}
+    options = {"storage": "segments:log", "state_machine": "sqlite-kv:kv.db", "data_dir": tmp_path}
     async with guarded_node(Tokens(tmp_path), **options) as node:
         lease = (await node.ask("mine", "POST", "/v1/leases", {"ttl_ms": 600_000})).data["id"]
         commands = [PutRecord("mine/a", b"", lease), Put("mine/a", b"")] * 10
@@ -166,13 +169,14 @@ class Office(Replicated):
     theirs: WorkQueue[str]
 
 
-async def test_a_prefix_allows_one_queue_and_no_receipt_of_another(tmp_path: Path) -> None:
+@both_forms(Office)
+async def test_a_prefix_allows_one_queue_and_no_receipt_of_another(tmp_path: Path, kind) -> None:
     async with (
-        guarded_node(Tokens(tmp_path, ("mine.",)), state_machine=Office) as node,
+        guarded_node(Tokens(tmp_path, ("mine.",)), state_machine=kind) as node,
         node.client("mine") as first,
         node.client("theirs") as second,
     ):
-        mine, theirs = Office(first), Office(second)
+        mine, theirs = kind(first), kind(second)
         await theirs.theirs.put("secret")
         foreign = await theirs.theirs.take()
         job, _ = await asyncio.gather(mine.mine.take(timeout=30), mine.mine.put("own"))
@@ -182,6 +186,45 @@ async def test_a_prefix_allows_one_queue_and_no_receipt_of_another(tmp_path: Pat
         assert not await mine.mine.ack(foreign.receipt)
         assert await mine.mine.ack(job.receipt)
         assert await theirs.theirs.ack(foreign.receipt)
+
+
+class Recording(Counters):
+    @command
+    def mine_put(self, record: MineRecord) -> int:
+        return record.count
+
+    @command
+    def theirs_put(self, record: MineRecord) -> None:
+        self.count += 100
+
+
+@pytest.mark.parametrize("knows_level", [True, False])
+async def test_a_follower_judges_the_calls_that_it_passes_on(tmp_path: Path, monkeypatch, knows_level: bool) -> None:
+    async with memory_cluster(["n1"], learners=["n2"], machine=Recording) as cluster:
+        follower = cluster.raft("n2")
+        await follower.read(lambda _: None, timeout=60)
+        monkeypatch.setattr(Writes, "may_have_missed_switch", lambda _: not knows_level)
+        async with guarding(follower, Tokens(tmp_path)) as node, node.client("mine") as client:
+            counters = Recording(client)
+            await counters.mine_add()
+            assert await counters.mine_put(MineRecord(7)) == 7
+            for call in (counters.theirs_add, lambda: counters.theirs_put(MineRecord(7))):
+                with pytest.raises(AccessDenied, match="the method 'theirs_"):
+                    await call()
+            assert await counters.mine_get() == [MineRecord(1)]
+
+
+async def test_a_call_that_names_two_methods_or_none_runs_no_foreign_one(tmp_path: Path) -> None:
+    pack = msgspec.msgpack.encode
+    mine, theirs = (pack("type") + pack(name) for name in ("mine_add", "theirs_add"))
+    bodies = [b"\x82" + mine + theirs, b"\x82" + theirs + mine, pack({}), pack({"type": ""})]
+    async with guarded_node(Tokens(tmp_path), state_machine=Counters) as node:
+        for body in bodies:
+            assert (await node.frame("mine", "write", body)).status in (400, 403)
+        assert await Counters(node.raft).mine_get() == [MineRecord(0)]
+        for body in bodies:  # in a wrapper, the leader chooses the method by the name that was judged
+            await node.frame("mine", "write", pack(Exact(msgspec.Raw(body))))
+        assert (await Counters(node.raft).mine_get())[0].count < 100
 
 
 async def test_an_unknown_method_suggests_no_hidden_one(tmp_path: Path) -> None:
