@@ -29,6 +29,13 @@ from raftkit_core.testing.run_kit import run_kit, summary
 
 
 @pytest.mark.parametrize("kind", KINDS)
+def test_a_new_plugin_admits_no_earlier_release_than_the_one_that_wrote_it(kind: str) -> None:
+    project = tomllib.loads(render(kind, check_name("new"))["pyproject.toml"])["project"]
+    required = project["dependencies"] + project["optional-dependencies"]["test"]
+    assert {each.partition("~=")[2] for each in required if each.startswith("raftkit")} == {__version__}
+
+
+@pytest.mark.parametrize("kind", KINDS)
 def test_every_file_is_complete_and_compiles(kind: str) -> None:
     rendered = render(kind, check_name("two-words"))
     for path, text in rendered.items():

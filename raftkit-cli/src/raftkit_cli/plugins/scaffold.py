@@ -98,7 +98,7 @@ def render(kind: str, names: Names) -> dict[str, str]:
     from importlib.metadata import version
     from importlib.resources import files
 
-    core = ".".join(version("raftkit-core").split(".")[:2]) + ".0"
+    core = version("raftkit-core").partition("+")[0]  # an earlier release may lack what the templates import
     values = {
         "name": names.name,
         "distribution": names.distribution,
