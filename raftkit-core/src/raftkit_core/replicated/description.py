@@ -16,6 +16,7 @@ import msgspec
 from msgspec.structs import FieldInfo, fields
 
 from raftkit_core.errors import BadCommand, NotFound
+from raftkit_core.replicated.codec import Passed, Undecoded
 from raftkit_core.replicated.datatypes import convert, plain_annotation, schema_hook, to_builtins
 from raftkit_core.replicated.losses import unknown_field
 from raftkit_core.replicated.machine import ReplicatedMachine
@@ -74,6 +75,14 @@ async def decode_large(machine: RaftStateMachine, decode: Callable[..., _T], *ar
     if isinstance(machine, ReplicatedMachine) and machine.has_slow_calls:
         return await machine.in_thread(decode, *arguments)
     return decode(*arguments)
+
+
+def called_method(machine: RaftStateMachine, request: Any) -> str | None:
+    """Return the name of the method that a command or query calls; None if it is no call of a replicated class.
+    ``request`` may come from ``Raft.decode_command``, which leaves a call encoded if only the leader can decode it."""
+    if isinstance(request, Passed | Undecoded) and isinstance(machine, ReplicatedMachine):
+        return machine.codec.named(request.body)[0]
+    return type(request).__name__ if isinstance(request, MethodCall) else None
 
 
 def _callable_methods(schema: Schema) -> dict[str, Method]:
@@ -220,4 +229,4 @@ def _annotation(type_: Any) -> str:
     return "..." if type_ is Ellipsis else getattr(type_, "__name__", str(type_))
 
 
-__all__ = ["call_from_json", "decode_large", "describe_methods"]
+__all__ = ["call_from_json", "called_method", "decode_large", "describe_methods"]

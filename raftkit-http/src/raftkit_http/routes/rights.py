@@ -19,8 +19,7 @@ from raftkit_core.admin.status import PlacesStatus, SessionsStatus
 from raftkit_core.config import ReadPolicy
 from raftkit_core.errors import AccessDenied, LeaseNotFound, RaftError, SessionExpired
 from raftkit_core.kv.rules import named_keys, parts_of
-from raftkit_core.replicated.codec import CallCodec, Passed, Undecoded
-from raftkit_core.replicated.schema import MethodCall
+from raftkit_core.replicated.description import called_method
 from raftkit_core.types.keys import (
     LEASE_IDS_LEVEL,
     GetLease,
@@ -85,10 +84,8 @@ def require_query(call: Call, query: Any) -> None:
 
 def _require_part(call: Call, part: Any) -> None:
     """Judge the names in one of the ``parts_of`` a command or query."""
-    if isinstance(part, MethodCall):
-        require_method(call, type(part).__name__)
-    elif isinstance(part, Passed | Undecoded) and isinstance(codec := call.raft.machine.codec, CallCodec):
-        require_method(call, codec.named(part.body)[0])  # only the leader can decode the arguments
+    if (method := called_method(call.raft.machine, part)) is not None:
+        require_method(call, method)
     elif call.raft.machine.name != KV_MACHINE:
         raise _denied(call, f"the state machine {call.raft.machine.name}, which has neither keys nor methods")
     elif (keys := part.key if isinstance(part, Get) else named_keys(part)) is not None:
