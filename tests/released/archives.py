@@ -13,7 +13,8 @@ def pack(folder: Path, target: Path) -> None:
             archive.add(path, path.name, filter=lambda info: info.replace(uid=0, gid=0, uname="", gname="", deep=False))
 
 
-def extract(archive: tarfile.TarFile, folder: Path) -> None:
-    """Extract one of the project's own archives. Python before 3.11.4, as in Debian 12, has no extraction filters."""
+def extract(archive: tarfile.TarFile, folder: Path, prefix: str = "") -> None:
+    """Extract the files whose paths begin with ``prefix`` from one of the project's own archives. Python before 3.11.4,
+    as in Debian 12, has no extraction filters."""
     archive.extraction_filter = getattr(tarfile, "data_filter", None)
-    archive.extractall(folder)
+    archive.extractall(folder, (each for each in archive if each.name.startswith(prefix)))

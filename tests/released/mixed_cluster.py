@@ -25,6 +25,7 @@ from raftkit_core.types.kv import Put, WriteResult
 from raftkit_http import Client
 
 TODAY = sys.executable
+SQLITE, SEGMENTS = "sqlite:raft.db", "segments:log"
 SESSION_WRITERS = 3
 KEYS = 100_000
 SETTINGS = """
@@ -46,6 +47,11 @@ class Release(NamedTuple):
     """Whether the node starts with ``hold_levels``, so that older releases can join a cluster that it begins."""
 
 
+def storage_of(version: str) -> str:
+    """The log storage that the manual of a release recommends."""
+    return SQLITE if version in ("0.1.0", "0.1.9", "0.1.13", "0.1.14") else SEGMENTS
+
+
 def start(cluster: RealCluster, node_id: str, release: Release) -> None:
     node = cluster.nodes[node_id]
     node.python, node.machine = release.python, release.machine
@@ -53,9 +59,12 @@ def start(cluster: RealCluster, node_id: str, release: Release) -> None:
 
 
 @contextlib.contextmanager
-def started(folder: Path, *releases: Release, founders: Collection[str] | None = None) -> Iterator[RealCluster]:
+def started(
+    folder: Path, *releases: Release, founders: Collection[str] | None = None, storage: str = SQLITE
+) -> Iterator[RealCluster]:
     """Start a cluster with one node for each release. Only ``founders`` begin it (None: all nodes)."""
-    with pytest.MonkeyPatch.context() as environment, RealCluster(folder, len(releases), settings=SETTINGS) as cluster:
+    cluster = RealCluster(folder, len(releases), storage=storage, settings=SETTINGS)
+    with pytest.MonkeyPatch.context() as environment, cluster:
         environment.setenv("PYTHONPATH", str(Path(__file__).parent))  # where nodes find inventory.py
         for node, release in zip(cluster.nodes.values(), releases, strict=True):
             node.python, node.machine = release.python, release.machine

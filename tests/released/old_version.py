@@ -36,14 +36,19 @@ def why_not(commit: str) -> str | None:
     return None
 
 
-def install(folder: Path, commit: str) -> Path:
-    """Install the release ``commit`` below ``folder``; return its Python."""
-    source, environment = folder / "source", folder / "environment"
+def unpack(source: Path, commit: str) -> Path:
+    """Put the packages of the release ``commit`` into the folder ``source``, and return it."""
     archive = subprocess.run(
         ["git", "archive", commit, *PACKAGES], cwd=ROOT, capture_output=True, check=True, timeout=STEP_S
     )
     with tarfile.open(fileobj=BytesIO(archive.stdout)) as files:
         extract(files, source)
+    return source
+
+
+def install(folder: Path, commit: str) -> Path:
+    """Install the release ``commit`` below ``folder``; return its Python."""
+    source, environment = unpack(folder / "source", commit), folder / "environment"
     python = environment / "bin" / "python"
     clean_commands.run("uv", "venv", "-q", "--python", sys.executable, environment, cwd=folder, seconds=STEP_S)
     clean_commands.run(

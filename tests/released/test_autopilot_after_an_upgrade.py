@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from mixed_cluster import SETTINGS, TODAY, eventually, lead, session_writers
+from mixed_cluster import SETTINGS, SQLITE, TODAY, eventually, lead, session_writers
 from nodes import RealCluster
 
 from raftkit_core import AutopilotPolicy
@@ -63,7 +63,7 @@ async def test_a_node_joins_only_after_the_last_upgrade_and_no_write_is_lost(
             with pytest.raises(LevelTooLow, match="runs an older raftkit"):
                 await client.set_autopilot(AutopilotPolicy(admit=("n*",)))
 
-    with RealCluster(tmp_path, 4, settings=SETTINGS) as cluster:
+    with RealCluster(tmp_path, 4, storage=SQLITE, settings=SETTINGS) as cluster:
         seeds = [cluster.nodes[member].peer for member in MEMBERS]
         (tmp_path / "joining.toml").write_text(f"{SETTINGS}[node]\njoin = {json.dumps(seeds)}\n")
         for member in MEMBERS:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import aiohttp
 import pytest
-from mixed_cluster import SETTINGS, TODAY, Release, eventually, start
+from mixed_cluster import SETTINGS, SQLITE, TODAY, Release, eventually, start
 from nodes import RealCluster
 
 from raftkit_core.admin.tokens import new_token, revoke_token
@@ -32,7 +32,7 @@ async def test_an_older_node_refuses_restricted_tokens_and_follows_the_rest_of_t
         new_token(path, "prometheus", "monitor"),
         new_token(path, "cron", "backup"),
     ]
-    with RealCluster(tmp_path, settings=f'{SETTINGS}[security]\ntokens = "{path}"\n') as cluster:
+    with RealCluster(tmp_path, storage=SQLITE, settings=f'{SETTINGS}[security]\ntokens = "{path}"\n') as cluster:
         cluster.nodes["n1"].python = python_0_1_14
         cluster.start()
         old, new = cluster.nodes["n1"].listen, cluster.nodes["n2"].listen

@@ -26,8 +26,9 @@ COMMIT = RELEASES[VERSION]
 PAGES = (
     *("quickstart", "clients", "embedding", "hooks", "locks", "state-machines", "testing"),
     *("autopilot", "keys", "recipes", "space", "timers", "types"),  # since 0.1.14
+    *("errors", "every-node", "plugin-state-machine", "services"),  # since 0.1.15
 )
-EXAMPLES = ("bank", "test_bank", "warehouse", "test_warehouse")
+EXAMPLES = ("bank", "test_bank", "warehouse", "test_warehouse", "sql_machine", "sql_rules", "test_sql_machine")
 PACKAGES = {"shelf": "storage", "wire": "network", "ledger": "state-machine"}
 BLOCK = re.compile(r"^```python\n(.*?)^```$", re.DOTALL | re.MULTILINE)
 SAVED = re.compile(r"[Ss]ave\s+this\s+as\s+`(\w+\.py)`:\s*" + BLOCK.pattern, BLOCK.flags)
@@ -62,7 +63,7 @@ def write_all(folder: Path) -> None:
 
 def follow_tutorial(package: Path) -> None:
     """Give the storage an option, a check for ``raftkit doctor``, and tests of their own."""
-    page = released("docs/plugins.md")
+    page = released("docs/plugin-storage.md")
     for path, text in FILE.findall(page):
         (package / path).write_text(text)
     storage = package / "src" / "raftkit_shelf" / "log_storage.py"

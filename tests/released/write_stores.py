@@ -62,9 +62,14 @@ STORES = {
     "leases": ("sqlite:raft.db", "kv", ("n1",)),
     "leases-durable": ("sqlite:raft.db", "sqlite-kv:kv.db", ("n1",)),
     "leases-redis": ("redis://127.0.0.1:{port}/0?prefix=n1", "redis-kv://127.0.0.1:{port}/0?prefix=n1", ("n1",)),
+    "keys-stopped": ("segments:log", "kv", ("n1",)),
+    "keys-killed": ("segments:log", "kv", ("n1",)),
+    "leader-stopped": ("segments:log", "import:every_type:OnLeader", ("n1",)),
+    "leader-killed": ("segments:log", "import:every_type:OnLeader", ("n1",)),
 }
 """Folder → log storage, state machine, nodes. ``write_raised_stores.py`` writes those named "raised",
-``write_stores_with_locks.py`` "class" and "transactions", ``write_stores_with_leases.py`` "models" and "leases"."""
+``write_stores_with_locks.py`` "class" and "transactions", ``write_stores_with_leases.py`` "models" and "leases",
+``write_stores_on_segments.py`` "keys" and "leader"."""
 
 
 SETTINGS = """
