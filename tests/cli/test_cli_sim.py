@@ -7,6 +7,7 @@ import subprocess
 import sys
 from collections import Counter
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -14,9 +15,11 @@ import pytest
 from raftkit_cli.invocation.failures import CliError
 from raftkit_cli.invocation.options import Invocation
 from raftkit_cli.sim.ci import ATTEMPT_SECONDS, LEAST, LIMIT_SECONDS, WANTED, CiRun, base_of
+from raftkit_cli.sim.pool import WorkerPool
 from raftkit_cli.sim.runs import SeedRun, conclude
 from raftkit_cli.sim.tally import NOT_COVERED, PASSED, Tally
 from raftkit_core.testing.simulation.harnesses import HARNESSES
+from raftkit_core.testing.simulation.mutants import score
 from raftkit_core.testing.simulation.report import SeedReport
 from raftkit_core.testing.simulation.worker import Done
 
@@ -166,3 +169,17 @@ def test_an_undecided_fixed_seed_fails_the_run() -> None:
     report = SeedReport("runtime", 68, "mixed", None, "", {}, 1.0, 1, 1, operations=9, undecided=3)
     run._judge_fixed([Done(1, report)], "regression seed")
     assert run.problems == ["regression seed 68 of the runtime ring: 3 undecided"]
+
+
+@pytest.mark.parametrize(("finding_seed", "is_moved", "survives"), [(9, 0, 0), (449, 1, 0), (450, 0, 1)])
+def test_a_bounded_search_replaces_recorded_seeds_that_miss(monkeypatch, finding_seed, is_moved, survives):
+    def simulate(pool, jobs):
+        return [Done(job.id, SimpleNamespace(violation="S1" if job.seed == finding_seed else None)) for job in jobs]
+
+    record = score.Record(10, [score.Kill(7, "S1"), score.Kill(9, "S1")])
+    monkeypatch.setattr(score, "load", lambda: {"commit-minus-one": record})
+    monkeypatch.setattr(WorkerPool, "run", simulate)
+    run = CiRun(Invocation(), jobs=1, seed_base=0, scripts=Path())
+    run.kill_mutants()
+    assert run.data["mutants"]["moved"] == ["commit-minus-one"] * is_moved
+    assert run.problems == ["the mutant commit-minus-one survives"] * survives

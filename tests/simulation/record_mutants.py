@@ -13,12 +13,10 @@ import sys
 from raftkit_cli.sim.pool import WorkerPool
 from raftkit_core.testing.simulation.harnesses import HARNESSES
 from raftkit_core.testing.simulation.mutants import MUTANTS
-from raftkit_core.testing.simulation.mutants.score import SEEDS, Kill, Record, countable, load, save
+from raftkit_core.testing.simulation.mutants.score import SEARCHED, SEEDS, Kill, Record, countable, load, save
 from raftkit_core.testing.simulation.worker import Job
 
 KILLS_KEPT = 2
-BEYOND = {"engine": 400, "runtime": 100}
-"""Number of additional seeds to try if the usual ones do not find a mutant."""
 
 
 def measure(pool: WorkerPool, mutant: str) -> Record:
@@ -27,7 +25,7 @@ def measure(pool: WorkerPool, mutant: str) -> Record:
     seconds = HARNESSES[each.ring].seconds
     kills: dict[int, str] = {}
     tried = 0
-    for first in range(0, SEEDS + BEYOND[each.ring], 10):
+    for first in range(0, SEARCHED[each.ring], 10):
         if len(kills) >= KILLS_KEPT or (kills and first >= SEEDS):
             break
         jobs = [Job(seed, each.ring, seed, each.profile, seconds, mutant) for seed in range(first, first + 10)]

@@ -12,7 +12,7 @@ import pytest
 from raftkit_core.testing.simulation.engine_run import run_seed
 from raftkit_core.testing.simulation.harnesses import HARNESSES
 from raftkit_core.testing.simulation.mutants import MUTANTS, applied
-from raftkit_core.testing.simulation.mutants.score import SEEDS, countable, load, soon_killed
+from raftkit_core.testing.simulation.mutants.score import countable, load, seeds_to_try, soon_killed
 
 RECORDS = load()
 
@@ -25,7 +25,7 @@ def test_every_mutant_has_a_recorded_seed_or_test() -> None:
     assert not {each.id for each in countable() if not RECORDS[each.id].kills and not RECORDS[each.id].test}
 
 
-@pytest.mark.process
+@pytest.mark.slow
 @pytest.mark.parametrize("mutant", sorted(TESTED))
 def test_mutants_without_a_seed_are_found_by_their_test(mutant: str) -> None:
     here = Path(__file__).parent
@@ -36,6 +36,8 @@ def test_mutants_without_a_seed_are_found_by_their_test(mutant: str) -> None:
         "-q",
         "-n",
         "0",
+        "-m",
+        "",
         "-p",
         "planted",
         "-p",
@@ -59,18 +61,12 @@ QUICK = [each.id for each in countable() if each.ring == "engine" and RECORDS[ea
 
 @pytest.mark.parametrize("mutant", QUICK[::3])
 def test_simulator_finds_mutant(mutant: str) -> None:
-    """Tests every third mutant of the engine harness; ``raftkit sim --ci`` tests all of both harnesses. After a change
-    of the product other seeds or rules may find a mutant, so the first seeds are tried as well.
-    """
+    """Tests every third mutant of the engine harness; ``raftkit sim --ci`` tests all of both harnesses."""
     record = RECORDS[mutant]
     ring = HARNESSES[MUTANTS[mutant].ring]
-    seeds = [(kill.seed, record.profile) for kill in record.kills] + [
-        (seed, MUTANTS[mutant].profile) for seed in range(SEEDS)
-    ]
+    plans = (ring.plan(seed, record.profile, seconds=ring.seconds) for seed in seeds_to_try(mutant, record))
     with applied(mutant):
-        assert any(
-            ring.run(ring.plan(seed, profile, seconds=ring.seconds)).violation is not None for seed, profile in seeds
-        )
+        assert any(ring.run(plan).violation is not None for plan in plans)
 
 
 def test_mutants_are_undone_completely() -> None:

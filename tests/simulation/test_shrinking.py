@@ -10,7 +10,7 @@ import pytest
 from raftkit_core.testing.simulation import worker
 from raftkit_core.testing.simulation.engine_scenario import EngineScenario, plan
 from raftkit_core.testing.simulation.harnesses import HARNESSES
-from raftkit_core.testing.simulation.mutants.score import load
+from raftkit_core.testing.simulation.mutants.score import load, seeds_to_try
 from raftkit_core.testing.simulation.replaying import pytest_file, replay, run_one, to_text
 from raftkit_core.testing.simulation.report import SeedReport, Violation
 from raftkit_core.testing.simulation.runtime_scenario import RuntimeScenario
@@ -22,6 +22,13 @@ from raftkit_core.testing.simulation.worker import Job, carry_out
 def scenario(*kinds: str) -> EngineScenario:
     actions = [EngineAction(float(number), kind, "n1", pick=number) for number, kind in enumerate(kinds)]  # type: ignore[arg-type]
     return EngineScenario(seed=1, voters=3, spares=1, actions=actions, seconds=60.0, ending="core_dead")
+
+
+def finding_seed(ring, mutant, profile, seconds):
+    for seed in seeds_to_try(mutant, load()[mutant]):
+        if run_one(ring, HARNESSES[ring].plan(seed, profile, seconds=seconds), mutant).violation is not None:
+            return seed
+    pytest.fail(f"no seed finds {mutant}")
 
 
 def test_only_needed_actions_are_left() -> None:
@@ -109,8 +116,9 @@ def test_parallel_runs_give_the_same_result() -> None:
     ],
 )
 def test_real_failures_shrink_in_few_runs_and_still_need_the_planted_bug(ring: str, mutant: str) -> None:
-    record = load()[mutant]
-    given = HARNESSES[ring].plan(record.kills[0].seed, record.profile, seconds=HARNESSES[ring].seconds)
+    profile, seconds = load()[mutant].profile, HARNESSES[ring].seconds
+    seed = finding_seed(ring, mutant, profile, seconds)
+    given = HARNESSES[ring].plan(seed, profile, seconds=seconds)
     shrunk = shrink(given, lambda shorter: run_one(ring, shorter, mutant).violation is not None, seconds=60, runs=80)
     assert len(shrunk.scenario.actions) <= 5
     assert run_one(ring, shrunk.scenario, mutant).violation is not None
@@ -130,7 +138,7 @@ def test_a_single_node_and_an_early_end_are_no_violation(ring: str) -> None:
 @pytest.mark.parametrize("ring", sorted(HARNESSES))
 def test_the_saved_test_fails_with_the_bug_and_names_what_is_wrong(ring: str) -> None:
     mutant = {"engine": "commit-minus-one", "runtime": "vote-left-out-of-the-batch"}[ring]
-    seed = load()[mutant].kills[0].seed
+    seed = finding_seed(ring, mutant, "mixed", 3.0)
     done = carry_out(Job(1, ring, seed, seconds=3.0, mutant=mutant, shrink_s=20.0, command="raftkit sim"))
     assert done.report.violation is not None
     assert done.script_actions <= 25

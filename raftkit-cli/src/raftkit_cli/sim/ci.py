@@ -4,13 +4,14 @@ A seed determines one simulation. The command has four steps:
 
 1. Check that a seed gives the same events in two processes with different ``PYTHONHASHSEED``.
 2. Run the seeds that once failed.
-3. Run every deliberately planted bug with the seeds that are known to detect it.
+3. Run every deliberately planted bug with the seeds that are known to detect it. If they miss it, search for another.
 4. Run new seeds, which depend on the date. A slow machine runs fewer, but must reach a minimum.
 """
 
 from __future__ import annotations
 
 import datetime
+import itertools
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -23,6 +24,7 @@ from raftkit_cli.sim.runs import SeedRun, tell_tally
 from raftkit_cli.sim.tally import Tally
 
 if TYPE_CHECKING:
+    from raftkit_core.testing.simulation.mutants.score import Record
     from raftkit_core.testing.simulation.worker import Job
 
 LIMIT_SECONDS = 480.0
@@ -38,7 +40,6 @@ OPERATIONS_WANTED = 50_000
 OTHERS = {1: "timers", 3: "stores", 4: "autopilot", 5: "rejoins", 6: "leases", 7: "upgrades", 8: "soundness"}
 """The fault profile for a whole-node simulation, by its sequence number modulo 10. The remaining three of every ten
 use the profile ``mixed``."""
-MOVED_SEEDS = 30
 FIRST_DAY = datetime.date(2026, 1, 1)
 
 
@@ -117,53 +118,48 @@ class CiRun:
     # --- mutants ----------------------------------------------------------------------------------------------------
 
     def kill_mutants(self) -> None:
-        """Check that every mutant (a deliberately planted bug) is detected by the simulation seeds recorded for it.
-        Skipped if the engine is compiled to native code, where no bug can be planted."""
+        """Check that every mutant (a deliberately planted bug) is detected by a recorded seed, or else by one of a
+        bounded search. Skipped if the engine is compiled to native code, where no bug can be planted."""
         from raftkit_core.engine import COMPILED
-        from raftkit_core.testing.simulation.harnesses import HARNESSES
         from raftkit_core.testing.simulation.mutants.score import countable, load
-        from raftkit_core.testing.simulation.worker import Job
 
         if COMPILED:
             self.invocation.out.note("no mutants: the engine is native code; the pure wheel of raftkit-core has them")
             self.data["mutants"] = {"mutants": 0, "seeds": 0, "moved": []}
             return
-        records = load()
-        jobs: list[Job] = []
-        names: dict[int, str] = {}
-        for mutant in countable():
-            record = records.get(mutant.id)
-            if record is None or not record.kills:
-                continue  # no seed is known to detect this planted bug
-            for kill in record.kills:
-                names[len(jobs)] = mutant.id
-                seconds = HARNESSES[mutant.ring].seconds
-                jobs.append(Job(len(jobs), mutant.ring, kill.seed, record.profile, seconds, mutant.id))
-        self.step(f"{len(set(names.values()))} mutants on {len(jobs)} seeds that kill them")
-        with WorkerPool(self.jobs) as pool:
-            alive = {names[done.id] for done in pool.run(jobs) if done.report.violation is None}
-            moved = sorted(alive)
-            # A change to the simulator can make a recorded seed miss its planted bug. So try the lowest seeds on each
-            # undetected bug before reporting it.
-            for seed in range(MOVED_SEEDS):
-                again = [self._mutant_job(number, mutant, seed) for number, mutant in enumerate(sorted(alive))]
-                left = {again[done.id].mutant for done in pool.run(again) if done.report.violation is None}
-                alive = {mutant for mutant in alive if mutant in left}
-        self.problems += [f"the mutant {mutant} survives" for mutant in sorted(alive)]
+        observable = {mutant.id for mutant in countable()}
+        records = {mutant: record for mutant, record in load().items() if mutant in observable and record.kills}
+        self.step(f"{len(records)} mutants")
+        needed = self._search(records)
+        self.problems += [f"the mutant {mutant} survives" for mutant in sorted(records.keys() - needed.keys())]
+        moved = sorted(mutant for mutant, seeds in needed.items() if seeds > len(records[mutant].kills))
         if moved:
             self.invocation.out.note(
                 f"recorded seeds have moved: {', '.join(moved)} (record_mutants.py --write --stale)"
             )
-        self.data["mutants"] = {"mutants": len(set(names.values())), "seeds": len(jobs), "moved": moved}
+        self.data["mutants"] = {"mutants": len(records), "seeds": sum(needed.values()), "moved": moved}
 
-    @staticmethod
-    def _mutant_job(number: int, mutant: str, seed: int) -> Job:
+    def _search(self, records: dict[str, Record]) -> dict[str, int]:
+        """Try one seed after another on each mutant. Return the number of seeds that each detected mutant needed."""
         from raftkit_core.testing.simulation.harnesses import HARNESSES
         from raftkit_core.testing.simulation.mutants import MUTANTS
+        from raftkit_core.testing.simulation.mutants.score import seeds_to_try
         from raftkit_core.testing.simulation.worker import Job
 
-        each = MUTANTS[mutant]
-        return Job(number, each.ring, seed, each.profile, HARNESSES[each.ring].seconds, mutant)
+        def job(number: int, mutant: str, seed: int) -> Job:
+            ring = MUTANTS[mutant].ring
+            return Job(number, ring, seed, records[mutant].profile, HARNESSES[ring].seconds, mutant)
+
+        seeds = {mutant: seeds_to_try(mutant, record) for mutant, record in records.items()}
+        needed: dict[str, int] = {}
+        with WorkerPool(self.jobs) as pool:
+            for turn in itertools.count():
+                alive = [mutant for mutant in seeds if mutant not in needed and turn < len(seeds[mutant])]
+                if not alive or self.elapsed > ATTEMPT_SECONDS:
+                    break
+                jobs = [job(number, mutant, seeds[mutant][turn]) for number, mutant in enumerate(alive)]
+                needed |= {alive[done.id]: turn + 1 for done in pool.run(jobs) if done.report.violation is not None}
+        return needed
 
     # --- fresh seeds ------------------------------------------------------------------------------------------------
 

@@ -11,6 +11,8 @@ from raftkit_core.testing.simulation.mutants.mutant import MUTANTS, Mutant
 RECORD = Path(__file__).with_name("recorded.json")
 SEEDS = 50
 """Number of random seeds, counted from 0, with which the simulator tries to find a planted bug."""
+SEARCHED = {"engine": 450, "runtime": 150}
+"""Number of seeds, counted from 0, after which the search for a planted bug gives up, by ring."""
 
 
 class Kill(msgspec.Struct, frozen=True):
@@ -45,6 +47,13 @@ def save(records: dict[str, Record]) -> None:
 def countable() -> list[Mutant]:
     """Return the planted bugs that have an observable effect, and so can be found."""
     return [each for each in MUTANTS.values() if not each.equivalent]
+
+
+def seeds_to_try(mutant: str, record: Record) -> list[int]:
+    """Return the recorded seeds of a planted bug, and then those of a search. Any change of timing can make a recorded
+    seed miss its bug."""
+    recorded = [kill.seed for kill in record.kills]
+    return recorded + [seed for seed in range(SEARCHED[MUTANTS[mutant].ring]) if seed not in recorded]
 
 
 def soon_killed(records: dict[str, Record]) -> set[str]:
