@@ -38,6 +38,12 @@ def test_the_cases_of_a_kit_run_without_any_other_plugin(pytester: pytest.Pytest
     assert "failed" not in outcomes
 
 
+def test_the_list_of_what_was_not_shown_can_be_turned_off(pytester):
+    pytester.makepyfile(KIT)
+    assert "not shown" in _run(pytester, "-k", "test_l7").stdout.str()
+    assert "not shown" not in _run(pytester, "-k", "test_l7", "-o", "raftkit_not_shown=false").stdout.str()
+
+
 def test_a_case_that_fails_quotes_its_clause(pytester: pytest.Pytester) -> None:
     pytester.makepyfile(KIT.replace("return lambda: MemoryLogStorage(disk)", "return lambda: Wrong(disk)") + WRONG)
     result = _run(pytester, "-k", "cancelled_read or test_l4")

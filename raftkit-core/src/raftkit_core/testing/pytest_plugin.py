@@ -3,7 +3,8 @@ clause to the failure report of a conformance kit, lists what a kit has not show
 fixture ``raftkit_cluster``.
 
 It runs the ``async def`` tests that belong to a kit or use the fixture. With ``raftkit_async = true`` in a project's
-pytest settings, it runs all of them. Turn it off with ``-p no:raftkit``.
+pytest settings, it runs all of them. ``raftkit_not_shown = false`` leaves out the list of what was not shown. Turn the
+plugin off with ``-p no:raftkit``.
 
 Every pytest run in an environment with raftkit-core loads it, so it imports nothing until a kit or the fixture is
 found.
@@ -24,6 +25,7 @@ pytest.register_assert_rewrite("raftkit_core.testing.conformance")
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addini("raftkit_async", "run every async def test, not only those of raftkit's kits", "bool", default=False)
+    parser.addini("raftkit_not_shown", "list the cases that raftkit's kits have not shown", "bool", default=True)
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -119,7 +121,7 @@ def pytest_terminal_summary(terminalreporter: Any) -> None:
         for report in terminalreporter.stats.get("skipped", ())
         if isinstance(report.longrepr, tuple) and report.longrepr[2].startswith("Skipped: not shown: ")
     ]
-    if skipped:
+    if skipped and terminalreporter.config.getini("raftkit_not_shown"):
         from raftkit_core.testing.conformance.kit import not_shown_report
 
         terminalreporter.section("not shown by raftkit's conformance kit")
