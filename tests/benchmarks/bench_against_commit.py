@@ -2,7 +2,7 @@
 
 ``python -m benchmarks.bench_against_commit [--class] [--durable] COMMIT…``. It writes to ``kv``, which every release
 has; with ``--class`` to a dict of a replicated class. The log is in memory, which shows small differences best; with
-``--durable`` it is in SQLite.
+``--durable`` it is in SQLite. ``--smoke`` only shows that it works.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from raftkit_core.types.kv import Put
 
 ROOT = Path(__file__).resolve().parents[2]
 SOURCES = ("raftkit-core/src", "raftkit-sqlite/src")
-FLAGS = ("--class", "--durable")
+FLAGS = ("--class", "--durable", "--smoke")
 TURNS = 20
 """Each has new processes, because their speed depends a little on their hash seed and addresses."""
 SLICES = 10
@@ -81,7 +81,7 @@ async def serve(callers: int, machine: str | type, storage: str, folder: str) ->
             print((time.process_time() - began) / WRITES[callers] / callers * 1e6, flush=True)
 
 
-def turn(trees: list[Path], callers: int, flags: list[str]) -> list[float]:
+def turn(trees: list[Path], callers: int, flags: list[str], slices: int) -> list[float]:
     """Microseconds per write for each of ``trees``."""
 
     def ask(process: subprocess.Popen[bytes]) -> float:
@@ -95,8 +95,8 @@ def turn(trees: list[Path], callers: int, flags: list[str]) -> list[float]:
             stack.enter_context(subprocess.Popen(command, env=os.environ | {"PYTHONPATH": path}, **pipes))
             for path in (os.pathsep.join(str(tree / source) for source in SOURCES) for tree in trees)
         ]
-        _warm_up, *slices = [[ask(process) for process in processes] for _ in range(SLICES + 1)]
-    return [statistics.mean(times) for times in zip(*slices, strict=True)]
+        _warm_up, *measured = [[ask(process) for process in processes] for _ in range(slices + 1)]
+    return [statistics.mean(times) for times in zip(*measured, strict=True)]
 
 
 def extract(commit: str, sources: tuple[str, ...], tree: Path) -> Path:
@@ -109,10 +109,11 @@ def extract(commit: str, sources: tuple[str, ...], tree: Path) -> Path:
 
 
 def main(commits: list[str], flags: list[str]) -> None:
+    turns, slices = (2, 1) if "--smoke" in flags else (TURNS, SLICES)
     with tempfile.TemporaryDirectory() as folder:
         trees = [extract(commit, SOURCES, Path(folder, str(number))) for number, commit in enumerate(commits)]
         for callers in WRITES:
-            ours, *others = zip(*(turn([ROOT, *trees], callers, flags) for _ in range(TURNS)), strict=True)
+            ours, *others = zip(*(turn([ROOT, *trees], callers, flags, slices) for _ in range(turns)), strict=True)
             print(f"{callers} callers: {statistics.median(ours):.1f} µs a write")
             for commit, theirs in zip(commits, others, strict=True):
                 low, middle, high = statistics.quantiles(a / b for a, b in zip(ours, theirs, strict=True))

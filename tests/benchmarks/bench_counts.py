@@ -115,16 +115,16 @@ async def per_write(servers: Servers, run: Run, *, counts: bool) -> dict[str, fl
     return figures
 
 
-async def take_turns(clusters: list[Servers], load: str, *, counts: bool) -> list[list[dict[str, float]]]:
+async def take_turns(clusters: list[Servers], load: str, repeats: int, *, counts: bool) -> list[list[dict[str, float]]]:
     """For each turn, the figures of each cluster."""
     async with AsyncExitStack() as stack:
         runs = {each: await stack.enter_async_context(LOADS[load](await each.leader())) for each in clusters}
         for run in runs.values():
             await run(WARM_UP_SECONDS)
-        return [[await per_write(each, run, counts=counts) for each, run in runs.items()] for _ in range(TURNS)]
+        return [[await per_write(each, run, counts=counts) for each, run in runs.items()] for _ in range(repeats)]
 
 
-async def compare(trees: dict[str, Path], loads: list[str], *, counts: bool) -> None:
+async def compare(trees: dict[str, Path], loads: list[str], repeats: int, *, counts: bool) -> None:
     program = ("-P", str(Path(__file__).with_name("counting_node.py"))) if counts else ("-m", "raftkit_cli")
     async with AsyncExitStack() as stack:
         clusters = []
@@ -132,7 +132,7 @@ async def compare(trees: dict[str, Path], loads: list[str], *, counts: bool) -> 
             environment = {"PYTHONPATH": os.pathsep.join(str(tree / package) for package in PACKAGES)}
             clusters.append(await stack.enter_async_context(raftkit_servers(program=program, environment=environment)))
         for load in loads:
-            turns = await take_turns(clusters, load, counts=counts)
+            turns = await take_turns(clusters, load, repeats, counts=counts)
             print(f"\n{load:28}", *(f"{name[-10:]:>10}" for name in trees))
             for name in turns[0][0]:
                 medians = [statistics.median(run[name] for run in runs) for runs in zip(*turns, strict=True)]
@@ -145,13 +145,15 @@ def main() -> None:
     parser.add_argument("commits", nargs="*", metavar="COMMIT", help="a commit, or the folder of another checkout")
     parser.add_argument("--cpu", action="store_true")
     parser.add_argument("--load", action="append", choices=LOADS)
+    parser.add_argument("--smoke", action="store_true", help="one turn, to see that it works")
     arguments = parser.parse_args()
+    repeats = 1 if arguments.smoke else TURNS
     with tempfile.TemporaryDirectory() as folder:
         trees = {
             name: Path(name) if os.sep in name else extract(name, PACKAGES, Path(folder, name))
             for name in arguments.commits
         }
-        asyncio.run(compare(trees | {"here": ROOT}, arguments.load or list(LOADS), counts=not arguments.cpu))
+        asyncio.run(compare(trees | {"here": ROOT}, arguments.load or list(LOADS), repeats, counts=not arguments.cpu))
 
 
 if __name__ == "__main__":

@@ -160,7 +160,7 @@ async def bare_upload(http: aiohttp.ClientSession, url: str, size: int) -> float
     return time.perf_counter() - began
 
 
-async def measure(mib: int) -> list[tuple[str, float, float, float]]:
+async def measure(mib: int, appends: int) -> list[tuple[str, float, float, float]]:
     """Name, seconds of ours, seconds of the bare one, and the median of the ratios of each turn."""
     service = Light("n2")
     source = HttpNetworkFactory(HttpSettings.parse("http://127.0.0.1:0"))
@@ -180,10 +180,10 @@ async def measure(mib: int) -> list[tuple[str, float, float, float]]:
                     ping_pong: list[float] = []
                     single: list[float] = []
                     for _ in range(ROUNDS):
-                        ping_pong.append(await bare_appends(socket, frame, 1, APPENDS))
-                        ours.append(await our_appends(net, request, window, APPENDS))
-                        bare.append(await bare_appends(socket, frame, window, APPENDS))
-                        single.append(await our_appends(net, request, 1, APPENDS))
+                        ping_pong.append(await bare_appends(socket, frame, 1, appends))
+                        ours.append(await our_appends(net, request, window, appends))
+                        bare.append(await bare_appends(socket, frame, window, appends))
+                        single.append(await our_appends(net, request, 1, appends))
                 name = f"append of {entries} x {size} B, window"
                 rows.append((f"{name} {window}, ping-pong", *_middle(ours, ping_pong)))
                 rows.append((f"{name} {window}, pipelined", *_middle(ours, bare)))
@@ -211,7 +211,9 @@ def _middle(ours: list[float], bare: list[float]) -> tuple[float, float, float]:
 def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("--mib", type=int, default=256)
-    for name, ours, bare, ratio in asyncio.run(measure(parser.parse_args().mib)):
+    parser.add_argument("--appends", type=int, default=APPENDS)
+    given = parser.parse_args()
+    for name, ours, bare, ratio in asyncio.run(measure(given.mib, given.appends)):
         print(f"{name:47} ours {ours * 1e6:10.1f} us   bare aiohttp {bare * 1e6:10.1f} us   ratio {ratio:.2f}")
 
 

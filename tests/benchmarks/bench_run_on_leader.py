@@ -32,9 +32,9 @@ from raftkit_core import Node, Raft, Replicated, command, open_raft, query
 
 from .cluster import LIMIT_SECONDS, Program, addresses, answer_requests, leader_of, running
 from .embedded_node import Measuring, Table
-from .measure import FULL, Sample, resident_mib, with_checkpoints
+from .measure import FULL, SMOKE, Pace, Sample, resident_mib, with_checkpoints
 
-ITEMS, FILL_BATCH, DELETED = 1_000_000, 2500, 100_000
+FILL_BATCH = 2500
 
 
 class LeaderTable(Table, run_on="leader"):
@@ -99,12 +99,12 @@ class MeasuringSteps(Measuring):
         self._large = partial(Large, raft, timeout=LIMIT_SECONDS)
 
     async def fill_attribute(self, name: str, start: int, stop: int) -> None:
-        batch = ITEMS // 4 if name == "row" else FILL_BATCH  # each command logs the whole list
+        batch = stop // 4 if name == "row" else FILL_BATCH  # each command logs the whole list
         for first in range(start, stop, batch):
             await self._large().fill(name, first, min(first + batch, stop))
 
-    async def delete(self) -> None:
-        await self._large().delete(DELETED)
+    async def delete(self, count: int) -> None:
+        await self._large().delete(count)
 
     async def hand_over(self, node_id: str) -> None:
         await self._raft.transfer_leader(node_id)
@@ -155,7 +155,7 @@ async def node(node_id: str, members: dict[str, str], folder: str, machine: str)
         await answer_requests(MeasuringSteps(raft))
 
 
-async def rates() -> None:
+async def rates(pace: Pace) -> None:
     async def call(programs: tuple[Program, ...], outstanding: int, seconds: float) -> Sample:
         servers, leader = [each.process.pid for each in programs], await leader_of(programs)
         return Sample(**await leader.ask("call", outstanding=outstanding, seconds=seconds, servers=servers))
@@ -164,7 +164,7 @@ async def rates() -> None:
         for outstanding, target in ((256, 0.7), (1, 0.9)):
             clusters = {"on every node": on_all, "on the leader": on_leader}
             contenders = {who: partial(call, programs, outstanding) for who, programs in clusters.items()}
-            rows = await with_checkpoints(f"{outstanding} callers", contenders, FULL)
+            rows = await with_checkpoints(f"{outstanding} callers", contenders, pace)
             usual, leading = (row.median() for row in rows)
             print(
                 f"{outstanding} callers: {leading.value:,.0f} / {usual.value:,.0f} per second ="
@@ -173,9 +173,9 @@ async def rates() -> None:
             )
 
 
-async def large(name: str) -> None:
+async def large(name: str, pace: Pace) -> None:
     async with nodes(Large) as programs:
-        await (await leader_of(programs)).ask("fill_attribute", name=name, start=0, stop=ITEMS)
+        await (await leader_of(programs)).ask("fill_attribute", name=name, start=0, stop=pace.keys)
         for each in programs:
             await each.ask("settle")
         old = await leader_of(programs)
@@ -187,7 +187,7 @@ async def large(name: str) -> None:
         for each in (new, follower):
             await each.ask("begin")
         await old.ask("hand_over", node_id=f"n{programs.index(new) + 1}")
-        await new.ask("fill_attribute", name=name, start=ITEMS, stop=ITEMS + 1)
+        await new.ask("fill_attribute", name=name, start=pace.keys, stop=pace.keys + 1)
         seen, beside = await new.ask("end"), await follower.ask("end")
         print(
             f"{name}: longest step {seen['ms']:.0f} ms, memory {seen['from']:.0f} to {seen['to']:.0f} MiB"
@@ -196,10 +196,10 @@ async def large(name: str) -> None:
         if name == "texts":
             for each in programs:
                 await each.ask("begin")
-            await new.ask("delete")
+            await new.ask("delete", count=pace.keys // 10)
             steps = [await each.ask("end") for each in (new, old)]
             print(
-                f"deleting {DELETED:,} keys: longest step {steps[0]['ms']:.0f} ms on the leader and"
+                f"deleting {pace.keys // 10:,} keys: longest step {steps[0]['ms']:.0f} ms on the leader and"
                 f" {steps[1]['ms']:.0f} ms on a follower, {steps[0]['terms']} elections"
             )
 
@@ -211,9 +211,10 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("what", choices=("rates", "large"))
     parser.add_argument("attributes", nargs="*", default=list(Large.__annotations__))
+    parser.add_argument("--smoke", action="store_true", help="one short run, to see that it works")
     arguments = parser.parse_args()
     for work in [rates] if arguments.what == "rates" else [partial(large, each) for each in arguments.attributes]:
-        asyncio.run(work())
+        asyncio.run(work(SMOKE if arguments.smoke else FULL))
 
 
 if __name__ == "__main__":

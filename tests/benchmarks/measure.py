@@ -36,10 +36,15 @@ class Pace(msgspec.Struct, frozen=True, kw_only=True):
     storage: str = SEGMENTS
     """The log of the cases that measure one storage at a time."""
 
+    @property
+    def warms_up(self) -> bool:
+        """A single run only shows that a benchmark works."""
+        return self.runs > 1
+
 
 FULL = Pace(description="medians", seconds=1.5, runs=5, kills=11, keys=1_000_000, many=1000, idle_seconds=10)
 SMOKE = Pace(
-    description="**provisional: one short run**", seconds=0.7, runs=1, kills=1, keys=50_000, many=100, idle_seconds=3
+    description="**provisional: one short run**", seconds=0.2, runs=1, kills=1, keys=5000, many=20, idle_seconds=0.5
 )
 
 
@@ -82,8 +87,9 @@ def figure(what: str, unit: str, *values: float) -> Row:
 async def with_checkpoints(what: str, contenders: Mapping[str, Run], pace: Pace) -> list[Row]:
     """Rates of contenders that take turns, so that a slow moment of the machine meets all of them."""
     rows = [Row(what, who, "per second", []) for who in contenders]
-    for run in contenders.values():
-        await run(WARM_UP_SECONDS)
+    if pace.warms_up:
+        for run in contenders.values():
+            await run(WARM_UP_SECONDS)
     for _ in range(pace.runs):
         for row in rows:
             gc.collect()

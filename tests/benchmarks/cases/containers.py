@@ -23,7 +23,7 @@ from raftkit_core.testing.conformance.machine_case import meta_at
 from ..measure import FULL, Pace, Row, figure
 
 FEW = 1000
-ROUNDS, CALLS = 15, 200
+CALLS = 200
 HOUR = 3600
 
 
@@ -179,7 +179,7 @@ async def containers(pace: Pace) -> list[Row]:
     rows = []
     for name, operation, kind, use in SUBJECTS:
         small, large = Filled(kind, use, FEW), Filled(kind, use, pace.keys)
-        few, many = zip(*((small.use(CALLS), large.use(CALLS)) for _ in range(ROUNDS)), strict=True)
+        few, many = zip(*((small.use(CALLS), large.use(CALLS)) for _ in range(3 * pace.runs)), strict=True)
         rows += [
             figure(f"{name} with {FEW:,} items: {operation}", "µs", *few),
             figure(f"{name} with {pace.keys:,} items: {operation}", "µs", *many),

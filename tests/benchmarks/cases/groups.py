@@ -43,7 +43,7 @@ async def _idle(count: int, factor: int, pace: Pace) -> list[Row]:
                 await asyncio.sleep(0.2)
             took = time.monotonic() - began
             await asyncio.gather(*(program.ask("spread") for program in programs))
-            await asyncio.sleep(SETTLE_SECONDS * factor**0.5)
+            await asyncio.sleep(min(SETTLE_SECONDS, pace.idle_seconds) * factor**0.5)
             before = await leaders()
             pids = [program.process.pid for program in programs]
             share = await share_of_a_core(pids, pace.idle_seconds)

@@ -37,13 +37,13 @@ async def many_keys(pace: Pace, machine: str = "kv") -> list[Row]:
         # A new leader restarts all times to live at once. So a transfer makes the leases expire together, however long
         # it takes to grant them.
         leader = await leader_of(programs)
-        ttl = 10 + leases / 2000
+        ttl = max(3, pace.idle_seconds) + leases / 2000
         await leader.ask("fill", first=0, count=leases, ttl=ttl)
         await leader.ask("transfer")
         rows = await _measured(programs, f"{leases:,} leases with a key each expire together", "await_expiry", leases)
     async with _cluster(pace.storage, machine) as programs:
         for first in range(0, pace.keys, FILL_STEP):
-            await (await leader_of(programs)).ask("fill", first=first, count=FILL_STEP)
+            await (await leader_of(programs)).ask("fill", first=first, count=min(FILL_STEP, pace.keys))
         what = f"a prefix with {pace.keys:,} keys is deleted in batches"
         return rows + await _measured(programs, what, "delete_prefix", pace.keys)
 

@@ -65,7 +65,8 @@ async def _on_sqlite(trees: list[Path], pace: Pace) -> list[Row]:
 
         rows = []
         for what in RUNS:
-            await ratio(what, WARM_UP_SECONDS)
+            if pace.warms_up:
+                await ratio(what, WARM_UP_SECONDS)
             rows.append(
                 figure(f"{what}, on SQLite", UNIT, *[await ratio(what, pace.seconds) for _ in range(pace.runs)])
             )
@@ -75,7 +76,7 @@ async def _on_sqlite(trees: list[Path], pace: Pace) -> list[Row]:
 def _in_one_process(trees: list[Path], pace: Pace) -> list[Row]:
     rows = []
     for callers in WRITES:
-        times = [turn(trees, callers, []) for _ in range(2 * pace.runs)]
+        times = [turn(trees, callers, [], slices=2 * pace.runs) for _ in range(2 * pace.runs)]
         what = "writes in one process: " + ("one at a time" if callers == 1 else f"{callers} outstanding")
         rows += [
             figure(what, "per second of CPU time", *(1e6 / ours for ours, _ in times)),
