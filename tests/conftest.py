@@ -27,6 +27,7 @@ from raftkit_core.testing.pytest_plugin import run_in_a_loop
 sys.path.insert(0, str(Path(__file__).parent))
 sys.path.insert(0, str(Path(__file__).with_name("support")))
 import patient_loop
+import selection
 
 from redis_storage.redis_servers import BINARIES, NO_SERVER
 
@@ -97,7 +98,8 @@ def _read_entry_points_once() -> Iterator[None]:
         yield
 
 
-def pytest_addoption(parser: pytest.Parser) -> None:
+def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginManager) -> None:
+    pluginmanager.register(selection)
     parser.addoption(
         "--loop",
         choices=("patient", "asyncio", "uvloop"),

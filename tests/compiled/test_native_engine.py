@@ -26,7 +26,7 @@ NATIVE = {
     for path in (SOURCE / "raftkit_core" / "engine").rglob("*.py")
     if path.stem != "__init__"
 } - STRUCTS
-DEFAULT = "not process and not soak and not faults and not fuzz"
+DEFAULT = "(quick or slow)"
 
 WHERE = """
 import importlib, json, sys
@@ -58,6 +58,7 @@ except ConfigError as error:
 
 
 @pytest.mark.parametrize("name", sorted(NATIVE))
+@pytest.mark.short
 def test_the_engine_avoids_constructs_that_mypyc_compiles_differently(name: str) -> None:
     """Under mypyc, an await or yield within ``try`` may re-raise an exception handled outside, and causes are lost."""
     for node in ast.walk(ast.parse((SOURCE / f"{name}.py").read_text(encoding="utf-8"))):
@@ -81,6 +82,7 @@ def test_the_compiled_wheel_has_the_same_files_plus_native_modules(pure_wheel: W
     assert pure_wheel.files <= native_wheel.files
 
 
+@pytest.mark.short
 def test_every_typed_module_of_the_engine_runs_as_native_code(native_python: Path, tmp_path: Path) -> None:
     found = json.loads(run(native_python, "-c", WHERE, json.dumps(sorted(NATIVE | STRUCTS)), cwd=tmp_path))
     assert found["compiled"] is True
@@ -90,8 +92,9 @@ def test_every_typed_module_of_the_engine_runs_as_native_code(native_python: Pat
     assert not engine.COMPILED, "these tests compare it with the interpreted engine"
 
 
+@pytest.mark.short
 def test_the_engine_tests_pass_on_the_compiled_wheel(native_python: Path) -> None:
-    words = ("-m", "pytest", "-q", "-n", "0", "-p", "no:cacheprovider")
+    words = ("-m", "pytest", "-q", "-n", "0", "-p", "no:cacheprovider", "-m", DEFAULT)
     listed = run(sys.executable, *words, "--collect-only", "tests/engine")
     said = run(native_python, *words, "tests/engine").strip().splitlines()[-1]
     assert " passed" in said

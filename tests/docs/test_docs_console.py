@@ -75,6 +75,7 @@ SESSIONS = {page.name: session(page) for page in PAGES if session(page)}
 @pytest.mark.process
 @pytest.mark.timeout(180)
 @pytest.mark.parametrize("page", SESSIONS)
+@pytest.mark.short
 def test_the_session_runs(page: str, tmp_path: Path) -> None:
     environment = {name: value for name, value in os.environ.items() if not name.startswith("RAFTKIT_")}
     environment |= {"RAFTKIT_CONFIG_DIR": str(tmp_path / "config"), "RAFTKIT_LOCAL_DIR": str(tmp_path / "cluster")}

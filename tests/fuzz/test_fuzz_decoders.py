@@ -69,7 +69,9 @@ def test_decoders_raise_only_typed_errors(name: str) -> None:
 
 @pytest.mark.fuzz
 @pytest.mark.timeout(3600)
-@pytest.mark.parametrize("name", TARGETS)
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=pytest.mark.short if name == min(TARGETS) else ()) for name in TARGETS]
+)
 def test_decoders_raise_only_typed_errors_in_the_long_run(name: str) -> None:
     run(name, TARGETS[name], range(SHARE, SHARE + MANY))
 

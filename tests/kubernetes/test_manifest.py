@@ -47,6 +47,7 @@ def images(plane: ControlPlane) -> list[str]:
     return [pod["spec"]["containers"][0]["image"] for pod in plane.pods().values()]
 
 
+@pytest.mark.short
 def test_the_manifest_is_valid_and_restricted(plane: ControlPlane) -> None:
     checked = plane.kubectl(
         "apply", "--server-side", "--dry-run=server", "--validate=strict", "-f", DOCS / "kubernetes.yaml"
@@ -55,6 +56,7 @@ def test_the_manifest_is_valid_and_restricted(plane: ControlPlane) -> None:
     assert "restricted" in plane.kubectl("run", "lax", "--image=lax", "--dry-run=server").stderr, "the check is on"
 
 
+@pytest.mark.short
 def test_the_pods_have_requests_and_different_zones(plane: ControlPlane, kubelet: Kubelet) -> None:
     pods = plane.pods().values()
     assert {pod["status"]["qosClass"] for pod in pods} == {"Burstable"}
@@ -94,6 +96,7 @@ def test_a_broken_image_costs_one_pod_and_can_be_undone(plane: ControlPlane, kub
     assert (images(plane), kubelet.stopped) == (["raftkit"] * 3, [(PODS[0], 2)] * 2)
 
 
+@pytest.mark.short
 def test_a_cold_start_waits_for_no_pod(plane: ControlPlane, kubelet: Kubelet) -> None:
     plane.kubectl("scale", "statefulset/raftkit", "--replicas=0")
     until(lambda: not plane.pods(), "the end of all pods")
