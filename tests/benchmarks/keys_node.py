@@ -49,7 +49,8 @@ class Measuring:
 
     async def fill(self, first: int, count: int, ttl: float | None = None) -> None:
         for start in range(first, first + count, FILL_BATCH):
-            commands = [Put(f"many/{number:08d}", VALUE) for number in range(start, start + FILL_BATCH)]
+            stop = min(start + FILL_BATCH, first + count)
+            commands = [Put(f"many/{number:08d}", VALUE) for number in range(start, stop)]
             if ttl is not None:
                 from raftkit_core.types.keys import PutRecord
 

@@ -15,14 +15,14 @@ from raftkit_core import Config, Node, Raft, ServerState, load_plugins, open_raf
 from ..cluster import Program, addresses, answer_requests, running
 from ..measure import Pace, Row, figure, resident_mib, share_of_a_core
 
-LONGER = 20
-"""The factor on the timers of the larger number of groups: with the defaults they would need many cores."""
+GROUPS_PER_FACTOR = 50
+"""The timers of the larger number of groups grow with that number: with the defaults they would need many cores."""
 SETTLE_SECONDS = 3
 SECONDS_MAX = 300
 
 
 async def idle_groups(pace: Pace) -> list[Row]:
-    sizes = ((pace.many // 10, 1), (pace.many, LONGER))
+    sizes = ((pace.many // 10, 1), (pace.many, max(1, pace.many // GROUPS_PER_FACTOR)))
     return [row for count, factor in sizes for row in await _idle(count, factor, pace)]
 
 
