@@ -14,16 +14,16 @@ MAY = {
     "plugins/trace.py": {"time"},  # how long hooks took, for people
     "admin/tokens.py": {"datetime", "secrets", "time"},  # makes secrets, waits for a lock, and checks expiry dates
     "node/raft.py": {"random"},  # the default of an argument
-    "replicated/datatypes.py": {"datetime", "uuid"},  # types of the state
-    "replicated/values.py": {"datetime"},
+    "replicated/encoding/datatypes.py": {"datetime", "uuid"},  # types of the state
+    "replicated/encoding/values.py": {"datetime"},
     "state_machine/levels.py": {"datetime", "uuid"},
-    "replicated/surroundings.py": {"random"},  # recognises calls that draw from the shared stream, and draws nothing
-    "replicated/models.py": {"datetime"},
+    "replicated/encoding/nondeterminism.py": {"random"},  # recognises calls that draw, and draws nothing
+    "replicated/encoding/models.py": {"datetime"},
     "kv/checks.py": {"datetime"},  # recognises a timedelta that was passed for seconds
     "recipes/work_queue.py": {"time", "uuid"},  # a caller's deadline without an event loop, and the name of its call
     "storage/lock.py": {"time"},  # waits briefly for the name of another process that has the lock
     "storage/segments/store.py": {"secrets"},  # a salt that no payload may guess, and that no caller sees
-    "runtime/slow_methods.py": {"time"},  # CPU time; it counts only if virtual time passes within a command
+    "services/leader_runs/slow_methods.py": {"time"},  # CPU time; it counts only if virtual time passes in a command
     "node/open.py": {"random"},
     "node/parts.py": {"random"},  # the type of an argument
 }

@@ -2,14 +2,14 @@
 
 from zlib import crc32
 
-from raftkit_core.replicated.machine import LeaderMachine
-from raftkit_core.replicated.readers import STORED, _Record
+from raftkit_core.replicated.encoding.readers import STORED, _Record
+from raftkit_core.replicated.leader.machine import LeaderMachine
+from raftkit_core.replicated.leader.working_copy import WorkingCopy, _WorkingTimers
 from raftkit_core.replicated.schema import Method
-from raftkit_core.replicated.working_copy import WorkingCopy, _WorkingTimers
-from raftkit_core.runtime.copy_keeper import CopyKeeper
 from raftkit_core.runtime.effect_entries import EffectEntries
-from raftkit_core.runtime.leader_runs import LeaderRuns
-from raftkit_core.runtime.session_forecast import SessionForecast
+from raftkit_core.services.leader_runs.copy_keeper import CopyKeeper
+from raftkit_core.services.leader_runs.runner import LeaderRuns
+from raftkit_core.services.leader_runs.session_forecast import SessionForecast
 
 
 def around(owner, name):

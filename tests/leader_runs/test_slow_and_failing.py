@@ -11,9 +11,9 @@ from tills import RUNS, Till, everywhere, followers, lead, running
 
 from raftkit_core import command
 from raftkit_core.errors import CommandRejected
-from raftkit_core.replicated import timers
-from raftkit_core.runtime import leader_runs
-from raftkit_core.runtime.slow_methods import QUICK_RUNS
+from raftkit_core.replicated.tracking import timers
+from raftkit_core.services.leader_runs import runner
+from raftkit_core.services.leader_runs.slow_methods import QUICK_RUNS
 from raftkit_core.state_machine.effects import MAX_EFFECT_BYTES
 
 pytestmark = pytest.mark.virtual_time
@@ -225,7 +225,7 @@ async def test_a_refused_timer_is_listed_until_it_is_dropped_or_succeeds(method,
 
 
 async def test_the_threads_of_timers_that_never_end_are_bounded(monkeypatch):
-    monkeypatch.setattr(leader_runs, "STUCK_TIMERS_MAX", 2)
+    monkeypatch.setattr(runner, "STUCK_TIMERS_MAX", 2)
     World.loop = asyncio.get_running_loop()
     async with running(1, machine=Slow) as (_, leader):
         for _ in range(3):

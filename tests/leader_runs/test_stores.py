@@ -13,7 +13,7 @@ from tills import Till
 from raftkit_cli.main import cli
 from raftkit_core import Config, Node, SnapshotPolicy, command, open_raft
 from raftkit_core.errors import Fatal, OutcomeUnknown
-from raftkit_core.replicated.machine import LeaderMachine
+from raftkit_core.replicated.leader.machine import LeaderMachine
 from raftkit_core.testing.ports import free_ports
 
 REPLAYING = Config(snapshot_policy=SnapshotPolicy.Never())

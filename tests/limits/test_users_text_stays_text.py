@@ -9,7 +9,7 @@ from raftkit_cli.invocation.failures import failure_of
 from raftkit_cli.invocation.output import Output
 from raftkit_cli.node.log import NodeLog
 from raftkit_core.errors import CommandRejected
-from raftkit_core.replicated import machine
+from raftkit_core.replicated.running import machine
 
 TEXT = "a\x1b]0;title\x07\x1b[31m\x9b2J\r\nFORGED"
 SHOWN = r"a\x1b]0;title\x07\x1b[31m\x9b2J\r"

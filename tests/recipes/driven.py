@@ -1,7 +1,7 @@
 """Runs a replicated class on one machine with a clock that the test moves. It is much faster than ``rehearse``."""
 
 from raftkit_core.replicated.machine import machine_type
-from raftkit_core.replicated.timers import Fire
+from raftkit_core.replicated.tracking.timers import Fire
 from raftkit_core.testing.conformance.machine_case import meta_at
 
 

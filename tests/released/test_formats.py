@@ -14,8 +14,9 @@ from msgspec import inspect
 from write_formats import GOLDEN, RULES, apply, descriptions, formats, new_machine, values
 
 import raftkit_core
-from raftkit_core.replicated import datatypes, effects
-from raftkit_core.replicated.timers import Timer
+from raftkit_core.replicated.encoding import datatypes
+from raftkit_core.replicated.leader import effects
+from raftkit_core.replicated.tracking.timers import Timer
 from raftkit_core.testing.conformance.machine_case import meta_at, stream
 
 FOLDER = GOLDEN / "0.1.15"

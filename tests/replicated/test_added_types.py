@@ -20,7 +20,7 @@ from test_over_http import node
 
 from raftkit_core import Replicated, command, query
 from raftkit_core.errors import BadCommand, ConfigError
-from raftkit_core.replicated import datatypes, frames, shapes
+from raftkit_core.replicated.encoding import copying, datatypes, snapshot_frames
 from raftkit_core.replicated.machine import machine_type
 from raftkit_core.testing import check_upgrade, rehearse
 from raftkit_http import Client
@@ -148,7 +148,7 @@ def test_a_command_copies_and_checks_only_the_items_that_it_touches(monkeypatch)
     replica.run(lambda app: app.entries.extend(map(Entry, range(1000))))
     replica.run(lambda app: app.lru.update({str(each): each for each in range(1000)}))
     replica.run(lambda app: app.words.update(map(str, range(1000))))
-    monkeypatch.setattr(shapes, "encode", lambda value: sizes.append(len(body := datatypes.encode(value))) or body)
+    monkeypatch.setattr(copying, "encode", lambda value: sizes.append(len(body := datatypes.encode(value))) or body)
     replica.run(
         lambda app: (app.entries.append(app.entries.popleft()), app.lru.move_to_end("5"), app.words.update("a"))
     )
@@ -157,7 +157,7 @@ def test_a_command_copies_and_checks_only_the_items_that_it_touches(monkeypatch)
 
 
 async def test_a_snapshot_splits_large_collections_at_any_depth(monkeypatch):
-    monkeypatch.setattr(frames, "FRAME_BYTES", 500)
+    monkeypatch.setattr(snapshot_frames, "FRAME_BYTES", 500)
     replica = Replica(Stores)
     replica.run(lambda app: app.by_user["ann"].extend(range(5000)))
     replica.run(lambda app: app.groups.update(a={"b": set(range(5000))}, c={}))

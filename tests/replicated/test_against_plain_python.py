@@ -14,8 +14,10 @@ import pytest
 from random_programs import Failed, Program, random_class, round_trip, shown
 
 from raftkit_core.errors import CommandRejected, ConfigError
-from raftkit_core.replicated import containers, deques, frames, shapes, state, values, view
+from raftkit_core.replicated.encoding import copying, snapshot_frames, values
 from raftkit_core.replicated.machine import machine_type
+from raftkit_core.replicated.running import state
+from raftkit_core.replicated.tracking import containers, deques, view
 from raftkit_core.system.outcomes import MASK
 from raftkit_core.testing.conformance.machine_case import batch_of, meta_at
 
@@ -84,7 +86,7 @@ async def check(seed, monkeypatch, has_added=False):
     monkeypatch.setattr(state, "SORTED_AT_ONCE", random.choice((0, 1000)))
     kind, root, firsts = random_class(random, has_added)
     monkeypatch.setattr(view, "SMALL_ITEMS", seed % 3)  # so that snapshots split small containers too
-    monkeypatch.setattr(frames, "FIRST_ITEMS", 1 + seed % 4)
+    monkeypatch.setattr(snapshot_frames, "FIRST_ITEMS", 1 + seed % 4)
     model, make = Model(root, firsts), machine_type.__wrapped__(kind)
     replayed, restored = make(), make()
     expected_hash, snapshot, since = state_hash(replayed), None, []
@@ -142,13 +144,13 @@ def test_every_random_class_can_be_initialized_under_the_rules_of_0_1_13():
 
 
 BUGS = {
-    "methods get committed values": (shapes.Shape, "copy", lambda self, value, is_for_query: value),
-    "values are kept as they are": (shapes.Shape, "restored", lambda self, value, before, losses: (value, 0)),
+    "methods get committed values": (copying.Shape, "copy", lambda self, value, is_for_query: value),
+    "values are kept as they are": (copying.Shape, "restored", lambda self, value, before, losses: (value, 0)),
     "inner commands keep objects": (values.Backup, "restore", lambda self: False),
     "removed keys come back last": (containers.StateDict, "in_order", lambda self: self),
     "sets are not rolled back": (containers.StateSet, "roll_back", containers.StateSet.commit),
     "snapshots see later commands": (view.View, "keep", lambda self, container: None),
-    "lengths are not checked": (shapes.Entries, "check_length", lambda self, length: None),
+    "lengths are not checked": (copying.Entries, "check_length", lambda self, length: None),
     "sets are not hashed": (state, "items_hash", lambda seed, items, newer: 0),
 }
 BUGS_IN_ADDED_TYPES = {

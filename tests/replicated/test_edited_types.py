@@ -17,8 +17,8 @@ import pytest
 from raftkit_core import Replicated, command
 from raftkit_core.errors import LevelMismatch, LevelTooLow
 from raftkit_core.recipes import WorkQueue
+from raftkit_core.replicated.encoding.nondeterminism import varies
 from raftkit_core.replicated.machine import machine_type
-from raftkit_core.replicated.surroundings import varies
 from raftkit_core.testing import check_upgrade
 from raftkit_core.testing.cluster import memory_cluster
 from raftkit_core.testing.conformance.machine_case import chunks_of, meta_at, stream

@@ -21,11 +21,12 @@ from working_copies import Leader, apply, machine_of, no_checkpoints, on_leader,
 
 from raftkit_core import Part, Replicated, command, query
 from raftkit_core.errors import CommandRejected, ConfigError
-from raftkit_core.replicated import effects, hashing, working_copy
-from raftkit_core.replicated.effects import Assignment, decode_effect
+from raftkit_core.replicated.editing.stored_types import stored_types_of
+from raftkit_core.replicated.leader import effects, working_copy
+from raftkit_core.replicated.leader.effects import Assignment, decode_effect
 from raftkit_core.replicated.machine import machine_type
-from raftkit_core.replicated.stored_types import stored_types_of
-from raftkit_core.replicated.timers import Fire
+from raftkit_core.replicated.tracking import hashing
+from raftkit_core.replicated.tracking.timers import Fire
 from raftkit_core.testing.conformance.machine_case import batch_of
 
 pytestmark = pytest.mark.virtual_time

@@ -26,9 +26,9 @@ from test_over_http import node
 from raftkit_core import Config, Replicated, SnapshotPolicy, command, open_raft, query
 from raftkit_core.errors import BadCommand, CommandRejected, LevelTooLow, RaftError
 from raftkit_core.recipes import WorkQueue
-from raftkit_core.replicated import codec
 from raftkit_core.replicated.description import call_from_json, describe_methods
 from raftkit_core.replicated.machine import machine_type
+from raftkit_core.replicated.running import codec
 from raftkit_core.services import level_raising
 from raftkit_core.testing import rehearse
 from raftkit_core.testing.cluster import memory_cluster

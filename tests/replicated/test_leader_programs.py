@@ -20,7 +20,10 @@ from test_edited_programs import run
 from working_copies import Leader, apply, finished, machine_of, no_checkpoints, on_leader, restored
 
 from raftkit_core.errors import CommandRejected, ConfigError, LevelMismatch
-from raftkit_core.replicated import effects, frames, readers, state, view, working_copy
+from raftkit_core.replicated.encoding import readers, snapshot_frames
+from raftkit_core.replicated.leader import effects, working_copy
+from raftkit_core.replicated.running import state
+from raftkit_core.replicated.tracking import view
 from raftkit_core.system.outcomes import MASK
 from raftkit_core.testing.conformance.machine_case import meta_at
 
@@ -35,7 +38,7 @@ def check_containers(seed, monkeypatch):
     for module, name, values in (  # so that small containers take the ways of large ones too
         (state, "SORTED_AT_ONCE", (0, 1000)),
         (view, "SMALL_ITEMS", (0, 1, 64)),
-        (frames, "FIRST_ITEMS", (1, 3, 256)),
+        (snapshot_frames, "FIRST_ITEMS", (1, 3, 256)),
         (effects, "FIRST_ITEMS", (0, 256)),
         (working_copy, "STEP_ITEMS", (2, 1000, 1000)),
         (working_copy, "KEPT_COPIES", (0, 0, 2)),

@@ -16,7 +16,7 @@ from working_copies import Leader, apply, machine_of, no_checkpoints, restored
 from raftkit_core import Replicated, command, query
 from raftkit_core.errors import BadCommand, LevelMismatch
 from raftkit_core.replicated.description import call_from_json
-from raftkit_core.replicated.timers import Fire
+from raftkit_core.replicated.tracking.timers import Fire
 from raftkit_core.testing import advance, check_upgrade, rehearse
 
 

@@ -19,7 +19,7 @@ import pytest
 
 from raftkit_core import Replicated, command, query
 from raftkit_core.errors import BadCommand, CommandRejected, to_info
-from raftkit_core.replicated.frames import frame
+from raftkit_core.replicated.encoding.snapshot_frames import frame
 from raftkit_core.replicated.machine import machine_type
 from raftkit_core.testing import check_upgrade, rehearse
 from raftkit_core.testing.conformance.machine_case import meta_at, stream

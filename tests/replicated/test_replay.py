@@ -17,10 +17,10 @@ from moody import Account, variant
 from raftkit_cli.main import cli
 from raftkit_core import Config, Node, command, open_raft
 from raftkit_core.errors import CommandRejected, Fatal, LevelMismatch, OutcomeUnknown, ReplayDiffers, Stopped
-from raftkit_core.replicated.sources import Code
-from raftkit_core.runtime import replay_check
+from raftkit_core.replicated.running.machine import ReplicatedMachine
 from raftkit_core.runtime.replay_check import ReplayCheck
 from raftkit_core.storage import receipts
+from raftkit_core.system.outcomes import Code
 from raftkit_core.types.operations import OpenSession
 from raftkit_core.types.session import SessionSerial
 
@@ -82,7 +82,7 @@ async def test_the_value_that_accepts_a_replay_holds_although_writing_it_changes
 
 async def test_receipts_and_an_acceptance_from_0_1_14_keep_their_meaning(tmp_path, monkeypatch):
     with monkeypatch.context() as older:
-        older.setattr(replay_check, "code_of", lambda schema: Code(schema.code_hash))
+        older.setattr(ReplicatedMachine, "code", lambda machine: Code(machine.code_hash))
         await pay(tmp_path)
     with monkeypatch.context() as changed:
         changed.setattr(Account, "fee", 1)

@@ -12,9 +12,9 @@ from reminders import Crowd, Reminders
 
 from raftkit_core import Config, Part, Replicated, command, query
 from raftkit_core.errors import BadCommand, CommandRejected, ConfigError, RaftError
-from raftkit_core.replicated import timers
 from raftkit_core.replicated.machine import machine_type
-from raftkit_core.replicated.timers import Fire
+from raftkit_core.replicated.tracking import timers
+from raftkit_core.replicated.tracking.timers import Fire
 from raftkit_core.state_machine.simple import SimpleStateMachine
 from raftkit_core.testing import Simulation, advance, check_upgrade, rehearse
 from raftkit_core.testing.cluster import memory_cluster

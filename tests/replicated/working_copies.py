@@ -7,7 +7,7 @@ import msgspec
 from raftkit_core.errors import CommandRejected
 from raftkit_core.replicated.machine import machine_type
 from raftkit_core.replicated.schema import encode_call, query_as_json
-from raftkit_core.replicated.timers import Fire
+from raftkit_core.replicated.tracking.timers import Fire
 from raftkit_core.testing.conformance.machine_case import batch_of, chunks_of, meta_at, stream
 
 

@@ -29,8 +29,10 @@ from raftkit_core.runtime.replay_check import ReplayCheck
 from raftkit_core.runtime.stalls import StallDetector
 from raftkit_core.runtime.state_machine_worker import StateMachineWorker
 from raftkit_core.runtime.stored_commands import check_stored_commands
+from raftkit_core.services.leader_runs.runner import LeaderRuns
 from raftkit_core.services.peer_rpc import PeerService
 from raftkit_core.services.store_identity import Identity
+from raftkit_core.state_machine.effects import effect_machine
 from raftkit_core.state_machine.interface import RaftStateMachine
 from raftkit_core.storage.interface import RaftLogStorage, RaftSnapshotStorage
 from raftkit_core.storage.memory import MemoryLogStorage
@@ -249,6 +251,7 @@ async def assemble(
         is_held=config.hold_levels,
     )
     service = PeerService(identity=live_identity, levels=levels, snapshots=snapshots)
+    effects = effect_machine(machine)
     core = RaftCore(
         config=config,
         engine=engine,
@@ -261,6 +264,7 @@ async def assemble(
         instruments=instruments,
         stalls=stalls,
         retire=live_identity.retire,
+        make_stage=lambda core: None if effects is None else LeaderRuns(core, effects),
     )
     service.attach(core)
     return NodeParts(core, live_identity, levels, service, events)

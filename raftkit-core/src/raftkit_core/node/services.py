@@ -24,6 +24,7 @@ from raftkit_core.services.edits import EditService
 from raftkit_core.services.forwarding import Forwarder
 from raftkit_core.services.host import PluginHost, Service, ServiceHost
 from raftkit_core.services.jobs import Jobs, checked
+from raftkit_core.services.leader_runs.type_recording import TypeRecording
 from raftkit_core.services.leases import LeaseService
 from raftkit_core.services.level_raising import LevelRaising
 from raftkit_core.services.local_locks import LocalLockCalls
@@ -33,7 +34,6 @@ from raftkit_core.services.reads import LinearizableReads
 from raftkit_core.services.sessions import SessionService
 from raftkit_core.services.space import SpaceMonitor
 from raftkit_core.services.status import NodeView, StatusService
-from raftkit_core.services.stored_types import TypeRecording
 from raftkit_core.services.timers import TimerService
 from raftkit_core.services.watched_queries import WatchedQueries
 from raftkit_core.services.writes import Envelopes, HeldSessions, Writes

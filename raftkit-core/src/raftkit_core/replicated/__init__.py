@@ -1,12 +1,16 @@
 """Replicated classes: methods are commands and queries, annotated attributes are the state.
 
-- What applications see: ``base`` (the class), ``context`` (what its methods inherit), ``methods`` and ``attributes``
-  (its descriptors), ``calls``, ``parts`` and ``procedures``.
-- Types and values: ``schema`` (of a class), ``shapes`` (of an attribute), ``values``, ``losses``. ``datatypes``
-  adds types to those of msgspec, with ``annotations`` and ``models`` (pydantic). ``exact`` is the stored form from
-  level 5 of the system machine on, ``readers`` reads it, and ``layouts`` compares edited types with stored data.
-- Running it: ``machine`` with ``codec``, ``refusals``, ``timers``, ``snapshots`` and ``frames``. ``state`` makes each
-  call a transaction over ``containers``, ``deques`` and ``mappings``, guarded by ``direct_reads``. ``legacy`` keeps the
-  rules of releases up to 0.1.13. It replaces ``state`` until the cluster has raised raftkit's built-in system machine
-  to feature level (version) 4.
+This folder has what users declare and call:
+
+- ``base`` is the class ``Replicated`` with its options; ``parts`` lets one class hold another.
+- ``methods`` has ``@command`` and ``@query``, and ``procedures`` has ``@procedure``.
+- ``schema`` reads a class when it is defined, and rejects wrong declarations; ``attributes`` has its descriptors.
+- ``context`` is what a method can use on ``self``: the time, new ids, and the scheduling of timers.
+- ``calls`` is the caller's side: awaiting a call, and watching a query. ``wrong_types`` explains a wrong argument.
+- ``failed_timers`` lets operators list and drop timers, and ``description`` describes the methods as JSON.
+- ``machine`` makes the state machine for a class.
+
+Each subfolder is a layer. Imports point to the right::
+
+    description → machine → leader → running → base, calls … → editing → schema, attributes → tracking → encoding
 """

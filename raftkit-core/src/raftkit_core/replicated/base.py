@@ -14,9 +14,9 @@ from raftkit_core.errors import ConfigError
 from raftkit_core.replicated import failed_timers
 from raftkit_core.replicated.calls import Connection, Reach
 from raftkit_core.replicated.context import NEWER_NAMES, Context
+from raftkit_core.replicated.editing.stored_types import stored_types_of
 from raftkit_core.replicated.methods import MarkedMethod
 from raftkit_core.replicated.schema import Schema
-from raftkit_core.replicated.stored_types import stored_types_of
 
 
 class Replicated(Context):

@@ -16,11 +16,11 @@ import msgspec
 from raftkit_core.config import ReadPolicy
 from raftkit_core.errors import BadCommand, BadRequest, CommandRejected, ConfigError, RaftError, Stopped, WaitTimeout
 from raftkit_core.replicated.attributes import Unguarded
-from raftkit_core.replicated.datatypes import convert, type_info
-from raftkit_core.replicated.exact import encode, unmarked
-from raftkit_core.replicated.readers import Reader
+from raftkit_core.replicated.encoding.datatypes import convert, type_info
+from raftkit_core.replicated.encoding.readers import Reader
+from raftkit_core.replicated.encoding.stored_form import encode, unmarked
+from raftkit_core.replicated.encoding.values import ENCODING_ERRORS
 from raftkit_core.replicated.schema import ExactCall, Method, MethodCall, Schema, plain_call
-from raftkit_core.replicated.values import ENCODING_ERRORS
 from raftkit_core.replicated.wrong_types import check_numbers, misfit_of
 from raftkit_core.state_machine.nesting import with_stack_headroom
 from raftkit_core.types.response import ClientWriteResponse

@@ -16,13 +16,13 @@ import msgspec
 from msgspec.structs import FieldInfo, fields
 
 from raftkit_core.errors import BadCommand, NotFound
-from raftkit_core.replicated.codec import Passed, Undecoded
-from raftkit_core.replicated.datatypes import convert, plain_annotation, schema_hook, to_builtins
-from raftkit_core.replicated.losses import unknown_field
-from raftkit_core.replicated.machine import ReplicatedMachine
-from raftkit_core.replicated.models import is_model
+from raftkit_core.replicated.encoding.datatypes import convert, plain_annotation, schema_hook, to_builtins
+from raftkit_core.replicated.encoding.models import is_model
+from raftkit_core.replicated.encoding.refusals import refusal_of
+from raftkit_core.replicated.encoding.round_trip import unknown_field
 from raftkit_core.replicated.procedures import procedures_of
-from raftkit_core.replicated.refusals import refusal_of
+from raftkit_core.replicated.running.codec import Passed, Undecoded
+from raftkit_core.replicated.running.machine import ReplicatedMachine
 from raftkit_core.replicated.schema import Method, MethodCall, Schema
 from raftkit_core.state_machine.interface import RaftStateMachine
 from raftkit_core.types.methods import DEFINITIONS, MethodInfo, MethodList, ParameterInfo

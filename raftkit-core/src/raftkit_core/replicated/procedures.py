@@ -8,8 +8,8 @@ from functools import partial, wraps
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from raftkit_core.errors import ConfigError
-from raftkit_core.replicated.annotations import class_of
 from raftkit_core.replicated.calls import Call, Reach
+from raftkit_core.replicated.encoding.annotations import class_of
 from raftkit_core.replicated.schema import Schema
 
 S = TypeVar("S")

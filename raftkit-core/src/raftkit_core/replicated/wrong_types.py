@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from numbers import Number
 
-from raftkit_core.replicated.datatypes import convert, to_builtins
+from raftkit_core.replicated.encoding.datatypes import convert, to_builtins
 from raftkit_core.replicated.schema import Method, MethodCall
 
 

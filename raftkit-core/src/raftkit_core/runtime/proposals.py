@@ -6,15 +6,14 @@ before it enters the log, or registered under its log id until its outcome is kn
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from itertools import chain, compress, islice
-from typing import Any
+from typing import Any, Protocol
 
 from raftkit_core.engine.engine import Engine
 from raftkit_core.errors import OutcomeUnknown, Overloaded, RaftError
 from raftkit_core.runtime.batches import Batch, Duplicate
 from raftkit_core.runtime.inbox import ClientWrite, Inbox, refuse
-from raftkit_core.runtime.leader_runs import LeaderRuns
 from raftkit_core.runtime.pending import WaitingClients
 from raftkit_core.runtime.write_limit import WriteLimit
 from raftkit_core.types.log_id import LogId, index_of
@@ -32,13 +31,36 @@ BUSY_ENTRIES = 8
 message and a sync on every node, whatever its size. A few callers are never delayed."""
 
 
+class WriteStage(Protocol):
+    """Takes some writes on their way to the log, and appends other entries in their place. It runs in the loop."""
+
+    @property
+    def is_on(self) -> bool:
+        """Whether writes must pass through :meth:`take_calls`."""
+
+    def take_calls(self, writes: Sequence[ClientWrite], now: float) -> list[ClientWrite]:
+        """Take over some of ``writes`` with their callers, and return the others."""
+
+    def note_appended(self, first: LogId, payloads: Sequence[bytes]) -> None:
+        """Called for the writes that were appended as they are."""
+
+    def wake(self) -> None:
+        """Called after each applied batch."""
+
+    def advance(self, now: float) -> None:
+        """Called at each tick."""
+
+    def close(self, make_error: Callable[[], RaftError]) -> None:
+        """Fail all callers, because the node has stopped."""
+
+
 class ClientWrites:
     """Proposes the client writes of one node and resolves their futures."""
 
     def __init__(
-        self, engine: Engine, inbox: Inbox, waiting: WaitingClients, limit: WriteLimit, runs: LeaderRuns | None = None
+        self, engine: Engine, inbox: Inbox, waiting: WaitingClients, limit: WriteLimit, stage: WriteStage | None = None
     ) -> None:
-        self._runs = runs
+        self._stage = stage
         self._engine = engine
         self._inbox = inbox
         self._waiting = waiting
@@ -69,10 +91,10 @@ class ClientWrites:
             writes = [timely for write in writes if (timely := _in_time(write, now)) is not None]
             if not writes:
                 return
-        if self._runs is not None and self._runs.is_on:
+        if self._stage is not None and self._stage.is_on:
             is_single = len(writes) == 1 and len(writes[0].payloads) == 1
             self._alone = self._alone + 1 if is_single and not self._waiting.writers else 0
-            if not (writes := self._runs.take_calls(writes, now)):
+            if not (writes := self._stage.take_calls(writes, now)):
                 return
         payloads = writes[0].payloads
         if len(writes) > 1:
@@ -84,8 +106,8 @@ class ClientWrites:
         first = self._engine.handle_client_write(payloads, now, writes[0].condition)
         if isinstance(first, LogId):
             self._waiting.wait_for_all(first, writes)
-            if self._runs is not None:
-                self._runs.note_appended(first, payloads)
+            if self._stage is not None:
+                self._stage.note_appended(first, payloads)
             return
         refusal = first
         parts = _parts(writes) if isinstance(refusal, Overloaded) else []

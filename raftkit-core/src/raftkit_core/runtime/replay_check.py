@@ -13,11 +13,9 @@ from collections import deque
 from zlib import crc32
 
 from raftkit_core.errors import ReplayDiffers
-from raftkit_core.replicated.machine import ReplicatedMachine
-from raftkit_core.replicated.sources import Code, code_of
 from raftkit_core.state_machine.interface import RaftStateMachine
 from raftkit_core.storage.receipts import Receipt, ReceiptFile
-from raftkit_core.system.outcomes import OutcomeHistory
+from raftkit_core.system.outcomes import Code, HashingMachine, OutcomeHistory
 from raftkit_core.types.divergence import REPLAY, Divergence
 from raftkit_core.types.ids import NodeId
 
@@ -45,7 +43,7 @@ class ReplayCheck:
         self._node_id = node_id
         self._file = file
         self._machine = machine
-        self._code = code_of(machine.schema) if isinstance(machine, ReplicatedMachine) else Code()
+        self._code = machine.code() if isinstance(machine, HashingMachine) else Code()
         self._accepted = accepted
         self._last_index = last_index
         receipts, unfinished = file.read()
@@ -121,10 +119,7 @@ class ReplayCheck:
         # code. It is void once the receipts are discarded.
         acceptance = f"code-{crc32(b'%d %d %d' % receipt):08x}"
         # In 0.1.14, receipts and the value of the setting had ``machine.code_hash``, which covers fewer modules.
-        if not isinstance(machine, ReplicatedMachine) or self._accepted in (
-            acceptance,
-            f"code-{machine.code_hash:08x}",
-        ):
+        if not isinstance(machine, HashingMachine) or self._accepted in (acceptance, f"code-{machine.code_hash:08x}"):
             log.warning("%s; it goes on with the new outcome", found)
             self._forget()
         elif receipt.code_hash in (self._code.hash, machine.code_hash):

@@ -20,7 +20,7 @@ from raftkit_core.admin.status import (
     StorageStatus,
 )
 from raftkit_core.errors import RaftError, Stopped
-from raftkit_core.replicated.machine import ReplicatedMachine
+from raftkit_core.replicated.running.machine import ReplicatedMachine
 from raftkit_core.runtime.events import EventLog
 from raftkit_core.runtime.metrics import Wait, Watch, Watchers
 from raftkit_core.runtime.views import PeersView, QueueView, WriteLimitView

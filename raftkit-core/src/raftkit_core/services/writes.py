@@ -28,7 +28,8 @@ from raftkit_core.errors import (
 from raftkit_core.kv.rules import parts_of
 from raftkit_core.network.reply import Reply
 from raftkit_core.replicated.context import require_system_level
-from raftkit_core.replicated.machine import LeaderMachine, ReplicatedMachine
+from raftkit_core.replicated.leader.machine import LeaderMachine
+from raftkit_core.replicated.running.machine import ReplicatedMachine
 from raftkit_core.runtime.inbox import ClientWrite
 from raftkit_core.runtime.pending import LastWrite
 from raftkit_core.runtime.views import QueueView

@@ -149,7 +149,7 @@ def _begin(data: bytes, at: int) -> tuple[int, int]:
 
 _MARK: Final = b"\xb0<pydantic model>\x93"
 _MARK_OBJECTS: Final = 3
-"""How the mark begins that ``replicated/exact.py`` adds to each model, and the number of its arrays and maps."""
+"""How the mark begins that a replicated class stores with each model, and the number of its arrays and maps."""
 _HEADS: Final = bytes([*range(0x80, 0xA0), *range(0xDC, 0xE0)])
 """MessagePack type bytes of arrays and maps. Counting them in a message gives an upper bound for its depth."""
 _LENGTHS: Final = dict(

@@ -11,7 +11,7 @@ from __future__ import annotations
 import struct
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
-from typing import Any, ClassVar
+from typing import Any, ClassVar, NamedTuple
 from zlib import crc32
 
 from raftkit_core.kv.changes import Overwritten
@@ -40,6 +40,15 @@ HISTORY_ENTRIES = 128 * 1024
 OutcomeReader = Callable[[Sequence[Any]], Sequence[int]]
 
 
+class Code(NamedTuple):
+    """What the source files of a replicated class say about it."""
+
+    hash: int = 0
+    """Changes with any of the files, and with the minor version of Python."""
+    draws_ids: bool = False
+    """Whether a command may call ``new_id``."""
+
+
 class HashingMachine(ABC):
     """An in-memory state machine that hashes the changes that each command makes, so that nodes can compare them. The
     adapter that runs an application's class as a state machine implements this interface."""
@@ -61,6 +70,10 @@ class HashingMachine(ABC):
     """Whether the last query has read ``time_ms``, so that its result may change without a command."""
 
     @abstractmethod
+    def code(self) -> Code:
+        """Read the source files on which the commands may depend."""
+
+    @abstractmethod
     def prepare_query(self, query: Any) -> Callable[[], Any]:
         """Return a function that runs ``query``, for callers that run it many times. Raises: BadCommand."""
 
@@ -79,7 +92,7 @@ class HashingMachine(ABC):
     @abstractmethod
     async def enter_level(self) -> int:
         """Handle an entry that enabled a new feature version. Returns a hash of the whole state, which nodes compare as
-        the effect of that entry."""
+        the outcome of that entry."""
 
 
 def outcome_reader(machine: RaftStateMachine) -> OutcomeReader:

@@ -15,15 +15,16 @@ from raftkit_core.config import ReadPolicy
 from raftkit_core.errors import CommandRejected, ConfigError
 from raftkit_core.replicated.base import Replicated
 from raftkit_core.replicated.calls import Done
-from raftkit_core.replicated.containers import StateSet
-from raftkit_core.replicated.losses import ENCODING_ERRORS
-from raftkit_core.replicated.machine import ReplicatedMachine, machine_type
+from raftkit_core.replicated.encoding.copying import Shape
+from raftkit_core.replicated.encoding.nondeterminism import package_of, verdict_on
+from raftkit_core.replicated.encoding.round_trip import ENCODING_ERRORS
+from raftkit_core.replicated.encoding.values import attributes_of, canonical, encode, record_type, set_attribute
+from raftkit_core.replicated.machine import machine_type
+from raftkit_core.replicated.running.machine import ReplicatedMachine
+from raftkit_core.replicated.running.state import State, all_steps
 from raftkit_core.replicated.schema import MethodCall, plain_call
-from raftkit_core.replicated.shapes import Shape
-from raftkit_core.replicated.state import State, all_steps
-from raftkit_core.replicated.surroundings import package_of, verdict_on
-from raftkit_core.replicated.timers import Fire
-from raftkit_core.replicated.values import attributes_of, canonical, encode, record_type, set_attribute
+from raftkit_core.replicated.tracking.containers import StateSet
+from raftkit_core.replicated.tracking.timers import Fire
 from raftkit_core.replicated.wrong_types import check_delay, check_numbers
 from raftkit_core.state_machine.levels import Levels
 from raftkit_core.testing.loose_ends import LooseEnds

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from math import inf
 from typing import Any
 
-from raftkit_core.replicated.machine import ReplicatedMachine
+from raftkit_core.replicated.running.machine import ReplicatedMachine
 from raftkit_core.services.cluster_time import TICK_SECONDS
 from raftkit_core.services.watched_queries import comparable
 

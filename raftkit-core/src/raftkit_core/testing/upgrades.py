@@ -10,11 +10,13 @@ from typing import Any, TypeAlias, TypeVar, overload
 from raftkit_core.clock import SystemClock
 from raftkit_core.errors import BadCommand, CommandRejected, LevelMismatch
 from raftkit_core.replicated.base import Replicated
-from raftkit_core.replicated.containers import StateDict, StateSet
-from raftkit_core.replicated.layouts import Edit
-from raftkit_core.replicated.losses import Losses
-from raftkit_core.replicated.machine import LeaderMachine, ReplicatedMachine, machine_maker
-from raftkit_core.replicated.timers import Timer
+from raftkit_core.replicated.editing.layouts import Edit
+from raftkit_core.replicated.encoding.round_trip import Losses
+from raftkit_core.replicated.leader.machine import LeaderMachine
+from raftkit_core.replicated.machine import machine_maker
+from raftkit_core.replicated.running.machine import ReplicatedMachine
+from raftkit_core.replicated.tracking.containers import StateDict, StateSet
+from raftkit_core.replicated.tracking.timers import Timer
 from raftkit_core.state_machine.interface import AppliedEntry, RaftStateMachine
 from raftkit_core.state_machine.levels import Levels
 from raftkit_core.system.outcomes import HashingMachine

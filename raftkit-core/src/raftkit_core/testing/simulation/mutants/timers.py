@@ -7,8 +7,8 @@ from typing import Any
 
 from raftkit_core.engine.leader import Leader
 from raftkit_core.engine.log_times import LogTimes
-from raftkit_core.replicated.machine import Fired, ReplicatedMachine
-from raftkit_core.replicated.timers import Fire, Timer, Timers
+from raftkit_core.replicated.running.machine import Fired, ReplicatedMachine
+from raftkit_core.replicated.tracking.timers import Fire, Timer, Timers
 from raftkit_core.services import reads
 from raftkit_core.services.leadership import Leadership
 from raftkit_core.services.timers import TimerService

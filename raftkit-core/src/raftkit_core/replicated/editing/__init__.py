@@ -1,0 +1,8 @@
+"""Decides whether edited code may use the data that earlier code has stored.
+
+- ``layouts`` reads stored values with edited types, and refuses an edit that would lose or change one.
+- ``stored_types`` decides which changes of types a rolling deploy may make, if commands run on the leader.
+- ``sources`` finds the source files of a class, to tell whether its code has changed.
+
+It may import ``schema``, ``attributes``, ``tracking`` and ``encoding``.
+"""

@@ -1,0 +1,94 @@
+"""Finds the source files on which the commands of a replicated class may depend, to tell whether its code has changed.
+
+These are the modules of the class, of its parts and of its bases, and all that they import, directly or not. The
+imports are read from the source, so constants and imports within functions count, and nothing is imported. Of an
+installed library only the imported files count, not what they import in turn.
+"""
+
+from __future__ import annotations
+
+import importlib.util
+import inspect
+import re
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from pathlib import Path
+from zlib import crc32
+
+from raftkit_core.replicated.schema import Schema
+from raftkit_core.system.outcomes import Code
+
+_LIBRARY_FOLDERS = frozenset(("site-packages", "dist-packages"))
+_LEFT_OUT = sys.stdlib_module_names | {f"raftkit_{each}" for each in ("core", "http", "sqlite", "redis", "cli")}
+_IMPORT = re.compile(r"(?:^|[;:])[ \t]*(?:from +([\w.]+) +)?import\b *(\([^)]*\)|(?:\\\r?\n|[^\n#;])*)", re.MULTILINE)
+"""An import statement: the module after ``from``, and what follows ``import``. Parsing a large project instead would
+delay each start by seconds."""
+
+
+def code_of(schema: Schema) -> Code:
+    """Read the source files of a replicated class. A file that cannot be read is left out."""
+    classes = [base for each in schema.classes for base in each.__mro__]
+    sources = _sources(list(dict.fromkeys(each.__module__ for each in classes)))
+    found = crc32(b"%d.%d" % sys.version_info[:2], schema.code_hash)
+    for source in sorted(sources):
+        found = crc32(source, found)
+    names = {name for each in schema.methods.values() for name in inspect.unwrap(each.function).__code__.co_names}
+    return Code(found, "new_id" in names or any(b".new_id(" in source for source in sources))
+
+
+def _sources(roots: Sequence[str]) -> list[bytes]:
+    own_packages = {name.partition(".")[0] for name in roots}
+    names, seen, sources = list(roots), set[str](), []
+    while names:
+        name = names.pop()
+        package = name.partition(".")[0]
+        if name in seen or package in _LEFT_OUT:
+            continue
+        seen.add(name)
+        try:
+            path = _path_of(name)
+            source = path.read_bytes()
+        except (ImportError, OSError, ValueError):
+            if name in roots and name in sys.modules:  # a notebook has no file, but its globals show what it imports
+                found = map(inspect.getmodule, list(vars(sys.modules[name]).values()))
+                names += [module.__name__ for module in found if module is not None]
+            continue
+        sources.append(source)
+        if package in own_packages or _LIBRARY_FOLDERS.isdisjoint(path.parts):
+            names += _imported(source, _package_of(name, path))
+    return sources
+
+
+def _path_of(name: str) -> Path:
+    """The file of the module ``name``, which need not be imported. Raises: ImportError, ValueError."""
+    if isinstance(file := getattr(sys.modules.get(name), "__file__", None), str):
+        return Path(file)
+    package, *below = name.split(".")
+    spec = importlib.util.find_spec(package)
+    if spec is not None and not below and spec.origin is not None:
+        return Path(spec.origin)
+    for folder in (spec and below and spec.submodule_search_locations) or ():
+        base = Path(folder, *below)
+        for path in (base / "__init__.py", base.with_suffix(".py")):
+            if path.is_file():
+                return path
+    raise ModuleNotFoundError(name)
+
+
+def _package_of(name: str, path: Path) -> str:
+    if name == "__main__":
+        name = getattr(sys.modules[name].__spec__, "name", name)
+    return name if path.stem == "__init__" else name.rpartition(".")[0]
+
+
+def _imported(source: bytes, package: str) -> Iterator[str]:
+    """Yield the names of all modules that ``source`` may import. Names that are no modules do no harm."""
+    for parent, listed in _IMPORT.findall(source.decode(errors="replace")):
+        names = re.findall(r"\w[\w.]*", listed)
+        if not parent:
+            yield from (*names, *(name.partition(".")[0] for name in names))
+            continue
+        with suppress(ImportError):
+            module = importlib.util.resolve_name(parent, package)
+            yield from (module, *(f"{module}.{name}" for name in names))

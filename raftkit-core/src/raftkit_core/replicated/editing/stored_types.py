@@ -1,0 +1,217 @@
+"""Describes the stored types of a class whose commands run on the leader, and decides what is a harmless addition.
+
+A description has a path for each attribute, field, member of an enum or union, and value of a ``Literal``. It leaves
+out what stored data does not depend on: the names of classes, their code, and the limits that pydantic checks.
+
+The paths and their English phrases are a stored format: they enter the log and are compared for equality. If one is
+reworded, nodes no longer start on their data.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from dataclasses import MISSING, fields, is_dataclass
+from enum import Enum
+from functools import cache
+from itertools import chain, groupby, repeat
+from typing import Any
+from zlib import crc32
+
+import msgspec
+from msgspec import inspect
+
+from raftkit_core.errors import ConfigError, LevelMismatch
+from raftkit_core.replicated.encoding import stored_form
+from raftkit_core.replicated.encoding.annotations import class_of
+from raftkit_core.replicated.encoding.datatypes import ModelType, ParsedType, is_array, limits_of, members_of, types_in
+from raftkit_core.replicated.encoding.readers import Reader, constant_defaults
+from raftkit_core.replicated.encoding.values import (
+    ENCODING_ERRORS,
+    PLAIN,
+    EncodedDefaults,
+    canonical,
+    encode,
+    is_scalar,
+    record_type,
+)
+from raftkit_core.replicated.schema import Schema
+
+_REQUIRED, _VARYING = "a required field", "a field whose default varies"  # stored format
+_KINDS: dict[type, str] = {ModelType: "a model", inspect.TypedDictType: "a TypedDict"}  # stored format
+_KEEP = (
+    "stored types may only grow: put it back, add a new attribute or field, and move the data with a command;"
+    " a roll-back keeps the added types"
+)
+
+
+class StoredTypes:
+    """Raises: ConfigError for a type that cannot be restored without running its code."""
+
+    def __init__(self, schema: Schema) -> None:  # stored format
+        self._name = schema.name
+        self.defaults = _Defaults(schema)
+        self._class_defaults: dict[type, list[str]] = {
+            kind: names
+            for kind in self.defaults
+            if is_dataclass(kind) and (names := [each.name for each in fields(kind) if each.default is not MISSING])
+        }
+        self.paths: dict[str, str] = {}
+        self._records: dict[str, str] = {}
+        """The path of the record that each field belongs to."""
+        self._around: dict[int, str] = {}
+        for name, attribute in schema.attributes.items():
+            shape = attribute.bare_shape
+            first = shape.decode(stored_form.encode(attribute.initial))[0]
+            whole = ", stored whole" if isinstance(first, dict) and not shape.tracked else ""
+            begins = "a scalar" if is_scalar(attribute.initial) else self._shown(first)  # see State.unassigned
+            self.paths[name] = f"an attribute that begins as {begins}{whole}"
+            self._describe(name, shape.info)
+
+    def complete(self, result: Any) -> None:
+        """Give the dataclasses in ``result`` the fields that were added after they were stored. msgspec leaves such a
+        default in the class when it decodes, and then omits the field when it encodes."""
+        level, seen = [result] if self._class_defaults else [], set[int]()
+        while level:  # objects of one class are handled together, which is several times as fast as ``objects_in``
+            inner: list[Any] = []
+            for kind, group in groupby(level, type):
+                found = [] if kind in PLAIN else [each for each in group if id(each) not in seen]
+                seen.update(map(id, found))
+                inner += _objects_below(kind, found)
+                for name in self._class_defaults.get(kind, ()):
+                    for each in found:
+                        if name not in getattr(each, "__dict__", (name,)):
+                            vars(each)[name] = getattr(each, name)
+            level = inner
+
+    def check(self, recorded: Mapping[str, str]) -> None:
+        """Raises: LevelMismatch unless this class has the ``recorded`` types, and otherwise only harmless additions."""
+        for path, what in sorted(recorded.items()):
+            if path not in self.paths:
+                raise LevelMismatch(f"{self._name} stores {path}, {what}, which this code lacks", hint=_KEEP)
+            if self.paths[path] != what:
+                raise LevelMismatch(f"{self._name} stores {path} as {what}, not as {self.paths[path]}", hint=_KEEP)
+        for path, record in self._records.items():
+            if path not in recorded and record in recorded and self.paths[path].startswith((_REQUIRED, _VARYING)):
+                raise LevelMismatch(
+                    f"{self._name}: {path} is new and {self.paths[path]}, so stored records would have no value for it",
+                    hint="give it a constant or empty default, such as None",
+                )
+
+    def _describe(self, place: str, info: Any) -> None:  # stored format
+        members = members_of(info)
+        has_choice = sum(hasattr(each, "fields") and getattr(each, "tag", None) is None for each in members) > 1
+        for each in members:
+            if isinstance(each, inspect.LiteralType):
+                self.paths.update(dict.fromkeys([f"{place}={value!r}" for value in each.values], "a Literal value"))
+            elif isinstance(each, inspect.EnumType):
+                for member in each.cls:  # with auto(), a member that is inserted takes the number of another
+                    name = f" named {member.name}" if isinstance(member.value, int) else ""
+                    self.paths[f"{place}={member.value!r}"] = f"an enum member{name}"
+            elif hasattr(each, "fields"):
+                label = getattr(each, "tag", None) or (class_of(each.cls).__name__ if has_choice else None)
+                self._describe_record(place if label is None else f"{place}<{label}>", each)
+            else:
+                self._describe_other(place, each)
+
+    def _describe_other(self, place: str, info: Any) -> None:  # stored format
+        kind = type(info).__name__.removesuffix("Type").lower()
+        if isinstance(info, ParsedType):
+            kind = class_of(info.annotation).__name__
+        limits = ", ".join(f"{name}={limit!r}" for name, limit in limits_of(info).items())
+        items = getattr(info, "item_types", None)
+        path = f"{place}:{kind}{'' if items is None else len(items)}{limits and f'({limits})'}"
+        self.paths[path] = "a type"
+        for at, each in enumerate(items or ()):
+            self._describe(f"{path}[{at}]", each)
+        if isinstance(info, inspect.DictType):
+            _check_key(place, info.key_type)
+            self._describe(f"{path}[key]", info.key_type)
+            self._describe(f"{path}[]", info.value_type)
+        elif isinstance(info, inspect.CollectionType):
+            if isinstance(info, inspect.SetType | inspect.FrozenSetType):
+                _check_key(place, info.item_type)
+            self._describe(f"{path}[]", info.item_type)
+
+    def _describe_record(self, place: str, info: Any) -> None:  # stored format
+        path = f"{place}:record"
+        if id(info) in self._around:
+            self.paths[path] = f"the record at {self._around[id(info)]}"
+            return
+        kind = _KINDS.get(type(info), "a record")
+        tag = "" if getattr(info, "tag", None) is None else f" with its tag in {info.tag_field}"
+        has_extras = getattr(info.cls, "model_config", {}).get("extra") == "allow"
+        self.paths[path] = f"{kind}{' as an array' * is_array(info)}{tag}{' with extra fields' * has_extras}"
+        self._around[id(info)] = path
+        constants = constant_defaults(info)
+        for position, field in enumerate(info.fields):
+            if field.name in constants:
+                what = f"a field with the default {self._shown(constants[field.name])}"
+            elif field.default_factory is msgspec.NODEFAULT:
+                what = _REQUIRED if field.required else "an optional field"
+            else:
+                what = _VARYING
+            inner = f"{place}.{field.encode_name}"
+            self.paths[inner], self._records[inner] = what + f" at position {position}" * is_array(info), path
+            self._describe(inner, field.type)
+        del self._around[id(info)]
+
+    def _shown(self, value: Any) -> str:  # stored format
+        if is_scalar(value):
+            return repr(value.value if isinstance(value, Enum) else value)
+        if isinstance(value, list | dict | set | frozenset | tuple | deque) and not value:
+            return "empty" if getattr(value, "maxlen", None) is None else f"empty with maxlen {value.maxlen}"  # type: ignore[union-attr]
+        keys = [*value] if isinstance(value, dict) else []  # their order is a part of the state
+        return f"a value with the checksum {crc32(encode(canonical([value, keys], self.defaults))):08x}"
+
+
+stored_types_of = cache(StoredTypes)
+
+
+class _Defaults(EncodedDefaults):
+    def __init__(self, schema: Schema) -> None:
+        infos = (info for each in schema.attributes.values() for info in types_in(each.shape.info))
+        self._infos = {class_of(info.cls): info for info in infos if hasattr(info, "fields")}
+        for kind in self._infos:
+            self[kind]
+
+    def __missing__(self, kind: type) -> dict[str, set[bytes]]:
+        """A default may hold other records, whose defaults are then needed first."""
+        found: dict[str, set[bytes]] = {}
+        if (info := self._infos.get(kind)) is not None:
+            self[kind], constants = found, constant_defaults(info)
+            for field in (each for each in info.fields if each.name in constants):
+                forms = [constants[field.name]]
+                with suppress(*ENCODING_ERRORS):  # as a snapshot restores it, such as 0.0 for 0
+                    forms.append(Reader(field.type, is_bare=True).read(stored_form.encode(forms[0])))
+                found[field.name] = {encode(canonical(each, self)) for each in forms}
+        return found
+
+
+def _objects_below(kind: type, objects: list[Any]) -> Iterable[Any]:
+    """The values, items or fields of ``objects``, which are all of the class ``kind``."""
+    if issubclass(kind, dict):
+        return chain.from_iterable(map(dict.values, objects))
+    if issubclass(kind, list | tuple | deque):
+        return chain.from_iterable(map(deque.__iter__, objects) if issubclass(kind, deque) else objects)
+    if (record := record_type(kind)) is None:
+        return ()
+    names = [*record.fields.values(), *["model_extra"] * record.is_model]
+    return chain.from_iterable(map(getattr, objects, repeat(name), repeat(None)) for name in names)
+
+
+def _check_key(place: str, info: Any) -> None:
+    """Methods get keys and set items as they are stored, and every node must find them by their fields."""
+    for kind in (class_of(each.cls) for each in types_in(info) if hasattr(each, "fields")):
+        is_struct_without_eq = not getattr(getattr(kind, "__struct_config__", None), "eq", True)
+        if kind.__eq__ is object.__eq__ or is_struct_without_eq:
+            problem, remedy = "is compared by identity", "make it frozen, and leave eq=True"
+        elif getattr(kind, "__private_attributes__", None):
+            problem, remedy = "has private attributes, which only its code can set", "make them properties"
+        else:
+            continue
+        raise ConfigError(
+            f"{place.partition(':')[0]} cannot be restored: {kind.__name__} is a key or a set item, and {problem}",
+            hint=remedy,
+        )

@@ -1,0 +1,12 @@
+"""Single values and their types. Nothing here knows a replicated class, or may import the rest of ``replicated``.
+
+- ``datatypes`` adds supported types to those of msgspec; ``annotations`` resolves aliases and generics.
+- ``models`` knows pydantic.
+- ``values`` walks through nested values, compares them and backs them up.
+- ``stored_form`` writes a value as it is stored; ``readers`` reads it, and decides when validators run.
+- ``copying`` decides for a declared type whether its values are shared, copied or tracked, and makes the copies.
+- ``round_trip`` finds data that a command has written and that storing would lose.
+- ``nondeterminism`` recognises calls that read the clock, draw random numbers or do I/O.
+- ``refusals`` carries a method's exception to its caller.
+- ``snapshot_frames`` splits large values into the frames of a snapshot.
+"""

@@ -1,0 +1,366 @@
+"""How the state stores, copies and checks the values of a declared type."""
+
+from __future__ import annotations
+
+import copy
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterable
+from functools import cached_property, partial
+from typing import Any
+
+import msgspec
+from msgspec import inspect
+
+from raftkit_core.replicated.encoding import readers, stored_form
+from raftkit_core.replicated.encoding.annotations import class_of
+from raftkit_core.replicated.encoding.datatypes import (
+    ADDED_TYPES,
+    SCALARS,
+    DefaultDictType,
+    DequeType,
+    MappingType,
+    check_length,
+    contains,
+    decode,
+    decoder,
+    empty_maker,
+    limits_of,
+    members_of,
+    python_type,
+    types_in,
+)
+from raftkit_core.replicated.encoding.models import Unread, is_model
+from raftkit_core.replicated.encoding.round_trip import Losses
+from raftkit_core.replicated.encoding.values import PLAIN, canonical, encode, objects_in, record_type
+from raftkit_core.state_machine.nesting import MAX_COMMAND_DEPTH, is_deeper, with_stack_headroom
+
+TRACKED_DEPTH = 8
+"""Maximum nesting depth at which dicts and sets track their changes key by key; deeper ones are copied as a whole. A
+limit is needed because ``Any`` can nest without end."""
+
+_IMMUTABLE = (
+    *SCALARS,
+    *(inspect.EnumType, inspect.LiteralType, inspect.UnionType, inspect.Metadata),
+    *(inspect.TupleType, inspect.VarTupleType, inspect.NamedTupleType, inspect.FrozenSetType),
+)
+
+
+class Shape:
+    """Decodes, copies and checks the values of one declared type. Dicts, sets and deques are tracked item by item;
+    other mutable values are copied as a whole.
+
+    ``first`` is the initial value. If it is a ``defaultdict`` or another subclass of dict, later values behave like
+    that class too. With ``is_exact``, values have the ``stored_form``, as from level 5 of the system machine on.
+
+    With ``is_bare``, commands run on the leader. Committed records are then *bare*: they are made without running their
+    code, so they have only their fields. The copies that methods get are complete.
+    """
+
+    def __init__(
+        self, info: Any, first: Any = None, depth: int = 0, *, is_exact: bool = False, is_bare: bool = False
+    ) -> None:
+        self.info = info
+        self.is_exact, self.is_bare = is_exact, is_bare
+        self.encode = stored_form.encode if is_exact else encode
+        self._reader = readers.Reader(info) if is_exact and readers.has_code(info) else None
+        self._decode: Callable[..., Any] = self._reader.read if self._reader else decoder(python_type(info)).decode
+        self._bare_reader = readers.Reader(info, is_bare=True) if is_bare and self._reader else None
+        inside, members = list(types_in(info)), members_of(info)
+        self.has_added_types = contains(info, ADDED_TYPES)
+        """Whether the type needs ``datatypes``. Releases up to 0.1.13 refuse such a type."""
+        self.plain_types = plain_types(info)
+        self.is_immutable = is_immutable(info)
+        self.is_frozen = all(map(_is_frozen, inside)) and self._bare_reader is None
+        """Whether queries may read values of this type without a copy. That holds for immutable types, including frozen
+        structs and dataclasses, although ``object.__setattr__`` can still change those."""
+        self.is_compared_as_copy = is_bare and any(
+            getattr(each.cls, "__private_attributes__", None) for each in inside if hasattr(each, "fields")
+        )
+        """Whether a bare value differs from an equal complete one, because pydantic compares private attributes."""
+        self.has_code = self._reader is not None or any(map(_has_post_init, inside))
+        """Whether records in the type have code that ``Losses`` must reckon with."""
+        is_list = [type(each) for each in members] == [inspect.ListType]
+        self._has_immutable_items = is_list and is_immutable(members[0].item_type)
+        self._has_frozen_items = (
+            is_list and all(map(_is_frozen, types_in(members[0].item_type))) and self._bare_reader is None
+        )
+        mapping = next((each for each in members if isinstance(each, MappingType)), None)
+        self.default_factory: Callable[[], Any] | None = None
+        self.has_given_default = type(first) is defaultdict and first.default_factory is not None
+        """Whether ``default_factory`` comes from the initial value, and not from the type."""
+        if self.has_given_default:
+            self.default_factory = first.default_factory
+        elif isinstance(mapping, DefaultDictType):
+            self.default_factory = empty_maker(mapping.value_type)
+        is_subclass = mapping is None and isinstance(first, dict) and type(first) not in (dict, defaultdict)
+        self._subclass = first if is_subclass else None
+        self.has_length_limit = any(limits_of(each) for each in members)
+        self.tracked: dict[type, Entries] = {}
+        """The classes (``dict``, ``set``, ``deque`` …) whose change-tracking form can store a value of this type, each
+        with the types of its keys and values. Empty if values are only copied as a whole."""
+        for each in members if depth < TRACKED_DEPTH and self._subclass is None else ():
+            if isinstance(each, inspect.AnyType):
+                each = inspect.type_info(dict)
+            if isinstance(each, inspect.DictType):
+                sample = self.default_factory() if self.default_factory and self.has_given_default else None
+                values = Shape(each.value_type, sample, depth + 1, is_exact=is_exact, is_bare=is_bare)
+                self.tracked[getattr(each, "kind", dict)] = Entries(each, each.key_type, values, self)
+            elif isinstance(each, inspect.SetType):
+                self.tracked[set] = Entries(each, each.item_type, self, self)
+            elif isinstance(each, DequeType):
+                items = Shape(each.item_type, None, TRACKED_DEPTH, is_exact=is_exact, is_bare=is_bare)
+                self.tracked[deque] = Entries(each, inspect.IntType(), items, self)
+        if self.has_given_default and defaultdict in self.tracked:
+            plain_decode = self._decode
+            self._decode = lambda *arguments: self._with_defaults(plain_decode(*arguments))
+
+    def _with_defaults(self, value: Any) -> Any:
+        """Give a decoded ``defaultdict``, and those directly in it, the defaults of the initial value."""
+        if type(value) is defaultdict and self.has_given_default and defaultdict in self.tracked:
+            value.default_factory = self.default_factory
+            for each in value.values():
+                self.tracked[defaultdict].value._with_defaults(each)
+        return value
+
+    def lacks_default(self) -> bool:
+        """Whether the type contains a ``defaultdict`` whose default follows neither from the type of its values nor
+        from the initial value."""
+        if self.has_given_default and defaultdict in self.tracked:
+            return self.tracked[defaultdict].value.lacks_default()
+        return any(
+            isinstance(each, DefaultDictType) and not empty_maker(each.value_type) for each in types_in(self.info)
+        )
+
+    def decode(self, encoded: bytes | msgspec.Raw) -> tuple[Any, str | None]:
+        """Decode a stored value, and return ``(value, problem)``. ``problem`` says why the value does not fit the type;
+        it is None if the value fits.
+
+        A collection or record whose content does not fit is accepted, because releases up to 0.1.13 could store it.
+
+        Raises: the decoder's error if even the outermost kind of the value is wrong, such as a list for a dict.
+        """
+        if self.is_exact and self._reader is None:
+            encoded = stored_form.without_marks(bytes(encoded))
+        try:
+            return self._decode_or_misfit(encoded)
+        except MemoryError:
+            raise
+        except Exception:
+            if self.is_exact or not readers.has_code(self.info):
+                raise
+        # A validator has become stricter, or a date has passed. Release 0.1.14 does not start on such data.
+        return self._with_defaults(with_stack_headroom(readers.Reader(self.info).read, encoded)), None
+
+    def _decode_or_misfit(self, encoded: bytes | msgspec.Raw) -> tuple[Any, str | None]:
+        try:
+            return with_stack_headroom(self._bare_reader.read if self._bare_reader else self._decode, encoded), None
+        except msgspec.ValidationError as error:
+            data = msgspec.msgpack.decode(encoded)
+            if self.has_added_types or _member_for(self.info, data) is None:
+                raise
+            return _decode_leniently(self.info, data), str(error)
+
+    def copy(self, value: Any, *, is_for_query: bool) -> Any:
+        """Return a copy of a committed value, so that a method can change the copy without affecting the committed
+        state."""
+        if type(value) is list and (self._has_frozen_items if is_for_query else self._has_immutable_items):
+            return value.copy()
+        try:
+            value = self._decode(encode(value) if self._reader is None else stored_form.encode(value))
+        except msgspec.ValidationError:
+            value = copy.deepcopy(value)  # an old value that does not fit its type; see decode()
+        if self._subclass is None or type(value) is not dict:
+            return value
+        made = copy.copy(self._subclass)
+        made.clear()
+        made.update(value)
+        return made
+
+    def restored(self, value: Any, before: Any, losses: Losses) -> tuple[Any, int]:
+        """Return ``value`` as a node would restore it from a snapshot, and its size in bytes. ``before`` is the value
+        it replaces.
+
+        Raises: one of ENCODING_ERRORS if it does not fit the type, or would lose something.
+        """
+        if self._subclass is not None and isinstance(value, dict):
+            value = dict(value)  # msgspec ignores the order of an OrderedDict
+        encoded = self.encode(value)
+        if self.is_exact and self._reader is None:
+            encoded = stored_form.without_marks(encoded)
+        if is_deeper(encoded, MAX_COMMAND_DEPTH):
+            raise ValueError(f"it is nested deeper than {MAX_COMMAND_DEPTH} levels")
+        is_same = self._reader is not None and before is not None and self.encode(before) == encoded
+        try:
+            if self._reader is None:
+                restored = self._decode(encoded)
+            elif is_same:
+                restored = with_stack_headroom(self._decode, encoded) if self.is_bare else before
+            else:
+                restored = with_stack_headroom(lambda data: self._decode(data, losses), encoded)
+        except msgspec.ValidationError:
+            if before is not None and encode(canonical(before, {})) == encode(canonical(value, {})):
+                return before, len(encoded)  # an old ill-typed value that the command did not change; see decode()
+            raise
+        loss = with_stack_headroom(partial(losses.find, value), restored)
+        if loss is None and self.has_code and not self.is_exact and (again := encode(restored)) != encoded:
+            loss = with_stack_headroom(partial(Losses().find, restored), self._decode(again))
+        if loss is not None:
+            raise ValueError(loss)
+        if self._bare_reader is not None:
+            restored = before if is_same else with_stack_headroom(self._bare_reader.read, self.encode(restored))
+        return restored, len(encoded)
+
+
+class Entries:
+    """The types of the keys and values of a dict, or of the items of a set (``key``) or deque (``value``)."""
+
+    def __init__(self, info: Any, key: Any, value: Shape, owner: Shape | None) -> None:
+        self._keys = Shape(inspect.FrozenSetType(key), is_exact=value.is_exact)
+        """Keys are decoded as items of a frozenset, so that an untyped array becomes a hashable tuple."""
+        self.value = value
+        self.default_factory = None if owner is None else owner.default_factory
+        self.exact_keys = plain_types(key) & ({str, bytes, int} if len(members_of(key)) == 1 else {str, bytes})
+        """Key types that need no conversion. Such a key survives encoding unchanged, and cannot equal a stored key of
+        another type (the way 1 equals 1.0)."""
+        self.has_length_limit = bool(limits_of(info))
+        self._info = info
+
+    def value_at(self, key: Any) -> Shape:
+        return self.value
+
+    def restored_key(self, key: Any, losses: Losses) -> Any:
+        """Return ``key`` as a node would restore it from a snapshot. Raises: one of ENCODING_ERRORS."""
+        (restored,), _ = self._keys.restored([key], None, losses)
+        if self.value.is_bare:  # other nodes must find it, and methods get it without a copy
+            (bare,) = self.decode_keys(stored_form.encode([restored]))
+            if bare != restored or (self._keys.has_code and Losses().find(restored, bare)):
+                raise ValueError(f"the key {key!r:.60} is not equal to one that is made from its fields alone")
+        return restored
+
+    def decode_keys(self, encoded: bytes | msgspec.Raw) -> frozenset[Any]:
+        """Decode a list of keys or set items in an effect."""
+        found: frozenset[Any] = self._bare_keys.decode(encoded)[0]
+        self.complete_keys(found)
+        return found
+
+    def complete_keys(self, keys: Iterable[Any]) -> None:
+        """Replace each ``Unread`` in bare keys by its value, because methods get keys without a copy. A key whose
+        classes a validator has chosen is never stored, so such a field comes from an edit."""
+        if self.value.is_bare and self._keys.has_code:
+            for each in objects_in(list(keys), {}):
+                if is_model(type(each)):
+                    vars(each).update({name: held.data for name, held in vars(each).items() if type(held) is Unread})
+
+    def decode_items(self, encoded: msgspec.Raw, *, has_values: bool = True) -> dict[Any, Any]:
+        """Decode a dict with some of the keys in an effect. Unless it ``has_values``, those are None."""
+        found: dict[Any, Any] = (self._bare_items if has_values else self._bare_ordered_keys).decode(encoded)[0]
+        return found
+
+    @cached_property
+    def _bare_keys(self) -> Shape:
+        return _bare(self._keys.info)
+
+    @cached_property
+    def _bare_ordered_keys(self) -> Shape:
+        return _bare(inspect.DictType(self._keys.info.item_type, inspect.NoneType()))
+
+    @cached_property
+    def _bare_items(self) -> Shape:
+        return _bare(inspect.DictType(self._keys.info.item_type, self.value.info))
+
+    def check_length(self, length: int) -> None:
+        """Raises: msgspec.ValidationError if ``length`` is outside the type's ``min_length`` and ``max_length``."""
+        check_length(self._info, length)
+
+
+def _bare(info: Any) -> Shape:
+    return Shape(info, None, TRACKED_DEPTH, is_exact=True, is_bare=True)
+
+
+# --- types as msgspec describes them ----------------------------------------------------------------------------------
+
+
+def is_immutable(info: Any) -> bool:
+    return all(isinstance(each, _IMMUTABLE) for each in types_in(info))
+
+
+def plain_types(info: Any) -> frozenset[type]:
+    """Return the plain types (None, bool, int, float, str, bytes) that the type ``info`` allows without limits. For
+    ``int | None``, these are int and NoneType."""
+    kinds = (SCALARS.get(type(each), object) for each in members_of(info) if not limits_of(each))
+    return frozenset(kind for kind in kinds if kind in PLAIN)
+
+
+def _is_frozen(info: Any) -> bool:
+    if not isinstance(info, inspect.StructType | inspect.DataclassType):
+        return isinstance(info, _IMMUTABLE)
+    kind = class_of(info.cls)
+    settings = getattr(kind, "__struct_config__", None) or getattr(kind, "__dataclass_params__", None)
+    return bool(getattr(settings, "frozen", False))
+
+
+def _has_post_init(info: Any) -> bool:
+    record = record_type(class_of(info.cls)) if hasattr(info, "fields") else None
+    return record is not None and record.has_post_init
+
+
+# --- values that do not fit their type --------------------------------------------------------------------------------
+
+
+def _member_for(info: Any, data: Any) -> Any:
+    """Return the member of the union ``info`` (or ``info`` itself) whose encoding has the same form as the untyped
+    collection ``data``; None if there is no such member."""
+    for each in members_of(info):
+        is_array = getattr(each, "array_like", False) or isinstance(
+            each, inspect.CollectionType | inspect.TupleType | inspect.NamedTupleType
+        )
+        tag = getattr(each, "tag", None)
+        if is_array:
+            if isinstance(data, list | tuple) and (tag is None or tag in data[:1]):
+                return each
+        elif isinstance(each, inspect.ByteArrayType) and isinstance(data, bytes):
+            return each
+        elif isinstance(data, dict) and (isinstance(each, inspect.DictType) or hasattr(each, "fields")):  # noqa: SIM102
+            if tag is None or data.get(each.tag_field) == tag:
+                return each
+    return None
+
+
+def _decode_leniently(info: Any, data: Any) -> Any:
+    """Give the untyped ``data`` its declared types wherever it fits them, and leave the rest as it is."""
+    if type(data) in plain_types(info):
+        return data
+    try:
+        return decode(encode(data), python_type(info))
+    except msgspec.ValidationError:
+        info = _member_for(info, data)
+    match info:
+        case None:
+            return data
+        case inspect.ByteArrayType():
+            return bytearray(data)
+        case inspect.DictType():
+            return {
+                _decode_leniently(info.key_type, key): _decode_leniently(info.value_type, data[key]) for key in data
+            }
+        case inspect.CollectionType():
+            kinds: dict[type, type] = {inspect.ListType: list, inspect.SetType: set, inspect.FrozenSetType: frozenset}
+            return kinds.get(type(info), tuple)(_decode_leniently(info.item_type, each) for each in data)
+        case inspect.TupleType():
+            return (*map(_decode_leniently, info.item_types, data), *data[len(info.item_types) :])
+    named = data
+    if not isinstance(data, dict):
+        values = data[getattr(info, "tag", None) is not None :]
+        named = {field.encode_name: each for field, each in zip(info.fields, values, strict=False)}
+    present = [field for field in info.fields if field.encode_name in named]
+    fields = {field.name: _decode_leniently(field.type, named[field.encode_name]) for field in present}
+    if isinstance(info, inspect.TypedDictType):
+        return data | fields
+    if any(field.required and field.name not in fields for field in info.fields):
+        return data
+    if not isinstance(info, inspect.DataclassType):
+        return class_of(info.cls)(**fields)
+    record = object.__new__(class_of(info.cls))
+    for name, value in fields.items():
+        object.__setattr__(record, name, value)
+    return record

@@ -1,0 +1,471 @@
+"""Adds ``deque``, ``defaultdict``, ``Counter``, ``OrderedDict``, paths and pydantic models to the types of msgspec.
+
+The functions here replace msgspec's functions of the same names, and behave like them for all other types. A deque is
+encoded as an array, or as ``{"maxlen": …, "items": […]}`` if it has a ``maxlen``. A path is a string, and the others
+are maps.
+
+Stored descriptions name a type after the class that describes it, such as "deque" after :class:`DequeType`. So the
+names of these classes are a stored format.
+"""
+
+from __future__ import annotations
+
+import builtins
+from collections import Counter, OrderedDict, defaultdict, deque
+from collections.abc import Callable, Iterator, MappingView
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from enum import Enum
+from functools import lru_cache, partial, wraps
+from pathlib import PurePath
+from types import UnionType
+from typing import Annotated, Any, ClassVar, Literal, TypeVar, Union, get_args
+from uuid import UUID
+
+import msgspec
+from msgspec import inspect
+
+from raftkit_core.replicated.encoding import models
+from raftkit_core.replicated.encoding.annotations import class_of, field_annotations, unwrapped
+
+T = TypeVar("T")
+
+# --- descriptions of types --------------------------------------------------------------------------------------------
+
+
+class DequeType(inspect.ListType, kw_only=True):  # stored format
+    annotation: Any
+
+
+class MappingType(inspect.DictType, kw_only=True):
+    annotation: Any
+    kind: ClassVar[type]
+
+
+class CounterType(MappingType):  # stored format
+    kind = Counter
+
+
+class DefaultDictType(MappingType):  # stored format
+    kind = defaultdict
+
+
+class OrderedDictType(MappingType):  # stored format
+    kind = OrderedDict
+
+
+class PathType(inspect.StrType, kw_only=True):  # stored format
+    annotation: Any
+
+
+class ModelType(inspect.DataclassType, kw_only=True):
+    annotation: Any
+
+
+class ModelUnionType(inspect.UnionType, kw_only=True):
+    annotation: Any
+
+
+class ParsedType(inspect.StrType, kw_only=True):
+    """A field of a model that is stored as text, such as a URL. Descriptions of levels show it as ``str``."""
+
+    annotation: Any
+    described_as: ClassVar[str] = "str"  # stored format
+
+    def parse(self, text: str) -> Any:
+        return models.parser_of(self.annotation)(text)
+
+
+class MembersType(inspect.LiteralType, kw_only=True):
+    """A field of a model that is a ``Literal`` with members of an enum. ``values`` has their values."""
+
+    members: tuple[Any, ...]
+
+    def parse(self, value: Any) -> Any:
+        return self.members[self.values.index(value)]
+
+
+ADDED_TYPES = (DequeType, MappingType, PathType, ModelType, ModelUnionType)
+_MAPPINGS: dict[Any, type[MappingType]] = {each.kind: each for each in (CounterType, DefaultDictType, OrderedDictType)}
+
+
+def type_info(annotation: Any) -> Any:
+    """Describe a type, as ``msgspec.inspect.type_info`` does. Raises: TypeError, NameError."""
+    info = inspect.type_info(annotation)
+    return _Describer().describe(annotation) if _has_custom_type(info) else info
+
+
+def members_of(info: Any) -> list[Any]:
+    """The members of a union, or the type itself, with ``Metadata`` wrappers removed."""
+    if isinstance(info, inspect.Metadata):
+        return members_of(info.type)
+    if isinstance(info, inspect.UnionType):
+        return [member for each in info.types for member in members_of(each)]
+    return [info]
+
+
+def types_in(info: Any, *, enters_metadata: bool = True) -> Iterator[Any]:
+    """A type and all types in it."""
+    stack, seen = [info], set()
+    while stack:
+        info = stack.pop()
+        if info is None or id(info) in seen:  # a struct or dataclass type may refer to itself
+            continue
+        seen.add(id(info))
+        yield info
+        stack += [getattr(info, name, None) for name in ("item_type", "key_type", "value_type")]
+        stack += [*getattr(info, "types", ()), *getattr(info, "item_types", ())]
+        stack += [field.type for field in getattr(info, "fields", ())]
+        if enters_metadata and isinstance(info, inspect.Metadata):
+            stack.append(info.type)
+
+
+def contains(info: Any, kinds: type | tuple[type, ...]) -> bool:
+    """Whether the type ``info`` or a type in it is described by one of the classes ``kinds``."""
+    return any(isinstance(each, kinds) for each in types_in(info))
+
+
+def _has_custom_type(info: Any) -> bool:
+    return contains(info, inspect.CustomType)
+
+
+class _Describer:
+    """Describes a type from the outside in, because msgspec drops the arguments of the types that it does not know."""
+
+    def __init__(self) -> None:
+        self._records: list[tuple[Any, Any]] = []
+        """The annotation and description of each record so far, because a record may refer to itself."""
+
+    def describe(self, annotation: Any, is_in_model: bool = False) -> Any:
+        if is_in_model and (stored := models.stored_type(annotation)) is not None:
+            return ParsedType(annotation=annotation) if stored is str else self.describe(stored)
+        annotation, metadata = unwrapped(annotation)
+        if isinstance(annotation, TypeVar):
+            return self.describe(annotation.__bound__ or Any, is_in_model)
+        kind, arguments = class_of(annotation), get_args(annotation)
+        inner = partial(self.describe, is_in_model=is_in_model)
+        if kind in (Union, UnionType):
+            return inspect.UnionType(tuple(map(inner, arguments)))
+        if isinstance(kind, models.ModelUnion):
+            return ModelUnionType(tuple(map(inner, kind.members)), annotation=kind)
+        if kind is deque:
+            return DequeType(inner(*arguments or [Any]), annotation=annotation)
+        if kind in _MAPPINGS:
+            key, value = map(inner, _key_and_value(annotation))
+            return _MAPPINGS[kind](key, value, annotation=annotation)
+        if isinstance(kind, type) and issubclass(kind, PurePath):
+            return PathType(annotation=annotation)
+        if is_in_model and models.stored_type(kind) is not None:  # it was inside Annotated
+            return inner(kind)
+        if is_in_model and kind is Literal and any(isinstance(each, Enum) for each in arguments):
+            return MembersType(tuple(getattr(each, "value", each) for each in arguments), members=arguments)
+        if (known := next((info for each, info in self._records if each == annotation), None)) is not None:
+            return known
+        if models.is_model(kind):
+            return self._model(kind)
+        is_collection = getattr(kind, "__module__", "") in ("builtins", "collections.abc") and bool(arguments)
+        outer = kind[tuple(... if each is ... else Any for each in arguments)] if is_collection else annotation
+        limits = [each for each in metadata if isinstance(each, msgspec.Meta)]
+        info: Any = members_of(inspect.type_info(Annotated[outer, *limits] if limits else outer))[0]
+        if isinstance(info, inspect.TupleType):
+            info.item_types = tuple(map(inner, arguments))
+        elif is_collection and isinstance(info, inspect.DictType):
+            info.key_type, info.value_type = map(inner, arguments)
+        elif is_collection and isinstance(info, inspect.CollectionType):
+            info.item_type = inner(arguments[0])
+        elif hasattr(info, "fields") and _has_custom_type(info):
+            self._records.append((annotation, info))
+            annotations = field_annotations(annotation)
+            for field in info.fields:
+                field.type = self.describe(annotations.get(field.name, Any))
+        return info
+
+    def _model(self, kind: Any) -> ModelType:
+        info = ModelType(kind, (), annotation=kind)
+        self._records.append((kind, info))
+        info.fields = tuple(
+            inspect.Field(
+                name,
+                name,
+                self.describe(field.annotation, is_in_model=True),
+                field.is_required(),
+                models.default_of(field),
+                field.default_factory or msgspec.NODEFAULT,
+            )
+            for name, field in models.fields_of(kind).items()
+        )
+        return info
+
+
+def _key_and_value(mapping: Any) -> tuple[Any, Any]:
+    key, value, *_ = (*get_args(mapping), Any, Any)
+    return key, int if class_of(mapping) is Counter else value
+
+
+SCALARS: dict[type, type] = {
+    inspect.NoneType: type(None),
+    inspect.BoolType: bool,
+    inspect.IntType: int,
+    inspect.FloatType: float,
+    inspect.StrType: str,
+    inspect.BytesType: bytes,
+    inspect.DateTimeType: datetime,
+    inspect.DateType: date,
+    inspect.TimeType: time,
+    inspect.TimeDeltaType: timedelta,
+    inspect.UUIDType: UUID,
+    inspect.DecimalType: Decimal,
+}
+_OTHERS: dict[type, Any] = {inspect.AnyType: Any, inspect.RawType: msgspec.Raw, inspect.ExtType: msgspec.msgpack.Ext}
+_LIMITS = ("gt", "ge", "lt", "le", "multiple_of", "min_length", "max_length", "pattern", "tz")  # stored format
+
+
+def python_type(info: Any) -> Any:
+    """The inverse of ``msgspec.inspect.type_info``."""
+    generic: Any
+    match info:
+        case _ if isinstance(info, ADDED_TYPES):
+            return info.annotation
+        case ParsedType():
+            return str
+        case inspect.Metadata():
+            return python_type(info.type)
+        case inspect.UnionType():
+            generic, arguments = Union, [*map(python_type, info.types)]
+        case inspect.LiteralType():
+            generic, arguments = Literal, [*info.values]
+        case inspect.TupleType():
+            generic, arguments = tuple, [*map(python_type, info.item_types)]
+        case inspect.VarTupleType():
+            generic, arguments = tuple, [python_type(info.item_type), ...]
+        case _ if hasattr(info, "cls"):
+            return info.cls
+        case _:
+            builtin = type(info).__name__.removesuffix("Type").lower()  # list, set, dict, bytearray …
+            generic = SCALARS.get(type(info)) or _OTHERS.get(type(info)) or getattr(builtins, builtin)
+            names = [name for name in ("item_type", "key_type", "value_type") if hasattr(info, name)]
+            arguments = [python_type(getattr(info, name)) for name in names]
+    found = generic[tuple(arguments)] if arguments or generic is tuple else generic
+    return Annotated[found, msgspec.Meta(**limits)] if (limits := limits_of(info)) else found
+
+
+def limits_of(info: Any) -> dict[str, Any]:
+    return {name: limit for name in _LIMITS if (limit := getattr(info, name, None)) is not None}
+
+
+def check_length(info: Any, length: int) -> None:
+    """Raises: msgspec.ValidationError if ``length`` is outside the ``min_length`` and ``max_length`` of the type."""
+    if info.min_length is not None and length < info.min_length:
+        raise msgspec.ValidationError(f"Expected a length >= {info.min_length}")
+    if info.max_length is not None and length > info.max_length:
+        raise msgspec.ValidationError(f"Expected a length <= {info.max_length}")
+
+
+def is_array(record: Any) -> bool:
+    """Whether a record of this type is encoded as an array, in which the position identifies a field."""
+    return bool(getattr(record, "array_like", isinstance(record, inspect.NamedTupleType)))
+
+
+def empty_maker(info: Any) -> Callable[[], Any] | None:
+    """Return a function that makes the empty value of a type, such as 0, ``[]`` or None; None if there is no such
+    value. A record is empty if all its fields have their defaults."""
+    info, *others = members = members_of(info)
+    if any(isinstance(each, inspect.NoneType) for each in members):
+        return type(None)
+    if others:
+        return None
+    if isinstance(info, DefaultDictType):
+        return partial(defaultdict, empty_maker(info.value_type))
+    if isinstance(info, inspect.StructType | inspect.DataclassType):
+        return None if any(field.required for field in info.fields) else class_of(info.cls)
+    return _EMPTY.get(type(info))
+
+
+_EMPTY: dict[type, Callable[[], Any]] = {
+    inspect.BoolType: bool,
+    inspect.IntType: int,
+    inspect.FloatType: float,
+    inspect.DecimalType: Decimal,
+    inspect.TimeDeltaType: timedelta,
+    inspect.StrType: str,
+    inspect.BytesType: bytes,
+    inspect.ByteArrayType: bytearray,
+    inspect.ListType: list,
+    inspect.SetType: set,
+    inspect.DictType: dict,
+    inspect.VarTupleType: tuple,
+    inspect.FrozenSetType: frozenset,
+    DequeType: deque,
+    CounterType: Counter,
+    OrderedDictType: OrderedDict,
+}
+
+# --- encoding ---------------------------------------------------------------------------------------------------------
+
+
+def deque_data(items: list[Any], maxlen: int | None) -> Any:  # stored format
+    """Return the form in which a deque is encoded."""
+    return items if maxlen is None else {"maxlen": maxlen, "items": items}
+
+
+def encodable(value: Any) -> Any:
+    if isinstance(value, deque):
+        return deque_data(list(deque.__iter__(value)), value.maxlen)
+    if isinstance(value, PurePath):
+        return value.as_posix()
+    if models.is_model(type(value)):
+        return models.data_of(value, with_unset=False)
+    if models.stored_type(type(value)) is str:
+        return str(value)
+    if type(value) is models.Unread:
+        return value.data
+    raise TypeError(f"Encoding objects of type {type(value).__name__} is unsupported")
+
+
+ENCODER = msgspec.msgpack.Encoder(enc_hook=encodable)
+encode = ENCODER.encode
+encode_json = msgspec.json.Encoder(enc_hook=encodable).encode
+
+
+def _as_result(data_of: Callable[[Any], Any], value: Any) -> Any:
+    if isinstance(value, deque):
+        return list(deque.__iter__(value))
+    if models.is_model(type(value)):
+        return data_of(value)
+    if isinstance(value, MappingView | Iterator):
+        raise TypeError("the result cannot be an iterator or a view of a dict: put list(…) around it")
+    try:
+        return encodable(value)
+    except TypeError:
+        kind = type(value).__name__
+        raise TypeError(f"the result cannot hold a value of type {kind}: return data, such as a dataclass") from None
+
+
+all_fields = partial(models.data_of, with_unset=True)
+
+
+def to_builtins(result: Any, order: Any = None, data_of: Callable[[Any], Any] = all_fields) -> Any:
+    """Convert the result of a method to builtin types. For callers in other languages, a deque is always a list, and a
+    model has all its fields, unless ``data_of`` converts it in another way. Raises: TypeError."""
+    return msgspec.to_builtins(result, builtin_types=(bytes,), enc_hook=partial(_as_result, data_of), order=order)
+
+
+def with_sorted_sets(result: Any, data_of: Callable[[Any], Any] = all_fields) -> Any:
+    """As :func:`to_builtins`, but sets are sorted if possible. Dicts keep their order."""
+    data = to_builtins(result, None, data_of)
+    try:
+        return _in_order_of(data, to_builtins(result, "deterministic", data_of))
+    except TypeError:
+        return data
+
+
+def _in_order_of(pattern: Any, data: Any) -> Any:
+    """Give the dicts in ``data`` the order of those in ``pattern``. msgspec sorts sets only together with dicts."""
+    if type(data) is dict and type(pattern) is dict and data.keys() == pattern.keys():
+        return {key: _in_order_of(each, data[key]) for key, each in pattern.items()}
+    if type(data) in (list, tuple) and type(pattern) is type(data) and len(pattern) == len(data):
+        return type(data)(map(_in_order_of, pattern, data))
+    return data
+
+
+# --- decoding ---------------------------------------------------------------------------------------------------------
+
+
+def _cached(function: Callable[[Any], T]) -> Callable[[Any], T]:
+    """Cache a function of an annotation, unless the annotation has unhashable metadata."""
+    cached = lru_cache(1024)(function)
+
+    @wraps(function)
+    def call(annotation: Any) -> T:
+        try:
+            return cached(annotation)
+        except TypeError:
+            return function(annotation)
+
+    return call
+
+
+def decoder(annotation: Any) -> msgspec.msgpack.Decoder[Any]:
+    """Return a MessagePack decoder for a type. Raises: TypeError, NameError."""
+    return msgspec.msgpack.Decoder(annotation, dec_hook=_from_msgpack)
+
+
+def decode(encoded: bytes, annotation: Any) -> Any:
+    """Raises: msgspec.DecodeError."""
+    return _cached_decoder(annotation).decode(encoded)
+
+
+def convert(data: Any, annotation: Any) -> Any:
+    """Give JSON-like data its type. Raises: msgspec.ValidationError."""
+    return msgspec.convert(data, annotation, str_keys=True, dec_hook=_from_json)
+
+
+def _from_data(read: Callable[[Any, Any], Any], annotation: Any, data: Any) -> Any:
+    """Build a value of one of the added types from untyped ``data``. ``read(data, annotation)`` builds the values in
+    it."""
+    kind = class_of(annotation)
+    if kind is deque:
+        maxlen = None
+        if isinstance(data, dict) and data.keys() == {"maxlen", "items"}:
+            maxlen, data = maxlen_of(data["maxlen"]), data["items"]
+        return deque(read(data, plain_annotation(annotation)), maxlen)
+    if kind in _MAPPINGS:
+        return mapping_of(annotation, read(data, plain_annotation(annotation)))
+    if issubclass(kind, PurePath):
+        return kind(read(data, str))
+    if models.is_model(kind):
+        return models.model_from(kind, data, read)
+    if isinstance(kind, models.ModelUnion):
+        return models.model_from(kind.root_model(), {"root": data}, read).root
+    raise TypeError(f"msgspec does not know {kind.__name__}")
+
+
+def mapping_of(annotation: Any, content: dict[Any, Any]) -> Any:
+    """Return one of the added mappings with ``content``."""
+    kind = class_of(annotation)
+    return defaultdict(_default_factory(annotation), content) if kind is defaultdict else kind(content)
+
+
+maxlen_of = partial(msgspec.convert, type=Annotated[int, msgspec.Meta(ge=0, le=2**31 - 1)])
+_cached_decoder = _cached(decoder)
+_default_factory = _cached(lambda annotation: empty_maker(type_info(_key_and_value(annotation)[1])))
+_from_msgpack = partial(_from_data, lambda data, annotation: decode(encode(data), annotation))
+_from_json = partial(_from_data, convert)
+
+# --- JSON Schema ------------------------------------------------------------------------------------------------------
+
+
+def plain_annotation(annotation: Any) -> Any:
+    """Return ``list[T]`` for ``deque[T]``, and ``dict[K, V]`` for the added mappings. Other types stay as they are."""
+    kind = class_of(annotation)
+    if kind is deque:
+        return list[get_args(annotation) or Any]  # type: ignore[misc]
+    return dict[_key_and_value(annotation)] if kind in _MAPPINGS else annotation  # type: ignore[misc]
+
+
+def schema_hook(kind: Any) -> dict[str, Any]:
+    """Return the JSON Schema of one of the added types, for ``msgspec.json.schema``. msgspec does not pass the types
+    of items, so the schema of a collection does not have them."""
+    if isinstance(kind, models.ModelUnion):
+        return {"anyOf": list(map(schema_hook, kind.members))}
+    if models.is_model(kind):
+        schema = kind.model_json_schema(by_alias=False)
+        inlined: dict[str, Any] = _inlined(schema, schema.pop("$defs", {}))
+        return {"type": "object", "properties": {"root": inlined}} if kind.__pydantic_root_model__ else inlined
+    return {"type": "array" if kind is deque else "object" if kind in _MAPPINGS else "string"}
+
+
+def _inlined(schema: Any, definitions: dict[str, Any]) -> Any:
+    """Replace the references in a JSON Schema by their ``definitions``. A recursive reference allows any object."""
+    if isinstance(schema, list):
+        return [_inlined(each, definitions) for each in schema]
+    if not isinstance(schema, dict):
+        return schema
+    if isinstance(schema.get("$ref"), str):
+        others = dict(definitions)
+        return _inlined(others.pop(schema["$ref"].rpartition("/")[2], {"type": "object"}), others)
+    return {
+        key: _inlined(each, definitions)
+        for key, each in schema.items()
+        if key != "discriminator" or "oneOf" not in schema
+    }

@@ -1,0 +1,240 @@
+"""Reads and builds pydantic models. pydantic is never imported here: a program that has a model has imported it."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Hashable, Mapping
+from contextlib import suppress
+from datetime import date, datetime
+from functools import cache, reduce
+from operator import is_, or_
+from types import NoneType, UnionType
+from typing import Annotated, Any, Union, get_args, get_origin
+
+import msgspec
+
+from raftkit_core.replicated.encoding.annotations import unwrapped
+
+OLDEST_PYDANTIC = (2, 11)
+"""The first release that can validate by field names in place of aliases."""
+HIDDEN_ATTRIBUTES = ("__pydantic_extra__", "__pydantic_private__")
+"""The attributes in which a model keeps its undeclared fields and its private attributes."""
+
+_STORED_AS: dict[str, type] = {
+    **dict.fromkeys(("AwareDatetime", "NaiveDatetime", "PastDatetime", "FutureDatetime"), datetime),
+    **dict.fromkeys(("PastDate", "FutureDate"), date),
+    **dict.fromkeys(("AnyUrl", "_BaseMultiHostUrl", "EmailStr", "NameEmail", "_IPAddressBase"), str),
+    **dict.fromkeys(("IPvAnyAddress", "IPvAnyInterface", "IPvAnyNetwork"), str),
+}
+
+
+def is_model(kind: Any) -> bool:
+    base = getattr(sys.modules.get("pydantic.main"), "BaseModel", None)
+    # The models of pydantic before 2.10 lack __pydantic_fields__. They count as unknown types.
+    return isinstance(kind, type) and issubclass(kind, base or ()) and hasattr(kind, "__pydantic_fields__")
+
+
+class ModelUnion(type):
+    """The type of the classes that stand for a union of models, which msgspec does not accept."""
+
+    members: tuple[Any, ...]
+
+    def __instancecheck__(cls, value: object) -> bool:
+        return isinstance(value, cls.members)
+
+    def root_model(cls) -> Any:
+        return sys.modules["pydantic"].RootModel[reduce(or_, cls.members)]
+
+
+class Unread:
+    """In a bare model, a field that was stored with other classes than its annotation gives. A validator may have
+    chosen them, or they have been edited. It is encoded as it was stored, and otherwise stands for ``data``, the value
+    that the annotation gives."""
+
+    def __init__(self, encoded: bytes, classes: Mapping[str, int], data: Any) -> None:
+        self.encoded, self.classes, self.data = encoded, classes, data
+
+    def __eq__(self, other: object) -> bool:
+        return bool(self.data == (other.data if isinstance(other, Unread) else other))
+
+    def __hash__(self) -> int:
+        return hash(self.data if isinstance(self.data, Hashable) else self.encoded)
+
+
+def with_model_unions(annotation: Any) -> Any:
+    """Replace each union of models in ``annotation`` by a class that stands for it."""
+    inner = unwrapped(annotation)[0]
+    origin, arguments = get_origin(inner), get_args(inner)
+    if origin in (Union, UnionType):
+        members = [each for member in arguments for each in _members(member)]
+        others = tuple(each for each in members if each is not NoneType)
+        if len(others) > 1 and all(map(is_model, others)):
+            return _union_of(others) | None if NoneType in members else _union_of(others)
+    replaced = tuple(map(with_model_unions, arguments))
+    if all(map(is_, arguments, replaced)):
+        return annotation
+    found = reduce(or_, replaced) if origin in (Union, UnionType) else origin[replaced]
+    return Annotated[found, *metadata] if (metadata := unwrapped(annotation)[1]) else found
+
+
+def _members(annotation: Any) -> list[Any]:
+    inner = unwrapped(annotation)[0]
+    is_union = get_origin(inner) in (Union, UnionType)
+    return [each for member in get_args(inner) for each in _members(member)] if is_union else [inner]
+
+
+@cache
+def _union_of(members: tuple[Any, ...]) -> Any:
+    return ModelUnion(" | ".join(each.__name__ for each in members), (), {"members": members})
+
+
+def stored_type(kind: Any) -> Any:
+    """Return the type in which a model's field of the class ``kind`` is stored, such as ``str`` for a URL. Return None
+    unless ``kind`` is one of the classes that pydantic can read and msgspec cannot."""
+    if kind is getattr(sys.modules.get("pydantic.types"), "JsonValue", NotImplemented):
+        return Any
+    bases = (each for each in getattr(kind, "__mro__", ()) if each.__module__.startswith(("pydantic.", "ipaddress")))
+    return next((_STORED_AS[each.__name__] for each in bases if each.__name__ in _STORED_AS), None)
+
+
+def fields_of(kind: Any) -> dict[str, Any]:
+    """Return pydantic's description of each field. Raises: TypeError if pydantic is too old, NameError if a type is not
+    defined yet."""
+    if _version() < OLDEST_PYDANTIC:
+        raise TypeError(f"{kind.__name__} needs pydantic {'.'.join(map(str, OLDEST_PYDANTIC))} or newer")
+    if not kind.__pydantic_complete__:
+        kind.model_rebuild()
+    return dict(kind.model_fields)
+
+
+def default_of(field: Any) -> Any:
+    """Return the default of a field if it is the same in every process, else ``msgspec.NODEFAULT``."""
+    if field.default_factory in (list, dict, set):
+        return field.default_factory()
+    return msgspec.NODEFAULT if field.is_required() or field.default_factory else field.default
+
+
+def has_validators(kind: Any) -> bool:
+    """Whether decoding runs code of the model that may compute one field from others."""
+    decorators = kind.__pydantic_decorators__
+    return bool(decorators.model_validators or decorators.field_validators or kind.__pydantic_post_init__)
+
+
+def data_of(model: Any, *, with_unset: bool) -> dict[str, Any]:
+    """Return the fields of ``model`` by name. Unless ``with_unset``, leave out those that were never set and still have
+    their default, so that they are still unset after decoding."""
+    values, given = vars(model), model.__pydantic_fields_set__
+    data = {
+        name: values[name]
+        for name, field in type(model).__pydantic_fields__.items()
+        if name in values and (with_unset or name in given or values[name] != default_of(field))
+    }
+    return data | (model.__pydantic_extra__ or {})
+
+
+def model_from(kind: Any, data: Any, read: Callable[[Any, Any], Any]) -> Any:
+    """Validate untyped ``data`` as a model. ``read(value, annotation)`` first undoes the encoding of each field, such
+    as base64 for bytes in JSON. Raises: TypeError, ValueError."""
+    if not isinstance(data, dict):
+        raise TypeError(f"Expected `object` for {kind.__name__}, got `{type(data).__name__}`")
+    values = dict(data)
+    for name, field in kind.__pydantic_fields__.items():
+        if name in values:
+            with suppress(TypeError, msgspec.ValidationError):  # pydantic reads more types, or reports the error
+                values[name] = read(values[name], field.annotation)
+    return _validated(kind, values)
+
+
+def _validated(kind: Any, values: dict[str, Any], is_excused: Callable[[Any], bool] = lambda error: False) -> Any:
+    """Return the model with ``values``; None if all its errors are excused. Raises: ValueError."""
+    given = values.get("root") if kind.__pydantic_root_model__ else values
+    if kind.__pydantic_root_model__ and "root" not in values:
+        return kind()
+    try:
+        return kind.model_validate(given, strict=False, by_alias=False, by_name=True)
+    except sys.modules["pydantic"].ValidationError as error:
+        if (first := next((each for each in error.errors() if not is_excused(each)), None)) is None:
+            return None
+        raise ValueError(f"{'.'.join(map(str, (kind.__name__, *first['loc'])))}: {first['msg']}") from error
+
+
+def validated(model: Any, is_excused: Callable[[Any], bool]) -> Any:
+    """Validate ``model`` anew, and return the result, in which the same fields are set. ``model`` may be changed.
+    Raises: ValueError for an error that is not excused."""
+    kind, given = type(model), set(model.model_fields_set)
+    result = _validated(kind, data_of(model, with_unset=False), is_excused)
+    if result is None:  # pydantic has stopped at the fields, so run what it runs after them
+        result = model
+        if kind.__pydantic_post_init__:
+            model.model_post_init(None)
+        for each in kind.__pydantic_decorators__.model_validators.values():
+            if each.info.mode == "after":
+                each.func(model, *[None] * (each.func.__code__.co_argcount - 1))
+    object.__setattr__(result, "__pydantic_fields_set__", given)
+    return result
+
+
+def field_of(model: Any, error: Mapping[str, Any]) -> Any:
+    """Return the name of the field that an error of validation is about; None if it is about the whole model."""
+    if model.__pydantic_root_model__:
+        return "root"
+    return error["loc"][0] if error["loc"] else None
+
+
+def depends_on_surroundings(error: Mapping[str, Any]) -> bool:
+    """Whether an error of validation comes from one of pydantic's types that read the clock or the file system."""
+    return error["type"] in _SURROUNDINGS
+
+
+_SURROUNDINGS = frozenset(
+    (
+        *("date_past", "date_future", "datetime_past", "datetime_future"),
+        *("path_not_file", "path_not_directory", "path_not_socket", "path_exists", "parent_does_not_exist"),
+    )
+)
+
+
+def made(kind: Any, values: dict[str, Any], given: set[str], extras: dict[str, Any] | None) -> Any:
+    """Make a model without running any of its code, unlike ``model_construct``. ``given`` names the fields that are
+    set."""
+    model = object.__new__(kind)
+    object.__setattr__(model, "__dict__", values)
+    object.__setattr__(model, "__pydantic_fields_set__", given)
+    if not kind.__pydantic_root_model__:
+        object.__setattr__(model, "__pydantic_extra__", extras)
+        object.__setattr__(model, "__pydantic_private__", None)
+    return model
+
+
+def default_for(kind: Any, name: str, values: dict[str, Any]) -> Any:
+    """Make the default of the field ``name``. Its factory may use the ``values`` of the fields before it."""
+    return kind.__pydantic_fields__[name].get_default(call_default_factory=True, validated_data=values)
+
+
+@cache
+def parser_of(kind: Any) -> Callable[[str], Any]:
+    """Return a function that makes a URL, an address or another of the classes that are stored as text."""
+    if kind.__name__ == "EmailStr":
+        return str
+    parse: Callable[[str], Any] = sys.modules["pydantic"].TypeAdapter(kind).validate_python
+    return parse
+
+
+def reads_dicts_directly(thing: Any) -> bool:
+    """Whether ``thing`` can validate data, in a release of pydantic that bypasses the methods of a dict's subclass."""
+    kind = thing if issubclass(type(thing), type) else type(thing)
+    is_validator = kind.__name__ == "TypeAdapter" or "__pydantic_validator__" in vars(kind)
+    return is_validator and _reads_directly()
+
+
+def is_direct_reader(function: Any) -> bool:
+    """Whether the C function ``function`` is the validation of such a release."""
+    return getattr(function, "__name__", "") in ("validate_python", "validate_assignment") and _reads_directly()
+
+
+def _reads_directly() -> bool:
+    return "pydantic" in sys.modules and _version() < (2, 12)
+
+
+def _version() -> tuple[int, ...]:
+    return tuple(map(int, sys.modules["pydantic"].VERSION.split(".")[:2]))

@@ -1,0 +1,586 @@
+"""Reads values in the ``stored_form``.
+
+A reader builds each record from its fields, so validators and ``__post_init__`` can neither change nor refuse a stored
+value. They still run on a spare copy where a record may have attributes that are no fields, because those are not
+stored. A *bare* reader does without those attributes, and runs no code of the application at all. A :class:`Reading`
+adds the checks for a value that is not stored yet, or that other code has stored.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections import Counter, deque
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from enum import Enum
+from functools import cache, partial
+from typing import Any, TypeAlias
+
+import msgspec
+from msgspec import Raw, ValidationError, inspect
+
+from raftkit_core.replicated.encoding import datatypes, models
+from raftkit_core.replicated.encoding.annotations import class_of
+from raftkit_core.replicated.encoding.datatypes import (
+    DequeType,
+    MappingType,
+    ModelType,
+    contains,
+    members_of,
+    python_type,
+    types_in,
+)
+from raftkit_core.replicated.encoding.nondeterminism import varies
+from raftkit_core.replicated.encoding.stored_form import (
+    COLLECTIONS,
+    MARK,
+    Classes,
+    Mark,
+    classes_in,
+    encode,
+    untyped,
+    without_marks,
+)
+from raftkit_core.replicated.encoding.values import (
+    ENCODING_ERRORS,
+    PLAIN,
+    POST_INIT,
+    comparable,
+    set_attribute,
+)
+
+
+class Reading:
+    """The checks of one use of a reader. This base class has none: it reads a value that this code has stored."""
+
+    is_stored = True
+    """Whether the value has been validated before."""
+
+    def check_fields(self, info: Any, mark: Mark, unknown: Mapping[Any, Raw], missing: Sequence[Any]) -> None:
+        """Check a record of the type ``info``, whose ``mark`` is empty unless it was stored from a model. The
+        type lacks the ``unknown`` fields, given by name or position, and the data lacks the ``missing`` ones."""
+
+    def check_member(self, member: Enum) -> None:
+        """Check the member of an enum that a stored value has become."""
+
+    def scalar(self, decode: Callable[[Raw], Any], encoded: Raw) -> Any:
+        """Decode a value that is neither a record nor a collection. Only a thorough reader always calls this."""
+        return decode(encoded)
+
+    def is_new(self, record: Any) -> bool:
+        """Whether the validators or the ``__post_init__`` of ``record`` must run."""
+        return False
+
+    def is_excused(self, model: Any, error: Mapping[str, Any]) -> bool:
+        """Whether ``model`` may be kept in spite of ``error``, one of the errors of pydantic's validation."""
+        return False
+
+
+STORED = Reading()
+_SPARE = Reading()
+"""Reads a copy whose fields have their declared types, as validators expect them."""
+
+_Read: TypeAlias = Callable[[Raw, Classes, Reading], Any]
+_NO_CLASSES: Classes = {}
+_NO_MARK = Mark("", (), {})
+_by_name = msgspec.msgpack.Decoder(dict[str, Raw]).decode
+_by_position = msgspec.msgpack.Decoder(list[Raw]).decode
+_mark_of = msgspec.msgpack.Decoder(Mark).decode
+_NIL, _FLOAT = Raw(b"\xc0"), 0xCB
+
+
+def has_code(info: Any) -> bool:
+    """Whether decoding a value of this type with ``datatypes`` runs code of the application."""
+    return any(
+        isinstance(each, ModelType) or (hasattr(each, "fields") and runs_code(class_of(each.cls)))
+        for each in types_in(info)
+    )
+
+
+def runs_code(kind: Any) -> bool:
+    return any(hasattr(kind, name) for name in POST_INIT) or any(
+        each.validator for each in getattr(kind, "__attrs_attrs__", ())
+    )
+
+
+class Reader:
+    """Reads the values of one type. It leaves to msgspec what holds no code of the application, unless it
+    ``is_thorough``, so that a :class:`Reading` sees every part."""
+
+    def __init__(self, info: Any, *, is_thorough: bool = False, is_bare: bool = False) -> None:
+        self._is_thorough, self._is_bare = is_thorough, is_bare
+        self._records: dict[int, _Read] = {}
+        self._read = self.reader_of(info)
+        is_native = not (is_thorough or contains(info, ModelType) or (is_bare and has_code(info)))
+        self._decode = datatypes.decoder(python_type(info)).decode if is_native else None
+
+    def read(self, encoded: bytes | Raw, reading: Reading = STORED) -> Any:
+        """Raises: one of ENCODING_ERRORS; for a new record, whatever its code raises."""
+        if self._decode is not None:  # msgspec is much faster, and right if the records' code changes nothing
+            with suppress(Exception):
+                if encode(value := self._decode(encoded)) == bytes(encoded):
+                    return value
+        return self._read(Raw(encoded), _NO_CLASSES, reading)
+
+    def reader_of(self, info: Any) -> _Read:
+        members = members_of(info)
+        if not self._is_thorough and (read := _native_reader(info)) is not None:
+            return read
+        if len(members) > 1:
+            return _Union(members, self).read
+        (info,) = members
+        if hasattr(info, "fields"):
+            if id(info) not in self._records:
+                record = (_Model if isinstance(info, ModelType) else _Record)(info, self._is_bare)
+                self._records[id(info)] = record.read  # first, because a record may refer to itself
+                record.readers = [self.reader_of(field.type) for field in info.fields]
+            return self._records[id(info)]
+        if isinstance(info, inspect.DictType):
+            return partial(_read_dict, info, self.reader_of(info.key_type), self.reader_of(info.value_type))
+        if isinstance(info, inspect.CollectionType):
+            return partial(_read_collection, info, self.reader_of(info.item_type))
+        if isinstance(info, inspect.TupleType):
+            return partial(_read_tuple, list(map(self.reader_of, info.item_types)))
+        return partial(_read_scalar, _scalar_decoder(info))
+
+
+def _native_reader(info: Any) -> _Read | None:
+    if has_code(info) or any(hasattr(each, "parse") for each in types_in(info)):
+        return None
+    try:
+        decode = datatypes.decoder(python_type(info)).decode
+    except TypeError:  # it has a union that only pydantic knows
+        return None
+    if contains(info, (inspect.AnyType, inspect.DictType)):
+        return lambda encoded, classes, reading: decode(without_marks(bytes(encoded)))
+    return lambda encoded, classes, reading: decode(encoded)
+
+
+def _scalar_decoder(info: Any) -> Callable[[Raw], Any]:
+    decode = datatypes.decoder(python_type(info)).decode
+    if hasattr(info, "parse"):
+        return lambda encoded: info.parse(decode(encoded))
+    return untyped if isinstance(info, inspect.AnyType) else decode
+
+
+def _read_scalar(decode: Callable[[Raw], Any], encoded: Raw, classes: Classes, reading: Reading) -> Any:
+    return reading.scalar(decode, encoded)
+
+
+def _read_tuple(readers: list[_Read], encoded: Raw, classes: Classes, reading: Reading) -> Any:
+    if len(items := _by_position(encoded)) != len(readers):
+        raise ValidationError(f"Expected `array` of length {len(readers)}, got {len(items)}")
+    return tuple(read(each, classes, reading) for read, each in zip(readers, items, strict=True))
+
+
+def _read_collection(info: Any, read: _Read, encoded: Raw, classes: Classes, reading: Reading) -> Any:
+    maxlen = None
+    if isinstance(info, DequeType) and _is_map(encoded):
+        if (parts := _by_name(encoded)).keys() != {"maxlen", "items"}:
+            raise ValidationError("Expected `array`, got `object`")
+        maxlen, encoded = datatypes.maxlen_of(untyped(parts["maxlen"])), parts["items"]
+    items = [read(each, classes, reading) for each in _by_position(encoded)]
+    if isinstance(info, DequeType):
+        return deque(items, maxlen)
+    if isinstance(info, inspect.SetType | inspect.FrozenSetType):
+        found = (set if isinstance(info, inspect.SetType) else frozenset)(map(_hashable, items))
+        return _complete(info, found, len(items), reading)
+    return _complete(info, items if isinstance(info, inspect.ListType) else tuple(items), len(items), reading)
+
+
+def _read_dict(info: Any, key: _Read, value: _Read, encoded: Raw, classes: Classes, reading: Reading) -> Any:
+    parts = _keys_and_values(encoded)
+    found = {
+        _hashable(key(name, classes, reading)): value(each, classes, reading)
+        for name, each in zip(parts[::2], parts[1::2], strict=True)
+    }
+    _complete(info, found, len(parts) // 2, reading)
+    return datatypes.mapping_of(info.annotation, found) if isinstance(info, MappingType) else found
+
+
+def _hashable(value: Any) -> Any:
+    """An untyped array is a tuple if it is a key or an item of a set."""
+    return tuple(map(_hashable, value)) if type(value) is list else value
+
+
+def _complete(info: Any, collection: Any, stored_length: int, reading: Reading) -> Any:
+    if len(collection) < stored_length and reading.is_stored:
+        raise ValidationError(f"of {stored_length} items, {len(collection)} would be left")
+    datatypes.check_length(info, len(collection))
+    return collection
+
+
+def _is_map(encoded: Raw) -> bool:
+    head = memoryview(encoded)[0]
+    return head & 0xF0 == 0x80 or head in (0xDE, 0xDF)
+
+
+def _keys_and_values(encoded: Raw) -> list[Raw]:
+    """Split a MessagePack map, whatever its keys are, by reading it as an array of twice its length."""
+    if not _is_map(encoded):
+        _by_name(encoded)  # raises msgspec's error
+    data = bytes(encoded)
+    start = {0xDE: 3, 0xDF: 5}.get(data[0], 1)
+    length = int.from_bytes(data[1:start], "big") if start > 1 else data[0] & 0x0F
+    return _by_position(b"\xdd" + (2 * length).to_bytes(4, "big") + data[start:])
+
+
+class _Union:
+    def __init__(self, members: list[Any], reader: Reader) -> None:
+        self._has_none = any(isinstance(each, inspect.NoneType) for each in members)
+        members = [each for each in members if not isinstance(each, inspect.NoneType)]
+        members.sort(key=_rank)
+        self._members = [(each, _names_of(each), reader.reader_of(each)) for each in members]
+        self._has_models = any(isinstance(each, ModelType) for each in members)
+
+    def read(self, encoded: Raw, classes: Classes, reading: Reading) -> Any:
+        if self._has_none and encoded == _NIL:
+            return None
+        if len(self._members) == 1:
+            return self._members[0][2](encoded, classes, reading)
+        if self._has_models and _is_map(encoded) and (name := _marked_name(encoded)) is not None:
+            records = [(names, read) for info, names, read in self._members if hasattr(info, "fields")]
+            readers = [read for names, read in records if name in names] or [read for _, read in records]
+            value, *others = _fitting(readers, encoded, classes, reading)  # the class may have been renamed
+            if others:
+                raise ValidationError(f"a {name} fits both {type(value).__name__} and {type(others[0]).__name__}")
+            return value
+        members = sorted(self._members, key=lambda each: (each[1].isdisjoint(classes), _fits_badly(each[0], encoded)))
+        return next(iter(_fitting([read for _, _, read in members], encoded, classes, reading)))
+
+
+def _rank(info: Any) -> int:
+    """Data without a class name is a plain value, a list or a dict. An integer would also fit a float."""
+    if type(info) in (inspect.IntType, inspect.StrType, inspect.BytesType, inspect.LiteralType, inspect.BoolType):
+        return 0
+    return 1 if type(info) in (inspect.FloatType, inspect.ListType, inspect.DictType, inspect.TypedDictType) else 2
+
+
+def _fits_badly(info: Any, encoded: Raw) -> bool:
+    """Whether this member of a union would drop a field of the data, or make an integer of a float."""
+    if isinstance(info, inspect.IntType):
+        return memoryview(encoded)[0] == _FLOAT
+    if hasattr(info, "fields"):
+        with suppress(ValidationError):
+            known = {getattr(info, "tag_field", None), *(field.encode_name for field in info.fields)}
+            return not _by_name(encoded).keys() <= known
+    return False
+
+
+def _names_of(info: Any) -> frozenset[str]:
+    """The names of the classes by which a value of this member of a union can be recognised."""
+    if isinstance(info, ModelType):
+        return frozenset([info.cls.__name__])
+    kinds = (class_of(getattr(each, "annotation", None) or python_type(each)) for each in types_in(info))
+    names = {each.__name__ for kind in kinds if isinstance(kind, type) for each in _concrete(kind)}
+    return frozenset(names)
+
+
+def _concrete(kind: type) -> Iterable[type]:
+    """``kind``, and the classes that making one may give, such as ``PosixPath`` for ``Path``."""
+    return (kind, *kind.__subclasses__()) if kind.__module__.startswith("pathlib") else (kind,)
+
+
+def _marked_name(encoded: Raw) -> str | None:
+    with suppress(ValidationError, KeyError):
+        return _mark_of(_by_name(encoded)[MARK]).name
+    return None
+
+
+def _fitting(readers: list[_Read], encoded: Raw, classes: Classes, reading: Reading) -> Iterable[Any]:
+    """Yield the value of each of the ``readers`` that accepts ``encoded``. Raises: the most telling error if none
+    does."""
+    errors = []
+    for read in readers:
+        try:
+            value = read(encoded, classes, reading)
+        except ENCODING_ERRORS as error:
+            errors.append(error)
+        else:
+            yield value
+    if len(errors) == len(readers):
+        raise min(errors, key=lambda error: str(error).startswith(("Expected `", "Invalid tag")))
+
+
+class _Record:
+    """Reads a struct, dataclass, attrs object, named tuple or typed dict."""
+
+    def __init__(self, info: Any, is_bare: bool) -> None:
+        self.info = info
+        self._is_bare = is_bare
+        constants = constant_defaults(info) if is_bare else {}
+        self._coded_defaults = {
+            field.name: (Raw(encode(constants[field.name])), classes_in(constants[field.name]))
+            for field in info.fields
+            if type(constants.get(field.name)) not in PLAIN and has_code(field.type)
+        }
+        """For a bare reader, the encoded defaults that hold records with code, which making them would run."""
+        self.kind = class_of(info.cls)
+        self.readers: list[_Read] = []
+        self._has_code = isinstance(info, ModelType) or runs_code(self.kind)
+        self._is_array = datatypes.is_array(info)
+        self._tag = None if getattr(info, "tag", None) is None else Raw(encode(info.tag))
+
+    def read(self, encoded: Raw, classes: Classes, reading: Reading) -> Any:
+        record = self.build(encoded, classes, reading)
+        if self._is_bare or not self._has_code:
+            return record
+        if reading.is_new(record):
+            record = self._validated(record, classes, reading)
+        return self.completed(record, partial(self._spare, record, classes))
+
+    def _spare(self, record: Any, classes: Classes) -> Any:
+        """Return a copy of ``record`` to run its code on."""
+        return self.build(Raw(encode(record)), classes, _SPARE)
+
+    def _validated(self, record: Any, classes: Classes, reading: Reading) -> Any:
+        """Run the code of a new record, so that it can refuse the record or refresh a derived field. Code that changes
+        its own output again, such as a validator that hashes a password, has done its work when the record was made."""
+        once = self.run_code(self._spare(record, classes), reading)
+        if (result := comparable(once)) == comparable(record):
+            return record
+        is_stable = comparable(self.run_code(self._spare(once, classes), reading)) == result
+        return self.build(Raw(encode(once)), classes, STORED) if is_stable else record
+
+    def run_code(self, record: Any, reading: Reading) -> Any:
+        for each in getattr(record, "__attrs_attrs__", ()):
+            if each.validator is not None:
+                each.validator(record, each, getattr(record, each.name))
+        for name in POST_INIT:
+            if hasattr(record, name):
+                getattr(record, name)()
+        return record
+
+    def completed(self, record: Any, build_spare: Callable[[], Any]) -> Any:
+        """Give ``record`` the attributes that its code sets and that are no fields."""
+        spare = build_spare()
+        with suppress(Exception):
+            self.run_code(spare, STORED)
+        if comparable(spare) == comparable(record):
+            return spare
+        fields = {field.name for field in self.info.fields}
+        for name, value in getattr(spare, "__dict__", {}).items():
+            if name not in fields:
+                set_attribute(record, name, value)
+        return record
+
+    def build(self, encoded: Raw, classes: Classes, reading: Reading) -> Any:
+        """Make the record from its fields, without running its code."""
+        parts: dict[Any, Raw]
+        if self._is_array:
+            items = _by_position(encoded)
+            tag = items.pop(0) if self._tag is not None and items else None
+            names = [field.encode_name for field in self.info.fields]
+            parts = {names[at] if at < len(names) else at: each for at, each in enumerate(items)}
+        else:
+            parts = _by_name(encoded)
+            tag = None if self._tag is None else parts.pop(self.info.tag_field, self._tag)
+        if tag != self._tag:
+            raise ValidationError(f"Invalid tag {None if tag is None else untyped(tag)!r}")
+        mark = _mark_of(parts.pop(MARK)) if MARK in parts else _NO_MARK  # the class was a model, or the caller's is
+        values, missing = {}, []
+        for field, read in zip(self.info.fields, self.readers, strict=True):
+            if (part := parts.pop(field.encode_name, None)) is None:
+                missing.append(field)
+                continue
+            try:
+                values[field.name] = read(part, classes, reading)
+            except ValidationError as error:
+                raise self.error_in(field.name, error) from error
+        self.check_fields(mark, parts, missing, reading)
+        if isinstance(self.info, inspect.TypedDictType):
+            return values
+        if self._coded_defaults:
+            missing = self._with_coded_defaults(values, missing)
+        return _made(self.kind, {field.name: values.get(field.name, _UNREAD) for field in self.info.fields}, missing)
+
+    def _with_coded_defaults(self, values: dict[str, Any], missing: list[Any]) -> list[Any]:
+        """Add the values of those ``missing`` fields that have such a default, and return the others."""
+        for field, read in zip(self.info.fields, self.readers, strict=True):
+            if field.name in self._coded_defaults and any(field is each for each in missing):
+                values[field.name] = read(*self._coded_defaults[field.name], STORED)
+        return [field for field in missing if field.name not in self._coded_defaults]
+
+    def check_fields(self, mark: Mark, unknown: dict[Any, Raw], missing: list[Any], reading: Reading) -> None:
+        for field in missing:
+            if field.required:
+                raise ValidationError(f"{self.kind.__name__} lacks the required field `{field.name}`")
+        reading.check_fields(self.info, mark, unknown, missing)
+
+    def error_in(self, name: str, error: Exception) -> ValidationError:
+        return ValidationError(f"{self.kind.__name__}.{name}: {error}")
+
+
+_UNREAD: Any = object()
+
+
+def default_of(field: Any) -> Any:
+    """Make the value of a field that the data lacks."""
+    if field.default_factory is not msgspec.NODEFAULT:
+        return field.default_factory()
+    if field.default is msgspec.NODEFAULT:
+        return msgspec.UNSET
+    return field.default if type(field.default) in PLAIN else copy.deepcopy(field.default)
+
+
+def has_varying_default(field: Any) -> bool:
+    return field.default_factory is not msgspec.NODEFAULT and varies(field.default_factory)
+
+
+def constant_defaults(info: Any) -> dict[str, Any]:
+    """Return the defaults of a record's fields by name, except those that may differ from process to process."""
+    found = {each.name: default_of(each) for each in info.fields if not each.required and not has_varying_default(each)}
+    return {name: each for name, each in found.items() if each is not msgspec.UNSET and comparable(each) is not None}
+
+
+def _made(kind: Any, values: dict[str, Any], missing: list[Any]) -> Any:
+    values.update((field.name, default_of(field)) for field in missing)
+    if issubclass(kind, tuple):
+        return tuple.__new__(kind, values.values())
+    if issubclass(kind, msgspec.Struct):
+        record = _without_post_init(kind)(**values)
+        vars(object)["__class__"].__set__(record, kind)
+        return record
+    record = object.__new__(kind)
+    for name, value in values.items():
+        object.__setattr__(record, name, value)
+    return record
+
+
+@cache
+def _without_post_init(kind: Any) -> Any:
+    """msgspec runs ``__post_init__`` for every new struct, so it is made as this subclass, then changes its class."""
+    if not hasattr(kind, "__post_init__"):
+        return kind
+    return type(kind)(kind.__name__, (kind,), {"__post_init__": lambda self: None})
+
+
+class _Excusing(Reading):
+    """Excuses every error of a model, except those in the fields ``names``."""
+
+    def __init__(self, names: Iterable[str]) -> None:
+        self._names = set(names)
+
+    def is_excused(self, model: Any, error: Mapping[str, Any]) -> bool:
+        return models.depends_on_surroundings(error) or models.field_of(model, error) not in self._names
+
+
+class _Model(_Record):
+    def __init__(self, info: Any, is_bare: bool) -> None:
+        super().__init__(info, is_bare)
+        self._has_extras = self.kind.model_config.get("extra") == "allow"
+        self._defaults: dict[str, tuple[Raw, Classes]] = {}
+        for field in (each for each in info.fields if each.name not in self._coded_defaults):
+            with suppress(*ENCODING_ERRORS):  # most likely it has no default
+                self._defaults[field.name] = Raw(encode(field.default)), classes_in(field.default)
+        self._has_choices = {field.name for field in info.fields if _has_choices(field.type)}
+
+    def read(self, encoded: Raw, classes: Classes, reading: Reading) -> Any:
+        is_validated = (reading is STORED or not reading.is_stored) and not self._is_bare
+        if is_validated and MARK not in _by_name(encoded):  # the form of an earlier level, or a dict for a model
+            try:
+                return datatypes.decode(without_marks(bytes(encoded)), self.kind)
+            except Exception:
+                if not reading.is_stored:
+                    raise
+        return super().read(encoded, classes, reading)
+
+    def run_code(self, record: Any, reading: Reading) -> Any:
+        return models.validated(record, partial(reading.is_excused, record))
+
+    def completed(self, record: Any, build_spare: Callable[[], Any]) -> Any:
+        if self.kind.__private_attributes__:
+            spare = build_spare()
+            with suppress(Exception):
+                spare = self.run_code(spare, _Excusing(()))
+            object.__setattr__(record, "__pydantic_private__", spare.__pydantic_private__)
+        return record
+
+    def build(self, encoded: Raw, classes: Classes, reading: Reading) -> Any:
+        parts = _by_name(encoded)
+        mark = _mark_of(parts.pop(MARK)) if MARK in parts else _NO_MARK
+        given = parts.keys() - mark.unset
+        values, missing = dict[str, Any](), []
+        misread: dict[str, tuple[Raw, Exception | None]] = {}
+        for field, read in zip(self.info.fields, self.readers, strict=True):
+            name = field.name
+            if (part := parts.pop(name, None)) is None:
+                missing.append(field)
+                values[name] = _UNREAD
+            elif name not in given and (part, mark.classes.get(name, _NO_CLASSES)) == self._defaults.get(name):
+                values[name] = default_of(field)  # pydantic does not check that a default fits its type
+                if isinstance(field.default, Enum):
+                    reading.check_member(field.default)
+            else:
+                inside = mark.classes.get(name, _NO_CLASSES)
+                try:
+                    value = values[name] = read(part, inside, STORED if reading is _SPARE else reading)
+                    if (inside or type(value) not in PLAIN) and mark.name and not _has_classes(value, inside):
+                        misread[name] = part, None
+                except ValidationError as error:
+                    values[name] = untyped(part)
+                    if name in given or values[name] is not None:
+                        misread[name] = part, error
+        extras = {name: parts.pop(name) for name in list(parts) if name in given} if self._has_extras else {}
+        misread |= {name: (part, None) for name, part in extras.items() if name in mark.classes}
+        self.check_fields(mark, parts, missing, reading)
+        for field in self._with_coded_defaults(values, missing) if missing else ():
+            values[field.name] = models.default_for(self.kind, field.name, values)
+        extra_values = {name: untyped(part) for name, part in extras.items()} if self._has_extras else None
+        model = models.made(self.kind, values, given - parts.keys(), extra_values)
+        if misread and self._is_bare:
+            _keep_unread(model, misread, mark, is_edited=reading is not STORED)
+        elif misread and reading is not _SPARE:
+            self._let_pydantic_read(model, misread, mark, reading)
+        return model
+
+    def _let_pydantic_read(
+        self, model: Any, misread: Mapping[str, tuple[Raw, Exception | None]], mark: Mark, reading: Reading
+    ) -> None:
+        """Correct the fields that did not get their stored classes from their annotations. A validator may have chosen
+        the class, as may the setting ``use_enum_values``."""
+        validated = None
+        with suppress(Exception):
+            validated = self.run_code(copy.deepcopy(model), _Excusing(misread))
+        for name, (part, error) in misread.items():
+            value = getattr(validated, name, _UNREAD)
+            if (
+                value is not _UNREAD
+                and encode(value) == bytes(part)
+                and _has_classes(value, mark.classes.get(name, {}))
+            ):
+                (vars(model) if name in vars(model) else model.model_extra)[name] = value
+            elif error is not None:
+                raise self.error_in(name, error) from error
+            elif name in self._has_choices and not reading.is_stored:
+                raise ValueError(
+                    f"{self.kind.__name__}.{name} holds members of a union that look alike when they are stored;"
+                    " put each into a model of its own"
+                )
+
+
+def _keep_unread(
+    model: Any, misread: Mapping[str, tuple[Raw, Exception | None]], mark: Mark, *, is_edited: bool
+) -> None:
+    """Let the fields of a bare model that did not get their stored classes keep them for a later, complete reading."""
+    for name, (part, error) in misread.items():
+        held = vars(model) if name in vars(model) else model.model_extra
+        if classes := mark.classes.get(name):
+            encoded = encode(held[name]) if is_edited and error is None else bytes(part)
+            held[name] = models.Unread(encoded, classes, held[name])
+        else:
+            held[name] = untyped(part)
+
+
+def _has_classes(value: Any, classes: Classes) -> bool:
+    """Whether ``value`` holds the stored ``classes``. A collection may have been converted to its declared type."""
+    found = classes_in(value)
+    return found == classes or (Counter(found) - Counter(classes) | Counter(classes) - Counter(found)).keys() <= (
+        COLLECTIONS
+    )
+
+
+def _has_choices(info: Any) -> bool:
+    """Whether the type has a union whose members msgspec cannot tell apart."""
+    unions = [each for each in types_in(info) if isinstance(each, inspect.UnionType)]
+    return any(sum(not isinstance(member, inspect.NoneType) for member in each.types) > 1 for each in unions)

@@ -1,0 +1,96 @@
+"""Converts a method's exception to the ``CommandRejected`` that its caller gets, and back."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from enum import Enum
+from typing import Any
+
+import msgspec
+
+from raftkit_core.errors import CommandRejected
+from raftkit_core.replicated.encoding.datatypes import SCALARS, convert, with_sorted_sets
+from raftkit_core.replicated.encoding.values import ENCODING_ERRORS, Tracked
+from raftkit_core.util.escaping import escaped
+
+TEXT_CHARACTERS = 64 * 1024
+ATTRIBUTES_BYTES = 16 * 1024
+_COLLECTIONS = 100
+"""The most lists and dicts in one attribute, which also limits how deep they nest."""
+_CLASSES = "<classes>"  # stored format
+_STANDARD = {each.__name__: each for each in SCALARS.values()}
+_CAUSES = 16
+
+
+def refusal_of(error: BaseException) -> CommandRejected:
+    """Convert ``error`` to a ``CommandRejected`` that can always be encoded, even if ``str(error)`` fails or is
+    huge."""
+    name = type(error).__name__
+    if isinstance(error, CommandRejected) and type(error).__module__ == CommandRejected.__module__:
+        refusal = type(error)(_text(error.message), hint=None if error.hint is None else _text(error.hint))
+        refusal.retryable = error.retryable is True
+    else:
+        refusal = CommandRejected(f"{name}: {_text(error)}")
+        refusal.raised = name
+    return refusal
+
+
+def attributes_of(error: BaseException) -> dict[str, Any] | None:
+    """Return the attributes of ``error`` that JSON can hold, up to ``ATTRIBUTES_BYTES``. Under ``_CLASSES`` are the
+    class names of those that it holds in another form."""
+    found, classes, room = dict[str, Any](), dict[str, str](), ATTRIBUTES_BYTES
+    for name, value in vars(error).items():
+        if name.startswith("__"):
+            continue
+        with suppress(*ENCODING_ERRORS, RecursionError):
+            encoded = msgspec.json.encode(with_sorted_sets(value))
+            data = msgspec.json.decode(encoded)
+            if (size_bytes := len(msgspec.msgpack.encode((name, data)))) <= room and encoded.count(
+                b"["
+            ) + encoded.count(b"{") < _COLLECTIONS:
+                found[name], room = data, room - size_bytes
+                if not isinstance(value, type(data)) or isinstance(value, Enum):
+                    classes[name] = next(each.__name__ for each in type(value).__mro__ if not issubclass(each, Tracked))
+    return found | ({_CLASSES: classes} if classes else {}) or None
+
+
+def rebuilt(kind: type[Exception], refusal: CommandRejected, named: Callable[[str], Any]) -> Exception | None:
+    """Make an exception of the class ``kind`` with the text and the attributes that ``refusal`` has of it; None if that
+    is impossible. ``named`` finds a class of the application by its name."""
+    if issubclass(kind, StopIteration | StopAsyncIteration):  # it would end the caller's coroutine or loop
+        return None
+    attributes = dict(refusal.attributes or {})
+    for name, class_name in attributes.pop(_CLASSES, {}).items():
+        with suppress(Exception):  # the attribute then stays plain data
+            attributes[name] = convert(attributes[name], _STANDARD.get(class_name) or named(class_name))
+    try:
+        error = kind.__new__(kind)  # pydantic's ValidationError needs arguments
+        error.args = (refusal.message.removeprefix(f"{refusal.raised}: "),)
+        vars(error).update(attributes)
+        str(error)  # its __str__ may need an attribute that could not be sent
+    except Exception:
+        return None
+    return error
+
+
+def _text(thing: object) -> str:
+    try:
+        arguments = thing.args if isinstance(thing, BaseException) else ()
+        text = arguments[0] if len(arguments) == 1 and isinstance(arguments[0], str) else str(thing)
+        return escaped(text[:TEXT_CHARACTERS])
+    except MemoryError:
+        raise
+    except Exception as failure:
+        return f"(its text cannot be shown: {type(failure).__name__})"
+
+
+def may_be_local(error: BaseException | None) -> bool:
+    """Whether ``error`` or one of its causes may be specific to this process, so that other nodes may not raise it."""
+    for _ in range(_CAUSES):
+        if error is None:
+            break
+        if isinstance(error, OSError | RecursionError | ImportError | MemoryError | BaseExceptionGroup):
+            return True
+        error = error.__context__ if error.__cause__ is None else error.__cause__
+    return False

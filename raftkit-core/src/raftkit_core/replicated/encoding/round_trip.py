@@ -1,0 +1,311 @@
+"""Detects data that is lost when a value is encoded and decoded. A conversion, such as int to float, is not a loss."""
+
+from __future__ import annotations
+
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import lru_cache
+from typing import Any
+
+import msgspec
+
+from raftkit_core.replicated.encoding.datatypes import decode, is_array, type_info
+from raftkit_core.replicated.encoding.models import depends_on_surroundings, field_of
+from raftkit_core.replicated.encoding.readers import Reading, constant_defaults, runs_code
+from raftkit_core.replicated.encoding.stored_form import MARK, Mark
+from raftkit_core.replicated.encoding.values import ENCODING_ERRORS as ENCODING_ERRORS
+from raftkit_core.replicated.encoding.values import (
+    PLAIN,
+    STEP_ITEMS,
+    RecordType,
+    Tracked,
+    are_plain,
+    attributes_of,
+    comparable,
+    encode,
+    objects_in,
+    record_type,
+)
+
+
+class Losses(Reading):
+    """Detects data that a command wrote and that would not survive a snapshot and restore.
+
+    The ``__post_init__`` of a record (a struct, dataclass or attrs object) runs at each decoding and may recompute a
+    field. That is a loss only if the command has written the field. To tell the two cases apart, this class remembers
+    the field values that such records had when they were created.
+
+    With ``is_exact``, the rules of level 5 of the system machine apply. This object is then also the ``Reading`` of the
+    command's changes: a record is validated only if it differs from all that the command was given.
+    """
+
+    is_stored = False
+
+    def __init__(self, *, is_exact: bool = False) -> None:
+        self._is_exact = is_exact
+        self._later: Callable[[], Any] | None = None
+        self._given: set[tuple[Any, ...]] = set()
+        """The class and the field values of each remembered record, and the class, name and value of each field."""
+        self._made: dict[int, tuple[Any, dict[str, bytes | None]]] = {}
+        self.is_unsure = False
+        """Whether a reported loss may be a false alarm. That is so if a record's original field values are unknown: its
+        ``__post_init__`` may only have refreshed a derived field. The machine then runs the command again to find
+        out."""
+
+    def remember(self, value: Any, *, is_anew: bool = False) -> None:
+        """Remember the current field values of the records in ``value``, to tell later which fields a command has
+        written.
+
+        Only records with code of their own are remembered, and each only once. ``is_anew`` replaces what is
+        remembered for ``value`` itself, because its ``__post_init__`` has run again.
+        """
+        if is_anew:
+            self._made.pop(id(value), None)
+        for _ in self.remembering(value):
+            pass
+
+    def remembering(self, value: Any) -> Iterator[None]:
+        """:meth:`remember` in short steps."""
+        for count, each in enumerate(objects_in(value, {}), 1):
+            if not count % STEP_ITEMS:
+                yield
+            record = record_type(type(each))
+            if record is None or id(each) in self._made:
+                continue
+            if record.has_post_init or (self._is_exact and (record.is_model or runs_code(type(each)))):
+                made = {name: comparable(held) for name, held in attributes_of(each, record).items()}
+                self._made[id(each)] = each, made
+                self._given.add((type(each), *(made.get(name) for name in _compared(record))))
+                self._given.update((type(each), *field) for field in made.items())
+
+    def remember_later(self, make: Callable[[], Any]) -> None:
+        """Remember the arguments that ``make`` decodes, but only if a record has to be compared with them."""
+        self._later = make
+
+    def is_new(self, record: Any) -> bool:
+        if (make := self._later) is not None:
+            self._later = None
+            self.remember(make())
+        names = _compared(record_type(type(record)))
+        return (type(record), *(comparable(getattr(record, name, None)) for name in names)) not in self._given
+
+    def is_excused(self, model: Any, error: Mapping[str, Any]) -> bool:
+        """A replay must not depend on the day, and a field that the command has left alone was valid when it came."""
+        name = field_of(model, error)
+        is_given = name is not None and (type(model), name, comparable(getattr(model, name, None))) in self._given
+        return is_given or depends_on_surroundings(error)
+
+    def remember_copy(self, original: Any, copied: Any) -> None:
+        """Remember for ``copied`` the same field values as for ``original``, because copying does not run
+        ``__post_init__``."""
+        if id(original) in self._made:
+            self._made.setdefault(id(copied), (copied, self._made[id(original)][1]))
+
+    def find(self, given: Any, restored: Any) -> str | None:
+        """Describe the first piece of data in ``given`` that is missing or changed in ``restored``; None if nothing is
+        lost."""
+        if type(given) in PLAIN and given == restored:
+            return None
+        record, other = record_type(type(given)), record_type(type(restored))
+        if record is not None and other is not None:
+            return self._in_record(given, record, restored, other)
+        if record is not None:
+            return _ORDER_OF_SET if self._is_exact and _holds_set(given) else None
+        if other is not None:
+            if self._is_exact and isinstance(given, Mapping):
+                pairs = [(given[key], getattr(restored, name)) for key, name in other.fields.items() if key in given]
+                if _ORDER_OF_SET in (self.find(*pair) for pair in pairs):
+                    return _ORDER_OF_SET
+            unknown = unknown_field(given, restored)
+            return None if unknown is None else f"{type(restored).__name__} has no field {unknown}"
+        if isinstance(given, Mapping) and isinstance(restored, Mapping):
+            if len(given) != len(restored):
+                return f"of {len(given)} keys, {len(restored)} would be restored"
+            if type(restored) is defaultdict and (loss := _in_default(given, restored)):
+                return loss
+            values = dict.values(given) if isinstance(given, dict) and isinstance(given, Tracked) else given.values()
+            return self.find(list(given), list(restored)) or self.find(list(values), list(restored.values()))
+        if isinstance(given, deque) and given.maxlen is not None and not isinstance(restored, deque):
+            return "a deque with a maxlen can be stored only where a deque is declared"
+        if isinstance(given, list | tuple | set | frozenset | deque):
+            if isinstance(restored, set | frozenset):
+                return self._in_set(given, restored)
+            if self._is_exact and isinstance(given, set | frozenset):
+                return _ORDER_OF_SET
+            if isinstance(restored, list | tuple | deque) and len(given) == len(restored):
+                if are_plain(given) and given == restored:
+                    return None
+                return next(filter(None, map(self.find, given, restored)), None)
+        return None if _is_converted(given, restored) else f"{given!r:.60} would be restored as {restored!r:.60}"
+
+    def _in_record(self, given: Any, record: RecordType, restored: Any, other: RecordType) -> str | None:
+        kind = type(given).__name__
+        if type(given) is not type(restored) and isinstance(given, type(restored)):
+            return f"a {kind} would be restored as a {type(restored).__name__}; use a union of tagged structs"
+        kept = attributes_of(restored, other)
+        for name, value in attributes_of(given, record).items():
+            if value is None and name == "__pydantic_private__":  # a bare model, moved with its container
+                continue
+            loss = self.find(value, kept[name]) if name in kept else "it is no declared field, so it would be lost"
+            if loss is None:
+                continue
+            if not record.has_post_init:
+                return f"{kind}.{name}: {loss}"
+            _, made = self._made.get(id(given), (None, {}))
+            self.is_unsure |= not made
+            if name not in made or made[name] != comparable(value) or made[name] == comparable(kept.get(name)):
+                return f"{kind}.{name}: {loss} (__post_init__ runs at each restore)"
+            if made == {each: comparable(held) for each, held in attributes_of(given, record).items()}:
+                return f"{kind}.{name}: {loss}, though nothing that it may be derived from has changed"
+        return None
+
+    def _in_set(self, given: Iterable[Any], restored: set[Any] | frozenset[Any]) -> str | None:
+        if isinstance(given, set | frozenset) and are_plain(given) and given == restored:
+            return None
+        by_bytes = {encode(each): each for each in restored}
+        for item in given:
+            encoded = encode(item)
+            candidates = [by_bytes[encoded]] if encoded in by_bytes else restored
+            if all(self.find(item, each) for each in candidates):
+                return f"{item!r:.60} would not be restored as it is"
+        return None
+
+
+class Request(Reading):
+    """The reading of a call that is not in the log yet: all its records are validated."""
+
+    is_stored = False
+
+    def is_new(self, record: Any) -> bool:
+        return True
+
+
+_ORDER_OF_SET = (
+    "a set would become a list, whose order differs from node to node; store sorted(…), or declare a set there"
+)
+
+
+def _compared(record: Any) -> Iterable[str]:
+    return (*record.fields.values(), "__pydantic_extra__") if record.is_model else record.fields.values()
+
+
+def _holds_set(value: Any) -> bool:
+    if (record := record_type(type(value))) is not None:
+        return any(_holds_set(getattr(value, name, None)) for name in _compared(record))
+    if isinstance(value, dict):
+        return any(map(_holds_set, dict.items(value)))
+    if isinstance(value, list | tuple | deque):
+        return any(map(_holds_set, value))
+    return isinstance(value, set | frozenset)
+
+
+def _in_default(given: Any, restored: defaultdict[Any, Any]) -> str | None:
+    """Describe how the defaults of two ``defaultdict`` objects differ. A snapshot cannot hold a function, so the
+    default of ``restored`` comes from the declaration."""
+    factory, declared = getattr(given, "default_factory", None), restored.default_factory
+    if factory is None or factory is declared:
+        return None
+    default, kept = factory(), None if declared is None else declared()
+    is_same = default == kept and getattr(default, "maxlen", None) == getattr(kept, "maxlen", None)
+    if is_same and not (type(kept) is defaultdict and _in_default(default, kept)):
+        return None
+    return (
+        f"a defaultdict with the default {default!r:.60} would be restored with {kept!r:.60};"
+        " only the initial value of an attribute can choose the default"
+    )
+
+
+def _is_converted(given: Any, restored: Any) -> bool:
+    if given == restored or comparable(given) == comparable(restored):
+        return True
+    try:
+        return bool(decode(encode(given), type(restored)) == restored)
+    except ENCODING_ERRORS:
+        return False
+
+
+def used_data(value: Any) -> Any:
+    """Return ``value`` as it is encoded, but without the fields that have their defaults. A release that adds such a
+    field thus gives the same data."""
+    if type(value) in PLAIN:
+        return value
+    if (record := record_type(type(value))) is None:
+        if isinstance(value, dict):
+            return {key if type(key) in PLAIN else _as_key(key): used_data(each) for key, each in value.items()}
+        if isinstance(value, set | frozenset):
+            return sorted(map(used_data, value), key=encode)
+        return list(map(used_data, value)) if isinstance(value, list | tuple | deque) else value
+    kind: Any = type(value)
+    positions, defaults = _positions_and_defaults(kind)
+    given = value.model_fields_set if record.is_model else record.fields.values()
+    fields = {encoded: (name, getattr(value, name, msgspec.UNSET)) for encoded, name in record.fields.items()}
+    data = {
+        encoded: used_data(each)
+        for encoded, (name, each) in fields.items()
+        if each is not msgspec.UNSET and (not _is_same(each, defaults[name]) if name in defaults else name in given)
+    }
+    if positions:
+        last = max((at for at, encoded in enumerate(positions) if encoded in data), default=-1)
+        items = [used_data(fields[encoded][1]) for encoded in positions[: last + 1]]
+        return items if record.tag is None else [record.tag, *items]
+    if record.is_model:
+        data |= used_data(value.model_extra or {})
+    return data if record.tag is None else {record.tag_field: record.tag, **data}
+
+
+def _is_same(value: Any, default: Any) -> bool:
+    return bool(value == default) if are_plain((value, default)) else encode(value) == encode(default)
+
+
+def _as_key(key: Any) -> Any:
+    data = used_data(key)
+    return tuple(map(_as_key, data)) if isinstance(data, list) else key if isinstance(data, dict) else data
+
+
+@lru_cache(4096)
+def _positions_and_defaults(kind: Any) -> tuple[list[str], dict[str, Any]]:
+    """Return the encoded names of the fields if the record is an array, and its constant defaults."""
+    try:
+        info = type_info(kind)
+    except (TypeError, NameError):  # an undeclared type in a value of the type Any
+        return [], {}
+    return [field.encode_name for field in info.fields] * is_array(info), constant_defaults(info)
+
+
+def unknown_field(data: Any, decoded: Any) -> str | None:
+    """Compare the untyped ``data`` with ``decoded``, its typed form. Return the path of a field that decoding dropped
+    because the type does not declare it; None if there is no such field."""
+    record = record_type(type(decoded))
+    pairs: Iterable[tuple[Any, Any, Any]] = ()
+    if isinstance(data, dict) and isinstance(decoded, deque):  # it has a maxlen
+        data = data["items"]
+    if isinstance(data, dict) and record is not None:
+        extra = [*(decoded.model_extra or ())] if record.is_model else []
+        if MARK in data:  # a field that is not set may belong to a newer class
+            extra += [MARK, *msgspec.convert(data[MARK], Mark).unset]
+        for name in data:
+            if name not in record.fields and name != record.tag_field and name not in extra:
+                return f"{name!s:.60}"
+        pairs = ((name, data[name], getattr(decoded, field)) for name, field in record.fields.items() if name in data)
+    elif isinstance(data, dict) and isinstance(decoded, Mapping):
+        data = {name: each for name, each in data.items() if name != MARK}
+        if len(data) > len(decoded):  # decoding to a TypedDict drops unknown keys
+            return next(f"{name!s:.60}" for name in data if name not in decoded)
+        pairs = zip(data, data.values(), decoded.values(), strict=False)
+    elif isinstance(data, list | tuple):
+        if isinstance(decoded, msgspec.Struct) and record is not None:  # an array_like struct
+            decoded = (record.tag,) * (record.tag is not None) + msgspec.structs.astuple(decoded)
+            if len(data) > len(decoded):
+                return str(len(decoded))
+        if isinstance(decoded, tuple) and len(data) > len(decoded):  # a named tuple
+            return str(len(decoded))
+        if isinstance(decoded, list | tuple | deque):
+            pairs = zip(range(len(data)), data, decoded, strict=False)
+        elif isinstance(decoded, set | frozenset) and decoded and not are_plain(data):
+            # A set has no order, so an item has lost a field only if it matches none of the decoded items.
+            unfit = (each for each in data if all(unknown_field(each, other) for other in decoded))
+            pairs = (("item", each, next(iter(decoded))) for each in unfit)
+    for name, inner, decoded_inner in pairs:
+        if type(inner) not in PLAIN and (path := unknown_field(inner, decoded_inner)) is not None:
+            return f"{name!s:.60}.{path}"
+    return None

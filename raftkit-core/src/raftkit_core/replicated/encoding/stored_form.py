@@ -1,0 +1,103 @@
+"""The form in which values are stored from level 5 of the system machine on. ``readers`` reads it.
+
+The form is that of ``datatypes``, except for pydantic models. A model has all its fields, and a :class:`Mark` with what
+they do not show.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Mapping, Sequence
+from typing import Any, TypeAlias
+
+import msgspec
+from msgspec import Raw
+
+from raftkit_core.replicated.encoding import datatypes, models
+from raftkit_core.replicated.encoding.values import (
+    PLAIN,
+    are_plain,
+    record_type,
+)
+
+MARK = "<pydantic model>"  # stored format
+"""The key of the :class:`Mark` among the fields of a model."""
+
+Classes: TypeAlias = Mapping[str, int]
+"""How many objects of each class a value holds, by class name. Plain values, lists and dicts are left out. Models have
+marks of their own, so their classes are only listed, with 0."""
+
+
+class Mark(msgspec.Struct, array_like=True, gc=False):
+    """The name of a model's class, its unset fields, and the classes in its fields. The names choose among the members
+    of a union, whose encodings may look alike."""
+
+    name: str
+    unset: Sequence[str]
+    classes: dict[str, dict[str, int]]
+
+
+def marked_data(model: Any) -> dict[str, Any]:
+    """Return all fields of ``model`` by name, and its mark."""
+    data, given = models.data_of(model, with_unset=True), model.model_fields_set
+    classes = {name: found for name, each in data.items() if type(each) not in PLAIN and (found := classes_in(each))}
+    data[MARK] = Mark(type(model).__name__, [name for name in data if name not in given], classes)
+    return data
+
+
+def classes_in(value: Any) -> dict[str, int]:
+    if type(value) is list and are_plain(value):
+        return {}
+    if type(value) is models.Unread:
+        return dict(value.classes)
+    found, stack, seen, outermost = dict[str, int](), [value], 0, value
+    while stack:
+        value = stack.pop()
+        if (kind := type(value)) in PLAIN:
+            continue
+        name = kind.__name__
+        if (record := record_type(kind)) is not None:
+            if record.is_model:
+                if value is not outermost:
+                    found[name] = 0
+                continue
+            stack += [getattr(value, field, None) for field in record.fields.values()]
+        elif isinstance(value, dict | list | tuple | set | frozenset | deque):
+            stack += [*dict.keys(value), *dict.values(value)] if isinstance(value, dict) else value
+            name = next((each.__name__ for each in kind.__mro__ if each.__name__ in COLLECTIONS), "")
+        if name:
+            found[name] = found.get(name, 0) + 1
+        if (seen := seen + 1) == _CHECKED_FOR_CYCLES_AT:
+            datatypes.encode(stack)  # raises RecursionError for a value that contains itself
+    return dict(sorted(found.items()))
+
+
+_CHECKED_FOR_CYCLES_AT = 100_000
+COLLECTIONS = frozenset(  # stored format
+    ("tuple", "set", "frozenset", "deque", "defaultdict", "Counter", "OrderedDict")
+)
+
+
+def _encodable(value: Any) -> Any:
+    if type(value) is models.Unread:
+        return Raw(value.encoded)
+    return marked_data(value) if models.is_model(type(value)) else datatypes.encodable(value)
+
+
+encode = msgspec.msgpack.Encoder(enc_hook=_encodable).encode
+_MARK_BYTES = encode(MARK)
+
+
+def without_marks(encoded: bytes) -> bytes:
+    """Remove the marks, for a type that has no models. Where ``Any`` is declared, a model thus becomes a dict."""
+    return encode(unmarked(msgspec.msgpack.decode(encoded))) if _MARK_BYTES in encoded else encoded
+
+
+def unmarked(data: Any) -> Any:
+    if isinstance(data, dict):
+        return {key: unmarked(each) for key, each in data.items() if key != MARK}
+    return type(data)(map(unmarked, data)) if type(data) in (list, tuple) else data
+
+
+def untyped(encoded: Raw) -> Any:
+    return msgspec.msgpack.decode(without_marks(bytes(encoded)))

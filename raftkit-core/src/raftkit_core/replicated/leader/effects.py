@@ -1,0 +1,292 @@
+"""The effect of a command that the leader has run: how it is encoded in the log, and how every node applies it.
+
+An effect lists the changes of each container in *steps*. A node first decodes and hashes them piece by piece, which
+changes nothing, and then makes all changes at once. No code of the application runs.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
+from itertools import islice, repeat
+from typing import Any, TypeAlias
+from zlib import crc32
+
+import msgspec
+from msgspec import Raw
+
+from raftkit_core.errors import ErrorInfo
+from raftkit_core.replicated.encoding import stored_form
+from raftkit_core.replicated.encoding.snapshot_frames import FIRST_ITEMS, parts_of
+from raftkit_core.replicated.encoding.values import PLAIN, NewerFields, Tracked, are_plain, encode
+from raftkit_core.replicated.running.state import State
+from raftkit_core.replicated.tracking.containers import ABSENT, StateDict
+from raftkit_core.replicated.tracking.deques import StateDeque
+from raftkit_core.replicated.tracking.hashing import (
+    entry_hash,
+    entry_hashes,
+    item_mark,
+    neighbours_hash,
+    partial_hashes,
+)
+from raftkit_core.replicated.tracking.timers import Timer
+from raftkit_core.replicated.tracking.view import View
+from raftkit_core.state_machine.effects import LARGE_EFFECT_BYTES
+from raftkit_core.state_machine.nesting import with_stack_headroom
+
+CLEAR, REMOVE, REPLACE, ADD, MOVE, WINDOW = range(6)  # stored format
+"""What a step does, and what its data is:
+
+- CLEAR empties a dict or set.
+- REMOVE has a list of keys or set items.
+- REPLACE has a dict with new values for existing keys, or with the new items of a deque by position.
+- ADD has a dict to append to a dict, or a list of items for a set.
+- MOVE has a dict whose keys move to the end with their values.
+- WINDOW has the first position and the length of a deque; see ``StateDeque``. It follows the deque's REPLACE.
+"""
+
+Step: TypeAlias = tuple[int, Any]
+Change: TypeAlias = tuple[tuple[Any, ...], list[Step]]
+"""The path of a container, and its steps."""
+TypedChange: TypeAlias = tuple[str | None, list[Raw], list[tuple[int, list[Raw]]]]
+"""A change that only the declared types can decode, or a large one: the attribute (None for the root, whose keys are
+the attributes), the further keys of the path, and the steps. Their data is split into parts, as in a snapshot."""
+
+HASHES_IN_A_STEP = 16
+LONG_LIST_ITEMS = 10_000
+_get = dict.get
+
+
+class Effect(msgspec.Struct, array_like=True, omit_defaults=True, tag=0):  # stored format
+    changes: list[Change]
+    """In the log, only the small changes whose keys and values are all numbers, text, bytes or None."""
+    result: Any = None
+    typed_changes: list[TypedChange] = []
+    last_id: int = 0
+    timers: list[tuple[bytes, Timer | None]] = []
+    """The new timer for each key; None removes it."""
+    refusal: ErrorInfo | None = None
+
+
+class Assignment(msgspec.Struct, array_like=True, gc=False, tag=1):  # stored format
+    """The short form of an effect that only puts one value into a dict attribute. The key, the value and any replaced
+    value are numbers, text, bytes or None. It gives the garbage collector no work while it waits for a quorum."""
+
+    attribute: str
+    key: Any
+    value: Any
+    result: Any = None
+
+
+decode_effect = partial(with_stack_headroom, msgspec.msgpack.Decoder(Effect | Assignment).decode)
+_by_name = msgspec.msgpack.Decoder(dict[str, Raw]).decode
+
+# --- encoding ---------------------------------------------------------------------------------------------------------
+
+
+def is_plain(container: Any, steps: list[Step]) -> bool:
+    """Whether a change can be encoded as it is."""
+    for _, data in steps:
+        if data and (
+            len(data) > FIRST_ITEMS or not are_plain(data) or (type(data) is dict and not are_plain(data.values()))
+        ):
+            return False
+    return len(container.path) < 2 or are_plain(container.path)
+
+
+def typed_change(container: Any, steps: list[Step]) -> TypedChange:
+    """Raises: one of ENCODING_ERRORS."""
+    name, *keys = container.path or (None,)
+    parts = [(action, list(map(Raw, _parts(container, data)))) for action, data in steps]
+    return name, [Raw(stored_form.encode([key])) for key in keys], parts
+
+
+def _parts(container: Any, data: Any) -> Iterable[bytes]:
+    is_dict = type(data) is dict
+    if data is None or (len(data) <= FIRST_ITEMS and not (is_dict and any(map(_is_container, data.values())))):
+        return [with_stack_headroom(stored_form.encode, data)]
+    return (
+        View(container, stored_form.encode).parts_of_items(data.items())
+        if is_dict
+        else parts_of(data, stored_form.encode)
+    )
+
+
+def _is_container(value: Any) -> bool:
+    return isinstance(value, Tracked)
+
+
+# --- decoding ---------------------------------------------------------------------------------------------------------
+
+
+def decode_typed(state: State, effect: Effect) -> Iterator[None]:
+    """Add the typed changes of ``effect`` to its ``changes``, with values that belong to ``state``. Yield after each
+    piece of work."""
+    size_bytes = 0
+    for name, keys, encoded_steps in effect.typed_changes:
+        container: Any = state.root if name is None else _get(state.root, name)
+        for key in keys:
+            container = _get(container, *container.entries.decode_keys(key))
+        steps = [(action, _empty(container, action)) for action, _ in encoded_steps]
+        for (action, found), (_, parts) in zip(steps, encoded_steps, strict=True):
+            for part in parts:
+                _add_part(state, container, action, found, part)
+                if (size_bytes := size_bytes + len(part)) > LARGE_EFFECT_BYTES:
+                    size_bytes = 0
+                    yield
+        effect.changes.append((container.path, steps))
+
+
+def _empty(container: Any, action: int) -> Any:
+    return {} if action in (REPLACE, MOVE) or (action == ADD and isinstance(container, dict)) else []
+
+
+def _add_part(state: State, container: Any, action: int, found: Any, part: Raw) -> None:
+    if action == WINDOW:
+        found += msgspec.msgpack.decode(part)
+    elif action == MOVE:
+        found.update(container.entries.decode_items(part, has_values=False))
+    elif type(found) is list:
+        found += () if action == CLEAR else container.entries.decode_keys(part)
+    elif container.path:
+        state.fill_dict(container, found, container.entries.decode_items(part))
+    else:
+        values = with_stack_headroom(_by_name, part)
+        state.fill_dict(container, found, {name: state.shapes[name].decode(values[name])[0] for name in values})
+
+
+# --- applying ---------------------------------------------------------------------------------------------------------
+
+
+def make_assignment(state: State, assignment: Assignment) -> int:
+    """Apply ``assignment``, and return by how much it has changed the state's hash."""
+    container: Any = _get(state.root, assignment.attribute)
+    key, value = assignment.key, assignment.value
+    change = crc32(encode((key, value)), container.seed) ** 2
+    if (old := _get(container, key, ABSENT)) is not ABSENT:
+        change -= crc32(encode((key, old)), container.seed) ** 2
+    if state.views:
+        state.keep_for_views(container)
+    dict.__setitem__(container, key, value)
+    state.hash += change
+    return change
+
+
+def hash_changes(state: State, changes: list[Change], later: list[Iterator[int]]) -> int:
+    """Return the amount by which ``changes`` would change the state's hash. What may take long is not included, but
+    appended to ``later`` as iterators of further amounts."""
+    total, newer, is_short = 0, state.newer, len(changes) <= HASHES_IN_A_STEP
+    for path, steps in changes:
+        container: Any = state.root
+        for key in path:
+            container = _get(container, key)
+        if type(container) is StateDeque:
+            later.append(_deque_hashes(container, steps, newer))
+            continue
+        seed, is_quick = container.seed, is_short and isinstance(container, dict)
+        for action, data in steps:
+            if not is_quick or action == CLEAR or len(data) > HASHES_IN_A_STEP:
+                later.append(_hashes(container, action, data, newer))
+            elif action != MOVE:
+                for key in data:
+                    if action != ADD:
+                        total -= _entry_hash(seed, key, _get(container, key), newer, later, int.__neg__)
+                    if action != REMOVE:
+                        total += _entry_hash(seed, key, data[key], newer, later, int)
+    return total
+
+
+def _entry_hash(
+    seed: int, key: Any, value: Any, newer: NewerFields, later: list[Iterator[int]], sign: Callable[[int], int]
+) -> int:
+    if type(value) in PLAIN and type(key) in PLAIN:
+        return crc32(encode((key, value)), seed) ** 2
+    if isinstance(value, Tracked):
+        later.append(map(sign, partial_hashes(value, newer)))
+        return 0
+    if type(value) is list and len(value) > LONG_LIST_ITEMS:  # the zeros give it a step of its own
+        later += repeat(0, HASHES_IN_A_STEP), (sign(entry_hash(seed, key, each, newer)) for each in [value])
+        return 0
+    return entry_hash(seed, key, value, newer)
+
+
+def _hashes(container: Any, action: int, data: Any, newer: NewerFields) -> Iterator[int]:
+    seed, is_dict = container.seed, isinstance(container, dict)
+    if action == CLEAR:
+        yield seed**2
+        yield from map(int.__neg__, partial_hashes(container, newer))
+    if action in (REMOVE, REPLACE):
+        old = map(_get, repeat(container), data) if is_dict else repeat(None)
+        yield from map(int.__neg__, entry_hashes(seed, data, old, newer))
+    if action in (REPLACE, ADD):
+        yield from entry_hashes(seed, data, data.values() if is_dict else repeat(None), newer)
+
+
+def _deque_hashes(container: StateDeque, steps: list[Step], newer: NewerFields) -> Iterator[int]:
+    (_, items), (_, (first, length)) = steps
+    left, right = _dropped(container, first, length)
+    old = dict(enumerate(islice(deque.__iter__(container), left)))
+    old.update(zip(range(len(container) - 1, len(container) - 1 - right, -1), deque.__reversed__(container)))  # noqa: B905
+    marks: dict[int, tuple[int, int]] = {}
+    """The checksums of the old and the new item at each changed position, and beside it."""
+    for position in sorted({each - step for each in (*old, *items) for step in (0, 1)}):
+        for each in (position, position + 1):
+            if each not in marks:
+                before = old[each] if each in old else container.item_at(each)
+                after = items.get(each, ABSENT if each in old else before)
+                marks[each] = (mark := item_mark(before, newer)), mark if after is before else item_mark(after, newer)
+        (old_left, new_left), (old_right, new_right) = marks[position], marks[position + 1]
+        seed = container.seed
+        yield neighbours_hash(seed, new_left, new_right) - neighbours_hash(seed, old_left, old_right)
+
+
+def _dropped(container: StateDeque, first: int, length: int) -> tuple[int, int]:
+    """Return how many items are dropped on the left and on the right to reach a window."""
+    start, end = max(first, 0), min(first + length, len(container))
+    return (start, len(container) - end) if start < end else (len(container), 0)
+
+
+def make_changes(state: State, changes: list[Change]) -> int:
+    """Return the hash of the initial values that have been replaced. They may differ from release to release, so they
+    must not count in what nodes compare."""
+    initial = 0
+    for path, steps in changes:
+        container: Any = state.root
+        for key in path:
+            container = _get(container, key)
+        if state.views:
+            state.keep_for_views(container)
+        if type(container) is StateDeque:
+            _change_deque(container, steps)
+            continue
+        is_dict = isinstance(container, StateDict)
+        for action, data in steps:
+            if action == CLEAR:
+                (dict.clear if is_dict else set.clear)(container)
+            elif not is_dict:
+                (set.update if action == ADD else set.difference_update)(container, data)
+            elif action == REMOVE:
+                deque(map(dict.pop, repeat(container), data, repeat(None)), 0)
+            elif action == MOVE:
+                dict.update(container, [(key, dict.pop(container, key)) for key in data])
+            else:
+                if not path and (names := state.unassigned.intersection(data)):
+                    initial = sum(entry_hashes(0, names, map(_get, repeat(container), names), state.newer))
+                    state.unassigned -= names
+                dict.update(container, data)
+    return initial
+
+
+def _change_deque(container: StateDeque, steps: list[Step]) -> None:
+    (_, items), (_, (first, length)) = steps
+    left, right = _dropped(container, first, length)
+    for pop, count in ((deque.popleft, left), (deque.pop, right)):
+        deque(map(pop, repeat(container, count)), 0)
+    start = left if container else first
+    end = start + len(container)
+    for position, item in items.items():
+        if start <= position < end:
+            deque.__setitem__(container, position - start, item)
+    deque.extendleft(container, map(items.__getitem__, range(start - 1, first - 1, -1)))
+    container.load(map(items.__getitem__, range(end, first + length)))

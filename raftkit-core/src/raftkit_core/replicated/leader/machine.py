@@ -1,0 +1,154 @@
+"""The state machine of a class whose commands run on the leader: it makes working copies, and applies effects."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Generator, Iterator, Mapping
+from itertools import chain, islice
+from typing import Any
+
+from raftkit_core.errors import from_info
+from raftkit_core.replicated.editing.stored_types import stored_types_of
+from raftkit_core.replicated.encoding import stored_form
+from raftkit_core.replicated.encoding.values import PLAIN
+from raftkit_core.replicated.leader.effects import (
+    HASHES_IN_A_STEP,
+    Assignment,
+    Effect,
+    decode_effect,
+    decode_typed,
+    hash_changes,
+    make_assignment,
+    make_changes,
+)
+from raftkit_core.replicated.leader.working_copy import Unapplied, WorkingCopy
+from raftkit_core.replicated.running.codec import LeaderCallCodec
+from raftkit_core.replicated.running.legacy import LegacyState
+from raftkit_core.replicated.running.machine import ReplicatedMachine
+from raftkit_core.replicated.running.state import State
+from raftkit_core.replicated.schema import Method, MethodCall, encode_wrapped, passed_arguments
+from raftkit_core.state_machine.effects import EffectMachine
+from raftkit_core.state_machine.interface import ApplyBatch, commands_of
+from raftkit_core.system.outcomes import MASK, REFUSED
+from raftkit_core.util.checkpoint import checkpoint
+
+
+class LeaderMachine(ReplicatedMachine, EffectMachine):
+    """The state machine of a class with ``run_on="leader"``. Below the class's level ``since``, it follows the rules of
+    its base class."""
+
+    codec: LeaderCallCodec
+
+    def __init__(self, state_class: type[State] = State) -> None:
+        self._unapplied = Unapplied(threading.Lock())
+        super().__init__(state_class)
+        if self.has_slow_calls:
+            self.large_call_bytes = 2 * 1024
+
+    @property
+    def stored_types(self) -> Mapping[str, str]:
+        return stored_types_of(self.schema).paths
+
+    def check_stored_types(self, recorded: Mapping[str, str]) -> None:
+        stored_types_of(self.schema).check(recorded)
+
+    def _empty_state(self) -> State | LegacyState:
+        if not self.runs_on_leader:
+            return super()._empty_state()
+        self._unapplied = Unapplied(self._unapplied.lock)
+        defaults = stored_types_of(self.schema).defaults
+        return self._state_class(self.schema, self, defaults, is_exact=True, is_bare=True)
+
+    # --- on the leader ------------------------------------------------------------------------------------------------
+
+    async def working_copy(self) -> WorkingCopy:
+        self._unapplied = Unapplied(self._unapplied.lock)
+        made = WorkingCopy(self, self._unapplied)
+        for _ in made.copy_large():
+            await checkpoint()
+        return made
+
+    def drop_timer(self, number: int) -> bool:
+        timer = self.timers.failed_timer(number)
+        return timer is not None and self.timers.cancel(self._transaction("drop_timer"), timer.key)
+
+    def _stored_call(self, name: str, body: bytes) -> Any:
+        return self.codec.decode_timer(body) if self.runs_on_leader else super()._stored_call(name, body)
+
+    def _timer_body(self, state: State, method: Method, call: MethodCall) -> tuple[bytes, MethodCall]:
+        if not state.is_bare:
+            return super()._timer_body(state, method, method.with_defaults(call))
+        checked = method.shape.restored(method.with_defaults(call), None, state.losses)[0]
+        call = method.sent_type(**{name: getattr(checked, name) for name in passed_arguments(call)})
+        return encode_wrapped(call) if call.__lists_used__ else stored_form.encode(call), call
+
+    def _run_query(self, method: Method, query: Any) -> Any:
+        with self._unapplied.lock:
+            return super()._run_query(method, query)
+
+    def _plain(self, method: Method, result: Any, is_wrapped: bool) -> Any:
+        if type(result) not in PLAIN and self.runs_on_leader:
+            stored_types_of(self.schema).complete(result)
+        return super()._plain(method, result, is_wrapped)
+
+    def name_of_command(self, command: Any) -> str:
+        return "effect" if type(command) is bytes else super().name_of_command(command)
+
+    # --- on every node ------------------------------------------------------------------------------------------------
+
+    def decode_effect(self, effect: bytes) -> bytes:
+        return effect
+
+    def _apply_batch(self, batch: ApplyBatch) -> Any:
+        """Return the results, or an awaitable of them if an effect takes several steps."""
+        if not self.runs_on_leader:
+            return super()._apply_batch(batch)
+        results: list[Any] = []
+        steps = self._applying(batch, results)
+        for _ in steps:
+            return self._finished(steps, results)
+        return results
+
+    async def _finished(self, steps: Iterator[None], results: list[Any]) -> list[Any]:
+        await checkpoint()
+        for _ in steps:
+            await checkpoint()
+        return results
+
+    def _applying(self, batch: ApplyBatch, results: list[Any]) -> Generator[None]:
+        state: Any = self._state
+        outcomes = self.outcomes = []
+        for log_index, time_ms, command in commands_of(batch):
+            unapplied = self._unapplied
+            own = unapplied.take(command) if unapplied.effects else None
+            _, effect, refusal = own or (command, decode_effect(command), None)
+            if isinstance(effect, Assignment):
+                with unapplied.lock:
+                    change = make_assignment(state, effect)
+            else:
+                change = yield from self._applying_effect(state, effect)
+                refusal = None if effect.refusal is None else refusal or from_info(effect.refusal)
+            if own is not None:
+                unapplied.applied += 1
+            self.log_index, self.time_ms = log_index, time_ms
+            results.append(effect.result if refusal is None else refusal)
+            outcomes.append(change & MASK if refusal is None else REFUSED)
+
+    def _applying_effect(self, state: State, effect: Effect) -> Generator[None, None, int]:
+        """Apply ``effect`` in steps, and return by how much it has changed the hash that nodes compare."""
+        if effect.typed_changes:
+            yield from decode_typed(state, effect)
+        later: list[Iterator[int]] = []
+        change = hash_changes(state, effect.changes, later)
+        if later:
+            amounts = chain.from_iterable(later)
+            while len(step := list(islice(amounts, HASHES_IN_A_STEP))) == HASHES_IN_A_STEP:
+                change += sum(step)
+                yield
+            change += sum(step)
+        state.hash += change
+        with self._unapplied.lock:
+            change += make_changes(state, effect.changes)
+            if effect.timers or effect.last_id:
+                change += self.timers.apply(effect.timers, effect.last_id)
+        return change

@@ -1,0 +1,556 @@
+"""The leader's working copy: the committed state, plus the effects that the leader has appended and not yet applied.
+
+The copy shares all values with the committed state. It also shares each container until a command uses it. Until then
+no effect of this leader has changed that container, so it is still right. The copies of small containers are given back
+when their effects have been applied.
+
+A command may run in another thread, while the event loop answers queries and applies earlier effects. Both hold
+``Unapplied.lock`` while they change what the working copy reads.
+"""
+
+from __future__ import annotations
+
+import copy
+import logging
+import mmap
+import sys
+import threading
+from collections import OrderedDict, deque
+from collections.abc import Callable, Generator, Iterator, Mapping
+from contextlib import suppress
+from functools import partial
+from heapq import merge
+from itertools import islice
+from math import log2
+from typing import Any, TypeAlias
+
+import msgspec
+from msgspec import Raw
+
+from raftkit_core.errors import BadCommand, CommandRejected, RaftError, to_info
+from raftkit_core.replicated.encoding.refusals import refusal_of
+from raftkit_core.replicated.encoding.values import ENCODING_ERRORS, PLAIN, Tracked, encode
+from raftkit_core.replicated.leader.effects import (
+    ADD,
+    CLEAR,
+    MOVE,
+    REMOVE,
+    REPLACE,
+    WINDOW,
+    Assignment,
+    Change,
+    Effect,
+    Step,
+    TypedChange,
+    is_plain,
+    typed_change,
+)
+from raftkit_core.replicated.running.state import State
+from raftkit_core.replicated.tracking.containers import ABSENT, Container, StateDict, StateSet
+from raftkit_core.replicated.tracking.deques import StateDeque
+from raftkit_core.replicated.tracking.timers import Fire, Timer, Timers, key_at
+from raftkit_core.state_machine.nesting import with_stack_headroom
+from raftkit_core.system.outcomes import MAY_BE_LOCAL
+
+log = logging.getLogger("raftkit")
+
+STEP_ITEMS = 20_000
+"""A container with more items is copied in steps before the first command, and its copy is never given back."""
+HUGE_ITEMS = 200_000
+"""The copy of a container with more items needs :func:`_touch_memory` and :func:`_trim_heap`."""
+TABLE_LOAD = 0.6
+"""CPython doubles the table of a set when it is this full, and that of a dict a little later."""
+KEPT_COPIES = 64
+"""The number of smaller containers whose copies are kept, although their effects have been applied."""
+PUT_OFF_MS = 5000
+"""The delay of a timer whose call this release cannot decode."""
+
+_NO_KEYS: Mapping[Any, Any] = {}
+_get = dict.get
+
+_Made: TypeAlias = tuple[bytes, Effect | Assignment, RaftError | None]
+"""An encoded effect, the same with the working copy's own values, and its refusal with the method's traceback."""
+
+
+class Unapplied:
+    """The effects of a working copy that the committed state has not applied yet. The leader applies them as they were
+    made, so that it keeps each value once."""
+
+    def __init__(self, lock: threading.Lock) -> None:
+        self.lock = lock
+        self.effects: deque[_Made] = deque()
+        self.kept = self.applied = 0
+        """The numbers of effects so far."""
+
+    def take(self, encoded: bytes) -> _Made | None:
+        """Return the effect that is about to be applied, if it is the next of these."""
+        if self.effects[0][0] == encoded:
+            return self.effects.popleft()
+        self.effects.clear()  # another leader's effect has come between
+        return None
+
+
+class WorkingCopy:
+    """Implements ``state_machine.effects.WorkingCopy``. Exhaust :meth:`copy_large` before the first command."""
+
+    def __init__(self, machine: Any, unapplied: Unapplied) -> None:
+        self._unapplied = unapplied
+        self._machine = copy.copy(machine)
+        self._state = self._machine._state = _WorkingState(machine._state, self._machine, unapplied)
+        self._timers = self._machine.timers = _WorkingTimers(machine.timers, unapplied)
+        self.copy_large = self._state.copy_large
+        self.fired: Timer | None = None
+        self.refusal: CommandRejected | None = None
+        self._made: _Made
+
+    def __del__(self) -> None:
+        dict.clear(self._state.root)  # frees the copies now; the state is in a cycle of references
+
+    def run(self, command: Any, log_index: int, time_ms: int) -> bytes:
+        machine = self._machine
+        machine.log_index, machine.time_ms, self.fired = log_index, time_ms, None
+        if self._state.used or self._timers.changed:
+            self._state.give_back()
+            self._timers.give_back()
+        if type(command) is Fire and (command := self._take_timer(command, time_ms)) is None:
+            return self._effect()
+        try:
+            result = machine._apply(command)[0]
+        except CommandRejected as refusal:
+            return self.reject(refusal)
+        except BaseException:
+            self.undo()
+            raise
+        if result is None or self.fired is not None:
+            return self._effect()
+        try:
+            if type(result) not in PLAIN:
+                result = with_stack_headroom(lambda result: msgspec.msgpack.decode(encode(result)), result)
+            return self._effect(result)
+        except (*ENCODING_ERRORS, RecursionError) as error:
+            return self.reject(refusal_of(TypeError(f"the result cannot be encoded: {error}")))
+
+    def due_timer(self, fire: Fire, time_ms: int) -> Timer | None:
+        timer = self._timers.earliest() if fire.key is None else self._timers.get(fire.key)
+        return timer if timer is not None and timer.due_ms <= time_ms else None
+
+    def _take_timer(self, fire: Fire, time_ms: int) -> Any:
+        """Remove the timer that is due, and return its call; None if nothing is to run."""
+        if (timer := self.due_timer(fire, time_ms)) is None:
+            return None
+        self.fired, successor, call = timer, None, None
+        if fire.begins_with:
+            successor = msgspec.structs.replace(timer, begun_with=fire.begins_with)
+        elif fire.failure:
+            successor = timer.failed(fire.failure, time_ms)
+            text = "%s: the timer %d for %s() is put off for %d s: %s; see failed_timers() and drop_timer()"
+            seconds = (successor.due_ms - time_ms) // 1000
+            log.error(text, self._machine.name, timer.number, timer.method, seconds, fire.failure)
+        else:
+            try:
+                call = self._machine.codec.decode_timer(timer.body)
+                successor = timer.repeated(time_ms) if timer.period_ms else None
+            except BadCommand as error:  # another release has scheduled it, and may lead again
+                self._machine.report_timer(timer, error, "is put off")
+                due_ms = time_ms + PUT_OFF_MS
+                successor = msgspec.structs.replace(timer, due_ms=due_ms, begun_with=0, failure=error.message)
+        self._timers.taken = timer.key, successor
+        self._timers.roll_back()
+        return call
+
+    def reject(self, error: CommandRejected) -> bytes:
+        self._state.roll_back()
+        self._timers.roll_back()
+        if error.hint == MAY_BE_LOCAL:
+            error.hint = None  # the refusal is in the log, so no other node has to confirm it
+        if self.fired is not None:
+            self._machine.report_timer(self.fired, error, "failed")
+        return self._effect(refusal=error.with_traceback(None))
+
+    def _effect(self, result: Any = None, refusal: CommandRejected | None = None) -> bytes:
+        state, self.refusal = self._state, refusal
+        if (assignment := state.assignment) is not None:
+            assignment.result = result
+            self._made = with_stack_headroom(encode, assignment), assignment, None
+            return self._made[0]
+        logged, own = Effect(state.plain_changes, result, state.typed_changes), Effect(state.changes, result)
+        if self._timers.has_changes:
+            logged.timers, logged.last_id = own.timers, own.last_id = self._timers.changes()
+        if refusal is not None and self.fired is None:
+            logged.refusal = own.refusal = to_info(refusal)
+        self._made = with_stack_headroom(encode, logged), own, refusal
+        return self._made[0]
+
+    def keep(self) -> None:
+        self._unapplied.effects.append(self._made)
+        self._unapplied.kept += 1
+        self._state.keep()
+        if self._timers.has_changes:
+            self._timers.keep()
+
+    def undo(self) -> None:
+        self._timers.taken = None
+        self._state.roll_back()
+        self._timers.roll_back()
+
+
+class _WorkingState(State):
+    """Its :meth:`commit` only checks and records a command's changes. They can be rolled back until :meth:`keep`."""
+
+    is_working_copy = True
+
+    def __init__(self, committed: State, machine: Any, unapplied: Unapplied) -> None:
+        super().__init__(machine.schema, machine, committed.newer, is_exact=True, is_bare=True)
+        dict.update(self.root, dict.items(committed.root))
+        self.unassigned = committed.unassigned.copy()
+        self._committed = committed
+        self._unapplied = unapplied
+        self._warned = committed._warned
+        dicts = (each for shape in self.shapes.values() for kind, each in shape.tracked.items() if kind is not set)
+        self._is_nested = any(each.value.tracked for each in dicts)
+        self.used: OrderedDict[tuple[Any, ...], int] = OrderedDict()
+        """The path of each copied container below an attribute, with the number of the last effect that may have
+        changed it. The least recently used is first."""
+        self._writes: list[Callable[[], Any]] = []
+        self.changes: list[Change] = []
+        self.plain_changes: list[Any] = []
+        self.typed_changes: list[TypedChange] = []
+        """The ``changes`` in the two forms that the log has."""
+        self.assignment: Assignment | None = None
+        """Takes the place of the ``changes``."""
+
+    # --- copies of containers -----------------------------------------------------------------------------------------
+
+    def get(self, name: str) -> Any:
+        self._was_read = True
+        value = _get(self.root, name)
+        return value if isinstance(value, Tracked) and value.transaction is self else self.root[name]  # type: ignore[attr-defined]
+
+    def own(self, parent: StateDict, key: Any, container: Any) -> Any:
+        if container.transaction is not self:
+            with self._unapplied.lock:
+                *_, copied = _copied(container, self)
+            if parent.before.get(key) is container:  # a failed inner command has put it back
+                parent.before[key] = copied
+            dict.__setitem__(parent, key, container := copied)
+        if len(container.path) > 1:  # not ``parent.path``: a command may have put an attribute into ``parent``
+            self.used[container.path] = self._unapplied.kept + 1
+            self.used.move_to_end(container.path)
+        return container
+
+    def copy_large(self) -> Iterator[None]:
+        """Copy the large containers, and yield after each step."""
+        stack: list[StateDict] = [self._committed.root]
+        while stack:
+            values = iter(dict.values(stack.pop()))
+            seen = 0
+            while step := list(islice(values, STEP_ITEMS)):
+                for each in step:
+                    if isinstance(each, Tracked) and len(each) > STEP_ITEMS:  # type: ignore[arg-type]
+                        yield from self._copy_in_steps(each)
+                    if isinstance(each, StateDict) and each.entries.value.tracked:
+                        stack.append(each)
+                seen += len(step)
+                if seen >= STEP_ITEMS or not len(stack) % 256:
+                    yield
+
+    def _copy_in_steps(self, shared: Any) -> Iterator[None]:
+        is_huge = len(shared) > HUGE_ITEMS
+        full = TABLE_LOAD * 2 ** int(log2(len(shared) / TABLE_LOAD))  # here the copy needs its last and largest table
+        for own in _copied(shared, self):
+            yield
+            if is_huge and len(own) < full <= len(own) + STEP_ITEMS:
+                yield from _touch_memory(sys.getsizeof(shared))
+        parent = self.root
+        for key in shared.path[:-1]:
+            parent = parent[key]
+        dict.__setitem__(parent, shared.path[-1], own)
+        if is_huge:
+            _trim_heap()
+
+    def give_back(self) -> None:
+        """Share the least recently used containers again, if the committed state has caught up with them."""
+        used, applied = self.used, self._unapplied.applied
+        for _ in range(min(len(used) - KEPT_COPIES, 256)):
+            path, number = next(iter(used.items()))
+            if number > applied:
+                return
+            del used[path]
+            own = self.container_at(path)
+            if own is not None and own.transaction is self and len(own) <= STEP_ITEMS and not self._holds_copies(own):
+                with self._unapplied.lock:
+                    dict.__setitem__(self.container_at(path[:-1]), path[-1], self._committed.container_at(path))
+                if len(path) > 2:
+                    used.setdefault(path[:-1], applied)
+
+    def _holds_copies(self, container: Any) -> bool:
+        values = dict.values(container) if isinstance(container, dict) and container.entries.value.tracked else ()  # type: ignore[attr-defined]
+        return any(isinstance(each, Tracked) and each.transaction is self for each in values)  # type: ignore[attr-defined]
+
+    def in_order(self, value: Any) -> Any:
+        """As in ``State``. Shared containers in ``value`` are copied too, because a query may be using them."""
+        self._has_unsorted |= self._is_nested
+        return super().in_order(value)
+
+    def _values_in(self, container: StateDict) -> list[Any]:
+        items = list(dict.items(container.in_order()))
+        return [self.own(container, key, each) if isinstance(each, Tracked) else each for key, each in items]
+
+    def _adopted(self, parent: StateDict, key: Any, value: Any) -> Any:
+        """A new container belongs to the committed state, which gets it with the effect. Until then it is shared."""
+        return self._committed._adopted(parent, key, value)
+
+    # --- the end of a command -----------------------------------------------------------------------------------------
+
+    def commit(self) -> Generator[None, None, int]:
+        self.assignment = self._only_assignment()
+        if self.assignment is None:
+            return (yield from self.prepare(self._writes))
+        self.is_open = self.is_command = False
+        return 0
+
+    def _only_assignment(self) -> Assignment | None:
+        """Return the command's change if that is all it has done, and :meth:`prepare` would have nothing to check."""
+        if len(self._touched) != 1 or type(container := self._touched[0]) is not StateDict:
+            return None
+        if len(container.before) != 1 or _get(self.root, container.path[0]) is not container:
+            return None
+        ((key, old),), entries = container.before.items(), container.entries
+        new = _get(container, key, ABSENT)
+        if type(key) not in entries.exact_keys or type(new) not in entries.value.plain_types or new is old:
+            return None
+        was_removed = len(container.added) > (1 if old is ABSENT else 0)
+        if was_removed or not (old is ABSENT or type(old) in PLAIN):
+            return None
+        if entries.has_length_limit or self._guarded or self._machine.timers.has_changes:
+            return None
+        try:
+            encode((key, new))
+        except ENCODING_ERRORS:
+            return None
+        return Assignment(container.path[0], key, new)
+
+    def keep(self) -> None:
+        for write in self._writes:
+            write()
+        if self.root.before:
+            self.unassigned.difference_update(self.root.before)
+        for container in self._touched:
+            container.commit()
+        self._touched.clear()
+        self._forget_changes()
+
+    def roll_back(self) -> None:
+        super().roll_back()
+        self._forget_changes()
+
+    def _forget_changes(self) -> None:
+        if self.assignment is None:
+            self._writes, self.changes, self.plain_changes, self.typed_changes = [], [], [], []
+        self.assignment = None
+
+    def _record(self, container: Container, steps: list[Step]) -> int:
+        if steps:
+            change = container.path, steps
+            if is_plain(container, steps):
+                self.plain_changes.append(Raw(encode(change)))
+            else:
+                self.typed_changes.append(typed_change(container, steps))
+            self.changes.append(change)
+        return 0
+
+    def _prepare_dict(self, container: StateDict, writes: list[Callable[[], Any]]) -> Generator[None, None, int]:
+        yield from ()  # a slow command has a thread, and needs no steps
+        entries, key, is_root, first = container.entries, None, not container.path, len(writes)
+        removed: list[Any] = []
+        replaced: dict[Any, Any] = {}
+        restored: dict[Any, Any] = {}
+        try:
+            added = self._added_keys(container, writes) if container.added else _NO_KEYS
+            for key, old in container.before.items():
+                if (new := _get(container, key, ABSENT)) is ABSENT:
+                    if old is not ABSENT:
+                        removed.append(key)
+                    continue
+                if is_root and key in self.unassigned:  # other nodes may have another initial value
+                    old = ABSENT
+                if new is old:
+                    if key not in added or added[key] is key or self.encode(added[key]) == self.encode(key):
+                        continue
+                    self._rekeyed[id(old)] = old
+                if type(new) not in (entries.value_at(key) if is_root else entries.value).plain_types:
+                    new = self._restored(container, added.get(key, key), new, old)
+                    new = restored[key] = self._unless_same(new, old)
+                if key not in added:
+                    if new is not old:
+                        replaced[key] = new
+                elif old is not ABSENT:
+                    removed.append(key)
+            steps: list[Step] = [(REPLACE, replaced)] if replaced else []
+            if removed or added:
+                steps += _removals_and_additions(container, removed, added, restored)
+            if restored:
+                writes.insert(first, partial(dict.update, container, restored))  # before its keys are replaced
+            if entries.has_length_limit and steps:
+                entries.check_length(len(container))
+            return self._record(container, steps)
+        except ENCODING_ERRORS as error:
+            raise self._unfit((*container.path, key)[0], error) from error
+
+    def _added_keys(self, container: StateDict, writes: list[Callable[[], Any]]) -> Mapping[Any, Any]:
+        """As ``_stored_keys``, but faster for keys that need no conversion."""
+        added = container.added
+        if len(added) == 1 and type(key := added[0]) in container.entries.exact_keys:
+            return {key: key} if key in container else {}
+        stored = self._stored_keys(container)
+        if not container.entries.exact_keys.issuperset(map(type, stored)):
+            writes.append(partial(container.replace_added, stored))
+        return stored
+
+    def _unless_same(self, new: Any, old: Any) -> Any:
+        """Return ``old`` if the command has only read it."""
+        is_comparable = type(new) is type(old) and not isinstance(old, Tracked)
+        return old if is_comparable and (new is old or self._encoded(new) == self._encoded(old)) else new
+
+    def _encoded(self, value: Any) -> bytes:
+        return with_stack_headroom(self.encode, value)
+
+    def _set_change(self, container: StateSet, old: list[Any], new: list[Any], kept: int) -> int:
+        steps: list[Step] = [(REMOVE, old) if kept else (CLEAR, None)] if old else []
+        return self._record(container, [*steps, (ADD, new)] if new else steps)
+
+    def _prepare_deque(self, container: StateDeque, writes: list[Callable[[], Any]]) -> Generator[None, None, int]:
+        yield from ()
+        shape, stored, items = container.entries.value, dict[int, Any](), dict[int, Any]()
+        try:
+            for position, old in container.before.items():
+                new = container.item_at(position)
+                if new is not old and new is not ABSENT:
+                    if type(new) not in shape.plain_types:
+                        new = shape.restored(self.in_order(new), None, self.losses)[0]
+                        new = stored[position] = self._unless_same(new, old)
+                    if new is not old:
+                        items[position] = new
+            writes.append(lambda: container.replace_items(stored))
+            window = [container.first, len(container)]
+            is_same = not items and window == [0, container.committed_length]
+            return self._record(container, [] if is_same else [(REPLACE, items), (WINDOW, window)])
+        except ENCODING_ERRORS as error:
+            raise self._unfit(container.path[0], error) from error
+
+
+def _removals_and_additions(
+    container: StateDict, removed: list[Any], added: Mapping[Any, Any], restored: Mapping[Any, Any]
+) -> list[Step]:
+    """A key that existed before, was added again, and is not among the ``removed`` has only moved."""
+    steps: list[Step] = []
+    before, gone, has_moved = container.before, set(removed) if added else (), False
+    for key, stored in added.items():
+        action = ADD if before[key] is ABSENT or key in gone else MOVE
+        has_moved |= action == MOVE
+        if not steps or steps[-1][0] != action:
+            steps.append((action, {}))
+        steps[-1][1][stored] = None if action == MOVE else restored[key] if key in restored else _get(container, key)
+    if removed:
+        steps.insert(0, (CLEAR, None) if len(container) == len(added) and not has_moved else (REMOVE, removed))
+    return steps
+
+
+def _touch_memory(size_bytes: int) -> Iterator[None]:
+    """Take memory from the system in short steps, and give it back. A dict or set fills a new table in one step, and in
+    a virtual machine that takes four times as long with pages that the host has to supply first."""
+    with mmap.mmap(-1, size_bytes, access=mmap.ACCESS_COPY) as memory:
+        for start in range(0, size_bytes, mmap.PAGESIZE):
+            memory[start] = 1
+            if not start % 2**20:
+                yield
+
+
+def _trim_heap() -> None:
+    """Return the tables that a growing copy has left behind to the system. glibc would keep them, and together they are
+    as large as the copy."""
+    with suppress(ImportError, OSError, TypeError, AttributeError):  # another C library
+        import ctypes
+
+        ctypes.CDLL(None).malloc_trim(ctypes.c_size_t(0))
+
+
+def _copied(shared: Any, owner: State) -> Iterator[Any]:
+    """Copy a committed container for ``owner``. Yield the copy after each step."""
+    place = owner, shared.entries, shared.path, shared.seed
+    own: Any
+    add: Any
+    items: Iterator[Any]
+    if isinstance(shared, deque):
+        own, add, items = StateDeque.empty(*place, shared.maxlen), StateDeque.load, deque.__iter__(shared)
+    elif isinstance(shared, set):
+        own, add, items = StateSet.empty(*place), set.update, iter(shared)
+    else:
+        own, add, items = type(shared).empty(*place), dict.update, iter(dict.items(shared))
+    for _ in range(0, len(shared) + 1, STEP_ITEMS):
+        add(own, islice(items, STEP_ITEMS))
+        yield own
+
+
+class _WorkingTimers(Timers):
+    """Holds only the timers that unapplied effects have set, and finds all others in the committed ones."""
+
+    def __init__(self, committed: Timers, unapplied: Unapplied) -> None:
+        super().__init__(())
+        self._committed = committed
+        self._unapplied = unapplied
+        self._last_id, self._count = committed._last_id, committed.count
+        self.changed: OrderedDict[bytes, int] = OrderedDict()
+        """The keys that unapplied effects have set or removed, each with the number of the last such effect."""
+        self._start = ""
+        """A position before which all committed timers have changed."""
+        self.taken: tuple[bytes, Timer | None] | None = None
+        """The key of the timer that fires, and what takes its place. This change stays if its command is refused."""
+
+    @property
+    def count(self) -> int:
+        return self._count
+
+    def _kept(self, key: bytes) -> Timer | None:
+        return self._timers.get(key) if key in self.changed else self._committed.get(key)
+
+    def failed_timer(self, number: int) -> Timer | None:
+        """The timer with this number, if it has failed in the committed state and is still pending."""
+        found = self._committed.failed.get(number)
+        timer = None if found is None else self.get(found.key)
+        return timer if timer is not None and timer.number == number else None
+
+    def earliest(self) -> Timer | None:
+        committed = self._committed
+        with self._unapplied.lock:
+            orders = committed._freeing_order, committed._other_order
+            for self._start in merge(*(each.iterate_from(self._start) for each in orders)):
+                if (key := key_at(self._start)) not in self.changed:
+                    return min(filter(None, (committed.get(key), super().earliest())), key=Timer.position)
+        return super().earliest()
+
+    def changes(self) -> tuple[list[tuple[bytes, Timer | None]], int]:
+        return list(self._changes.items()), self._new_last_id
+
+    def commit(self) -> int:
+        return 0
+
+    def roll_back(self) -> None:
+        super().roll_back()
+        if self.taken is not None:
+            self.set(*self.taken)
+
+    def keep(self) -> None:
+        self.taken = None
+        for key in self._changes:
+            self.changed[key] = self._unapplied.kept
+            self.changed.move_to_end(key)
+        self._count += self._added
+        super().commit()
+
+    def give_back(self) -> None:
+        while self.changed and next(iter(self.changed.values())) <= self._unapplied.applied:
+            key, _ = self.changed.popitem(last=False)
+            if (timer := self._timers.get(key)) is not None:
+                self._start = min(self._start, timer.position())
+                self._remove(key)

@@ -1,0 +1,397 @@
+"""Encodes and decodes the calls of a replicated class. A new call with an unknown parameter is refused."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from functools import partial, reduce
+from itertools import islice
+from operator import or_
+from typing import Any, NamedTuple, Self
+from zlib import crc32
+
+import msgspec
+
+from raftkit_core.errors import BadCommand, LevelTooLow, RaftError
+from raftkit_core.replicated import failed_timers
+from raftkit_core.replicated.encoding import datatypes, stored_form
+from raftkit_core.replicated.encoding.readers import STORED, Reading
+from raftkit_core.replicated.encoding.refusals import may_be_local, refusal_of
+from raftkit_core.replicated.encoding.round_trip import ENCODING_ERRORS, Request, unknown_field
+from raftkit_core.replicated.encoding.values import STEP_ITEMS, encode, objects_in
+from raftkit_core.replicated.schema import (
+    Exact,
+    Method,
+    MethodCall,
+    Schema,
+    aligned,
+    encode_call,
+    encode_with,
+    encode_wrapped,
+    plain_call,
+)
+from raftkit_core.replicated.tracking.timers import Fire
+from raftkit_core.state_machine.interface import MsgspecCodec
+from raftkit_core.state_machine.nesting import MAX_COMMAND_DEPTH, is_deeper, with_stack_headroom
+from raftkit_core.system.machine import VALUES_LEVEL
+
+_REQUEST = Request()
+
+
+class Encoded(NamedTuple):
+    """Stands for a call that has been encoded ahead of its write."""
+
+    outcome: tuple[bytes, Any] | RaftError
+
+
+class CallCodec(MsgspecCodec):
+    """Codec for the method calls of a replicated class.
+
+    Results are decoded as untyped data; the caller converts them to the method's return type. ``decode_command``
+    ignores unknown parameters, because logs written by earlier releases may contain some.
+    """
+
+    type_info = staticmethod(datatypes.type_info)
+    omits_new_fields = True
+
+    def __init__(self, schema: Schema) -> None:
+        super().__init__(reduce(or_, [each.call_type for each in schema.described.values()]), Any)
+        self.result_type = schema.result_type
+        self._schema = schema
+        self._encoder = datatypes.ENCODER
+        self._command = datatypes.decoder(schema.command_type)
+        self._query = datatypes.decoder(schema.query_type)
+        self._simple = {each.call_type for each in schema.commands.values() if each.is_immutable and not schema.new_in}
+        """Call types that can skip the check for unknown fields: their arguments are immutable, and the class declares
+        no additions by later releases (``new_in``)."""
+        self._without_code = {each.call_type for each in schema.commands.values() if not each.has_code}
+        self._machine: Any = None
+
+    def bound_to(self, machine: Any) -> Self:
+        """Return a copy that encodes for the levels that ``machine`` has reached. This codec encodes for level 4 of the
+        system machine."""
+        bound = copy.copy(self)
+        bound._machine = machine
+        return bound
+
+    @property
+    def runs_on_leader(self) -> bool:
+        return False
+
+    def encode_checked(self, command: Any) -> tuple[bytes, Any]:
+        if type(command) in self._simple:
+            body, decoded = self._encode_and_decode(command)
+            return body if len(body) <= MAX_COMMAND_DEPTH else _limited(body), decoded
+        if type(command) in self._without_code:
+            return self.encode_in_older_form(command)
+        if type(command) is Fire:
+            return encode(command), command
+        if type(command) is Encoded:
+            if isinstance(command.outcome, RaftError):
+                raise command.outcome
+            return command.outcome
+        call = plain_call(command)
+        method = self._schema.commands.get(type(call).__name__)  # its class may come from a second import
+        if method is None or not (method.has_code or call is not command):
+            return self.encode_in_older_form(call)
+        if self._machine is None or self._machine.system_level < VALUES_LEVEL:
+            encoded = self.encode_in_older_form(call)
+            if method.has_code and not method.survives_older_form(call):
+                if self._machine is not None:
+                    self._machine.wanted_system_level = VALUES_LEVEL
+                raise LevelTooLow(
+                    f"an argument of {method.name}() can be kept exactly only from level {VALUES_LEVEL} of system/1 on;"
+                    " nothing was written",
+                    hint="try again once every member runs the newer raftkit and the level has risen: raftkit status",
+                )
+            return encoded
+        given = self.encode_exact(aligned(call))
+        with _as_bad_command():
+            validated = with_stack_headroom(lambda body: method.reader.read(body, _REQUEST), given)
+        if (body := self.encode_exact(validated)) != given:  # a validator has derived a field, or a set is reordered
+            self._whole(given, validated, stored_form.encode)
+            validated = self.decode_exact(method, body)
+        check = crc32(self._schema.name.encode() + b"\x00" + encode_call(call))
+        is_wrapped = call is not command and method.exact_type is not None
+        body = encode(Exact(msgspec.Raw(body), is_wrapped, check))
+        return _limited(body), method.exact_type(validated) if is_wrapped else validated
+
+    def are_slow(self, calls: Sequence[Any]) -> bool:
+        """Whether ``calls`` have too many records with code, such as pydantic models, to check them in one step."""
+        methods = self._schema.methods_by_type
+        with_code = [each for each in calls if (method := methods.get(type(each))) is not None and method.has_code]
+        return bool(with_code) and any(True for _ in islice(objects_in(with_code, {}), 2 * STEP_ITEMS, None))
+
+    def encode_ahead(self, commands: Sequence[Any]) -> list[Encoded]:
+        """Return stand-ins for ``commands`` that :meth:`encode_checked` handles at no cost."""
+        found = []
+        for command in commands:
+            try:
+                found.append(Encoded(self.encode_checked(command)))
+            except RaftError as error:
+                found.append(Encoded(error))
+        return found
+
+    def encode_exact(self, call: MethodCall) -> bytes:
+        """Encode a call in the ``stored_form``, without unused fields above the cluster's level. Raises:
+        BadCommand."""
+        levels, level = type(call).__levels__, self._machine.cluster_level
+        return encode_with(
+            lambda call: stored_form.encode(call if levels is None else levels().as_read_at(level, call)), call
+        )
+
+    def decode_exact(self, method: Method | None, body: bytes) -> Any:
+        """Decode a call in the ``stored_form`` without validating its arguments. Raises: BadCommand."""
+        if method is None or not method.has_code:
+            return self.decode_command(stored_form.without_marks(body))
+        with _as_bad_command():
+            return with_stack_headroom(method.reader.read, body)
+
+    def _validated(self, method: Method, body: bytes, used: bytes = b"", reading: Reading = _REQUEST) -> Any:
+        """Decode and validate a call in the ``stored_form``. If the call lists its ``used`` fields, this class may
+        lack the others. Raises: BadCommand."""
+        with _as_bad_command():
+            try:
+                call = with_stack_headroom(lambda body: method.reader.read(body, reading), body)
+            except msgspec.ValidationError:
+                if not used:
+                    raise
+                call = with_stack_headroom(lambda body: method.thorough_reader.read(body, reading), body)
+        if used and with_stack_headroom(stored_form.encode, call) == body:
+            return call
+        return self._whole(used or body, call, stored_form.encode)
+
+    def named(self, body: bytes) -> tuple[str, bytes]:
+        """Return the name of the method that a command calls, or "", and the call without its wrapper."""
+        with suppress(*ENCODING_ERRORS):
+            if body.startswith(_EXACT, 1):
+                body = bytes(_decode_exact(body).call)
+            name = _decode_name(body).type
+            return name or next(iter(self._schema.described)), body  # the only command of a class needs no tag
+        return "", body
+
+    def check_of(self, body: bytes) -> int | None:
+        """Return the checksum by which a session recognises the command; None if it is that of ``body``."""
+        return _decode_exact(body).check if body.startswith(_EXACT, 1) else None
+
+    def _unwrapped(self, body: bytes, methods: Mapping[str, Method], *, is_new: bool) -> Any:
+        """Decode an ``Exact``. The arguments of a call that ``is_new`` must be valid. Raises: BadCommand."""
+        name, inner = self.named(body)
+        if (method := methods.get(name)) is None:
+            raise BadCommand(f"the call cannot be decoded: {self._schema.name} has no such method: {name!r:.80}")
+        if is_new:
+            call = self._validated(method, inner, _decode_exact(body).used)
+        if not method.marked.is_query and not (is_new and self.runs_on_leader):  # nodes must get what the log has
+            call = self.decode_exact(method, inner)
+        return method.exact_type(call) if method.exact_type and _decode_exact(body).is_wrapped else call
+
+    def encode_in_older_form(self, command: Any) -> tuple[bytes, Any]:
+        """Return the body that all levels can read, and its command, which has been validated. Raises: BadCommand."""
+        if type(command) in self._simple:
+            return self.encode_checked(command)
+        body = encode_call(command)
+        decoded = self.decode_request(body)
+        return _limited(body), decoded
+
+    def encode_command(self, command: Any) -> bytes:
+        return self.encode_checked(command)[0]
+
+    def decode_command(self, body: bytes) -> Any:
+        """Decode a command. Raises: BadCommand, also if an argument's ``__post_init__`` raises. An error that may occur
+        only on this node, such as OSError, is raised unchanged."""
+        try:
+            return super().decode_command(body)
+        except Exception as error:
+            if body.startswith(_EXACT, 1):
+                return self._unwrapped(body, self._schema.commands, is_new=False)
+            if (fire := _as_fire(body)) is not None:
+                return fire
+            if isinstance(error, BadCommand) or may_be_local(error):
+                raise
+            raise BadCommand(f"the command cannot be decoded: {refusal_of(error)}") from error
+
+    def decode_request(self, body: bytes) -> Any:
+        """Decode a command that is not in the log yet. Raises: BadCommand, also for an unknown parameter."""
+        if body.startswith(_EXACT, 1):
+            return self._unwrapped(body, self._schema.commands, is_new=True)
+        command = self.decode_command(body)
+        if type(command) is Fire:
+            raise BadCommand(f"this is no command of {self._schema.name}: only the leader fires timers")
+        return self._whole(body, command)
+
+    def decode_skipped(self, body: bytes) -> Fire | None:
+        """Return the command to apply in place of an entry that an operator has skipped. The timer that a skipped entry
+        fired must be removed, or it would fire again."""
+        fire = _as_fire(body)
+        return None if fire is None else Fire(fire.key, is_skipped=True)
+
+    def decode_query(self, query: Any) -> Any:
+        """Return ``query`` as a call whose arguments were encoded and decoded, like those of a command.
+
+        ``query`` may also be the result of ``query_as_json``, or a call whose class comes from a second import of the
+        same module; the returned call always has this codec's own class. Raises: BadCommand.
+        """
+        try:
+            if not isinstance(query, MethodCall | str):
+                data, query = query, datatypes.convert(query, self._schema.query_type)
+                self._check_known(data, query)
+            body = msgspec.convert(query, bytes) if isinstance(query, str) else encode_call(query)
+            if body.startswith(_EXACT, 1):
+                return self._unwrapped(body, self._schema.queries, is_new=True)
+            return self._whole(body, with_stack_headroom(self._query.decode, body))
+        except ENCODING_ERRORS as error:
+            raise BadCommand(f"this is no query of {self._schema.name}: {error}") from error
+        except (BadCommand, MemoryError):
+            raise
+        except Exception as error:  # from the __post_init__ of an argument
+            raise BadCommand(f"the query cannot be decoded: {refusal_of(error)}") from error
+
+    def _whole(self, body: bytes, call: Any, encode: Callable[[Any], bytes] = encode) -> Any:
+        """Return ``call``, decoded from ``body``. Raises: BadCommand if decoding dropped an unknown field."""
+        if with_stack_headroom(encode, call) != body:
+            try:
+                data = with_stack_headroom(msgspec.msgpack.decode, body)
+            except ENCODING_ERRORS:  # a dict key that is a struct or dataclass cannot be decoded without its type
+                data = msgspec.msgpack.decode(body, type=dict[str, msgspec.Raw])
+            self._check_known(data, call)
+        return call
+
+    def _check_known(self, data: Any, call: Any) -> None:
+        if (unknown := with_stack_headroom(partial(unknown_field, data), call)) is not None:
+            raise BadCommand(
+                f"{type(call).__name__}() of {self._schema.name} does not know {unknown!r} on this node;"
+                " nothing was done",
+                hint="pass only what the class declares; if a newer release adds it, upgrade all nodes first",
+            )
+
+
+class Passed(NamedTuple):
+    """A client's call that a node passes on to the leader as it is."""
+
+    body: bytes
+
+
+class Undecoded(NamedTuple):
+    """A client's call that is decoded when it is written, because the node must first learn the cluster's level."""
+
+    body: bytes
+
+
+class LeaderCallCodec(CallCodec):
+    """Codec of a class whose commands run on the leader, at least from some level on.
+
+    From that level on, calls do not enter the log. They have only the arguments that were passed, and only the leader
+    decodes them, because other nodes may run another release.
+    """
+
+    @property
+    def runs_on_leader(self) -> bool:
+        return self._machine is not None and bool(self._machine.runs_on_leader)
+
+    @property
+    def _passes_calls(self) -> bool:
+        """The first calls of a new cluster may arrive before its first entry is applied."""
+        return self._schema.leader_runs_from == 1 or self.runs_on_leader
+
+    def encode_checked(self, command: Any) -> tuple[bytes, Any]:
+        if type(command) is Passed:
+            return command.body, None
+        if type(command) is Undecoded:
+            return self.encode_checked(self.decode_request(command.body))
+        if not isinstance(command, MethodCall):
+            return super().encode_checked(command)
+        call = plain_call(command)
+        if self._passes_calls:
+            is_wrapped = call is not command
+            if is_wrapped or call.__lists_used__:
+                return _limited(encode_wrapped(call, is_wrapped=is_wrapped)), None
+            return _limited(encode_with(encode, aligned(call))), None
+        if (method := self._schema.commands.get(type(call).__name__)) is not None:
+            if method.marked is failed_timers.METHODS["drop_timer"]:  # members with the earlier class do not know it
+                raise LevelTooLow("timers fail only once the leader runs the commands; nothing was written")
+            filled = method.with_defaults(call)
+            command = filled if call is command else type(command)(filled)
+        return super().encode_checked(command)
+
+    def decode_request(self, body: bytes) -> Any:
+        if not self._passes_calls or _as_fire(body) is not None:
+            return super().decode_request(body)
+        with _as_bad_command():
+            with_stack_headroom(_decode_exact if body.startswith(_EXACT, 1) else _decode_name, body)
+        return Passed(_limited(body))
+
+    def decode_command(self, body: bytes) -> Any:
+        """On the leader, decode and validate a call. Raises: BadCommand, also for an unknown parameter."""
+        if not self._passes_calls:
+            return super().decode_command(body)
+        if body.startswith(_EXACT, 1):
+            return self._unwrapped(body, self._schema.commands, is_new=True)
+        command = super().decode_command(body)
+        return command if type(command) is Fire else self._whole(body, command)
+
+    def decode_timer(self, body: bytes) -> Any:
+        """Decode the call of a timer, whose arguments have been validated. Raises: BadCommand."""
+        name, inner = self.named(body)
+        if (method := self._schema.commands.get(name)) is None:
+            raise BadCommand(f"this release has no command {name}()")
+        return self._validated(method, inner, _decode_exact(body).used if body.startswith(_EXACT, 1) else b"", STORED)
+
+    def check_of(self, body: bytes) -> int | None:
+        if not body.startswith(_EXACT, 1):
+            return None
+        call = _decode_exact(body)
+        if not self._passes_calls:
+            return call.check
+        return crc32(self._schema.name.encode() + b"\x00" + (call.used or bytes(call.call)))
+
+    def check_with_defaults(self, body: bytes) -> int:
+        """Return a checksum of 31 bits that is the same for the forms of a call before and after the switch to the
+        leader; 0 if there is none. Unlike :meth:`check_of`, it may differ from release to release."""
+        try:
+            return crc32(encode_with(encode, plain_call(self.decode_command(body)))) >> 1
+        except Exception:  # a validator of an argument may raise anything
+            return 0
+
+
+def _limited(body: bytes) -> bytes:
+    if is_deeper(body, MAX_COMMAND_DEPTH):
+        raise BadCommand(f"the command is nested deeper than {MAX_COMMAND_DEPTH} levels", hint="flatten it")
+    return body
+
+
+@contextmanager
+def _as_bad_command() -> Iterator[None]:
+    """An error that may occur only on this node, such as OSError, is raised unchanged."""
+    try:
+        yield
+    except Exception as error:
+        if may_be_local(error):
+            raise
+        text = error if isinstance(error, ENCODING_ERRORS) else refusal_of(error)
+        raise BadCommand(f"the call cannot be decoded: {text}") from error
+
+
+class _Named(msgspec.Struct):
+    type: str = ""
+
+
+_decode_name = msgspec.msgpack.Decoder(_Named).decode
+_decode_exact = msgspec.msgpack.Decoder(Exact).decode
+_EXACT = encode("type") + encode(Exact.__struct_config__.tag)
+"""What follows the first byte of an encoded ``Exact``."""
+
+
+class _Other(msgspec.Struct, tag="<other>"):
+    """Makes the decoder below require the tag, as it does only for a union."""
+
+
+_decode_fire = msgspec.msgpack.Decoder(Fire | _Other).decode
+
+
+def _as_fire(body: bytes) -> Fire | None:
+    try:
+        found = _decode_fire(body)
+    except (*ENCODING_ERRORS, RecursionError):
+        return None
+    return found if type(found) is Fire else None

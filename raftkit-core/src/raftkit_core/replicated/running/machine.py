@@ -1,0 +1,521 @@
+"""Runs a replicated class as a state machine."""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import logging
+from collections.abc import AsyncIterator, Callable, Generator, Iterator, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from itertools import chain
+from math import inf
+from types import FrameType
+from typing import Any, ClassVar, NamedTuple, TypeVar
+from zlib import crc32
+
+from raftkit_core.errors import BadCommand, CommandRejected, RaftError
+from raftkit_core.replicated.editing.layouts import Edit, check_defaults, encoded_layout
+from raftkit_core.replicated.editing.sources import code_of
+from raftkit_core.replicated.encoding import stored_form
+from raftkit_core.replicated.encoding.datatypes import all_fields, to_builtins, with_sorted_sets
+from raftkit_core.replicated.encoding.refusals import attributes_of, may_be_local, refusal_of
+from raftkit_core.replicated.encoding.round_trip import ENCODING_ERRORS, Losses
+from raftkit_core.replicated.encoding.snapshot_frames import chunks_of
+from raftkit_core.replicated.encoding.values import PLAIN, POST_INIT, canonical, encode
+from raftkit_core.replicated.running.codec import CallCodec
+from raftkit_core.replicated.running.legacy import LegacyState
+from raftkit_core.replicated.running.snapshots import frames_of_snapshot, load_snapshot
+from raftkit_core.replicated.running.state import State, all_steps
+from raftkit_core.replicated.schema import Method, MethodCall, Schema, plain_call
+from raftkit_core.replicated.tracking.direct_reads import run_guarded
+from raftkit_core.replicated.tracking.timers import Fire, Timer, Timers
+from raftkit_core.state_machine.interface import ApplyBatch, commands_of
+from raftkit_core.state_machine.levels import EditableMachine, Levels
+from raftkit_core.state_machine.nesting import with_stack_headroom
+from raftkit_core.state_machine.simple import SimpleStateMachine
+from raftkit_core.system.machine import VALUES_LEVEL
+from raftkit_core.system.outcomes import MASK, MAY_BE_LOCAL, OUTCOMES_LEVEL, REFUSED, Code, HashingMachine
+from raftkit_core.types.log_id import index_of
+from raftkit_core.types.snapshot import SnapshotMeta
+from raftkit_core.util.checkpoint import checkpoint, with_checkpoints
+from raftkit_core.util.digest import digest_of
+from raftkit_core.util.escaping import escape_traceback, escaped
+from raftkit_core.util.loop_thread import running_loop, start_in_thread
+from raftkit_core.util.profiling import in_new_thread, profiled
+
+T = TypeVar("T")
+log = logging.getLogger("raftkit")
+log.addFilter(escape_traceback)
+
+_MISTAKES = (AttributeError, NameError, TypeError, AssertionError, LookupError, ArithmeticError, RecursionError)
+_COPYING = (copy.copy.__code__, copy.deepcopy.__code__)
+
+
+class Fired(NamedTuple):
+    """What an entry that fires a timer did."""
+
+    timer: Timer | None
+    """None if no timer was due."""
+    refusal: RaftError | None
+    change: int
+    """The amount by which the state's hash has changed."""
+
+
+class ReplicatedMachine(SimpleStateMachine, HashingMachine, EditableMachine):
+    """Base class of the state machines of replicated classes. ``machine_type`` creates one subclass per class."""
+
+    schema: ClassVar[Schema]
+    codec: CallCodec
+
+    def __init__(self, state_class: type[State] = State) -> None:
+        self._state_class = state_class
+        self._levels = Levels.of(self)
+        self._mistakes: set[tuple[str, type[BaseException]]] = set()
+        self._failed_timers: set[tuple[str, str | None]] = set()
+        self._last_fired = "timer"
+        """The method of the timer that fired last."""
+        self._added_fields = self._levels.newer_fields(1)
+        self._edit: Edit | None = None
+        """How this code differs from that of the node's last run, until the first snapshot is loaded."""
+        self.codec = self.codec.bound_to(self)
+        self._methods = self.schema.methods_by_type
+        self._freeing = {name for name, method in self.schema.commands.items() if method.frees_space}
+        self._unfinished: tuple[Iterator[None], asyncio.AbstractEventLoop, asyncio.Event] | None = None
+        """Between two steps of a batch: the remaining steps, their event loop, and the event that marks their end."""
+        self._thread = asyncio.Lock()
+        self.has_slow_calls = any(each.has_code for each in self.schema.methods.values())
+        """Whether arguments may have records with code, such as pydantic models, which are slow to decode."""
+        self.reset()
+
+    @property
+    def state(self) -> Any:
+        """The instance of the replicated class on which this node runs commands and queries."""
+        return self._settled_state().instance
+
+    def _settled_state(self) -> State | LegacyState:
+        """Finish at once a batch that is between two steps, so that no reader sees changes before they are checked."""
+        if (unfinished := self._unfinished) is not None and unfinished[1] is running_loop():
+            self._unfinished = None
+            try:
+                for _ in unfinished[0]:
+                    pass
+            finally:
+                unfinished[2].set()
+        return self._state
+
+    async def settled(self) -> None:
+        while self._unfinished is not None:
+            await self._unfinished[2].wait()
+
+    async def in_thread(self, function: Callable[..., T], *arguments: Any) -> T:
+        """Decode or encode large calls beside the event loop. That work cannot be split, and does not read the state.
+        Only one thread runs at a time, because each competes with the event loop for the interpreter."""
+        async with self._thread:
+            return await start_in_thread(function, *arguments)
+
+    @property
+    def runs_on_leader(self) -> bool:
+        """Whether the cluster has reached the level from which only the leader runs the commands."""
+        return self.cluster_level >= (self.schema.leader_runs_from or inf) and self.system_level >= VALUES_LEVEL
+
+    # --- commands and queries ---------------------------------------------------------------------------------------
+
+    def apply(self, command: Any) -> Any:
+        """Run a command and return its result. Raises: CommandRejected if the method raises, in which case the state is
+        unchanged; MemoryError."""
+        return self._apply(command)[0]
+
+    def frees_space(self, command: Any) -> bool:
+        return command.key is not None if type(command) is Fire else self._methods[type(command)].frees_space
+
+    def name_of_command(self, command: Any) -> str:
+        return self._last_fired if type(command) is Fire else self._methods[type(command)].name
+
+    def _apply_batch(self, batch: ApplyBatch) -> Any:
+        """Return the results, or an awaitable of them if a command of a node's batch takes several steps."""
+        results: list[Any] = []
+        steps = self._applying_commands(batch, results)
+        for _ in steps:
+            if hasattr(batch, "timed_commands"):
+                self._unfinished = steps, asyncio.get_running_loop(), asyncio.Event()
+                return self._finish_batch(results)
+        return results
+
+    async def _finish_batch(self, results: list[Any]) -> list[Any]:
+        try:
+            await checkpoint(line="apply")
+            while (unfinished := self._unfinished) is not None:
+                self._unfinished = None  # the methods themselves may read the state
+                try:
+                    is_over = next(unfinished[0], True)
+                finally:
+                    self._unfinished = unfinished
+                if is_over:
+                    break
+                await checkpoint(line="apply")
+        finally:
+            self._settled_state()
+        return results
+
+    def _applying_commands(self, batch: ApplyBatch, results: list[Any]) -> Iterator[None]:
+        outcomes = self.outcomes = []
+        for self.log_index, self.time_ms, command in commands_of(batch):
+            try:
+                result, change = yield from self._applying_command(command)
+            except CommandRejected as refusal:
+                result, change = refusal.with_traceback(None), REFUSED
+            results.append(result)
+            outcomes.append(change & MASK)
+
+    def _apply(self, command: Any) -> tuple[Any, int]:
+        """Run a command. Return its result, and the amount by which it changed the state's hash, which is a sum over
+        all values."""
+        return all_steps(self._applying_command(command))
+
+    def _applying_command(self, command: Any) -> Generator[None, None, tuple[Any, int]]:
+        """:meth:`_apply`, which yields between the short steps before and after the method of a large call."""
+        if type(command) is Fire:
+            return None, self.fire(command).change
+        method, state = self._methods[type(command)], self._state
+        if isinstance(state, LegacyState):
+            return state.apply(method, command, self._log), 0
+        if is_wrapped := type(command) is method.exact_type:
+            command = command.call
+        if is_slow := method.has_models and state.is_exact and self.codec.are_slow([command]):
+            yield
+        # Encoded now for a possible second run, because the method may change its arguments.
+        body = None if method.is_immutable else with_stack_headroom(state.encode, command)
+        losses, has_run = None, False
+        if is_slow:
+            yield
+            with suppress(RecursionError):  # ``_run`` then meets it again
+                yield from (remembered := Losses(is_exact=True)).remembering(command)
+                losses = remembered
+        try:
+            state.begin(True)
+            if method.has_code or method.reads_directly:
+                result = self._run(state, method, command, body, losses)
+            else:
+                result = method.run(state.instance, command)
+            if type(result) not in PLAIN:
+                result = self._plain(method, result, is_wrapped)
+            has_run = True
+            change = yield from state.commit()
+            return result, change + self.timers.commit() if self.timers.has_changes else change
+        except BaseException as raised:
+            state.roll_back()
+            self.timers.roll_back()
+            if has_run and isinstance(raised, GeneratorExit):
+                raise
+            error = raised
+        if isinstance(error, RecursionError) or not isinstance(error, Exception) or state.losses.is_unsure:
+            again = in_new_thread(self._run_again, state, method, body or encode(command), is_wrapped)
+            if not isinstance(error, Exception) and type(again) is not type(error):
+                raise error  # the second run did not raise it, so it came from a signal handler
+            if not isinstance(again, BaseException):
+                return again
+            error = again
+        if isinstance(error, MemoryError):
+            raise error
+        self._log(method, error)
+        refusal = refusal_of(error)
+        if may_be_local(error):
+            refusal.hint = MAY_BE_LOCAL
+        if state.is_exact and refusal.raised:
+            refusal.attributes = attributes_of(error)
+        refusal.__context__ = error
+        raise refusal from None
+
+    def _run(
+        self, state: State, method: Method, command: Any, body: bytes | None = None, losses: Losses | None = None
+    ) -> Any:
+        """Run the method of a command in the open transaction. ``body`` is the encoded command, and ``losses`` has
+        remembered it, if they are at hand."""
+        if state.is_exact:
+            if losses is not None:
+                state.losses = losses
+            elif method.has_code and body is not None and not method.has_models:  # msgspec mostly reads these
+                state.losses.remember_later(partial(self._stored_call, method.name, body))
+            elif method.has_code:
+                state.losses.remember(command)
+            if method.reads_directly:
+                return run_guarded(method.run, state.instance, command)
+        return method.run(state.instance, command)
+
+    def _stored_call(self, name: str, body: bytes) -> Any:
+        """Decode a call of the command ``name`` that the state has encoded. Raises: BadCommand."""
+        if not self._state.is_exact:
+            return self.codec.decode_command(body)
+        return self.codec.decode_exact(self.schema.commands.get(name), body)
+
+    def _run_again(
+        self, state: State, method: Method, body: bytes, is_wrapped: bool
+    ) -> tuple[Any, int] | BaseException:
+        """Run a failed command again, to learn whether the command itself caused the failure. Return the same pair as
+        :meth:`_apply`, or the exception.
+
+        The caller runs this method in a new thread, for three reasons. The stack is empty, so a RecursionError does not
+        depend on the caller's depth. No signal handler runs there and raises. And the thread has its own
+        ``sys.setprofile`` hook, so a user's profiler is not replaced.
+
+        The hook is set only if a reported data loss may be a false alarm. It saves an object's field values when its
+        ``__post_init__`` returns, to tell the fields that the command wrote from derived ones.
+        """
+
+        def remember_records(frame: FrameType, event: str, result: Any) -> None:
+            code = frame.f_code
+            if event == "return" and code.co_name in POST_INIT:
+                state.losses.remember(frame.f_locals[code.co_varnames[0]], is_anew=True)
+            elif event == "return" and code in _COPYING:
+                state.losses.remember_copy(frame.f_locals[code.co_varnames[0]], result)
+
+        try:
+            with profiled(remember_records if state.losses.is_unsure else None):
+                state.begin(True)
+                result = self._run(state, method, self._stored_call(method.name, body))
+                result = self._plain(method, result, is_wrapped)
+            return result, all_steps(state.commit()) + self.timers.commit()
+        except BaseException as error:
+            state.roll_back()
+            self.timers.roll_back()
+            return error
+
+    def query(self, query: Any) -> Any:
+        """Run a query. Raises: BadCommand if ``query`` is not a query of this class; CommandRejected if the method
+        raises."""
+        return self._answer(self.codec.decode_query(query))
+
+    def prepare_query(self, query: Any) -> Callable[[], Any]:
+        decoded = self.codec.decode_query(query)
+        # A method may change its mutable arguments, so those are decoded for each run.
+        return partial(self._answer if self._methods[type(decoded)].is_immutable else self.query, decoded)
+
+    async def prepare_one_query(self, query: Any) -> Callable[[], Any]:
+        if self.codec.are_slow([query]):
+            run = partial(self._answer, await self.in_thread(self.codec.decode_query, query))
+        else:
+            run = partial(self.query, query)
+        await self.settled()
+        return run
+
+    def _answer(self, query: MethodCall) -> Any:
+        self._settled_state()
+        method = self._methods[type(query)]
+        self.has_read_time = False
+        result = self._run_query(method, query)
+        if not isinstance(result, BaseException):
+            return result
+        if isinstance(result, RaftError):
+            result.message = escaped(str(result.message))
+            raise result
+        if not isinstance(result, Exception) and type(in_new_thread(self._run_query, method, query)) is not type(
+            result
+        ):
+            raise result  # a second run did not raise it, so it came from a signal handler
+        self._log(method, result)
+        refusal = refusal_of(result)
+        refusal.attributes = attributes_of(result)
+        raise refusal from None
+
+    def _run_query(self, method: Method, query: Any) -> Any:
+        """The result of a query, or the exception that it has raised."""
+        state = self._state
+        try:
+            state.begin(False)
+            run = partial(run_guarded, method.run) if method.reads_directly else method.run
+            result = run(state.instance, plain_call(query))
+            return self._plain(method, result, type(query) is method.exact_type)
+        except BaseException as error:
+            return error
+        finally:
+            state.roll_back()
+
+    def _log(self, method: Method, error: BaseException) -> None:
+        """Log a method's exception with its traceback. A likely bug, such as a TypeError, is a warning the first time
+        that the method raises that type. Everything else is logged at debug level."""
+        is_mistake = isinstance(error, _MISTAKES) or (isinstance(error, OSError) and error.errno is not None)
+        is_news = is_mistake and (method.name, type(error)) not in self._mistakes
+        if is_news:
+            self._mistakes.add((method.name, type(error)))
+        with suppress(Exception):  # formatting a user's exception may itself raise
+            level = logging.WARNING if is_news else logging.DEBUG
+            log.log(level, "%s: %s() failed and changed nothing", self.name, method.name, exc_info=error)
+
+    def _plain(self, method: Method, result: Any, is_wrapped: bool) -> Any:
+        """Convert ``result`` to builtin types that share no mutable object with the state. Sets are sorted if possible.
+        The models in the result of an ``ExactCall`` have their marks."""
+        if type(result) in PLAIN:
+            return result
+        result = self._state.in_order(result)
+        if self.cluster_level < self._levels.newest:
+            result = self._levels.as_read_at(self.cluster_level, result)
+        data_of = stored_form.marked_data if is_wrapped else all_fields
+        if method.returns_sets and (self._state.is_exact or method.marked.is_query):
+            return with_sorted_sets(result, data_of)
+        if method.returns_sets:  # sessions store this result, so it stays as older nodes make it
+            with suppress(TypeError):
+                return to_builtins(result, order="deterministic")
+        return to_builtins(result, None, data_of)
+
+    # --- timers and ids ---------------------------------------------------------------------------------------------
+
+    def new_id(self) -> int:
+        return self.timers.new_id(self._transaction("new_id"), self.log_index)
+
+    def schedule(self, name: str, call: MethodCall, delay_ms: int, key: Any, period_ms: int = 0) -> None:
+        """Add a timer for ``call``, a call of the command ``name``. Raises: CommandRejected; TypeError if an argument
+        does not have its declared type."""
+        state = self._transaction("after")
+        try:
+            body, call = self._timer_body(state, self.schema.commands[name], state.in_order(call))
+        except (BadCommand, *ENCODING_ERRORS) as error:
+            raise TypeError(f"{name}() cannot be scheduled: {error}") from error
+        if self.cluster_level < self._levels.newest and (needed := self._levels.needed(call)) > self.cluster_level:
+            raise CommandRejected(
+                f"{name}() needs level {needed} of {self.name}, the cluster is at {self.cluster_level}",
+                hint="check self.cluster_level before scheduling it",
+            )
+        number = self.timers.new_id(state, self.log_index)
+        encoded_key = encode(number) if key is None else self._encoded_key(key)
+        call_hash = crc32(self._canonical(call))
+        self.timers.add(state, Timer(encoded_key, self.time_ms + delay_ms, number, name, body, call_hash, period_ms))
+
+    def _timer_body(self, state: State, method: Method, call: MethodCall) -> tuple[bytes, MethodCall]:
+        """Return the encoded call of a timer, and the call as it will run."""
+        if state.is_exact and not method.is_immutable:
+            call = method.shape.restored(call, None, state.losses)[0]
+            return self.codec.encode_exact(call), call
+        return self.codec.encode_in_older_form(call)
+
+    def cancel_timer(self, key: Any) -> bool:
+        return self.timers.cancel(self._transaction("cancel_timer"), self._encoded_key(key))
+
+    def timer_due_ms(self, key: Any) -> int | None:
+        timer = self.timers.get(self._encoded_key(key))
+        return None if timer is None else timer.due_ms
+
+    def _encoded_key(self, key: Any) -> bytes:
+        hash(key)
+        return self._canonical(key)
+
+    def _canonical(self, value: Any) -> bytes:
+        """Encode ``value`` to bytes that are the same on every node, and at every feature level of the class."""
+        return with_stack_headroom(lambda value: encode(canonical(value, self._added_fields)), value)
+
+    def _transaction(self, name: str) -> State:
+        """Return the state for a change by the method ``name`` of ``Context``. Raises: ConfigError outside a command;
+        CommandRejected while the cluster follows the rules of older releases, which have no such method."""
+        state = self._state
+        if isinstance(state, LegacyState):
+            raise CommandRejected(
+                f"{name}() needs level {OUTCOMES_LEVEL} of system/1, the cluster is at {self.system_level}",
+                hint="the level rises a minute after every member runs the newer raftkit: raftkit status",
+            )
+        if not state.is_command:
+            state.refuse_change()
+        return state
+
+    def next_due_ms(self) -> int | None:
+        timer = self.timers.earliest()
+        return None if timer is None else timer.due_ms
+
+    def due_commands(self, time_ms: int, limit: int, has_space: bool) -> Sequence[Any]:
+        return self.timers.due(time_ms, limit, has_space)
+
+    def fire(self, fire: Fire) -> Fired:
+        """Remove a timer that is due, and run its command. The timer stays removed if the command fails."""
+        timer = self.timers.take(fire, self.time_ms)
+        if timer is None:
+            return Fired(None, None, 0)
+        removed, self._last_fired = -timer.hashed(), timer.method
+        if fire.is_skipped:
+            log.warning("%s: the timer for %s() is dropped, because its entry was skipped", self.name, timer.method)
+            return Fired(timer, None, removed + REFUSED)
+        try:
+            return Fired(timer, None, removed + self._apply(self._stored_call(timer.method, timer.body))[1])
+        except (CommandRejected, BadCommand) as refusal:
+            self.report_timer(timer, refusal, "failed")
+            return Fired(timer, refusal, removed + REFUSED)
+
+    def report_timer(self, timer: Timer, refusal: RaftError, fate: str) -> None:
+        """No caller learns of a timer's failure, so log the first one of each kind as a warning."""
+        kind = timer.method, getattr(refusal, "raised", None)
+        level = logging.DEBUG if kind in self._failed_timers else logging.WARNING
+        self._failed_timers.add(kind)
+        log.log(level, "%s: the timer for %s() %s: %s", self.name, timer.method, fate, escaped(refusal.message))
+
+    # --- state ------------------------------------------------------------------------------------------------------
+
+    def _empty_state(self) -> State | LegacyState:
+        if self.system_level < OUTCOMES_LEVEL:
+            return LegacyState(self.schema, self, self._levels)
+        newer = self._levels.newer_fields(self.cluster_level)
+        return self._state_class(self.schema, self, newer, is_exact=self.system_level >= VALUES_LEVEL)
+
+    def reset(self) -> None:
+        self.timers = Timers(self._freeing)
+        self._set_values({})
+
+    def _set_values(self, values: Mapping[str, Any]) -> None:
+        state = self._empty_state()
+        for name in self.schema.attributes:
+            if name in values:
+                state.load(name, state.converted(name, values[name]))
+            else:
+                state.load_first(name)
+        if isinstance(state, State) and state.is_exact:
+            state.unassigned, state.hash = state.at_first_values(), sum(state.hashes())
+        self._state = state
+
+    async def enter_level(self) -> int:
+        self._edit = None
+        await self._load(self.snapshot())
+        return int(await digest_of(with_checkpoints(self._digested())), 16) & MASK
+
+    def get_state(self) -> Any:
+        return self.schema.state_of(self._settled_state().values())
+
+    def set_state(self, state: Any) -> None:
+        self._set_values(self.schema.values_of(state))
+
+    def snapshot(self) -> AsyncIterator[bytes]:
+        return with_checkpoints(chunks_of(frames_of_snapshot(self.schema, self._settled_state(), self.timers)))
+
+    async def restore(self, meta: SnapshotMeta, chunks: AsyncIterator[bytes]) -> None:
+        """See :meth:`RaftStateMachine.restore`. Raises: StorageCorrupt, LevelMismatch; the state is then unchanged."""
+        edit, self._edit = self._edit, None
+        await self._load(chunks, edit)
+        self.log_index, self.time_ms = max(index_of(meta.last_log_id), 0), meta.time_ms
+
+    async def _load(self, chunks: AsyncIterator[bytes], edit: Edit | None = None) -> None:
+        state, timers = self._empty_state(), Timers(self._freeing)
+        self.has_other_hash = not await load_snapshot(self.schema, state, timers, chunks, edit)
+        self._state, self.timers = state, timers
+
+    # --- edits of the class -----------------------------------------------------------------------------------------
+
+    def code(self) -> Code:
+        return code_of(self.schema)
+
+    @property
+    def layout(self) -> bytes:
+        return encoded_layout(self.schema)
+
+    def check_edit(self, layout: bytes, level: int) -> Callable[[bytes, str], None] | None:
+        check_defaults(self.schema, self._levels, level)
+        edit = self._edit = Edit(self.schema, layout, is_bare=level >= (self.schema.leader_runs_from or inf))
+        edit.check_mode(level)
+        return partial(self._check_command, edit) if edit.changes_commands else None
+
+    def _check_command(self, edit: Edit, body: bytes, where: str) -> None:
+        name, call = self.codec.named(body)
+        edit.call(name, call, where)
+        if name in edit.changed:
+            try:
+                self.codec.decode_command(body)  # unlike a timer, an entry cannot be converted
+            except BadCommand as error:
+                raise edit.refusal(name, f"the call of {name}() in {where} does not fit this code: {error}") from error
+
+    def _digested(self) -> Iterator[bytes]:
+        return chain(self._settled_state().digested(), [self.timers.digested()])

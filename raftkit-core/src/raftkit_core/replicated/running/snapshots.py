@@ -1,0 +1,142 @@
+"""Writes and loads the snapshot of a replicated class: a header, the frames of the attributes, and those of the timers.
+
+The header exists from level 5 of the system machine on. If the code that loads a snapshot has the same layout as the
+code that wrote it, the state must get the same hash. Otherwise ``layouts`` checks that no value is lost or changed.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import AsyncIterator, Iterator
+from itertools import chain, islice
+
+import msgspec
+
+from raftkit_core.errors import StorageCorrupt
+from raftkit_core.replicated.editing.layouts import Edit, encoded_layout
+from raftkit_core.replicated.encoding.snapshot_frames import frame, read_frames
+from raftkit_core.replicated.encoding.values import ENCODING_ERRORS
+from raftkit_core.replicated.running.legacy import LegacyState
+from raftkit_core.replicated.running.state import State
+from raftkit_core.replicated.schema import Schema
+from raftkit_core.replicated.tracking.timers import TIMERS_FRAME, Timer, Timers
+from raftkit_core.system.outcomes import MASK
+from raftkit_core.util.checkpoint import checkpoint
+
+log = logging.getLogger("raftkit")
+
+HEADER_FRAME = "<header>"  # stored format
+HASHES_IN_A_STEP = 32
+
+
+class Header(msgspec.Struct):  # stored format
+    hash: int
+    """The hash of the attributes, as the commands have left them."""
+    layout: bytes
+    newer: list[str]
+    """The fields above the cluster's level, on which the hash depends too."""
+    unassigned: list[str]
+    """See ``State``."""
+    misfits: list[str]
+
+
+def frames_of_snapshot(schema: Schema, state: State | LegacyState, timers: Timers) -> Iterator[bytes]:
+    """Return the frames of the state as it is now."""
+    frames = chain(state.frames(), timers.frames())
+    if not isinstance(state, State) or not state.is_exact:
+        return frames
+    header = Header(
+        state.hash & MASK, encoded_layout(schema), state.newer_names, sorted(state.unassigned), sorted(state.misfits)
+    )
+    return chain([frame(HEADER_FRAME, msgspec.msgpack.encode(header))], frames)
+
+
+async def load_snapshot(
+    schema: Schema, state: State | LegacyState, timers: Timers, chunks: AsyncIterator[bytes], edit: Edit | None
+) -> bool:
+    """Fill an empty ``state`` and ``timers``. Return False if the state has another hash than the snapshot says.
+
+    ``edit`` checks a snapshot without a header, which a node has if it crashed just after level 5 was reached.
+
+    Raises: LevelMismatch if the class has been edited so that the data does not fit; StorageCorrupt.
+    """
+    loader = _Loader(schema, state, timers, edit)
+    try:
+        await read_frames(chunks, loader.take)
+        if loader.header is None and not loader.loaded and schema.attributes.keys() - schema.hidden_at(1):
+            raise ValueError("it ends too early")
+    except (*ENCODING_ERRORS, RecursionError) as error:
+        raise StorageCorrupt(
+            f"the state of {schema.name} cannot be read: {error}",
+            subject="state machine",
+            verb="restore",
+            hint="if the class has been edited, start the earlier code",
+        ) from error
+    for name in schema.attributes:
+        if name not in loader.loaded:
+            state.load_first(name)
+        elif misfit := loader.loaded[name]:
+            log.warning(
+                "%s: %s holds a value that does not fit its type (%s); it is kept, and a command that changes it must"
+                " make it fit",
+                *(schema.name, name, misfit),
+            )
+    if not isinstance(state, State) or not state.is_exact:
+        return True
+    header = loader.header
+    state.misfits = {name for name, misfit in loader.loaded.items() if misfit}
+    state.unassigned = state.at_first_values() - (set() if header is None else loader.loaded.keys())
+    hashes = state.hashes()
+    while step := list(islice(hashes, HASHES_IN_A_STEP)):
+        state.hash += sum(step)
+        await checkpoint()
+    if header is None or loader.edit is not None or header.newer != state.newer_names:
+        return True
+    if state.hash & MASK != header.hash:
+        log.error(
+            "%s: the restored state is not the one that its commands have left; has it been changed outside a command?",
+            schema.name,
+        )
+    return state.hash & MASK == header.hash
+
+
+class _Loader:
+    def __init__(self, schema: Schema, state: State | LegacyState, timers: Timers, edit: Edit | None) -> None:
+        self._schema = schema
+        self._state = state
+        self._timers = timers
+        self.header: Header | None = None
+        self.edit = edit
+        self.loaded: dict[str, str | None] = {}
+        """For each attribute so far, why its value does not fit its type; None if it fits."""
+
+    def take(self, name: str, encoded: msgspec.Raw) -> None:
+        if name == HEADER_FRAME:
+            self.header = msgspec.msgpack.decode(encoded, type=Header)
+            is_edited = self.header.layout != encoded_layout(self._schema)
+            is_bare = isinstance(self._state, State) and self._state.is_bare
+            self.edit = Edit(self._schema, self.header.layout, is_bare=is_bare) if is_edited else None
+        elif name == TIMERS_FRAME and self.edit is not None and self.edit.changes_commands:
+            timers = [
+                msgspec.structs.replace(each, body=self.edit.call(each.method, each.body, "a pending timer"))
+                for each in msgspec.msgpack.decode(encoded, type=list[Timer])
+            ]
+            self._timers.load(name, encoded if self.header is None else msgspec.msgpack.encode(timers))
+        elif name.startswith("<"):
+            self._timers.load(name, encoded)
+        elif (part := self._part(name, encoded)) is not None:
+            value, misfit = self._state.shapes[name].decode(part)
+            self._state.load(name, value)
+            self.loaded[name] = self.loaded.get(name) or misfit
+
+    def _part(self, name: str, encoded: msgspec.Raw) -> bytes | msgspec.Raw | None:
+        """Return what to load of a frame of the attribute ``name``."""
+        header, is_known = self.header, name in self._schema.attributes
+        if header is None:  # an unknown attribute comes from a newer release and is still unused
+            is_kept = self.edit is None or self.edit.attribute(name, encoded) is not None
+            return encoded if is_known and is_kept else None
+        if name in header.unassigned:
+            return None
+        if self.edit is None or (is_known and name in header.misfits):
+            return encoded if is_known else None
+        return self.edit.attribute(name, encoded)

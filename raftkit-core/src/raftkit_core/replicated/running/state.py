@@ -1,0 +1,586 @@
+"""The state of a replicated class on one node. Each call of a method is a transaction.
+
+A query is always rolled back. A command's changes are encoded and decoded before they are committed, so the state
+always equals what a node would restore from a snapshot: values have their declared types, and no mutable object is
+shared. If this round trip would lose data, the command fails.
+"""
+
+from __future__ import annotations
+
+import builtins
+import logging
+from collections import deque
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from functools import partial
+from itertools import chain, islice
+from typing import Any, TypeVar
+from weakref import ref
+from zlib import crc32
+
+from raftkit_core.errors import ConfigError
+from raftkit_core.replicated.calls import Done
+from raftkit_core.replicated.encoding import stored_form
+from raftkit_core.replicated.encoding.copying import Entries, Shape
+from raftkit_core.replicated.encoding.datatypes import type_info
+from raftkit_core.replicated.encoding.round_trip import ENCODING_ERRORS, Losses
+from raftkit_core.replicated.encoding.values import (
+    PLAIN,
+    STEP_ITEMS,
+    Backup,
+    NewerFields,
+    Tracked,
+    align,
+    encode,
+    is_scalar,
+    is_simple_default,
+    objects_in,
+)
+from raftkit_core.replicated.schema import Schema
+from raftkit_core.replicated.tracking.containers import ABSENT, Container, LendingDict, StateDict, StateSet
+from raftkit_core.replicated.tracking.deques import StateDeque
+from raftkit_core.replicated.tracking.hashing import (
+    entry_hash,
+    item_mark,
+    items_hash,
+    neighbours_hash,
+    partial_hashes,
+    seed_below,
+)
+from raftkit_core.replicated.tracking.mappings import STATE_MAPPINGS
+from raftkit_core.replicated.tracking.view import View
+from raftkit_core.state_machine.nesting import with_stack_headroom
+
+T = TypeVar("T")
+_BARE = "<bare>"  # stored format
+log = logging.getLogger("raftkit")
+
+LARGE_BYTES = 64 * 1024
+LARGE_ITEMS = 10_000
+"""A warning is logged if every call that uses a value must copy more than this many bytes or items."""
+LARGE_LOGGED_BYTES = 16 * 1024
+"""Replaces ``LARGE_BYTES`` if commands run on the leader, because each change then logs the whole value."""
+SORTED_AT_ONCE = 1000
+"""A rollback re-inserts removed keys at the end of their dict. A dict with at most this many keys gets its original
+order back at once. A larger dict is reordered when its order is next needed."""
+
+_SHARED = PLAIN | {StateDict, LendingDict, StateSet, StateDeque, *STATE_MAPPINGS.values()}
+_get = dict.get
+
+
+class _Attributes(Entries):
+    """Type information for the root dict, whose keys are the attribute names. Each attribute has its own value type."""
+
+    def __init__(self, shapes: Mapping[str, Shape]) -> None:
+        super().__init__(None, type_info(str), Shape(type_info(list)), None)
+        self._shapes = shapes
+
+    def value_at(self, key: Any) -> Shape:
+        return self._shapes[key]
+
+
+class State:
+    """The state of one replicated object; implements ``containers.Transaction``.
+
+    ``newer`` lists the fields that belong to a newer feature level (version of the class) than the cluster runs. It
+    must not change, because each container stores a hash of its path that was computed with it. With
+    ``is_exact``, the rules of level 5 of the system machine apply. With ``is_bare``, commands run on the leader; see
+    ``Shape``.
+    """
+
+    set_type = StateSet
+    is_working_copy = False
+
+    def __init__(
+        self, schema: Schema, machine: Any, newer: NewerFields, *, is_exact: bool, is_bare: bool = False
+    ) -> None:
+        self.is_exact, self.is_bare = is_exact, is_bare
+        self.encode = stored_form.encode if is_exact else encode
+        self.shapes = {
+            name: each.bare_shape if is_bare else each.exact_shape if is_exact else each.shape
+            for name, each in schema.attributes.items()
+        }
+        self.hash = 0
+        """The hash of all attributes: that of the loaded state, plus the change of each command since."""
+        self.unassigned: set[str] = set()
+        """The attributes with a scalar initial value that no command has assigned. They follow the class."""
+        self.misfits: set[str] = set()
+        """The attributes that were loaded with a value that does not fit its type."""
+        self._has_code = schema.has_code if is_exact else schema.has_post_init
+        self._schema = schema
+        self._machine = machine
+        self.newer = newer
+        self.newer_names = sorted(name for fields in newer.values() for name in fields) + [_BARE] * is_bare
+        """What the hash depends on besides the values."""
+        self.instance: Any = object.__new__(schema.owner)
+        """The object that methods run on."""
+        self._caches: dict[str, Any] = self.instance.__dict__
+        self._caches["_raftkit"] = self
+        self.root = LendingDict.empty(self, _Attributes(self.shapes), (), 0)
+        dict.update(self.root, dict.fromkeys(schema.attributes))
+        self.views: list[ref[View]] = []
+        """The snapshots and digests in progress."""
+        self._constants: dict[str, Any] = {}
+        """Values of the cached properties that do not read the state."""
+        self._warned: set[str] = set()
+        self._has_unsorted = False
+        """Whether a rollback has ever left the keys of a large dict out of insertion order. If not, :meth:`in_order`
+        has nothing to do."""
+        # State of the current call:
+        self.is_open = self.is_command = self._was_read = False
+        self.savepoints: list[Backup] = []
+        self.undo_steps: list[Callable[[], Any]] = []
+        self.unsorted: list[StateDict] = []
+        self.losses = Losses(is_exact=is_exact)
+        self._touched: list[Container] = []
+        self._guarded: dict[str, Backup] = {}
+        self._rekeyed: dict[int, Tracked] = {}
+        """Containers, by id, whose key the call has replaced with an equal key that encodes differently, such as
+        Decimal 1.00 for 1.0. :meth:`prepare` checks and hashes such a container as one whole value, not key by key."""
+
+    # --- for the methods of the class -------------------------------------------------------------------------------
+
+    def get(self, name: str) -> Any:
+        self._was_read = True
+        value = _get(self.root, name)
+        return value if type(value) in _SHARED else self.root[name]
+
+    def set(self, name: str, value: Any) -> None:
+        if value is not _get(self.root, name) or (self.is_command and name in self.unassigned):
+            self.root[name] = value
+
+    @property
+    def machine(self) -> Any:
+        """The state machine, from which methods read the log index, cluster time and feature level. Access counts as a
+        read of the state, so a cached property that uses these values is recomputed in each call."""
+        self._was_read = True
+        return self._machine
+
+    def guard(self, name: str, value: Any) -> None:
+        """Back up ``value``, which is not part of the state and so must stay constant. A change to it is then detected
+        and undone when the call ends."""
+        if self.is_open and name not in self._guarded:
+            backup = self._guarded[name] = Backup()
+            backup.add(value)
+            if backup.size() > LARGE_ITEMS:
+                self._warn(name, "annotate it with ClassVar if it never changes")
+
+    def cached(self, name: str, compute: Callable[[Any], Any], instance: Any) -> Any:
+        if name not in self._constants:
+            self._drop_caches()  # a cached value would hide that this property reads the state
+            was_read, self._was_read = self._was_read, False
+            try:
+                value = compute(instance)
+                if self._was_read:
+                    return value
+            finally:
+                self._was_read |= was_read
+            self._constants[name] = value
+        self.guard(name, self._constants[name])
+        return self._constants[name]
+
+    def call(self, function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> Done[Any]:
+        """Run a command or query that another method of the class calls. If the called command raises, only its own
+        changes are undone."""
+        if not self.is_command or function.__name__ in self._schema.queries:
+            return Done(function(self.instance, *args, **kwargs))
+        backup, depth, steps = Backup(), len(self.savepoints), len(self.undo_steps)
+        backup.add((args, kwargs))  # arguments and cached values may be mutable parts of the state
+        backup.add(tuple(self._caches.values()))
+        self.savepoints.append(backup)
+        try:
+            return Done(function(self.instance, *args, **kwargs))
+        except BaseException:
+            while len(self.undo_steps) > steps:
+                self.undo_steps[-1]()
+                # Remove the undo function only after it has succeeded. If it hits the recursion limit, the enclosing
+                # command runs it again.
+                self.undo_steps.pop()
+            backup.restore()
+            self._sort_small_dicts()
+            self._drop_caches()
+            raise
+        finally:
+            del self.savepoints[depth:]
+            if not depth:
+                self.undo_steps.clear()
+
+    # --- for the containers -----------------------------------------------------------------------------------------
+
+    def enlist(self, container: Container) -> None:
+        if self.views and self.is_command:
+            self.keep_for_views(container)
+        self._touched.append(container)
+
+    def keep_for_views(self, container: Container) -> None:
+        """Let the ``views`` save ``container``, which is about to change."""
+        for reference in self.views[:]:
+            if (view := reference()) is not None:
+                view.keep(container)
+
+    def own(self, parent: StateDict, key: Any, container: Any) -> Any:
+        return container
+
+    def container_at(self, path: Sequence[Any]) -> Any:
+        """Return the container at ``path``; None if there is none."""
+        found: Any = self.root
+        for key in path:
+            found = _get(found, key) if isinstance(found, StateDict) else None
+        return found if isinstance(found, Tracked) else None
+
+    def refuse_change(self) -> None:
+        raise ConfigError("the state changes in a command only", hint="mark the method that changes it with @command")
+
+    def lend(self, shape: Shape, value: Any) -> Any:
+        if shape.is_immutable if self.is_command else shape.is_frozen:
+            return value
+        value = shape.copy(value, is_for_query=not self.is_command)
+        if shape.has_code and self.is_command:
+            self.losses.remember(value)
+        return value
+
+    # --- transactions -----------------------------------------------------------------------------------------------
+
+    def begin(self, is_command: bool) -> None:
+        self.is_open, self.is_command = True, is_command
+        if len(self._caches) > 1 or self._schema.cache_clearers:
+            self._drop_caches()
+        if self._has_code:
+            self.losses = Losses(is_exact=self.is_exact)
+
+    def roll_back(self) -> None:
+        self.is_open = self.is_command = False
+        for container in self._touched:
+            container.roll_back()
+        self._touched.clear()
+        self._sort_small_dicts()
+        self._restore_constants()
+
+    def commit(self) -> Generator[None, None, int]:
+        """Keep the changes, and return by how much they change the state's hash. Many changes take several steps,
+        between which no other call may begin. Raises: as :meth:`prepare`."""
+        writes: list[Callable[[], Any]] = []
+        change = yield from self.prepare(writes)
+        for write in writes:
+            write()
+        self.hash += change
+        if self.unassigned and self.root.before:
+            self.unassigned.difference_update(self.root.before)
+        for container in self._touched:
+            container.commit()
+        self._touched.clear()
+        return change
+
+    def prepare(self, writes: list[Callable[[], Any]]) -> Generator[None, None, int]:
+        """Validate the call's changes, and return by how much they change the state's hash.
+
+        Functions that store the encoded and decoded values are appended to ``writes``. Raises: TypeError if a value
+        cannot be stored; the caller must then roll back.
+        """
+        self.is_open = self.is_command = False
+        if self._guarded and (names := self._restore_constants()):
+            raise TypeError(
+                f"{self._schema.owner.__name__}.{names[0]} is no annotated attribute, so its change would be lost:"
+                " declare it with its type, or as ClassVar if each process has its own"
+            )
+        change = 0
+        if self._rekeyed:
+            self._rekeyed.clear()
+        if len(self._touched) > 1:
+            self._touched.sort(key=lambda each: len(each.path))  # parents before the containers nested in them
+        for count, container in enumerate(self._touched, 1):
+            if not count % STEP_ITEMS:
+                yield
+            found: Any = self.root
+            for depth, key in enumerate(container.path):
+                if depth and self.is_exact and isinstance(found, StateDict) and found.path != container.path[:depth]:
+                    found = None  # a dict from elsewhere, which holds the container by chance
+                found = _get(found, key) if isinstance(found, StateDict) else None
+                if self._rekeyed and id(found) in self._rekeyed:
+                    found = None
+            if found is not container:
+                continue  # the container was removed, or moved to a key whose whole value is checked anyway
+            if isinstance(container, StateDict):
+                change += yield from self._prepare_dict(container, writes)
+            elif isinstance(container, StateSet):
+                change += self._prepare_set(container, writes)
+            elif isinstance(container, StateDeque):
+                change += yield from self._prepare_deque(container, writes)
+        return change
+
+    def _prepare_dict(self, container: StateDict, writes: list[Callable[[], Any]]) -> Generator[None, None, int]:
+        entries, seed, change, key = container.entries, container.seed, 0, None
+        exact, is_root = entries.exact_keys, not container.path
+        try:
+            stored = None
+            if container.added and not exact.issuperset(map(type, container.added)):
+                stored = self._stored_keys(container)
+            for count, (key, old) in enumerate(container.before.items(), 1):
+                if not count % STEP_ITEMS:
+                    yield
+                new = _get(container, key, ABSENT)
+                shape = entries.value_at(key) if is_root else entries.value
+                new_key = stored.get(key, key) if stored else key
+                if new is old and (new_key is key or encode(new_key) == encode(key)):
+                    continue
+                # The crc32 calls below inline entry_hash() for plain values. encode() also rejects out-of-range
+                # integers.
+                if type(new) in shape.plain_types and type(new_key) in exact:
+                    change += crc32(encode((new_key, new)), seed) ** 2
+                elif new is not ABSENT:
+                    if new is old and isinstance(old, Tracked):
+                        self._rekeyed[id(old)] = old
+                    new = self._restored(container, new_key, new, old)
+                    writes.append(partial(dict.__setitem__, container, key, new))
+                    change += entry_hash(seed, new_key, new, self.newer)
+                if type(old) in PLAIN and type(key) in exact:
+                    change -= crc32(encode((key, old)), seed) ** 2
+                elif old is not ABSENT:
+                    change -= entry_hash(seed, key, old, self.newer)
+            if stored:
+                writes.append(partial(container.replace_added, stored))
+            if entries.has_length_limit and change:
+                entries.check_length(len(container))
+        except ENCODING_ERRORS as error:
+            raise self._unfit((*container.path, key)[0], error) from error
+        return change
+
+    def _stored_keys(self, container: StateDict) -> dict[Any, Any]:
+        """Map each key that the call has inserted to the key that a snapshot would restore, in insertion order."""
+        added = [key for key in reversed(dict.fromkeys(reversed(container.added))) if key in container]
+        stored = {key: self._restored_key(container, key) for key in added}
+        if len({key for key in stored.values() if key in stored or key not in container}) < len(stored):
+            raise ValueError("two keys would be restored as the same one")
+        return stored
+
+    def _prepare_set(self, container: StateSet, writes: list[Callable[[], Any]]) -> int:
+        try:
+            touched = container.touched_items()
+            restored = {self._restored_key(container, item) for item in touched}
+            new = [item for item in restored if item in container.before or item not in container]
+            old = [item for item, was_there in container.before.items() if was_there]
+            kept = len(container) - len(touched)
+            container.entries.check_length(kept + len(new))
+            writes.append(partial(container.replace_touched, new))
+            return self._set_change(container, old, new, kept)
+        except ENCODING_ERRORS as error:
+            raise self._unfit(container.path[0], error) from error
+
+    def _set_change(self, container: StateSet, old: list[Any], new: list[Any], kept: int) -> int:
+        """Return the change of the hash when ``new`` replaces ``old``, and ``kept`` other items stay."""
+        return items_hash(container.seed, new, self.newer) - items_hash(container.seed, old, self.newer)
+
+    def _prepare_deque(self, container: StateDeque, writes: list[Callable[[], Any]]) -> Generator[None, None, int]:
+        shape, seed, stored = container.entries.value, container.seed, {}
+        marks: dict[int, tuple[int, int]] = {}
+        """The checksums of the committed and the new item at each changed position, and beside it."""
+        try:
+            for count, (position, old) in enumerate(container.before.items(), 1):
+                if not count % STEP_ITEMS:
+                    yield
+                new = container.item_at(position)
+                if new is old:
+                    continue
+                if new is not ABSENT and type(new) not in shape.plain_types:
+                    new = stored[position] = shape.restored(self.in_order(new), None, self.losses)[0]
+                marks[position] = item_mark(old, self.newer), item_mark(new, self.newer)
+        except ENCODING_ERRORS as error:
+            raise self._unfit(container.path[0], error) from error
+        writes.append(partial(container.replace_items, stored))
+        change = 0
+        for left in {position - step for position in marks for step in (0, 1)}:
+            for position in (left, left + 1):
+                if position not in marks:
+                    marks[position] = (item_mark(container.item_at(position), self.newer),) * 2
+            (old_left, new_left), (old_right, new_right) = marks[left], marks[left + 1]
+            change += neighbours_hash(seed, new_left, new_right) - neighbours_hash(seed, old_left, old_right)
+        return change
+
+    def _restored_key(self, container: Container, key: Any) -> Any:
+        return key if type(key) in container.entries.exact_keys else container.entries.restored_key(key, self.losses)
+
+    def _restored(self, container: StateDict, key: Any, value: Any, old: Any) -> Any:
+        """Return ``value`` in the form that ``container[key]`` would have after a restore from a snapshot."""
+        before = None if old is ABSENT or isinstance(old, Tracked) else old
+        value, size_bytes = container.entries.value_at(key).restored(self.in_order(value), before, self.losses)
+        value = self._adopted(container, key, value)
+        if size_bytes > (LARGE_LOGGED_BYTES if self.is_bare else LARGE_BYTES) and type(value) not in _SHARED:
+            self._warn(
+                (*container.path, key)[0], "keep what grows in a deque, dict or set, such as deque[T] for a list"
+            )
+        return value
+
+    def _unfit(self, name: Any, error: Exception) -> TypeError:
+        return TypeError(f"{self._schema.owner.__name__}.{name}: {error}")
+
+    def _warn(self, name: str, remedy: str) -> None:
+        if name not in self._warned:
+            self._warned.add(name)
+            owner = self._schema.owner.__name__
+            cost = "each call that uses it copies all of it" + ", and each change logs all of it" * self.is_bare
+            log.warning("%s.%s has a large value, and %s; %s", owner, name, cost, remedy)
+
+    def _restore_constants(self) -> list[str]:
+        """Undo changes to the values that are not part of the state and must stay constant. Return the names of those
+        that had changed."""
+        guarded, self._guarded = self._guarded, {}
+        return [name for name, backup in reversed(guarded.items()) if backup.restore()]
+
+    def _drop_caches(self) -> None:
+        for name in self._caches.keys() - {"_raftkit"}:
+            del self._caches[name]
+        for clear in self._schema.cache_clearers:
+            clear()
+
+    def _sort_small_dicts(self) -> None:
+        for container in self.unsorted:
+            if len(container) <= SORTED_AT_ONCE:
+                container.in_order()
+            else:
+                self._has_unsorted = True
+        self.unsorted.clear()
+
+    def in_order(self, value: Any) -> Any:
+        """Restore the order of all state dicts and ordered dicts in ``value``, and return ``value``. This must precede
+        encoding, because msgspec reads dicts directly and bypasses the methods that restore the order lazily."""
+        stack, seen = [value] * (self._has_unsorted or self._schema.has_ordered_dicts), dict[int, Any]()
+        while stack:
+            for each in objects_in(stack.pop(), seen):
+                if isinstance(each, StateDict):
+                    stack.append(self._values_in(each))
+                elif isinstance(each, StateDeque):
+                    stack.append(list(deque.__iter__(each)))
+                else:
+                    align(each)
+        return value
+
+    def _values_in(self, container: StateDict) -> list[Any]:
+        return list(dict.values(container.in_order()))
+
+    # --- the state as a whole ---------------------------------------------------------------------------------------
+
+    def load(self, name: str, part: Any) -> None:
+        """Load the decoded value of an attribute from a snapshot. A large collection arrives in several slices, and
+        each further ``part`` is added to the earlier ones."""
+        held = _get(self.root, name)
+        if isinstance(held, Tracked):
+            self._fill(held, part)
+        elif isinstance(held, dict | list) and isinstance(part, dict | list):
+            (held.update if isinstance(held, dict) else held.extend)(part)
+        else:
+            dict.__setitem__(self.root, name, self._adopted(self.root, name, part))
+
+    def load_first(self, name: str) -> None:
+        """Give an attribute its initial value."""
+        self.load(name, self._first(name))
+
+    def _first(self, name: str) -> Any:
+        return self.converted(name, self._schema.attributes[name].initial)
+
+    def converted(self, name: str, value: Any) -> Any:
+        """Return a copy of ``value`` as the attribute ``name`` would restore it."""
+        return self.shapes[name].decode(with_stack_headroom(self.encode, value))[0]
+
+    def at_first_values(self) -> builtins.set[str]:
+        """Return the names of the attributes that have their initial value, if that is a scalar."""
+        return {
+            name
+            for name, each in self._schema.attributes.items()
+            if is_scalar(each.initial) and is_scalar(value := _get(self.root, name))
+            if encode(value) == encode(self._first(name))
+        }
+
+    def hashes(self) -> Iterator[int]:
+        """Yield numbers whose sum is the hash of all attributes, as they are now."""
+        return partial_hashes(self.root, self.newer, self._view().content)
+
+    def _adopted(self, parent: StateDict, key: Any, value: Any) -> Any:
+        """Convert the dicts, sets and deques in ``value`` to containers that track their changes, so that it can be
+        stored as ``parent[key]``."""
+        entries = parent.entries.value_at(key).tracked.get(type(value))
+        if entries is None:
+            return value
+        location = (*parent.path, key), seed_below(parent.seed, key, self.newer)
+        container: Container
+        if type(value) is set:
+            container = self.set_type.empty(self, entries, *location)
+        elif type(value) is deque:
+            container = StateDeque.empty(self, entries, *location, value.maxlen)
+        else:
+            kind = STATE_MAPPINGS.get(type(value), StateDict if entries.value.is_immutable else LendingDict)
+            container = kind.empty(self, entries, *location)
+        self._fill(container, value)
+        return container
+
+    def _fill(self, container: Any, content: Any) -> None:
+        """Add committed ``content`` to a container. What it has under an existing key is a further part of the
+        container there."""
+        if isinstance(container, StateSet):
+            container.entries.complete_keys(content)
+            set.update(container, content)
+        elif isinstance(container, StateDeque):
+            container.load(content)
+        else:
+            self.fill_dict(container, container, content)
+
+    def fill_dict(self, parent: StateDict, target: dict[Any, Any], content: dict[Any, Any]) -> None:
+        """As :meth:`_fill`, but add to ``target`` what is meant for ``parent``."""
+        parent.entries.complete_keys(content)
+        if parent.path and not parent.entries.value.tracked:
+            dict.update(target, content)
+            return
+        for key, value in content.items():
+            if isinstance(held := _get(target, key), Tracked):
+                self._fill(held, value)
+            else:
+                dict.__setitem__(target, key, self._adopted(parent, key, value))
+
+    def values(self) -> dict[str, Any]:
+        """Return the value of each attribute by name. The caller must not change the values."""
+        return dict(dict.items(self.in_order(self.root)))
+
+    def _view(self) -> View:
+        view = View(self.root, self.encode)
+        self.views.append(ref(view, self.views.remove))
+        return view
+
+    def frames(self) -> Iterator[bytes]:
+        """Return the snapshot frames of the state as it is now."""
+        return self._view().frames()
+
+    def digested(self) -> Iterator[bytes]:
+        """Compute the hash of the current state piece by piece. Yield an empty byte string after each piece, so that
+        the caller can let other tasks run, and yield the hash last.
+
+        Two kinds of attribute affect the hash only once they differ from their initial value: those that belong to a
+        newer feature level (version of the class) than the cluster runs, and those whose initial value passes
+        ``is_simple_default``. Nodes whose class lacks such an attribute therefore compute the same hash. If commands
+        run on the leader, that holds for all attributes, and a scalar one counts once a command has assigned it.
+        """
+        hidden = self._schema.hidden_at(self._machine.cluster_level)
+        hidden |= {name for name, each in self._schema.attributes.items() if is_simple_default(each.initial)}
+        if self.is_bare:
+            hidden = self.unassigned | {
+                name for name, each in self._schema.attributes.items() if not is_scalar(each.initial)
+            }
+        firsts = [
+            -entry_hash(0, name, self._adopted(self.root, name, self._first(name)), self.newer) for name in hidden
+        ]
+        return _summed(chain(firsts, self.hashes()))
+
+
+def all_steps(steps: Generator[None, None, T]) -> T:
+    """Run ``steps`` without a pause, and return their result."""
+    while True:
+        try:
+            next(steps)
+        except StopIteration as done:
+            result: T = done.value
+            return result
+
+
+def _summed(numbers: Iterator[int]) -> Iterator[bytes]:
+    total = 0
+    while step := list(islice(numbers, 32)):
+        total += sum(step)
+        yield b""
+    yield b"%x" % total

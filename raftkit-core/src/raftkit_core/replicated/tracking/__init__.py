@@ -1,0 +1,10 @@
+"""The collections of the state. They record what a call changes, so that it can be hashed or undone.
+
+- ``containers`` has dicts and sets, ``deques`` deques, and ``mappings`` defaultdicts, counters and ordered dicts.
+- ``timers`` has the pending timers, with their repetition and backoff, and the counter of ids.
+- ``hashing`` computes the hash of the state, which nodes compare.
+- ``view`` keeps the state of one moment, while a snapshot reads it and commands go on.
+- ``direct_reads`` protects dicts from C code that bypasses their methods.
+
+Of ``replicated``, it may import only ``encoding``.
+"""

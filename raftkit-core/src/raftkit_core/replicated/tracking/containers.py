@@ -1,0 +1,477 @@
+"""Change-tracking dicts and sets for the state, so that a call's cost depends only on the keys it touches.
+
+One rule keeps the state safe: a method never gets a reference to a committed value that it could change in place. It
+gets one of these containers, an immutable value, or a copy that stands in for the committed value until the call ends.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, ItemsView, Iterable, Iterator, ValuesView
+from contextlib import suppress
+from functools import partial
+from itertools import chain, count, islice
+from typing import Any, Protocol, Self
+
+from raftkit_core.replicated.encoding.copying import Entries, Shape
+from raftkit_core.replicated.encoding.values import PLAIN, Backup, Tracked
+
+ABSENT: Any = object()
+
+_get, _set, _pop = dict.get, dict.__setitem__, dict.pop
+
+
+class Container(Protocol):
+    """A dict, set or deque of the state. :class:`StateDict` describes the attributes."""
+
+    entries: Entries
+    path: tuple[Any, ...]
+    seed: int
+
+    def __len__(self) -> int: ...
+
+    def roll_back(self) -> None: ...
+
+    def commit(self) -> None: ...
+
+    def committed(self) -> tuple[list[Any], list[Any] | None]:
+        """Return the committed keys and their values. A set or deque returns its items and None."""
+
+
+class Transaction(Protocol):
+    """The interface through which containers report changes to the current method call."""
+
+    is_open: bool
+    is_command: bool
+    is_working_copy: bool
+    """Whether this is the leader's working copy, which shares containers with the committed state."""
+    unsorted: list[StateDict]
+    """Dicts whose key order is wrong, because the current rollback re-inserted removed keys at the end."""
+    savepoints: list[Backup]
+    """Backups for undoing an inner command, which is a command that another command has called. Each running inner
+    command has one. It covers the mutable objects that do not track their own changes."""
+    undo_steps: list[Callable[[], Any]]
+    """Functions that undo the changes of commands called by other commands. If such an inner command fails, its
+    functions are called in reverse order."""
+
+    def enlist(self, container: Container) -> None:
+        """Register ``container`` before the current call first touches it, so that its changes are committed or rolled
+        back when the call ends."""
+
+    def own(self, parent: StateDict, key: Any, container: Any) -> Any:
+        """Return ``container``, which is ``parent[key]``, as one that this transaction may change."""
+
+    def refuse_change(self) -> None:
+        """Raises: ConfigError, because the state may change only in a command."""
+
+    def lend(self, shape: Shape, value: Any) -> Any:
+        """Return a committed value that is safe to pass to a method: the value itself if it is immutable, else a
+        copy."""
+
+
+class StateDict(dict[Any, Any], Tracked):
+    """A dict of the state whose values are immutable."""
+
+    __slots__ = ("_is_unsorted", "_order", "added", "before", "entries", "path", "seed", "transaction")
+
+    transaction: Transaction
+    entries: Entries
+    path: tuple[Any, ...]
+    """The attribute name and the keys that lead to this dict."""
+    seed: int
+    """The hash of ``path``. It is the start value for the hashes of this dict's entries."""
+    before: dict[Any, Any]
+    """The committed value of each key that the current call has touched; ABSENT for a key that did not exist."""
+    added: list[Any]
+    """The keys that the call has inserted, in order."""
+    _order: list[Any] | None
+    """Committed keys in insertion order, used to restore the order after a rollback. Removed keys stay in the list, so
+    a key's last occurrence gives its position. None until a key is removed."""
+    _is_unsorted: bool
+
+    def __new__(cls, *args: Any, **kwargs: Any) -> Any:
+        """Return a plain dict, so that code that copies ``x`` with ``type(x)(…)``, such as ``dataclasses.asdict``, gets
+        an ordinary dict."""
+        return dict(*args, **kwargs)
+
+    @classmethod
+    def empty(cls, transaction: Transaction, entries: Entries, path: tuple[Any, ...], seed: int) -> Self:
+        self = dict.__new__(cls)
+        self.transaction, self.entries, self.path, self.seed = transaction, entries, path, seed
+        self.before, self.added, self._order, self._is_unsorted = {}, [], None, False
+        return self
+
+    # --- changes ----------------------------------------------------------------------------------------------------
+
+    def __setitem__(self, key: Any, value: Any) -> None:
+        transaction, old = self.transaction, _get(self, key, ABSENT)
+        if not transaction.is_command:
+            transaction.refuse_change()
+        if key not in self.before:
+            self._touch(key, old)
+        if transaction.savepoints:
+            transaction.undo_steps.append(partial(self._put_back, key, old, len(self.added)))
+        if old is ABSENT:
+            self.added.append(key)
+        _set(self, key, value)
+
+    def __delitem__(self, key: Any) -> None:
+        transaction, old = self.transaction, _get(self, key, ABSENT)
+        if old is ABSENT:
+            raise KeyError(key)
+        if not transaction.is_command:
+            transaction.refuse_change()
+        if key not in self.before:
+            self._touch(key, old)
+        if self._order is None:
+            self._order = list(islice(dict.keys(self), len(self) - len(self.added)))
+        if transaction.savepoints:
+            transaction.undo_steps.append(partial(self._put_back, stored_key(self, key), old, len(self.added)))
+        _pop(self, key)
+
+    def _touch(self, key: Any, old: Any) -> None:
+        if type(key) not in self.entries.exact_keys:
+            key = stored_key(self, key)
+        if not self.before:
+            self.transaction.enlist(self)
+        self.before[key] = old
+
+    def __missing__(self, key: Any) -> Any:
+        if self.entries.default_factory is None:
+            raise KeyError(key)
+        value = self.entries.default_factory()
+        if self.transaction.is_command:
+            self[key] = value
+        return value
+
+    def pop(self, key: Any, default: Any = ABSENT) -> Any:
+        if key not in self:
+            if default is ABSENT:
+                raise KeyError(key)
+            return default
+        value = self[key]
+        del self[key]
+        return value
+
+    def popitem(self) -> tuple[Any, Any]:
+        if not self:
+            raise KeyError("popitem(): dictionary is empty")
+        key = next(reversed(self))
+        value = self.pop(key)
+        _set(self, key, None)
+        dict.popitem(self)  # frees the empty slots at the end, which the next popitem() would have to skip
+        return key, value
+
+    def setdefault(self, key: Any, default: Any = None) -> Any:
+        if key not in self:
+            self[key] = default
+        return self[key]
+
+    def update(self, /, *args: Any, **kwargs: Any) -> None:
+        for key, value in dict(*args, **kwargs).items():
+            self[key] = value
+
+    def __ior__(self, other: Any) -> Self:  # type: ignore[misc]
+        self.update(other)
+        return self
+
+    def clear(self) -> None:
+        for key in list(dict.keys(self)):
+            del self[key]
+
+    # --- reads that depend on the order -----------------------------------------------------------------------------
+
+    def __iter__(self) -> Iterator[Any]:
+        """Iterate in insertion order. Overriding this method also makes ``dict(x)``, ``{**x}`` and ``x | y`` call
+        ``keys`` and ``__getitem__`` instead of reading the dict's storage directly."""
+        return dict.__iter__(self.in_order())
+
+    def __reversed__(self) -> Iterator[Any]:
+        return dict.__reversed__(self.in_order())
+
+    def keys(self) -> Any:
+        return dict.keys(self.in_order())
+
+    def values(self) -> Any:
+        return dict.values(self.in_order())
+
+    def items(self) -> Any:
+        return dict.items(self.in_order())
+
+    def __repr__(self) -> str:
+        return dict.__repr__(self.in_order())
+
+    def copy(self) -> dict[Any, Any]:
+        return dict(self.items())
+
+    def __reduce_ex__(self, protocol: Any) -> Any:
+        """``copy.copy`` and ``copy.deepcopy`` make a plain dict."""
+        return dict, (), None, None, iter(self.items())
+
+    def in_order(self) -> Self:
+        """Restore the insertion order if a rollback has re-inserted keys at the end."""
+        if self._is_unsorted:
+            positions = dict(zip(chain(self._order or (), self.added), count()))
+            keys = sorted(dict.keys(self), key=positions.__getitem__)
+            content = dict(zip(keys, map(partial(_get, self), keys), strict=True))
+            dict.clear(self)
+            dict.update(self, content)
+            self._is_unsorted = False
+        return self
+
+    # --- the end of a call ------------------------------------------------------------------------------------------
+
+    def _put_back(self, key: Any, old: Any, added: int) -> None:
+        """Undo one change by restoring ``key`` to ``old``. ``added`` is the length of ``self.added`` before that
+        change."""
+        del self.added[added:]
+        if old is ABSENT:
+            _pop(self, key, None)
+            return
+        if key not in self:
+            self._is_unsorted = True
+            self.transaction.unsorted.append(self)
+        _set(self, key, old)
+
+    def roll_back(self) -> None:
+        for key in self.added:
+            _pop(self, key, None)
+        for key, old in self.before.items():
+            self._put_back(key, old, 0)
+        self.before = {}
+
+    def replace_added(self, keys: dict[Any, Any]) -> None:
+        """Replace each newly inserted key by ``keys[key]``, the form that the key has after encoding and decoding."""
+        values = [_pop(self, key) for key in keys]
+        dict.update(self, zip(keys.values(), values, strict=True))
+        self.added = list(keys.values())
+
+    def commit(self) -> None:
+        self.before = {}
+        if self._order is not None:
+            self._order += self.added
+            if len(self._order) > 2 * len(self) + 16:
+                self.in_order()._order = None
+        if self.added:
+            self.added = []
+
+    def committed(self) -> tuple[list[Any], list[Any]]:
+        """Return the committed keys and their values as two lists. The lists are in insertion order, unless the current
+        call has touched this dict or :meth:`lost_order` returns something."""
+        if not self.before:
+            return list(dict.keys(self)), list(dict.values(self))
+        pairs = [pair for pair in dict.items(self) if pair[0] not in self.before]
+        pairs += [pair for pair in self.before.items() if pair[1] is not ABSENT]
+        return [key for key, _ in pairs], [value for _, value in pairs]
+
+    def lost_order(self) -> Iterator[Any] | None:
+        """If a rollback has left the keys out of order, return the committed keys from the newest to the oldest; else
+        None. Removed keys and repetitions are among them. Later changes do not affect the iterator."""
+        return reversed(self._order) if self._is_unsorted and self._order is not None else None
+
+
+class LendingDict(StateDict):
+    """A dict of the state whose values may be mutable: a method gets a copy of each value that it reads."""
+
+    __slots__ = ()
+
+    def __getitem__(self, key: Any) -> Any:
+        value, transaction = dict.__getitem__(self, key), self.transaction
+        if type(value) in PLAIN:
+            return value
+        if isinstance(value, Tracked):
+            return transaction.own(self, key, value) if transaction.is_working_copy else value
+        if not transaction.is_open:
+            return value
+        if self.before.get(key, value) is value and key in self:
+            lent = transaction.lend(self.entries.value_at(key), value)
+            if lent is not value:
+                if key not in self.before:
+                    self._touch(key, value)
+                _set(self, key, value := lent)
+        for savepoint in transaction.savepoints:
+            savepoint.add(value)
+        return value
+
+    def get(self, key: Any, default: Any = None) -> Any:
+        return self[key] if key in self else default  # noqa: SIM401 - this is get()
+
+    def values(self) -> Any:
+        return _Values(self) if self._is_lending() else super().values()
+
+    def items(self) -> Any:
+        return _Items(self) if self._is_lending() else super().items()
+
+    def __eq__(self, other: object) -> bool:
+        if self.entries.value.is_compared_as_copy:
+            return dict(self.items()) == (dict(other.items()) if isinstance(other, LendingDict) else other)
+        return dict.__eq__(self, other)
+
+    def __ne__(self, other: object) -> bool:
+        return not self == other
+
+    __hash__ = None  # type: ignore[assignment]
+
+    def _is_lending(self) -> bool:
+        return self.transaction.is_command or (self.transaction.is_open and not self.entries.value.is_frozen)
+
+
+class _Values(ValuesView[Any]):
+    def __init__(self, source: LendingDict) -> None:
+        super().__init__(source)
+        self.mapping = source
+
+    def __reversed__(self) -> Iterator[Any]:
+        return (self.mapping[key] for key in reversed(self.mapping))
+
+
+class _Items(ItemsView[Any, Any]):
+    def __init__(self, source: LendingDict) -> None:
+        super().__init__(source)
+        self.mapping = source
+
+    def __reversed__(self) -> Iterator[Any]:
+        return ((key, self.mapping[key]) for key in reversed(self.mapping))
+
+
+class StateSet(set[Any], Tracked):
+    """A change-tracking set in the state. Its attributes mean the same as those of :class:`StateDict`."""
+
+    __slots__ = ("before", "entries", "path", "seed", "transaction")
+
+    transaction: Transaction
+    entries: Entries
+    path: tuple[Any, ...]
+    seed: int
+    before: dict[Any, bool]
+    """For each item that the call has added or removed, whether the committed set has it."""
+
+    def __new__(cls, *args: Any) -> Any:
+        return set(*args)
+
+    @classmethod
+    def empty(cls, transaction: Transaction, entries: Entries, path: tuple[Any, ...], seed: int) -> Self:
+        self = set.__new__(cls)
+        self.transaction, self.entries, self.path, self.seed, self.before = transaction, entries, path, seed, {}
+        return self
+
+    def _toggle(self, items: Iterable[Any]) -> Self:
+        """Remove those of ``items`` that the set has, and add the others."""
+        transaction = self.transaction
+        for item in list(items):
+            if not transaction.is_command:
+                transaction.refuse_change()
+            if is_there := item in self:
+                item = stored_key(self, item)
+            if not self.before:
+                transaction.enlist(self)
+            self.before.setdefault(item, is_there)
+            if transaction.savepoints:
+                transaction.undo_steps.append(partial(set.add if is_there else set.discard, self, item))
+            (set.remove if is_there else set.add)(self, item)
+        return self
+
+    def add(self, item: Any) -> None:
+        self._toggle({item} - self)
+
+    def discard(self, item: Any) -> None:
+        if item in self:
+            self._toggle([frozenset(item) if isinstance(item, set) else item])
+
+    def remove(self, item: Any) -> None:
+        if item not in self:
+            raise KeyError(item)
+        self.discard(item)
+
+    def pop(self) -> Any:
+        if not self.transaction.is_command:
+            self.transaction.refuse_change()
+        item = set.pop(self)
+        set.add(self, item)
+        self._toggle([item])
+        return item
+
+    def clear(self) -> None:
+        self._toggle(self)
+
+    def update(self, *others: Iterable[Any]) -> None:
+        self._toggle(set().union(*others) - self)
+
+    def difference_update(self, *others: Iterable[Any]) -> None:
+        self._toggle(set().union(*others) & self)
+
+    def intersection_update(self, *others: Iterable[Any]) -> None:
+        self._toggle(self - self.intersection(*others))
+
+    def symmetric_difference_update(self, other: Iterable[Any]) -> None:
+        self._toggle(set(other))
+
+    def __ior__(self, other: Any) -> Self:  # type: ignore[misc]
+        return self._toggle(other - self)
+
+    def __isub__(self, other: Any) -> Self:  # type: ignore[misc]
+        return self._toggle(other & self)
+
+    def __iand__(self, other: Any) -> Self:  # type: ignore[misc]
+        return self._toggle(self - other)
+
+    def __ixor__(self, other: Any) -> Self:  # type: ignore[misc]
+        return self._toggle(other | set())
+
+    def __repr__(self) -> str:
+        return repr(set(self))
+
+    def __reduce_ex__(self, protocol: Any) -> Any:
+        return set, (list(self),)
+
+    def touched_items(self) -> list[Any]:
+        """Return the items that the current method call has added or removed at some point and that are in the set
+        now."""
+        return [stored_key(self, item) for item in self.before if item in self]
+
+    def roll_back(self) -> None:
+        self.replace_touched([item for item, was_there in self.before.items() if was_there])
+        self.before = {}
+
+    def replace_touched(self, items: Iterable[Any]) -> None:
+        for item in self.before:
+            set.discard(self, item)
+        for item in items:
+            set.add(self, item)
+
+    def commit(self) -> None:
+        self.before = {}
+
+    def committed(self) -> tuple[list[Any], None]:
+        """Return the committed items, and None in place of the list of values that a dict returns."""
+        if not self.before:
+            return list(self), None
+        kept = [item for item in self if item not in self.before]
+        return kept + [item for item, was_there in self.before.items() if was_there], None
+
+
+def stored_key(container: StateDict | StateSet, key: Any) -> Any:
+    """Return the key object in ``container`` that equals ``key``, such as 1.0 for 1. If none does, return ``key``."""
+    if type(key) in container.entries.exact_keys:
+        return key
+    probe = _Probe(key)
+    with suppress(AttributeError):  # a stored key's __eq__ may read attributes that the probe lacks
+        container.__contains__(probe)
+    return probe.key
+
+
+class _Probe:
+    """A lookup key that captures the stored key it compares equal to."""
+
+    __slots__ = ("key",)
+
+    def __init__(self, key: Any) -> None:
+        self.key = key
+
+    def __hash__(self) -> int:
+        return hash(self.key)
+
+    def __eq__(self, other: object) -> bool:
+        if other != self.key:
+            return False
+        self.key = other
+        return True

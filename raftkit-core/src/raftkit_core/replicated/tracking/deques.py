@@ -1,0 +1,268 @@
+"""A change-tracking deque for the state, so that an operation at either end costs the same at any length."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable, Iterator
+from functools import partial
+from itertools import count, islice
+from operator import index as as_int
+from typing import Any, Self, SupportsIndex
+
+from raftkit_core.replicated.encoding.copying import Entries
+from raftkit_core.replicated.encoding.values import PLAIN, Tracked
+from raftkit_core.replicated.tracking.containers import ABSENT, Transaction
+
+_get, _set = deque.__getitem__, deque.__setitem__
+
+
+class StateDeque(deque[Any], Tracked):
+    """A deque of the state. Like a ``LendingDict``, it gives a method a copy of each mutable item that it reads.
+
+    Changes are recorded by *position*. The committed items have the positions from 0 to ``committed_length - 1``, and
+    keep them while the current call adds and removes other items. So an item added on the left has a negative position.
+    """
+
+    __slots__ = ("before", "committed_length", "entries", "first", "path", "seed", "transaction")
+
+    transaction: Transaction
+    entries: Entries
+    path: tuple[Any, ...]
+    seed: int
+    before: dict[int, Any]
+    """The committed item at each position that the current call has touched; ABSENT if there was none."""
+    first: int
+    """The position of the leftmost item."""
+    committed_length: int
+
+    def __new__(cls, *args: Any, **kwargs: Any) -> Any:
+        """Return a plain deque. ``copy()``, ``+`` and ``*`` make their results with ``type(self)(…)``."""
+        return deque(*args, **kwargs)
+
+    @classmethod
+    def empty(
+        cls, transaction: Transaction, entries: Entries, path: tuple[Any, ...], seed: int, maxlen: int | None
+    ) -> Self:
+        self = deque.__new__(cls)
+        deque.__init__(self, (), maxlen)
+        self.transaction, self.entries, self.path, self.seed = transaction, entries, path, seed
+        self.commit()
+        return self
+
+    def load(self, items: Iterable[Any]) -> None:
+        """Append committed items from a snapshot."""
+        deque.extend(self, items)
+        self.commit()
+
+    # --- the changes from which all others are made -------------------------------------------------------------------
+
+    def _touch(self, index: int, old: Any) -> None:
+        if not self.before:
+            self.transaction.enlist(self)
+        self.before.setdefault(self.first + index, old)
+
+    def _record(self, index: int, old: Any, undo: Any, *arguments: Any) -> None:
+        """Record a change at ``index`` that is about to be made. ``undo(*arguments)`` takes it back."""
+        transaction = self.transaction
+        if not transaction.is_command:
+            transaction.refuse_change()
+        self._touch(index, old)
+        if transaction.savepoints:
+            transaction.undo_steps.append(partial(undo, *arguments))
+
+    def _push(self, item: Any, is_left: bool) -> None:
+        if len(self) == self.maxlen:
+            if not self:
+                return
+            self._drop(not is_left)
+        self._record(-1 if is_left else len(self), ABSENT, self._remove_end, is_left)
+        self._add_end(item, is_left)
+
+    def _drop(self, is_left: bool) -> None:
+        index = 0 if is_left else len(self) - 1
+        old = _get(self, index)
+        self._record(index, old, self._add_end, old, is_left)
+        self._remove_end(is_left)
+
+    def _add_end(self, item: Any, is_left: bool) -> None:
+        (deque.appendleft if is_left else deque.append)(self, item)
+        self.first -= is_left
+
+    def _remove_end(self, is_left: bool) -> None:
+        (deque.popleft if is_left else deque.pop)(self)
+        self.first += is_left
+
+    def __setitem__(self, index: SupportsIndex, item: Any) -> None:  # type: ignore[override]
+        old = _get(self, index)
+        self._record(as_int(index) % len(self), old, _set, self, index, old)
+        _set(self, index, item)
+
+    # --- reads --------------------------------------------------------------------------------------------------------
+
+    def _lent(self, index: int, item: Any) -> Any:
+        """Return ``item``, which is at ``index``, in a form that a method may change."""
+        transaction = self.transaction
+        if type(item) in PLAIN or isinstance(item, Tracked) or not transaction.is_open:
+            return item
+        if self.before.get(self.first + index, item) is item:
+            lent = transaction.lend(self.entries.value, item)
+            if lent is not item:
+                self._touch(index, item)
+                _set(self, index, item := lent)
+        for savepoint in transaction.savepoints:
+            savepoint.add(item)
+        return item
+
+    def __getitem__(self, index: SupportsIndex) -> Any:  # type: ignore[override]
+        item = _get(self, index)
+        return self._lent(as_int(index) % len(self), item)
+
+    def __iter__(self) -> Iterator[Any]:
+        items = deque.__iter__(self)
+        return items if self.entries.value.is_immutable else map(self._lent, count(), items)
+
+    def __reversed__(self) -> Iterator[Any]:
+        items = deque.__reversed__(self)
+        return items if self.entries.value.is_immutable else map(self._lent, count(len(self) - 1, -1), items)
+
+    def _compared(self) -> deque[Any]:
+        return deque(self) if self.entries.value.is_compared_as_copy else self
+
+    def __contains__(self, item: object) -> bool:
+        return deque.__contains__(self._compared(), item)
+
+    def index(self, item: Any, /, *bounds: int) -> int:
+        return deque.index(self._compared(), item, *bounds)
+
+    def count(self, item: Any, /) -> int:
+        return deque.count(self._compared(), item)
+
+    def __eq__(self, other: object) -> bool:
+        return deque.__eq__(self._compared(), other._compared() if isinstance(other, StateDeque) else other)
+
+    def __ne__(self, other: object) -> bool:
+        return not self == other
+
+    def __repr__(self) -> str:
+        return repr(deque(deque.__iter__(self), self.maxlen))
+
+    def __reduce_ex__(self, protocol: Any) -> Any:
+        """``copy.deepcopy`` makes a plain deque."""
+        return deque, ((), self.maxlen), None, iter(self)
+
+    # --- the other changes --------------------------------------------------------------------------------------------
+
+    def append(self, item: Any, /) -> None:
+        self._push(item, False)
+
+    def appendleft(self, item: Any, /) -> None:
+        self._push(item, True)
+
+    def pop(self) -> Any:  # type: ignore[override]
+        return self._take(False)
+
+    def popleft(self) -> Any:
+        return self._take(True)
+
+    def _take(self, is_left: bool) -> Any:
+        if not self:
+            raise IndexError("pop from an empty deque")
+        item = self[0 if is_left else -1]
+        self._drop(is_left)
+        return item
+
+    def extend(self, items: Iterable[Any], /) -> None:
+        for item in list(items) if items is self else items:
+            self._push(item, False)
+
+    def extendleft(self, items: Iterable[Any], /) -> None:
+        for item in list(items) if items is self else items:
+            self._push(item, True)
+
+    def __iadd__(self, items: Iterable[Any], /) -> Self:
+        self.extend(items)
+        return self
+
+    def __imul__(self, times: int, /) -> Self:
+        if times <= 0:
+            self.clear()
+        self.extend(list(self) * (times - 1))
+        return self
+
+    def clear(self) -> None:
+        while self:
+            self._drop(False)
+
+    def rotate(self, steps: int = 1, /) -> None:
+        right = as_int(steps) % max(len(self), 1)
+        is_leftwards = 2 * right > len(self)
+        for _ in range(len(self) - right if is_leftwards else right):
+            self._push(self._take(is_leftwards), not is_leftwards)
+
+    def reverse(self) -> None:
+        items = list(self)
+        self.clear()
+        self.extendleft(items)
+
+    def insert(self, index: int, item: Any, /) -> None:
+        if len(self) == self.maxlen:
+            raise IndexError("deque already at its maximum size")
+        at = slice(index).indices(len(self))[1]
+        self._replace(at, at, [item])
+
+    def __delitem__(self, index: SupportsIndex) -> None:  # type: ignore[override]
+        _get(self, index)  # raises IndexError as a deque does
+        at = as_int(index) % len(self)
+        self._replace(at, at + 1, [])
+
+    def remove(self, item: Any, /) -> None:
+        del self[self.index(item)]
+
+    def _replace(self, start: int, end: int, items: list[Any]) -> None:
+        """Replace the items from ``start`` to ``end`` by ``items``, working from the nearer end of the deque."""
+        is_left = start < len(self) - end
+        aside = [self._take(is_left) for _ in range(start if is_left else len(self) - end)]
+        for _ in range(end - start):
+            self._drop(is_left)
+        for item in (*items, *reversed(aside)):
+            self._push(item, is_left)
+
+    # --- the end of a call --------------------------------------------------------------------------------------------
+
+    def item_at(self, position: int) -> Any:
+        """Return the item that is at ``position`` now; ABSENT if there is none."""
+        index = position - self.first
+        return _get(self, index) if 0 <= index < len(self) else ABSENT
+
+    def replace_items(self, items: dict[int, Any]) -> None:
+        """Store ``items`` at their positions, without recording a change."""
+        for position, item in items.items():
+            _set(self, position - self.first, item)
+
+    def roll_back(self) -> None:
+        while self and self.first < 0:
+            self._remove_end(True)
+        while self and self.first + len(self) > self.committed_length:
+            self._remove_end(False)
+        if not self:
+            self.first = 0
+        while self.first > 0:
+            self._add_end(None, True)
+        while len(self) < self.committed_length:
+            self._add_end(None, False)
+        self.replace_items({position: old for position, old in self.before.items() if old is not ABSENT})
+        self.before = {}
+
+    def commit(self) -> None:
+        self.before, self.first, self.committed_length = {}, 0, len(self)
+
+    def committed(self) -> tuple[list[Any], None]:
+        """Return the committed items, and None in place of the list of values that a dict returns."""
+        if not self.before:
+            return list(deque.__iter__(self)), None
+        items = [None] * max(self.first, 0) + list(islice(deque.__iter__(self), max(-self.first, 0), None))
+        items = (items + [None] * (self.committed_length - len(items)))[: self.committed_length]
+        for position, old in self.before.items():
+            if old is not ABSENT:
+                items[position] = old
+        return items, None

@@ -1,0 +1,117 @@
+"""Protects the state from C code that reads a dict's storage directly.
+
+A dict of the state gives a method copies of its values, but ``msgspec.convert`` and pydantic 2.11 bypass its methods
+and would pass on the committed values. Such a read cannot be intercepted. So a method that may lead to one runs under a
+profiler, which replaces the values by their copies just before. Other methods pay nothing.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterable, Iterator
+from functools import cache, cached_property, partial
+from types import CodeType, FrameType, FunctionType, MethodType, ModuleType
+from typing import Any
+
+import msgspec
+
+from raftkit_core.replicated.encoding import models
+from raftkit_core.replicated.tracking.containers import LendingDict
+from raftkit_core.replicated.tracking.deques import StateDeque
+from raftkit_core.util.profiling import beside_profilers, profiled
+
+_NOT_SEARCHED = frozenset(("raftkit_core", "msgspec", "pydantic", "pydantic_core", *sys.stdlib_module_names))
+
+
+def may_read_directly(function: Callable[..., Any], classes: Iterable[type]) -> bool:
+    """Whether the names in ``function`` lead to such C code. An attribute may be one of any class or module that was
+    named on the way, or of one of the ``classes``."""
+    names, owners = set[str](), list[Any](classes)
+    pending, seen = list[Any]([function]), set[int]()
+    while pending:
+        for each in map(_unwrapped, pending):
+            if id(each) in seen:
+                continue
+            seen.add(id(each))
+            if each is msgspec.convert or models.reads_dicts_directly(each):
+                return True
+            if issubclass(type(each), type | ModuleType):
+                owners.append(each)
+            elif type(each) is FunctionType and _is_searched(each.__module__):
+                names.update(own := set(_names_in(each.__code__)))
+                pending += [each.__globals__[name] for name in own if name in each.__globals__]
+                pending += [getattr(each, "__wrapped__", None), *map(_content, each.__closure__ or ())]
+            elif _is_searched(type(each).__module__):
+                pending.append(type(each))
+        spaces = [vars(base) for owner in owners for base in getattr(owner, "__mro__", (owner,))]
+        found = (space[name] for space in spaces for name in names.union(_IMPLICIT).intersection(space))
+        pending = [each for each in found if id(_unwrapped(each)) not in seen]
+    return "convert" in names  # it may be imported within a function
+
+
+_IMPLICIT = ("__init__", "__call__")
+_CACHED_FUNCTION = type(cache(len))
+
+
+def _unwrapped(thing: Any) -> Any:
+    kind = type(thing)  # isinstance() would wake a lazy object
+    if issubclass(kind, property):
+        return thing.fget
+    if issubclass(kind, cached_property | partial):
+        return thing.func
+    if issubclass(kind, staticmethod | classmethod | MethodType):
+        return thing.__func__
+    if kind is _CACHED_FUNCTION:
+        return thing.__wrapped__
+    return thing.function if kind.__module__ == "raftkit_core.replicated.methods" else thing
+
+
+def _content(cell: Any) -> Any:
+    try:
+        return cell.cell_contents
+    except ValueError:  # the variable has no value yet
+        return None
+
+
+def _is_searched(module: object) -> bool:
+    return str(module).partition(".")[0] not in _NOT_SEARCHED
+
+
+def _names_in(code: CodeType) -> Iterator[str]:
+    yield from code.co_names
+    for each in code.co_consts:
+        if isinstance(each, CodeType):
+            yield from _names_in(each)
+
+
+def run_guarded(function: Callable[..., Any], *args: Any) -> Any:
+    """Call ``function``. Before C code may read one of the state's dicts, give that dict copies of its values."""
+    return beside_profilers(_run_guarded, function, *args)
+
+
+def _run_guarded(function: Callable[..., Any], *args: Any) -> Any:
+    outer = hook if isinstance(hook := sys.getprofile(), FunctionType) else None
+    handed_out: dict[int, LendingDict] = {}
+
+    def on_event(frame: FrameType, event: str, subject: Any) -> None:
+        if event == "return" and isinstance(subject, LendingDict):
+            handed_out[id(subject)] = subject
+        elif event == "c_call" and (subject is msgspec.convert or models.is_direct_reader(subject)):
+            local = object()  # whether the argument of getrefcount() counts depends on the version of Python
+            for each in handed_out.values():
+                # The profiler does not see the arguments. But a dict that the method no longer holds is not among
+                # them, and copying it would cost its size. Beyond the references of a local variable, it has those
+                # from its parent, from handed_out and, once it is touched, from the transaction.
+                if sys.getrefcount(each) > sys.getrefcount(local) + 2 + bool(each.before):
+                    _lend_all(each)
+        if outer is not None:
+            outer(frame, event, subject)
+
+    with profiled(on_event):
+        return function(*args)
+
+
+def _lend_all(container: LendingDict | StateDeque) -> None:
+    for each in list(container.values() if isinstance(container, dict) else container):
+        if isinstance(each, LendingDict | StateDeque):
+            _lend_all(each)

@@ -1,0 +1,89 @@
+"""Change-tracking forms of ``defaultdict``, ``Counter`` and ``OrderedDict``. Their copies have the original types."""
+
+from __future__ import annotations
+
+from collections import Counter, OrderedDict, defaultdict
+from collections.abc import Callable
+from operator import eq
+from typing import Any
+
+from raftkit_core.replicated.tracking.containers import LendingDict, StateDict, stored_key
+
+
+class StateCounter(Counter[Any], StateDict):
+    """The methods of ``Counter`` make all their changes through those of ``StateDict``."""
+
+    def __new__(cls, /, *args: Any, **kwargs: Any) -> Any:
+        return Counter(*args, **kwargs)
+
+    def __repr__(self) -> str:
+        return repr(self.copy())
+
+    def __reduce_ex__(self, protocol: Any) -> Any:
+        return Counter, (dict(self),)
+
+
+class _StandIn(LendingDict):
+    """Stands in for a subclass of dict that is written in C, and that therefore cannot be a base class here."""
+
+    __slots__ = ()
+
+    def __repr__(self) -> str:
+        return repr(self.copy())
+
+    def __or__(self, other: Any) -> Any:
+        return self.copy() | other
+
+    def __ror__(self, other: Any) -> Any:
+        return other | self.copy()
+
+    def __reduce_ex__(self, protocol: Any) -> Any:
+        return self.copy().__reduce__()
+
+
+class StateDefaultDict(_StandIn):
+    __slots__ = ()
+
+    def __new__(cls, /, *args: Any, **kwargs: Any) -> Any:
+        return defaultdict(*args, **kwargs)
+
+    @property
+    def default_factory(self) -> Callable[[], Any] | None:
+        return self.entries.default_factory
+
+    def copy(self) -> defaultdict[Any, Any]:
+        return defaultdict(self.default_factory, self.items())
+
+
+class StateOrderedDict(_StandIn):
+    __slots__ = ()
+
+    def __new__(cls, /, *args: Any, **kwargs: Any) -> Any:
+        return OrderedDict(*args, **kwargs)
+
+    def copy(self) -> OrderedDict[Any, Any]:
+        return OrderedDict(self.items())
+
+    def move_to_end(self, key: Any, last: bool = True) -> None:
+        if key not in self:
+            raise KeyError(key)
+        for each in [stored_key(self, key)] if last else [each for each in self if each != key]:
+            self[each] = self.pop(each)
+
+    def popitem(self, last: bool = True) -> tuple[Any, Any]:
+        if last or not self:
+            return super().popitem()
+        key = next(iter(self))
+        return key, self.pop(key)
+
+    def __eq__(self, other: object) -> bool:
+        if isinstance(other, OrderedDict | StateOrderedDict) and not all(map(eq, self, other)):
+            return False
+        return super().__eq__(other)
+
+
+STATE_MAPPINGS: dict[type, type[StateDict]] = {
+    Counter: StateCounter,
+    defaultdict: StateDefaultDict,
+    OrderedDict: StateOrderedDict,
+}

@@ -1,0 +1,326 @@
+"""The timers and the id counter of a replicated object. Both are replicated state, kept beside its attributes.
+
+A command's changes are collected first, and take effect only when the command commits. The leader proposes a
+:class:`Fire` entry for each timer that is due. That entry removes the timer, or moves one that repeats to its next
+due time, and runs its command. So a timer fires once however many such entries the leaders propose.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from functools import partial
+from heapq import merge
+from itertools import chain, islice, takewhile
+from typing import Any
+from weakref import WeakSet
+from zlib import crc32
+
+import msgspec
+
+from raftkit_core.errors import CommandRejected
+from raftkit_core.kv.ordered_keys import OrderedKeys
+from raftkit_core.replicated.encoding.snapshot_frames import frame, frames_of
+from raftkit_core.replicated.tracking.containers import Transaction
+
+MAX_TIMERS = 2_000_000
+MAX_TIMER_BYTES = 64 * 1024
+"""Size limit of a timer's encoded key and call together."""
+RETRY_MS = (60_000, 600_000, 3_600_000, 86_400_000)
+"""How long a timer is put off after each failure."""
+
+TIMERS_FRAME = "<timers>"  # stored format
+LAST_ID_FRAME = "<last id>"  # stored format
+"""Names of snapshot frames. No attribute can have these names."""
+
+_DIGITS = 16
+_SHARDS = 64
+_encode = msgspec.msgpack.encode
+
+
+class Fire(msgspec.Struct, frozen=True, omit_defaults=True, tag="<timer>"):  # stored format
+    """The command that fires the earliest timer. It does nothing if that timer is not due at the entry's time."""
+
+    key: bytes | None = None
+    """Fire this timer instead of the earliest. A leader that has no space chooses the timers that free space."""
+    is_skipped: bool = False
+    """Remove the timer without running its command. Set for an entry that an operator has skipped."""
+    begins_with: int = 0
+    """Only for the leader's working copy: do not run the timer yet, but mark it as one of so many that begin."""
+    failure: str = ""
+    """Only for the leader's working copy: do not run the timer, but put it off for this reason."""
+
+
+class Timer(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
+    """A scheduled command, as stored in snapshots."""
+
+    key: bytes
+    due_ms: int
+    number: int
+    """Orders timers with the same ``due_ms``: it grows with every timer."""
+    method: str
+    body: bytes
+    """The encoded call."""
+    call_hash: int
+    """A hash of the call that is the same on every node. ``body`` may differ, for example in the order of a set."""
+    period_ms: int = 0
+    """The timer repeats at this interval; 0 if it fires once."""
+    begun_with: int = 0
+    """The size of the round in which a leader has announced to run the command; see ``TimerGuard``."""
+    failures: int = 0
+    failure: str = ""
+    """Why the leader could not run the command at the last attempt."""
+
+    def position(self) -> str:
+        """A string that sorts in the order of firing, and ends with the key."""
+        return f"{self.due_ms:016x}{self.number:016x}{self.key.decode('latin-1')}"
+
+    def hashed(self) -> int:
+        period = (self.period_ms,) if self.period_ms else ()
+        return crc32(_encode((self.key, self.due_ms, self.number, *period)), self.call_hash) ** 2
+
+    def repeated(self, time_ms: int) -> Timer:
+        """This timer at its first due time after ``time_ms``. Due times that have passed are left out."""
+        periods = (time_ms - self.due_ms) // self.period_ms + 1
+        due_ms = self.due_ms + periods * self.period_ms
+        return msgspec.structs.replace(self, due_ms=due_ms, begun_with=0, failures=0, failure="")
+
+    def failed(self, failure: str, time_ms: int) -> Timer:
+        """This timer, put off after an attempt that may have harmed the leader."""
+        due_ms = time_ms + RETRY_MS[min(self.failures, len(RETRY_MS) - 1)]
+        return msgspec.structs.replace(self, due_ms=due_ms, begun_with=0, failures=self.failures + 1, failure=failure)
+
+
+_decode_timers = msgspec.msgpack.Decoder(list[Timer]).decode
+
+
+class _Table:
+    """Timers by key, spread over several dicts. Growing one dict of a million would block the event loop."""
+
+    def __init__(self) -> None:
+        self._shards: list[dict[bytes, Timer]] = [{} for _ in range(_SHARDS)]
+        self.count = 0
+
+    def __getitem__(self, key: bytes) -> Timer:
+        return self._shards[hash(key) % _SHARDS][key]
+
+    def get(self, key: bytes) -> Timer | None:
+        return self._shards[hash(key) % _SHARDS].get(key)
+
+    def add(self, timer: Timer) -> None:
+        self._shards[hash(timer.key) % _SHARDS][timer.key] = timer
+        self.count += 1
+
+    def pop(self, key: bytes) -> Timer | None:
+        timer = self._shards[hash(key) % _SHARDS].pop(key, None)
+        self.count -= timer is not None
+        return timer
+
+
+class _View:
+    """The timers as they were at one moment, for reading them piece by piece while commands are applied."""
+
+    def __init__(self, table: _Table, positions: list[list[str]]) -> None:
+        self._table = table
+        self._positions = positions
+        self.removed: dict[bytes, Timer] = {}
+        """For each key, the first timer that was removed since that moment."""
+
+    def __iter__(self) -> Iterator[Timer]:
+        for key in map(key_at, chain.from_iterable(self._positions)):
+            yield self.removed.get(key) or self._table[key]
+
+
+class Timers:
+    """The pending timers by key, and the last id. ``freeing`` names the commands that free space."""
+
+    def __init__(self, freeing: Collection[str]) -> None:
+        self._freeing = freeing
+        self._timers = _Table()
+        self._freeing_order, self._other_order = OrderedKeys(), OrderedKeys()
+        """The positions of the timers whose commands free space, and of all others."""
+        self.failed: dict[int, Timer] = {}
+        """The timers that have a ``failure``, by number."""
+        self._views: WeakSet[_View] = WeakSet()
+        self._last_id = 0
+        self._hash = 0
+        """The sum of the hashes of all timers."""
+        # Changes of the current command:
+        self.has_changes = False
+        self._changes: dict[bytes, Timer | None] = {}
+        self._added = 0
+        self._new_last_id = 0
+
+    # --- within a method ----------------------------------------------------------------------------------------------
+
+    def get(self, key: bytes) -> Timer | None:
+        return self._changes[key] if key in self._changes else self._kept(key)
+
+    def _kept(self, key: bytes) -> Timer | None:
+        return self._timers.get(key)
+
+    @property
+    def count(self) -> int:
+        return self._timers.count
+
+    @property
+    def last_id(self) -> int:
+        """No timer has a higher number, and all later ones will."""
+        return self._last_id
+
+    def failed_timer(self, number: int) -> Timer | None:
+        return self.failed.get(number)
+
+    def new_id(self, transaction: Transaction, log_index: int) -> int:
+        """Return an id above all earlier ones. It is at least ``log_index``, which jumps ahead after a restore from a
+        backup, so that the ids that were given out after the backup are not used again."""
+        if transaction.savepoints:
+            transaction.undo_steps.append(partial(setattr, self, "_new_last_id", self._new_last_id))
+        self.has_changes = True
+        self._new_last_id = max(self._new_last_id + 1, self._last_id + 1, log_index)
+        return self._new_last_id
+
+    def add(self, transaction: Transaction, timer: Timer) -> None:
+        """Add ``timer``, in place of one with the same key. Raises: CommandRejected beyond a limit."""
+        if (size_bytes := len(timer.key) + len(timer.body)) > MAX_TIMER_BYTES:
+            raise CommandRejected(
+                f"the timer for {timer.method}() takes {size_bytes} bytes, MAX_TIMER_BYTES is {MAX_TIMER_BYTES}",
+                hint="keep the data in an attribute, and pass its id",
+            )
+        if self.count + self._added >= MAX_TIMERS and self.get(timer.key) is None:
+            raise CommandRejected(
+                f"there are too many timers, MAX_TIMERS is {MAX_TIMERS}",
+                hint="cancel timers that are no longer needed, or let one timer handle many items",
+            )
+        self._change(transaction, timer.key, timer)
+
+    def cancel(self, transaction: Transaction, key: bytes) -> bool:
+        if self.get(key) is None:
+            return False
+        self._change(transaction, key, None)
+        return True
+
+    def _change(self, transaction: Transaction, key: bytes, timer: Timer | None) -> None:
+        if transaction.savepoints:
+            transaction.undo_steps.append(partial(self.set, key, self.get(key)))
+        self.set(key, timer)
+
+    def set(self, key: bytes, timer: Timer | None) -> None:
+        self.has_changes = True
+        self._added += (timer is not None) - (self.get(key) is not None)
+        self._changes[key] = timer
+
+    # --- the end of a command -----------------------------------------------------------------------------------------
+
+    def commit(self) -> int:
+        """Keep the current command's changes, and return by how much they change the state's hash."""
+        before = self._hash + self._last_id
+        for key, timer in self._changes.items():
+            if timer is not self._timers.get(key):
+                self._remove(key)
+                if timer is not None:
+                    self._insert(timer)
+        self._last_id = max(self._last_id, self._new_last_id)
+        self.roll_back()
+        return self._hash + self._last_id - before
+
+    def apply(self, changes: Iterable[tuple[bytes, Timer | None]], last_id: int) -> int:
+        """As :meth:`commit`, for the changes of a command that the leader has run."""
+        self._changes, self._new_last_id = dict(changes), last_id
+        return self.commit()
+
+    def roll_back(self) -> None:
+        self.has_changes, self._changes, self._added, self._new_last_id = False, {}, 0, 0
+
+    def _insert(self, timer: Timer) -> None:
+        self._timers.add(timer)
+        if timer.failure:
+            self.failed[timer.number] = timer
+        self._order_of(timer).add(timer.position())
+        self._hash += timer.hashed()
+
+    def _remove(self, key: bytes) -> None:
+        if (timer := self._timers.pop(key)) is not None:
+            for view in self._views or ():
+                view.removed.setdefault(key, timer)
+            self._order_of(timer).remove(timer.position())
+            if timer.failure:
+                del self.failed[timer.number]
+            self._hash -= timer.hashed()
+
+    def _order_of(self, timer: Timer) -> OrderedKeys[str]:
+        return self._freeing_order if timer.method in self._freeing else self._other_order
+
+    # --- firing -------------------------------------------------------------------------------------------------------
+
+    def earliest(self) -> Timer | None:
+        firsts = [first for order in (self._freeing_order, self._other_order) for first in _first_of(order)]
+        return self._timers[key_at(min(firsts))] if firsts else None
+
+    def due(self, time_ms: int, limit: int, has_space: bool) -> Sequence[Fire]:
+        """Return a command for each of the first ``limit`` timers that are due at ``time_ms``."""
+        return [Fire(None if has_space else timer.key) for timer in self.due_timers(time_ms, limit, has_space)]
+
+    def due_timers(self, time_ms: int, limit: int, has_space: bool) -> list[Timer]:
+        positions = self._freeing_order.iterate_from("")
+        if has_space:
+            positions = iter(merge(positions, self._other_order.iterate_from("")))
+        due = islice(takewhile(f"{time_ms + 1:016x}".__gt__, positions), limit)
+        return [self._timers[key_at(position)] for position in due]
+
+    def take(self, fire: Fire, time_ms: int) -> Timer | None:
+        """Remove and return the timer that ``fire`` refers to, if it is due at ``time_ms``. A timer that repeats is
+        set again before its command runs, so the command can cancel it, and does not end it by failing."""
+        timer = self.earliest() if fire.key is None else self._timers.get(fire.key)
+        if timer is None or timer.due_ms > time_ms:
+            return None
+        self._remove(timer.key)
+        if timer.period_ms and not fire.is_skipped:
+            self._insert(timer.repeated(time_ms))
+        return timer
+
+    # --- as a whole ---------------------------------------------------------------------------------------------------
+
+    def frames(self) -> Iterator[bytes]:
+        """Return the snapshot frames of the timers as they are now. A class that uses neither timers nor ids has
+        none."""
+        if not self._last_id:
+            return iter(())
+        last_id = frame(LAST_ID_FRAME, _encode(self._last_id))
+        return chain([last_id], frames_of(TIMERS_FRAME, self._view(), _encode))
+
+    def _view(self) -> _View:
+        view = _View(self._timers, self._freeing_order.parts() + self._other_order.parts())
+        self._views.add(view)
+        return view
+
+    def load(self, name: str, encoded: Any) -> None:
+        """Load a snapshot frame if it is one of :meth:`frames`. Raises: msgspec.DecodeError, ValueError."""
+        if name == LAST_ID_FRAME:
+            self._last_id = msgspec.msgpack.decode(encoded, type=int)
+        elif name == TIMERS_FRAME:
+            for timer in _decode_timers(encoded):
+                if self._timers.get(timer.key) is not None:
+                    raise ValueError("two timers have the same key")
+                self._insert(timer)
+
+    def __iter__(self) -> Iterator[Timer]:
+        return iter(self._view())
+
+    def copy(self) -> Timers:
+        other = Timers(self._freeing)
+        other._last_id = self._last_id
+        for timer in self:
+            other._insert(timer)
+        return other
+
+    def digested(self) -> bytes:  # stored format
+        """The bytes that the timers add to the state's digest."""
+        return b" %x %x" % (self._last_id, self._hash) if self._last_id else b""
+
+
+def _first_of(order: OrderedKeys[str]) -> Iterator[str]:
+    return islice(order.iterate_from(""), 1)
+
+
+def key_at(position: str) -> bytes:
+    return position[2 * _DIGITS :].encode("latin-1")

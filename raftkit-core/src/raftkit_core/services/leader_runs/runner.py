@@ -1,0 +1,412 @@
+"""Runs the application's commands on the leader's working copy, and appends their effects in place of the calls.
+
+Calls run in the order of their arrival. They are held while there is no working copy, or while a slow one runs; the
+commands of sessions and locks pass meanwhile. A command can be undone until it is kept, and it is then appended in the
+same loop step, so the copy always equals the state at the end of the log.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future
+from functools import partial
+from math import inf
+from typing import Any, NamedTuple, Protocol
+
+from raftkit_core.errors import BadCommand, CommandRejected, Overloaded, RaftError
+from raftkit_core.replicated.tracking.timers import Fire
+from raftkit_core.runtime.batches import check_of
+from raftkit_core.runtime.inbox import ClientWrite, definite, refuse
+from raftkit_core.runtime.stalls import STALL_SECONDS
+from raftkit_core.runtime.views import QueueView, SessionsView, WriteLimitView
+from raftkit_core.services.leader_runs.copy_keeper import CopyKeeper
+from raftkit_core.services.leader_runs.held_calls import HeldCall, HeldCalls
+from raftkit_core.services.leader_runs.session_forecast import SessionForecast
+from raftkit_core.services.leader_runs.slow_methods import SlowMethods
+from raftkit_core.state_machine.effects import MAX_EFFECT_BYTES, EffectMachine, WorkingCopy
+from raftkit_core.types.entry import EFFECTS, ENVELOPE_VERSION, EffectEnvelope, Envelope, encode_envelope
+from raftkit_core.types.log_id import LogId
+
+STUCK_TIMERS_MAX = 8
+"""While this many threads still run timers that were too slow, all timers are put off."""
+STEP_SECONDS = 0.01
+STEP_BYTES = 1024 * 1024
+"""Other asyncio tasks run after commands that took this time, or whose effects have this size."""
+
+
+class _Core(QueueView, SessionsView, WriteLimitView, Protocol): ...
+
+
+class _Run(NamedTuple):
+    """The run of the first held call, in a thread."""
+
+    copy: WorkingCopy
+    command: Any
+    began: float
+    thread: Future[bytes]
+
+
+def _method_of(command: Any, timer: Any) -> type | str:
+    """The key under which ``SlowMethods`` knows the method that ``command`` has run. A ``Fire`` with a key may
+    only have marked its timer."""
+    return type(command) if timer is None or command.key is not None else str(timer.method)
+
+
+class LeaderRuns:
+    """Turns calls into entries with effects while this node leads. It is the ``WriteStage`` of the loop."""
+
+    def __init__(self, core: _Core, effects: EffectMachine) -> None:
+        self._core, self._engine, self._now = core, core.engine, core.clock.monotonic
+        self._machine, self._since = core.worker.machine, effects.leader_runs_from
+        self._held = HeldCalls(effects.name, core.config.max_uncommitted_bytes)
+        self._keeper = CopyKeeper(core, effects, partial(core.notify, self.advance))
+        self._forecast = SessionForecast(core.worker.system, core.sessions)
+        self._slow = SlowMethods(self._now)
+        self._large_bytes = effects.large_call_bytes
+        self._leadership: LogId | None = None
+        self._is_pausing = False
+        self._run: _Run | None = None
+        self._kept: list[HeldCall] = []
+        self._entries: list[bytes] = []
+        """The entries of the ``_kept`` calls, which this loop step will append."""
+        self._entry_bytes = 0
+
+    # --- what the node calls ------------------------------------------------------------------------------------------
+
+    @property
+    def is_on(self) -> bool:
+        return self._core.worker.system.level(self._machine.name) >= self._since
+
+    def take_calls(self, writes: Sequence[ClientWrite], now: float) -> list[ClientWrite]:
+        """Run or hold the application's calls among ``writes``, and return the other writes."""
+        others = [other for write in writes for other in self._held.take_from(write)]
+        self.advance(now)
+        return others
+
+    def note_appended(self, first: LogId, payloads: Sequence[bytes]) -> None:
+        """Record entries that this leader has appended without running a command."""
+        self._follow_leadership()
+        for index, payload in enumerate(payloads, first.index):
+            self._forecast.note_other(index, payload)
+
+    def wake(self) -> None:
+        """Look at the held calls again soon."""
+        if self._held.calls:
+            self._core.notify(self.advance)
+
+    def advance(self, now: float) -> None:
+        """Do whatever is possible now. The node calls this at every tick too."""
+        self._follow_leadership()
+        self._forecast.forget(self._core.worker.applied_index)
+        self._keeper.follow()
+        if self._run is not None and self._run.copy is not self._keeper.copy:
+            self._run = None
+        if not self._held.calls:
+            return
+        if (refusal := self._engine.write_refusal(now)) is not None:
+            self._refuse_held(lambda: refusal)
+            return
+        self._held.refuse_late(now, self._keeper.why_late)
+        if self._keeper.copy is not None and not self._is_pausing:
+            self._run_held(self._keeper.copy, now)
+        elif self._keeper.copy is None and self._core.write_limit.pause is not None:
+            self._answer_paused(now)
+
+    def close(self, make_error: Callable[[], RaftError]) -> None:
+        """Fail all callers because the node has stopped."""
+        refuse([call.future for call in self._kept], make_error)
+        self._refuse_held(lambda: definite(make_error()))
+        self._keeper.drop()
+
+    def _follow_leadership(self) -> None:
+        if (first := self._engine.noop_log_id) != self._leadership:
+            self._leadership = first
+            self._keeper.drop()
+            self._keeper.in_flight.clear()
+            self._forecast.forget(inf)
+            self._slow.begin_leadership(0 if first is None else first.index)
+
+    def _answer_paused(self, now: float) -> None:
+        """No copy is made before a pause ends. Only retries of applied calls pass it, and they need none."""
+        while self._held.calls:
+            call = self._held.pop()
+            self._settle(call, self._refusal_before(call, now) or self._entry(call, b"", now))
+        self._append(now)
+
+    def _refuse_held(self, make_error: Callable[[], RaftError]) -> None:
+        if self._run is not None:
+            self._run = None
+            self._keeper.drop()
+        self._held.refuse_all(make_error)
+
+    # --- running calls ------------------------------------------------------------------------------------------------
+
+    def _run_held(self, copy: WorkingCopy, now: float) -> None:
+        held, until = self._held.calls, self._now() + STEP_SECONDS
+        if self._run is None:
+            self._slow.idle_seconds()  # it counts from here
+        while held:
+            if self._run is not None:
+                outcome = self._resume(copy, held[0], self._run, now)
+            elif (outcome := self._run_plain(copy, now, until)) is None and copy is self._keeper.copy:
+                outcome = self._begin(copy, held[0], now)
+            if outcome is None:
+                break
+            self._settle(self._held.pop(), outcome)
+            if held and (self._entry_bytes >= STEP_BYTES or self._now() > until):
+                self._is_pausing = True
+                asyncio.get_running_loop().call_soon(self._continue)
+                break
+        self._append(now)
+
+    def _settle(self, call: HeldCall, outcome: bytes | RaftError) -> None:
+        if isinstance(outcome, bytes):
+            self._kept.append(call)
+            self._entries.append(outcome)
+            self._entry_bytes += len(outcome)
+        elif not call.future.done():
+            call.future.set_exception(outcome)
+            if isinstance(outcome, Overloaded) and not self._core.write_limit.bars(call.payload):
+                # No later call may overtake this one. A pause or a quota judges each call by itself.
+                self._refuse_held(partial(Overloaded, outcome.message, hint=outcome.hint))
+
+    def _run_plain(self, copy: WorkingCopy, now: float, until: float) -> bytes | RaftError | None:
+        """A faster :meth:`_begin` for many calls in a row that are quick and small, and have no session or condition.
+        It settles all but the last that it runs, and returns the outcome of that. None if it cannot run the next."""
+        held, kept, entries, clock = self._held.calls, self._kept, self._entries, self._now
+        if len(held) == 1 or held[0].envelope.session or not self._has_room_for_a_step(now):
+            return None
+        decode, quick = self._machine.codec.decode_command, self._slow.quick
+        (index, time_ms), began = self._place(now), clock()
+        while not ((call := held[0]).envelope.session or call.condition or call.has_begun or call.future.done()):
+            if len(call.payload) > self._large_bytes:
+                break
+            try:
+                command = decode(call.envelope.body)
+            except Exception:
+                break
+            if type(command) not in quick:
+                break
+            effect, ended = copy.run(command, index, time_ms), clock()
+            entry = encode_envelope(EffectEnvelope(ENVELOPE_VERSION, EFFECTS, 0, 0, 0, effect, self._keeper.base, 0))
+            if ended > until or len(held) == 1 or (size_bytes := self._entry_bytes + len(entry)) > STEP_BYTES:
+                return self._finish(copy, call, command, effect, ended - began, now)
+            copy.keep()
+            kept.append(self._held.pop())
+            entries.append(entry)
+            self._entry_bytes, self._keeper.base, index, began = size_bytes, index, index + 1, ended
+        return None
+
+    def _has_room_for_a_step(self, now: float) -> bool:
+        return self._core.write_limit.is_far(STEP_BYTES) and self._engine.write_refusal(now, STEP_BYTES) is None
+
+    def _continue(self) -> None:
+        self._is_pausing = False
+        self.wake()
+
+    def _begin(self, copy: WorkingCopy, call: HeldCall, now: float) -> bytes | RaftError | None:
+        """Return the entry for ``call``, or its refusal; None if it goes on running, or needs a new copy."""
+        if (refusal := self._refusal_before(call, now)) is not None:
+            return refusal
+        envelope = call.envelope
+        if envelope.session and not self._forecast.admits(envelope):
+            return self._entry(call, b"", now)
+        try:
+            if (command := self._decoded(call)) is None:
+                return None
+        except MemoryError:
+            raise
+        except Exception as error:  # a validator of an argument may raise anything
+            return error if isinstance(error, BadCommand) else BadCommand(f"the call cannot be decoded: {error!r}")
+        if call.verdict is not None:
+            return self._keep(copy, call, self._refusing(command, call.verdict, copy, now), now)
+        method, began = type(command), self._now()
+        place = self._place(now)
+        if self._is_quick_timer(copy, command, place[1]) if method is Fire else self._is_quick_call(method, call):
+            return self._finish(copy, call, command, copy.run(command, *place), self._now() - began, now)
+        if self._slow.stuck_runs(method) >= (STUCK_TIMERS_MAX if method is Fire else 1):
+            stuck = self._too_slow(f"{self._name(command, None)} is still running an earlier call")
+            return self._keep(copy, call, self._refusing(command, stuck, copy, now), now)
+        call.has_begun = True
+        self._run = _Run(copy, command, began, self._slow.in_thread(partial(copy.run, command, *place)))
+        return self._resume(copy, call, self._run, now)
+
+    def _refusal_before(self, call: HeldCall, now: float) -> RaftError | None:
+        if call.future.done() and not call.has_begun:
+            return Overloaded("its caller has given up")
+        if (refusal := self._core.write_limit.bars(call.payload)) is not None:
+            return refusal
+        if call.condition is None:
+            return None
+        if call.condition.last_log_id is not None:
+            self._append(now)
+        return self._engine.write_refusal(now, 0, call.condition)
+
+    def _decoded(self, call: HeldCall) -> Any:
+        """Return the command of ``call``; None while a thread decodes it. Raises: whatever its validators raise."""
+        decode = self._machine.codec.decode_command
+        if len(call.payload) <= self._large_bytes:
+            return decode(call.envelope.body)
+        thread = call.decoding = call.decoding or self._slow.in_thread(partial(decode, call.envelope.body))
+        if not thread.done():
+            return None
+        call.decoding = None  # a run may change the arguments, so a second run must not get them
+        return thread.result()
+
+    def _is_quick_call(self, method: type, call: HeldCall) -> bool:
+        if call.envelope.session and self._slow.may_be_carried_over(call.envelope):
+            return False
+        return method in self._slow.quick and len(call.payload) <= self._large_bytes
+
+    def _is_quick_timer(self, copy: WorkingCopy, fire: Fire, time_ms: int) -> bool:
+        """A marked timer needs a thread. So does one that is fired by key, which the next leader might not mark."""
+        if fire.begins_with or fire.failure:
+            return True  # no method runs
+        timer = copy.due_timer(fire, time_ms) if fire.key is None else None
+        return timer is not None and not (timer.begun_with or timer.failures) and timer.method in self._slow.quick
+
+    def _resume(self, copy: WorkingCopy, call: HeldCall, run: _Run, now: float) -> bytes | RaftError | None:
+        """As :meth:`_begin`, for a call that has begun in a thread. Other entries may have been appended since."""
+        if self._is_too_slow(stalled := self._slow.idle_seconds()):  # the event loop did not run either
+            self._run = run = run._replace(began=run.began + stalled)
+        seconds = self._now() - run.began
+        if not run.thread.done():
+            if self._is_too_slow(seconds):
+                self._slow.note_stuck(type(run.command), run.thread)
+                self._abandon(call, run.command, copy.fired, "has not finished in time")
+            return None
+        effect, refusal = run.thread.result(), self._refusal_before(call, now)
+        self._run = None
+        if refusal is None and not (call.envelope.session and not self._forecast.admits(call.envelope)):
+            return self._finish(copy, call, run.command, effect, seconds, now)
+        copy.undo()
+        return refusal or self._entry(call, b"", now)
+
+    def _is_too_slow(self, seconds: float) -> bool:
+        return seconds > self._engine.config.election_timeout_max
+
+    def _abandon(self, call: HeldCall, command: Any, timer: Any, fault: str) -> CommandRejected:
+        """Leave the copy to the thread, which cannot be stopped. The next copy refuses the call."""
+        self._slow.note_too_slow(_method_of(command, timer))
+        self._report_slow(command, timer, fault)
+        call.verdict = self._too_slow(f"{self._name(command, timer)} {fault}")
+        self._run = None
+        self._keeper.drop()
+        return call.verdict
+
+    def _finish(
+        self, copy: WorkingCopy, call: HeldCall, command: Any, effect: bytes, seconds: float, now: float
+    ) -> bytes | RaftError | None:
+        """Judge the run of ``command``, which can still be undone. The result is as that of :meth:`_begin`."""
+        self._slow.note(_method_of(command, copy.fired), seconds)
+        is_too_slow = self._is_too_slow(seconds)
+        if is_too_slow and self._is_too_slow(self._slow.idle_seconds()):
+            return self._run_again(copy, call, command, seconds, now)
+        if seconds > STALL_SECONDS:
+            self._report_slow(command, copy.fired, f"took {seconds * 1000:.0f} ms")
+        if is_too_slow:
+            self._slow.note_too_slow(_method_of(command, copy.fired))
+            error = self._too_slow(f"{self._name(command, copy.fired)} took {seconds * 1000:.0f} ms")
+        elif len(effect) > MAX_EFFECT_BYTES:
+            error = CommandRejected(
+                f"the changes and the result of {self._name(command, copy.fired)} take {len(effect)} bytes,"
+                f" MAX_EFFECT_BYTES is {MAX_EFFECT_BYTES}; nothing was changed",
+                hint="split it into smaller commands",
+            )
+        else:
+            return self._keep(copy, call, effect, now)
+        copy.undo()
+        if type(command) is not Fire and not call.envelope.session:
+            return error  # without an entry, which a leader that was just deposed could not commit
+        return self._keep(copy, call, self._refusing(command, error, copy, now), now)
+
+    def _run_again(
+        self, copy: WorkingCopy, call: HeldCall, command: Any, seconds: float, now: float
+    ) -> bytes | RaftError | None:
+        """The event loop has stood still in ``command``. Either the process was stopped, or the method waits for
+        something. A second run, in a thread, is quick only in the first case."""
+        fired, began = copy.fired, self._now()
+        copy.undo()
+        command = self._machine.codec.decode_command(call.envelope.body)  # the first run may have changed the arguments
+        thread = self._slow.in_thread(partial(copy.run, command, *self._place(now)))
+        if thread.done():
+            return self._finish(copy, call, command, thread.result(), self._now() - began, now)
+        error = self._abandon(call, command, fired, f"took {seconds * 1000:.0f} ms")
+        if type(command) is not Fire and not call.envelope.session:
+            refuse([call.future], lambda: error)  # now, because this leader may have been deposed
+        return None
+
+    def _refusing(self, command: Any, error: CommandRejected, copy: WorkingCopy, now: float) -> bytes:
+        """The effect that refuses a call, or that puts off a timer, because that has no caller to tell."""
+        if type(command) is not Fire:
+            return copy.reject(error)
+        return copy.run(Fire(command.key, failure=error.message), *self._place(now))
+
+    def _too_slow(self, what: str) -> CommandRejected:
+        return CommandRejected(
+            f"{what}, and a command may take at most election_timeout_max_ms, which is"
+            f" {self._core.config.election_timeout_max_ms}; nothing was changed",
+            hint="split it into smaller commands, and do not wait in a command",
+        )
+
+    def _report_slow(self, command: Any, timer: Any, fault: str) -> None:
+        self._core.stalls.slow_run(self._name(command, timer).removesuffix("()"), fault)
+
+    def _name(self, command: Any, timer: Any) -> str:
+        if type(command) is Fire:
+            return "a timer" if timer is None else f"{timer.method}()"
+        return f"{self._machine.name_of_command(command)}()"
+
+    def _keep(self, copy: WorkingCopy, call: HeldCall, effect: bytes, now: float) -> bytes | RaftError:
+        """Keep the last command and return its entry, or undo it if that cannot be appended."""
+        entry = self._entry(call, effect, now)
+        if isinstance(entry, bytes):
+            copy.keep()
+            self._keeper.base = self._next_index()
+        else:
+            copy.undo()
+        return entry
+
+    def _entry(self, call: HeldCall, effect: bytes, now: float) -> bytes | RaftError:
+        """Return the next entry, or why it cannot be appended. ``effect`` is empty for a call that has not run."""
+        envelope = call.envelope
+        once = session, serial, floor = envelope.session, envelope.serial, envelope.acknowledged_floor
+        check = self._check_of(envelope, effect) if session else 0
+        entry = encode_envelope(EffectEnvelope(ENVELOPE_VERSION, EFFECTS, *once, effect, self._keeper.base, check))
+        if (refusal := self._refusal_after(call, self._entry_bytes + len(entry), now)) is not None:
+            return refusal
+        if session:
+            self._forecast.note(self._next_index(), session, serial if effect else 0, floor)
+        return entry
+
+    def _check_of(self, call: Envelope, effect: bytes) -> int:
+        """The checksum by which a session recognises a retry. A second run may give another ``effect``.
+
+        If the class has switched to the leader, a second checksum stands above the 32 bits of the first, because one
+        attempt may have been encoded before the switch."""
+        codec: Any = self._machine.codec
+        second: int = codec.check_with_defaults(call.body) if self._since > 1 else 0
+        return second << 32 | check_of(codec, call)
+
+    def _refusal_after(self, call: HeldCall, size_bytes: int, now: float) -> RaftError | None:
+        limit = self._core.write_limit
+        return limit.lacks_space(call.payload, size_bytes) or self._engine.write_refusal(now, size_bytes)
+
+    def _next_index(self) -> int:
+        return self._engine.state.log.last_index + 1 + len(self._entries)
+
+    def _place(self, now: float) -> tuple[int, int]:
+        """The index and the cluster time of the next entry."""
+        return self._next_index(), self._engine.cluster_time_ms(now) or 0
+
+    def _append(self, now: float) -> None:
+        if not (calls := self._kept):
+            return
+        first = self._engine.handle_client_write(self._entries, now)
+        assert isinstance(first, LogId), f"an append was refused after it had been checked: {first}"
+        futures, timeouts = [call.future for call in calls], [call.since + call.timeout - now for call in calls]
+        self._core.waiting.wait_for_all(first, [ClientWrite([], [None] * len(calls), futures, timeouts, now)])
+        if self._keeper.base >= first.index:
+            self._keeper.in_flight.append(self._keeper.base)
+        self._kept, self._entries, self._entry_bytes = [], [], 0
