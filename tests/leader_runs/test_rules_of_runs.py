@@ -137,7 +137,7 @@ async def test_many_commands_leave_the_event_loop_time_between_them(monkeypatch,
     async with running(1) as (_, leader):
         await sell_many(leader, earlier)
         loop, steps = asyncio.get_running_loop(), []
-        monkeypatch.setattr(leader._core._runs, "_now", lambda: loop.time() + RUNS["sell"] * 0.004)
+        monkeypatch.setattr(leader._core._stage, "_now", lambda: loop.time() + RUNS["sell"] * 0.004)
         selling = asyncio.ensure_future(leader.client_write_many([SELL] * 30))
         while not selling.done():
             steps.append(RUNS["sell"])
@@ -165,15 +165,15 @@ async def test_conditions_and_transfers_are_checked_before_a_command_runs():
 @pytest.mark.parametrize("size_bytes", [40_000, 800_000])
 async def test_an_overload_undoes_the_command_and_refuses_the_rest_of_the_batch(size_bytes):
     async with running(config=Config(max_uncommitted_bytes=size_bytes * 5 // 2)) as (cluster, leader):
-        copy = leader._core._runs._keeper.copy
-        leader._core._runs._slow.quick.add(Till.__raftkit__.methods["store"].call_type)
+        copy = leader._core._stage._keeper.copy
+        leader._core._stage._slow.quick.add(Till.__raftkit__.methods["store"].call_type)
         first = await in_flight(cluster, leader, Till(leader).store("a", size_bytes))
         results = await leader.client_write_many([call("store", "b", size_bytes), call("store", "c", size_bytes), SELL])
         assert kinds(results) == [Overloaded, Overloaded]
         await first
         await Till(leader).sell()
         assert (await everywhere(cluster, "keys"), await everywhere(cluster, "sold")) == (["a", "b"], 3)
-        assert leader._core._runs._keeper.copy is copy
+        assert leader._core._stage._keeper.copy is copy
 
 
 async def test_space_is_judged_by_the_effect_and_commands_that_free_it_pass(monkeypatch):
