@@ -17,7 +17,7 @@ from functools import partial
 from typing import Any, ParamSpec, TypeVar
 
 from raftkit_core.errors import Stopped
-from raftkit_core.util.forks import close_in_children
+from raftkit_core.util.forks import close_in_children, notice_fork
 
 T = TypeVar("T")
 P = ParamSpec("P")
@@ -40,6 +40,16 @@ class LastingExecutor(ThreadPoolExecutor):
 
     _is_closed = False
     _last: Future[Any] | None = None
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        close_in_children(self)
+
+    def close_in_child(self) -> None:
+        """Forget the parent's threads. After a fork in C, Python would wait for them for ever when the child exits."""
+        with suppress(AttributeError):  # these private names are gone
+            for thread in self._threads:
+                sys.modules[ThreadPoolExecutor.__module__]._threads_queues.pop(thread, None)
 
     def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         try:
@@ -198,12 +208,14 @@ class LoopThread:
 
     def call_soon(self, callback: Callable[[], object]) -> None:
         """Call ``callback`` in the thread, unless that has ended. Does not wait."""
+        notice_fork()
         if not self._has_ended:
             with suppress(RuntimeError):  # the loop is closed
                 self._loop.call_soon_threadsafe(callback)
 
     @property
     def is_stopped(self) -> bool:
+        notice_fork()
         return self._is_stopped
 
     def run(self, call: Coroutine[Any, Any, T], timeout: float | None = None) -> T:
@@ -294,8 +306,8 @@ class LoopThread:
 
     def stop(self) -> None:
         """Cancel all calls and end the thread. Idempotent."""
-        _running.pop(self, None)
         self.call_soon(self._stop_loop)
+        _running.pop(self, None)
         if self.is_current:
             return
         if self._thread is not None:
@@ -321,6 +333,9 @@ class LoopThread:
         def begin() -> None:
             self._last = self._loop.create_task(end())  # keep a reference: the event loop has only a weak one
 
+        if self.is_stopped:
+            last.close()
+            return
         try:
             self._loop.call_soon_threadsafe(begin)
         except RuntimeError:  # the loop is closed
@@ -329,6 +344,7 @@ class LoopThread:
     def close_in_child(self) -> None:
         """Release the connections that a forked child has inherited, and never run the copied event loop."""
         self._is_stopped = self._has_ended = True
+        self._thread = None
         self._why = f"the {self._owner} belongs to the process that this one was forked from"
         _keep_for_ever((self._loop, asyncio.all_tasks(self._loop), _running.pop(self, None)))
         if self._selector is None or self._loop.is_closed():
@@ -447,6 +463,7 @@ def close_all() -> None:
     """Close the clients and nodes of all threads, newest first, because a client may depend on a node that this program
     opened earlier."""
     global _exiting
+    notice_fork()
     _exiting = True
     for close in reversed(list(_running.values())):
         with suppress(Exception):
@@ -461,6 +478,7 @@ def do_other_threads_run() -> bool:
 def _close_in_worker() -> None:
     """Close all clients and nodes when the only thread of a ``multiprocessing`` worker ends, because such a worker may
     skip atexit handlers."""
+    notice_fork()  # before Python waits for the threads of pools
     multiprocessing = sys.modules.get("multiprocessing")
     if multiprocessing is not None and multiprocessing.parent_process() is not None and not do_other_threads_run():
         close_all()

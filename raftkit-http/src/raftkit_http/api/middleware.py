@@ -40,7 +40,7 @@ from raftkit_http.api.metrics import ApiMetrics
 from raftkit_http.api.sending import DeferredResponse, refuse_body, send_in_pieces
 from raftkit_http.api.timeouts import Timeout, Timeouts
 from raftkit_http.protocol.frames import abort
-from raftkit_http.protocol.schema import FAILOVER_HEADER, JSON_TYPE
+from raftkit_http.protocol.schema import FAILOVER_HEADER, JSON_TYPE, REQUEST_ID_HEADER
 from raftkit_http.server.access import (
     ANYONE,
     NOBODY,
@@ -511,6 +511,8 @@ class ClientApi:
                 audit(caller, request, response.status)
             if not isinstance(response, web.Response):
                 return response
+            if (request_id := request.headers.get(REQUEST_ID_HEADER, "")).isascii() and request_id.isdecimal():
+                response.headers[REQUEST_ID_HEADER] = request_id
             body = response.body
             if type(response) is DeferredResponse:
                 size = response.encoding.size

@@ -7,6 +7,7 @@ marked ``not_applied`` and ``retryable``. If its response is lost, the caller ge
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import aclosing, contextmanager, suppress
 from functools import cache
@@ -168,6 +169,7 @@ class HttpClusterClient(WriteCalls, ReadCalls, KeyCalls, ClusterClient):
         if self._session is not None:
             raise ConfigError("this client is open already")
         self._session = make_session(self._token, self._tls, group=self._group)
+        self._process = os.getpid()
         self._machine, self._asking_machine = None, asyncio.Lock()
         self._own_loop = asyncio.get_running_loop()
         return self
@@ -711,6 +713,11 @@ class HttpClusterClient(WriteCalls, ReadCalls, KeyCalls, ClusterClient):
         """Return the HTTP session. Raises: ConfigError if the client is not open in the caller's event loop."""
         if self._session is None:
             raise ConfigError("the client is not open", hint="async with Client([...]) as client: …")
+        if self._process != os.getpid():
+            raise ConfigError(
+                "the client belongs to the process that this one was forked from",
+                hint="open a Client in each worker, or use SyncClient",
+            )
         check_loop(self._own_loop)
         return self._session
 

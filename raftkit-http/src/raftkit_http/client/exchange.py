@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import io
+import itertools
+import os
 import ssl
 from collections import deque
 from math import inf
@@ -34,7 +36,7 @@ from raftkit_core.errors import (
 from raftkit_http.client.resolver import DetachedResolver
 from raftkit_http.protocol.certificates import why_refused
 from raftkit_http.protocol.results import MSGPACK, RESULTS_HEADER
-from raftkit_http.protocol.schema import FAILOVER_HEADER, GROUP_HEADER, JSON_TYPE
+from raftkit_http.protocol.schema import FAILOVER_HEADER, GROUP_HEADER, JSON_TYPE, REQUEST_ID_HEADER
 
 T = TypeVar("T")
 
@@ -53,6 +55,15 @@ OF_ONE_NODE = (Diverged, Fatal, ForwardToLeader, NeedsRejoin, QuorumNotEnough)
 
 NO_TLS = "it does not speak TLS"
 BROKE = "the connection broke"
+MISDIRECTED = "the response to another request arrived"
+
+_requests = itertools.count()
+
+
+def request_id() -> int:
+    """Return an id for a request or frame, which its response must repeat. The id contains the process id, so that even
+    processes that share a connection after a fork cannot accept each other's responses. It has exactly 53 bits."""
+    return 2**52 + os.getpid() % 2**22 * 2**30 + next(_requests) % 2**29
 
 
 class NotSent(Exception):
@@ -301,6 +312,7 @@ async def _exchange(
     url = f"{endpoint}{outgoing.path}"
     params = {"timeout_ms": str(max(int(timeout * 900), 1))}
     headers = {"Content-Type": outgoing.content_type, **outgoing.headers} if outgoing.body is not None else {}
+    sent_id = headers[REQUEST_ID_HEADER] = str(request_id())
     try:
         async with (
             asyncio.timeout(timeout),
@@ -314,6 +326,9 @@ async def _exchange(
                 timeout=limits,
             ) as response,
         ):
+            if response.headers.get(REQUEST_ID_HEADER, sent_id) != sent_id:  # nodes before 0.1.16 do not repeat it
+                response.close()
+                raise Lost(MISDIRECTED)
             return await answer_of(response, into)
     except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError, aiohttp.InvalidURL) as error:
         raise not_sent(error) from error

@@ -16,22 +16,24 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from raftkit_core.util.forks import close_in_children
+from raftkit_core.util.forks import close_in_children, notice_fork
 from raftkit_http.client.endpoints import WARM_SECONDS
 from raftkit_http.client.exchange import (
     BROKE,
     CONNECT_SECONDS,
     MAX_ANSWER_BYTES,
+    MISDIRECTED,
     OF_ONE_NODE,
     Answer,
     Lost,
     NotSent,
     reason_of,
+    request_id,
 )
 from raftkit_http.client.links import SocketAddress, is_direct, refusal_of, upgrade_headers
 from raftkit_http.client.pipeline import IDLE_SECONDS, PING_SECONDS
 from raftkit_http.client.queue import Kind
-from raftkit_http.client.request_frames import PROBE_FRAME, answers_of, decode_reply, encode_frame
+from raftkit_http.client.request_frames import PROBE_FRAME, PROBE_ID, answers_of, decode_reply, encode_frame
 from raftkit_http.client.transport import DATA_SOCKET
 from raftkit_http.protocol.frames import LENGTH_BYTES
 
@@ -93,6 +95,7 @@ class ThreadSockets:
 
     def close(self) -> None:
         """Close all sockets. Requests in flight end with Lost. Idempotent."""
+        notice_fork()
         self._is_closed = True
         for each in self._all:
             each.interrupt()
@@ -143,8 +146,9 @@ class ThreadSocket:
                 self._send(PROBE_FRAME, deadline)  # a write cannot be retried at another node once it is sent
                 self._receive(now + min(CONNECT_SECONDS, timeout / 2))
             failure = Lost
-            self._send(encode_frame(1, kind, group, [item], deadline - monotonic()), deadline)
-            answer, is_reusable = self._answer(kind, item, deadline)
+            frame_id = request_id()
+            self._send(encode_frame(frame_id, kind, group, [item], deadline - monotonic()), deadline)
+            answer, is_reusable = self._answer(frame_id, kind, item, deadline)
             if is_reusable and not isinstance(answer.error, OF_ONE_NODE):
                 self._ready_for = endpoint
             return answer
@@ -158,7 +162,7 @@ class ThreadSocket:
             if self._ready_for is None:
                 self.close()
 
-    def _answer(self, kind: Kind, item: Any, deadline: float) -> tuple[Answer[Any], bool]:
+    def _answer(self, frame_id: int, kind: Kind, item: Any, deadline: float) -> tuple[Answer[Any], bool]:
         """Wait for the response, and probe a node that stays silent. Also returns whether nothing else is to come."""
         is_probing = False
         while True:
@@ -171,8 +175,10 @@ class ThreadSocket:
                 is_probing = True
                 continue
             reply = decode_reply(frame)
-            if reply.id == 1:
+            if reply.id == frame_id:
                 return answers_of(reply, kind, item, 1)[0], not (is_probing or self._unread)
+            if reply.id != PROBE_ID:
+                raise Lost(MISDIRECTED)
             is_probing = False
 
     def _has_ended(self) -> bool:
