@@ -3,7 +3,6 @@
 import asyncio
 import os
 import signal
-import ssl
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -23,6 +22,7 @@ from raftkit_core.types.security import Security
 from raftkit_core.util.loop_thread import LoopThread
 from raftkit_http import Client, SyncClient
 from raftkit_http.client import pipeline, thread_sockets
+from raftkit_http.client.credentials import Credentials
 from raftkit_http.client.links import DirectLink, WebSocketLink
 from raftkit_http.routes import websocket
 from raftkit_http.routes.frames import FrameServer
@@ -146,7 +146,7 @@ async def test_tls_and_a_token_go_through_both_kinds_of_socket(tmp_path, hops):
         assert len(hops) <= 1, "after it has looked up the leader, a client makes one call on its loop"
         with pytest.raises(AccessDenied):
             await asyncio.to_thread(guest.kv_put, "k", b"v")
-        stranger = thread_sockets.ThreadSockets({}, ssl.create_default_context())
+        stranger = thread_sockets.ThreadSockets({}, Credentials())
         address = connection_of(client).address
         refusal = await asyncio.to_thread(stranger.ask, url, "reads", "stale", "k", 30, lambda _: address)
         assert "CERTIFICATE_VERIFY_FAILED" in str(refusal)

@@ -71,6 +71,7 @@ from raftkit_core.types.membership import Node
 from raftkit_core.types.methods import MethodList
 from raftkit_core.types.operations import EditPrepared
 from raftkit_core.util.lasting_watch import LastingWatch
+from raftkit_http.client.credentials import Credentials
 from raftkit_http.client.download import download_snapshot
 from raftkit_http.client.endpoints import Endpoints
 from raftkit_http.client.exchange import (
@@ -101,7 +102,6 @@ from raftkit_http.protocol.schema import (
     TransferAnswer,
     WriteAnswer,
 )
-from raftkit_http.protocol.tls import ca_context
 
 T = TypeVar("T")
 
@@ -144,6 +144,7 @@ class HttpClusterClient(WriteCalls, ReadCalls, KeyCalls, ClusterClient):
         *,
         timeout: float = DEFAULT_TIMEOUT,
         token: str | None = None,
+        token_file: Path | str | None = None,
         ca: Path | str | None = None,
         discover: bool = True,
         group: str | None = None,
@@ -152,13 +153,10 @@ class HttpClusterClient(WriteCalls, ReadCalls, KeyCalls, ClusterClient):
             endpoints = endpoints.split(",")
         if type(timeout) not in (int, float) or not 0 < timeout < 86400:
             raise ConfigError(f"timeout must be a positive number of seconds, not {timeout!r}")
-        if token is not None and not (token.isascii() and token.isprintable() and 0 < len(token) <= 4096):
-            raise ConfigError("the token must be printable ASCII without line breaks")
-        self._endpoints = Endpoints(endpoints, fixed=not discover, secret=token is not None)
+        self._endpoints = Endpoints(endpoints, fixed=not discover, secret=token is not None or token_file is not None)
         self._timeout = float(timeout)
-        self._token = token
         self._group = group
-        self._tls = ca_context(None if ca is None else Path(ca)) if self._endpoints.need_tls else None
+        self._credentials = Credentials(token=token, token_file=token_file, ca=ca, need_tls=self._endpoints.need_tls)
         self._session: aiohttp.ClientSession | None = None
         self._discovering: asyncio.Task[None] | None = None
         self._machine: str | None = None
@@ -168,7 +166,7 @@ class HttpClusterClient(WriteCalls, ReadCalls, KeyCalls, ClusterClient):
     async def __aenter__(self) -> HttpClusterClient:
         if self._session is not None:
             raise ConfigError("this client is open already")
-        self._session = make_session(self._token, self._tls, group=self._group)
+        self._session = make_session(self._credentials, group=self._group)
         self._process = os.getpid()
         self._machine, self._asking_machine = None, asyncio.Lock()
         self._own_loop = asyncio.get_running_loop()
@@ -726,10 +724,12 @@ def make_client(
     endpoints: list[str], options: Mapping[str, Any], kind: Callable[..., HttpClusterClient] | None = None
 ) -> HttpClusterClient:
     """Create a client; this is the factory that the plugin hook ``raftkit_register_clients`` registers. Options:
-    ``timeout`` (seconds), ``token``, ``ca``."""
-    unknown = sorted(set(options) - {"ca", "timeout", "token"})
+    ``timeout`` (seconds), ``token``, ``token_file``, ``ca``."""
+    unknown = sorted(set(options) - {"ca", "timeout", "token", "token_file"})
     if unknown:
-        raise UnknownOption(f"the http client has no option {unknown[0]!r}", hint="known options: ca, timeout, token")
+        raise UnknownOption(
+            f"the http client has no option {unknown[0]!r}", hint="known options: ca, timeout, token, token_file"
+        )
     return (HttpClusterClient if kind is None else kind)(endpoints, **options)
 
 

@@ -17,6 +17,7 @@ from raftkit_http.client.exchange import (
     Lost,
     Outgoing,
     answer_of,
+    authenticated,
     exchange,
     not_sent,
     retire_connections,
@@ -55,7 +56,9 @@ async def _begin(session: aiohttp.ClientSession, endpoint: str) -> Answer[aiohtt
     limits = aiohttp.ClientTimeout(total=None, connect=CONNECT_SECONDS, sock_read=STALL_SECONDS)
     try:
         async with asyncio.timeout(STALL_SECONDS):
-            response = await session.get(f"{endpoint}/v1/snapshot", allow_redirects=False, timeout=limits)
+            response = await session.get(
+                f"{endpoint}/v1/snapshot", allow_redirects=False, timeout=limits, **authenticated(session, {})
+            )
             if response.status == 200:
                 return Answer(response, None)
             retire_connections(session, endpoint)

@@ -10,7 +10,6 @@ import asyncio
 import io
 import itertools
 import os
-import ssl
 from collections import deque
 from math import inf
 from types import SimpleNamespace
@@ -33,6 +32,7 @@ from raftkit_core.errors import (
     RaftError,
     from_info,
 )
+from raftkit_http.client.credentials import Credentials
 from raftkit_http.client.resolver import DetachedResolver
 from raftkit_http.protocol.certificates import why_refused
 from raftkit_http.protocol.results import MSGPACK, RESULTS_HEADER
@@ -187,8 +187,9 @@ class Connections(aiohttp.TCPConnector):
     others wait until their deadline.
     """
 
-    def __init__(self, **options: Any) -> None:
+    def __init__(self, credentials: Credentials, **options: Any) -> None:
         super().__init__(limit=0, resolver=DetachedResolver(), **options)
+        self.credentials = credentials
         self.slots = Turns(CALLS_MAX)
         self.now = asyncio.get_running_loop().time
         self.retired_before: dict[tuple[str | None, int | None], float] = {}
@@ -231,24 +232,33 @@ def check_loop(own: asyncio.AbstractEventLoop) -> None:
         )
 
 
-def common_headers(token: str | None, group: str | None) -> dict[str, str]:
+def credentials_of(session: aiohttp.ClientSession) -> Credentials:
+    """Raises: ConfigError if the client is closed."""
+    if not isinstance(session.connector, Connections):
+        raise ConfigError("the client is closed")
+    return session.connector.credentials
+
+
+def authenticated(session: aiohttp.ClientSession, headers: dict[str, str]) -> dict[str, Any]:
+    """Return aiohttp's options for a request with ``headers``, the current token and the current CAs."""
+    credentials = credentials_of(session)
+    return {"headers": headers | credentials.headers(), "ssl": credentials.tls() or True}
+
+
+def common_headers(group: str | None) -> dict[str, str]:
     """Return the headers of every request of a client."""
     headers = {"Accept": JSON_TYPE, "Accept-Encoding": "identity", FAILOVER_HEADER: "1", RESULTS_HEADER: MSGPACK}
-    if token is not None:
-        headers["Authorization"] = f"Bearer {token}"
     if group is not None:
         headers[GROUP_HEADER] = quote(group, safe="")
     return headers
 
 
-def make_session(
-    token: str | None, tls: ssl.SSLContext | None = None, *, group: str | None = None
-) -> aiohttp.ClientSession:
+def make_session(credentials: Credentials | None, *, group: str | None = None) -> aiohttp.ClientSession:
     """An HTTP session without cookies, decompression, or proxies from the environment. The caller must close it."""
     return aiohttp.ClientSession(
-        connector=Connections(keepalive_timeout=KEEPALIVE_SECONDS, ssl=True if tls is None else tls),
+        connector=Connections(credentials or Credentials(), keepalive_timeout=KEEPALIVE_SECONDS),
         cookie_jar=aiohttp.DummyCookieJar(),
-        headers=common_headers(token, group),
+        headers=common_headers(group),
         auto_decompress=False,
         trust_env=False,
         trace_configs=[no_redirects()],
@@ -304,8 +314,8 @@ async def exchange(
 async def _exchange(
     session: aiohttp.ClientSession, endpoint: str, outgoing: Outgoing, into: type[T], timeout: float
 ) -> Answer[T]:
-    if session.closed:
-        raise ConfigError("the client is closed")
+    credentials = credentials_of(session)
+    token = credentials.token()
     # aiohttp's total timeout is not used, because it swallows a cancellation that arrives at the same moment.
     limits = aiohttp.ClientTimeout(total=None, connect=min(CONNECT_SECONDS, timeout / 2))
     # The node gets a slightly shorter deadline, because its error is more informative than a local timeout.
@@ -321,15 +331,17 @@ async def _exchange(
                 url,
                 params=params,
                 data=_streamed(outgoing.body),
-                headers=headers,
                 allow_redirects=False,
                 timeout=limits,
+                **authenticated(session, headers),
             ) as response,
         ):
             if response.headers.get(REQUEST_ID_HEADER, sent_id) != sent_id:  # nodes before 0.1.16 do not repeat it
                 response.close()
                 raise Lost(MISDIRECTED)
-            return await answer_of(response, into)
+            answer = await answer_of(response, into)
+            credentials.retry_if_replaced(answer.error, token)
+            return answer
     except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError, aiohttp.InvalidURL) as error:
         raise not_sent(error) from error
     except (aiohttp.ClientError, TimeoutError, OSError) as error:

@@ -16,7 +16,7 @@ from typing import Protocol
 import aiohttp
 from aiohttp import WSMsgType
 
-from raftkit_http.client.exchange import BROKE, MAX_ANSWER_BYTES, NotSent
+from raftkit_http.client.exchange import BROKE, MAX_ANSWER_BYTES, NotSent, authenticated
 from raftkit_http.protocol.frames import DIRECT_HEADERS, FrameProtocol
 from raftkit_http.protocol.schema import ALL_ANSWERED
 
@@ -65,7 +65,7 @@ def is_direct(header: Callable[[str], str | None]) -> bool:
 
 async def open_link(session: aiohttp.ClientSession, url: str, received: Received, lost: Callable[[], None]) -> Link:
     """Open the direct connection, or else a WebSocket. Raises: NotSent, NoUpgrade, aiohttp.ClientError, OSError."""
-    response = await session.get(url, headers=upgrade_headers(), read_until_eof=False)
+    response = await session.get(url, read_until_eof=False, **authenticated(session, upgrade_headers()))
     is_upgraded = response.status == HTTPStatus.SWITCHING_PROTOCOLS
     if is_upgraded and is_direct(response.headers.get):
         return DirectLink(response, received, lost)
@@ -74,7 +74,9 @@ async def open_link(session: aiohttp.ClientSession, url: str, received: Received
         raise refusal_of(response.status)
     try:
         timeout = aiohttp.ClientWSTimeout(ws_close=CLOSE_SECONDS)
-        socket = await session.ws_connect(url, max_msg_size=MAX_ANSWER_BYTES, timeout=timeout)
+        socket = await session.ws_connect(
+            url, max_msg_size=MAX_ANSWER_BYTES, timeout=timeout, **authenticated(session, {})
+        )
     except aiohttp.WSServerHandshakeError as refusal:
         raise refusal_of(refusal.status) from refusal
     return WebSocketLink(socket, received, lost)

@@ -17,6 +17,7 @@ from urllib.parse import urlsplit
 import msgspec
 
 from raftkit_core.util.forks import close_in_children, notice_fork
+from raftkit_http.client.credentials import Credentials
 from raftkit_http.client.endpoints import WARM_SECONDS
 from raftkit_http.client.exchange import (
     BROKE,
@@ -54,8 +55,8 @@ EARLY_SECONDS = 0.05
 class ThreadSockets:
     """Lends each socket to one thread at a time. Thread-safe."""
 
-    def __init__(self, headers: Mapping[str, str], tls: ssl.SSLContext | None) -> None:
-        self._all = [ThreadSocket(headers, tls) for _ in range(SOCKETS_MAX)]
+    def __init__(self, headers: Mapping[str, str], credentials: Credentials) -> None:
+        self._all = [ThreadSocket(headers, credentials) for _ in range(SOCKETS_MAX)]
         self._free = list(self._all)
         self._is_closed = False
         close_in_children(self)
@@ -114,9 +115,11 @@ class ThreadSocket:
     has shut it down.
     """
 
-    def __init__(self, headers: Mapping[str, str], tls: ssl.SSLContext | None) -> None:
+    def __init__(self, headers: Mapping[str, str], credentials: Credentials) -> None:
         self._headers = headers
-        self._context = tls
+        self._credentials = credentials
+        self._token: str | None = None
+        """The token with which the socket was opened."""
         self._socket: socket.socket | None = None
         self._tls: ssl.SSLObject | None = None
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
@@ -149,6 +152,8 @@ class ThreadSocket:
             frame_id = request_id()
             self._send(encode_frame(frame_id, kind, group, [item], deadline - monotonic()), deadline)
             answer, is_reusable = self._answer(frame_id, kind, item, deadline)
+            if answer.error is not None and self._credentials.retry_if_replaced(answer.error, self._token):
+                is_reusable = False
             if is_reusable and not isinstance(answer.error, OF_ONE_NODE):
                 self._ready_for = endpoint
             return answer
@@ -202,10 +207,11 @@ class ThreadSocket:
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         if url.scheme == "https":
             self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
-            context = self._context or ssl.create_default_context()
+            context = self._credentials.tls() or ssl.create_default_context()
             self._tls = context.wrap_bio(self._incoming, self._outgoing, server_hostname=host.rstrip("."))
             self._run_tls(self._tls.do_handshake, deadline)
-        headers = {"Host": url.netloc, **self._headers, **upgrade_headers()}
+        self._token = self._credentials.token()
+        headers = {"Host": url.netloc, **self._headers, **self._credentials.headers(), **upgrade_headers()}
         lines = "".join(f"{name}: {value}\r\n" for name, value in headers.items())
         self._write(f"GET {DATA_SOCKET} HTTP/1.1\r\n{lines}\r\n".encode(), deadline)
         head = b""

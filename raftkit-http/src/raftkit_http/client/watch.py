@@ -18,7 +18,6 @@ import msgspec
 from raftkit_core.errors import (
     BadRequest,
     Compacted,
-    ConfigError,
     ErrorInfo,
     Fatal,
     NeedsRejoin,
@@ -35,7 +34,9 @@ from raftkit_http.client.exchange import (
     Lost,
     NotSent,
     answer_of,
+    authenticated,
     check_loop,
+    credentials_of,
     reason_of,
     retire_connections,
 )
@@ -228,8 +229,8 @@ class Follower:
 
         Raises: Lost if the stream breaks or does not begin within ``seconds``; the error in the node's response.
         """
-        if self._session.closed:
-            raise ConfigError("the client is closed")
+        credentials = credentials_of(self._session)
+        token = credentials.token()
         params = dict(self._params)
         if self._next is not None:
             params["from_revision"] = str(self._next)
@@ -240,7 +241,11 @@ class Follower:
         try:
             async with asyncio.timeout(seconds):
                 answering = await self._session.get(
-                    f"{endpoint}/v1/watch", params=params, headers=headers, allow_redirects=False, timeout=limits
+                    f"{endpoint}/v1/watch",
+                    params=params,
+                    allow_redirects=False,
+                    timeout=limits,
+                    **authenticated(self._session, headers),
                 )
             async with answering as response:
                 if response.status != 200 or response.content_type != "text/event-stream":
@@ -267,6 +272,9 @@ class Follower:
                 raise Lost("the stream ended")
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
             raise Lost(reason_of(error)) from error
+        except RaftError as error:
+            credentials.retry_if_replaced(error, token)
+            raise
 
     def adopt_cluster(self, cluster_id: str) -> None:
         """Note the watch's cluster. Only a query may continue in another one, where it begins anew."""

@@ -1,0 +1,106 @@
+"""A client's access token and trusted CAs, which follow the changes of their files.
+
+The files are checked before each HTTP request and each new connection, but not for frames. An open connection keeps its
+token until a node refuses it.
+"""
+
+from __future__ import annotations
+
+import logging
+import ssl
+from collections.abc import Callable
+from pathlib import Path
+from typing import Generic, TypeVar
+
+from raftkit_core.errors import AccessDenied, ConfigError, RaftError
+from raftkit_core.util.text_files import read_text
+from raftkit_http.protocol.tls import ca_context, file_stamp
+
+T = TypeVar("T")
+
+logger = logging.getLogger("raftkit_http.client")
+
+TOKEN_CHARS_MAX = 4096
+
+
+class Credentials:
+    """The token and the TLS context of one client. Thread-safe.
+
+    Raises: ConfigError if the token or a file cannot be used.
+    """
+
+    def __init__(
+        self,
+        *,
+        token: str | None = None,
+        token_file: Path | str | None = None,
+        ca: Path | str | None = None,
+        need_tls: bool = False,
+    ) -> None:
+        if token is not None and token_file is not None:
+            raise ConfigError("a client takes token or token_file, not both")
+        self._token = None if token is None else _checked(token, "the token")
+        self._token_file = None if token_file is None else _FollowedFile(Path(token_file), _read_token)
+        self._system_tls = ca_context(None) if need_tls and ca is None else None
+        self._ca_file = _FollowedFile(Path(ca), ca_context) if need_tls and ca is not None else None
+
+    def token(self) -> str | None:
+        return self._token if self._token_file is None else self._token_file.content()
+
+    def tls(self) -> ssl.SSLContext | None:
+        return self._system_tls if self._ca_file is None else self._ca_file.content()
+
+    def headers(self) -> dict[str, str]:
+        token = self.token()
+        return {} if token is None else {"Authorization": f"Bearer {token}"}
+
+    def retry_if_replaced(self, error: RaftError | None, used: str | None) -> bool:
+        """Make ``error`` retryable if it refuses the token ``used``, and the file has another token by now. Returns
+        whether it did; the retry then needs a new connection."""
+        if not isinstance(error, AccessDenied) or self.token() == used:
+            return False
+        error.retryable = True
+        return True
+
+
+class _FollowedFile(Generic[T]):
+    """The last usable content of a file. ``read`` parses the file, or raises ConfigError."""
+
+    def __init__(self, path: Path, read: Callable[[Path], T]) -> None:
+        self._path = path.absolute()
+        self._read = read
+        self._known = file_stamp(path), read(path)
+        self._complaint: str | None = None
+
+    def content(self) -> T:
+        stamp = file_stamp(self._path)
+        if stamp != self._known[0]:
+            try:
+                self._known = stamp, self._read(self._path)
+                self._complaint = None
+            except ConfigError as error:
+                if error.message != self._complaint:
+                    logger.warning("%s; its former content stays in use", error.message)
+                self._complaint = error.message
+        return self._known[1]
+
+
+def _read_token(path: Path) -> str:
+    try:
+        token = read_text(path).strip()
+    except (OSError, ValueError) as error:
+        raise ConfigError(
+            f"the token file {path} cannot be read: {getattr(error, 'strerror', None) or error}",
+            hint="name a file that raftkit token new has written",
+        ) from None
+    if not token:
+        raise ConfigError(f"the token file {path} is empty", hint="put the token into it, on one line")
+    return _checked(token, f"the token in {path}")
+
+
+def _checked(token: str, what: str) -> str:
+    if not isinstance(token, str):
+        raise ConfigError(f"{what} must be text", hint="name a file as token_file")
+    if not (token.isascii() and token.isprintable() and 0 < len(token) <= TOKEN_CHARS_MAX):
+        raise ConfigError(f"{what} must be printable ASCII without line breaks")
+    return token
