@@ -90,6 +90,12 @@ groups:
         annotations:
           summary: "A certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
 
+      - alert: RaftkitTokenExpires
+        expr: min without (instance) (raftkit_token_expiry_timestamp_seconds) - time() > 0 < 14 * 86400
+        labels: {severity: warning}
+        annotations:
+          summary: "The token {{ $labels.token }} expires in {{ $value | humanizeDuration }}"
+
       - alert: RaftkitBackupOld
         expr: time() - raftkit_backup_last_success_timestamp_seconds > 26 * 3600 # from snapshot save --metrics-file
         labels: {severity: warning}

@@ -28,3 +28,10 @@ def test_a_release_without_autopilot_is_healthy_in_silence(raftkit, cluster):
     cluster.refusals["autopilot_status"] = LevelTooLow("a node runs an older raftkit")
     done = raftkit("health")
     assert (done.exit_code, done.stderr) == (0, "")
+
+
+def test_a_token_that_expires_is_one_warning_for_all_members(raftkit, cluster):
+    plain = cluster.status
+    cluster.status = lambda node: replace(plain(node), expiring_tokens=["app expires"])
+    done = raftkit("health", "--quiet")
+    assert (done.exit_code, done.stderr) == (0, "Warning: the token app expires: rotate or revoke it\n")

@@ -45,7 +45,7 @@ def _rights(role: str, prefixes: Sequence[str], expires: datetime | None) -> dic
 
 @click.group(cls=SubcommandGroup, name="token", no_args_is_help=True)
 def token() -> None:
-    """Make, list and revoke access tokens.
+    """Make, list, rotate and revoke access tokens.
 
     \b
     raftkit token new ops --role admin
@@ -100,38 +100,112 @@ def new(
     raftkit --token-file ops.token status
     raftkit token new app --role write --prefix app/ --expires 2099-01-31
     """
-    from raftkit_core.admin.tokens import new_token, write_private
-    from raftkit_core.errors import ConfigError
+    from raftkit_core.admin.tokens import new_token
 
-    if show and out is not None:
-        raise click.UsageError("--show prints the token, --out writes it: keep one")
+    out = _secret_file(out, show, default=f"{name}.token")
     path = _tokens_file(invocation, tokens)
-    out = out or Path(f"{name}.token")
-    if not show and out.exists():
-        raise ConfigError(f"{out} is there already", hint="remove it, or name another file: --out FILE")
     secret = new_token(path, name, role, prefixes=prefixes, expires=expires)
-    data: dict[str, Any] = {"name": name, **_rights(role, prefixes, expires), "tokens": str(path)}
-    if show:
-        data["token"] = secret
-    else:
-        try:
-            write_private(out, secret + "\n", replace=False)
-        except OSError as error:
-            raise ConfigError(
-                f"{out} cannot be written: {error.strerror or error}", hint=f"raftkit token revoke {name}, then again"
-            ) from None
-        data["token_file"] = str(out)
+    data = {"name": name, **_rights(role, prefixes, expires), "tokens": str(path)}
+    data |= _deliver(secret, out, undo=f"raftkit token revoke {name}")
 
     def human() -> None:
-        if show:
-            invocation.out.line(secret)
-        else:
-            only = f", only for {' and '.join(prefixes)}" if prefixes else ""
-            until = f", until {_shown(expires)}" if expires else ""
-            invocation.out.line(f"{out}  the token {name}, role {role}{only}{until}")
+        invocation.out.line(secret if show else f"{out}  the token {name}, {_described(role, prefixes, expires)}")
         invocation.out.note(f"{path} holds its hash: name it on every node as [security] tokens, or as --tokens")
 
     invocation.out.result("token.new", data, human)
+
+
+@token.command("rotate")
+@click.argument("name")
+@click.option(
+    "--expires", metavar="DATE", callback=_expiry, help="The expiry of the new secret. [default: the old one's]"
+)
+@_tokens_option
+@click.option(
+    "--out",
+    type=click.Path(path_type=Path, dir_okay=False),
+    help="Where the new secret goes, readable by you alone. [default: NAME.new.token]",
+)
+@click.option("--show", is_flag=True, help="Print the new secret instead of writing it to a file.")
+@click.option("--finish", is_flag=True, help="Revoke the old secret.")
+@click.option("--cancel", is_flag=True, help="Revoke the new secret.")
+@pass_invocation
+def rotate(
+    invocation: Invocation,
+    /,
+    name: str,
+    expires: datetime | None,
+    tokens: Path | None,
+    out: Path | None,
+    show: bool,
+    finish: bool,
+    cancel: bool,
+) -> None:
+    """Replace a token's secret without a gap.
+
+    Both secrets are valid until --finish. The token keeps its rights, locks and leases.
+
+    \b
+    raftkit token rotate app
+    raftkit token rotate app --finish
+    """
+    from raftkit_core.admin.tokens import begin_rotation, end_rotation
+
+    if finish + cancel + bool(expires or out or show) > 1:
+        raise click.UsageError("--finish and --cancel go neither with each other nor with --expires, --out or --show")
+    path = _tokens_file(invocation, tokens)
+    data: dict[str, Any] = {"name": name, "tokens": str(path)}
+    if finish or cancel:
+        end_rotation(path, name, keep="new" if finish else "old")
+        data["revoked"] = "old" if finish else "new"
+        done = f"the {data['revoked']} secret of {name} is revoked; copy {path} to every node"
+        invocation.out.result("token.rotate", data, lambda: invocation.out.line(done))
+        return
+    out = _secret_file(out, show, default=f"{name}.new.token")
+    secret, made = begin_rotation(path, name, expires=expires)
+    rights = made.role, made.prefixes, made.expires
+    data |= _rights(*rights) | _deliver(secret, out, undo=f"raftkit token rotate {name} --cancel")
+
+    def human() -> None:
+        invocation.out.line(secret if show else f"{out}  the new secret of {name}, {_described(*rights)}")
+        invocation.out.note(f"copy {path} to every node; nodes before 0.1.16 accept only the old secret")
+        invocation.out.note(f"then give the new one to its programs, and run: raftkit token rotate {name} --finish")
+
+    invocation.out.result("token.rotate", data, human)
+
+
+def _described(role: str, prefixes: Sequence[str], expires: datetime | None) -> str:
+    only = f", only for {' and '.join(prefixes)}" if prefixes else ""
+    until = f", until {_shown(expires)}" if expires else ""
+    return f"role {role}{only}{until}"
+
+
+def _secret_file(out: Path | None, show: bool, *, default: str) -> Path | None:
+    """Return the file for a new secret, or None if it is to be printed. Raises: ConfigError if the file exists."""
+    from raftkit_core.errors import ConfigError
+
+    if show:
+        if out is not None:
+            raise click.UsageError("--show prints the token, --out writes it: keep one")
+        return None
+    out = out or Path(default)
+    if out.exists():
+        raise ConfigError(f"{out} is there already", hint="remove it, or name another file: --out FILE")
+    return out
+
+
+def _deliver(secret: str, out: Path | None, *, undo: str) -> dict[str, str]:
+    """Write ``secret`` to ``out``, if given, and return the field of the result that leads to it."""
+    from raftkit_core.admin.tokens import write_private
+    from raftkit_core.errors import ConfigError
+
+    if out is None:
+        return {"token": secret}
+    try:
+        write_private(out, secret + "\n", replace=False)
+    except OSError as error:
+        raise ConfigError(f"{out} cannot be written: {error.strerror or error}", hint=f"{undo}, then again") from None
+    return {"token_file": str(out)}
 
 
 @token.command("list")
@@ -147,13 +221,18 @@ def list_tokens(invocation: Invocation, /, tokens: Path | None) -> None:
 
     path = _tokens_file(invocation, tokens)
     known = read_tokens(path).tokens
-    entries = [{"name": one.name, **_rights(one.role, one.prefixes, one.expires)} for one in known]
+    entries, names = [], set()
+    for one in known:
+        rotation = {"new_secret": True} if one.name in names else {}
+        entries.append({"name": one.name, **_rights(one.role, one.prefixes, one.expires), **rotation})
+        names.add(one.name)
 
     def human() -> None:
         rows = [["NAME", "ROLE", "PREFIXES", "EXPIRES"]]
-        for one in known:
+        for one, entry in zip(known, entries, strict=True):
+            name = f"{one.name} (new secret)" if "new_secret" in entry else one.name
             expires = _shown(one.expires) + (" (expired)" if one.has_expired else "") if one.expires else "-"
-            rows.append([one.name, one.role, " ".join(one.prefixes) or "-", expires])
+            rows.append([name, one.role, " ".join(one.prefixes) or "-", expires])
         width = 4 if any(one.prefixes or one.expires for one in known) else 2
         invocation.out.table(rows[0][:width], [row[:width] for row in rows[1:]])
 

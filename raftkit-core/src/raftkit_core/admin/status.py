@@ -127,6 +127,8 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     """Equal on nodes that accept the same access tokens. None before 0.1.15, and if the node serves no clients."""
     failed_timers: int = 0
     """The number of timers that were put off because the leader could not run their commands."""
+    expiring_tokens: list[str] = []
+    """A phrase for each access token that expires within 14 days."""
 
 
 class NodeReport(msgspec.Struct, frozen=True, kw_only=True):

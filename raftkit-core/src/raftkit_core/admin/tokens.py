@@ -6,6 +6,10 @@ random bits, so a single SHA-256 is safe: it cannot be guessed, and a slower has
 A line may go on with ``prefix=TEXT`` (percent-encoded; several times) and ``expires=TIME``. Such a line, and one with
 the role ``monitor`` or ``backup``, begins with :data:`SINCE`. Older releases take it for a comment: they refuse that
 token, and still follow every other change of the file.
+
+During a rotation a token has a second line, ``#since-0.1.16 NAME sha256:NEW replaces=sha256:OLD``, perhaps with its own
+``expires=TIME``. The new secret has the rights of the first line, and is void without it. So a release that takes the
+second line for a comment accepts the old secret as before, and its ``token revoke`` revokes both.
 """
 
 from __future__ import annotations
@@ -40,6 +44,8 @@ Role = Literal["read", "write", "admin", "monitor", "backup"]
 
 SINCE = "#since-0.1.15"
 """The first word of a line that older releases must ignore."""
+ROTATION = "#since-0.1.16"
+"""The first word of the line with a token's new secret."""
 PREFIXES_MAX = 32
 PREFIX_BYTES_MAX = 512
 PREFIX = "raftkit_"
@@ -61,6 +67,10 @@ _NAME = r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}"
 _LINE = re.compile(
     rf"(?P<name>{_NAME})\s+(?P<role>read|write|admin|monitor|backup)"
     r"\s+sha256:(?P<hash>[0-9a-f]{64})(?P<options>\s+(?:prefix|expires)=.*)?"
+)
+_ROTATION_LINE = re.compile(
+    rf"\s*{re.escape(ROTATION)}\s+(?P<name>{_NAME})\s+sha256:(?P<new>[0-9a-f]{{64}})"
+    r"\s+replaces=sha256:(?P<old>[0-9a-f]{64})(?:\s+expires=(?P<expires>\S+))?\s*"
 )
 
 
@@ -86,17 +96,22 @@ class Token(msgspec.Struct, frozen=True):
 
 
 class TokenTable:
-    """The tokens of one file. Immutable: a changed file gives a new table."""
+    """The tokens of one file. Immutable: a changed file gives a new table. A token that is being rotated has two
+    entries, of which the later one is its new secret."""
 
     def __init__(self, tokens: tuple[Token, ...]) -> None:
         self.tokens = tokens
-        self._known = frozenset(tokens)
+        self._known = {(token.name, token.digest): token for token in tokens}
         self.fingerprint = sha256("\n".join(sorted(map(_line_of, tokens))).encode()).hexdigest()[:16]
         """Equal for tables with the same tokens and rights, whatever the order of lines and the comments."""
 
     def holds(self, token: Token) -> bool:
         """Whether exactly this token, with these rights, is still valid."""
-        return token in self._known
+        return self.current(token) == token
+
+    def current(self, token: Token) -> Token | None:
+        """Return the entry with the name and the secret of ``token``, whose rights may differ; None if it is gone."""
+        return self._known.get((token.name, token.digest))
 
     def find(self, secret: str) -> Token | None:
         """Return the entry whose hash matches ``secret``, or None. Every entry is compared, in constant time, so that
@@ -130,7 +145,30 @@ def parse_tokens(text: str, *, origin: str = "tokens") -> TokenTable:
             tokens[match["name"]] = _token_of(match)
         except ValueError as error:
             raise ConfigError(f"{origin} line {number}: {error}", hint="raftkit token new writes such a line") from None
-    return TokenTable(tuple(tokens.values()))
+    return TokenTable((*tokens.values(), *_new_secrets(text, tokens, origin)))
+
+
+def _new_secrets(text: str, tokens: dict[str, Token], origin: str) -> Iterable[Token]:
+    """Return an entry for the new secret of each of ``tokens`` that is being rotated. Raises: ConfigError."""
+    found: dict[str, Token] = {}
+    for number, line in enumerate(text.split("\n") if ROTATION in text else (), 1):
+        if not line.lstrip().startswith(ROTATION):
+            continue
+        try:
+            if (match := _ROTATION_LINE.fullmatch(line)) is None:
+                raise ValueError("it is not NAME sha256:HEX replaces=sha256:HEX")
+            old = tokens.get(match["name"])
+            if old is None or old.digest.hex() != match["old"]:
+                continue
+            if old.name in found:
+                raise ValueError(f"the token {old.name!r} has a new secret already")
+            expires = old.expires if match["expires"] is None else parse_expiry(match["expires"])
+        except ValueError as error:
+            raise ConfigError(
+                f"{origin} line {number}: {error}", hint="raftkit token rotate writes such a line"
+            ) from None
+        found[old.name] = msgspec.structs.replace(old, digest=bytes.fromhex(match["new"]), expires=expires)
+    return found.values()
 
 
 def _entry(line: str) -> str:
@@ -246,14 +284,71 @@ def new_token(
     return secret
 
 
-def revoke_token(path: Path, name: str) -> None:
-    """Remove the line of ``name`` from the file. Raises: ConfigError if there is none."""
+def begin_rotation(path: Path, name: str, *, expires: datetime | None = None) -> tuple[str, Token]:
+    """Give the token ``name`` a second secret, and return that secret and its entry. Without ``expires``, it expires
+    with the old one.
+
+    Raises: ConfigError if there is no such token, if it has two secrets already, or if the new one would have expired.
+    """
+    secret = PREFIX + secrets.token_urlsafe(32)
     with changing(path):
         text = _read(path)
-        if not any(token.name == name for token in parse_tokens(text, origin=str(path)).tokens):
-            raise ConfigError(f"{path} has no token {name[:80]!r}", hint="raftkit token list")
-        kept = "\n".join(line for line in text.split("\n") if _entry(line).split()[:1] != [name])
+        old, *others = _entries_of(name, text, path)
+        if others:
+            raise ConfigError(
+                f"the token {name} has a new secret already", hint=f"raftkit token rotate {name} --finish, or --cancel"
+            )
+        line = f"{ROTATION} {name} sha256:{sha256(secret.encode()).hexdigest()} replaces=sha256:{old.digest.hex()}"
+        if expires is not None:
+            line += f" expires={expires.astimezone(UTC).isoformat()}"
+        text = _with_lines(text, name, [_line_of(old), line])
+        _, new = _entries_of(name, text, path)
+        if new.has_expired:
+            raise ConfigError(
+                f"the token {name} has expired", hint="give the new secret its own expiry: --expires DATE"
+            )
+        _write(path, text)
+    return secret, new
+
+
+def end_rotation(path: Path, name: str, *, keep: Literal["old", "new"]) -> None:
+    """Revoke one of the two secrets of the token ``name``. Raises: ConfigError unless it has two."""
+    with changing(path):
+        text = _read(path)
+        old, *others = _entries_of(name, text, path)
+        if not others:
+            raise ConfigError(
+                f"the token {name} has only one secret", hint=f"raftkit token rotate {name} makes another"
+            )
+        _write(path, _with_lines(text, name, [_line_of(old if keep == "old" else others[0])]))
+
+
+def revoke_token(path: Path, name: str) -> None:
+    """Remove the lines of ``name`` from the file. Raises: ConfigError if there is none."""
+    with changing(path):
+        text = _read(path)
+        _entries_of(name, text, path)
+        kept = _with_lines(text, name, [])
         _write(path, kept if kept.strip() else NO_TOKENS)
+
+
+def _entries_of(name: str, text: str, path: Path) -> list[Token]:
+    """Return the entry of the token ``name``, and then that of its new secret if it has one. Raises: ConfigError."""
+    found = [token for token in parse_tokens(text, origin=str(path)).tokens if token.name == name]
+    if not found:
+        raise ConfigError(f"{path} has no token {name[:80]!r}", hint="raftkit token list")
+    return found
+
+
+def _with_lines(text: str, name: str, lines: list[str]) -> str:
+    """Return ``text`` with ``lines`` in place of those of the token ``name``."""
+    kept: list[str] = []
+    for line in text.split("\n"):
+        if _entry(line).split()[:1] == [name]:
+            kept += lines
+        elif line.split()[:2] != [ROTATION, name]:
+            kept.append(line)
+    return "\n".join(kept)
 
 
 def _write(path: Path, text: str) -> None:

@@ -40,8 +40,12 @@ class ApiMetrics:
         self.registry = CollectorRegistry(auto_describe=False)
         self._node = NodeCollector()
         self.registry.register(self._node)
-        self._certificates = CertificateCollector()
+        self._certificates = ExpiryCollector(
+            "certificate", "Unix time at which a certificate in use expires: node, ca or clients."
+        )
         self.registry.register(self._certificates)
+        self._tokens = ExpiryCollector("token", "Unix time at which an access token expires, if it has an expiry.")
+        self.registry.register(self._tokens)
         ProcessCollector(registry=self.registry)
         requests = Counter(
             "raftkit_http_requests", "Answered client requests.", ["route", "status"], registry=self.registry
@@ -56,6 +60,10 @@ class ApiMetrics:
     def watch_certificates(self, expiry: Callable[[], Mapping[str, float]]) -> None:
         """Export certificate expiry times. ``expiry`` returns the Unix time of each certificate's expiry, by label."""
         self._certificates.expiry = expiry
+
+    def watch_tokens(self, expiry: Callable[[], Mapping[str, float]]) -> None:
+        """Export the expiry times of tokens. ``expiry`` returns them as Unix times, by name."""
+        self._tokens.expiry = expiry
 
     def request(self, route: str, status: int) -> None:
         self._requests_of(route, status).inc()
@@ -97,20 +105,19 @@ class ProposalCollector(Collector):
         yield family
 
 
-class CertificateCollector(Collector):
-    """Exports the expiry times of the TLS certificates in use. For a node without TLS it exports no values."""
+class ExpiryCollector(Collector):
+    """Exports the expiry times of certificates or of tokens. ``kind`` names the metric and its label."""
 
-    def __init__(self) -> None:
+    def __init__(self, kind: str, description: str) -> None:
+        self._kind = kind
+        self._description = description
         self.expiry: Callable[[], Mapping[str, float]] = dict
 
     def collect(self) -> Iterator[Metric]:
-        family = GaugeMetricFamily(
-            "raftkit_certificate_expiry_timestamp_seconds",
-            "Unix time at which a certificate in use expires: node, ca or clients.",
-            labels=["certificate"],
-        )
-        for name, unix_time in self.expiry().items():
-            family.add_metric([name], unix_time)
+        name = f"raftkit_{self._kind}_expiry_timestamp_seconds"
+        family = GaugeMetricFamily(name, self._description, labels=[self._kind])
+        for label, unix_time in self.expiry().items():
+            family.add_metric([label], unix_time)
         yield family
 
 

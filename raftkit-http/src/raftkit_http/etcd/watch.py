@@ -56,7 +56,7 @@ async def post_watch(call: Call) -> web.StreamResponse:
         oldest = error.oldest
         await _move_revision_to(call, oldest)
         return await stream.serve(lambda: sender.refuse_compacted(oldest))
-    return await stream.serve(lambda: sender.follow(watch))
+    return await stream.serve(lambda: sender.follow(watch, keys))
 
 
 async def _open(call: Call, keys: Keys, start_revision: int) -> RangeWatch:
@@ -95,25 +95,26 @@ class _Sender:
         await self._send(None, created=True)
         await self._cancel(oldest)
 
-    async def follow(self, watch: RangeWatch) -> None:
+    async def follow(self, watch: RangeWatch, keys: Keys) -> None:
         """Send changes until the watch ends or the client disconnects."""
         await self._send(watch.position if self._request.start_revision <= 0 else None, created=True)
         try:
             while not self._stream.is_gone:
-                await self._forward(watch)
+                await self._forward(watch, keys)
         except Compacted as error:
             await self._cancel(error.oldest)
         except RaftError as error:
             await self._stream.send(stream_failure(error, self._call.caller))
 
-    async def _forward(self, watch: RangeWatch) -> None:
+    async def _forward(self, watch: RangeWatch, keys: Keys) -> None:
         """Send the next changes. If there are none for ``watch_progress_seconds``, report the current revision to a
         client that has asked for it."""
         call = self._call
         until = call.now() + call.api.limits.watch_progress_seconds
         while (left := until - call.now()) > 0:
             changes = await watch.take(timeout=min(left, POLL_SECONDS))
-            call.api.access.require_current(call.caller)
+            call.caller = call.api.access.require_current(call.caller)
+            rights.require_keys(call, keys)
             if shown := [change for change in changes if _type_of(change) not in self._hidden]:
                 parts = list(self._parts(shown))
                 async with self._stream.holding(sum(size for _, size in parts)):

@@ -55,7 +55,11 @@ async def get_status(call: Call) -> web.Response:
     if digest := call.query.flag("digest"):
         rights.require_unrestricted(call, "the digest of the whole state")
     status = await call.raft.status(digest=digest)
-    status = replace(status, expiring_certificates=call.api.expiring_certificates())
+    status = replace(
+        status,
+        expiring_certificates=call.api.expiring_certificates(),
+        expiring_tokens=call.api.access.expiring_tokens(call.caller),
+    )
     return success(call.request, "status", status_for(call.caller, status))
 
 

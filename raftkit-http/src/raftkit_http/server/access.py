@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import ipaddress
 import logging
+import time
 from collections import OrderedDict
 from collections.abc import Callable
 from functools import lru_cache
@@ -22,6 +23,7 @@ from aiohttp import hdrs, web
 from raftkit_core.admin.tokens import Role, Token, TokenTable, read_changed_tokens, read_tokens
 from raftkit_core.errors import AccessDenied, ConfigError
 from raftkit_core.types.security import Security
+from raftkit_http.protocol.expiry import date_of
 from raftkit_http.protocol.printable import clean, quoted
 from raftkit_http.protocol.tls import file_stamp, warn_if_readable
 
@@ -36,6 +38,8 @@ FAILURES_BURST = 10
 FAILURES_PER_SECOND = 1.0
 ADDRESSES_MAX = 4096
 """How many addresses with failures are remembered; the oldest are forgotten."""
+EXPIRY_WARNING_SECONDS = 14 * 24 * 3600.0
+"""The status names a token from this long before its expiry."""
 
 
 class Unauthenticated(AccessDenied):
@@ -130,7 +134,12 @@ class Access:
                 self._refused = stamp, error.message, error.hint
             raise
         if self._table is not None:
-            gone = {token.name for token in self._table.tokens if not table.holds(token)}
+            names = {token.name for token in table.tokens}
+            gone = {
+                f"{token.name} (a former secret)" if token.name in names else token.name
+                for token in self._table.tokens
+                if table.current(token) is None
+            }
             if gone:
                 audit_log.info("tokens that are no longer valid: %s", ", ".join(sorted(gone)))
         self._table = table
@@ -165,6 +174,24 @@ class Access:
         """A text that is equal on nodes that accept the same tokens."""
         return "none" if self._table is None else self._table.fingerprint
 
+    def expiry_times(self) -> dict[str, float]:
+        """The Unix time of each token's expiry, by name. Of two secrets, the one that expires next counts."""
+        found: dict[str, float] = {}
+        tokens = () if self._table is None else self._table.tokens
+        valid = {token.name for token in tokens if not token.has_expired}
+        for token in tokens:
+            if token.expires is not None and not (token.has_expired and token.name in valid):
+                found[token.name] = min(token.expires.timestamp(), found.get(token.name, float("inf")))
+        return found
+
+    def expiring_tokens(self, caller: Caller) -> list[str]:
+        """A phrase for each token that expires soon. A restricted caller learns only of its own."""
+        return [
+            f"{name} expires on {date_of(expiry)}"
+            for name, expiry in sorted(self.expiry_times().items())
+            if 0 < expiry - time.time() < EXPIRY_WARNING_SECONDS and (not caller.prefixes or name == caller.name)
+        ]
+
     def check_secret(self, secret: str, address: str, now: float) -> None:
         """Check a token that came in a request body. Raises: AccessDenied unless it is valid."""
         if self._table is None or (token := self._table.find(secret)) is None:
@@ -192,14 +219,23 @@ class Access:
             return TooManyFailures("too many wrong tokens", hint="wait a second", retryable=True)
         return Unauthenticated("a valid token is needed", hint="name its file: --token-file FILE")
 
-    def require_current(self, caller: Caller) -> None:
-        """Raises: AccessDenied if the caller's token has been revoked or has expired. Call it for each request on a
-        WebSocket or another long-lived connection."""
+    def require_current(self, caller: Caller) -> Caller:
+        """Return the caller of a long-lived connection with the rights that its token has now. That is ``caller``
+        itself unless the tokens were read again. Call it for each frame, and before each event of a watch.
+
+        Raises: AccessDenied if the secret has been revoked or has expired, or may no longer read.
+        """
         if caller.token is None:
-            return
-        _require_unexpired(caller.token)
-        if self._table is None or not self._table.holds(caller.token):
+            return caller
+        token = None if self._table is None else self._table.current(caller.token)
+        if token is None:
             raise Unauthenticated("the token was revoked", hint="name the file of a valid one: --token-file FILE")
+        _require_unexpired(token)
+        if token is not caller.token:
+            turn = (caller.turn or asyncio.Lock()) if token.prefixes else None
+            caller = Caller(token.name, token.role, token, token.prefixes, turn)
+            caller.require("read")
+        return caller
 
     def _check_host(self, request: web.Request) -> None:
         """Refuse a ``Host`` that is no name of this node: a sign of DNS rebinding. Raises: AccessDenied."""
@@ -230,7 +266,7 @@ def _require_unexpired(token: Token) -> None:
     if token.has_expired:
         raise Unauthenticated(
             f"the token {token.name!r} expired at {token.expires:%Y-%m-%d %H:%M:%S} UTC",
-            hint="make a new one: raftkit token new",
+            hint=f"give it a new secret: raftkit token rotate {token.name} --expires DATE",
         )
 
 
