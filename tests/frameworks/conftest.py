@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "redis_storage"))
+sys.path[:0] = [str(Path(__file__).parent), str(Path(__file__).parents[1] / "redis_storage")]
 
 
 @pytest.fixture

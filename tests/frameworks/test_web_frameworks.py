@@ -2,123 +2,18 @@
 
 from __future__ import annotations
 
-import json
-import os
 import re
-import shlex
 import subprocess
 import sys
-import time
-from collections.abc import Iterator
-from contextlib import contextmanager
-from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
 
 import pytest
-
-from raftkit_core.testing.ports import free_ports
+from example_shop import PAGE, Shop, typed, until
 
 pytestmark = pytest.mark.frameworks
 
-PAGE = Path(__file__).parents[2] / "docs/web-frameworks.md"
-INVENTORY = Path(__file__).parents[2] / "docs/state-machines.md"
-SAVED = re.compile(r"[Ss]ave\s+this\s+as\s+`(\w+\.py)`:\n\n```python\n(.*?)^```$", re.DOTALL | re.MULTILINE)
-CONSOLE = re.compile(r"^```console\n\$ (.*?)\n```$", re.DOTALL | re.MULTILINE)
 NOTEBOOK = re.compile(r"^## Notebooks\n.*?```python\n(.*?)^```$", re.DOTALL | re.MULTILINE)
-READY_SECONDS = 60
-
-NODE = """
-import asyncio
-from inventory import Inventory
-from raftkit_core import Node, open_raft
-
-async def main():
-    node = Node("http://127.0.0.1:7401")
-    async with open_raft(
-        "n1", storage="memory:", network=node.peer, state_machine=Inventory, initial_cluster={"n1": node}
-    ) as raft:
-        await Inventory(raft).add("bolt", 6)
-        print("ready", flush=True)
-        await raft.stopped()
-
-asyncio.run(main())
-"""
-
-
-class Shop:
-    """A folder with the example files of the page, in which the ports are replaced by free ones."""
-
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
-        self._ports = dict(zip((7401, 8000, 6379), free_ports(3), strict=True))
-        for page in (PAGE, INVENTORY):
-            for name, text in SAVED.findall(page.read_text()):
-                (folder / name).write_text(self.here(text))
-        (folder / "node.py").write_text(self.here(NODE))
-
-    def here(self, text: str) -> str:
-        for port, free in self._ports.items():
-            text = re.sub(rf"\b{port}\b", str(free), text)
-        return text
-
-    @contextmanager
-    def running(self, command: str) -> Iterator[subprocess.Popen[str]]:
-        words = [self.here(word) for word in shlex.split(command)]
-        words[0] = str(Path(sys.executable).with_name(words[0]))
-        log = self.folder / f"{words[-1]}.log"
-        with log.open("w") as output:
-            process = subprocess.Popen(
-                words, cwd=self.folder, stdout=output, stderr=subprocess.STDOUT, text=True, env=self.environment
-            )
-        try:
-            yield process
-        except BaseException:
-            print(log.read_text())
-            raise
-        finally:
-            process.terminate()
-            process.wait(30)
-
-    @property
-    def environment(self) -> dict[str, str]:
-        return os.environ | {"PYTHONPATH": str(self.folder)}
-
-    @contextmanager
-    def node(self) -> Iterator[subprocess.Popen[str]]:
-        with self.running("python node.py") as process:
-            until(lambda: "ready" in (self.folder / "node.py.log").read_text())
-            yield process
-
-    def ask(self, method: str, path: str) -> tuple[int, Any]:
-        connection = HTTPConnection("127.0.0.1", self._ports[8000], timeout=30)
-        try:
-            connection.request(method, path)
-            answer = connection.getresponse()
-            return answer.status, json.loads(answer.read())
-        finally:
-            connection.close()
-
-    def serves(self) -> bool:
-        try:
-            self.ask("GET", "/")
-        except ConnectionRefusedError:
-            return False
-        except json.JSONDecodeError:
-            pass  # an error page that is not JSON
-        return True
-
-
-def until(condition: Any) -> None:
-    end = time.monotonic() + READY_SECONDS
-    while not condition():
-        assert time.monotonic() < end, "it does not get ready"
-        time.sleep(0.05)
-
-
-def typed(program: str) -> str:
-    (line,) = [line for line in CONSOLE.findall(PAGE.read_text()) if program in line]
-    return str(line)
 
 
 @pytest.fixture
