@@ -39,15 +39,19 @@ async def blocking_writer(url, **options):
 
 
 async def test_a_new_prefix_applies_to_open_connections_and_ends_nothing(tmp_path):
-    async with guarded_node(Tokens(tmp_path)) as node, node.client("mine") as client:
-        async with client.lock("mine/job") as held, aclosing(client.watch("mine", 1)) as events:
-            await client.kv_put("mine/1", b"v")
-            assert (await anext(events)).key == "mine/1"
-            edit(node, "prefix=mine", "prefix=mine prefix=more")
-            await client.kv_put("more/1", b"v")
-            await client.kv_put("mine/2", b"v")
-            assert (await anext(events)).key == "mine/2"
-            assert held.is_valid
+    async with (
+        guarded_node(Tokens(tmp_path)) as node,
+        node.client("mine") as client,
+        client.lock("mine/job") as held,
+        aclosing(client.watch("mine", 1)) as events,
+    ):
+        await client.kv_put("mine/1", b"v")
+        assert (await anext(events)).key == "mine/1"
+        edit(node, "prefix=mine", "prefix=mine prefix=more")
+        await client.kv_put("more/1", b"v")
+        await client.kv_put("mine/2", b"v")
+        assert (await anext(events)).key == "mine/2"
+        assert held.is_valid
 
 
 @pytest.mark.parametrize(
@@ -90,13 +94,16 @@ async def test_a_lost_prefix_ends_only_the_watches_within_it(tmp_path):
 
 
 async def test_a_lost_prefix_ends_the_watch_of_a_query(tmp_path):
-    async with guarded_node(Tokens(tmp_path), state_machine=Counters) as node, node.client("mine") as client:
-        async with aclosing(Counters(client).mine_get().watch()) as results:
+    async with (
+        guarded_node(Tokens(tmp_path), state_machine=Counters) as node,
+        node.client("mine") as client,
+        aclosing(Counters(client).mine_get().watch()) as results,
+    ):
+        await anext(results)
+        edit(node, "prefix=mine", "prefix=mine_add")
+        await Counters(client).mine_add()
+        with pytest.raises(AccessDenied):
             await anext(results)
-            edit(node, "prefix=mine", "prefix=mine_add")
-            await Counters(client).mine_add()
-            with pytest.raises(AccessDenied):
-                await anext(results)
 
 
 async def test_a_program_keeps_its_lock_session_and_watch_through_a_new_secret(tmp_path):

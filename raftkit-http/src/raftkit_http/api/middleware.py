@@ -425,7 +425,7 @@ class ClientApi:
         raft.report_tokens(self.access.fingerprint)
         self.limits = ApiLimits(max_unsent_bytes=raft.config.max_unsent_bytes) if limits is None else limits
         self.metrics = ApiMetrics()
-        self.metrics.watch_tokens(lambda: self.access.expiry_times())
+        self.metrics.watch_tokens(self.access.expiry_times)
         self.expiring_certificates: Callable[[], list[str]] = list
         self.timeouts = Timeouts()
         self.closing = False

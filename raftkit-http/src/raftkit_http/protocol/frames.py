@@ -24,8 +24,8 @@ SWITCHING = b"HTTP/1.1 101 Switching Protocols\r\n%b\r\n" % b"".join(
     f"{name}: {value}\r\n".encode() for name, value in UPGRADE_HEADERS.items()
 )
 DIRECT_HEADERS = {"Connection": "Upgrade, Raftkit-Frames", "Raftkit-Frames": "1"}
-"""A client adds these to its WebSocket handshake to ask for frames instead. ``Connection`` names the other header, so that
-a proxy such as nginx drops the offer. haproxy passes it on, and then tunnels the frames."""
+"""A client adds these to its WebSocket handshake to ask for frames instead. ``Connection`` names the other header, so
+that a proxy such as nginx drops the offer. haproxy passes it on, and then tunnels the frames."""
 LENGTH_BYTES = 4
 _length = Struct(">I").unpack_from
 FRAME_DEADLINE = 120.0
