@@ -26,6 +26,7 @@ from raftkit_core.errors import (
 from raftkit_core.types.kv import Get, KeyValue, Put, WriteResult
 from raftkit_core.types.membership import Node
 from raftkit_http.client.base import HttpClusterClient, make_client
+from raftkit_http.client.exchange import authenticated
 
 
 async def test_the_package_exports_its_public_client_names() -> None:
@@ -194,7 +195,7 @@ async def test_the_token_is_sent_and_not_shown() -> None:
     assert "canary" not in repr(client)
     async with client:
         assert client._session is not None
-        assert client._session.headers["Authorization"] == "Bearer canary"
+        assert authenticated(client._session, {})["headers"]["Authorization"] == "Bearer canary"
 
 
 async def test_a_client_can_be_used_only_while_it_is_open(api_node: Any) -> None:

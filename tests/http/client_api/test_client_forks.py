@@ -17,13 +17,13 @@ from raftkit_http.client.exchange import Lost, Outgoing, exchange, make_session,
 from raftkit_http.client.request_frames import encode_frame
 
 PROGRAM = """
-import ctypes, gc, os, signal, sys, threading
+import ctypes, faulthandler, gc, os, signal, sys, threading
 from concurrent.futures import ThreadPoolExecutor
 from raftkit_core import Node, open_raft
 from raftkit_core.errors import RaftError
 from raftkit_http import SyncClient
 
-sys.setswitchinterval(1000)  # the child must not inherit another thread's request for the interpreter lock
+sys.setswitchinterval(1000)
 url = sys.argv[1]
 options = dict(storage="segments:log", network=url, initial_cluster={"n1": Node(url)})
 
@@ -68,13 +68,24 @@ def make_a_client():
 def only_exit():
     pass
 
+def fork():
+    # No thread may wait for the interpreter lock meanwhile, or Python itself would hang in the child.
+    parked, gate = threading.Semaphore(0), threading.Event()
+    for thread in client._connection.thread, spare._connection.thread, raft._thread:
+        thread.call_soon(lambda: (parked.release(), gate.wait()))
+        parked.acquire()
+    gate.wait(0.05)  # the threads of the storage finish
+    if child := ctypes.PyDLL(None).fork():
+        gate.set()
+    return child
+
 def sockets():
     found = [each._socket for one in (client, spare) for each in one._connection.caller._sockets._all]
     return [each for each in found if each is not None]
 
 raft = open_raft("n1", **options).__enter__()
 client, spare = (SyncClient([url], timeout=30, discover=False, lock_ttl=600) for _ in range(2))
-session, held = client.open_session(600), client.lock("job").acquire()
+session, held = client.open_session(600), client.elect("job").acquire()
 for first in (
     read_own_keys, use_the_loop, use_the_session, use_the_lock, use_the_node,
     stop_the_node, close_the_client, drop_a_client, make_a_client, only_exit,
@@ -83,8 +94,8 @@ for first in (
         client.kv_put(f"k{n}", b"%d" % n)
         spare.kv_get("k0")
     before = sockets()
-    threading.Event().wait(0.03)
-    if (child := ctypes.PyDLL(None).fork()) == 0:
+    if (child := fork()) == 0:
+        faulthandler.register(signal.SIGALRM, chain=True)
         signal.alarm(20)
         first()
         sys.exit()

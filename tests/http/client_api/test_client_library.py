@@ -6,7 +6,7 @@ import asyncio
 from pathlib import Path
 
 import pytest
-from library_nodes import cluster, connection_of, encode, proxy
+from library_nodes import cluster, encode, proxy
 
 from raftkit_core.errors import OutcomeUnknown, Unreachable
 from raftkit_core.testing.cluster import outcome
@@ -14,6 +14,7 @@ from raftkit_core.testing.counting import Add
 from raftkit_core.testing.ports import free_urls
 from raftkit_http import Client
 from raftkit_http.client import pipeline
+from raftkit_http.client.exchange import request_id
 
 
 async def test_concurrent_writes_share_one_connection_and_few_frames(tmp_path: Path) -> None:
@@ -22,9 +23,10 @@ async def test_concurrent_writes_share_one_connection_and_few_frames(tmp_path: P
         proxy(nodes.urls["n1"]) as before,
         Client([before.url], discover=False) as client,
     ):
+        first = request_id()
         results = await client.write_many([encode(Add(1)) for _ in range(600)])
         assert sorted(results) == list(range(1, 601))
-        assert connection_of(client)._frame_id <= 10
+        assert request_id() - first <= 13
         assert before.connections <= 2, "the WebSocket, and a question who leads"
         refused = await client.write_many([encode(Add(-1)), b"\xc1", encode(Add(1))])
         assert [getattr(answer, "code", answer) for answer in refused] == ["COMMAND_REJECTED", "BAD_COMMAND", 601]

@@ -17,16 +17,17 @@ from raftkit_http import Client
 from raftkit_http.client import pipeline
 from raftkit_http.client import retry as attempt
 from raftkit_http.client.endpoints import Endpoints
-from raftkit_http.client.exchange import NotSent, QueueTimeout, Turns
+from raftkit_http.client.exchange import NotSent, QueueTimeout, Turns, request_id
 from raftkit_http.client.queue import Deadlines, Pending, WaitingRequests
 
 
 async def test_writes_of_many_sessions_share_frames(tmp_path: Path) -> None:
     async with cluster(tmp_path) as nodes, Client([nodes.urls["n1"]]) as client:
         sessions = [await client.open_session() for _ in range(20)]
+        first = request_id()
         results = await asyncio.gather(*(sessions[n % 20].write(encode(Add(1))) for n in range(600)))
         assert sorted(results) == list(range(1, 601))
-        assert connection_of(client)._frame_id <= 60, "in turn they would be 600"
+        assert request_id() - first <= 63, "in turn they would be 600"
 
 
 async def test_a_client_forgets_sessions_that_are_over(api_node: Any) -> None:
