@@ -5,6 +5,7 @@ import subprocess
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
+from pathlib import Path
 
 import pytest
 from example_shop import PAGE, Shop, installed, typed, until
@@ -13,6 +14,7 @@ from raftkit_http import SyncClient
 
 pytestmark = [pytest.mark.frameworks, pytest.mark.timeout(300)]
 
+STREAM_MODULE = Path("/usr/lib/nginx/modules/ngx_stream_module.so")
 NODES = {"n1": "127.0.0.1:7401", "n2": "127.0.0.1:7402", "n3": "127.0.0.1:7403"}
 STOCK = {f"item{number}": number * 10**6 for number in range(1, 7)}
 """Each customer buys one item. The counts are far apart, so another customer's response is never right."""
@@ -45,7 +47,9 @@ def balancer_command(shop, balancer):
     if balancer == "haproxy":
         (shop.folder / "haproxy.cfg").write_text(shop.here(on_loopback(haproxy)))
         return "haproxy -db -f haproxy.cfg"
-    own = "include /etc/nginx/modules-enabled/*stream.conf; daemon off; master_process off; pid nginx.pid; events {}\n"
+    if not STREAM_MODULE.exists():
+        pytest.skip("libnginx-mod-stream is not installed")
+    own = f"load_module {STREAM_MODULE}; daemon off; master_process off; pid nginx.pid; events {{}}\n"
     nginx = nginx.replace("http {", "http { access_log off;")
     (shop.folder / "nginx.conf").write_text(own + shop.here(on_loopback(nginx)))
     return "nginx -p . -c nginx.conf -e stderr"
