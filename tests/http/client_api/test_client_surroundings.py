@@ -10,7 +10,7 @@ import pytest
 from aiohttp import web
 from library_nodes import cluster
 
-from raftkit_core.errors import ConfigError, Unreachable
+from raftkit_core.errors import ConfigError, Stopped, Unreachable
 from raftkit_http import Client, SyncClient
 from raftkit_http.protocol.settings import Address
 from raftkit_http.server.app import HttpServer
@@ -107,6 +107,14 @@ async def test_calls_from_another_event_loop_are_refused_and_disturb_nothing(tmp
         await session.kv_put("c", b"3")
         assert (await anext(changes)).key == "c"
         assert held.is_valid
+
+
+async def test_a_read_that_a_stop_cuts_off_has_no_unknown_outcome(api_node):
+    async with api_node() as node, Client([node.url], timeout=0.3) as client:
+        node.raft.failure = Stopped("n1 was shut down")
+        with pytest.raises((Stopped, Unreachable)) as raised:
+            await client.kv_list()
+        assert raised.value.outcome == "not_applied"
 
 
 async def test_a_stopping_node_refuses_an_upgrade(api_node):

@@ -226,6 +226,8 @@ class Attempt:
             and self._only is None
         ):
             self._endpoints.failed(endpoint)  # the next call begins with another node
+        if isinstance(error, Stopped) and not self._changes:
+            error.outcome = "not_applied"  # the node has cut off a read
         if isinstance(error, Fatal | NeedsRejoin) and error.outcome == "not_applied":
             # That node has stopped, or cannot serve until it rejoins the cluster. Another node may work.
             pass
