@@ -5,6 +5,9 @@ from pathlib import Path
 
 import pytest
 
+from raftkit_cli.invocation.endpoints import Target
+from raftkit_cli.invocation.options import Invocation
+from raftkit_cli.remote.client import make_client
 from raftkit_core.admin.tokens import new_token, parse_tokens, read_tokens
 from raftkit_core.errors import ConfigError
 
@@ -79,3 +82,9 @@ def test_a_damaged_or_repeated_second_line_is_refused(secrets):
     for damaged in second[:60], second + "x", second + " prefix=b/", f"{second}\n{second}":
         with pytest.raises(ConfigError, match="tokens line"):
             parse_tokens(f"{first}\n{damaged}\n")
+
+
+def test_a_command_that_runs_long_follows_its_token_file(secrets):
+    client = make_client(Invocation(), Target(["http://127.0.0.1:1"], "the test", Path("app.token")))
+    Path("app.new.token").replace("app.token")
+    assert client._credentials.token() == secrets[1]
