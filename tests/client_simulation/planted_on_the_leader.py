@@ -3,6 +3,7 @@
 from zlib import crc32
 
 from raftkit_core.replicated.encoding.readers import STORED, _Record
+from raftkit_core.replicated.encoding.rules import Rules
 from raftkit_core.replicated.leader.machine import LeaderMachine
 from raftkit_core.replicated.leader.working_copy import WorkingCopy, _WorkingTimers
 from raftkit_core.replicated.schema import Method
@@ -80,4 +81,4 @@ def drops_unknown_timers(original, self, fire, time_ms):
 @around(_Record, "build")
 def validates_stored_records(original, self, *arguments):
     record = original(self, *arguments)
-    return self.run_code(record, STORED) if self._is_bare else record
+    return self.run_code(record, STORED) if self._rules is Rules.ON_LEADER else record

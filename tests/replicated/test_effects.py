@@ -22,6 +22,7 @@ from working_copies import Leader, apply, machine_of, no_checkpoints, on_leader,
 from raftkit_core import Part, Replicated, command, query
 from raftkit_core.errors import CommandRejected, ConfigError
 from raftkit_core.replicated.editing.stored_types import stored_types_of
+from raftkit_core.replicated.encoding.rules import Rules
 from raftkit_core.replicated.leader import effects, working_copy
 from raftkit_core.replicated.leader.effects import Assignment, decode_effect
 from raftkit_core.replicated.machine import machine_type
@@ -621,5 +622,5 @@ async def test_a_dict_that_returns_to_its_path_inside_another_dict_changes_the_h
     every_node = machine_type(Swapper)()
     every_node.apply(call(Swapper, "fill"))
     every_node.apply(call(Swapper, "swap"))
-    assert every_node._state.is_exact
+    assert every_node._state.rules >= Rules.EXACT
     assert every_node._state.hash == sum(every_node._state.hashes())

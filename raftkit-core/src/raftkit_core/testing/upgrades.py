@@ -12,6 +12,7 @@ from raftkit_core.errors import BadCommand, CommandRejected, LevelMismatch
 from raftkit_core.replicated.base import Replicated
 from raftkit_core.replicated.editing.layouts import Edit
 from raftkit_core.replicated.encoding.round_trip import Losses
+from raftkit_core.replicated.encoding.rules import Rules
 from raftkit_core.replicated.leader.machine import LeaderMachine
 from raftkit_core.replicated.machine import machine_maker
 from raftkit_core.replicated.running.machine import ReplicatedMachine
@@ -107,7 +108,7 @@ async def _check_switch(older: Any, switched: Any) -> None:
             values += dict.values(container) if isinstance(container, dict) else ()
             try:
                 for key in container:
-                    container.entries.restored_key(key, Losses(is_exact=True))
+                    container.entries.restored_key(key, Losses(Rules.EXACT))
             except ValueError as error:
                 raise AssertionError(f"{container.path[0]} cannot be switched to the leader: {error}") from error
 
@@ -131,7 +132,7 @@ def _check_name_and_level(older: RaftStateMachine[Any, Any], newer: RaftStateMac
     _require(older.name == newer.name, f"name was {older.name}, and is {newer.name}: it never changes")
     if isinstance(older, ReplicatedMachine) and isinstance(newer, ReplicatedMachine):
         with _as_assertion():
-            Edit(newer.schema, older.layout).check_mode(level)
+            Edit(newer.schema, older.layout, Rules.EXACT).check_mode(level)
     _require(
         level <= Levels.of(newer).newest, f"the older code knows level {level}, the newer {Levels.of(newer).newest}"
     )

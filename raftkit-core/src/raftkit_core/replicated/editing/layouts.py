@@ -30,6 +30,7 @@ from raftkit_core.replicated.encoding.datatypes import (
     types_in,
 )
 from raftkit_core.replicated.encoding.readers import Reader, Reading, default_of, has_varying_default
+from raftkit_core.replicated.encoding.rules import Rules
 from raftkit_core.replicated.encoding.stored_form import Mark, classes_in, encode, untyped
 from raftkit_core.replicated.encoding.values import ENCODING_ERRORS, is_scalar
 from raftkit_core.replicated.schema import Schema
@@ -166,9 +167,9 @@ class _Loss(ValueError):
 class Edit(Reading):
     """Compares the class ``schema`` with data that code with another layout has written."""
 
-    def __init__(self, schema: Schema, encoded_layout: bytes, *, is_bare: bool = False) -> None:
+    def __init__(self, schema: Schema, encoded_layout: bytes, rules: Rules) -> None:
         self._schema = schema
-        self._is_bare = is_bare
+        self._rules = rules
         self._stored = stored = msgspec.msgpack.decode(encoded_layout, type=Layout)
         self._own = layout_of(schema)
         self.changed = {name for name, lines in stored.lines.items() if self._own.lines.get(name) != lines}
@@ -179,7 +180,7 @@ class Edit(Reading):
     @property
     def changes_commands(self) -> bool:
         """Whether stored calls must be checked. If the leader runs the commands, only it decodes calls."""
-        return not self._is_bare and bool(self.changed - self._stored.firsts.keys())
+        return self._rules < Rules.ON_LEADER and bool(self.changed - self._stored.firsts.keys())
 
     def check_mode(self, level: int) -> None:
         """Raises: LevelMismatch if the edit changes where the commands have run, up to the cluster's ``level``."""
@@ -218,7 +219,7 @@ class Edit(Reading):
 
     def _converted(self, name: str, info: Any, encoded: bytes | Raw, where: str) -> bytes:
         if name not in self._readers:
-            self._readers[name] = Reader(info, is_thorough=True, is_bare=self._is_bare)
+            self._readers[name] = Reader(info, is_thorough=True, rules=self._rules)
         try:
             return with_stack_headroom(lambda encoded: encode(self._readers[name].read(encoded, self)), encoded)
         except ENCODING_ERRORS as error:

@@ -27,6 +27,7 @@ from raftkit_core.replicated.encoding import stored_form
 from raftkit_core.replicated.encoding.annotations import class_of
 from raftkit_core.replicated.encoding.datatypes import ModelType, ParsedType, is_array, limits_of, members_of, types_in
 from raftkit_core.replicated.encoding.readers import Reader, constant_defaults
+from raftkit_core.replicated.encoding.rules import Rules
 from raftkit_core.replicated.encoding.values import (
     ENCODING_ERRORS,
     PLAIN,
@@ -62,7 +63,7 @@ class StoredTypes:
         """The path of the record that each field belongs to."""
         self._around: dict[int, str] = {}
         for name, attribute in schema.attributes.items():
-            shape = attribute.bare_shape
+            shape = attribute.shape_under(Rules.ON_LEADER)
             first = shape.decode(stored_form.encode(attribute.initial))[0]
             whole = ", stored whole" if isinstance(first, dict) and not shape.tracked else ""
             begins = "a scalar" if is_scalar(attribute.initial) else self._shown(first)  # see State.unassigned
@@ -184,7 +185,7 @@ class _Defaults(EncodedDefaults):
             for field in (each for each in info.fields if each.name in constants):
                 forms = [constants[field.name]]
                 with suppress(*ENCODING_ERRORS):  # as a snapshot restores it, such as 0.0 for 0
-                    forms.append(Reader(field.type, is_bare=True).read(stored_form.encode(forms[0])))
+                    forms.append(Reader(field.type, rules=Rules.ON_LEADER).read(stored_form.encode(forms[0])))
                 found[field.name] = {encode(canonical(each, self)) for each in forms}
         return found
 

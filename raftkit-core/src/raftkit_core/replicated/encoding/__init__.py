@@ -1,5 +1,6 @@
 """Single values and their types. Nothing here knows a replicated class, or may import the rest of ``replicated``.
 
+- ``rules`` names the four generations of rules, and their differences.
 - ``datatypes`` adds supported types to those of msgspec; ``annotations`` resolves aliases and generics.
 - ``models`` knows pydantic.
 - ``values`` walks through nested values, compares them and backs them up.

@@ -31,6 +31,7 @@ from raftkit_core.replicated.encoding.datatypes import (
 )
 from raftkit_core.replicated.encoding.models import Unread, is_model
 from raftkit_core.replicated.encoding.round_trip import Losses
+from raftkit_core.replicated.encoding.rules import Rules
 from raftkit_core.replicated.encoding.values import PLAIN, canonical, encode, objects_in, record_type
 from raftkit_core.state_machine.nesting import MAX_COMMAND_DEPTH, is_deeper, with_stack_headroom
 
@@ -50,21 +51,16 @@ class Shape:
     other mutable values are copied as a whole.
 
     ``first`` is the initial value. If it is a ``defaultdict`` or another subclass of dict, later values behave like
-    that class too. With ``is_exact``, values have the ``stored_form``, as from level 5 of the system machine on.
-
-    With ``is_bare``, commands run on the leader. Committed records are then *bare*: they are made without running their
-    code, so they have only their fields. The copies that methods get are complete.
+    that class too. ``rules`` decide the form of the values, and whether committed records are bare.
     """
 
-    def __init__(
-        self, info: Any, first: Any = None, depth: int = 0, *, is_exact: bool = False, is_bare: bool = False
-    ) -> None:
+    def __init__(self, info: Any, first: Any = None, depth: int = 0, *, rules: Rules = Rules.TRANSACTIONAL) -> None:
         self.info = info
-        self.is_exact, self.is_bare = is_exact, is_bare
-        self.encode = stored_form.encode if is_exact else encode
-        self._reader = readers.Reader(info) if is_exact and readers.has_code(info) else None
+        self.rules = rules
+        self.encode = stored_form.encode if rules >= Rules.EXACT else encode
+        self._reader = readers.Reader(info) if rules >= Rules.EXACT and readers.has_code(info) else None
         self._decode: Callable[..., Any] = self._reader.read if self._reader else decoder(python_type(info)).decode
-        self._bare_reader = readers.Reader(info, is_bare=True) if is_bare and self._reader else None
+        self._bare_reader = readers.Reader(info, rules=rules) if rules is Rules.ON_LEADER and self._reader else None
         inside, members = list(types_in(info)), members_of(info)
         self.has_added_types = contains(info, ADDED_TYPES)
         """Whether the type needs ``datatypes``. Releases up to 0.1.13 refuse such a type."""
@@ -73,7 +69,7 @@ class Shape:
         self.is_frozen = all(map(_is_frozen, inside)) and self._bare_reader is None
         """Whether queries may read values of this type without a copy. That holds for immutable types, including frozen
         structs and dataclasses, although ``object.__setattr__`` can still change those."""
-        self.is_compared_as_copy = is_bare and any(
+        self.is_compared_as_copy = rules is Rules.ON_LEADER and any(
             getattr(each.cls, "__private_attributes__", None) for each in inside if hasattr(each, "fields")
         )
         """Whether a bare value differs from an equal complete one, because pydantic compares private attributes."""
@@ -103,12 +99,12 @@ class Shape:
                 each = inspect.type_info(dict)
             if isinstance(each, inspect.DictType):
                 sample = self.default_factory() if self.default_factory and self.has_given_default else None
-                values = Shape(each.value_type, sample, depth + 1, is_exact=is_exact, is_bare=is_bare)
+                values = Shape(each.value_type, sample, depth + 1, rules=rules)
                 self.tracked[getattr(each, "kind", dict)] = Entries(each, each.key_type, values, self)
             elif isinstance(each, inspect.SetType):
                 self.tracked[set] = Entries(each, each.item_type, self, self)
             elif isinstance(each, DequeType):
-                items = Shape(each.item_type, None, TRACKED_DEPTH, is_exact=is_exact, is_bare=is_bare)
+                items = Shape(each.item_type, None, TRACKED_DEPTH, rules=rules)
                 self.tracked[deque] = Entries(each, inspect.IntType(), items, self)
         if self.has_given_default and defaultdict in self.tracked:
             plain_decode = self._decode
@@ -139,14 +135,14 @@ class Shape:
 
         Raises: the decoder's error if even the outermost kind of the value is wrong, such as a list for a dict.
         """
-        if self.is_exact and self._reader is None:
+        if self.rules >= Rules.EXACT and self._reader is None:
             encoded = stored_form.without_marks(bytes(encoded))
         try:
             return self._decode_or_misfit(encoded)
         except MemoryError:
             raise
         except Exception:
-            if self.is_exact or not readers.has_code(self.info):
+            if self.rules >= Rules.EXACT or not readers.has_code(self.info):
                 raise
         # A validator has become stricter, or a date has passed. Release 0.1.14 does not start on such data.
         return self._with_defaults(with_stack_headroom(readers.Reader(self.info).read, encoded)), None
@@ -185,7 +181,7 @@ class Shape:
         if self._subclass is not None and isinstance(value, dict):
             value = dict(value)  # msgspec ignores the order of an OrderedDict
         encoded = self.encode(value)
-        if self.is_exact and self._reader is None:
+        if self.rules >= Rules.EXACT and self._reader is None:
             encoded = stored_form.without_marks(encoded)
         if is_deeper(encoded, MAX_COMMAND_DEPTH):
             raise ValueError(f"it is nested deeper than {MAX_COMMAND_DEPTH} levels")
@@ -194,7 +190,7 @@ class Shape:
             if self._reader is None:
                 restored = self._decode(encoded)
             elif is_same:
-                restored = with_stack_headroom(self._decode, encoded) if self.is_bare else before
+                restored = with_stack_headroom(self._decode, encoded) if self.rules is Rules.ON_LEADER else before
             else:
                 restored = with_stack_headroom(lambda data: self._decode(data, losses), encoded)
         except msgspec.ValidationError:
@@ -202,7 +198,7 @@ class Shape:
                 return before, len(encoded)  # an old ill-typed value that the command did not change; see decode()
             raise
         loss = with_stack_headroom(partial(losses.find, value), restored)
-        if loss is None and self.has_code and not self.is_exact and (again := encode(restored)) != encoded:
+        if loss is None and self.has_code and self.rules < Rules.EXACT and (again := encode(restored)) != encoded:
             loss = with_stack_headroom(partial(Losses().find, restored), self._decode(again))
         if loss is not None:
             raise ValueError(loss)
@@ -215,7 +211,7 @@ class Entries:
     """The types of the keys and values of a dict, or of the items of a set (``key``) or deque (``value``)."""
 
     def __init__(self, info: Any, key: Any, value: Shape, owner: Shape | None) -> None:
-        self._keys = Shape(inspect.FrozenSetType(key), is_exact=value.is_exact)
+        self._keys = Shape(inspect.FrozenSetType(key), rules=min(value.rules, Rules.EXACT))
         """Keys are decoded as items of a frozenset, so that an untyped array becomes a hashable tuple."""
         self.value = value
         self.default_factory = None if owner is None else owner.default_factory
@@ -231,7 +227,7 @@ class Entries:
     def restored_key(self, key: Any, losses: Losses) -> Any:
         """Return ``key`` as a node would restore it from a snapshot. Raises: one of ENCODING_ERRORS."""
         (restored,), _ = self._keys.restored([key], None, losses)
-        if self.value.is_bare:  # other nodes must find it, and methods get it without a copy
+        if self.value.rules is Rules.ON_LEADER:  # other nodes must find it, and methods get it without a copy
             (bare,) = self.decode_keys(stored_form.encode([restored]))
             if bare != restored or (self._keys.has_code and Losses().find(restored, bare)):
                 raise ValueError(f"the key {key!r:.60} is not equal to one that is made from its fields alone")
@@ -246,7 +242,7 @@ class Entries:
     def complete_keys(self, keys: Iterable[Any]) -> None:
         """Replace each ``Unread`` in bare keys by its value, because methods get keys without a copy. A key whose
         classes a validator has chosen is never stored, so such a field comes from an edit."""
-        if self.value.is_bare and self._keys.has_code:
+        if self.value.rules is Rules.ON_LEADER and self._keys.has_code:
             for each in objects_in(list(keys), {}):
                 if is_model(type(each)):
                     vars(each).update({name: held.data for name, held in vars(each).items() if type(held) is Unread})
@@ -274,7 +270,7 @@ class Entries:
 
 
 def _bare(info: Any) -> Shape:
-    return Shape(info, None, TRACKED_DEPTH, is_exact=True, is_bare=True)
+    return Shape(info, None, TRACKED_DEPTH, rules=Rules.ON_LEADER)
 
 
 # --- types as msgspec describes them ----------------------------------------------------------------------------------

@@ -2,8 +2,9 @@
 
 A reader builds each record from its fields, so validators and ``__post_init__`` can neither change nor refuse a stored
 value. They still run on a spare copy where a record may have attributes that are no fields, because those are not
-stored. A *bare* reader does without those attributes, and runs no code of the application at all. A :class:`Reading`
-adds the checks for a value that is not stored yet, or that other code has stored.
+stored. Under ``Rules.ON_LEADER``, a reader is *bare*: it does without those attributes, and runs no code of the
+application at all. A :class:`Reading` adds the checks for a value that is not stored yet, or that other code has
+stored.
 """
 
 from __future__ import annotations
@@ -31,6 +32,7 @@ from raftkit_core.replicated.encoding.datatypes import (
     types_in,
 )
 from raftkit_core.replicated.encoding.nondeterminism import varies
+from raftkit_core.replicated.encoding.rules import Rules
 from raftkit_core.replicated.encoding.stored_form import (
     COLLECTIONS,
     MARK,
@@ -107,11 +109,11 @@ class Reader:
     """Reads the values of one type. It leaves to msgspec what holds no code of the application, unless it
     ``is_thorough``, so that a :class:`Reading` sees every part."""
 
-    def __init__(self, info: Any, *, is_thorough: bool = False, is_bare: bool = False) -> None:
-        self._is_thorough, self._is_bare = is_thorough, is_bare
+    def __init__(self, info: Any, *, is_thorough: bool = False, rules: Rules = Rules.EXACT) -> None:
+        self._is_thorough, self._rules = is_thorough, rules
         self._records: dict[int, _Read] = {}
         self._read = self.reader_of(info)
-        is_native = not (is_thorough or contains(info, ModelType) or (is_bare and has_code(info)))
+        is_native = not (is_thorough or contains(info, ModelType) or (rules is Rules.ON_LEADER and has_code(info)))
         self._decode = datatypes.decoder(python_type(info)).decode if is_native else None
 
     def read(self, encoded: bytes | Raw, reading: Reading = STORED) -> Any:
@@ -131,7 +133,7 @@ class Reader:
         (info,) = members
         if hasattr(info, "fields"):
             if id(info) not in self._records:
-                record = (_Model if isinstance(info, ModelType) else _Record)(info, self._is_bare)
+                record = (_Model if isinstance(info, ModelType) else _Record)(info, self._rules)
                 self._records[id(info)] = record.read  # first, because a record may refer to itself
                 record.readers = [self.reader_of(field.type) for field in info.fields]
             return self._records[id(info)]
@@ -305,10 +307,10 @@ def _fitting(readers: list[_Read], encoded: Raw, classes: Classes, reading: Read
 class _Record:
     """Reads a struct, dataclass, attrs object, named tuple or typed dict."""
 
-    def __init__(self, info: Any, is_bare: bool) -> None:
+    def __init__(self, info: Any, rules: Rules) -> None:
         self.info = info
-        self._is_bare = is_bare
-        constants = constant_defaults(info) if is_bare else {}
+        self._rules = rules
+        constants = constant_defaults(info) if rules is Rules.ON_LEADER else {}
         self._coded_defaults = {
             field.name: (Raw(encode(constants[field.name])), classes_in(constants[field.name]))
             for field in info.fields
@@ -323,7 +325,7 @@ class _Record:
 
     def read(self, encoded: Raw, classes: Classes, reading: Reading) -> Any:
         record = self.build(encoded, classes, reading)
-        if self._is_bare or not self._has_code:
+        if self._rules is Rules.ON_LEADER or not self._has_code:
             return record
         if reading.is_new(record):
             record = self._validated(record, classes, reading)
@@ -466,8 +468,8 @@ class _Excusing(Reading):
 
 
 class _Model(_Record):
-    def __init__(self, info: Any, is_bare: bool) -> None:
-        super().__init__(info, is_bare)
+    def __init__(self, info: Any, rules: Rules) -> None:
+        super().__init__(info, rules)
         self._has_extras = self.kind.model_config.get("extra") == "allow"
         self._defaults: dict[str, tuple[Raw, Classes]] = {}
         for field in (each for each in info.fields if each.name not in self._coded_defaults):
@@ -476,7 +478,7 @@ class _Model(_Record):
         self._has_choices = {field.name for field in info.fields if _has_choices(field.type)}
 
     def read(self, encoded: Raw, classes: Classes, reading: Reading) -> Any:
-        is_validated = (reading is STORED or not reading.is_stored) and not self._is_bare
+        is_validated = (reading is STORED or not reading.is_stored) and self._rules < Rules.ON_LEADER
         if is_validated and MARK not in _by_name(encoded):  # the form of an earlier level, or a dict for a model
             try:
                 return datatypes.decode(without_marks(bytes(encoded)), self.kind)
@@ -528,7 +530,7 @@ class _Model(_Record):
             values[field.name] = models.default_for(self.kind, field.name, values)
         extra_values = {name: untyped(part) for name, part in extras.items()} if self._has_extras else None
         model = models.made(self.kind, values, given - parts.keys(), extra_values)
-        if misread and self._is_bare:
+        if misread and self._rules is Rules.ON_LEADER:
             _keep_unread(model, misread, mark, is_edited=reading is not STORED)
         elif misread and reading is not _SPARE:
             self._let_pydantic_read(model, misread, mark, reading)

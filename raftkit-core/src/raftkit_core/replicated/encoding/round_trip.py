@@ -12,6 +12,7 @@ import msgspec
 from raftkit_core.replicated.encoding.datatypes import decode, is_array, type_info
 from raftkit_core.replicated.encoding.models import depends_on_surroundings, field_of
 from raftkit_core.replicated.encoding.readers import Reading, constant_defaults, runs_code
+from raftkit_core.replicated.encoding.rules import Rules
 from raftkit_core.replicated.encoding.stored_form import MARK, Mark
 from raftkit_core.replicated.encoding.values import ENCODING_ERRORS as ENCODING_ERRORS
 from raftkit_core.replicated.encoding.values import (
@@ -35,14 +36,14 @@ class Losses(Reading):
     field. That is a loss only if the command has written the field. To tell the two cases apart, this class remembers
     the field values that such records had when they were created.
 
-    With ``is_exact``, the rules of level 5 of the system machine apply. This object is then also the ``Reading`` of the
-    command's changes: a record is validated only if it differs from all that the command was given.
+    From ``Rules.EXACT`` on, this object is also the ``Reading`` of the command's changes: a record is validated only if
+    it differs from all that the command was given.
     """
 
     is_stored = False
 
-    def __init__(self, *, is_exact: bool = False) -> None:
-        self._is_exact = is_exact
+    def __init__(self, rules: Rules = Rules.TRANSACTIONAL) -> None:
+        self._rules = rules
         self._later: Callable[[], Any] | None = None
         self._given: set[tuple[Any, ...]] = set()
         """The class and the field values of each remembered record, and the class, name and value of each field."""
@@ -72,7 +73,7 @@ class Losses(Reading):
             record = record_type(type(each))
             if record is None or id(each) in self._made:
                 continue
-            if record.has_post_init or (self._is_exact and (record.is_model or runs_code(type(each)))):
+            if record.has_post_init or (self._rules >= Rules.EXACT and (record.is_model or runs_code(type(each)))):
                 made = {name: comparable(held) for name, held in attributes_of(each, record).items()}
                 self._made[id(each)] = each, made
                 self._given.add((type(each), *(made.get(name) for name in _compared(record))))
@@ -110,9 +111,9 @@ class Losses(Reading):
         if record is not None and other is not None:
             return self._in_record(given, record, restored, other)
         if record is not None:
-            return _ORDER_OF_SET if self._is_exact and _holds_set(given) else None
+            return _ORDER_OF_SET if self._rules >= Rules.EXACT and _holds_set(given) else None
         if other is not None:
-            if self._is_exact and isinstance(given, Mapping):
+            if self._rules >= Rules.EXACT and isinstance(given, Mapping):
                 pairs = [(given[key], getattr(restored, name)) for key, name in other.fields.items() if key in given]
                 if _ORDER_OF_SET in (self.find(*pair) for pair in pairs):
                     return _ORDER_OF_SET
@@ -130,7 +131,7 @@ class Losses(Reading):
         if isinstance(given, list | tuple | set | frozenset | deque):
             if isinstance(restored, set | frozenset):
                 return self._in_set(given, restored)
-            if self._is_exact and isinstance(given, set | frozenset):
+            if self._rules >= Rules.EXACT and isinstance(given, set | frozenset):
                 return _ORDER_OF_SET
             if isinstance(restored, list | tuple | deque) and len(given) == len(restored):
                 if are_plain(given) and given == restored:

@@ -10,6 +10,7 @@ from typing import Any
 from raftkit_core.errors import from_info
 from raftkit_core.replicated.editing.stored_types import stored_types_of
 from raftkit_core.replicated.encoding import stored_form
+from raftkit_core.replicated.encoding.rules import Rules
 from raftkit_core.replicated.encoding.values import PLAIN
 from raftkit_core.replicated.leader.effects import (
     HASHES_IN_A_STEP,
@@ -57,7 +58,7 @@ class LeaderMachine(ReplicatedMachine, EffectMachine):
             return super()._empty_state()
         self._unapplied = Unapplied(self._unapplied.lock)
         defaults = stored_types_of(self.schema).defaults
-        return self._state_class(self.schema, self, defaults, is_exact=True, is_bare=True)
+        return self._state_class(self.schema, self, defaults, rules=Rules.ON_LEADER)
 
     # --- on the leader ------------------------------------------------------------------------------------------------
 
@@ -76,7 +77,7 @@ class LeaderMachine(ReplicatedMachine, EffectMachine):
         return self.codec.decode_timer(body) if self.runs_on_leader else super()._stored_call(name, body)
 
     def _timer_body(self, state: State, method: Method, call: MethodCall) -> tuple[bytes, MethodCall]:
-        if not state.is_bare:
+        if state.rules < Rules.ON_LEADER:
             return super()._timer_body(state, method, method.with_defaults(call))
         checked = method.shape.restored(method.with_defaults(call), None, state.losses)[0]
         call = method.sent_type(**{name: getattr(checked, name) for name in passed_arguments(call)})

@@ -28,7 +28,9 @@ import msgspec
 from msgspec import Raw
 
 from raftkit_core.errors import BadCommand, CommandRejected, RaftError, to_info
+from raftkit_core.replicated.context import Machine
 from raftkit_core.replicated.encoding.refusals import refusal_of
+from raftkit_core.replicated.encoding.rules import Rules
 from raftkit_core.replicated.encoding.values import ENCODING_ERRORS, PLAIN, Tracked, encode
 from raftkit_core.replicated.leader.effects import (
     ADD,
@@ -45,6 +47,8 @@ from raftkit_core.replicated.leader.effects import (
     is_plain,
     typed_change,
 )
+from raftkit_core.replicated.running.codec import LeaderCallCodec
+from raftkit_core.replicated.running.machine import ReplicatedMachine
 from raftkit_core.replicated.running.state import State
 from raftkit_core.replicated.tracking.containers import ABSENT, Container, StateDict, StateSet
 from raftkit_core.replicated.tracking.deques import StateDeque
@@ -93,8 +97,11 @@ class Unapplied:
 class WorkingCopy:
     """Implements ``state_machine.effects.WorkingCopy``. Exhaust :meth:`copy_large` before the first command."""
 
-    def __init__(self, machine: Any, unapplied: Unapplied) -> None:
+    def __init__(self, machine: ReplicatedMachine, unapplied: Unapplied) -> None:
+        assert isinstance(machine._state, State)
+        assert isinstance(machine.codec, LeaderCallCodec)
         self._unapplied = unapplied
+        self._codec = machine.codec
         self._machine = copy.copy(machine)
         self._state = self._machine._state = _WorkingState(machine._state, self._machine, unapplied)
         self._timers = self._machine.timers = _WorkingTimers(machine.timers, unapplied)
@@ -148,7 +155,7 @@ class WorkingCopy:
             log.error(text, self._machine.name, timer.number, timer.method, seconds, fire.failure)
         else:
             try:
-                call = self._machine.codec.decode_timer(timer.body)
+                call = self._codec.decode_timer(timer.body)
                 successor = timer.repeated(time_ms) if timer.period_ms else None
             except BadCommand as error:  # another release has scheduled it, and may lead again
                 self._machine.report_timer(timer, error, "is put off")
@@ -199,8 +206,8 @@ class _WorkingState(State):
 
     is_working_copy = True
 
-    def __init__(self, committed: State, machine: Any, unapplied: Unapplied) -> None:
-        super().__init__(machine.schema, machine, committed.newer, is_exact=True, is_bare=True)
+    def __init__(self, committed: State, machine: Machine, unapplied: Unapplied) -> None:
+        super().__init__(machine.schema, machine, committed.newer, rules=Rules.ON_LEADER)
         dict.update(self.root, dict.items(committed.root))
         self.unassigned = committed.unassigned.copy()
         self._committed = committed

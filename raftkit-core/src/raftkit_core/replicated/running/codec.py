@@ -15,6 +15,7 @@ import msgspec
 
 from raftkit_core.errors import BadCommand, LevelTooLow, RaftError
 from raftkit_core.replicated import failed_timers
+from raftkit_core.replicated.context import Machine
 from raftkit_core.replicated.encoding import datatypes, stored_form
 from raftkit_core.replicated.encoding.readers import STORED, Reading
 from raftkit_core.replicated.encoding.refusals import may_be_local, refusal_of
@@ -66,9 +67,9 @@ class CallCodec(MsgspecCodec):
         """Call types that can skip the check for unknown fields: their arguments are immutable, and the class declares
         no additions by later releases (``new_in``)."""
         self._without_code = {each.call_type for each in schema.commands.values() if not each.has_code}
-        self._machine: Any = None
+        self._machine: Machine | None = None
 
-    def bound_to(self, machine: Any) -> Self:
+    def bound_to(self, machine: Machine) -> Self:
         """Return a copy that encodes for the levels that ``machine`` has reached. This codec encodes for level 4 of the
         system machine."""
         bound = copy.copy(self)
@@ -136,6 +137,7 @@ class CallCodec(MsgspecCodec):
     def encode_exact(self, call: MethodCall) -> bytes:
         """Encode a call in the ``stored_form``, without unused fields above the cluster's level. Raises:
         BadCommand."""
+        assert self._machine is not None
         levels, level = type(call).__levels__, self._machine.cluster_level
         return encode_with(
             lambda call: stored_form.encode(call if levels is None else levels().as_read_at(level, call)), call
@@ -287,7 +289,7 @@ class LeaderCallCodec(CallCodec):
 
     @property
     def runs_on_leader(self) -> bool:
-        return self._machine is not None and bool(self._machine.runs_on_leader)
+        return self._machine is not None and self._machine.runs_on_leader
 
     @property
     def _passes_calls(self) -> bool:

@@ -25,9 +25,11 @@ from msgspec import inspect
 from raftkit_core.errors import CommandRejected, ConfigError
 from raftkit_core.replicated.attributes import Unguarded
 from raftkit_core.replicated.calls import Done, LegacyDone
+from raftkit_core.replicated.context import Machine
 from raftkit_core.replicated.encoding import datatypes
 from raftkit_core.replicated.encoding.copying import Shape
 from raftkit_core.replicated.encoding.round_trip import ENCODING_ERRORS, Losses
+from raftkit_core.replicated.encoding.rules import Rules
 from raftkit_core.replicated.encoding.snapshot_frames import frame, frames_of
 from raftkit_core.replicated.encoding.values import align, canonical, objects_in
 from raftkit_core.replicated.schema import Method, Schema
@@ -541,11 +543,11 @@ class View:
 
 
 class LegacyState(Unguarded):
-    """The state under the rules of 0.1.13. Same interface as ``replicated.state.State``, plus :meth:`apply`."""
+    """The state under the rules of 0.1.13. Same interface as ``State``, plus :meth:`apply`."""
 
-    is_exact = False
+    rules = Rules.LEGACY
 
-    def __init__(self, schema: Schema, machine: Any, levels: Levels) -> None:
+    def __init__(self, schema: Schema, machine: Machine, levels: Levels) -> None:
         self.machine = machine
         self.instance: Any = object.__new__(schema.owner)
         self.instance.__dict__["_raftkit"] = self

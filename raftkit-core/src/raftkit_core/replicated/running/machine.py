@@ -21,6 +21,7 @@ from raftkit_core.replicated.encoding import stored_form
 from raftkit_core.replicated.encoding.datatypes import all_fields, to_builtins, with_sorted_sets
 from raftkit_core.replicated.encoding.refusals import attributes_of, may_be_local, refusal_of
 from raftkit_core.replicated.encoding.round_trip import ENCODING_ERRORS, Losses
+from raftkit_core.replicated.encoding.rules import Rules
 from raftkit_core.replicated.encoding.snapshot_frames import chunks_of
 from raftkit_core.replicated.encoding.values import PLAIN, POST_INIT, canonical, encode
 from raftkit_core.replicated.running.codec import CallCodec
@@ -182,7 +183,7 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine, EditableMachine):
             return state.apply(method, command, self._log), 0
         if is_wrapped := type(command) is method.exact_type:
             command = command.call
-        if is_slow := method.has_models and state.is_exact and self.codec.are_slow([command]):
+        if is_slow := method.has_models and state.rules >= Rules.EXACT and self.codec.are_slow([command]):
             yield
         # Encoded now for a possible second run, because the method may change its arguments.
         body = None if method.is_immutable else with_stack_headroom(state.encode, command)
@@ -190,7 +191,7 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine, EditableMachine):
         if is_slow:
             yield
             with suppress(RecursionError):  # ``_run`` then meets it again
-                yield from (remembered := Losses(is_exact=True)).remembering(command)
+                yield from (remembered := Losses(Rules.EXACT)).remembering(command)
                 losses = remembered
         try:
             state.begin(True)
@@ -222,7 +223,7 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine, EditableMachine):
         refusal = refusal_of(error)
         if may_be_local(error):
             refusal.hint = MAY_BE_LOCAL
-        if state.is_exact and refusal.raised:
+        if state.rules >= Rules.EXACT and refusal.raised:
             refusal.attributes = attributes_of(error)
         refusal.__context__ = error
         raise refusal from None
@@ -232,7 +233,7 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine, EditableMachine):
     ) -> Any:
         """Run the method of a command in the open transaction. ``body`` is the encoded command, and ``losses`` has
         remembered it, if they are at hand."""
-        if state.is_exact:
+        if state.rules >= Rules.EXACT:
             if losses is not None:
                 state.losses = losses
             elif method.has_code and body is not None and not method.has_models:  # msgspec mostly reads these
@@ -245,7 +246,7 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine, EditableMachine):
 
     def _stored_call(self, name: str, body: bytes) -> Any:
         """Decode a call of the command ``name`` that the state has encoded. Raises: BadCommand."""
-        if not self._state.is_exact:
+        if self._state.rules < Rules.EXACT:
             return self.codec.decode_command(body)
         return self.codec.decode_exact(self.schema.commands.get(name), body)
 
@@ -351,7 +352,7 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine, EditableMachine):
         if self.cluster_level < self._levels.newest:
             result = self._levels.as_read_at(self.cluster_level, result)
         data_of = stored_form.marked_data if is_wrapped else all_fields
-        if method.returns_sets and (self._state.is_exact or method.marked.is_query):
+        if method.returns_sets and (self._state.rules >= Rules.EXACT or method.marked.is_query):
             return with_sorted_sets(result, data_of)
         if method.returns_sets:  # sessions store this result, so it stays as older nodes make it
             with suppress(TypeError):
@@ -383,7 +384,7 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine, EditableMachine):
 
     def _timer_body(self, state: State, method: Method, call: MethodCall) -> tuple[bytes, MethodCall]:
         """Return the encoded call of a timer, and the call as it will run."""
-        if state.is_exact and not method.is_immutable:
+        if state.rules >= Rules.EXACT and not method.is_immutable:
             call = method.shape.restored(call, None, state.losses)[0]
             return self.codec.encode_exact(call), call
         return self.codec.encode_in_older_form(call)
@@ -451,7 +452,8 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine, EditableMachine):
         if self.system_level < OUTCOMES_LEVEL:
             return LegacyState(self.schema, self, self._levels)
         newer = self._levels.newer_fields(self.cluster_level)
-        return self._state_class(self.schema, self, newer, is_exact=self.system_level >= VALUES_LEVEL)
+        rules = Rules.EXACT if self.system_level >= VALUES_LEVEL else Rules.TRANSACTIONAL
+        return self._state_class(self.schema, self, newer, rules)
 
     def reset(self) -> None:
         self.timers = Timers(self._freeing)
@@ -464,7 +466,7 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine, EditableMachine):
                 state.load(name, state.converted(name, values[name]))
             else:
                 state.load_first(name)
-        if isinstance(state, State) and state.is_exact:
+        if isinstance(state, State) and state.rules >= Rules.EXACT:
             state.unassigned, state.hash = state.at_first_values(), sum(state.hashes())
         self._state = state
 
@@ -504,7 +506,8 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine, EditableMachine):
 
     def check_edit(self, layout: bytes, level: int) -> Callable[[bytes, str], None] | None:
         check_defaults(self.schema, self._levels, level)
-        edit = self._edit = Edit(self.schema, layout, is_bare=level >= (self.schema.leader_runs_from or inf))
+        rules = Rules.ON_LEADER if level >= (self.schema.leader_runs_from or inf) else Rules.EXACT
+        edit = self._edit = Edit(self.schema, layout, rules)
         edit.check_mode(level)
         return partial(self._check_command, edit) if edit.changes_commands else None
 

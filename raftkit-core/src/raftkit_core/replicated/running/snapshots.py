@@ -14,6 +14,7 @@ import msgspec
 
 from raftkit_core.errors import StorageCorrupt
 from raftkit_core.replicated.editing.layouts import Edit, encoded_layout
+from raftkit_core.replicated.encoding.rules import Rules
 from raftkit_core.replicated.encoding.snapshot_frames import frame, read_frames
 from raftkit_core.replicated.encoding.values import ENCODING_ERRORS
 from raftkit_core.replicated.running.legacy import LegacyState
@@ -43,7 +44,7 @@ class Header(msgspec.Struct):  # stored format
 def frames_of_snapshot(schema: Schema, state: State | LegacyState, timers: Timers) -> Iterator[bytes]:
     """Return the frames of the state as it is now."""
     frames = chain(state.frames(), timers.frames())
-    if not isinstance(state, State) or not state.is_exact:
+    if not isinstance(state, State) or state.rules < Rules.EXACT:
         return frames
     header = Header(
         state.hash & MASK, encoded_layout(schema), state.newer_names, sorted(state.unassigned), sorted(state.misfits)
@@ -81,7 +82,7 @@ async def load_snapshot(
                 " make it fit",
                 *(schema.name, name, misfit),
             )
-    if not isinstance(state, State) or not state.is_exact:
+    if not isinstance(state, State) or state.rules < Rules.EXACT:
         return True
     header = loader.header
     state.misfits = {name for name, misfit in loader.loaded.items() if misfit}
@@ -114,8 +115,7 @@ class _Loader:
         if name == HEADER_FRAME:
             self.header = msgspec.msgpack.decode(encoded, type=Header)
             is_edited = self.header.layout != encoded_layout(self._schema)
-            is_bare = isinstance(self._state, State) and self._state.is_bare
-            self.edit = Edit(self._schema, self.header.layout, is_bare=is_bare) if is_edited else None
+            self.edit = Edit(self._schema, self.header.layout, self._state.rules) if is_edited else None
         elif name == TIMERS_FRAME and self.edit is not None and self.edit.changes_commands:
             timers = [
                 msgspec.structs.replace(each, body=self.edit.call(each.method, each.body, "a pending timer"))

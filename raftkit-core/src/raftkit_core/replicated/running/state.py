@@ -19,10 +19,12 @@ from zlib import crc32
 
 from raftkit_core.errors import ConfigError
 from raftkit_core.replicated.calls import Done
+from raftkit_core.replicated.context import Machine
 from raftkit_core.replicated.encoding import stored_form
 from raftkit_core.replicated.encoding.copying import Entries, Shape
 from raftkit_core.replicated.encoding.datatypes import type_info
 from raftkit_core.replicated.encoding.round_trip import ENCODING_ERRORS, Losses
+from raftkit_core.replicated.encoding.rules import Rules
 from raftkit_core.replicated.encoding.values import (
     PLAIN,
     STEP_ITEMS,
@@ -82,35 +84,30 @@ class State:
     """The state of one replicated object; implements ``containers.Transaction``.
 
     ``newer`` lists the fields that belong to a newer feature level (version of the class) than the cluster runs. It
-    must not change, because each container stores a hash of its path that was computed with it. With
-    ``is_exact``, the rules of level 5 of the system machine apply. With ``is_bare``, commands run on the leader; see
-    ``Shape``.
+    must not change, because each container stores a hash of its path that was computed with it.
     """
 
     set_type = StateSet
     is_working_copy = False
 
-    def __init__(
-        self, schema: Schema, machine: Any, newer: NewerFields, *, is_exact: bool, is_bare: bool = False
-    ) -> None:
-        self.is_exact, self.is_bare = is_exact, is_bare
-        self.encode = stored_form.encode if is_exact else encode
-        self.shapes = {
-            name: each.bare_shape if is_bare else each.exact_shape if is_exact else each.shape
-            for name, each in schema.attributes.items()
-        }
+    def __init__(self, schema: Schema, machine: Machine, newer: NewerFields, rules: Rules) -> None:
+        self.rules = rules
+        self.encode = stored_form.encode if rules >= Rules.EXACT else encode
+        self.shapes = {name: each.shape_under(rules) for name, each in schema.attributes.items()}
         self.hash = 0
         """The hash of all attributes: that of the loaded state, plus the change of each command since."""
         self.unassigned: set[str] = set()
         """The attributes with a scalar initial value that no command has assigned. They follow the class."""
         self.misfits: set[str] = set()
         """The attributes that were loaded with a value that does not fit its type."""
-        self._has_code = schema.has_code if is_exact else schema.has_post_init
+        self._has_code = schema.has_code if rules >= Rules.EXACT else schema.has_post_init
         self._schema = schema
         self._machine = machine
         self.newer = newer
-        self.newer_names = sorted(name for fields in newer.values() for name in fields) + [_BARE] * is_bare
+        self.newer_names = sorted(name for fields in newer.values() for name in fields)
         """What the hash depends on besides the values."""
+        if rules is Rules.ON_LEADER:
+            self.newer_names.append(_BARE)
         self.instance: Any = object.__new__(schema.owner)
         """The object that methods run on."""
         self._caches: dict[str, Any] = self.instance.__dict__
@@ -130,7 +127,7 @@ class State:
         self.savepoints: list[Backup] = []
         self.undo_steps: list[Callable[[], Any]] = []
         self.unsorted: list[StateDict] = []
-        self.losses = Losses(is_exact=is_exact)
+        self.losses = Losses(rules)
         self._touched: list[Container] = []
         self._guarded: dict[str, Backup] = {}
         self._rekeyed: dict[int, Tracked] = {}
@@ -149,7 +146,7 @@ class State:
             self.root[name] = value
 
     @property
-    def machine(self) -> Any:
+    def machine(self) -> Machine:
         """The state machine, from which methods read the log index, cluster time and feature level. Access counts as a
         read of the state, so a cached property that uses these values is recomputed in each call."""
         self._was_read = True
@@ -245,7 +242,7 @@ class State:
         if len(self._caches) > 1 or self._schema.cache_clearers:
             self._drop_caches()
         if self._has_code:
-            self.losses = Losses(is_exact=self.is_exact)
+            self.losses = Losses(self.rules)
 
     def roll_back(self) -> None:
         self.is_open = self.is_command = False
@@ -292,7 +289,12 @@ class State:
                 yield
             found: Any = self.root
             for depth, key in enumerate(container.path):
-                if depth and self.is_exact and isinstance(found, StateDict) and found.path != container.path[:depth]:
+                if (
+                    depth
+                    and self.rules >= Rules.EXACT
+                    and isinstance(found, StateDict)
+                    and found.path != container.path[:depth]
+                ):
                     found = None  # a dict from elsewhere, which holds the container by chance
                 found = _get(found, key) if isinstance(found, StateDict) else None
                 if self._rekeyed and id(found) in self._rekeyed:
@@ -403,7 +405,10 @@ class State:
         before = None if old is ABSENT or isinstance(old, Tracked) else old
         value, size_bytes = container.entries.value_at(key).restored(self.in_order(value), before, self.losses)
         value = self._adopted(container, key, value)
-        if size_bytes > (LARGE_LOGGED_BYTES if self.is_bare else LARGE_BYTES) and type(value) not in _SHARED:
+        if (
+            size_bytes > (LARGE_LOGGED_BYTES if self.rules is Rules.ON_LEADER else LARGE_BYTES)
+            and type(value) not in _SHARED
+        ):
             self._warn(
                 (*container.path, key)[0], "keep what grows in a deque, dict or set, such as deque[T] for a list"
             )
@@ -416,7 +421,9 @@ class State:
         if name not in self._warned:
             self._warned.add(name)
             owner = self._schema.owner.__name__
-            cost = "each call that uses it copies all of it" + ", and each change logs all of it" * self.is_bare
+            cost = "each call that uses it copies all of it"
+            if self.rules is Rules.ON_LEADER:
+                cost += ", and each change logs all of it"
             log.warning("%s.%s has a large value, and %s; %s", owner, name, cost, remedy)
 
     def _restore_constants(self) -> list[str]:
@@ -558,7 +565,7 @@ class State:
         """
         hidden = self._schema.hidden_at(self._machine.cluster_level)
         hidden |= {name for name, each in self._schema.attributes.items() if is_simple_default(each.initial)}
-        if self.is_bare:
+        if self.rules is Rules.ON_LEADER:
             hidden = self.unassigned | {
                 name for name, each in self._schema.attributes.items() if not is_scalar(each.initial)
             }
