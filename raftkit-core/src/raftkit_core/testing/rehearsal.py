@@ -17,8 +17,9 @@ from raftkit_core.replicated.base import Replicated
 from raftkit_core.replicated.calls import Done
 from raftkit_core.replicated.encoding.copying import Shape
 from raftkit_core.replicated.encoding.nondeterminism import package_of, verdict_on
+from raftkit_core.replicated.encoding.records import record_type, set_attribute
 from raftkit_core.replicated.encoding.round_trip import ENCODING_ERRORS
-from raftkit_core.replicated.encoding.values import attributes_of, canonical, encode, record_type, set_attribute
+from raftkit_core.replicated.encoding.values import canonical, encode
 from raftkit_core.replicated.machine import machine_type
 from raftkit_core.replicated.running.machine import ReplicatedMachine
 from raftkit_core.replicated.running.state import State, all_steps
@@ -314,7 +315,7 @@ class _OrderedState(State):
             return {key: self._with_order(each) for key, each in value.items()}
         record = record_type(kind)
         if record is not None and not isinstance(value, tuple):
-            for name, each in attributes_of(value, record).items():
+            for name, each in record.attributes(value).items():
                 set_attribute(value, name, self._with_order(each))
         return value
 

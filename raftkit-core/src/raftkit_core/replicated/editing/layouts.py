@@ -30,6 +30,7 @@ from raftkit_core.replicated.encoding.datatypes import (
     types_in,
 )
 from raftkit_core.replicated.encoding.readers import Reader, Reading, default_of, has_varying_default
+from raftkit_core.replicated.encoding.records import record_of
 from raftkit_core.replicated.encoding.rules import Rules
 from raftkit_core.replicated.encoding.stored_form import Mark, classes_in, encode, untyped
 from raftkit_core.replicated.encoding.values import ENCODING_ERRORS, is_scalar
@@ -117,12 +118,12 @@ def _encoded_default(value: Any) -> bytes:
 
 
 def _class_line(info: Any) -> str:  # stored format
-    kind = class_of(info.cls)
+    kind, record = class_of(info.cls), record_of(info)
     options = {
         "tag": getattr(info, "tag", None),
         "tag_field": getattr(info, "tag_field", None),
         "array_like": is_array(info),
-        "extra": getattr(kind, "model_config", {}).get("extra"),
+        "extra": None if record is None else record.extra,
     }
     return f"class {kind.__name__}({', '.join(f'{name}={each!r}' for name, each in options.items() if each)})"
 

@@ -12,7 +12,6 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from dataclasses import MISSING, fields, is_dataclass
 from enum import Enum
 from functools import cache
 from itertools import chain, groupby, repeat
@@ -27,15 +26,16 @@ from raftkit_core.replicated.encoding import stored_form
 from raftkit_core.replicated.encoding.annotations import class_of
 from raftkit_core.replicated.encoding.datatypes import ModelType, ParsedType, is_array, limits_of, members_of, types_in
 from raftkit_core.replicated.encoding.readers import Reader, constant_defaults
+from raftkit_core.replicated.encoding.records import record_of, record_type, records_in
 from raftkit_core.replicated.encoding.rules import Rules
 from raftkit_core.replicated.encoding.values import (
     ENCODING_ERRORS,
     PLAIN,
     EncodedDefaults,
     canonical,
+    children,
     encode,
     is_scalar,
-    record_type,
 )
 from raftkit_core.replicated.schema import Schema
 
@@ -53,11 +53,8 @@ class StoredTypes:
     def __init__(self, schema: Schema) -> None:  # stored format
         self._name = schema.name
         self.defaults = _Defaults(schema)
-        self._class_defaults: dict[type, list[str]] = {
-            kind: names
-            for kind in self.defaults
-            if is_dataclass(kind) and (names := [each.name for each in fields(kind) if each.default is not MISSING])
-        }
+        records = filter(None, map(record_type, self.defaults))
+        self._class_defaults = {each.kind: each.class_defaults for each in records if each.class_defaults}
         self.paths: dict[str, str] = {}
         self._records: dict[str, str] = {}
         """The path of the record that each field belongs to."""
@@ -142,7 +139,7 @@ class StoredTypes:
             return
         kind = _KINDS.get(type(info), "a record")
         tag = "" if getattr(info, "tag", None) is None else f" with its tag in {info.tag_field}"
-        has_extras = getattr(info.cls, "model_config", {}).get("extra") == "allow"
+        has_extras = (record := record_of(info)) is not None and record.extra == "allow"
         self.paths[path] = f"{kind}{' as an array' * is_array(info)}{tag}{' with extra fields' * has_extras}"
         self._around[id(info)] = path
         constants = constant_defaults(info)
@@ -191,24 +188,20 @@ class _Defaults(EncodedDefaults):
 
 
 def _objects_below(kind: type, objects: list[Any]) -> Iterable[Any]:
-    """The values, items or fields of ``objects``, which are all of the class ``kind``."""
-    if issubclass(kind, dict):
-        return chain.from_iterable(map(dict.values, objects))
-    if issubclass(kind, list | tuple | deque):
-        return chain.from_iterable(map(deque.__iter__, objects) if issubclass(kind, deque) else objects)
-    if (record := record_type(kind)) is None:
-        return ()
-    names = [*record.fields.values(), *["model_extra"] * record.is_model]
+    """The children of ``objects``, which are all of the class ``kind``. Those of records come field by field."""
+    if issubclass(kind, dict | list | tuple | deque):  # iterating over a deque of the state would copy its items
+        return chain.from_iterable(map(deque.__iter__ if issubclass(kind, deque) else children, objects))
+    names = () if (record := record_type(kind)) is None else record.child_names
     return chain.from_iterable(map(getattr, objects, repeat(name), repeat(None)) for name in names)
 
 
 def _check_key(place: str, info: Any) -> None:
     """Methods get keys and set items as they are stored, and every node must find them by their fields."""
-    for kind in (class_of(each.cls) for each in types_in(info) if hasattr(each, "fields")):
-        is_struct_without_eq = not getattr(getattr(kind, "__struct_config__", None), "eq", True)
-        if kind.__eq__ is object.__eq__ or is_struct_without_eq:
+    for record in records_in(info):
+        kind = record.kind
+        if record.is_compared_by_identity:
             problem, remedy = "is compared by identity", "make it frozen, and leave eq=True"
-        elif getattr(kind, "__private_attributes__", None):
+        elif record.has_private_attributes:
             problem, remedy = "has private attributes, which only its code can set", "make them properties"
         else:
             continue

@@ -2,7 +2,8 @@
 
 - ``rules`` names the four generations of rules, and their differences.
 - ``datatypes`` adds supported types to those of msgspec; ``annotations`` resolves aliases and generics.
-- ``models`` knows pydantic.
+- ``records`` answers all questions about dataclasses, attrs classes, structs, named tuples and models.
+- ``models`` validates and builds pydantic models, and knows pydantic's versions and field types.
 - ``values`` walks through nested values, compares them and backs them up.
 - ``stored_form`` writes a value as it is stored; ``readers`` reads it, and decides when validators run.
 - ``copying`` decides for a declared type whether its values are shared, copied or tracked, and makes the copies.

@@ -1,9 +1,12 @@
-"""Takes type annotations apart, and replaces the type variables in them."""
+"""Takes type annotations apart, and replaces the type variables and the unions of models in them."""
 
 from __future__ import annotations
 
 import inspect
 from collections.abc import Iterator, Mapping
+from functools import reduce
+from operator import is_, or_
+from types import NoneType, UnionType
 from typing import (
     Annotated,
     Any,
@@ -13,10 +16,13 @@ from typing import (
     Protocol,
     Required,
     TypeVar,
+    Union,
     get_args,
     get_origin,
     get_type_hints,
 )
+
+from raftkit_core.replicated.encoding import models
 
 
 def unwrapped(annotation: Any) -> tuple[Any, list[Any]]:
@@ -48,7 +54,7 @@ def substituted(annotation: Any, variables: Mapping[Any, Any]) -> Any:
     if get_origin(annotation) is not None:
         parameters = getattr(annotation, "__parameters__", ())
     else:  # Model[T] of pydantic is a class
-        parameters = getattr(annotation, "__pydantic_generic_metadata__", {}).get("parameters", ())
+        parameters = models.type_variables(annotation)
     return annotation[tuple(variables.get(each, each) for each in parameters)] if parameters else annotation
 
 
@@ -81,3 +87,25 @@ def field_annotations(annotation: Any) -> dict[str, Any]:
         name: substituted(each, variables.get(declaring_class(kind, name), {}))
         for name, each in get_type_hints(kind, localns=names or None, include_extras=True).items()
     }
+
+
+def with_model_unions(annotation: Any) -> Any:
+    """Replace each union of models in ``annotation`` by a class that stands for it."""
+    inner = unwrapped(annotation)[0]
+    origin, arguments = get_origin(inner), get_args(inner)
+    if origin in (Union, UnionType):
+        members = [each for member in arguments for each in _members(member)]
+        others = tuple(each for each in members if each is not NoneType)
+        if len(others) > 1 and all(map(models.is_model, others)):
+            return models.union_of(others) | None if NoneType in members else models.union_of(others)
+    replaced = tuple(map(with_model_unions, arguments))
+    if all(map(is_, arguments, replaced)):
+        return annotation
+    found = reduce(or_, replaced) if origin in (Union, UnionType) else origin[replaced]
+    return Annotated[found, *metadata] if (metadata := unwrapped(annotation)[1]) else found
+
+
+def _members(annotation: Any) -> list[Any]:
+    inner = unwrapped(annotation)[0]
+    is_union = get_origin(inner) in (Union, UnionType)
+    return [each for member in get_args(inner) for each in _members(member)] if is_union else [inner]

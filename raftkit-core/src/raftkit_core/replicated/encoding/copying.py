@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Hashable, Iterable
 from functools import cached_property, partial
 from typing import Any
 
@@ -30,9 +30,10 @@ from raftkit_core.replicated.encoding.datatypes import (
     types_in,
 )
 from raftkit_core.replicated.encoding.models import Unread, is_model
+from raftkit_core.replicated.encoding.records import record_of, records_in
 from raftkit_core.replicated.encoding.round_trip import Losses
 from raftkit_core.replicated.encoding.rules import Rules
-from raftkit_core.replicated.encoding.values import PLAIN, canonical, encode, objects_in, record_type
+from raftkit_core.replicated.encoding.values import PLAIN, canonical, encode, objects_in
 from raftkit_core.state_machine.nesting import MAX_COMMAND_DEPTH, is_deeper, with_stack_headroom
 
 TRACKED_DEPTH = 8
@@ -61,25 +62,20 @@ class Shape:
         self._reader = readers.Reader(info) if rules >= Rules.EXACT and readers.has_code(info) else None
         self._decode: Callable[..., Any] = self._reader.read if self._reader else decoder(python_type(info)).decode
         self._bare_reader = readers.Reader(info, rules=rules) if rules is Rules.ON_LEADER and self._reader else None
-        inside, members = list(types_in(info)), members_of(info)
+        records, members = records_in(info), members_of(info)
         self.has_added_types = contains(info, ADDED_TYPES)
         """Whether the type needs ``datatypes``. Releases up to 0.1.13 refuse such a type."""
         self.plain_types = plain_types(info)
         self.is_immutable = is_immutable(info)
-        self.is_frozen = all(map(_is_frozen, inside)) and self._bare_reader is None
-        """Whether queries may read values of this type without a copy. That holds for immutable types, including frozen
-        structs and dataclasses, although ``object.__setattr__`` can still change those."""
-        self.is_compared_as_copy = rules is Rules.ON_LEADER and any(
-            getattr(each.cls, "__private_attributes__", None) for each in inside if hasattr(each, "fields")
-        )
+        self._is_declared_frozen = _is_frozen(info, rules)
+        self._models = [each.kind for each in records if each.is_model]
+        self.is_compared_as_copy = rules is Rules.ON_LEADER and any(each.has_private_attributes for each in records)
         """Whether a bare value differs from an equal complete one, because pydantic compares private attributes."""
-        self.has_code = self._reader is not None or any(map(_has_post_init, inside))
+        self.has_code = self._reader is not None or any(each.has_post_init for each in records)
         """Whether records in the type have code that ``Losses`` must reckon with."""
         is_list = [type(each) for each in members] == [inspect.ListType]
         self._has_immutable_items = is_list and is_immutable(members[0].item_type)
-        self._has_frozen_items = (
-            is_list and all(map(_is_frozen, types_in(members[0].item_type))) and self._bare_reader is None
-        )
+        self._has_frozen_items = is_list and _is_frozen(members[0].item_type, rules)
         mapping = next((each for each in members if isinstance(each, MappingType)), None)
         self.default_factory: Callable[[], Any] | None = None
         self.has_given_default = type(first) is defaultdict and first.default_factory is not None
@@ -109,6 +105,12 @@ class Shape:
         if self.has_given_default and defaultdict in self.tracked:
             plain_decode = self._decode
             self._decode = lambda *arguments: self._with_defaults(plain_decode(*arguments))
+
+    @property
+    def is_frozen(self) -> bool:
+        """Whether queries may read values of this type without a copy. That holds for immutable types, including frozen
+        records, although ``object.__setattr__`` can still change those."""
+        return self._is_declared_frozen and readers.irregular_models.isdisjoint(self._models)
 
     def _with_defaults(self, value: Any) -> Any:
         """Give a decoded ``defaultdict``, and those directly in it, the defaults of the initial value."""
@@ -159,7 +161,8 @@ class Shape:
     def copy(self, value: Any, *, is_for_query: bool) -> Any:
         """Return a copy of a committed value, so that a method can change the copy without affecting the committed
         state."""
-        if type(value) is list and (self._has_frozen_items if is_for_query else self._has_immutable_items):
+        shares_items = self._has_frozen_items if is_for_query else self._has_immutable_items
+        if shares_items and type(value) is list and readers.irregular_models.isdisjoint(self._models):
             return value.copy()
         try:
             value = self._decode(encode(value) if self._reader is None else stored_form.encode(value))
@@ -287,17 +290,19 @@ def plain_types(info: Any) -> frozenset[type]:
     return frozenset(kind for kind in kinds if kind in PLAIN)
 
 
-def _is_frozen(info: Any) -> bool:
-    if not isinstance(info, inspect.StructType | inspect.DataclassType):
+def _is_frozen(info: Any, rules: Rules) -> bool:
+    return all(_is_shareable(each, rules) for each in types_in(info))
+
+
+def _is_shareable(info: Any, rules: Rules) -> bool:
+    """Whether a committed value is complete and cannot be changed, apart from the values in it."""
+    if (record := record_of(info)) is None:
         return isinstance(info, _IMMUTABLE)
-    kind = class_of(info.cls)
-    settings = getattr(kind, "__struct_config__", None) or getattr(kind, "__dataclass_params__", None)
-    return bool(getattr(settings, "frozen", False))
-
-
-def _has_post_init(info: Any) -> bool:
-    record = record_type(class_of(info.cls)) if hasattr(info, "fields") else None
-    return record is not None and record.has_post_init
+    if not record.is_frozen:
+        return False
+    if record.is_model:  # under earlier rules its validators make its fields; and a default need not fit its type
+        return rules >= Rules.EXACT and all(isinstance(field.default, Hashable) for field in info.fields)
+    return rules < Rules.ON_LEADER or not record.has_post_init  # a bare record lacks what that method sets
 
 
 # --- values that do not fit their type --------------------------------------------------------------------------------
@@ -354,9 +359,6 @@ def _decode_leniently(info: Any, data: Any) -> Any:
         return data | fields
     if any(field.required and field.name not in fields for field in info.fields):
         return data
-    if not isinstance(info, inspect.DataclassType):
-        return class_of(info.cls)(**fields)
-    record = object.__new__(class_of(info.cls))
-    for name, value in fields.items():
-        object.__setattr__(record, name, value)
-    return record
+    if isinstance(info, inspect.DataclassType) and (record := record_of(info)) is not None:
+        return record.make(fields)
+    return class_of(info.cls)(**fields)

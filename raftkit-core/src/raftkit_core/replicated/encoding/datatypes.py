@@ -30,6 +30,8 @@ from raftkit_core.replicated.encoding.annotations import class_of, field_annotat
 
 T = TypeVar("T")
 
+PLAIN = frozenset((bool, int, float, str, bytes, type(None)))
+
 # --- descriptions of types --------------------------------------------------------------------------------------------
 
 
@@ -449,9 +451,9 @@ def schema_hook(kind: Any) -> dict[str, Any]:
     if isinstance(kind, models.ModelUnion):
         return {"anyOf": list(map(schema_hook, kind.members))}
     if models.is_model(kind):
-        schema = kind.model_json_schema(by_alias=False)
+        schema = models.json_schema(kind)
         inlined: dict[str, Any] = _inlined(schema, schema.pop("$defs", {}))
-        return {"type": "object", "properties": {"root": inlined}} if kind.__pydantic_root_model__ else inlined
+        return {"type": "object", "properties": {"root": inlined}} if models.is_root(kind) else inlined
     return {"type": "array" if kind is deque else "object" if kind in _MAPPINGS else "string"}
 
 

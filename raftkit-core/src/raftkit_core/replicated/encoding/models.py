@@ -7,18 +7,19 @@ from collections.abc import Callable, Hashable, Mapping
 from contextlib import suppress
 from datetime import date, datetime
 from functools import cache, reduce
-from operator import is_, or_
-from types import NoneType, UnionType
-from typing import Annotated, Any, Union, get_args, get_origin
+from operator import attrgetter, or_
+from typing import Any
 
 import msgspec
 
-from raftkit_core.replicated.encoding.annotations import unwrapped
-
 OLDEST_PYDANTIC = (2, 11)
 """The first release that can validate by field names in place of aliases."""
-HIDDEN_ATTRIBUTES = ("__pydantic_extra__", "__pydantic_private__")
+EXTRAS, PRIVATE = "__pydantic_extra__", "__pydantic_private__"
 """The attributes in which a model keeps its undeclared fields and its private attributes."""
+
+extras_of = attrgetter(EXTRAS)
+given_fields = attrgetter("model_fields_set")
+is_root = attrgetter("__pydantic_root_model__")
 
 _STORED_AS: dict[str, type] = {
     **dict.fromkeys(("AwareDatetime", "NaiveDatetime", "PastDatetime", "FutureDatetime"), datetime),
@@ -61,30 +62,8 @@ class Unread:
         return hash(self.data if isinstance(self.data, Hashable) else self.encoded)
 
 
-def with_model_unions(annotation: Any) -> Any:
-    """Replace each union of models in ``annotation`` by a class that stands for it."""
-    inner = unwrapped(annotation)[0]
-    origin, arguments = get_origin(inner), get_args(inner)
-    if origin in (Union, UnionType):
-        members = [each for member in arguments for each in _members(member)]
-        others = tuple(each for each in members if each is not NoneType)
-        if len(others) > 1 and all(map(is_model, others)):
-            return _union_of(others) | None if NoneType in members else _union_of(others)
-    replaced = tuple(map(with_model_unions, arguments))
-    if all(map(is_, arguments, replaced)):
-        return annotation
-    found = reduce(or_, replaced) if origin in (Union, UnionType) else origin[replaced]
-    return Annotated[found, *metadata] if (metadata := unwrapped(annotation)[1]) else found
-
-
-def _members(annotation: Any) -> list[Any]:
-    inner = unwrapped(annotation)[0]
-    is_union = get_origin(inner) in (Union, UnionType)
-    return [each for member in get_args(inner) for each in _members(member)] if is_union else [inner]
-
-
 @cache
-def _union_of(members: tuple[Any, ...]) -> Any:
+def union_of(members: tuple[Any, ...]) -> Any:
     return ModelUnion(" | ".join(each.__name__ for each in members), (), {"members": members})
 
 
@@ -105,6 +84,15 @@ def fields_of(kind: Any) -> dict[str, Any]:
     if not kind.__pydantic_complete__:
         kind.model_rebuild()
     return dict(kind.model_fields)
+
+
+def type_variables(kind: Any) -> tuple[Any, ...]:
+    """Return ``(T,)`` for ``Model[T]``, and nothing for a class that is no generic model."""
+    return tuple(getattr(kind, "__pydantic_generic_metadata__", {}).get("parameters", ()))
+
+
+def json_schema(kind: Any) -> Any:
+    return kind.model_json_schema(by_alias=False)
 
 
 def default_of(field: Any) -> Any:

@@ -14,7 +14,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from enum import Enum
-from functools import cache, partial
+from functools import partial
 from typing import Any, TypeAlias
 
 import msgspec
@@ -32,6 +32,7 @@ from raftkit_core.replicated.encoding.datatypes import (
     types_in,
 )
 from raftkit_core.replicated.encoding.nondeterminism import varies
+from raftkit_core.replicated.encoding.records import RecordType, record_of, records_in, set_attribute
 from raftkit_core.replicated.encoding.rules import Rules
 from raftkit_core.replicated.encoding.stored_form import (
     COLLECTIONS,
@@ -43,13 +44,7 @@ from raftkit_core.replicated.encoding.stored_form import (
     untyped,
     without_marks,
 )
-from raftkit_core.replicated.encoding.values import (
-    ENCODING_ERRORS,
-    PLAIN,
-    POST_INIT,
-    comparable,
-    set_attribute,
-)
+from raftkit_core.replicated.encoding.values import ENCODING_ERRORS, PLAIN, comparable
 
 
 class Reading:
@@ -82,6 +77,10 @@ STORED = Reading()
 _SPARE = Reading()
 """Reads a copy whose fields have their declared types, as validators expect them."""
 
+irregular_models: set[type] = set()
+"""The classes of which this process has read a model whose fields may lack their declared types. Such a field may be
+mutable, or an ``Unread``, so queries get copies of these models even if they are frozen."""
+
 _Read: TypeAlias = Callable[[Raw, Classes, Reading], Any]
 _NO_CLASSES: Classes = {}
 _NO_MARK = Mark("", (), {})
@@ -93,16 +92,7 @@ _NIL, _FLOAT = Raw(b"\xc0"), 0xCB
 
 def has_code(info: Any) -> bool:
     """Whether decoding a value of this type with ``datatypes`` runs code of the application."""
-    return any(
-        isinstance(each, ModelType) or (hasattr(each, "fields") and runs_code(class_of(each.cls)))
-        for each in types_in(info)
-    )
-
-
-def runs_code(kind: Any) -> bool:
-    return any(hasattr(kind, name) for name in POST_INIT) or any(
-        each.validator for each in getattr(kind, "__attrs_attrs__", ())
-    )
+    return any(record.has_code for record in records_in(info))
 
 
 class Reader:
@@ -319,13 +309,13 @@ class _Record:
         """For a bare reader, the encoded defaults that hold records with code, which making them would run."""
         self.kind = class_of(info.cls)
         self.readers: list[_Read] = []
-        self._has_code = isinstance(info, ModelType) or runs_code(self.kind)
+        self._type = record_of(info) or RecordType(dict, {})  # a TypedDict is a plain dict
         self._is_array = datatypes.is_array(info)
         self._tag = None if getattr(info, "tag", None) is None else Raw(encode(info.tag))
 
     def read(self, encoded: Raw, classes: Classes, reading: Reading) -> Any:
         record = self.build(encoded, classes, reading)
-        if self._rules is Rules.ON_LEADER or not self._has_code:
+        if self._rules is Rules.ON_LEADER or not self._type.has_code:
             return record
         if reading.is_new(record):
             record = self._validated(record, classes, reading)
@@ -345,12 +335,7 @@ class _Record:
         return self.build(Raw(encode(once)), classes, STORED) if is_stable else record
 
     def run_code(self, record: Any, reading: Reading) -> Any:
-        for each in getattr(record, "__attrs_attrs__", ()):
-            if each.validator is not None:
-                each.validator(record, each, getattr(record, each.name))
-        for name in POST_INIT:
-            if hasattr(record, name):
-                getattr(record, name)()
+        self._type.run_code(record)
         return record
 
     def completed(self, record: Any, build_spare: Callable[[], Any]) -> Any:
@@ -394,7 +379,8 @@ class _Record:
             return values
         if self._coded_defaults:
             missing = self._with_coded_defaults(values, missing)
-        return _made(self.kind, {field.name: values.get(field.name, _UNREAD) for field in self.info.fields}, missing)
+        values.update((field.name, default_of(field)) for field in missing)
+        return self._type.make({field.name: values[field.name] for field in self.info.fields})
 
     def _with_coded_defaults(self, values: dict[str, Any], missing: list[Any]) -> list[Any]:
         """Add the values of those ``missing`` fields that have such a default, and return the others."""
@@ -435,28 +421,6 @@ def constant_defaults(info: Any) -> dict[str, Any]:
     return {name: each for name, each in found.items() if each is not msgspec.UNSET and comparable(each) is not None}
 
 
-def _made(kind: Any, values: dict[str, Any], missing: list[Any]) -> Any:
-    values.update((field.name, default_of(field)) for field in missing)
-    if issubclass(kind, tuple):
-        return tuple.__new__(kind, values.values())
-    if issubclass(kind, msgspec.Struct):
-        record = _without_post_init(kind)(**values)
-        vars(object)["__class__"].__set__(record, kind)
-        return record
-    record = object.__new__(kind)
-    for name, value in values.items():
-        object.__setattr__(record, name, value)
-    return record
-
-
-@cache
-def _without_post_init(kind: Any) -> Any:
-    """msgspec runs ``__post_init__`` for every new struct, so it is made as this subclass, then changes its class."""
-    if not hasattr(kind, "__post_init__"):
-        return kind
-    return type(kind)(kind.__name__, (kind,), {"__post_init__": lambda self: None})
-
-
 class _Excusing(Reading):
     """Excuses every error of a model, except those in the fields ``names``."""
 
@@ -470,7 +434,7 @@ class _Excusing(Reading):
 class _Model(_Record):
     def __init__(self, info: Any, rules: Rules) -> None:
         super().__init__(info, rules)
-        self._has_extras = self.kind.model_config.get("extra") == "allow"
+        self._has_extras = self._type.extra == "allow"
         self._defaults: dict[str, tuple[Raw, Classes]] = {}
         for field in (each for each in info.fields if each.name not in self._coded_defaults):
             with suppress(*ENCODING_ERRORS):  # most likely it has no default
@@ -480,6 +444,7 @@ class _Model(_Record):
     def read(self, encoded: Raw, classes: Classes, reading: Reading) -> Any:
         is_validated = (reading is STORED or not reading.is_stored) and self._rules < Rules.ON_LEADER
         if is_validated and MARK not in _by_name(encoded):  # the form of an earlier level, or a dict for a model
+            irregular_models.add(self.kind)
             try:
                 return datatypes.decode(without_marks(bytes(encoded)), self.kind)
             except Exception:
@@ -491,11 +456,11 @@ class _Model(_Record):
         return models.validated(record, partial(reading.is_excused, record))
 
     def completed(self, record: Any, build_spare: Callable[[], Any]) -> Any:
-        if self.kind.__private_attributes__:
+        if self._type.has_private_attributes:
             spare = build_spare()
             with suppress(Exception):
                 spare = self.run_code(spare, _Excusing(()))
-            object.__setattr__(record, "__pydantic_private__", spare.__pydantic_private__)
+            object.__setattr__(record, models.PRIVATE, getattr(spare, models.PRIVATE))
         return record
 
     def build(self, encoded: Raw, classes: Classes, reading: Reading) -> Any:
@@ -530,6 +495,8 @@ class _Model(_Record):
             values[field.name] = models.default_for(self.kind, field.name, values)
         extra_values = {name: untyped(part) for name, part in extras.items()} if self._has_extras else None
         model = models.made(self.kind, values, given - parts.keys(), extra_values)
+        if misread:
+            irregular_models.add(self.kind)
         if misread and self._rules is Rules.ON_LEADER:
             _keep_unread(model, misread, mark, is_edited=reading is not STORED)
         elif misread and reading is not _SPARE:
@@ -551,7 +518,7 @@ class _Model(_Record):
                 and encode(value) == bytes(part)
                 and _has_classes(value, mark.classes.get(name, {}))
             ):
-                (vars(model) if name in vars(model) else model.model_extra)[name] = value
+                (vars(model) if name in vars(model) else models.extras_of(model))[name] = value
             elif error is not None:
                 raise self.error_in(name, error) from error
             elif name in self._has_choices and not reading.is_stored:
@@ -566,7 +533,7 @@ def _keep_unread(
 ) -> None:
     """Let the fields of a bare model that did not get their stored classes keep them for a later, complete reading."""
     for name, (part, error) in misread.items():
-        held = vars(model) if name in vars(model) else model.model_extra
+        held = vars(model) if name in vars(model) else models.extras_of(model)
         if classes := mark.classes.get(name):
             encoded = encode(held[name]) if is_edited and error is None else bytes(part)
             held[name] = models.Unread(encoded, classes, held[name])

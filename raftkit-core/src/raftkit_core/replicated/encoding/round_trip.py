@@ -9,23 +9,23 @@ from typing import Any
 
 import msgspec
 
+from raftkit_core.replicated.encoding import models
 from raftkit_core.replicated.encoding.datatypes import decode, is_array, type_info
-from raftkit_core.replicated.encoding.models import depends_on_surroundings, field_of
-from raftkit_core.replicated.encoding.readers import Reading, constant_defaults, runs_code
+from raftkit_core.replicated.encoding.readers import Reading, constant_defaults
+from raftkit_core.replicated.encoding.records import RecordType, record_type
 from raftkit_core.replicated.encoding.rules import Rules
 from raftkit_core.replicated.encoding.stored_form import MARK, Mark
 from raftkit_core.replicated.encoding.values import ENCODING_ERRORS as ENCODING_ERRORS
 from raftkit_core.replicated.encoding.values import (
     PLAIN,
     STEP_ITEMS,
-    RecordType,
     Tracked,
     are_plain,
-    attributes_of,
+    children,
     comparable,
     encode,
+    keys_in,
     objects_in,
-    record_type,
 )
 
 
@@ -73,10 +73,10 @@ class Losses(Reading):
             record = record_type(type(each))
             if record is None or id(each) in self._made:
                 continue
-            if record.has_post_init or (self._rules >= Rules.EXACT and (record.is_model or runs_code(type(each)))):
-                made = {name: comparable(held) for name, held in attributes_of(each, record).items()}
+            if record.has_post_init or (self._rules >= Rules.EXACT and record.has_code):
+                made = {name: comparable(held) for name, held in record.attributes(each).items()}
                 self._made[id(each)] = each, made
-                self._given.add((type(each), *(made.get(name) for name in _compared(record))))
+                self._given.add((type(each), *(made.get(name) for name in record.child_names)))
                 self._given.update((type(each), *field) for field in made.items())
 
     def remember_later(self, make: Callable[[], Any]) -> None:
@@ -87,14 +87,15 @@ class Losses(Reading):
         if (make := self._later) is not None:
             self._later = None
             self.remember(make())
-        names = _compared(record_type(type(record)))
-        return (type(record), *(comparable(getattr(record, name, None)) for name in names)) not in self._given
+        described = record_type(type(record))
+        assert described is not None
+        return (type(record), *map(comparable, described.children(record))) not in self._given
 
     def is_excused(self, model: Any, error: Mapping[str, Any]) -> bool:
         """A replay must not depend on the day, and a field that the command has left alone was valid when it came."""
-        name = field_of(model, error)
+        name = models.field_of(model, error)
         is_given = name is not None and (type(model), name, comparable(getattr(model, name, None))) in self._given
-        return is_given or depends_on_surroundings(error)
+        return is_given or models.depends_on_surroundings(error)
 
     def remember_copy(self, original: Any, copied: Any) -> None:
         """Remember for ``copied`` the same field values as for ``original``, because copying does not run
@@ -143,9 +144,9 @@ class Losses(Reading):
         kind = type(given).__name__
         if type(given) is not type(restored) and isinstance(given, type(restored)):
             return f"a {kind} would be restored as a {type(restored).__name__}; use a union of tagged structs"
-        kept = attributes_of(restored, other)
-        for name, value in attributes_of(given, record).items():
-            if value is None and name == "__pydantic_private__":  # a bare model, moved with its container
+        kept = other.attributes(restored)
+        for name, value in record.attributes(given).items():
+            if value is None and name == models.PRIVATE:  # a bare model, moved with its container
                 continue
             loss = self.find(value, kept[name]) if name in kept else "it is no declared field, so it would be lost"
             if loss is None:
@@ -156,7 +157,7 @@ class Losses(Reading):
             self.is_unsure |= not made
             if name not in made or made[name] != comparable(value) or made[name] == comparable(kept.get(name)):
                 return f"{kind}.{name}: {loss} (__post_init__ runs at each restore)"
-            if made == {each: comparable(held) for each, held in attributes_of(given, record).items()}:
+            if made == {each: comparable(held) for each, held in record.attributes(given).items()}:
                 return f"{kind}.{name}: {loss}, though nothing that it may be derived from has changed"
         return None
 
@@ -186,18 +187,8 @@ _ORDER_OF_SET = (
 )
 
 
-def _compared(record: Any) -> Iterable[str]:
-    return (*record.fields.values(), "__pydantic_extra__") if record.is_model else record.fields.values()
-
-
 def _holds_set(value: Any) -> bool:
-    if (record := record_type(type(value))) is not None:
-        return any(_holds_set(getattr(value, name, None)) for name in _compared(record))
-    if isinstance(value, dict):
-        return any(map(_holds_set, dict.items(value)))
-    if isinstance(value, list | tuple | deque):
-        return any(map(_holds_set, value))
-    return isinstance(value, set | frozenset)
+    return isinstance(value, set | frozenset) or any(map(_holds_set, [*keys_in(value), *children(value)]))
 
 
 def _in_default(given: Any, restored: defaultdict[Any, Any]) -> str | None:
@@ -238,7 +229,7 @@ def used_data(value: Any) -> Any:
         return list(map(used_data, value)) if isinstance(value, list | tuple | deque) else value
     kind: Any = type(value)
     positions, defaults = _positions_and_defaults(kind)
-    given = value.model_fields_set if record.is_model else record.fields.values()
+    given = models.given_fields(value) if record.is_model else record.fields.values()
     fields = {encoded: (name, getattr(value, name, msgspec.UNSET)) for encoded, name in record.fields.items()}
     data = {
         encoded: used_data(each)
@@ -250,7 +241,7 @@ def used_data(value: Any) -> Any:
         items = [used_data(fields[encoded][1]) for encoded in positions[: last + 1]]
         return items if record.tag is None else [record.tag, *items]
     if record.is_model:
-        data |= used_data(value.model_extra or {})
+        data |= used_data(models.extras_of(value) or {})
     return data if record.tag is None else {record.tag_field: record.tag, **data}
 
 
@@ -281,7 +272,7 @@ def unknown_field(data: Any, decoded: Any) -> str | None:
     if isinstance(data, dict) and isinstance(decoded, deque):  # it has a maxlen
         data = data["items"]
     if isinstance(data, dict) and record is not None:
-        extra = [*(decoded.model_extra or ())] if record.is_model else []
+        extra = [*(models.extras_of(decoded) or ())] if record.is_model else []
         if MARK in data:  # a field that is not set may belong to a newer class
             extra += [MARK, *msgspec.convert(data[MARK], Mark).unset]
         for name in data:
@@ -294,7 +285,7 @@ def unknown_field(data: Any, decoded: Any) -> str | None:
             return next(f"{name!s:.60}" for name in data if name not in decoded)
         pairs = zip(data, data.values(), decoded.values(), strict=False)
     elif isinstance(data, list | tuple):
-        if isinstance(decoded, msgspec.Struct) and record is not None:  # an array_like struct
+        if record is not None and record.is_struct:  # an array_like struct
             decoded = (record.tag,) * (record.tag is not None) + msgspec.structs.astuple(decoded)
             if len(data) > len(decoded):
                 return str(len(decoded))

@@ -14,11 +14,8 @@ import msgspec
 from msgspec import Raw
 
 from raftkit_core.replicated.encoding import datatypes, models
-from raftkit_core.replicated.encoding.values import (
-    PLAIN,
-    are_plain,
-    record_type,
-)
+from raftkit_core.replicated.encoding.records import record_type
+from raftkit_core.replicated.encoding.values import PLAIN, are_plain, children, keys_in
 
 MARK = "<pydantic model>"  # stored format
 """The key of the :class:`Mark` among the fields of a model."""
@@ -39,7 +36,7 @@ class Mark(msgspec.Struct, array_like=True, gc=False):
 
 def marked_data(model: Any) -> dict[str, Any]:
     """Return all fields of ``model`` by name, and its mark."""
-    data, given = models.data_of(model, with_unset=True), model.model_fields_set
+    data, given = models.data_of(model, with_unset=True), models.given_fields(model)
     classes = {name: found for name, each in data.items() if type(each) not in PLAIN and (found := classes_in(each))}
     data[MARK] = Mark(type(model).__name__, [name for name in data if name not in given], classes)
     return data
@@ -61,9 +58,9 @@ def classes_in(value: Any) -> dict[str, int]:
                 if value is not outermost:
                     found[name] = 0
                 continue
-            stack += [getattr(value, field, None) for field in record.fields.values()]
+            stack += record.children(value)
         elif isinstance(value, dict | list | tuple | set | frozenset | deque):
-            stack += [*dict.keys(value), *dict.values(value)] if isinstance(value, dict) else value
+            stack += [*keys_in(value), *children(value)]
             name = next((each.__name__ for each in kind.__mro__ if each.__name__ in COLLECTIONS), "")
         if name:
             found[name] = found.get(name, 0) + 1

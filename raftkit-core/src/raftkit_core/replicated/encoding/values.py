@@ -1,31 +1,26 @@
-"""Inspects and copies state values. A *record* is a msgspec struct, a dataclass, an attrs object, a named tuple or a
-pydantic model."""
+"""Walks through values of the state, compares them, and backs them up."""
 
 from __future__ import annotations
 
-import dataclasses
 from collections import OrderedDict, deque
-from collections.abc import Callable, Collection, Iterator, Mapping
-from contextlib import suppress
+from collections.abc import Collection, Iterator, Mapping
 from datetime import timedelta
 from decimal import Decimal
 from enum import Enum
-from functools import cached_property, lru_cache
 from operator import is_
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, TypeAlias
 
 import msgspec
 
 from raftkit_core.replicated.encoding import models
+from raftkit_core.replicated.encoding.datatypes import PLAIN as PLAIN
 from raftkit_core.replicated.encoding.datatypes import encode as encode
-from raftkit_core.replicated.encoding.datatypes import type_info
+from raftkit_core.replicated.encoding.records import record_type, set_attribute
 
-PLAIN = frozenset((bool, int, float, str, bytes, type(None)))
+_SEQUENCES = (list, tuple, deque)
 STEP_ITEMS = 256
 """Work on a large call lets other tasks run after this many records or keys."""
 ENCODING_ERRORS = (msgspec.MsgspecError, TypeError, ValueError, OverflowError)
-POST_INIT = ("__post_init__", "__attrs_post_init__")
-"""Names of the methods that run whenever a struct, dataclass or attrs object is decoded."""
 
 NewerFields: TypeAlias = Mapping[type, Mapping[str, Any]]
 """For each struct or dataclass type, the fields that belong to a newer feature level (version) than the cluster runs,
@@ -37,84 +32,10 @@ class EncodedDefaults(dict[type, Mapping[str, Collection[bytes]]]):
     defaults, so that an added field changes no hash, and hashing calls no ``__eq__`` of the application."""
 
 
-class RecordType(NamedTuple):
-    fields: dict[str, str]
-    """Maps the encoded name of each field to its Python name, sorted by encoded name."""
-    tag_field: str | None
-    tag: str | int | None
-    has_post_init: bool
-    caches: frozenset[str]
-    """Names of the record type's cached properties."""
-    defaults: dict[str, Any]
-    """The default of each field whose default is an empty collection, a scalar or an enum member. Hashes omit these
-    fields while they have their default."""
-    is_model: bool
-
-
-def _record_type(kind: Any) -> RecordType | None:
-    """Describe the fields of the class ``kind``; return None if it is not a record."""
-    tag_field = tag = None
-    if issubclass(kind, msgspec.Struct):
-        fields = dict(zip(kind.__struct_encode_fields__, kind.__struct_fields__, strict=True))
-        tag_field, tag = kind.__struct_config__.tag_field, kind.__struct_config__.tag
-    elif hasattr(kind, "__dataclass_fields__"):
-        fields = {each.name: each.name for each in dataclasses.fields(kind)}
-    elif hasattr(kind, "__attrs_attrs__"):
-        fields = {each.name: each.name for each in kind.__attrs_attrs__}
-    elif issubclass(kind, tuple) and hasattr(kind, "_fields"):
-        fields = {name: name for name in kind._fields}
-    elif models.is_model(kind):
-        fields = {name: name for name in kind.model_fields}
-    else:
-        return None
-    caches = (name for base in kind.__mro__ for name, each in vars(base).items() if isinstance(each, cached_property))
-    is_model = models.is_model(kind)
-    has_post_init = models.has_validators(kind) if is_model else any(hasattr(kind, name) for name in POST_INIT)
-    defaults = _simple_defaults(kind)
-    return RecordType(
-        dict(sorted(fields.items())), tag_field, tag, has_post_init, frozenset(caches), defaults, is_model
-    )
-
-
-def _simple_defaults(kind: Any) -> dict[str, Any]:
-    defaults = {}
-    with suppress(TypeError, NameError):  # msgspec may not understand the annotations of an undeclared type
-        for field in getattr(type_info(kind), "fields", ()):
-            defaults[field.name] = (
-                field.default_factory() if field.default_factory in (list, dict, set) else field.default
-            )
-    return {name: default for name, default in defaults.items() if is_simple_default(default)}
-
-
-def is_simple_default(value: Any) -> bool:
-    """Whether ``value`` is an empty collection, a plain value (number, text, bytes or None) or an enum member.
-
-    Hashes omit a field or attribute while it equals such a default, so adding one to a class changes no hash. This is
-    safe because a release cannot change such a default unnoticed: a collection default that stops being empty is
-    hashed, and plain and enum defaults are part of the schema that nodes compare.
-    """
-    is_empty = isinstance(value, list | dict | set | frozenset | tuple | deque) and not value
-    return is_empty or type(value) in PLAIN or isinstance(value, Enum)
-
-
 def is_scalar(value: Any) -> bool:
     """Whether ``value`` is a number, text, a duration, an enum member or None. Descriptions of levels show such a
     default, so all nodes of a cluster have the same."""
     return type(value) in PLAIN or isinstance(value, Enum | Decimal | timedelta)
-
-
-record_type: Callable[[Any], RecordType | None] = lru_cache(4096)(_record_type)
-
-
-def attributes_of(value: Any, record: RecordType) -> dict[str, Any]:
-    """Return the fields of a record and any other instance attributes, by name. Cached properties are left out."""
-    found = {name: getattr(value, name, msgspec.UNSET) for name in record.fields.values()}
-    own = getattr(value, "__dict__", None)
-    if own and not own.keys() <= found.keys():
-        found |= {name: each for name, each in own.items() if name not in record.caches and name != "__orig_class__"}
-    if record.is_model:
-        found |= {name: getattr(value, name) for name in models.HIDDEN_ATTRIBUTES}
-    return found
 
 
 def are_plain(values: Collection[Any]) -> bool:
@@ -143,8 +64,8 @@ def canonical(value: Any, newer: NewerFields) -> Any:
             data = each if type(each) in PLAIN else canonical(each, newer)
             if not (is_encoded and name in defaults and encode(data) in defaults[name]):
                 found += encoded, data
-        if record.is_model and value.model_extra:
-            found.append(canonical(value.model_extra, newer))
+        if record.is_model and (extras := models.extras_of(value)):
+            found.append(canonical(extras, newer))
         return found
     if isinstance(value, list | tuple):
         return value if are_plain(value) else [canonical(each, newer) for each in value]
@@ -170,6 +91,25 @@ class Tracked:
     __slots__ = ()
 
 
+def children(value: Any, *, with_unstored: bool = False) -> Collection[Any]:
+    """Return the values of a dict, the items of a sequence, or the data of a record. Keys and the items of a set cannot
+    change, so they are left to :func:`keys_in`."""
+    if isinstance(value, dict):
+        return dict.values(value)
+    if isinstance(value, _SEQUENCES):
+        return value
+    if (record := record_type(type(value))) is None:
+        return ()
+    return record.held_objects(value) if with_unstored else record.children(value)
+
+
+def keys_in(value: Any) -> Collection[Any]:
+    """Return the keys of a dict, or the items of a set."""
+    if isinstance(value, dict):
+        return dict.keys(value)
+    return value if isinstance(value, set | frozenset) else ()
+
+
 def objects_in(value: Any, seen: dict[int, Any]) -> Iterator[Any]:
     """Yield ``value`` and all objects nested in it, and add them to ``seen``. Numbers, text, bytes, None and objects
     already in ``seen`` are skipped. A container that tracks its own changes is yielded, but its content is not."""
@@ -180,18 +120,7 @@ def objects_in(value: Any, seen: dict[int, Any]) -> Iterator[Any]:
             continue
         seen[id(value)] = value
         yield value
-        inner: Collection[Any] = ()
-        if isinstance(value, Tracked):
-            continue
-        if isinstance(value, dict):
-            inner = value.values()
-        elif isinstance(value, list | tuple | deque):
-            inner = value
-        elif (record := record_type(type(value))) is not None:
-            inner = attributes_of(value, record).values()
-            if record.is_model:
-                stack.append(value.model_fields_set)
-        if not are_plain(inner):
+        if not isinstance(value, Tracked) and not are_plain(inner := children(value, with_unstored=True)):
             stack += inner
 
 
@@ -238,7 +167,7 @@ def _content(value: Any) -> Any:
     if isinstance(value, list | set | deque | bytearray):
         return list(value)
     record = record_type(type(value))
-    return None if record is None else attributes_of(value, record)
+    return None if record is None else record.attributes(value)
 
 
 def _is_same(now: Any, before: Any) -> bool:
@@ -258,13 +187,3 @@ def _refill(value: Any, content: Any) -> None:
         getattr(value, "__dict__", {}).clear()
         for name, each in content.items():
             set_attribute(value, name, each)
-
-
-def set_attribute(record: Any, name: str, value: Any) -> None:
-    """Set an attribute of a record, even if the record is frozen."""
-    if not isinstance(record, msgspec.Struct):
-        object.__setattr__(record, name, value)
-    elif name in record.__struct_fields__:
-        msgspec.structs.force_setattr(record, name, value)
-    else:
-        vars(record)[name] = value

@@ -19,11 +19,12 @@ from raftkit_core.replicated.editing.layouts import Edit, check_defaults, encode
 from raftkit_core.replicated.editing.sources import code_of
 from raftkit_core.replicated.encoding import stored_form
 from raftkit_core.replicated.encoding.datatypes import all_fields, to_builtins, with_sorted_sets
+from raftkit_core.replicated.encoding.records import POST_INIT
 from raftkit_core.replicated.encoding.refusals import attributes_of, may_be_local, refusal_of
 from raftkit_core.replicated.encoding.round_trip import ENCODING_ERRORS, Losses
 from raftkit_core.replicated.encoding.rules import Rules
 from raftkit_core.replicated.encoding.snapshot_frames import chunks_of
-from raftkit_core.replicated.encoding.values import PLAIN, POST_INIT, canonical, encode
+from raftkit_core.replicated.encoding.values import PLAIN, canonical, encode
 from raftkit_core.replicated.running.codec import CallCodec
 from raftkit_core.replicated.running.legacy import LegacyState
 from raftkit_core.replicated.running.snapshots import frames_of_snapshot, load_snapshot

@@ -23,6 +23,7 @@ from raftkit_core.replicated.context import Machine
 from raftkit_core.replicated.encoding import stored_form
 from raftkit_core.replicated.encoding.copying import Entries, Shape
 from raftkit_core.replicated.encoding.datatypes import type_info
+from raftkit_core.replicated.encoding.records import is_simple_default
 from raftkit_core.replicated.encoding.round_trip import ENCODING_ERRORS, Losses
 from raftkit_core.replicated.encoding.rules import Rules
 from raftkit_core.replicated.encoding.values import (
@@ -34,7 +35,6 @@ from raftkit_core.replicated.encoding.values import (
     align,
     encode,
     is_scalar,
-    is_simple_default,
     objects_in,
 )
 from raftkit_core.replicated.schema import Schema

@@ -1,0 +1,224 @@
+"""What raftkit knows about *records*: msgspec structs, dataclasses, attrs objects, named tuples and pydantic models.
+
+Other modules ask a :class:`RecordType`, and never read the attributes of those libraries.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import sys
+from collections import deque
+from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
+from enum import Enum
+from functools import cache, cached_property, lru_cache
+from importlib import import_module
+from typing import Any
+
+import msgspec
+
+from raftkit_core.replicated.encoding import models
+from raftkit_core.replicated.encoding.annotations import class_of
+from raftkit_core.replicated.encoding.datatypes import PLAIN, type_info, types_in
+
+POST_INIT = ("__post_init__", "__attrs_post_init__")
+"""Names of the methods that run whenever a struct, dataclass or attrs object is decoded."""
+
+
+class RecordType:
+    """Describes one class of records. Each library has a subclass, which :func:`record_type` chooses."""
+
+    tag_field: str | None = None
+    tag: str | int | None = None
+    is_struct = False
+    is_model = False
+    is_frozen = False
+    """Whether the library refuses every change of a record."""
+    extra: str | None = None
+    """What a model does with undeclared fields, if it says so: "allow", "ignore" or "forbid"."""
+    has_private_attributes = False
+    class_defaults: Collection[str] = ()
+    """The fields whose default msgspec leaves in the class when it decodes a record without them."""
+
+    def __init__(self, kind: Any, fields: Mapping[str, str]) -> None:
+        self.kind = kind
+        self.fields = dict(sorted(fields.items()))
+        """Maps the encoded name of each field to its Python name, sorted by encoded name."""
+        self.child_names = list(self.fields.values())
+        """The attributes that hold stored data."""
+        self.defaults = _simple_defaults(kind)
+        """The defaults that pass :func:`is_simple_default`, by field."""
+        self.caches = {
+            name for base in kind.__mro__ for name, each in vars(base).items() if isinstance(each, cached_property)
+        }
+        self.has_post_init = any(hasattr(kind, name) for name in POST_INIT)
+        """Whether decoding runs code that may compute one field from others."""
+        self._validated_fields = [each for each in getattr(kind, "__attrs_attrs__", ()) if each.validator]
+        self.has_code = self.has_post_init or bool(self._validated_fields)
+        """Whether decoding may run any code of the application."""
+        self.is_compared_by_identity: bool = kind.__eq__ is object.__eq__
+
+    def children(self, record: Any) -> Collection[Any]:
+        return [getattr(record, name, None) for name in self.child_names]
+
+    def attributes(self, record: Any) -> dict[str, Any]:
+        """Return the fields and any other instance attributes, by name. Cached properties are left out."""
+        found = {name: getattr(record, name, msgspec.UNSET) for name in self.fields.values()}
+        own = getattr(record, "__dict__", None)
+        if own and not own.keys() <= found.keys():
+            found |= {name: each for name, each in own.items() if name not in self.caches and name != "__orig_class__"}
+        return found
+
+    def held_objects(self, record: Any) -> Collection[Any]:
+        """Return all objects that ``record`` holds, also those that are not stored."""
+        return self.attributes(record).values()
+
+    def make(self, values: Mapping[str, Any]) -> Any:
+        """Make a record from its fields, without running its code. A model needs ``models.made`` instead."""
+        record = object.__new__(self.kind)
+        for name, value in values.items():
+            object.__setattr__(record, name, value)
+        return record
+
+    def run_code(self, record: Any) -> None:
+        """Run the code that decoding would run. A model needs ``models.validated`` instead."""
+        for each in self._validated_fields:
+            each.validator(record, each, getattr(record, each.name))
+        for name in POST_INIT:
+            if hasattr(record, name):
+                getattr(record, name)()
+
+
+class _Struct(RecordType):
+    is_struct = True
+
+    def __init__(self, kind: Any) -> None:
+        super().__init__(kind, dict(zip(kind.__struct_encode_fields__, kind.__struct_fields__, strict=True)))
+        config = kind.__struct_config__
+        self.tag_field, self.tag, self.is_frozen = config.tag_field, config.tag, config.frozen
+        self.is_compared_by_identity |= not config.eq
+
+    def make(self, values: Mapping[str, Any]) -> Any:
+        record = _without_post_init(self.kind)(**values)
+        vars(object)["__class__"].__set__(record, self.kind)
+        return record
+
+
+@cache
+def _without_post_init(kind: Any) -> Any:
+    """msgspec runs ``__post_init__`` for every new struct, so it is made as this subclass, then changes its class."""
+    if not hasattr(kind, "__post_init__"):
+        return kind
+    return type(kind)(kind.__name__, (kind,), {"__post_init__": lambda self: None})
+
+
+class _Dataclass(RecordType):
+    def __init__(self, kind: Any) -> None:
+        fields = dataclasses.fields(kind)
+        super().__init__(kind, {each.name: each.name for each in fields})
+        self.is_frozen = kind.__dataclass_params__.frozen
+        self.class_defaults = [each.name for each in fields if each.default is not dataclasses.MISSING]
+
+
+class _Attrs(RecordType):
+    def __init__(self, kind: Any) -> None:
+        super().__init__(kind, {each.name: each.name for each in kind.__attrs_attrs__})
+        with suppress(ImportError, AttributeError, ValueError):  # attrs before 25.4, or an undecorated subclass
+            self.is_frozen = import_module("attrs").inspect(kind).is_frozen
+
+
+class _NamedTuple(RecordType):
+    is_frozen = True
+
+    def __init__(self, kind: Any) -> None:
+        super().__init__(kind, {name: name for name in kind._fields})
+
+    def make(self, values: Mapping[str, Any]) -> Any:
+        return tuple.__new__(self.kind, values.values())
+
+
+class _Model(RecordType):
+    is_model = True
+
+    def __init__(self, kind: Any) -> None:
+        super().__init__(kind, {name: name for name in kind.model_fields})
+        self.child_names.append(models.EXTRAS)
+        self.has_code, self.has_post_init = True, models.has_validators(kind)
+        self.extra = kind.model_config.get("extra")
+        self.has_private_attributes = bool(kind.__private_attributes__)
+        has_only_fields = not (self.has_private_attributes or self.caches or self.extra == "allow")
+        self.is_frozen = bool(kind.model_config.get("frozen")) and has_only_fields
+
+    def attributes(self, record: Any) -> dict[str, Any]:
+        return super().attributes(record) | {name: getattr(record, name) for name in (models.EXTRAS, models.PRIVATE)}
+
+    def held_objects(self, record: Any) -> Collection[Any]:
+        return [record.model_fields_set, *self.attributes(record).values()]
+
+
+def _record_type(kind: Any) -> RecordType | None:
+    """Describe the class ``kind``; return None if it is not a record."""
+    if issubclass(kind, msgspec.Struct):
+        return _Struct(kind)
+    if hasattr(kind, "__dataclass_fields__"):
+        return _Dataclass(kind)
+    if hasattr(kind, "__attrs_attrs__"):
+        return _Attrs(kind)
+    if issubclass(kind, tuple) and hasattr(kind, "_fields"):
+        return _NamedTuple(kind)
+    return _Model(kind) if models.is_model(kind) else None
+
+
+record_type: Callable[[Any], RecordType | None] = lru_cache(4096)(_record_type)
+
+
+def record_of(info: Any) -> RecordType | None:
+    """As :func:`record_type`, for the description of a type. A ``TypedDict`` has fields, but is no record."""
+    return record_type(class_of(info.cls)) if hasattr(info, "fields") else None
+
+
+def records_in(info: Any) -> list[RecordType]:
+    """Describe the records among a type and all types in it."""
+    return list(filter(None, map(record_of, types_in(info))))
+
+
+def _simple_defaults(kind: Any) -> dict[str, Any]:
+    defaults = {}
+    with suppress(TypeError, NameError):  # msgspec may not understand the annotations of an undeclared type
+        for field in getattr(type_info(kind), "fields", ()):
+            defaults[field.name] = (
+                field.default_factory() if field.default_factory in (list, dict, set) else field.default
+            )
+    return {name: default for name, default in defaults.items() if is_simple_default(default)}
+
+
+def is_simple_default(value: Any) -> bool:
+    """Whether ``value`` is an empty collection, a plain value (number, text, bytes or None) or an enum member.
+
+    Hashes omit a field or attribute while it equals such a default, so adding one to a class changes no hash. This is
+    safe because a release cannot change such a default unnoticed: a collection default that stops being empty is
+    hashed, and plain and enum defaults are part of the schema that nodes compare.
+    """
+    is_empty = isinstance(value, list | dict | set | frozenset | tuple | deque) and not value
+    return is_empty or type(value) in PLAIN or isinstance(value, Enum)
+
+
+def set_attribute(record: Any, name: str, value: Any) -> None:
+    """Set an attribute of a record, even if the record is frozen."""
+    if not isinstance(record, msgspec.Struct):
+        object.__setattr__(record, name, value)
+    elif name in record.__struct_fields__:
+        msgspec.structs.force_setattr(record, name, value)
+    else:
+        vars(record)[name] = value
+
+
+def is_field(value: Any) -> bool:
+    """Whether ``value`` is a ``field(…)`` of dataclasses or msgspec, or a ``Field(…)`` of pydantic."""
+    of_pydantic = getattr(sys.modules.get("pydantic.fields"), "FieldInfo", ())
+    return isinstance(value, (dataclasses.Field, type(msgspec.field()), of_pydantic))
+
+
+def lacks_default(field: Any) -> bool:
+    """Whether a value that passes :func:`is_field` was given no ``default``."""
+    return field.default in (dataclasses.MISSING, msgspec.NODEFAULT) or getattr(field, "is_required", bool)()
