@@ -1,4 +1,4 @@
-"""Client requests and finished effects share the iterations of the node's loop."""
+"""Client requests and reports of finished I/O share the iterations of the node's loop."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ async def test_every_message_of_a_full_inbox_is_handled() -> None:
 def test_the_balancer_gives_more_to_the_busy_side_but_never_everything() -> None:
     balancer = Balancer(1600)
     start = balancer.requests
-    balancer.rebalance(requests=start, effects=0)
+    balancer.rebalance(requests=start, reports=0)
     assert balancer.requests > start
     for _ in range(1000):
-        balancer.rebalance(requests=balancer.requests, effects=0)
+        balancer.rebalance(requests=balancer.requests, reports=0)
     assert balancer.requests <= 800
     for _ in range(1000):
-        balancer.rebalance(requests=0, effects=balancer.effects)
+        balancer.rebalance(requests=0, reports=balancer.reports)
     assert balancer.requests == 1

@@ -144,6 +144,7 @@ MOVED = {
     "raftkit_core.admin.client:MemberStatus": "raftkit_core.admin.status:MemberStatus",
     "raftkit_core.admin.client:PeerStatus": "raftkit_core.admin.status:PeerStatus",
     "raftkit_core.admin.health:Survey": "raftkit_core.admin.health:ClusterStatus",
+    "raftkit_core.kv.changes:Effects": "raftkit_core.kv.changes:BatchChanges",
     "raftkit_core.kv.rules:digest_of": "raftkit_core.util.digest:digest_of",
     "raftkit_core.kv.watch:event_of": "raftkit_core.kv.changes:event_of",
     "raftkit_core.locks.client:PlaceCalls": "raftkit_core.locks.client:LockCalls",

@@ -1,6 +1,6 @@
 """The Raft algorithm as a pure function: ``(state, event, now) → commands``. No clock, randomness, IO or tasks.
 
-The algorithm is kept apart from its effects so that tests and the simulator can replay any order of events exactly.
+The algorithm is kept apart from its I/O so that tests and the simulator can replay any order of events exactly.
 
 ::
 

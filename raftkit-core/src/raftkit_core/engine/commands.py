@@ -1,6 +1,6 @@
 """The commands that the engine emits and the runtime runs.
 
-The engine does no IO, so it describes each effect as an immutable value. Log commands (``SaveVote``, ``SaveLease``,
+The engine does no IO, so it describes each action as an immutable value. Log commands (``SaveVote``, ``SaveLease``,
 ``AppendInputEntries``, ``DeleteConflictLog``, ``PurgeLog``) are written in the order of emission and wait for nothing
 else. No other command may run before the log write ``when`` is flushed (0: run at once).
 """

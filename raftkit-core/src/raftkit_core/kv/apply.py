@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 from msgspec import UNSET, UnsetType
 
 from raftkit_core.errors import CommandRejected, LeaseNotFound, PreconditionFailed, TooManyKeys
-from raftkit_core.kv.changes import Effects, KvResults, record_after
+from raftkit_core.kv.changes import BatchChanges, KvResults, record_after
 from raftkit_core.kv.draft import BOUNDS, Budget, Draft
 from raftkit_core.kv.ranges import Selection
 from raftkit_core.kv.rules import Cells, commands_in, decide, decide_all, named_keys, parts_of, shown
@@ -88,7 +88,9 @@ async def apply_commands(
     draft = Draft(reader)
     await draft.prefetch(*_named(commands))
     results = KvResults()
-    effects = results.effects = Effects(level, [], leases=draft.changed_leases, without_values=draft.without_values)
+    effects = results.effects = BatchChanges(
+        level, [], leases=draft.changed_leases, without_values=draft.without_values
+    )
     records = draft.records
     for index, command in zip(indexes, commands, strict=True):
         if type(command) is Put and command.if_revision is None:

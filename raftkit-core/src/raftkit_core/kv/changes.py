@@ -17,16 +17,16 @@ from raftkit_core.types.kv import Delete, KvCommand, KvEvent, Transaction, Write
 
 _CODEC = KvCodec()
 
-Effect: TypeAlias = tuple[KeyChange, ...] | KeyRecord | None
+EntryChanges: TypeAlias = tuple[KeyChange, ...] | KeyRecord | None
 """The changes that one entry made. For a plain ``Put`` it may instead be only the replaced record (None: the key was
 created), since the rest follows from the command."""
 
 
-class Effects(msgspec.Struct, gc=False):
+class BatchChanges(msgspec.Struct, gc=False):
     """What the entries of a batch changed, beyond what their results say."""
 
     level: int
-    by_entry: list[Effect]
+    by_entry: list[EntryChanges]
     replaced_bytes: int = 0
     """Total size of the replaced and deleted values."""
     further_changes: int = 0
@@ -38,11 +38,11 @@ class Effects(msgspec.Struct, gc=False):
 
 
 class KvResults(list[Any]):
-    """The results of a batch, together with its effects. A machine must return this object itself from ``apply``,
+    """The results of a batch, together with its changes. A machine must return this object itself from ``apply``,
     because the node takes watch events and lease timers from it."""
 
     __slots__ = ("effects",)
-    effects: Effects
+    effects: BatchChanges
 
 
 class Overwritten(NoneRefused[WriteResult]):
@@ -51,7 +51,7 @@ class Overwritten(NoneRefused[WriteResult]):
 
     __slots__ = ("_first", "effects", "revisions")
 
-    def __init__(self, first: int, revisions: Sequence[int], effects: Effects | None = None) -> None:
+    def __init__(self, first: int, revisions: Sequence[int], effects: BatchChanges | None = None) -> None:
         self._first = first
         self.revisions = tuple(revisions)  # unlike a list, a tuple of ints is soon ignored by the garbage collector
         self.effects = effects
@@ -95,8 +95,8 @@ class KvPart(msgspec.Struct, eq=False):
 
     last: int
     entries: Entries
-    outcome: Effects | Sequence[Any]
-    """The effects of the batch, or its results if the machine reports no effects."""
+    outcome: BatchChanges | Sequence[Any]
+    """The changes of the batch, or its results if the machine reports no changes."""
     size_bytes: int
     replaced_bytes: int
     changes: int
@@ -109,14 +109,14 @@ class KvPart(msgspec.Struct, eq=False):
 
     def lacks_value(self, changes: Sequence[KeyChange]) -> bool:
         """Whether the previous value of one of ``changes`` was dropped."""
-        if not isinstance(self.outcome, Effects) or not (dropped := self.outcome.without_values):
+        if not isinstance(self.outcome, BatchChanges) or not (dropped := self.outcome.without_values):
             return False
         return any(each.previous is not None and dropped.get(each.key) == each.previous.revision for each in changes)
 
     def key_changes(self) -> list[KeyChange]:
         """Return all changes, in log order."""
         indexes, outcome = indexes_of(self.entries), self.outcome
-        if not isinstance(outcome, Effects):
+        if not isinstance(outcome, BatchChanges):
             return [each for entry in zip(indexes, self.commands(), outcome, strict=True) for each in _inferred(*entry)]
         found: list[KeyChange] = []
         commands: list[Any] = []

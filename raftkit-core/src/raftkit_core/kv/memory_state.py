@@ -8,7 +8,7 @@ from typing import Any
 from weakref import WeakSet
 
 from raftkit_core.kv.apply import Update
-from raftkit_core.kv.changes import Effects
+from raftkit_core.kv.changes import BatchChanges
 from raftkit_core.kv.format import DETAILS_BYTES, ROW_BYTES, encode_lease, encoded_size
 from raftkit_core.kv.ordered_keys import OrderedKeys, count_between, key_before, keys_from
 from raftkit_core.kv.ranges import text_bounds
@@ -35,7 +35,7 @@ class MemoryState:
 
     # --- changing -----------------------------------------------------------------------------------------------------
 
-    def put_all(self, indexes: Iterable[int], commands: Iterable[Any], level: int) -> tuple[list[int], Effects]:
+    def put_all(self, indexes: Iterable[int], commands: Iterable[Any], level: int) -> tuple[list[int], BatchChanges]:
         """Apply the usual kind of command, an unconditional put of a key without a lease, faster than the shared rules
         do. Stop at the first command of another kind. Return the revision that each put has replaced, and the
         effects."""
@@ -72,7 +72,7 @@ class MemoryState:
         if self._key_views:
             for view in self._key_views:
                 view.keep([(before.key, before) for before in previous if before is not None])
-        return revisions, Effects(level, previous, replaced_bytes)
+        return revisions, BatchChanges(level, previous, replaced_bytes)
 
     def store(self, update: Update) -> None:
         for view in self._key_views or ():

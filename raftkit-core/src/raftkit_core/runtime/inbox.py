@@ -92,7 +92,7 @@ Request: TypeAlias = ClientWrite | Read | Call
 
 
 class Balancer:
-    """Keeps requests and effects (reports of finished I/O and timers) from starving each other.
+    """Keeps requests and reports of finished I/O and timers from starving each other.
 
     ``RaftCore`` processes a limited number of items in one pass over its queues. This class gives each kind a share of
     that number. A kind that uses up its share gets a larger one next time.
@@ -101,16 +101,16 @@ class Balancer:
     def __init__(self, total: int = 10000) -> None:
         self._total = total
         self.requests = total // 10
-        self.effects = total - self.requests
+        self.reports = total - self.requests
 
-    def rebalance(self, requests: int, effects: int) -> None:
+    def rebalance(self, requests: int, reports: int) -> None:
         """Adjust the shares after ``RaftCore`` had to leave work in its queues. The arguments say how many requests and
-        effects it processed."""
-        if effects >= self.effects:
+        reports it processed."""
+        if reports >= self.reports:
             self.requests = max(1, self.requests * 15 // 16)
         elif requests >= self.requests:
             self.requests = min(self._total // 2, self.requests * 17 // 16 + 1)
-        self.effects = self._total - self.requests
+        self.reports = self._total - self.requests
 
 
 class Inbox:

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from raftkit_core.errors import LeaseNotFound
-from raftkit_core.kv.changes import Effects, record_after
+from raftkit_core.kv.changes import BatchChanges, record_after
 from raftkit_core.kv.memory import KvStateMachine
 from raftkit_core.state_machine.interface import RaftStateMachine
 from raftkit_core.testing.conformance.kit import same_bytes
@@ -194,7 +194,7 @@ async def compare_with_memory(machines: Sequence[RaftStateMachine], *, seed: int
 async def _outcomes(machine: RaftStateMachine, batch: MadeBatch) -> list[tuple[Any, Sequence[KeyChange]]]:
     """Apply ``batch``. Returns the result of each entry, and the changes that watches would report for it."""
     results = await apply(machine, batch)
-    effects: Effects | None = getattr(results, "effects", None)
+    effects: BatchChanges | None = getattr(results, "effects", None)
     assert effects is not None, "M6: apply must return the results of apply_entries as they are"
     outcomes: list[tuple[Any, Sequence[KeyChange]]] = []
     for entry, result, effect in zip(batch.entries, results, effects.by_entry, strict=True):
