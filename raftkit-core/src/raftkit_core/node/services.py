@@ -83,7 +83,7 @@ def build_services(
     host.run(peer.skips.run, "skips")
     space = SpaceMonitor(host, core, jobs, (adapters.storage, adapters.snapshots, machine), events)
     member = Member(host, core, jobs, events, identity, space)
-    core.found_wrong, core.on_found_wrong = member.found_wrong, member.act_on_alarms
+    core.use_alarms(member.found_wrong, member.act_on_alarms)
     raising = LevelRaising(host, core, levels, identity, events)
     locks = LockService(host, core, reads, sessions, levels, raising, identity)
     edits = EditService(host, core, member, raising)
@@ -130,7 +130,7 @@ async def close_node(parts: NodeParts, adapters: Adapters, services: Services, c
         # writes, so that the senders know that nothing was written. After a broken connection they could not know.
         await asyncio.sleep(core.config.heartbeat_interval_ms / 1000)
     forwarder.stop()
-    core.write_limit.pause = lambda: Stopped(f"{node} is shutting down", outcome="not_applied")
+    core.write_limit.set_pause(lambda: Stopped(f"{node} is shutting down", outcome="not_applied"))
     await _finish_writes(core, forwarder)
     await bounded(adapters.network.stop_serving(parts.service.group), CLOSE_SECONDS, f"{node}: its listener")
     await services.edits.prepare_at_stop()

@@ -42,7 +42,10 @@ class OtherClusters:
         self._identity = identity
         self._now = now
         self._met_at: dict[OtherCluster, float] = {}
-        self.on_alarm: Callable[[str], None] = lambda message: None
+        self._on_alarm: Callable[[str], None] = lambda message: None
+
+    def on_alarm(self, callback: Callable[[str], None]) -> None:
+        self._on_alarm = callback
 
     def current(self) -> list[OtherCluster]:
         horizon = self._now() - OTHER_CLUSTER_MS / 1000
@@ -61,7 +64,7 @@ class OtherClusters:
                 " each may accept writes of its own"
             )
             log.error("node %s %s. Look at: raftkit status", me.node_id, message)
-            self.on_alarm(message)
+            self._on_alarm(message)
         self._met_at[other] = self._now()
 
     def compare(self, peer: NodeId, cluster: str | None, cluster_id: str | None) -> None:

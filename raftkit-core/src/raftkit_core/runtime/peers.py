@@ -203,7 +203,10 @@ class PeerTable:
         self._closing: dict[asyncio.Task[None], None] = {}
         self.last_error: dict[NodeId, str] = {}
         """Message of the last failed call to a peer; removed by the next success."""
-        self.on_failure: Callable[[NodeId, BaseException], None] = lambda target, error: None
+        self._on_failure: Callable[[NodeId, BaseException], None] = lambda target, error: None
+
+    def on_failure(self, callback: Callable[[NodeId, BaseException], None]) -> None:
+        self._on_failure = callback
 
     def get(self, target: NodeId, node: Node) -> RaftNetwork:
         """Return the client for ``target`` at ``node``. If the peer's address or the id of its storage has changed,
@@ -259,7 +262,7 @@ class PeerTable:
         if target not in self.last_error:
             log.info("cannot reach %s: %s", target, text)
         self.last_error[target] = text
-        self.on_failure(target, error)
+        self._on_failure(target, error)
         if not isinstance(error, RaftError | asyncio.CancelledError):
             log.error("the network plugin failed on a call to %s", target, exc_info=error)
 

@@ -22,6 +22,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from raftkit_core.engine.engine import Engine
+from raftkit_core.runtime.engine_view import EngineView
 from raftkit_core.runtime.leading import Leading
 from raftkit_core.system.commands import ExpireSessions, NoteWallClock
 from raftkit_core.system.machine import EVICTION_LEVEL, SYSTEM_MACHINE, SystemMachine, system_payload
@@ -89,7 +90,7 @@ class SessionKeeper:
         election that the request starts."""
         self._inherited = _Inherited(request, now)
 
-    def _inherited_deadlines(self, engine: Engine, now: float) -> dict[int, float]:
+    def _inherited_deadlines(self, engine: EngineView, now: float) -> dict[int, float]:
         inherited, self._inherited = self._inherited, None
         if inherited is None or (noop := engine.noop_log_id) is None:
             return {}
@@ -99,7 +100,7 @@ class SessionKeeper:
             return {}
         return {known: at + left_ms / 1000 for known, left_ms in request.sessions_left_ms.items()}
 
-    def needs_wall_clock(self, engine: Engine) -> bool:
+    def needs_wall_clock(self, engine: EngineView) -> bool:
         return engine.period not in (0, self._noted) and self._system.level(SYSTEM_MACHINE) >= EVICTION_LEVEL
 
     def note_wall_clock(self, engine: Engine, wall: Callable[[], float], now: float) -> None:
@@ -119,7 +120,7 @@ class SessionKeeper:
         """The entry in this leader's log that expires the session; None if there is none."""
         return self._expiring.get(session_id)
 
-    def follow(self, engine: Engine, now: float) -> bool:
+    def follow(self, engine: EngineView, now: float) -> bool:
         """Update the session deadlines after changes of this node's role and of the open sessions. Returns whether this
         node may expire sessions now."""
         if engine.period != self._leadership:

@@ -1,26 +1,33 @@
 """The parts of ``RaftCore`` that a service may use. A service names the narrowest view that serves it, and the type
-checker keeps it from the rest. ``RaftCore`` describes the members."""
+checker keeps it from the rest. It only reads attributes; every change goes through a method. ``RaftCore`` describes the
+members."""
 
 from __future__ import annotations
 
-from asyncio import Future
+from asyncio import Event, Future
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol, TypeVar
 
 from raftkit_core.clock import Clock
 from raftkit_core.config import Config
 from raftkit_core.engine.engine import Engine
+from raftkit_core.kv.watch import ChangeRing
 from raftkit_core.network.reply import Reply
+from raftkit_core.runtime.engine_view import EngineView
 from raftkit_core.runtime.inbox import Inbox, Request
 from raftkit_core.runtime.leader_contact import LeaderContact
 from raftkit_core.runtime.leading import Leading
+from raftkit_core.runtime.lock_waiters import LockWaiters
 from raftkit_core.runtime.log_writer import LogWriter
 from raftkit_core.runtime.peers import PeerTable
 from raftkit_core.runtime.pending import WaitingClients
+from raftkit_core.runtime.replay_check import ReplayCheck
 from raftkit_core.runtime.session_expiry import SessionKeeper
 from raftkit_core.runtime.stalls import StallDetector
-from raftkit_core.runtime.state_machine_worker import StateMachineWorker
 from raftkit_core.runtime.write_limit import WriteLimit
+from raftkit_core.state_machine.interface import RaftStateMachine
+from raftkit_core.system.machine import SystemMachine
+from raftkit_core.system.outcomes import OutcomeHistory
 from raftkit_core.types.condition import WriteCondition
 from raftkit_core.types.divergence import Divergence
 from raftkit_core.types.ids import NodeId
@@ -30,13 +37,37 @@ from raftkit_core.types.response import ClientWriteResponse
 T = TypeVar("T")
 
 
+class WorkerView(Protocol):
+    """Looks at what the ``StateMachineWorker`` has applied."""
+
+    machine: RaftStateMachine
+    system: SystemMachine
+    applied: LogId | None
+    applied_index: int
+    begun_index: int
+    held_index: int | None
+    history: OutcomeHistory
+    changes: ChangeRing | None
+    lock_waiters: LockWaiters
+    replay_check: ReplayCheck | None
+    is_prepared_for_edit: bool
+    has_snapshot_space: Callable[[], bool]
+
+    async def wait_applied(self, index: int) -> None: ...
+    async def between_batches(self, read: Callable[[], T], *, after: int = -1, until: Event | None = None) -> T: ...
+
+
+class WorkerControls(WorkerView, Protocol):
+    def hold_at(self, index: int | None) -> None: ...
+    def limit_snapshots(self, has_space: Callable[[], bool]) -> None: ...
+    def set_prepared_for_edit(self, is_prepared: bool) -> None: ...
+
+
 class StateView(Protocol):
     """Looks at the node."""
 
     config: Config
-    engine: Engine
     clock: Clock
-    worker: StateMachineWorker
     leading: Leading
     contact: LeaderContact
     stalls: StallDetector
@@ -46,6 +77,10 @@ class StateView(Protocol):
     found_wrong: Callable[[NodeId], Divergence | None]
 
     @property
+    def engine(self) -> EngineView: ...
+    @property
+    def worker(self) -> WorkerView: ...
+    @property
     def leads_alone(self) -> bool: ...
     def in_contact(self) -> list[NodeId]: ...
     def check_running(self) -> None: ...
@@ -54,8 +89,15 @@ class StateView(Protocol):
 
 
 class LoopView(StateView, Protocol):
-    """Also gives the loop work."""
+    """Also gives the loop work, and changes its settings."""
 
+    @property
+    def worker(self) -> WorkerControls: ...
+    def set_isolated(self, reason: Divergence | None) -> None: ...
+    def enable_ticks(self, on: bool) -> None: ...
+    def enable_heartbeats(self, on: bool) -> None: ...
+    def enable_elections(self, on: bool) -> None: ...
+    def event(self, function: Callable[..., None]) -> Callable[..., None]: ...
     def propose(
         self,
         payload: bytes,
@@ -95,6 +137,9 @@ class WriteLimitView(LoopView, Protocol):
 
 
 class LeaderView(StateView, Protocol):
-    lease_watchers: dict[Callable[[], None], None]
     write_limit: WriteLimit
-    result_watchers: list[Callable[[Sequence[Any]], object]]
+
+    def watch_lease(self, check: Callable[[], None]) -> None: ...
+    def unwatch_lease(self, check: Callable[[], None]) -> None: ...
+    def watch_results(self, watcher: Callable[[Sequence[Any]], object]) -> None: ...
+    def unwatch_results(self, watcher: Callable[[Sequence[Any]], object]) -> None: ...

@@ -57,11 +57,23 @@ class WriteLimit:
         self._system = system
         self._limit = NO_LIMIT
         self._half_way = inf
-        self.on_half_way: Callable[[], None] = lambda: None
-        """Called when half of the reported space is used up, so that it is measured again."""
+        self._on_half_way: Callable[[], None] = lambda: None
         self.pause: Callable[[], RaftError] | None = None
-        """While this is set, every new command of the application is refused with the error that it returns."""
-        self.quotas: list[Quota] = []
+        self._quotas: list[Quota] = []
+
+    def on_half_way(self, callback: Callable[[], None]) -> None:
+        """Call ``callback`` when half of the reported space is used up, so that it is measured again."""
+        self._on_half_way = callback
+
+    def set_pause(self, error: Callable[[], RaftError] | None) -> None:
+        """Refuse every new command of the application with ``error()``. None ends the pause."""
+        self.pause = error
+
+    def add_quota(self, quota: Quota) -> None:
+        self._quotas.append(quota)
+
+    def remove_quota(self, quota: Quota) -> None:
+        self._quotas.remove(quota)
 
     def limit_of(self, node: NodeId, report: SpaceReport) -> Limit:
         """Compute the limit on log growth from the space report of ``node``. Entries that the node had not applied at
@@ -113,7 +125,7 @@ class WriteLimit:
 
     def is_far(self, size_bytes: int) -> bool:
         """Whether any commands may let the log grow by ``size_bytes``, so that none needs a check of its own."""
-        for quota in self.quotas:
+        for quota in self._quotas:
             if quota.is_used_up():
                 return False
         return self.pause is None and self._state.log_sizes.total + size_bytes < self._half_way
@@ -122,7 +134,7 @@ class WriteLimit:
         """The error of a pause or a quota that keeps ``payload`` out of the log, whatever its size."""
         if self.pause is not None:
             return None if self._new_command(payload) is None else self.pause()
-        for quota in self.quotas:
+        for quota in self._quotas:
             if quota.is_used_up() and self._needs(quota, payload):
                 return quota.error()
         return None
@@ -131,7 +143,7 @@ class WriteLimit:
         """The error if the log may not grow by ``size_bytes``, of which the last are ``payload`` or its effect."""
         total = self._state.log_sizes.total + size_bytes
         if total >= self._half_way:
-            self.on_half_way()
+            self._on_half_way()
         if total <= self._limit.total_bytes or self._always_passes(payload):
             return None
         rest = "" if self._limit.is_used_up else ", and this write with those in progress may take more than the rest"

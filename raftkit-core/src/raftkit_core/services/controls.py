@@ -3,6 +3,7 @@ snapshots."""
 
 from __future__ import annotations
 
+from raftkit_core.engine.engine import Engine
 from raftkit_core.errors import (
     OutcomeUnknown,
     WaitTimeout,
@@ -30,43 +31,43 @@ class Trigger:
     def elect(self) -> None:
         """Start an election. Has no effect on a leader, on a learner, or while a leader's lease that this node has
         acknowledged may still be running."""
-        self._core.call(self._core.engine.handle_elect)
+        self._core.call(self._core.event(Engine.handle_elect))
 
     def heartbeat(self) -> None:
-        self._core.call(self._core.engine.handle_trigger_heartbeat)
+        self._core.call(self._core.event(Engine.handle_trigger_heartbeat))
 
     def snapshot(self) -> None:
-        self._core.call(lambda now: self._core.engine.handle_trigger_snapshot())
+        self._core.call(self._core.event(lambda engine, now: engine.handle_trigger_snapshot()))
 
     def purge_log(self, upto: int) -> None:
         """Delete log entries up to index ``upto``. Only entries that the snapshot covers, or that a durable state
         machine has applied, are deleted."""
-        self._core.call(self._core.engine.handle_trigger_purge, upto)
+        self._core.call(self._core.event(Engine.handle_trigger_purge), upto)
 
     def transfer_leader(self, to: NodeId | None = None) -> None:
-        self._core.ask(TRANSFER_TIMEOUT, self._core.engine.handle_transfer_leader, to)
+        self._core.ask(TRANSFER_TIMEOUT, self._core.event(Engine.handle_transfer_leader), to)
 
 
 class RuntimeConfig:
     """Settings that may change while the node runs."""
 
-    def __init__(self, core: StateView) -> None:
+    def __init__(self, core: LoopView) -> None:
         self._core = core
 
     def tick(self, on: bool) -> None:
         """Switch the node's timer on or off. While it is off, the node starts no elections and sends no heartbeats."""
         self._core.check_running()
-        self._core.tick_enabled = on
+        self._core.enable_ticks(on)
 
     def heartbeat(self, on: bool) -> None:
         self._core.check_running()
-        self._core.engine.config.enable_heartbeat = on
+        self._core.enable_heartbeats(on)
 
     def elect(self, on: bool) -> None:
         """Switch automatic elections on or off. ``initialize`` and ``trigger().elect()`` start an election either
         way."""
         self._core.check_running()
-        self._core.engine.config.enable_elect = on
+        self._core.enable_elections(on)
 
 
 OPEN_TIMEOUT = 5.0

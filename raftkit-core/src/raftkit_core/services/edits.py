@@ -173,10 +173,11 @@ class EditService:
         if not request.is_paused:
             if core.write_limit.pause is _paused:
                 log.warning("node %s accepts commands again", self._id)
-                core.write_limit.pause, core.worker.is_prepared_for_edit = None, False
+                core.write_limit.set_pause(None)
+                core.worker.set_prepared_for_edit(False)
         elif request.snapshot_index is None:
             self._check_no_alarm()
-            core.write_limit.pause = core.write_limit.pause or _paused
+            core.write_limit.set_pause(core.write_limit.pause or _paused)
         elif core.write_limit.pause is None:
             raise NotApplied(f"{self._id} was restarted meanwhile", hint="try again", retryable=False)
         else:
@@ -184,7 +185,7 @@ class EditService:
                 await within(self._compact(request.snapshot_index), timeout, f"the snapshot of {self._id}")
             except TimeoutError as error:
                 raise WaitTimeout(str(error), hint="give it more time: --wait", retryable=False) from None
-            core.worker.is_prepared_for_edit = core.write_limit.pause is _paused
+            core.worker.set_prepared_for_edit(core.write_limit.pause is _paused)
             log.warning("node %s is prepared for an edit and accepts no commands; %s", self._id, CANCEL_HINT)
         return CommandsPaused()
 

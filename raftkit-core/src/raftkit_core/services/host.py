@@ -138,11 +138,11 @@ class ServiceHost:
     def on_applied(self, callback: Callable[[Sequence[Any]], object]) -> Iterator[None]:
         """Within the ``with`` block, call ``callback(results)`` whenever this node has applied a batch of entries, with
         what the state machine has returned. It must be quick, such as setting an event, and change nothing."""
-        self._core.result_watchers.append(callback)
+        self._core.watch_results(callback)
         try:
             yield
         finally:
-            self._core.result_watchers.remove(callback)
+            self._core.unwatch_results(callback)
 
     @contextmanager
     def quota(
@@ -151,11 +151,11 @@ class ServiceHost:
         """Within the ``with`` block, and while ``is_used_up()``, keep each new command for which ``needs(command)`` is
         true out of the log. Its caller gets ``error()``. ``is_used_up`` runs before each append and must be quick."""
         quota = Quota(is_used_up, lambda command: needs(plain_call(command)), error)
-        self._core.write_limit.quotas.append(quota)
+        self._core.write_limit.add_quota(quota)
         try:
             yield
         finally:
-            self._core.write_limit.quotas.remove(quota)
+            self._core.write_limit.remove_quota(quota)
 
 
 class PluginHost(ServiceHost):

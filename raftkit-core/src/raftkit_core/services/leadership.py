@@ -152,7 +152,7 @@ class _Watcher:
         self._cancel_scope = CancelScope()
         self._timer: asyncio.TimerHandle | None = None
         self.lost = False
-        core.lease_watchers[self.check] = None
+        core.watch_lease(self.check)
         self.check()
 
     def check(self) -> None:
@@ -173,7 +173,7 @@ class _Watcher:
         return self._cancel_scope.withdraw()
 
     def _forget(self) -> None:
-        self._core.lease_watchers.pop(self.check, None)
+        self._core.unwatch_lease(self.check)
         if self._timer is not None:
             self._timer.cancel()
 

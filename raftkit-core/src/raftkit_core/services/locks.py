@@ -121,7 +121,7 @@ class LockService:
             await self.raise_tokens(self._left(deadline))
         core = self._core
         if core.sessions.needs_wall_clock(core.engine):
-            core.notify(core.sessions.note_wall_clock, core.engine, core.clock.wall)
+            core.notify(core.event(core.sessions.note_wall_clock), core.clock.wall)
 
     async def _reach(self, level: int, deadline: float) -> None:
         engine = self._core.engine

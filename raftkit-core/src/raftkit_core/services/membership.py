@@ -156,7 +156,7 @@ class MembershipChanges:
                 self._core.fail(error)
                 raise
         try:
-            await self._core.ask(MEMBERSHIP_TIMEOUT, self._begin_cluster, membership, levels)
+            await self._core.ask(MEMBERSHIP_TIMEOUT, self._core.event(self._begin_cluster), membership, levels)
         except NotAllowed:
             # Ignore the error if another member was quicker with the same list: it has created the same cluster.
             if self._identity.current.cluster_id != cluster_id:
@@ -165,9 +165,11 @@ class MembershipChanges:
             waiting = self._wait(MEMBERSHIP_TIMEOUT)
             await waiting.metrics(lambda m: m.flushed is not None, "the first entry to be durable")
 
-    def _begin_cluster(self, membership: Membership, levels: dict[str, int], request_id: RequestId, now: float) -> None:
+    def _begin_cluster(
+        self, engine: Engine, membership: Membership, levels: dict[str, int], request_id: RequestId, now: float
+    ) -> None:
         payloads = [] if levels else first_payloads(self._core.worker.machine)
-        begun = self._core.engine.handle_initialize(membership, now, payloads, levels)
+        begun = engine.handle_initialize(membership, now, payloads, levels)
         self._core.waiting.respond(request_id, begun)
 
     def _check_pristine(self, engine: Engine) -> None:
@@ -369,7 +371,7 @@ class MembershipChanges:
                 added, removed = result.nodes.keys() - before.nodes.keys(), before.nodes.keys() - result.nodes.keys()
                 await self.before_change(added, removed, timeout)
         return await self._propose(
-            lambda now: self._core.engine.handle_change_membership(
+            lambda engine, now: engine.handle_change_membership(
                 change, retain=retain, force=force, store_ids=store_ids, after=after, now=now
             ),
             timeout,
@@ -390,8 +392,8 @@ class MembershipChanges:
         Raises: as change_membership; the error that ``check`` returns.
         """
 
-        def propose(now: float) -> LogId | RaftError:
-            outcome = check() or self._core.engine.handle_change_membership(
+        def propose(engine: Engine, now: float) -> LogId | RaftError:
+            outcome = check() or engine.handle_change_membership(
                 change, retain=True, force=False, store_ids={}, after=after, now=now
             )
             if isinstance(outcome, LogId):
@@ -402,19 +404,21 @@ class MembershipChanges:
         if isinstance(change, ReplaceAllVoters):
             await self._leave_joint(done, change, retain=True, force=False, timeout=timeout)
 
-    async def _propose(self, append: Callable[[float], LogId | RaftError], timeout: float) -> ClientWriteResponse:
+    async def _propose(
+        self, append: Callable[[Engine, float], LogId | RaftError], timeout: float
+    ) -> ClientWriteResponse:
         """Call ``append`` between two events of the engine, and wait until the entry that it appends is applied."""
         future: asyncio.Future[ClientWriteResponse] = asyncio.get_running_loop().create_future()
         deadline = self._core.clock.monotonic() + timeout
 
-        def propose(now: float) -> None:
-            proposed = append(now)
+        def propose(engine: Engine, now: float) -> None:
+            proposed = append(engine, now)
             if isinstance(proposed, LogId):
                 self._core.waiting.wait_for_all(proposed, [ClientWrite([b""], [None], [future], [0.0], deadline)])
             elif not future.done():
                 future.set_exception(proposed)
 
-        self._core.call(propose, future=future)
+        self._core.call(self._core.event(propose), future=future)
         return await future
 
     async def _store_ids_for(self, change: ChangeMembers, timeout: float) -> dict[NodeId, str]:
@@ -516,7 +520,7 @@ class MembershipChanges:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout
         try:
-            target: NodeId = await self._core.ask(timeout, self._core.engine.handle_transfer_leader, to)
+            target: NodeId = await self._core.ask(timeout, self._core.event(Engine.handle_transfer_leader), to)
 
             def is_done(m: RaftMetrics) -> bool:
                 return m.current_leader == target if to is not None else m.current_leader not in (None, self._id)

@@ -101,6 +101,8 @@ class PeerService:
         """Set by :meth:`attach`."""
         self.other_clusters: OtherClusters
         """Set by :meth:`attach`."""
+        self.refused_snapshot: str | None = None
+        """The reason why the last snapshot that a leader offered did not fit on the disk; None if it fitted."""
         # The services set these handlers before the transport serves this node.
         self.on_announcement: Callable[[Announcement], Awaitable[AnnounceResponse]]
         self.on_read_index: Callable[[ReadIndexRequest], Awaitable[ReadIndexResponse]]
@@ -117,7 +119,7 @@ class PeerService:
         self.processes = MemberProcesses(core, core.runner.reconnect)
         self.skips = Skips(core, self._identity)
         self.other_clusters = OtherClusters(lambda: self._identity.current, core.clock.monotonic)
-        core.peers.on_failure = self.other_clusters.call_failed
+        core.peers.on_failure(self.other_clusters.call_failed)
         self._identity.failed = core.fail
 
     @property
@@ -424,10 +426,10 @@ class PeerService:
             self._is_finding_offset = False
         needed = request.meta.size_bytes - offset
         kept = 0 if free is None else min(SPACE_KEPT, self.core.config.disk_reserve_bytes, free // 4)
-        before, self.core.refused_snapshot = self.core.refused_snapshot, None
+        before, self.refused_snapshot = self.refused_snapshot, None
         if free is not None and needed > free - kept:
             why = f"no space for a snapshot of {needed} bytes: {free} are free, {kept} of them reserved for the log"
-            self.core.refused_snapshot = why
+            self.refused_snapshot = why
             if before is None:
                 log.warning("a snapshot from %s is refused: %s", peer.node_id, why)
             raise StorageFull(why, subject="snapshot", verb="write")
@@ -494,14 +496,14 @@ class PeerService:
             self.skips.admit_snapshot(request.meta.last_log_id)
             deadline = core.clock.monotonic() + seconds_for_bytes(PEER_DEADLINE, size_bytes)
             request_id, reply = core.waiting.new_request(deadline)
-            core.runner.received[request_id] = sink
+            core.runner.offer_snapshot(request_id, sink)
             core.call(core.engine.handle_install_snapshot, request, request_id)
             response: InstallSnapshotResponse | Busy = await reply
             is_answered = True
         finally:
             # Abort the sink unless the state machine worker has taken it for installation. The bytes of an unanswered
             # transfer are kept so that it can resume; those of a snapshot that the engine rejected are discarded.
-            if request_id is None or core.runner.received.pop(request_id, None) is sink:
+            if request_id is None or core.runner.withdraw_snapshot(request_id):
                 await sink.abort(keep=not is_answered)
         if isinstance(response, Busy):
             raise PeerBusy("another snapshot is being installed")

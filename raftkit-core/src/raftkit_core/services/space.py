@@ -14,6 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from raftkit_core.config import Never
+from raftkit_core.engine.engine import Engine
 from raftkit_core.runtime.events import EventLog
 from raftkit_core.runtime.views import WriteLimitView
 from raftkit_core.runtime.write_limit import DISK_BYTES_PER_BYTE, NO_LIMIT, Limit
@@ -75,8 +76,8 @@ class SpaceMonitor:
         self._releasing: asyncio.Task[None] | None = None
         host.handle(MeasureSpace, self._measure, SpaceReport)
         if self._folders or core.config.max_state_bytes:
-            core.write_limit.on_half_way = self._is_wanted.set
-            core.worker.has_snapshot_space = self._has_snapshot_space
+            core.write_limit.on_half_way(self._is_wanted.set)
+            core.worker.limit_snapshots(self._has_snapshot_space)
             host.run(self._run, "space")
 
     # --- this node --------------------------------------------------------------------------------------------------
@@ -169,8 +170,8 @@ class SpaceMonitor:
         if (now >= self._compact_at or has_halved) and self._is_snapshot_outdated():
             self._compacted_bytes = state_bytes or 0
             self._compact_at = now + seconds_for_bytes(COMPACT_SECONDS, self._snapshot_bytes)
-            core.notify(lambda now: core.engine.handle_trigger_snapshot())
-        core.notify(core.engine.handle_trigger_purge, core.worker.applied_index)
+            core.notify(core.event(lambda engine, now: engine.handle_trigger_snapshot()))
+        core.notify(core.event(Engine.handle_trigger_purge), core.worker.applied_index)
 
     def _is_snapshot_outdated(self) -> bool:
         worker, state_bytes = self._core.worker, self.latest.state_bytes

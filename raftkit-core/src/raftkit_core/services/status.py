@@ -53,9 +53,9 @@ def _millis(since: float | None, now: float) -> int | None:
 
 
 class _View(QueueView, PeersView, WriteLimitView, Protocol):
-    refused_snapshot: str | None
     watchers: Watchers
-    on_end: Callable[[], None]
+
+    def on_end(self, callback: Callable[[], None]) -> None: ...
 
 
 class NodeView:
@@ -69,7 +69,7 @@ class NodeView:
         self.data_watch = Watch(self.data_metrics, core.watchers)
         self.server_watch = Watch(self.server_metrics, core.watchers)
         self.has_stopped = asyncio.Event()
-        core.on_end = self._end
+        core.on_end(self._end)
 
     def _end(self) -> None:
         self.watch.close(self.metrics())
@@ -226,7 +226,7 @@ class StatusService:
         self._events, self._peer, self._member, self._autopilot = events, peer, member, autopilot
         self._started_at = core.clock.monotonic()
         self.tokens_fingerprint: Callable[[], str | None] = lambda: None
-        peer.other_clusters.on_alarm = partial(events.add, "split")
+        peer.other_clusters.on_alarm(partial(events.add, "split"))
         host.handle(GetReport, self.report, NodeReport)
 
     async def survey(self, events_after: dict[NodeId, int], timeout: float) -> list[NodeReport]:
@@ -318,7 +318,7 @@ class StatusService:
             digest=found,
             diverged=one_for_each_node(self._member.alarms),
             space=vitals.space,
-            refused_snapshot=core.refused_snapshot,
+            refused_snapshot=self._peer.refused_snapshot,
             refuses_writes=core.write_limit.refusal if core.engine.is_leader else None,
             fatal=m.fatal,
             needs_rejoin=m.needs_rejoin,

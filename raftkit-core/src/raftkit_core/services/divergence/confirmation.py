@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any, NamedTuple
 
+from raftkit_core.engine.engine import Engine
 from raftkit_core.errors import Fatal, OutcomeUnknown, RaftError
 from raftkit_core.runtime.views import QueueView
 from raftkit_core.services.divergence.verdicts import majority_value
@@ -34,7 +35,7 @@ class Confirmation:
         self._history = core.worker.history
         self._task: asyncio.Task[None] | None = None
         """No job of the host, because a node that shuts down still finishes its writes."""
-        core.waiting.hold = self.hold
+        core.waiting.hold_local_errors(self.hold)
 
     def hold(self, future: asyncio.Future[Any], refusal: RaftError, deadline: float) -> None:
         """Fail ``future`` with ``refusal`` once a majority reports the same hash of command results as this node, which
@@ -71,7 +72,7 @@ class Confirmation:
             # A snapshot has replaced the state that produced the refusals, so equal hashes would not confirm them.
             return False
         hashes = {own_id: core.worker.history.hash_at(index)}
-        core.notify(core.engine.handle_tell_committed)
+        core.notify(core.event(Engine.handle_tell_committed))
 
         async def ask(node: NodeId) -> None:
             with suppress(Fatal):

@@ -202,7 +202,7 @@ class Member:
         outvoted = [each for each in own if each.is_minority]
         is_trusted = worker.machine.name == KV_MACHINE or isinstance(worker.machine, HashingMachine)
         reasons = {"auto": outvoted * is_trusted, "alarm": [], "isolate": own}[core.config.on_divergence]
-        core.isolated = reasons[0] if reasons else None
+        core.set_isolated(reasons[0] if reasons else None)
         if worker.replay_check is not None:
             worker.replay_check.set_outvoted(bool(outvoted))
         self._announce()

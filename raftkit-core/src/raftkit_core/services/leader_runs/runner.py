@@ -14,6 +14,7 @@ from functools import partial
 from math import inf
 from typing import Any, NamedTuple, Protocol
 
+from raftkit_core.engine.engine import Engine
 from raftkit_core.errors import BadCommand, CommandRejected, Overloaded, RaftError
 from raftkit_core.replicated.tracking.timers import Fire
 from raftkit_core.runtime.batches import check_of
@@ -54,10 +55,11 @@ def _method_of(command: Any, timer: Any) -> type | str:
 
 
 class LeaderRuns:
-    """Turns calls into entries with effects while this node leads. It is the ``WriteStage`` of the loop."""
+    """Turns calls into entries with effects while this node leads. It is the ``WriteStage`` of the loop, so
+    unlike other services it may change the engine."""
 
-    def __init__(self, core: _Core, effects: EffectMachine) -> None:
-        self._core, self._engine, self._now = core, core.engine, core.clock.monotonic
+    def __init__(self, core: _Core, engine: Engine, effects: EffectMachine) -> None:
+        self._core, self._engine, self._now = core, engine, core.clock.monotonic
         self._machine, self._since = core.worker.machine, effects.leader_runs_from
         self._held = HeldCalls(effects.name, core.config.max_uncommitted_bytes)
         self._keeper = CopyKeeper(core, effects, partial(core.notify, self.advance))

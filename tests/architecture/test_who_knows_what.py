@@ -1,0 +1,41 @@
+"""Boundaries that the import contracts cannot see, because they are crossed through attributes."""
+
+import ast
+import re
+from pathlib import Path
+
+import raftkit_core
+
+CORE = Path(raftkit_core.__file__).parent
+OF_A_RECORD_LIBRARY = re.compile(
+    r"__(struct|dataclass|attrs|pydantic|private)_\w+__|__post_init__|_fields|is_dataclass"
+    r"|model_(config|construct|copy|dump|extra|fields|json|post|rebuild|validate)\w*|(pydantic|attrs?)\.\w+"
+)
+OF_OWN_STRUCTS = {"Exact.__struct_config__", "cls.__struct_fields__", "cls.__struct_encode_fields__"}
+OF_THE_LOOP = re.compile(r"\b_?(core|engine|worker|write_limit|other_clusters)\.")
+
+
+def nodes_in(pattern):
+    return [(path.name, node) for path in CORE.glob(pattern) for node in ast.walk(ast.parse(path.read_text()))]
+
+
+def reads_a_record_library(node):
+    match node:
+        case ast.Attribute(attr=name) | ast.Name(id=name) | ast.Constant(value=str(name)):
+            return OF_A_RECORD_LIBRARY.fullmatch(name) and ast.unparse(node) not in OF_OWN_STRUCTS
+    return False
+
+
+def test_only_records_models_and_legacy_know_the_record_libraries():
+    knowing = {file for file, node in nodes_in("replicated/**/*.py") if reads_a_record_library(node)}
+    assert knowing - {"legacy.py"} == {"records.py", "models.py"}
+
+
+def test_services_assign_nothing_in_the_objects_of_the_loop():
+    targets = [
+        f"{ast.unparse(node)} in {file}"
+        for file, node in nodes_in("services/**/*.py") + nodes_in("node/services.py")
+        if isinstance(node, ast.Attribute | ast.Subscript) and not isinstance(node.ctx, ast.Load)
+    ]
+    assert targets
+    assert [each for each in targets if OF_THE_LOOP.search(each.partition("[")[0])] == []
