@@ -1,8 +1,9 @@
 """CPU time per write of this checkout against earlier commits: three nodes in one process, in turns.
 
-``python -m benchmarks.bench_against_commit [--class] [--durable] COMMIT…``. It writes to ``kv``, which every release
-has; with ``--class`` to a dict of a replicated class. The log is in memory, which shows small differences best; with
-``--durable`` it is in SQLite. ``--smoke`` only shows that it works.
+``python -m benchmarks.bench_against_commit [--class | --records] [--durable] [--brief] COMMIT…``. It writes to ``kv``,
+which every release has; with ``--class`` to a dict of a replicated class; with ``--records`` it stores dataclasses in a
+class that runs on the leader. The log is in memory, which shows small differences best; with ``--durable`` it is in
+SQLite. ``--brief`` measures for a tenth of the time, and ``--smoke`` only shows that it works.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ import tarfile
 import tempfile
 import time
 from contextlib import AsyncExitStack, ExitStack
+from dataclasses import dataclass
 from io import BytesIO
 from pathlib import Path
 
@@ -24,7 +26,7 @@ from raftkit_core.types.kv import Put
 
 ROOT = Path(__file__).resolve().parents[2]
 SOURCES = ("raftkit-core/src", "raftkit-sqlite/src")
-FLAGS = ("--class", "--durable", "--smoke")
+FLAGS = ("--class", "--records", "--durable", "--brief", "--smoke")
 TURNS = 20
 """Each has new processes, because their speed depends a little on their hash seed and addresses."""
 SLICES = 10
@@ -42,6 +44,26 @@ def dict_class() -> type:
         @command
         def put(self, key: str, value: bytes) -> None:
             self.rows[key] = value
+
+    return Table
+
+
+@dataclass
+class Row:
+    value: bytes
+    tags: list[str]
+    version: int = 0
+
+
+def records_class() -> type:
+    from raftkit_core import Replicated, command
+
+    class Table(Replicated, run_on="leader"):
+        rows: dict[str, Row]
+
+        @command
+        def put(self, key: str, value: bytes) -> None:
+            self.rows.setdefault(key, Row(value, ["new"])).version += 1
 
     return Table
 
@@ -109,7 +131,7 @@ def extract(commit: str, sources: tuple[str, ...], tree: Path) -> Path:
 
 
 def main(commits: list[str], flags: list[str]) -> None:
-    turns, slices = (2, 1) if "--smoke" in flags else (TURNS, SLICES)
+    turns, slices = (2, 1) if "--smoke" in flags else (5, 4) if "--brief" in flags else (TURNS, SLICES)
     with tempfile.TemporaryDirectory() as folder:
         trees = [extract(commit, SOURCES, Path(folder, str(number))) for number, commit in enumerate(commits)]
         for callers in WRITES:
@@ -124,7 +146,7 @@ if __name__ == "__main__":
     flags = [flag for flag in FLAGS if flag in sys.argv]
     if sys.argv[1:2] == ["--serve"]:
         with tempfile.TemporaryDirectory() as data:
-            machine = dict_class() if "--class" in flags else "kv"
+            machine = records_class() if "--records" in flags else dict_class() if "--class" in flags else "kv"
             asyncio.run(serve(int(sys.argv[2]), machine, "sqlite:raft.db" if "--durable" in flags else "memory:", data))
     else:
         main([word for word in sys.argv[1:] if word not in flags], flags)
