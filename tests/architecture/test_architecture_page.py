@@ -56,3 +56,10 @@ def test_the_layers_are_those_that_the_linter_checks() -> None:
     contracts = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]["contracts"]
     [layers] = [contract["layers"] for contract in contracts if contract["name"] == "core layers"]
     assert " → ".join(layers) in " ".join((ROOT / "ARCHITECTURE.md").read_text().split())
+
+
+def test_the_picture_of_a_class_has_the_layers_that_the_linter_checks() -> None:
+    contracts = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]["contracts"]
+    [layers] = [contract["layers"] for contract in contracts if contract["name"] == "layers of replicated classes"]
+    picture = (ROOT / "ARCHITECTURE.md").read_text().partition("### The layers of a replicated")[2].split("```")[1]
+    assert re.findall(r"^ (\w+)", picture, re.MULTILINE) == [layer.split()[0] for layer in layers]
