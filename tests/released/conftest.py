@@ -35,18 +35,33 @@ def python_0_1_14(tmp_path_factory: pytest.TempPathFactory) -> str:
     return installed("0.1.14", tmp_path_factory)
 
 
-@pytest.fixture(params=["python_0_1_9", "python_0_1_14"])
-def previous_python(request: pytest.FixtureRequest) -> str:
-    """Python of the first and of the last release that has locks."""
-    return request.getfixturevalue(request.param)
+@pytest.fixture(scope="session")
+def python_0_1_15(tmp_path_factory: pytest.TempPathFactory) -> str:
+    return installed("0.1.15", tmp_path_factory)
 
 
-def installed(version: str, tmp_path_factory: pytest.TempPathFactory) -> str:
+@pytest.fixture
+def old_python(version: str, tmp_path_factory: pytest.TempPathFactory) -> str:
+    """Python of the release that the test's parameter ``version`` names."""
+    return installed(version, tmp_path_factory)
+
+
+@pytest.fixture
+def old_source(version: str, tmp_path: Path) -> Path:
+    return old_version.unpack(tmp_path / "source", commit_of(version))
+
+
+def commit_of(version: str) -> str:
     commit = old_version.RELEASES[version]
     if (reason := old_version.why_not(commit)) is not None:
         if os.environ.get("CI"):
             pytest.fail(reason, pytrace=False)
         pytest.skip(reason)
+    return commit
+
+
+def installed(version: str, tmp_path_factory: pytest.TempPathFactory) -> str:
+    commit = commit_of(version)
     base = tmp_path_factory.getbasetemp()
     folder = (base.parent if "PYTEST_XDIST_WORKER" in os.environ else base) / f"release-{version}"
     folder.mkdir(exist_ok=True)

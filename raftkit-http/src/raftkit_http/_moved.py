@@ -7,6 +7,7 @@ MOVED = {
     "raftkit_http.api.data_routes": "raftkit_http.routes.table",
     "raftkit_http.api.discretion": "raftkit_http.api.redact",
     "raftkit_http.api.guard": "raftkit_http.api.middleware",
+    "raftkit_http.api.handle": "raftkit_http.routes.table",
     "raftkit_http.api.health": "raftkit_http.routes.health",
     "raftkit_http.api.kv": "raftkit_http.routes.kv",
     "raftkit_http.api.overview": "raftkit_http.routes.overview",
@@ -53,6 +54,7 @@ MOVED = {
     "raftkit_http.watching": "raftkit_http.client.watch",
     "raftkit_http.api.byte_budget:Room": "raftkit_http.api.byte_budget:ByteBudget",
     "raftkit_http.client:*": "raftkit_http.client.base",
+    "raftkit_http.routes.table:RaftHandle": "raftkit_core.node.raft:Raft",
     "raftkit_http.server.connection_limits:Places": "raftkit_http.server.connection_limits:ConnectionSlots",
     "raftkit_http.server:*": "raftkit_http.server.app",
 }

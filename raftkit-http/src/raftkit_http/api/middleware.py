@@ -416,6 +416,16 @@ class RunningRequests:
 _UNCOUNTED = nullcontext()
 
 
+class _Sockets(dict[Any, None]):
+    """A dict, which plugins written for 0.1.14 or earlier use as a set of their WebSockets."""
+
+    def add(self, socket: web.WebSocketResponse) -> None:
+        self[socket] = None
+
+    def discard(self, socket: web.WebSocketResponse) -> None:
+        self.pop(socket, None)
+
+
 class ClientApi:
     """The client API of one node."""
 
@@ -429,8 +439,12 @@ class ClientApi:
         self.expiring_certificates: Callable[[], list[str]] = list
         self.timeouts = Timeouts()
         self.closing = False
-        self.sockets: dict[Callable[[], Awaitable[None]], None] = {}  # ordered, so that simulated runs repeat
+        self.sockets: dict[Callable[[], Awaitable[None]], None] = _Sockets()  # ordered, so that simulated runs repeat
         """For each WebSocket and direct connection, the function that closes it once all requests are refused."""
+        self.socket_closers: set[Callable[[], Awaitable[None]]] = set()
+        """Further such functions, for the WebSockets of plugins."""
+        self.listing = asyncio.Lock()
+        """A plugin may hold this while it builds a long list. raftkit's own routes use the budget ``reading``."""
         self.watches: set[asyncio.Task[None]] = set()
         self.received = ByteBudget(self.limits.max_received_bytes, "being received")
         self.writing = ByteBudget(self.limits.max_writing_bytes, "being written")
@@ -452,6 +466,9 @@ class ClientApi:
         self.received, self.writing, self.unsent = other.received, other.writing, other.unsent
         self.looking_up, self.reading = other.looking_up, other.reading
         self.returning, self.watching = other.returning, other.watching
+        self.listing = other.listing
+
+    share_room = share_budget  # its name up to 0.1.13
 
     def own(self, operation: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Run ``operation`` in a task that is cancelled only by :meth:`close`."""
@@ -479,7 +496,8 @@ class ClientApi:
         # A frame that ends lets the queued ones begin, and those must get their refusals too.
         while (running := self.changes | self.requests.without_task()) and self.now() < deadline:
             await asyncio.wait(running, timeout=deadline - self.now())
-        await asyncio.gather(*(close() for close in list(self.sockets)))
+        closers: list[Any] = [*self.sockets, *self.socket_closers]
+        await asyncio.gather(*(close() for close in closers if not isinstance(close, web.WebSocketResponse)))
         # A watch ends by itself when its node stops. If the node continues without this API, watches must be cancelled.
         remaining: set[asyncio.Future[Any]] = self.changes | self.watches
         for task in remaining:

@@ -25,9 +25,10 @@ from raftkit_core.testing.simulation import sim_checks
 from raftkit_core.testing.simulation.faults import FaultPlayer
 from raftkit_core.testing.simulation.runtime_scenario import plan_faults
 from raftkit_core.testing.simulation.sim_checks import SAMPLE_SECONDS, PeriodicChecks
-from raftkit_core.testing.simulation.sim_client import SimClient, SimClients
+from raftkit_core.testing.simulation.sim_client import SimClient, SimClients, SimSession
 from raftkit_core.testing.simulation.sim_cluster import SimCluster
 from raftkit_core.testing.simulation.sim_disk import SimDisk, SimLogStorage
+from raftkit_core.testing.simulation.sim_processes import SimProcesses
 from raftkit_core.types.ids import NodeId
 from raftkit_core.util.lasting_watch import LastingWatch
 
@@ -78,6 +79,26 @@ class Simulation(SimCluster):
         self._faults = faults
         self._initialize = initialize
         self._starting: asyncio.Task[None] | None = None
+
+    @property
+    def lives(self) -> SimProcesses:
+        """The name that 0.1.0 had for ``processes``."""
+        return self.processes
+
+    @property
+    def sessions(self) -> dict[str, SimSession]:
+        """The name that 0.1.0 had for ``clients.sessions``."""
+        return self.clients.sessions
+
+    @property
+    def sessions_left(self) -> list[SimSession]:
+        """The name that 0.1.0 had for ``clients.opened``."""
+        return self.clients.opened
+
+    @property
+    def under_way(self) -> list[asyncio.Task[None]]:
+        """The name that 0.1.0 had for ``clients.late_requests``."""
+        return self.clients.late_requests
 
     # --- start and stop ---------------------------------------------------------------------------------------------
 
