@@ -1,6 +1,7 @@
 """A cluster is upgraded node by node: the released version and today's work run side by side, under writes.
 
-Real processes, SQLite and HTTP. Run with ``-m released``; with ``-m soak`` for twenty upgrades under kills.
+The nodes are real processes on the log storage that the release recommends. Run with ``-m released``, or with
+``-m soak`` for twenty upgrades under kills.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from mixed_cluster import (
     session_writers,
     start,
     started,
+    storage_of,
     upgrade_under_kills,
 )
 from nodes import RealCluster, said, trial
@@ -36,32 +38,41 @@ MANY = 200
 """More entries than these clusters keep in their log, so that a node that missed them needs a snapshot."""
 
 
+def last_release_and(*versions: str) -> pytest.MarkDecorator:
+    """CI only samples the case of the last release, because ``test_upgrade_from_0_1_15.py`` covers much of it."""
+    earlier = [pytest.param(each, marks=released) for each in versions]
+    return pytest.mark.parametrize("version", [*earlier, pytest.param("0.1.15", marks=pytest.mark.process)])
+
+
 @released
-async def test_nodes_are_replaced_one_by_one_forward_and_back(released_python: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("version", ["0.1.0", "0.1.15"])
+async def test_nodes_are_replaced_one_by_one_forward_and_back(version: str, old_python: str, tmp_path: Path) -> None:
     """No acknowledged write is lost, none takes effect twice, the history is linearizable, the digests agree."""
 
     async def forward_and_back(cluster: RealCluster, _chance: random.Random) -> None:
         async with session_writers(cluster):
             await replace(cluster, Release(TODAY))
-            await replace(cluster, Release(released_python))
+            await replace(cluster, Release(old_python))
 
-    with started(tmp_path, *[Release(released_python)] * 3) as cluster:
+    with started(tmp_path, *[Release(old_python)] * 3, storage=storage_of(version)) as cluster:
         result = await trial(cluster, forward_and_back, seed=1, keep=tmp_path)
     print(said(result))
     assert result.acknowledged > 100
 
 
-@released
-async def test_a_lock_is_held_while_the_previous_release_is_replaced(previous_python: str, tmp_path: Path) -> None:
+@last_release_and("0.1.9", "0.1.14")
+async def test_a_lock_is_held_while_the_previous_release_is_replaced(
+    version: str, old_python: str, tmp_path: Path
+) -> None:
     """Today's client works with nodes of both releases, and the previous client with today's nodes."""
-    with started(tmp_path, *[Release(previous_python)] * 3) as cluster:
+    with started(tmp_path, *[Release(old_python)] * 3, storage=storage_of(version)) as cluster:
         await cluster.serving()
         async with Client(cluster.addresses, timeout=20) as client, session_writers(cluster):
             async with client.lock("report") as held:
                 await replace(cluster, Release(TODAY))
             lock = ("-m", "raftkit_cli", "lock", "report", "--wait", "0", "-e", ",".join(cluster.addresses))
             older = await asyncio.create_subprocess_exec(
-                previous_python, *lock, "--", "printenv", "RAFTKIT_FENCING_TOKEN", stdout=asyncio.subprocess.PIPE
+                old_python, *lock, "--", "printenv", "RAFTKIT_FENCING_TOKEN", stdout=asyncio.subprocess.PIPE
             )
             assert int((await older.communicate())[0]) > held.token
 
@@ -153,12 +164,15 @@ async def test_an_application_is_upgraded_together_with_raftkit(released_python:
         assert "store format 2" in cluster.nodes["n1"].tail()
 
 
-@released
+@last_release_and("0.1.0")
 @pytest.mark.parametrize("leads", ["released", "today"])
-async def test_a_snapshot_is_understood_by_the_other_version(leads: str, released_python: str, tmp_path: Path) -> None:
+async def test_a_snapshot_is_understood_by_the_other_version(
+    leads: str, version: str, old_python: str, tmp_path: Path
+) -> None:
     """A node that missed more than the log keeps is brought up to date by a leader of the other version."""
-    leading, lagging = (released_python, TODAY) if leads == "released" else (TODAY, released_python)
-    with started(tmp_path, Release(leading), Release(leading), Release(lagging)) as cluster:
+    leading, lagging = (old_python, TODAY) if leads == "released" else (TODAY, old_python)
+    releases = Release(leading), Release(leading), Release(lagging)
+    with started(tmp_path, *releases, storage=storage_of(version)) as cluster:
         await cluster.serving()
         await cluster.nodes["n3"].stop()
         async with cluster.client(timeout=20) as client:
@@ -171,14 +185,15 @@ async def test_a_snapshot_is_understood_by_the_other_version(leads: str, release
             assert len(await client.kv_list("k")) == MANY
 
 
-@released
+@last_release_and("0.1.0")
 @pytest.mark.parametrize("leads", ["released", "today"])
 async def test_members_of_the_other_version_are_added_and_removed(
-    leads: str, released_python: str, tmp_path: Path
+    leads: str, version: str, old_python: str, tmp_path: Path
 ) -> None:
-    first, second = (released_python, TODAY) if leads == "released" else (TODAY, released_python)
+    first, second = (old_python, TODAY) if leads == "released" else (TODAY, old_python)
     founder = Release(first, holds_levels=leads == "today")
-    with started(tmp_path, founder, Release(second), Release(second), founders=["n1"]) as cluster:
+    releases = founder, Release(second), Release(second)
+    with started(tmp_path, *releases, founders=["n1"], storage=storage_of(version)) as cluster:
         await cluster.serving()
         async with cluster.client(timeout=30) as client:
             for name in ("n2", "n3"):
@@ -191,10 +206,12 @@ async def test_members_of_the_other_version_are_added_and_removed(
             assert await client.kv_get("serving") is not None
 
 
-@released
+@last_release_and("0.1.0")
 @pytest.mark.parametrize("nodes", ["released", "today"])
-async def test_commands_of_the_other_version_are_served(nodes: str, released_python: str, tmp_path: Path) -> None:
-    serving, asking = (released_python, TODAY) if nodes == "released" else (TODAY, released_python)
+async def test_commands_of_the_other_version_are_served(
+    nodes: str, version: str, old_python: str, tmp_path: Path
+) -> None:
+    serving, asking = (old_python, TODAY) if nodes == "released" else (TODAY, old_python)
 
     async def raftkit(*words: str) -> str:
         command = (asking, "-m", "raftkit_cli", "-e", ",".join(cluster.addresses), *words)
@@ -202,7 +219,7 @@ async def test_commands_of_the_other_version_are_served(nodes: str, released_pyt
             clean_commands.run, *command, cwd=tmp_path, seconds=60, RAFTKIT_CONFIG_DIR=str(tmp_path)
         )
 
-    with started(tmp_path, *[Release(serving)] * 3) as cluster:
+    with started(tmp_path, *[Release(serving)] * 3, storage=storage_of(version)) as cluster:
         await cluster.serving()
         await raftkit("kv", "put", "greeting", "hello")
         assert await raftkit("kv", "get", "greeting") == "hello"

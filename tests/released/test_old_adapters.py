@@ -1,9 +1,10 @@
-"""The adapters and the CLI of 0.1.13 and 0.1.14 work with today's core. Their version ranges allow it, so users can
+"""The adapters and the CLI of 0.1.13 and later work with today's core. Their version ranges allow it, so users can
 end up with this combination."""
 
 import clean_commands
 import old_version
 import pytest
+from mixed_cluster import storage_of
 
 pytestmark = [pytest.mark.released, pytest.mark.timeout(600)]
 
@@ -20,6 +21,7 @@ from raftkit_http import Client, SyncClient
 import raftkit_redis.kv_machine, raftkit_redis.log_storage
 
 assert version("raftkit-http") == version("raftkit-sqlite") == sys.argv[1]
+storage = sys.argv[2]
 urls = dict(zip(("n1", "n2", "n3"), free_urls(3)))
 
 
@@ -35,7 +37,7 @@ async def main():
             founders = {name: Node(url) for name, url in urls.items()}
             await stack.enter_async_context(
                 open_raft(
-                    name, storage="sqlite:raft.db", state_machine="sqlite-kv", network=url, data_dir=name,
+                    name, storage=storage, state_machine="sqlite-kv", network=url, data_dir=name,
                     initial_cluster=founders,
                 )
             )
@@ -58,7 +60,7 @@ async def main():
             brief = await client.kv_put("brief", b"", ttl=0.1)
             async with aclosing(client.watch("brief", from_revision=brief.revision + 1)) as changes:
                 assert (await anext(changes)).value is None
-        assert (await client.status()).storage.adapter == "sqlite"
+        assert (await client.status()).storage.adapter == storage.partition(":")[0]
         print(await asyncio.to_thread(blocking))
 
 
@@ -66,7 +68,7 @@ asyncio.run(main())
 """
 
 
-@pytest.fixture(scope="module", params=["0.1.13", "0.1.14"])
+@pytest.fixture(scope="module", params=["0.1.13", "0.1.14", "0.1.15"])
 def release(request):
     request.getfixturevalue(f"python_{request.param.replace('.', '_')}")  # skips or fails if it cannot be installed
     return request.param
@@ -86,7 +88,8 @@ def mixed_python(release, tmp_path_factory):
 
 def test_old_adapters_serve_keys_sessions_watches_and_locks(mixed_python, release, tmp_path):
     (tmp_path / "program.py").write_text(PROGRAM)
-    assert "['b', 'c', 'token']" in clean_commands.run(mixed_python, "program.py", release, cwd=tmp_path, seconds=240)
+    words = ("program.py", release, storage_of(release))
+    assert "['b', 'c', 'token']" in clean_commands.run(mixed_python, *words, cwd=tmp_path, seconds=240)
 
 
 def test_the_demo_passes_with_old_adapters(mixed_python, tmp_path):

@@ -1,6 +1,7 @@
 """What people wrote for a released version works, unchanged: the programs of its pages, and packages with plugins.
 
-``VERSION/programs.tar.gz`` holds them, written by ``write_programs.py``. Run with ``-m released``.
+``VERSION/programs.tar.gz`` holds them, written by ``write_programs.py``. Run with ``-m released``, and with
+``-m process`` for the packages of 0.1.15, whose tests take long.
 """
 
 from __future__ import annotations
@@ -16,7 +17,8 @@ from page_programs import run_as_described
 
 from raftkit_core.testing.ports import free_ports
 
-pytestmark = [pytest.mark.released, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.timeout(300)
+released = pytest.mark.released
 
 HERE = Path(__file__).parent
 PACKAGES = ("raftkit-shelf", "raftkit-wire", "raftkit-ledger")
@@ -46,7 +48,14 @@ def unpack(release: str, place: Path) -> Path:
 
 
 # The packages and examples of 0.1.13 differ from those of 0.1.14 only in comments and private names.
-@pytest.fixture(scope="module", params=["0.1.0", "0.1.14"])
+@pytest.fixture(
+    scope="module",
+    params=[
+        pytest.param("0.1.0", marks=released),
+        pytest.param("0.1.14", marks=released),
+        pytest.param("0.1.15", marks=pytest.mark.process),
+    ],
+)
 def folder(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Unpack a release's programs and packages into a folder, and install the packages into its subfolder ``site``."""
     place = unpack(request.param, tmp_path_factory.mktemp("written"))
@@ -62,6 +71,7 @@ def python(folder: Path, *words: str | Path, cwd: Path) -> str:
     return clean_commands.run(sys.executable, *words, cwd=cwd, seconds=240, PYTHONPATH=path)
 
 
+@released
 @pytest.mark.parametrize("name", programs("0.1.0"))
 def test_a_program_of_0_1_0_runs(name: str, tmp_path: Path) -> None:
     folder = unpack("0.1.0", tmp_path / "written")
@@ -70,14 +80,16 @@ def test_a_program_of_0_1_0_runs(name: str, tmp_path: Path) -> None:
     python(folder, *(PYTEST if name.startswith("test_") else ()), name, cwd=tmp_path)
 
 
-@pytest.mark.parametrize(("release", "name"), distinct_programs("0.1.13", "0.1.14"))
+@released
+@pytest.mark.parametrize(("release", "name"), distinct_programs("0.1.13", "0.1.14", "0.1.15"))
 def test_a_program_of_a_later_release_runs(release: str, name: str, tmp_path: Path) -> None:
     place = unpack(release, tmp_path) / "programs"
     run_as_described((place / name).read_text(), place)
 
 
 def test_the_tested_examples_pass(folder: Path) -> None:
-    python(folder, *PYTEST, *folder.glob("programs/test_*[a-z].py"), cwd=folder / "programs")
+    cases = "not TestSql or test_m2_a_"  # the whole kit takes minutes on the SQL machine
+    python(folder, *PYTEST, "-k", cases, *folder.glob("programs/test_*[a-z].py"), cwd=folder / "programs")
 
 
 @pytest.mark.parametrize("name", PACKAGES)

@@ -1,4 +1,4 @@
-"""A cluster of 0.1.13 or 0.1.14 with much data and busy clients is upgraded node by node. Run with ``-m soak``."""
+"""A cluster of 0.1.13 or later with much data and busy clients is upgraded node by node. Run with ``-m soak``."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import random
 from pathlib import Path
 
 import pytest
-from mixed_cluster import TODAY, Release, eventually, replace, session_writers
+from mixed_cluster import TODAY, Release, eventually, replace, session_writers, storage_of
 from nodes import RealCluster, said, trial
 
 from raftkit_core.types.kv import Put
@@ -42,9 +42,9 @@ async def stored(client: Client) -> dict[str, int]:
 
 
 @pytest.mark.parametrize("machine", ["kv", "sqlite-kv"])
-@pytest.mark.parametrize("release", ["python_0_1_13", "python_0_1_14"])
+@pytest.mark.parametrize("version", ["0.1.13", "0.1.14", "0.1.15"])
 async def test_all_data_and_a_lock_outlast_the_upgrade(
-    release: str, machine: str, request: pytest.FixtureRequest, tmp_path: Path
+    version: str, machine: str, old_python: str, tmp_path: Path
 ) -> None:
     async def upgrade(cluster: RealCluster, _chance: random.Random) -> None:
         async with Client(cluster.addresses, timeout=60) as client:
@@ -60,8 +60,8 @@ async def test_all_data_and_a_lock_outlast_the_upgrade(
             await eventually(has_expired)
             assert await stored(client) == written
 
-    with RealCluster(tmp_path, 3, settings="") as cluster:
+    with RealCluster(tmp_path, 3, storage=storage_of(version), settings="") as cluster:
         for node in cluster.nodes.values():
-            node.python, node.machine = request.getfixturevalue(release), machine
+            node.python, node.machine = old_python, machine
         cluster.start()
         print(said(await trial(cluster, upgrade, seed=1, keep=tmp_path)))

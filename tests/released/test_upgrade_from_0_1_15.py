@@ -1,0 +1,65 @@
+"""Nodes and clients of 0.1.15 and of today work together on the recommended set-up: the segment log, a class whose
+commands run on the leader, and direct connections. Run with ``-m released``."""
+
+import asyncio
+from contextlib import suppress
+from pathlib import Path
+
+import clean_commands
+import pytest
+from every_type import CALLS, OnLeader, Refused
+from mixed_cluster import SEGMENTS, TODAY, Release, eventually, lead, start, started
+
+from raftkit_http import Client
+
+pytestmark = [pytest.mark.timeout(300), pytest.mark.released]
+
+MACHINE = "import:every_type:OnLeader"
+MISSED = 150
+"""More entries than the log keeps, so that a node that has missed them needs a snapshot."""
+OLD_CLIENT = """
+import sys
+from every_type import ID, OnLeader, account, records
+from raftkit_http import SyncClient
+
+with SyncClient(sys.argv[1:], timeout=60) as client, client.open_session() as session, client.lock("report"):
+    assert OnLeader(session).store(records()).result() == records()
+    assert OnLeader(session).open(ID, account()).result() == account()
+    print(OnLeader(client).everything().result()["tally"])
+"""
+
+
+async def test_each_release_follows_the_other_and_serves_its_clients(python_0_1_15, tmp_path):
+    old, new = Release(python_0_1_15, MACHINE), Release(TODAY, MACHINE)
+
+    async def write_under(leader):
+        """The new leader has the state of the former one. Then it makes every form of effect."""
+        before = await reader.everything()
+        await lead(cluster, leader)
+        assert await reader.everything() == before
+        for make in CALLS.values():
+            with suppress(Refused):
+                await make(writer)
+        assert not (await cluster.agreed()).diverged
+
+    async def replace(node_id, release):
+        cluster.kill(node_id)
+        await asyncio.gather(*(writer.tally.add(1) for _ in range(MISSED)))
+        start(cluster, node_id, release)
+        await cluster.agreed()
+
+    with started(tmp_path, old, old, old, storage=SEGMENTS) as cluster:
+        await eventually(cluster.leader)
+        async with Client(cluster.addresses, timeout=60) as client, client.open_session() as session:
+            writer, reader = OnLeader(session, timeout=60), OnLeader(client, timeout=60)
+            await write_under("n3")
+            await replace("n1", new)
+            await write_under("n1")
+            await replace("n2", new)
+            await write_under("n3")
+            await lead(cluster, "n1")
+            await replace("n2", old)
+        words = (python_0_1_15, "-c", OLD_CLIENT, cluster.nodes["n1"].listen)
+        path = str(Path(__file__).parent)
+        tally = await asyncio.to_thread(clean_commands.run, *words, cwd=tmp_path, seconds=120, PYTHONPATH=path)
+        assert int(tally) == 3 * (MISSED + 2)
