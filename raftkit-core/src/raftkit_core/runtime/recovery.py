@@ -29,7 +29,7 @@ from raftkit_core.engine.log_sizes import LogSizes
 from raftkit_core.engine.log_times import LogTimes
 from raftkit_core.engine.membership_state import MembershipState
 from raftkit_core.engine.raft_state import RaftState
-from raftkit_core.errors import StoreLostWrites, rejoin_hint
+from raftkit_core.errors import StorageCorrupt, StoreLostWrites, rejoin_hint
 from raftkit_core.runtime.log_writer import read_stored
 from raftkit_core.runtime.state_machine_worker import APPLY_ENTRIES, StateMachineWorker
 from raftkit_core.storage.interface import LogBatch, LogState, RaftLogStorage, RaftSnapshotStorage
@@ -41,6 +41,8 @@ from raftkit_core.types.snapshot import SnapshotMeta
 from raftkit_core.types.vote import ZERO_VOTE, Vote
 
 SCAN_BYTES = 1024 * 1024
+SHORT_RANGE_ENTRIES = 512
+SHORT_RANGE_BYTES = 64 * 1024
 FIRST_STEP_ENTRIES = 32
 STEP_SECONDS = 0.02
 """How long one batch of the replay at startup should take. The batch size is adjusted to meet this."""
@@ -62,20 +64,32 @@ async def log_id_at(storage: RaftLogStorage, index: int) -> LogId:
 
 
 async def load_log_ids(storage: RaftLogStorage, log: LogState) -> LogIdList:
-    """Find the log id of each leader's first entry in the log. A binary search avoids reading the whole log."""
+    """Find the log id of each leader's first entry in the log.
+
+    A range with one leader at both ends is skipped, a long one is halved, and a short one is read whole. So no entry is
+    read twice, however many leaders there were.
+    """
     first, last = next_index(log.last_purged), log.last_log_id
     if last is None or last.index < first:
         return LogIdList(log.last_purged)
     runs = [await log_id_at(storage, first)]
-    while runs[-1].leader_id != last.leader_id:
-        low, high = runs[-1].index, last.index
-        while low + 1 < high:
-            middle = (low + high) // 2
-            if (await log_id_at(storage, middle)).leader_id == runs[-1].leader_id:
-                low = middle
-            else:
-                high = middle
-        runs.append(await log_id_at(storage, high))
+    low, ahead, short = runs[0], [last], SHORT_RANGE_ENTRIES
+    while ahead:  # the known log ids after `low`, the nearest last
+        high = ahead[-1]
+        between = high.index - low.index - 1
+        if high.leader_id == low.leader_id or between <= 0:
+            if high.leader_id != low.leader_id:
+                runs.append(high)
+            low = ahead.pop()
+        elif between > short:
+            ahead.append(await log_id_at(storage, (low.index + high.index) // 2))
+        else:
+            try:
+                entries = await read_stored(storage, low.index + 1, high.index, SHORT_RANGE_BYTES)
+            except StorageCorrupt:
+                entries = ()  # go on by halving, which may not need the damaged entry
+            ahead += [entry.log_id for entry in reversed(entries)]
+            short = len(entries) if len(entries) < between else min(2 * short, SHORT_RANGE_ENTRIES)
     return LogIdList(log.last_purged, runs, last)
 
 
