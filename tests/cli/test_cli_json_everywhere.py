@@ -81,6 +81,7 @@ SUCCESS = {
     "storage verify": ["--id", "n1"],
     "storage backup": ["n1.backup", "--id", "n1"],
     "storage restore": ["made.backup", "--data-dir", "elsewhere", "--yes"],
+    "storage scrub": ["1", "--id", "n1"],
     "storage erase": ["--id", "n1", "--yes"],
     "storage migrate": ["--id", "n1", "--from", "sqlite:raft.db", "--to", "sqlite:new.db", "--yes"],
     "storage set-addresses": ["n1=http://127.0.0.1:7411", "--id", "n1"],

@@ -69,3 +69,17 @@ def test_a_node_on_redis_is_recovered(redis_server: Any, tmp_path: Path, machine
     assert raftkit("recover", str(folder), "--storage", storage, "--state-machine", machine, "--yes")["applied"]
     asyncio.run(write(storage, folder, hub, "a", "b", machine=machine))
     asyncio.run(write(storage, folder, hub, "a", "b", "c", machine=machine))
+
+
+def test_the_plan_of_a_recovery_creates_no_state_and_leaves_the_witness(redis_server: Any, tmp_path: Path) -> None:
+    import asyncio
+
+    folder = tmp_path / "n1"
+    storage = f"redis://127.0.0.1:{redis_server.port}/0?prefix={uuid.uuid4().hex}"
+    store = ("--storage", storage, "--state-machine", storage.replace("redis:", "redis-kv:") + "-kv")
+    asyncio.run(write(storage, folder, f"memory:{uuid.uuid4().hex}", "a"))
+    before = (folder / "redis-default.witness").read_bytes()
+    assert raftkit("recover", str(folder), *store)["survivor"] == "n1"
+    assert (folder / "redis-default.witness").read_bytes() == before
+    found = raftkit("storage", "erase", "--id", "n1", "--data-dir", str(folder), *store, "--dry-run")
+    assert list(found["locations"]) == ["log"]

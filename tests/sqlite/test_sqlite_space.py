@@ -1,7 +1,14 @@
 """The files of a node shrink when the node asks its adapters to free space, and their data stays intact."""
 
+import sqlite3
+from types import SimpleNamespace
+
 from raftkit_core import Node, open_raft
+from raftkit_core.storage.interface import LogBatch
+from raftkit_core.testing.conformance.log_case import opened as opened_log
+from raftkit_core.testing.conformance.log_case import vote
 from raftkit_core.types.kv import Delete, Get, Put
+from raftkit_sqlite import SqliteLogStorage
 
 
 async def test_deleted_keys_and_the_write_ahead_log_give_their_space_back(tmp_path):
@@ -23,3 +30,15 @@ async def test_deleted_keys_and_the_write_ahead_log_give_their_space_back(tmp_pa
     async with opened() as raft:
         assert (await raft.read(Get("k0"), timeout=60)).value == bytes(500_000)
         assert await raft.read(Get("after")) is not None
+
+
+async def test_a_disk_that_was_full_only_during_housekeeping_fails_no_later_write(tmp_path):
+    def execute(statement):
+        error = sqlite3.OperationalError("database or disk is full")
+        error.sqlite_errorname = "SQLITE_FULL"
+        raise error
+
+    async with opened_log(lambda: SqliteLogStorage(tmp_path / "raft.db")) as storage:
+        assert not storage._opened()[0].tidy(SimpleNamespace(execute=execute, in_transaction=False))
+        await storage.write(LogBatch(vote(2)))
+        assert (await storage.read_state()).vote == vote(2)

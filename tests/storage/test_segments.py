@@ -1,6 +1,7 @@
 """What the segment log costs in space, reads and syncs, how it meets a full disk, and whose folders it refuses."""
 
 import errno
+import itertools
 import os
 import shutil
 import threading
@@ -10,9 +11,11 @@ from types import SimpleNamespace
 import pytest
 from segment_logs import abandon, files_in, held_in, make_small, store_in, write_sample
 
-from raftkit_core.errors import IdentityError, StorageError, StorageFull
+from raftkit_core.errors import IdentityError, StorageError, StorageFull, StorageLocked
 from raftkit_core.storage.interface import LogBatch
 from raftkit_core.storage.segments import files, manifest, records, store
+from raftkit_core.testing.conformance.failing_files import failing_operation
+from raftkit_core.testing.conformance.kit import changed
 from raftkit_core.testing.conformance.log_case import context, entries, identity, log_id, vote
 
 PAYLOAD = b"p" * 300
@@ -142,10 +145,47 @@ def test_a_log_needs_no_thread_for_the_spare(log, monkeypatch):
     assert log.read(0, 60, 10**6) == entries(1, 0, 60, PAYLOAD)
 
 
-def test_a_segment_is_filled_a_few_pages_at_a_time(log, monkeypatch):
+def test_a_segment_is_filled_in_small_writes(log, monkeypatch):
     writes = calls_of(monkeypatch, files, "write_at")
     log.write(LogBatch(entries=entries(1, 0, 1, b"p" * 200_000)))
-    assert max(len(data) for _, data, _ in writes) <= 4 * 4096
+    assert max(len(data) for _, data, _ in writes) <= 64 * 1024
+
+
+@pytest.mark.parametrize("work", ["purge", "shrink"])
+def test_a_failure_to_free_space_fails_no_write(work, tmp_path):
+    for number in itertools.count(2 if work == "purge" else 0):  # a purge first writes and syncs its record
+        with closing(store_in(folder := tmp_path / str(number))) as log:
+            log.open()
+            append(log, 0, 40)
+            purge = LogBatch(purge_upto=log_id(1, 39))
+            if work == "shrink":
+                log.write(purge)
+            with failing_operation(folder, number) as calls:
+                log.write(purge) if work == "purge" else log.shrink()
+            append(log, 40, 41)
+            abandon(log)
+        assert held_in(folder).entries == tuple(entries(1, 40, 41, PAYLOAD))
+        assert len(sizes(folder)) == 1
+        if len(calls) <= number:
+            break
+    assert "unlink" in calls
+
+
+def test_a_log_that_is_closed_after_a_complete_purge_keeps_no_entry(log, tmp_path):
+    append(log, 0, 2)
+    log.write(LogBatch(purge_upto=log_id(1, 1)))
+    log.close()
+    assert not any(PAYLOAD[:50] in content for content in files_in(tmp_path).values())
+
+
+def test_a_node_and_a_command_that_inspects_keep_each_other_out(log, tmp_path):
+    with closing(store.SegmentStore(tmp_path / "log", changed(context(), read_only=True))) as reader:
+        with pytest.raises(StorageLocked, match="held by node n1"):
+            reader.open()
+        log.close()
+        reader.open()
+        with pytest.raises(StorageLocked, match="a command that reads it"):
+            store_in(tmp_path).open()
 
 
 def test_opening_a_closed_log_changes_no_file(tmp_path):

@@ -44,6 +44,7 @@ class Disk:
         self.fault, self.calls_left, self.has_ended, self.survivors = None, 0, False, None
         self.contents, self.dirty, self.names = {}, {}, {}
         self.kept_open = {}  # so that no inode number is used twice
+        self.parents = {parent.stat().st_ino for parent in root.parents}
         self.pwrite = os.pwrite
         patch.setattr(os, "pwrite", self.write)
         for name in ("fsync", "fdatasync"):
@@ -97,6 +98,8 @@ class Disk:
         return written
 
     def sync(self, descriptor):
+        if os.fstat(descriptor).st_ino in self.parents:
+            return
         inode = self.inode(descriptor)
         if self.fault == "power cut in a record" and inode in self.contents and len(self.dirty.get(inode, ())) > 1:
             self.fault = "power cut" if self.calls_left <= 1 else self.fault
@@ -187,6 +190,8 @@ def live(disk, random, allowed):
             disk.counts["acknowledged"] += 1
             if random.random() < 0.1:
                 log.shrink()
+            if random.random() < 0.04:
+                log.scrub()
         assert held_by(log) == model
         log.close()
     except StorageError as error:
@@ -240,14 +245,8 @@ def test_nothing_acknowledged_is_lost_and_no_crash_looks_like_damage(tmp_path):
 
 
 def without_the_repair_at_open(patch):
-    load = store.SegmentStore._load_active
-
-    def load_only(self):
-        with patch.context() as inner:
-            inner.setattr(store, "write_at", lambda *_: None)
-            load(self)
-
-    patch.setattr(store.SegmentStore, "_load_active", load_only)
+    go_on = store.SegmentStore._continue_active
+    patch.setattr(store.SegmentStore, "_continue_active", lambda self, tail, offset: go_on(self, b"", offset))
 
 
 def deleting_before_the_purge_is_durable(patch):

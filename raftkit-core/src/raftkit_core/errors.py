@@ -367,7 +367,8 @@ def rejoin_hint(node_id: str = "ID") -> str:
     return (
         f"keep the files; if a majority of the others has the data, start {node_id} with an empty folder (a store"
         f" on a server must be deleted too: raftkit storage erase), then: raftkit member rejoin {node_id}; if not,"
-        " restore a backup: raftkit snapshot restore"
+        " use a node with sound data: raftkit recover; if there is none, use the newest snapshots/current.snapshot of"
+        " the nodes' folders, or else a backup: raftkit snapshot restore"
     )
 
 
@@ -725,5 +726,6 @@ __all__ = [
     "Unreachable",
     "WaitTimeout",
     "from_info",
+    "rejoin_hint",
     "to_info",
 ]

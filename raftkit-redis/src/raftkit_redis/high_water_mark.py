@@ -31,7 +31,7 @@ from pathlib import Path
 
 import msgspec
 
-from raftkit_core.errors import IdentityError, StorageCorrupt, StorageError, StoreLostWrites
+from raftkit_core.errors import IdentityError, StorageCorrupt, StorageError, StoreLostWrites, rejoin_hint
 from raftkit_core.storage.guard import translate_error
 from raftkit_core.types.decoding import strictly
 from raftkit_core.util.durable_files import make_durable_folder, open_file, sync_data, write_at, write_durably
@@ -121,8 +121,8 @@ class HighWaterMark:
     def open(self) -> None:
         """Open the file for writing; create it if needed. Raises: StorageError."""
         try:
+            make_durable_folder(self.path.parent)
             if not self.path.exists():
-                make_durable_folder(self.path.parent)
                 self._create()
             self._file = open_file(self.path, os.O_RDWR)
         except OSError as error:
@@ -206,8 +206,7 @@ def lost_writes(message: str) -> StoreLostWrites:
         message,
         subject="store",
         verb="open",
-        hint="is the storage URL right? If so, and a majority of the others has the data: raftkit storage erase,"
-        " start the node with an empty folder, then: raftkit member rejoin ID",
+        hint=f"is the storage URL right? If so, {rejoin_hint()}",
     )
 
 

@@ -123,7 +123,8 @@ class RedisKvStateMachine(KvMachineBase):
             self._applied = index_of(codec.decode_log_id("applied", state[2]))
             self._generation = int(state[4])
             self._generations = {self._generation, *map(int, bytes(state[5]).split(b","))}
-            await self._tidy(connection.names.views)  # remove leftovers of an earlier process
+            if not context.read_only:
+                await self._tidy(connection.names.views)  # remove leftovers of an earlier process
 
     async def close(self) -> None:
         await uncancelled(self._close())

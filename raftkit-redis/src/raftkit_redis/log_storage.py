@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from raftkit_core.errors import StorageCorrupt, StorageError, StoreLostWrites
+from raftkit_core.errors import StorageCorrupt, StorageError, StoreLostWrites, rejoin_hint
 from raftkit_core.storage.guard import StoreGuard
 from raftkit_core.storage.interface import LogBatch, LogState, RaftLogStorage, StorageInfo
 from raftkit_core.types.adapter import AdapterContext
@@ -62,15 +62,18 @@ class RedisLogStorage(RaftLogStorage):
         try:
             # Opening continues if the caller is cancelled, so that `close` can release the store and Redis does not
             # keep it marked as in use. The timeouts in the options limit how long it takes.
-            return await uncancelled(self._open(self._connection))
+            return await uncancelled(self._open(self._connection, context))
         except BaseException:
             self._connection.given_up = True
             await self.close()
             raise
 
-    async def _open(self, connection: FencedSession) -> StoreIdentity | None:
+    async def _open(self, connection: FencedSession, context: AdapterContext) -> StoreIdentity | None:
         async with self._lock:
-            return await self._open_locked(connection)
+            identity = await self._open_locked(connection)
+            if not context.read_only:
+                await self._save_high_water_mark(sync=True)
+            return identity
 
     async def _open_locked(self, connection: FencedSession) -> StoreIdentity | None:
         if self._high_water_mark is not None:
@@ -81,7 +84,6 @@ class RedisLogStorage(RaftLogStorage):
         self._vote = codec.encode_vote(state.vote) if state.vote is not None else b""
         self._purged = codec.encode_log_id("purged", state.last_purged) if state.last_purged is not None else b""
         self._last = _last_blob(state.last_log_id, state.last_purged)
-        await self._save_high_water_mark(sync=True)
         return identity
 
     async def close(self) -> None:
@@ -207,7 +209,7 @@ class RedisLogStorage(RaftLogStorage):
                 f"the log at {self._options.location} starts at {int(first)}, but {purged} was purged last",
                 subject="log",
                 verb="read",
-                hint="nothing was changed; restore the keys from a backup, or rejoin the node",
+                hint=f"nothing was changed; {rejoin_hint()}",
             )
         return LogState(
             vote=codec.decode_vote(vote_blob),

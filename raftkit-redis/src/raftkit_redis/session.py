@@ -18,7 +18,7 @@ from typing import Any, ClassVar, NamedTuple
 
 from redis import exceptions as driver
 
-from raftkit_core.errors import IdentityError, StorageCorrupt, StorageError, StorageLocked
+from raftkit_core.errors import IdentityError, StorageCorrupt, StorageError, StorageLocked, rejoin_hint
 from raftkit_core.storage.identity import check_store_identity
 from raftkit_core.types.adapter import AdapterContext
 from raftkit_core.types.identity import StoreIdentity
@@ -149,16 +149,16 @@ class FencedSession:
         seen = self._parse_peek(response, me)
         if self._high_water_mark is not None:
             self._high_water_mark.check(seen.record, self.options.location)
-        if seen.identity is None and not self._context.creates:
+        if seen.identity is None and (self._context.read_only or not self._context.creates):
             raise StorageError(
                 f"there is no store of {self._context.node_id} at {self.options.location}",
                 subject="store",
                 verb="open",
                 hint="check --storage, --data-dir and --id: they are those of raftkit node run",
-            )
+            ) from FileNotFoundError(self.options.location)
         assert self.facts is not None, "the server is checked first"
         check_pauses(self.facts, self.options, is_new_store=seen.identity is None)
-        if self._high_water_mark is not None:
+        if self._high_water_mark is not None and not self._context.read_only:
             self._high_water_mark.open()
         _live_owners.add(self.owner)
         self.claimed = True
@@ -207,7 +207,7 @@ class FencedSession:
             raise StorageCorrupt(
                 f"{self.options.location} has a log, but {self.options.meta_key} is damaged or missing",
                 verb="open",
-                hint="nothing was changed; restore both keys from a backup, or rejoin the node",
+                hint=f"nothing was changed; {rejoin_hint()}",
             )
         raise StorageError(
             f"{self.options.location} is used by another program: {self.options.meta_key} is a "
@@ -447,14 +447,14 @@ def check_status(response: list[Any], options: RedisOptions, *, subject: str, ve
                 f"(first, next, length: {', '.join(bytes(a).decode() for a in response[1:])})",
                 subject="log",
                 verb=verb,
-                hint="nothing was changed; restore the keys from a backup, or rejoin the node",
+                hint=f"nothing was changed; {rejoin_hint()}",
             )
         case "BROKEN":
             raise StorageCorrupt(
                 f"the state at {options.location} is damaged: {bytes(response[1]).decode()}",
                 subject=subject,
                 verb=verb,
-                hint="nothing was changed; restore the keys from a backup, or rejoin the node",
+                hint=f"nothing was changed; {rejoin_hint()}",
             )
         case _:
             values = ", ".join(bytes(a).decode("utf-8", "replace") for a in response[1:])

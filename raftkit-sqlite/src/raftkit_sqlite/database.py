@@ -12,11 +12,13 @@ creation, our queue and aiosqlite's are first in, first out, and nothing is awai
 from __future__ import annotations
 
 import asyncio
+import os
 import sqlite3
 import threading
 from collections import deque
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
+from pathlib import Path
 from typing import Any, TypeVar
 
 import aiosqlite
@@ -49,6 +51,20 @@ class JobConnection(sqlite3.Connection):
                 super().close()
         finally:
             self.on_close()
+
+
+def connect_to_inspect(path: Path) -> JobConnection:
+    """Open a database that nobody writes to, without changing or creating a file. Raises: sqlite3.Error, OSError."""
+    wal = path.with_name(path.name + "-wal")
+    # "immutable" ignores a write-ahead log. Reading one without a -shm file needs the exclusive locking mode, which a
+    # read-only connection gets only from a VFS without locks: https://sqlite.org/wal.html#noshm
+    vfs = "win32-none" if os.name == "nt" else "unix-none"
+    option = f"vfs={vfs}" if wal.exists() and wal.stat().st_size else "immutable=1"
+    uri = f"{path.absolute().as_uri()}?mode=ro&{option}"
+    connection = sqlite3.connect(uri, uri=True, isolation_level=None, check_same_thread=False, factory=JobConnection)
+    for pragma in ("locking_mode=exclusive", "trusted_schema=0", "cell_size_check=1"):
+        connection.execute(f"PRAGMA {pragma}").fetchall()
+    return connection
 
 
 class Database:

@@ -81,7 +81,7 @@ class SqliteKvStateMachine(KvMachineBase):
         store = KvSession(self._path, self.options, context)
         self._database = await Database.open(store.connect, store.lock.release)
         self._store = store
-        self._readers = Readers(self._path)
+        self._readers = Readers(self._path, inspects=context.read_only)
         try:
             self._key_connection = self._readers.take()
         except sqlite3.Error as error:
@@ -191,6 +191,11 @@ class SqliteKvStateMachine(KvMachineBase):
         """Return the size in bytes of the file's pages that are in use."""
         store, database = self._opened()
         return await asyncio.shield(database.run(store.used_bytes))
+
+    async def scrub(self) -> bool:
+        store, database = self._opened()
+        await database.run(store.scrub)
+        return True
 
     async def release_disk_space(self) -> None:
         while self._store is not None and self._database is not None:

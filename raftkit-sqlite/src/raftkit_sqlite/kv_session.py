@@ -149,7 +149,8 @@ class KvSession(FileSession):
         self.position = self.read_position(connection)
         self.counts = {self.position.generation: RangeCounts()}
         connection.execute(f"SELECT 1 FROM {table_of(self.position.generation)} LIMIT 1").fetchall()
-        self.drop_unused(connection)
+        if not self._context.read_only:
+            self.drop_unused(connection)
 
     def _adopt(self, connection: sqlite3.Connection, store: KvStore) -> None:
         """Refuse a file that contains another node's state. A file that was never used is assigned to this node."""
@@ -157,6 +158,8 @@ class KvSession(FileSession):
         is_used = first != {schema.encode(Position())} or connection.execute("SELECT 1 FROM records").fetchone()
         if is_used or store.machine != KV_MACHINE:
             store.check(self._context, KV_MACHINE, str(self._path))
+        if self._context.read_only:
+            self._refuse_as_missing()
         connection.execute("BEGIN IMMEDIATE")
         connection.executemany("REPLACE INTO meta VALUES (?, ?, ?)", self._first_rows())
         connection.execute("COMMIT")

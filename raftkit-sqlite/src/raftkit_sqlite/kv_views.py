@@ -21,6 +21,7 @@ from raftkit_core.kv.rules import Cell
 from raftkit_core.kv.store import run_now
 from raftkit_core.kv.table import SNAPSHOT_SPANS, KvTable, Page, Span, item_of
 from raftkit_core.util.loop_thread import LastingExecutor
+from raftkit_sqlite.database import connect_to_inspect
 from raftkit_sqlite.kv_counts import Count, RangeCounts
 from raftkit_sqlite.kv_rows import Rows
 from raftkit_sqlite.kv_session import table_of
@@ -36,8 +37,9 @@ Result = TypeVar("Result")
 class Readers:
     """A pool of read-only connections to one state machine file, and the thread in which they are used."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, *, inspects: bool = False) -> None:
         self.path = path
+        self._inspects = inspects
         self._idle: list[sqlite3.Connection] = []
         self._all: set[sqlite3.Connection] = set()
         self._thread = LastingExecutor(max_workers=1, thread_name_prefix="raftkit-sqlite-view")
@@ -48,12 +50,15 @@ class Readers:
         self.require_open()
         if self._idle:
             return self._idle.pop()
-        uri = f"file:{quote(str(self.path.resolve()))}?mode=ro"
-        connection = sqlite3.connect(uri, uri=True, isolation_level=None, timeout=_BUSY_S, check_same_thread=False)
+        connection = connect_to_inspect(self.path.resolve()) if self._inspects else self._connect()
         self._all.add(connection)
         connection.execute("PRAGMA trusted_schema=0").fetchall()
         connection.execute("PRAGMA cell_size_check=1").fetchall()
         return connection
+
+    def _connect(self) -> sqlite3.Connection:
+        uri = f"file:{quote(str(self.path.resolve()))}?mode=ro"
+        return sqlite3.connect(uri, uri=True, isolation_level=None, timeout=_BUSY_S, check_same_thread=False)
 
     def give_back(self, connection: sqlite3.Connection) -> None:
         """Return a connection and end its transaction. May be called in any thread, while the connection is not in

@@ -31,6 +31,14 @@ class FileLock(StoreLock):
 
     def acquire(self, node_id: NodeId) -> None:
         super().acquire(node_id)
+        self.save_notes(self.notes, sync=True)  # a killed holder may have changed them without a sync
+        self._read_notes()
+
+    def acquire_to_read(self, node_id: NodeId) -> None:
+        super().acquire_to_read(node_id)
+        self._read_notes()
+
+    def _read_notes(self) -> None:
         with suppress(msgspec.ValidationError):
             self._wal = msgspec.convert(self.notes, WalNotes)
 

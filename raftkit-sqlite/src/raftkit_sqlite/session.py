@@ -81,6 +81,8 @@ class Session(FileSession):
                 f"this is node {self.node_id}, group {self.group}",
                 hint=f"start it as node {store.node_id}, or give node {self.node_id} a file of its own",
             )
+        if self._context.read_only:
+            self._refuse_as_missing()
         connection.execute("BEGIN IMMEDIATE")
         connection.executemany("REPLACE INTO meta VALUES (?, ?, ?)", schema.meta_rows(self.node_id, self.group))
         connection.execute("COMMIT")
@@ -144,6 +146,13 @@ class Session(FileSession):
         except sqlite3.Error as error:
             raise translate(error, self._path, subject="log", verb="read") from error
         return entries
+
+    def overhead_bytes(self, start: int) -> int:
+        """See ``RaftLogStorage.overhead_bytes``. Each row also holds the id of its leader. Any thread may call it."""
+        last = self.state.last_log_id
+        if last is None or last.index < start:
+            return 0
+        return (last.index + 1 - start) * (_ROW_OVERHEAD_BYTES + len(last.leader_id.node_id))
 
     def payload_bytes(self, connection: sqlite3.Connection, start: int, stop: int) -> int:
         """See ``RaftLogStorage.payload_bytes``. SQLite knows the lengths without reading the values."""

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import os
 import struct
+from collections.abc import Callable
 from itertools import count
 from pathlib import Path
 from typing import BinaryIO, TypeAlias
@@ -50,20 +51,22 @@ class WalLength(msgspec.Struct, frozen=True):
         return self.size < (earlier.size if self.salts == earlier.salts else min(earlier.size, KEPT_BYTES))
 
 
-def damage_in(path: Path) -> str | None:
+def damage_in(path: Path, on_torn: Callable[[], None] = lambda: None) -> str | None:
     """Describe the damage in the write-ahead log ``path``. Returns None if SQLite will find every synced transaction.
 
     The result is valid only if every transaction in the log was synced, and the log was empty when its writer began.
+    ``on_torn`` is called if the log ends with an incomplete transaction, which SQLite drops.
+
     Raises: OSError.
     """
     try:
         with path.open("rb") as file:
-            return _damage(file)
+            return _damage(file, on_torn)
     except FileNotFoundError:
         return None
 
 
-def _damage(file: BinaryIO) -> str | None:
+def _damage(file: BinaryIO, on_torn: Callable[[], None]) -> str | None:
     header = file.read(_HEADER_BYTES)
     if len(header) < _HEADER_BYTES:
         return None  # a crash before the first frame
@@ -73,11 +76,13 @@ def _damage(file: BinaryIO) -> str | None:
     if magic & ~1 != _MAGIC or sums != (first, second):
         return "its header is damaged" if file.read(_FRAME_HEADER_BYTES) else None
     damaged = 0
-    is_committed = False
+    is_committed = is_torn = False
     for number in count(1):
         offset = file.tell()
         frame = file.read(_FRAME_HEADER_BYTES + page_bytes)
         if len(frame) < _FRAME_HEADER_BYTES + page_bytes:
+            if is_torn:
+                on_torn()
             return None
         page, size, *found_salts, first, second = struct.unpack_from(">6I", frame)
         content = frame[:8] + frame[_FRAME_HEADER_BYTES:]
@@ -86,6 +91,7 @@ def _damage(file: BinaryIO) -> str | None:
             before, sums = sums, _checksum(order, sums, content)
             if sums == (first, second):
                 if is_current and page:
+                    is_torn = not size
                     continue
                 # The checksum fits, so this frame belongs to the current log and only its header fields are damaged. A
                 # frame left from an older log would have another checksum.
@@ -95,6 +101,7 @@ def _damage(file: BinaryIO) -> str | None:
             damaged = number
         if not is_current:
             continue  # left over from an older log
+        is_torn = True
         if is_committed:
             return f"frame {damaged} is damaged, and a later transaction follows"
         # A nonzero size field marks a commit. Ignore it if a sector ends between that field and the salts: after a torn

@@ -74,7 +74,7 @@ class _Flags(dict[str, Any]):
         return None
 
 
-def parts_of(settings: NodeSettings, *, make_folder: bool = False) -> Parts:
+def parts_of(settings: NodeSettings, *, make_folder: bool = False, read_only: bool = False) -> Parts:
     """Create the node's adapters without opening them. Raises: CliError if the folder does not exist; PluginError."""
     folder = settings.data_dir
     if make_folder:
@@ -88,10 +88,10 @@ def parts_of(settings: NodeSettings, *, make_folder: bool = False) -> Parts:
             f"there is no folder {folder}",
             hint=f"name the folder of node {settings.node_id}: --data-dir DIR, or its file: -c raftkit.toml",
         )
-    return adapters_of(settings, creates=make_folder)
+    return adapters_of(settings, creates=make_folder, read_only=read_only)
 
 
-def adapters_of(settings: NodeSettings, *, creates: bool = False) -> Parts:
+def adapters_of(settings: NodeSettings, *, creates: bool = False, read_only: bool = False) -> Parts:
     """Like :func:`parts_of`, but the node's folder need not exist. Raises: PluginError."""
     from raftkit_core.clock import SystemClock
     from raftkit_core.node.open import snapshot_storage_of
@@ -103,6 +103,7 @@ def adapters_of(settings: NodeSettings, *, creates: bool = False) -> Parts:
         cluster=settings.config.cluster,
         data_dir=settings.data_dir.resolve(),
         creates=creates,
+        read_only=read_only,
     )
     plugins = settings.plugins
     return Parts(
@@ -111,6 +112,15 @@ def adapters_of(settings: NodeSettings, *, creates: bool = False) -> Parts:
         plugins.state_machine(settings.state_machine, context),
         context,
     )
+
+
+def warn_of_dropped_end(out: Output, dropped: str) -> None:
+    """``dropped`` is the field of ``StorageInfo``."""
+    if dropped:
+        out.warn(
+            f"the next start drops {dropped}; a crash during a write leaves that, and it was never acknowledged"
+            " unless the disk has lost data"
+        )
 
 
 def check_free(file: Path) -> None:

@@ -11,7 +11,7 @@ import click
 
 from raftkit_cli.invocation.failures import CliError
 from raftkit_cli.invocation.options import Invocation, Subcommand, pass_invocation
-from raftkit_cli.node.offline import Parts, check_free, log_id_fields, parts_of, run, settings_of
+from raftkit_cli.node.offline import Parts, check_free, log_id_fields, parts_of, run, settings_of, warn_of_dropped_end
 from raftkit_cli.subcommands.storage import back_up_parts
 
 if TYPE_CHECKING:
@@ -52,7 +52,7 @@ def recover(
 
     Stop the surviving nodes, and name each of their stores as a SOURCE: ID=FOLDER, a FOLDER named like its node, or a
     raftkit.toml. The cluster gets a new id, so that its old nodes are refused. The other stores that you name are
-    retired: no node can start on them again.
+    retired: no node can start on them again. A damaged store is passed over and left as it is.
 
     If the survivors are on different hosts, first use --choose, which changes nothing. It asks the nodes that still
     run. For each stopped node, name a file with the output of raftkit recover SOURCE --json on its host, or - for
@@ -77,11 +77,11 @@ def recover(
         raise click.UsageError("name the store of a survivor as SOURCE, or find the best survivor with --choose")
     stores = {}
     for source in sources:
-        parts = _parts(invocation, source, flags)
+        parts = _parts(invocation, source, flags, read_only=True)
         if parts.context.node_id in stores:
             raise CliError("USAGE", f"{parts.context.node_id} is named twice", hint="raftkit recover --help")
         stores[parts.context.node_id] = parts
-    candidates, plan = run(_plan(stores))
+    candidates, damaged, plan = run(_plan(invocation, stores))
     survivor = stores[plan.survivor]
     folder = survivor.context.data_dir
     assert folder is not None, "made by parts_of"
@@ -89,6 +89,7 @@ def recover(
     check_free(file)
     is_begun = any(each.node_id == plan.survivor and each.retired for each in candidates)
     data = _fields(candidates, plan, None if is_begun else file)
+    data["damaged"] = [{"node": node_id, "problem": problem} for node_id, problem in damaged.items()]
     _print_plan(invocation, candidates, plan)
     if not invocation.yes:
         invocation.out.result("recover", data, lambda: invocation.out.line("nothing was changed; repeat it with --yes"))
@@ -96,7 +97,11 @@ def recover(
 
     def fresh() -> dict[str, Parts]:
         """Create new adapters for each pass over the stores, because a closed storage adapter cannot be reopened."""
-        return {node_id: _parts(invocation, source, flags) for node_id, source in zip(stores, sources, strict=True)}
+        return {
+            node_id: _parts(invocation, source, flags)
+            for node_id, source in zip(stores, sources, strict=True)
+            if node_id not in damaged
+        }
 
     if is_begun:
         invocation.out.note("going on with a recovery that broke off; the backup was written when it began")
@@ -180,30 +185,43 @@ def _choose(invocation: Invocation, reports: tuple[str, ...]) -> None:
     out.result("recover.choose", data, lambda: out.line(best.node_id))
 
 
-def _parts(invocation: Invocation, source: str, flags: dict[str, Any]) -> Parts:
+def _parts(invocation: Invocation, source: str, flags: dict[str, Any], *, read_only: bool = False) -> Parts:
     """Create the unopened storage adapters and state machine of the node that one SOURCE argument refers to."""
     node_id, separator, folder = source.partition("=")
     path = Path(folder if separator else source)
     if path.suffix == ".toml" and not separator:
         asked = Invocation()
         asked.config_path, asked.plugins = path, invocation.plugins
-        return parts_of(settings_of(asked, {"node_id": None, "data_dir": None, **flags}))
+        return parts_of(settings_of(asked, {"node_id": None, "data_dir": None, **flags}), read_only=read_only)
     if not path.is_dir():
         raise CliError("STORAGE", f"there is no folder {path}", hint="name the folder of each node: ID=FOLDER")
     node = node_id if separator else path.resolve().name
-    return parts_of(settings_of(invocation, {"node_id": node, "data_dir": path, **flags}))
+    return parts_of(settings_of(invocation, {"node_id": node, "data_dir": path, **flags}), read_only=read_only)
 
 
-async def _plan(stores: dict[str, Parts]) -> tuple[list[Candidate], RecoveryPlan]:
+async def _plan(
+    invocation: Invocation, stores: dict[str, Parts]
+) -> tuple[list[Candidate], dict[str, str], RecoveryPlan]:
+    """Return the sound stores, the problem of each damaged one, and the plan. Raises: CliError if all are damaged."""
+    from raftkit_core.errors import StorageCorrupt, StoreLostWrites, rejoin_hint
     from raftkit_core.offline.machine import standing_of
     from raftkit_core.offline.recover import look, plan_recovery
     from raftkit_core.offline.store import open_store
 
-    candidates = []
-    for parts in stores.values():
-        async with open_store(parts.log, parts.snapshots, parts.context) as store:
-            candidates.append(await look(store, await standing_of(store, parts.machine, parts.context)))
-    return candidates, plan_recovery(candidates, random_hex=secrets.token_hex(16))
+    candidates, errors = [], {}
+    for node_id, parts in stores.items():
+        try:
+            async with open_store(parts.log, parts.snapshots, parts.context) as store:
+                warn_of_dropped_end(invocation.out, (await store.log.info()).dropped)
+                candidates.append(await look(store, await standing_of(store, parts.machine, parts.context)))
+        except (StorageCorrupt, StoreLostWrites) as error:
+            errors[node_id] = error
+    damaged = {node_id: error.message for node_id, error in errors.items()}
+    if not candidates:
+        raise CliError(next(iter(errors.values())).code, "; ".join(damaged.values()), hint=rejoin_hint())
+    for node_id, problem in damaged.items():
+        invocation.out.warn(f"{node_id} is passed over: {problem}")
+    return candidates, damaged, plan_recovery(candidates, random_hex=secrets.token_hex(16))
 
 
 async def _apply(stores: dict[str, Parts], plan: RecoveryPlan) -> None:

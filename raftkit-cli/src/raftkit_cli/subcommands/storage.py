@@ -25,6 +25,7 @@ from raftkit_cli.node.offline import (
     snapshot_words,
     state_fields,
     store_options,
+    warn_of_dropped_end,
 )
 from raftkit_cli.subcommands.version import own_version
 
@@ -59,17 +60,19 @@ def info(invocation: Invocation, /, **flags: Any) -> None:
     """
     from raftkit_core.offline.store import open_store
 
-    parts = parts_of(settings_of(invocation, flags))
+    parts = parts_of(settings_of(invocation, flags), read_only=True)
 
     async def read_info() -> dict[str, Any]:
         async with open_store(parts.log, parts.snapshots, parts.context) as store:
             found = await store.log.info()
+            warn_of_dropped_end(invocation.out, found.dropped)
             return {
                 "adapter": found.adapter,
                 "location": found.location,
                 "size_bytes": found.size_bytes,
                 "durability": found.durability,
                 "details": found.details,
+                "dropped": found.dropped or None,
                 "identity": identity_fields(store.identity),
                 "log": state_fields(await store.log.read_state()),
                 "snapshot": snapshot_fields(await store.snapshots.current()),
@@ -100,22 +103,15 @@ def _log_id_words(fields: dict[str, Any] | None) -> str:
 def verify(invocation: Invocation, /, **flags: Any) -> None:
     """Check a whole store against its checksums.
 
-    It reads every entry, the vote, the identity and the snapshot. Exit 10 if any is damaged.
+    It reads every entry, the vote, the identity and the snapshot, and changes nothing. Exit 10 if any is damaged.
 
     \b
     raftkit storage verify -c /var/lib/raftkit/raftkit.toml
     """
     from raftkit_core.errors import rejoin_hint
-    from raftkit_core.offline.verify import StoreReport, verify_store
 
-    parts = parts_of(settings_of(invocation, flags))
-    report = StoreReport(findings=[])
-    try:
-        run(verify_store(parts.log, parts.snapshots, parts.context, progress=Meter(invocation.out), report=report))
-    except CliError as interrupted:
-        _print_findings(invocation, report)
-        interrupted.data = _report_fields(report)
-        raise
+    parts = parts_of(settings_of(invocation, flags), read_only=True)
+    report = _verified(invocation, parts)
     is_unnamed = run(_check_coverage(report, parts))
     data = _report_fields(report)
     if report.findings:
@@ -195,6 +191,7 @@ def _report_fields(report: StoreReport) -> dict[str, Any]:
             {"part": finding.part, "where": finding.where, "problem": finding.problem} for finding in report.findings
         ],
         "findings_left_off": report.findings_left_off,
+        "dropped": report.dropped or None,
     }
 
 
@@ -241,7 +238,9 @@ async def back_up_parts(invocation: Invocation, parts: Any, file: Path) -> Copie
     from raftkit_core.offline.store import open_store
 
     meter = Meter(invocation.out)
+    parts.context.read_only = not parts.machine.durable  # a durable machine may need a new snapshot
     async with open_store(parts.log, parts.snapshots, parts.context) as store:
+        warn_of_dropped_end(invocation.out, (await store.log.info()).dropped)
         await cover_purged(store, parts.machine, parts.context, snapshot_id=secrets.token_hex(16), progress=meter)
         return await back_up(store, file, created_ms=int(time.time() * 1000), version=own_version(), progress=meter)
 
@@ -258,11 +257,9 @@ def _copied_fields(copied: Copied) -> dict[str, Any]:
     }
 
 
-def _sound(invocation: Invocation, flags: dict[str, Any]) -> StoreReport:
-    """Verify the node's stored data and return the report. Raises: CliError if the data is damaged."""
+def _verified(invocation: Invocation, parts: Parts) -> StoreReport:
     from raftkit_core.offline.verify import StoreReport, verify_store
 
-    parts = parts_of(settings_of(invocation, flags))
     report = StoreReport(findings=[])
     try:
         run(verify_store(parts.log, parts.snapshots, parts.context, progress=Meter(invocation.out), report=report))
@@ -270,6 +267,13 @@ def _sound(invocation: Invocation, flags: dict[str, Any]) -> StoreReport:
         _print_findings(invocation, report)
         interrupted.data = _report_fields(report)
         raise
+    warn_of_dropped_end(invocation.out, report.dropped)
+    return report
+
+
+def _sound(invocation: Invocation, flags: dict[str, Any]) -> StoreReport:
+    """Verify the node's stored data and return the report. Raises: CliError if the data is damaged."""
+    report = _verified(invocation, parts_of(settings_of(invocation, flags), read_only=True))
     if report.findings:
         first = report.findings[0]
         raise CliError(
@@ -384,6 +388,44 @@ def erase(invocation: Invocation, /, dry_run: bool, **flags: Any) -> None:
     invocation.out.result("storage.erase", data, human)
 
 
+@storage.command("scrub")
+@click.argument("index", type=click.IntRange(min=0))
+@store_options
+@pass_invocation
+def scrub(invocation: Invocation, /, index: int, **flags: Any) -> None:
+    """Remove data deleted up to INDEX from a node's files.
+
+    INDEX is a log index at or after the deletion, such as the commit index in raftkit status. The node needs a snapshot
+    that reaches it: run raftkit snapshot create before you stop the node. The command purges the log up to that
+    snapshot and rewrites the files. The state does not change. If it is interrupted, run it again.
+
+    \b
+    raftkit storage scrub 1742 -c /var/lib/raftkit/raftkit.toml
+    """
+    from raftkit_core.offline.scrub import Scrubbed, scrub_store
+    from raftkit_core.offline.store import open_store
+
+    parts = parts_of(settings_of(invocation, flags))
+
+    async def work() -> Scrubbed:
+        async with open_store(parts.log, parts.snapshots, parts.context) as store:
+            return await scrub_store(store, parts.machine, parts.context, index)
+
+    done = run(work())
+    data = {"node": parts.context.node_id, "index": done.index, "unsupported": done.unsupported}
+    if done.unsupported:
+        raise CliError(
+            "STORAGE",
+            f"the log is purged up to index {done.index}, but the {' and the '.join(done.unsupported)} may still hold"
+            " deleted data: the adapter cannot rewrite its files",
+            hint="rewrite them with the database's own tools; for Redis: BGREWRITEAOF, and SAVE if it has a dump file",
+            data=data,
+        )
+    what = "log, snapshots and state machine" if parts.machine.durable else "log and snapshots"
+    line = f"the {what} of {parts.context.node_id} hold nothing that was deleted up to index {done.index}"
+    invocation.out.result("storage.scrub", data, lambda: invocation.out.line(line))
+
+
 @storage.command("migrate")
 @click.option("--from", "from_url", required=True, metavar="URL", help="Where the log is.")
 @click.option("--to", "to_url", required=True, metavar="URL", help="Where to move it. No store may exist there.")
@@ -481,7 +523,7 @@ def set_addresses(invocation: Invocation, /, members: tuple[tuple[str, str], ...
     from raftkit_core.offline.store import open_store
     from raftkit_core.types.membership import Membership, Node
 
-    parts = parts_of(settings_of(invocation, flags))
+    parts = parts_of(settings_of(invocation, flags), read_only=dry_run)
     addresses = {node_id: Node(*split_client(url)) for node_id, url in members}
 
     async def work() -> Membership:
@@ -539,11 +581,11 @@ def skip(
         raise click.UsageError("give --lost or --withdraw, not both")
     settings = settings_of(invocation, flags)
     if withdraw:
-        _withdraw_skip(invocation, parts_of(settings), index, dry_run)
+        _withdraw_skip(invocation, parts_of(settings, read_only=dry_run), index, dry_run)
         return
 
     async def work(*, is_prepared: bool) -> tuple[str, list[str]]:
-        parts = parts_of(settings)
+        parts = parts_of(settings, read_only=dry_run)
         async with open_store(parts.log, parts.snapshots, parts.context) as store:
             entry = await entry_to_skip(store, parts.machine, parts.context, index)
             machine = parts_of(settings).machine

@@ -61,6 +61,10 @@ async def applied_by(machine: RaftStateMachine, context: AdapterContext) -> Appl
     try:
         await machine.open(context)
         return await machine.applied_state()
+    except StorageError as error:
+        if context.creates and context.read_only and isinstance(error.__cause__, FileNotFoundError):
+            return AppliedState()  # a start would create an empty one
+        raise
     finally:
         await machine.close()
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import hashlib
 import re
 
@@ -18,6 +19,7 @@ from raftkit_core.types.log_id import LogId, index_of, next_index
 from raftkit_core.types.snapshot import SnapshotMeta
 
 FINDINGS_KEPT = 100
+READ_ENTRIES = 4096
 _HEX = re.compile(r"[0-9a-f]{32}\Z")
 
 
@@ -31,7 +33,7 @@ class Finding(msgspec.Struct, frozen=True):
 
 class StoreReport(msgspec.Struct, kw_only=True):
     """Contents of a store. ``log_sha256`` is a digest over all entries in order, so equal logs have equal digests on
-    any adapter."""
+    any adapter. ``dropped`` describes an incomplete last write, which the next start of the node drops."""
 
     location: str = ""
     identity: StoreIdentity | None = None
@@ -42,6 +44,7 @@ class StoreReport(msgspec.Struct, kw_only=True):
     snapshot: SnapshotMeta | None = None
     findings: list[Finding] = []
     findings_left_off: int = 0
+    dropped: str = ""
 
     def found(self, part: str, where: str, problem: str) -> None:
         if len(self.findings) < FINDINGS_KEPT:
@@ -64,13 +67,16 @@ async def verify_store(
     Damage is reported, not raised. Raises: StorageLocked, IdentityError; StorageError if there is no store.
     """
     report = StoreReport(findings=[]) if report is None else report
+    context = copy.copy(context)
+    context.read_only = True
     try:
         try:
             report.identity = await log.open(context)
         except StorageCorrupt as error:
             report.found("store", "as a whole", error.message)
             return report
-        report.location = (await log.info()).location
+        info = await log.info()
+        report.location, report.dropped = info.location, info.dropped
         if report.identity is None and (await log.read_state()).last_log_id is None:
             raise no_store(context, report.location)
         _check_identity(report)
@@ -110,13 +116,20 @@ async def _check_log(log: RaftLogStorage, state: LogState, report: StoreReport, 
     digest = hashlib.sha256()
     before: LogId | None = state.last_purged
     time_ms = 0
-    index = first
+    index, count = first, READ_ENTRIES
     while index <= last:
-        entries = await _read(log, index, last, report)
-        if not entries:
-            index += 1  # `_read` has reported this entry as damaged; continue with the next one
-            before = None
+        try:
+            entries = await log.read(index, min(index + count, last + 1), READ_BYTES)
+            if not entries:
+                raise StorageError(f"entry {index} is missing from the log", subject="log", verb="read")
+        except StorageError as error:
+            if count == 1:
+                end = await _last_unreadable(log, index, last, error.message)
+                report.found("log", f"entry {index}" if end == index else f"entries {index} to {end}", error.message)
+                index, before = end + 1, None
+            count = max(count // 8, 1)
             continue
+        count = min(2 * count, READ_ENTRIES)
         for entry in entries:
             if entry.index != index:
                 report.found("log", f"entry {index}", f"entry {entry.log_id} is in its place")
@@ -134,18 +147,25 @@ async def _check_log(log: RaftLogStorage, state: LogState, report: StoreReport, 
     report.log_sha256 = digest.hexdigest()
 
 
-async def _read(log: RaftLogStorage, index: int, last: int, report: StoreReport) -> list[Entry]:
-    """Read a batch of entries from ``index`` on. If that fails, read only the entry at ``index``. If that fails too,
-    add a finding to ``report`` and return an empty list."""
+async def _last_unreadable(log: RaftLogStorage, index: int, last: int, problem: str) -> int:
+    """Return the last of the entries from ``index`` on that fail with the same ``problem``. One damaged record may hide
+    thousands of entries, so this searches in growing steps."""
+    step = 1
+    while step:
+        if index + step <= last and await _read_error(log, index + step) == problem:
+            index += step
+            step *= 2
+        else:
+            step //= 2
+    return index
+
+
+async def _read_error(log: RaftLogStorage, index: int) -> str | None:
     try:
-        return await log.read(index, last + 1, READ_BYTES)
-    except StorageError:
-        pass
-    try:
-        return await log.read(index, index + 1, 0)
+        await log.read(index, index + 1, 0)
     except StorageError as error:
-        report.found("log", f"entry {index}", error.message)
-        return []
+        return error.message
+    return None
 
 
 def _problem_of(entry: Entry, before: LogId | None, time_ms: int) -> str | None:

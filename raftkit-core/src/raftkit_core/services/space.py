@@ -20,6 +20,7 @@ from raftkit_core.runtime.views import WriteLimitView
 from raftkit_core.runtime.write_limit import DISK_BYTES_PER_BYTE, NO_LIMIT, Limit
 from raftkit_core.services.host import ServiceHost
 from raftkit_core.services.jobs import Jobs
+from raftkit_core.storage.interface import RaftLogStorage
 from raftkit_core.types.ids import NodeId
 from raftkit_core.types.log_id import LogId, index_of
 from raftkit_core.types.operations import MeasureSpace, SpaceReport
@@ -70,6 +71,7 @@ class SpaceMonitor:
         self._warning: str | None = None
         self._is_refusing = False
         self._lacks_snapshot_space = False
+        self._measured_index = -1
         self._compact_at = 0.0
         self._compacted_bytes = 0
         """The size of the state at the last compaction."""
@@ -120,6 +122,20 @@ class SpaceMonitor:
             return disk.result()
         free_bytes, total_bytes = self.latest.free_bytes, self.latest.total_bytes
         return None if free_bytes is None or total_bytes is None else (free_bytes, total_bytes)
+
+    def _measure_log(self) -> None:
+        """Tell the snapshot policy what an entry takes on the disk beside its payload. For small writes that arrive one
+        at a time, that is most of the log."""
+        core, log_ids = self._core, self._core.engine.state.log
+        start = log_ids.first_index if core.worker.machine.durable else self._snapshot_index + 1
+        try:
+            size_bytes = sum(each.overhead_bytes(start) for each in self._adapters if isinstance(each, RaftLogStorage))
+        except Exception as error:
+            log.debug("node %s cannot measure its log: %r", self._id, error)
+            return
+        if size_bytes > 0 and start <= log_ids.last_index and log_ids.last_index != self._measured_index:
+            self._measured_index = log_ids.last_index
+            core.notify(core.engine.handle_entry_overhead, size_bytes // (log_ids.last_index + 1 - start))
 
     def _next_snapshot_bytes(self, state_bytes: int | None) -> int:
         """Estimate the size of the next snapshot. If the machine does not know its size, assume that it has kept every
@@ -193,6 +209,7 @@ class SpaceMonitor:
         while core.fatal is None:
             self._is_wanted.clear()
             seen = core.engine.state.log.last
+            self._measure_log()
             await self._update()
             self._report_changes()
             if self.latest.is_disk_low and self.latest.needed_bytes:

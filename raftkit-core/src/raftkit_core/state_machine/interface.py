@@ -257,6 +257,8 @@ class RaftStateMachine(UsesDisk, ABC, Generic[BatchT, ResultsT]):
       its batch or restore. After a failed ``apply``, every later one raises ``StorageError`` too.
     - **M11** ``close`` is idempotent, also before ``open``. It releases the lock of this handle only, and ends every
       thread, file and connection. A closed durable machine raises ``StorageError`` instead of writing.
+    - **M12** The state that ``open`` of a durable machine finds is durable when it returns, unless
+      ``context.read_only`` is set. A killed process may have left it unsynced, and the node purges the log behind it.
     """
 
     name: ClassVar[str]

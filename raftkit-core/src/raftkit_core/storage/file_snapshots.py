@@ -72,12 +72,14 @@ class FileSnapshotStorage(RaftSnapshotStorage):
                 )
         self._owner, self._group = context.node_id, context.group
         _open_storages.add(self)
-        await in_thread(self._open)
+        await in_thread(self._open, context.read_only)
 
-    def _open(self) -> None:
-        with _translated("open", self.folder):
-            make_durable_folder(self.folder)
-            self._remove_leftovers()
+    def _open(self, read_only: bool) -> None:
+        if not read_only:
+            with _translated("open", self.folder):
+                make_durable_folder(self.folder)  # also syncs the name of the published snapshot (clause N5)
+            with contextlib.suppress(OSError):  # they only take space
+                self._remove_leftovers()
         path = self.folder / CURRENT
         self._current = None
         with _translated("open", path):
@@ -170,6 +172,17 @@ class FileSnapshotStorage(RaftSnapshotStorage):
     def local_folder(self) -> Path:
         return self.folder
 
+    async def scrub(self) -> bool:
+        self._check_open("write")
+        await in_thread(self._remove_unpublished)
+        return True
+
+    def _remove_unpublished(self) -> None:
+        with _translated("write", self.folder):
+            for path in [*self.folder.glob("*.tmp"), *self.folder.glob("*.part")]:
+                path.unlink()
+            sync_folder(self.folder)
+
     async def free_bytes(self) -> int | None:
         return await in_thread(self._free_bytes)
 
@@ -193,6 +206,7 @@ class FileSnapshotStorage(RaftSnapshotStorage):
             sink.path.replace(self.folder / CURRENT)
             self._current = found
             sync_folder(self.folder)
+        with contextlib.suppress(OSError):  # they only take space
             for part in self.folder.glob("*.part"):  # partial transfers of older snapshots will not be resumed
                 part.unlink()
         return found

@@ -51,13 +51,17 @@ class LogState(msgspec.Struct, frozen=True):
 
 
 class StorageInfo(msgspec.Struct, frozen=True):
-    """Description of a store for people: adapter, location, size, and what "durable" means there."""
+    """Description of a store for people: adapter, location, size, and what "durable" means there.
+
+    ``dropped`` describes an incomplete last write that ``open`` has found and left out of the log.
+    """
 
     adapter: str
     location: str
     size_bytes: int
     durability: str
     details: dict[str, str] = {}
+    dropped: str = ""
 
 
 class RaftLogStorage(UsesDisk, ABC):
@@ -65,7 +69,8 @@ class RaftLogStorage(UsesDisk, ABC):
     of which node and cluster the data belongs to). The stored data is called the store, and an instance of this class
     is a handle on it.
 
-    The runtime calls one method at a time, except ``read`` and ``info``, which may overlap anything.
+    The runtime calls one method at a time, except ``read``, ``info`` and ``overhead_bytes``, which may overlap
+    anything.
 
     - **L1** ``open`` takes an exclusive lock before it reads or repairs anything. The lock ends with ``close`` or with
       its process. A second opener, in any process, changes nothing and is refused at once with ``StorageLocked``, whose
@@ -93,6 +98,8 @@ class RaftLogStorage(UsesDisk, ABC):
       handle only, and ends every thread, file and connection. A closed handle raises ``StorageError``.
     - **L12** If ``context.creates`` is False, ``open`` creates no store: where there is none, it returns None or raises
       ``StorageError``. An existing store opens as usual.
+    - **L13** What ``open`` finds is durable when it returns, unless ``context.read_only`` is set. A killed process may
+      have left a write or the name of a file unsynced, and the node acknowledges whatever it finds.
     """
 
     takes_columns: ClassVar[bool] = False
@@ -147,6 +154,13 @@ class RaftLogStorage(UsesDisk, ABC):
             size_bytes += payload_bytes(entries)
             start += len(entries)
         return size_bytes
+
+    def overhead_bytes(self, start: int) -> int:
+        """Estimate, without IO, how much more of the disk than their payloads the entries from ``start`` on take.
+
+        The snapshot policy counts these bytes too, if the storage has a ``local_folder``.
+        """
+        return 0
 
     @abstractmethod
     def write(self, batch: LogBatch) -> Awaitable[None] | None:
@@ -221,6 +235,8 @@ class RaftSnapshotStorage(UsesDisk, ABC):
     - **N2** Publishing is monotonic: a snapshot older than the current one is dropped, and the current one returned.
     - **N3** A transfer resumes by snapshot id and offset; bytes are checked as a whole before they are published.
     - **N4** A damaged snapshot is found when opened and is a ``StorageCorrupt``.
+    - **N5** The snapshot that ``open`` finds is durable when it returns, unless ``context.read_only`` is set. A killed
+      process may have left it unsynced, and the node purges the log that it covers.
     """
 
     @abstractmethod

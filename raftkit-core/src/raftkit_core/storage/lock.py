@@ -59,6 +59,7 @@ class StoreLock:
         self._store = store
         self._holder: Holder | None = None
         self._is_new = False
+        self._is_reader = False
 
     def acquire(self, node_id: NodeId) -> None:
         """Take the lock or fail, without waiting for its release. It works on a full disk if the lock file exists.
@@ -66,10 +67,18 @@ class StoreLock:
         Raises: StorageLocked (naming the holder), StorageError (the lock file cannot be created).
         """
         close_in_children(self)
+        self._is_reader = False
         self.descriptor = self._locked_file(node_id)
         self._holder = Holder(node_id, os.getpid(), socket.gethostname())
-        before = _read_record(self.descriptor)
-        self.save_notes({name: value for name, value in before.items() if name not in Holder.__struct_fields__})
+        self.save_notes(_read_notes(self.descriptor))
+
+    def acquire_to_read(self, node_id: NodeId) -> None:
+        """Like :meth:`acquire`, but leave the lock file as it is, so that it also works on a read-only disk. Other
+        readers may hold the lock too."""
+        close_in_children(self)
+        self._is_reader = True
+        self.descriptor = self._locked_file(node_id)
+        self.notes = _read_notes(self.descriptor)
 
     def save_notes(self, notes: dict[str, Any], *, sync: bool = False) -> None:
         """Keep a little JSON data (about 200 bytes) in the lock file for the next holder, also across a crash. With
@@ -92,7 +101,7 @@ class StoreLock:
         while True:
             try:
                 self._is_new = not self.path.exists()
-                fd = os.open(self.path, os.O_RDWR | os.O_CREAT, 0o600)
+                fd = os.open(self.path, (os.O_RDONLY if self._is_reader else os.O_RDWR) | os.O_CREAT, 0o600)
             except OSError as error:
                 raise StorageError(
                     f"cannot create the lock file {self.path}: {error.strerror or error}",
@@ -100,7 +109,7 @@ class StoreLock:
                     hint=f"check that {self.path.parent} exists and that this user may write there",
                 ) from error
             try:
-                _lock(fd)
+                _lock(fd, shared=self._is_reader)
             except OSError as error:
                 try:
                     raise self._refusal(fd, node_id) from error
@@ -116,10 +125,10 @@ class StoreLock:
         if fd is None:
             return
         try:
-            if withdraw and self._is_new:
+            if (withdraw or self._is_reader) and self._is_new:
                 with suppress(OSError):  # Windows cannot remove an open file
                     self.path.unlink()
-            if not self.notes:
+            if not self.notes and not self._is_reader:
                 with suppress(OSError):
                     os.ftruncate(fd, 0)
         finally:
@@ -135,6 +144,14 @@ class StoreLock:
             os.close(fd)
 
     def _refusal(self, fd: int, node_id: NodeId) -> StorageLocked:
+        with suppress(OSError):
+            _lock(fd, shared=True)
+            _unlock(fd)
+            return StorageLocked(
+                f"{self._store} is held by a command that reads it, such as raftkit storage verify",
+                verb="open",
+                hint=f"try again when that has ended; find it with: fuser {self.path}",
+            )
         deadline = time.monotonic() + NAME_WAIT_S
         while (holder := _read_holder(fd)) is None and time.monotonic() < deadline:
             time.sleep(0.01)
@@ -168,6 +185,10 @@ def _read_record(fd: int) -> dict[str, Any]:
         return msgspec.json.decode(read_at(fd, 4096, 0), type=dict[str, Any])
     except (OSError, ValueError, RecursionError):
         return {}
+
+
+def _read_notes(fd: int) -> dict[str, Any]:
+    return {name: value for name, value in _read_record(fd).items() if name not in Holder.__struct_fields__}
 
 
 def _read_holder(fd: int) -> Holder | None:
@@ -215,7 +236,7 @@ def _processes_with(path: Path) -> set[int]:
 if sys.platform == "win32":
     import msvcrt
 
-    def _lock(fd: int) -> None:
+    def _lock(fd: int, *, shared: bool) -> None:
         os.lseek(fd, _LOCK_BYTE, os.SEEK_SET)
         msvcrt.locking(fd, msvcrt.LK_NBLCK, 1)
 
@@ -226,8 +247,8 @@ if sys.platform == "win32":
 else:
     import fcntl
 
-    def _lock(fd: int) -> None:
-        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    def _lock(fd: int, *, shared: bool) -> None:
+        fcntl.flock(fd, (fcntl.LOCK_SH if shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
 
     def _unlock(fd: int) -> None:
         fcntl.flock(fd, fcntl.LOCK_UN)

@@ -16,8 +16,9 @@ class AdapterContext:
     """Describes the node for which a factory creates a storage, network or state machine. Factories must do no IO.
 
     ``data_dir`` is the node's own folder, or None for a node that keeps nothing on disk. ``security`` is for
-    transports. ``creates`` is False for a tool that only inspects stored data: nothing missing is created, and ``open``
-    may raise StorageError instead.
+    transports. ``creates`` is False for a tool that works on existing data: nothing missing is created, and ``open``
+    may raise StorageError instead. ``read_only`` is True if the tool only inspects that data: it calls no method that
+    writes, and ``open`` and ``close`` should repair and delete nothing.
     """
 
     def __init__(
@@ -30,6 +31,7 @@ class AdapterContext:
         data_dir: Path | None = None,
         security: Security | None = None,
         creates: bool = True,
+        read_only: bool = False,
     ) -> None:
         self.node_id = node_id
         self.cluster = cluster
@@ -38,6 +40,7 @@ class AdapterContext:
         self.clock = clock
         self.security = Security() if security is None else security
         self.creates = creates
+        self.read_only = read_only
 
 
 def set_plugin_version(adapter: object, version: str | None) -> None:

@@ -23,6 +23,11 @@ class UsesDisk:
     async def release_disk_space(self) -> None:
         """Return the space of deleted data to the file system. Called on a nearly full disk; writes continue."""
 
+    async def scrub(self) -> bool:
+        """Rewrite the stored data so that nothing purged or deleted is left in it, and return True. The default returns
+        False. ``raftkit storage scrub`` calls it on the opened adapter of a stopped node. A crash must lose nothing."""
+        return False
+
 
 class Space(msgspec.Struct, frozen=True, kw_only=True):
     """The disk space and state size of one node in bytes; a field is None if its value is unknown.

@@ -10,6 +10,7 @@ import errno
 import os
 import sys
 import tempfile
+from contextlib import suppress
 from pathlib import Path
 
 if sys.platform != "win32":
@@ -69,11 +70,18 @@ def sync_folder(folder: Path) -> None:
 
 
 def make_durable_folder(folder: Path) -> None:
-    """Create ``folder`` and its missing parents durably. Only ``folder`` itself gets mode 0700."""
-    missing = [path for path in (folder, *folder.parents) if not path.exists()]
+    """Create ``folder`` and its missing parents. Only ``folder`` itself gets mode 0700.
+
+    Its path and the names in it are durable afterwards, also if a killed process has made them and not synced them.
+    """
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-    for path in missing:
-        sync_folder(path.parent)
+    folder = folder.resolve()
+    for path in (folder, *folder.parents):
+        if os.access(path, os.W_OK):  # otherwise this user has made no name in it
+            with suppress(PermissionError):  # a parent may be unreadable
+                sync_folder(path)
+        if os.path.ismount(path):
+            break
 
 
 def write_durably(path: Path, content: bytes) -> None:

@@ -57,6 +57,7 @@ class SnapshotHandler:
         self._due_at_bytes = 0
         """The value of ``log_sizes.total`` at which to check the snapshot policy's byte limit again. The limit cannot
         be reached earlier."""
+        self._entry_overhead_bytes = 0
 
     @property
     def purge_upto(self) -> LogId | None:
@@ -69,6 +70,11 @@ class SnapshotHandler:
         if self._parts.state.snapshot is not None:
             self.plan_purge()
             self.try_purge(now)
+
+    def set_entry_overhead(self, size_bytes: int) -> None:
+        """Let the policy count ``size_bytes`` for each entry in addition to its payload."""
+        self._entry_overhead_bytes = size_bytes
+        self._due_at_bytes = 0
 
     def check_policy(self, *, after_build: bool = False) -> None:
         """Build a snapshot if the policy asks for one at this commit.
@@ -96,8 +102,12 @@ class SnapshotHandler:
             sizes = self._parts.state.log_sizes
             if sizes.total < self._due_at_bytes:
                 return False
-            missing = max(policy.minimum_bytes, self._snapshot_bytes()) - sizes.after(since)
-            self._due_at_bytes = sizes.total + missing
+            payload = sizes.after(since)
+            overhead = self._entry_overhead_bytes * max(self._parts.state.log.last_index - since, 0)
+            missing = max(policy.minimum_bytes, self._snapshot_bytes()) - payload - overhead
+            # `sizes` counts only the payloads' share of the missing bytes.
+            share = (payload + 1) / (payload + 1 + max(overhead, self._entry_overhead_bytes))
+            self._due_at_bytes = sizes.total + int(missing * share)
             return missing <= 0
         return False
 

@@ -16,8 +16,9 @@ SEGMENT_BYTES_MAX = 8 * 1024 * 1024
 """Each segment is twice as large as the one before it, up to this size. Only a larger record makes it larger."""
 FREE_SHARE_MAX = 1 / 32
 """On a nearly full disk, a new segment takes at most this share of the free space."""
-_ZEROS_BYTES = 16 * 1024
-"""Linux may cache a file in pieces as large as the writes that made it, and counts a whole piece for each change."""
+_ZEROS_BYTES = 64 * 1024
+"""Linux may cache a file in pieces as large as the writes that made it, and counts a whole piece for each change.
+Smaller writes would wait for the interpreter's lock too often."""
 _NAME = re.compile(r"([0-9]{8,20})\.seg")
 
 
@@ -46,9 +47,17 @@ class SegmentFiles:
         """The numbers of the segment files that exist."""
         return sorted(int(found[1]) for name in os.listdir(self._folder) if (found := _NAME.fullmatch(name)))
 
+    def scratch_files(self) -> list[Path]:
+        """The files that a crash has left while the manifest or a segment was replaced."""
+        return [*self._folder.glob(".manifest.*"), *self._folder.glob(".*.seg.*")]
+
+    def has_room(self) -> bool:
+        """Whether the smallest segment fits on the disk with a wide margin."""
+        return self._affordable_bytes() >= SEGMENT_BYTES_MIN
+
     def can_shrink(self, size_bytes: int) -> bool:
-        """Whether a segment can be smaller than ``size_bytes``, and such a one fits on the disk with a wide margin."""
-        return size_bytes > SEGMENT_BYTES_MIN and self._affordable_bytes() >= SEGMENT_BYTES_MIN
+        """Whether a segment can be smaller than ``size_bytes``."""
+        return size_bytes > SEGMENT_BYTES_MIN
 
     def prepare(self, number: int, previous_bytes: int) -> None:
         """Begin to fill the spare, unless that has begun already."""

@@ -68,18 +68,22 @@ class SegmentLogStorage(RaftLogStorage):
     async def payload_bytes(self, start: int, stop: int) -> int:
         return await self._run(SegmentStore.payload_bytes, start, stop)
 
+    def overhead_bytes(self, start: int) -> int:
+        return 0 if self._thread is None else self._thread.store.overhead_bytes(start)
+
     async def info(self) -> StorageInfo:
-        size_bytes, details = 0, {}
+        size_bytes, details, dropped = 0, {}, ""
         if self._thread is not None:
             manifest, state = self._thread.store.manifest, self._thread.store.state
             size_bytes = manifest.active_bytes + sum(segment.size_bytes for segment in manifest.sealed)
+            dropped = self._thread.store.dropped
             details = {
                 "segments": str(len(manifest.sealed) + bool(manifest.active)),
                 "purged": str(state.last_purged or "-"),
                 "last": str(state.last_log_id or "-"),
             }
         durability = "every write is synced to the disk before it returns"
-        return StorageInfo("segments", str(self._folder), size_bytes, durability, details)
+        return StorageInfo("segments", str(self._folder), size_bytes, durability, details, dropped)
 
     def local_folder(self) -> Path:
         return self._folder
@@ -87,6 +91,10 @@ class SegmentLogStorage(RaftLogStorage):
     async def release_disk_space(self) -> None:
         if self._thread is not None:
             await self._run(SegmentStore.shrink)
+
+    async def scrub(self) -> bool:
+        await self._run(SegmentStore.scrub)
+        return True
 
     def _run(self, method: Callable[..., T], *arguments: object) -> asyncio.Future[T]:
         if self._thread is None:

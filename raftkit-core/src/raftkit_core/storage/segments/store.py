@@ -6,6 +6,7 @@ changed in place. Opening reads the manifest and the active segment, however lon
 
 from __future__ import annotations
 
+import logging
 import os
 import secrets
 from collections.abc import Generator, Iterator
@@ -29,7 +30,16 @@ from raftkit_core.types.adapter import AdapterContext
 from raftkit_core.types.entry import Entry, payload_bytes
 from raftkit_core.types.identity import StoreIdentity
 from raftkit_core.types.log_id import LogId, index_of, next_index
-from raftkit_core.util.durable_files import make_durable_folder, open_file, sync_data, sync_folder, write_at
+from raftkit_core.util.durable_files import (
+    make_durable_folder,
+    open_file,
+    sync_data,
+    sync_folder,
+    write_at,
+    write_durably,
+)
+
+log = logging.getLogger("raftkit.storage")
 
 MARK_BYTES = 64 * 1024
 """The distance between two marks. A read skips at most so many bytes of records before it finds its first entry."""
@@ -41,9 +51,12 @@ class SegmentStore:
 
     def __init__(self, folder: Path, context: AdapterContext) -> None:
         self.state = LogState()
+        self.dropped = ""
+        """Describes the torn record that the log ended with when it was opened."""
         # Every byte of the salt has several bits set, so that no head of a record is nearly blank.
         salt = bytes(byte | 0x85 for byte in secrets.token_bytes(4))
         self.manifest = Manifest(context.node_id, context.group, salt)
+        self._is_manifest_saved = True
         self._folder = folder
         self._context = context
         self._is_migration_target = is_moving.get()
@@ -65,8 +78,9 @@ class SegmentStore:
         with self._guard.translating("open"):
             if not self._folder.is_dir():
                 self._check_may_create()
-                make_durable_folder(self._folder)
-            self._lock.acquire(self._context.node_id)
+                self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+            acquire = self._lock.acquire_to_read if self._context.read_only else self._lock.acquire
+            acquire(self._context.node_id)
             try:
                 self._load()
             except BaseException:
@@ -83,7 +97,7 @@ class SegmentStore:
                 verb="open",
                 hint=f"put the whole folder back, or mount its disk; otherwise {rejoin_hint(node_id)}",
             )
-        if not self._context.creates:
+        if self._context.read_only or not self._context.creates:
             raise StorageError(
                 f"there is no store of {node_id} at {self._folder}",
                 verb="open",
@@ -99,15 +113,20 @@ class SegmentStore:
         else:
             with self._reading(self._manifest_path, "open"):
                 self._adopt(read_manifest(self._manifest_path))
-        self._put_placeholder()
-        if is_new:
-            sync_folder(self._folder.parent)
-            self._save(self.manifest)
-        sync_folder(self._folder)  # a killed process may have replaced the manifest without this sync
-        if self.manifest.active:
-            with self._reading(self._files.path(self.manifest.active), "open"):
-                self._load_active()
+        tail = self._load_active() if self.manifest.active else None
         self._check_files()
+        if self._context.read_only:
+            return
+        self._put_placeholder()
+        make_durable_folder(self._folder)  # a killed process may have replaced the manifest without a sync
+        if is_new:
+            self._save(self.manifest)
+        if self.dropped:
+            log.warning("dropping %s; the log ends at %s", self.dropped, self.state.last_log_id)
+        if tail is not None:
+            self._continue_active(*tail)
+        with self._freeing_space():
+            self._delete_leftovers()
         if self._context.creates:
             self._update_marker()
 
@@ -127,53 +146,71 @@ class SegmentStore:
             )
         self.manifest = replace(found, node_id=node_id, group=group)
 
-    def _load_active(self) -> None:
+    def _load_active(self) -> tuple[bytes, int]:
+        """Read the active segment. Returns the bytes that make its end durable, and their offset.
+
+        After a crash or a failed sync, the last record may be only in the system's cache, so it must be written again.
+        The remains of a torn record must be blanked, because they would make the next torn record look damaged.
+        """
         manifest = self.manifest
-        path = self._files.path(manifest.active)
-        _check_size(path, manifest.active_bytes)
-        self._framing = Framing(manifest.salt, manifest.active)
-        content = path.read_bytes()
-        file, last = BytesIO(content), 0
-        while True:
-            try:
-                record, end = self._framing.read(file, self._end)
-            except Damage:
-                if self._end < max(manifest.synced_bytes, 1) or not self._framing.is_end(content, self._end):
-                    raise
-                break
-            last = self._end
-            self._note(record, end, sum(sum(map(len, run.payloads)) for run in record.runs))
-        self._descriptor = open_file(path, os.O_WRONLY)
+        self._reset_active()
+        with self._reading(self._files.path(manifest.active), "open") as path:
+            _check_size(path, manifest.active_bytes)
+            content = path.read_bytes()
+            file, last = BytesIO(content), 0
+            while True:
+                try:
+                    record, end = self._framing.read(file, self._end)
+                except Damage:
+                    if self._end < max(manifest.synced_bytes, 1) or not self._framing.is_end(content, self._end):
+                        raise
+                    break
+                last = self._end
+                self._note(record, end, sum(sum(map(len, run.payloads)) for run in record.runs))
         used = max(len(content.rstrip(b"\0")), self._end)
-        if used > manifest.synced_bytes:
-            # After a crash or a failed sync, the last record may be only in the system's cache, so write it again.
-            # Also blank the remains of a torn record, which would make the next torn record look damaged.
-            write_at(self._descriptor, content[last : self._end].ljust(used - last, b"\0"), last)
+        if used > self._end:
+            self.dropped = f"an incomplete record of {used - self._end} bytes at byte {self._end} of {path}"
+        return content[last : self._end].ljust(used - last, b"\0") if used > manifest.synced_bytes else b"", last
+
+    def _reset_active(self) -> None:
+        self._framing = Framing(self.manifest.salt, self.manifest.active)
+        self._end, self._marks, self._payload_bytes = 0, [], 0
+
+    def _continue_active(self, tail: bytes, offset: int) -> None:
+        """Open the active segment for writing. The arguments are the result of :meth:`_load_active`."""
+        self._descriptor = open_file(self._files.path(self.manifest.active), os.O_WRONLY)
+        if tail:
+            write_at(self._descriptor, tail, offset)
             sync_data(self._descriptor)
 
     def _check_files(self) -> None:
-        """Check that no segment is lost, and delete what an interrupted purge or change of segments has left."""
+        """Check that no segment is lost, and that the manifest lists the newest one."""
         manifest = self.manifest
         needed = self._needed()
         for segment in needed:
             with self._reading(self._files.path(segment.number), "open") as path:
                 _check_size(path, segment.size_bytes)
         self.manifest = replace(manifest, sealed=needed)
-        unneeded = set(self._files.numbers()) - {manifest.active, *(segment.number for segment in needed)}
-        for number in sorted(unneeded, reverse=True):
+        for number in reversed(self._files.numbers()):
             with self._reading(self._files.path(number), "open") as path:
                 if number > manifest.active and Framing(manifest.salt, number).has_record_after(path.read_bytes(), 0):
                     raise Damage("it has records, but the manifest is older and does not list it")
-                path.unlink()
-        for scratch in self._folder.glob(f".{self._manifest_path.name}.*"):
-            scratch.unlink()
+
+    def _delete_leftovers(self) -> None:
+        """Delete what an interrupted purge or change of segments has left."""
+        unneeded = set(self._files.numbers()) - {segment.number for segment in self._segments()}
+        for path in [*map(self._files.path, sorted(unneeded, reverse=True)), *self._files.scratch_files()]:
+            path.unlink()
 
     def close(self) -> None:
         """Record where the log ends, so that the next opener accepts no torn record before that. Idempotent."""
         try:
             if self._descriptor is not None:
                 with suppress(StorageError), self._guard.writing():  # otherwise the next opener sees a crash
-                    self._files.discard_spare(self.manifest.active + 1)
+                    with self._freeing_space():
+                        self._files.discard_spare(self.manifest.active + 1)
+                    if self._payload_bytes:
+                        self._replace_purged_segment()
                     if self._end > self.manifest.synced_bytes:
                         self._save(replace(self.manifest, synced_bytes=self._end))
                     self._put_placeholder()  # the database that a migration has left there may be deleted by now
@@ -182,11 +219,14 @@ class SegmentStore:
 
     def _release(self, *, withdraw: bool) -> None:
         self._files.close()
+        self._close_active()
+        self._lock.release(withdraw=withdraw)
+
+    def _close_active(self) -> None:
         descriptor, self._descriptor = self._descriptor, None
         if descriptor is not None:
             with suppress(OSError):  # everything that was acknowledged has been synced
                 os.close(descriptor)
-        self._lock.release(withdraw=withdraw)
 
     # --- Writing ----------------------------------------------------------------------------------------------------
 
@@ -204,7 +244,7 @@ class SegmentStore:
     def _save(self, manifest: Manifest) -> None:
         write_manifest(self._manifest_path, manifest)
         give_to_folder_owner(self._manifest_path)
-        self.manifest = manifest
+        self.manifest, self._is_manifest_saved = manifest, True
 
     def _update_marker(self) -> None:
         """A retired store, such as one whose log has moved to another storage, may be deleted."""
@@ -218,6 +258,8 @@ class SegmentStore:
             return
         record = self._record_of(batch)
         try:
+            if not self._is_manifest_saved:
+                self._save(self.manifest)
             body = encode(record)
             if self._end + stored_bytes_max(body) > self.manifest.active_bytes:
                 self._begin_segment(self.manifest.active_bytes, stored_bytes_max(body))
@@ -271,37 +313,84 @@ class SegmentStore:
 
     def _begin_segment(self, previous_bytes: int, needed_bytes: int) -> None:
         """Seal the active segment. The next one is complete before the manifest names it, and gets batches only after
-        that. So a segment that the manifest names is never missing after a crash."""
+        that. So a segment that the manifest names is never missing after a crash. If this fails, no record is in
+        doubt, and the log can go on."""
         state, sealed, number = self.state, self._segments(), self.manifest.active + 1
         record = Record(state.vote, state.committed, state.last_purged, state.last_log_id, marks=self._marks)
         body = encode(record)
         size = self._files.take(number, previous_bytes, stored_bytes_max(body) + needed_bytes)
-        previous, self._descriptor = self._descriptor, open_file(self._files.path(number), os.O_WRONLY)
-        if previous is not None:
-            os.close(previous)
-        framing = Framing(self.manifest.salt, number)
-        framed = framing.framed(body, 0)
-        write_at(self._descriptor, framed, 0)
-        sync_data(self._descriptor)
-        self._save(replace(self.manifest, sealed=sealed, active=number, active_bytes=size, synced_bytes=len(framed)))
-        self._framing, self._end, self._marks, self._payload_bytes = framing, 0, [], 0
+        framed = Framing(self.manifest.salt, number).framed(body, 0)
+        descriptor = open_file(self._files.path(number), os.O_WRONLY)
+        try:
+            write_at(descriptor, framed, 0)
+            sync_data(descriptor)
+        except BaseException:
+            os.close(descriptor)
+            raise
+        self._close_active()
+        self._descriptor, self._is_manifest_saved = descriptor, False
+        self.manifest = replace(
+            self.manifest, sealed=sealed, active=number, active_bytes=size, synced_bytes=len(framed)
+        )
+        self._reset_active()
         self._note(record, len(framed), 0)
+        self._save(self.manifest)
         if sealed:
-            os.truncate(self._files.path(sealed[-1].number), sealed[-1].size_bytes)
+            with self._freeing_space():
+                os.truncate(self._files.path(sealed[-1].number), sealed[-1].size_bytes)
         self._delete_purged()
+
+    # --- Freeing space ----------------------------------------------------------------------------------------------
+
+    @contextmanager
+    def _freeing_space(self) -> Iterator[None]:
+        """Only log an error of the block, because no write depends on it."""
+        try:
+            yield
+        except OSError as error:
+            log.warning("%s keeps space that it no longer needs: %s", self._folder, error)
 
     def _delete_purged(self) -> None:
         sealed, needed = self.manifest.sealed, self._needed()
         self.manifest = replace(self.manifest, sealed=needed)
         for segment in sealed[: len(sealed) - len(needed)]:
-            self._files.path(segment.number).unlink(missing_ok=True)
+            with self._freeing_space():
+                self._files.path(segment.number).unlink(missing_ok=True)
 
     def shrink(self) -> None:
-        """Replace a large active segment by a small one, if all its entries are purged and there is room to do so."""
-        if self.state.last_log_id == self.state.last_purged and self._files.can_shrink(self.manifest.active_bytes):
-            with self._guard.writing():
+        """Give up a large active segment that is no longer needed."""
+        self._guard.check_writable()
+        if self._files.can_shrink(self.manifest.active_bytes):
+            self._replace_purged_segment()
+
+    def _replace_purged_segment(self) -> None:
+        """Replace the active segment by a small one, if all its entries are purged and there is room to do so."""
+        if self.state.last_log_id == self.state.last_purged and self._files.has_room():
+            with self._freeing_space():
                 self._files.discard_spare(self.manifest.active + 1)
                 self._begin_segment(0, 0)
+
+    def scrub(self) -> None:
+        """Copy the entries to a new segment, and delete all others. The first copied record truncates the log, so all
+        must appear at once: a complete file replaces the new segment."""
+        state, bodies = self.state, []
+        last = state.last_purged
+        while entries := self.read(next_index(last), next_index(state.last_log_id), MARK_BYTES):
+            last = entries[-1].log_id
+            bodies.append(encode(Record(state.vote, state.committed, state.last_purged, last, runs_of(entries))))
+        with self._guard.writing():
+            self._begin_segment(0, sum(map(stored_bytes_max, bodies)))
+            self._close_active()
+            path = self._files.path(self.manifest.active)
+            content = bytearray(path.read_bytes()[: self._end])
+            for body in bodies:
+                content += self._framing.framed(body, len(content))
+            write_durably(path, bytes(content).ljust(self.manifest.active_bytes, b"\0"))
+            give_to_folder_owner(path)
+            self._continue_active(*self._load_active())
+            self._save(replace(self.manifest, sealed=(), synced_bytes=self._end))
+            self._delete_leftovers()
+            sync_folder(self._folder)
 
     # --- Reading ----------------------------------------------------------------------------------------------------
 
@@ -331,6 +420,15 @@ class SegmentStore:
             for segment, first, end in self._spans(start, min(stop, next_index(self.state.last_log_id)))
         )
 
+    def overhead_bytes(self, start: int) -> int:
+        """See ``RaftLogStorage.overhead_bytes``. Any thread may call it."""
+        total, stop = 0, next_index(self.state.last_log_id)
+        for segment in reversed(self._segments()):
+            if (first := max(segment.first_index, start)) < stop:
+                total += (segment.size_bytes - segment.payload_bytes) * (stop - first) // (stop - segment.first_index)
+                stop = first
+        return total
+
     def _entries(self, start: int, stop: int) -> Generator[Entry, None, None]:
         for segment, index, end in self._spans(start, stop):
             marks = self._marks if segment.number == self.manifest.active else self._marks_of(segment.number)
@@ -353,9 +451,9 @@ class SegmentStore:
 
     def _segments(self) -> tuple[Segment, ...]:
         """All segments, with the active one as it is now."""
-        if not self._marks:
-            return ()
-        return (*self.manifest.sealed, Segment(self.manifest.active, self._marks[0][0], self._end, self._payload_bytes))
+        manifest = self.manifest
+        active = [Segment(manifest.active, first, self._end, self._payload_bytes) for first, _ in self._marks[:1]]
+        return (*manifest.sealed, *active)
 
     def _spans(self, start: int, stop: int) -> list[tuple[Segment, int, int]]:
         """The segments that hold the entries ``[start, stop)``, each with its part of that range."""

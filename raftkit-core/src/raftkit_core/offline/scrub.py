@@ -1,0 +1,46 @@
+"""Removes deleted data from the files of a stopped node."""
+
+from __future__ import annotations
+
+import msgspec
+
+from raftkit_core.errors import StorageError
+from raftkit_core.offline.store import OfflineStore, write_log
+from raftkit_core.runtime.recovery import fit_log_to_snapshot
+from raftkit_core.state_machine.interface import RaftStateMachine
+from raftkit_core.storage.interface import LogBatch
+from raftkit_core.types.adapter import AdapterContext
+from raftkit_core.types.log_id import index_of
+from raftkit_core.types.space import UsesDisk
+
+
+class Scrubbed(msgspec.Struct, frozen=True):
+    """What was deleted up to the log index ``index`` is gone, except from the ``unsupported`` parts of the store."""
+
+    index: int
+    unsupported: list[str]
+
+
+async def scrub_store(store: OfflineStore, machine: RaftStateMachine, context: AdapterContext, index: int) -> Scrubbed:
+    """Purge the log up to the snapshot, and let each adapter rewrite its data. After a crash, call it again.
+
+    Raises: StorageError, also if the snapshot is older than ``index``; nothing is purged then.
+    """
+    node_id, snapshot = context.node_id, await store.snapshots.current()
+    last = None if snapshot is None else snapshot.last_log_id
+    hint = f"start the node, let it catch up, and run: raftkit snapshot create --node {node_id}"
+    if last is None or last.index < index:
+        raise StorageError(f"{node_id} has no snapshot that reaches index {index}", subject="snapshot", hint=hint)
+    parts: dict[str, UsesDisk] = {"log": store.log, "snapshots": store.snapshots}
+    try:
+        if machine.durable:
+            parts["state machine"] = machine
+            await machine.open(context)
+            if index_of((await machine.applied_state()).applied) < last.index:
+                raise StorageError(f"the state of {node_id} is older than its snapshot", subject="snapshot", hint=hint)
+        state = await fit_log_to_snapshot(store.log, snapshot, await store.log.read_state(), node_id)
+        if index_of(state.last_purged) < last.index:
+            await write_log(store.log, LogBatch(purge_upto=last))
+        return Scrubbed(last.index, [name for name, part in parts.items() if not await part.scrub()])
+    finally:
+        await machine.close()
