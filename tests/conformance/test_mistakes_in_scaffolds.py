@@ -86,6 +86,15 @@ async def test_a_network_that_is_closed_during_serve_leaves_no_listener(scheme, 
     await check_released(tmp_path, before)
 
 
+def test_a_released_scaffold_that_does_not_sync_at_open_is_told_so_without_failing(kit_of):
+    mistake = MISTAKES["storage"]["open does not sync what it finds"]
+    kit = kit_of(planted("storage", mistake.edits))
+    del kit.syncs_at_open
+    [result] = run_kit(kit, only=lambda case: mistake.case in case)
+    assert result.is_not_shown
+    assert "data is lost" in result.text
+
+
 @pytest.mark.process
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("kind", MISTAKES)

@@ -11,6 +11,7 @@ from raftkit_core.testing.conformance.log_storage import LogStorageConformance, 
 class TestSegmentLogStorage(LogStorageConformance):
     url = "segments:log"
     python_files = True
+    syncs_at_open = True
 
     async def make_next_write_fail(self, storage):
         def fail(*_):

@@ -15,6 +15,7 @@ from raftkit_sqlite import SqliteLogStorage
 class TestSqliteLogStorage(LogStorageConformance):
     url = "sqlite:data/n1.db"
     python_files = True
+    syncs_at_open = True
     path: Path
 
     @pytest.fixture(autouse=True)

@@ -102,6 +102,7 @@ class TestReplicatedClass(StateMachineConformance):
 class TestSqliteKv(StateMachineConformance):
     url = "sqlite-kv:kv.db"
     python_files = True
+    syncs_at_open = True
 
     async def store_exists(self, opener: Opener) -> bool:
         return any(self.folder.iterdir())

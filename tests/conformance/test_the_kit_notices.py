@@ -9,6 +9,7 @@ import msgspec
 import pytest
 
 from raftkit_core import testing
+from raftkit_core.storage import file_snapshots
 from raftkit_core.testing.conformance.kit import case_names, clause_of, clauses_of
 from raftkit_core.testing.conformance.log_storage import FULL_IDENTITY
 from raftkit_core.testing.run_kit import run_kit, summary
@@ -39,7 +40,7 @@ def test_a_wrong_log_storage_fails_the_case_that_names_its_fault(adapter: type[R
 
 
 def test_a_correct_snapshot_storage_passes_every_case() -> None:
-    results = run_kit(WrongSnapshots)
+    results = run_kit(WrongSnapshots, only=lambda name: "_n5_" not in name)  # which needs files
     assert [result for result in results if result.outcome != "passed"] == []
 
 
@@ -48,6 +49,15 @@ def test_wrong_snapshots_fail_the_case_that_names_their_fault(adapter: type[Righ
     kit = type("Kit", (WrongSnapshots,), {"adapter": adapter})
     results = run_kit(kit, only=lambda name: name == WRONG_SNAPSHOTS[adapter])
     assert any(result.outcome == "failed" for result in results), summary(results)
+
+
+def test_snapshot_files_whose_folder_is_not_synced_at_open_fail(monkeypatch) -> None:
+    make = file_snapshots.make_durable_folder
+    monkeypatch.setattr(file_snapshots, "make_durable_folder", lambda folder: folder.exists() or make(folder))
+    hooks = {"url": "file:snapshots", "python_files": True, "syncs_at_open": True}
+    [result] = run_kit(type("Kit", (testing.SnapshotStorageConformance,), hooks), only=lambda name: "_n5_" in name)
+    assert result.outcome == "failed"
+    assert "a start and a power loss" in result.text
 
 
 def test_every_clause_has_cases_and_every_case_its_clause() -> None:

@@ -23,7 +23,14 @@ REMOVED = "l2_every_promise_holds"
 LOCK = "self._lock.acquire(context.node_id)"
 MKDIR = "self.path.parent.mkdir(parents=True, exist_ok=True)"
 
+ONLY_NEW_FOLDERS = (
+    "make_durable_folder(self.path.parent)",
+    "self.path.parent.exists() or make_durable_folder(self.path.parent)",
+)
+
 STORAGE = {
+    "open does not sync what it finds": found_by("l13_what_a_start", "os.fsync(self._descriptor)  # a killed", "#"),
+    "a folder that exists counts as durable": found_by("l13_what_a_start", *ONLY_NEW_FOLDERS),
     "no sync": found_by("l2_entries_survive_a_power", SYNC, "        self._size += len(data)"),
     "the name of a new file is not synced": found_by(
         "l2_an_identity_survives", "sync_folder(self.path.parent)  #", "#"
@@ -337,6 +344,7 @@ MACHINE = {
         "except BaseException:\n            with suppress",
         "except Exception:\n            with suppress",
     ),
+    "a folder that exists counts as durable": found_by("m12_what_a_start", *ONLY_NEW_FOLDERS),
     "a restore keeps old records": found_by("m5_a_restore_sets", 'db.execute("DELETE FROM raft_records")', "pass"),
     "a command reads the day": found_by(
         "m1_another_process", EXECUTE, "    _add(db, 'days', int(__import__('time').time() // 86400))\n" + EXECUTE

@@ -16,13 +16,24 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from types import TracebackType
-from typing import Any, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 from raftkit_core.testing.sqlite_commits import SqliteCommits
 
 Files: TypeAlias = dict[Path, bytes | None]
 """The content of each file below a folder, and None for each subfolder. Parents come first."""
 SECTOR_BYTES = 512
+_Key: TypeAlias = tuple[int, int]
+"""A device and an inode."""
+
+
+class Killed(NamedTuple):
+    """The ``files`` that a killed process leaves, with their ``keys``, and the synced ``contents`` and ``names``."""
+
+    files: Files
+    keys: dict[Path, _Key]
+    contents: dict[_Key, bytes]
+    names: dict[_Key, dict[str, _Key]]
 
 
 class UnsyncedFiles:
@@ -31,9 +42,10 @@ class UnsyncedFiles:
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
+        self._parents = {_key(parent.stat()) for parent in folder.resolve().parents}
         self._lock = threading.Lock()
-        self._contents: dict[tuple[int, int], bytes] = {}
-        self._names: dict[tuple[int, int], dict[str, tuple[int, int]]] = {}
+        self._contents: dict[_Key, bytes] = {}
+        self._names: dict[_Key, dict[str, _Key]] = {}
         self._kept_open: list[int] = []
         self._survivors: Files | None = None
         self._real: dict[str, Callable[[int], None]] = {}
@@ -71,19 +83,38 @@ class UnsyncedFiles:
             self._collect(self.folder, _key(os.stat(self.folder)), survivors)
         return survivors
 
+    def killed(self) -> Killed | None:
+        """Return what a kill would leave now; None if another thread writes, so that no copy is of one moment."""
+        with self._lock, suppress(FileNotFoundError):
+            files = files_in(self.folder)
+            keys = {path: _key(path.stat()) for path in (self.folder, *files)}
+            if files == files_in(self.folder):
+                return Killed(files, keys, dict(self._contents), {key: dict(each) for key, each in self._names.items()})
+        return None
+
+    def continue_after(self, killed: Killed) -> None:
+        """Put back the files that a kill has left. What was unsynced then is unsynced again."""
+        put_back(self.folder, killed.files)
+        new_keys = {key: _key(path.stat()) for path, key in killed.keys.items()}
+        self._kept_open += [os.open(path, os.O_RDONLY) for path in killed.keys]
+
+        def renewed(key: _Key) -> _Key:
+            return new_keys.get(key, (-1, key[1]))  # a deleted file must not share its key with a new one
+
+        self._contents = {renewed(key): content for key, content in killed.contents.items()}
+        self._names = {renewed(key): {} for path, key in killed.keys.items() if path.is_dir()}
+        for key, names in killed.names.items():
+            self._names[renewed(key)] = {name: renewed(child) for name, child in names.items()}
+
     def crash_states(self, descriptor: int | None) -> dict[str, Files]:
         """Return the files that a crash may leave at this moment, for each kind of crash. ``descriptor`` is that of the
         file that is about to be synced."""
-        now = files_in(self.folder)
-        synced = self._synced_files()
+        synced, killed = self._synced_files(), self.killed()
+        if killed is None:
+            return {"a power loss": synced}
+        now, keys = killed.files, killed.keys
         named: Files = {}
         states = {"a kill": now, "a power loss": synced, "a power loss that keeps the names of files": named}
-        try:
-            keys = {path: _key(path.stat()) for path in now}
-        except FileNotFoundError:
-            keys = {}
-        if len(keys) != len(now) or now != files_in(self.folder):
-            return {"a power loss": synced}  # another thread writes, so the copy is not of one moment
         for path, content in now.items():
             if content is None:
                 named[path] = None
@@ -102,6 +133,8 @@ class UnsyncedFiles:
     def _watched(self, sync: Callable[[int], None]) -> Callable[[Any], None]:
         def watched(descriptor: Any) -> None:
             number = descriptor if isinstance(descriptor, int) else descriptor.fileno()
+            if _key(os.fstat(number)) in self._parents:
+                return
             self.before_sync(number)
             sync(descriptor)
             with self._lock:
@@ -127,7 +160,7 @@ class UnsyncedFiles:
         with self._lock:
             self._names.setdefault(_key(path.parent.stat()), {})[path.name] = _key(path.stat())
 
-    def _collect(self, path: Path, key: tuple[int, int], survivors: Files) -> None:
+    def _collect(self, path: Path, key: _Key, survivors: Files) -> None:
         for name, child in self._names.get(key, {}).items():
             if child in self._names:
                 survivors[path / name] = None
@@ -135,7 +168,7 @@ class UnsyncedFiles:
             else:
                 self._add_file(path / name, child, survivors)
 
-    def _add_file(self, path: Path, key: tuple[int, int], survivors: Files) -> None:
+    def _add_file(self, path: Path, key: _Key, survivors: Files) -> None:
         database = self._sqlite.durable_files(path, key)
         survivors.update({path: self._contents.get(key, b"")} if database is None else database)
 
@@ -173,7 +206,7 @@ def _torn(old: bytes, new: bytes) -> list[bytes]:
     return [new[:end] + old[end:] for end in sorted({*changed[1:2], *changed[1:][-1:]})]
 
 
-def _key(found: os.stat_result) -> tuple[int, int]:
+def _key(found: os.stat_result) -> _Key:
     return (found.st_dev, found.st_ino)
 
 
@@ -183,3 +216,6 @@ def _read_whole(descriptor: int, size: int) -> bytes:
     except OSError:  # the descriptor is write-only, so reopen the file for reading
         with open(f"/proc/self/fd/{descriptor}", "rb") as handle:
             return handle.read()
+
+
+__all__ = ["Killed"]

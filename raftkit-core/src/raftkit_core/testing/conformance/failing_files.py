@@ -6,6 +6,7 @@ import errno
 import os
 import stat
 import sys
+from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
@@ -14,6 +15,8 @@ from typing import Any
 
 import pytest
 
+REPEATS_MAX = 3
+"""Of a series of equal calls on one file, such as the writes that fill it, only so many are counted."""
 LOCKS = ("flock", "lockf")
 OPERATIONS = (
     *("open", "write", "writev", "pwrite", "pwritev", "fsync", "fdatasync"),
@@ -36,13 +39,15 @@ def watched_operations(folder: Path, before: Callable[[int], object]) -> Iterato
     """Count the calls of ``os`` and ``fcntl`` on descriptors of files and on paths below ``folder``, and pass the
     number of each to ``before``, in the calling thread. Yields the names of the calls so far."""
     calls: list[str] = []
+    recent: deque[tuple[str, object]] = deque(maxlen=REPEATS_MAX)
 
     def counted(name: str, real: Callable[..., Any], target: Any, *more: Any, **options: Any) -> Any:
         if isinstance(target, int):
             is_counted = stat.S_IFMT(os.fstat(target).st_mode) in (stat.S_IFREG, stat.S_IFDIR)
         else:
             is_counted = Path(target).is_relative_to(folder) if isinstance(target, str | Path) else name in LOCKS
-        if is_counted:
+        if is_counted and recent.count((name, target)) < REPEATS_MAX:
+            recent.append((name, target))
             calls.append(name)
             before(len(calls) - 1)
         return real(target, *more, **options)

@@ -23,6 +23,7 @@ import pytest
 from raftkit_core.clock import SystemClock
 from raftkit_core.errors import StorageError, StorageLocked
 from raftkit_core.plugins import load_plugins
+from raftkit_core.testing.conformance.double_faults import Use, loss_after_kill
 from raftkit_core.testing.power import UnsyncedFiles, files_in, put_back
 from raftkit_core.types.adapter import AdapterContext
 from raftkit_core.types.ids import DEFAULT_GROUP, NodeId
@@ -73,6 +74,10 @@ class ConformanceKit:
     python_files: bool = False
     """Set it to True if the adapter writes only to files below ``folder``, through Python's ``os`` or
     ``sqlite3.connect``. Then the kit simulates power losses, and crashes in the middle of a write.
+    """
+    syncs_at_open: bool = False
+    """Set it to True if ``open`` syncs what it finds. Otherwise data that is lost by a kill, a start and then a power
+    loss does not fail its case, but is reported as not shown.
     """
 
     @pytest.fixture(autouse=True)
@@ -148,6 +153,28 @@ class ConformanceKit:
                 await adapter.close()
             is_created = folder.exists()
         assert folder.exists() == is_created, "a power loss takes the new folder: sync the parent of each one"
+
+    async def _check_double_fault(
+        self, kind: str, opener: Callable[[], Any], context: AdapterContext, fill: Use, read: Use
+    ) -> None:
+        """Assert that a power loss takes nothing that the adapter has found after a kill. If the adapter can create its
+        ``data_dir``, it is also killed while it does so."""
+        self._watched_files()
+        loss = await loss_after_kill(self.folder, opener, context, fill, read)
+        if loss is None and self._last_url() is not None:
+            put_back(self.folder, {})
+            make, context = self._maker_in(self.folder / "new" / "data", kind)
+            try:
+                loss = await loss_after_kill(self.folder, make, context, fill, read)
+            except StorageError:
+                if (self.folder / "new").exists():
+                    raise
+        if loss is not None and not self.syncs_at_open:
+            not_shown(
+                f"that open syncs what it finds, because data is lost: {loss}",
+                "syncs_at_open = True  # once open syncs the store's files, and calls make_durable_folder",
+            )
+        assert loss is None, loss
 
     @contextmanager
     def _life(self) -> Iterator[Callable[[], None]]:

@@ -197,6 +197,16 @@ class LogCrashCases(LogStorageCase):
 
         await crashes.check_each(check)
 
+    @pytest.mark.process  # no process, but too slow for every run
+    async def test_l13_what_a_start_finds_after_a_kill_survives_a_power_loss(self) -> None:
+        async def fill(storage: RaftLogStorage) -> None:
+            await storage.save_identity(identity())
+            await write(storage, LogBatch(vote(1), entries=entries(1, 0, 6)))
+            await write(storage, LogBatch(vote(2), 4, entries=entries(2, 4, 8)))
+            await write(storage, LogBatch(purge_upto=log_id(1, 2)))
+
+        await self._check_double_fault("log_storage", self.opener(), context(), fill, Log.of)
+
     async def test_l3_a_crash_during_a_write_leaves_the_first_parts_of_its_batch(self) -> None:
         await self._crash_during(self.opener(), *_batches_after(Log(), 2))
 

@@ -12,7 +12,7 @@ import msgspec
 import pytest
 
 from raftkit_core.errors import StorageError
-from raftkit_core.state_machine.interface import AppliedState
+from raftkit_core.state_machine.interface import AppliedState, RaftStateMachine
 from raftkit_core.testing.conformance.crash_states import CrashStates
 from raftkit_core.testing.conformance.machine_case import (
     STEP_ENTRIES,
@@ -40,7 +40,7 @@ class Script(msgspec.Struct):
 
 
 class MachineCrashCases(StateMachineCase):
-    """Cases for the clauses M1 (other processes), M4 and M5 (crashes), M9 (the lock) and M10 (errors)."""
+    """Cases for the clauses M1 (other processes), M4, M5 and M12 (crashes), M9 (the lock) and M10 (errors)."""
 
     async def _script(self, count: int, write: str = "apply") -> Script:
         """Run ``count`` steps on a machine of its own. With ``write="restore"``, each step of the script restores the
@@ -95,6 +95,21 @@ class MachineCrashCases(StateMachineCase):
                     power.cut()
                 power.restore()
             await self._check_recovery(opener, script, done, done)
+
+    @pytest.mark.process  # no process, but too slow for every run
+    async def test_m12_what_a_start_finds_after_a_kill_survives_a_power_loss(self) -> None:
+        opener = self._durable_opener()
+        self._watched_files()
+        applied, restored = await self._script(2), await self._script(2, "restore")
+
+        async def fill(machine: RaftStateMachine) -> None:
+            await applied.steps[0].perform(machine)
+            await restored.steps[1].perform(machine)
+
+        async def read(machine: RaftStateMachine) -> object:
+            return await machine.applied_state(), await fingerprint(machine)
+
+        await self._check_double_fault("state_machine", opener, self._changed_context(opener), fill, read)
 
     @pytest.mark.process
     @pytest.mark.timeout(120)

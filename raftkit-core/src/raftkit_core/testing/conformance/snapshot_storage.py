@@ -437,6 +437,17 @@ class SnapshotStorageConformance(ConformanceKit):
             with pytest.raises(StorageCorrupt):
                 await storage.source()
 
+    # --- N5: a kill, and then a power loss ----------------------------------------------------------------------------
+
+    async def test_n5_what_a_start_finds_after_a_kill_survives_a_power_loss(self) -> None:
+        async def fill(storage: RaftSnapshotStorage) -> None:
+            await published(storage, snapshot_meta(3, "aa-03"))
+            await published(storage, snapshot_meta(8, "aa-08"))
+
+        await self._check_double_fault(
+            "snapshot_storage", self.opener(), self.context(), fill, lambda storage: storage.current()
+        )
+
     # --- The rest -----------------------------------------------------------------------------------------------------
 
     async def test_n1_the_size_covers_what_is_published(self) -> None:
