@@ -85,6 +85,7 @@ class SqlMachine(RaftStateMachine):
         db.execute("PRAGMA journal_mode = WAL")  # readers and the writer do not wait for each other (M3)
         db.execute("PRAGMA synchronous = FULL")  # a commit survives a power loss (M5)
         db.execute("PRAGMA fullfsync = ON")  # also on macOS
+        db.execute("PRAGMA wal_checkpoint").fetchall()  # syncs the last commit of a killed process (M12)
         with db:
             db.execute("BEGIN IMMEDIATE")
             for statement in SCHEMA:
