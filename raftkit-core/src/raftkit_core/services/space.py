@@ -135,7 +135,7 @@ class SpaceMonitor:
             return
         if size_bytes > 0 and start <= log_ids.last_index and log_ids.last_index != self._measured_index:
             self._measured_index = log_ids.last_index
-            core.notify(core.engine.handle_entry_overhead, size_bytes // (log_ids.last_index + 1 - start))
+            core.notify(core.event(Engine.handle_entry_overhead), size_bytes // (log_ids.last_index + 1 - start))
 
     def _next_snapshot_bytes(self, state_bytes: int | None) -> int:
         """Estimate the size of the next snapshot. If the machine does not know its size, assume that it has kept every
