@@ -108,6 +108,14 @@ def test_commands_that_inspect_change_no_file_and_report_a_torn_write(raftkit, a
     assert ("dropping an incomplete" in caplog.text) == is_killed
 
 
+def test_verify_keeps_and_reports_a_write_ahead_log_whose_first_write_is_torn(raftkit):
+    asyncio.run(fill(SQLITE))
+    Path("n1/raft.db-wal").write_bytes(Path("killed/raft.db-wal").read_bytes()[:2000])
+    before = files_in(Path("n1"))
+    assert "raft.db-wal" in raftkit.json("storage", "verify", *flags(SQLITE))["data"]["dropped"]
+    assert files_in(Path("n1")) == before
+
+
 def test_the_plan_of_a_recovery_creates_no_state_machine(raftkit):
     asyncio.run(fill())
     raftkit.json("recover", "n1", "--storage", "segments:log", "--state-machine", "sqlite-kv")

@@ -23,6 +23,8 @@ from typing import Any, TypeVar
 
 import aiosqlite
 
+from raftkit_sqlite.wal import has_commit
+
 Result = TypeVar("Result")
 JOIN_S = 1.0
 """Timeout for joining the thread, which has already answered its last call."""
@@ -59,7 +61,7 @@ def connect_to_inspect(path: Path) -> JobConnection:
     # "immutable" ignores a write-ahead log. Reading one without a -shm file needs the exclusive locking mode, which a
     # read-only connection gets only from a VFS without locks: https://sqlite.org/wal.html#noshm
     vfs = "win32-none" if os.name == "nt" else "unix-none"
-    option = f"vfs={vfs}" if wal.exists() and wal.stat().st_size else "immutable=1"
+    option = f"vfs={vfs}" if has_commit(wal) else "immutable=1"  # SQLite would delete a log without a commit
     uri = f"{path.absolute().as_uri()}?mode=ro&{option}"
     connection = sqlite3.connect(uri, uri=True, isolation_level=None, check_same_thread=False, factory=JobConnection)
     for pragma in ("locking_mode=exclusive", "trusted_schema=0", "cell_size_check=1"):

@@ -15,6 +15,7 @@ from __future__ import annotations
 import os
 import struct
 from collections.abc import Callable
+from contextlib import suppress
 from itertools import count
 from pathlib import Path
 from typing import BinaryIO, TypeAlias
@@ -49,6 +50,24 @@ class WalLength(msgspec.Struct, frozen=True):
         """Whether the write-ahead log was cut short since ``earlier``. SQLite itself shortens the file only when it
         restarts the log, which changes the salts, and never below :data:`KEPT_BYTES`."""
         return self.size < (earlier.size if self.salts == earlier.salts else min(earlier.size, KEPT_BYTES))
+
+
+def has_commit(path: Path) -> bool:
+    """Whether SQLite will find a whole transaction in the write-ahead log ``path``. Raises: OSError."""
+    with suppress(FileNotFoundError), path.open("rb") as file:
+        header = file.read(_HEADER_BYTES).ljust(_HEADER_BYTES)
+        magic, _, page_bytes = struct.unpack_from(">3I", header)
+        order = ">" if magic & 1 else "<"
+        sums = _checksum(order, (0, 0), header[:24])
+        if magic & ~1 != _MAGIC or sums != struct.unpack_from(">2I", header, 24):
+            return False
+        while len(frame := file.read(_FRAME_HEADER_BYTES + page_bytes)) == _FRAME_HEADER_BYTES + page_bytes:
+            sums = _checksum(order, sums, frame[:8] + frame[_FRAME_HEADER_BYTES:])
+            if sums != struct.unpack_from(">2I", frame, 16):
+                return False
+            if any(frame[4:8]):  # the size of the database, which only a commit has
+                return True
+    return False
 
 
 def damage_in(path: Path, on_torn: Callable[[], None] = lambda: None) -> str | None:
