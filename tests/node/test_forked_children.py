@@ -154,3 +154,21 @@ asyncio.run(main())
     ) as told:
         asyncio.run(SqliteLogStorage(path).open(context()))
     assert f"kill {heir}" in (told.value.hint or "")
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="forks through libc")
+def test_a_child_of_a_fork_in_c_cannot_release_its_parent_s_store(tmp_path: Path) -> None:
+    program = """
+import ctypes, os, pathlib
+from raftkit_core.storage.lock import StoreLock
+
+lock = StoreLock(pathlib.Path("store"))
+lock.acquire("n1")
+if (child := ctypes.PyDLL(None).fork()) == 0:
+    lock.release()
+    os._exit(0)
+os.waitpid(child, 0)
+StoreLock(pathlib.Path("store")).acquire("n2")
+"""
+    done = subprocess.run([sys.executable, "-c", program], cwd=tmp_path, capture_output=True, text=True, timeout=60)
+    assert "is held by node n1" in done.stderr

@@ -20,7 +20,7 @@ import msgspec
 from raftkit_core.errors import StorageError, StorageLocked
 from raftkit_core.types.ids import NodeId
 from raftkit_core.util.durable_files import read_at, sync_data, write_at
-from raftkit_core.util.forks import close_in_children
+from raftkit_core.util.forks import close_in_children, notice_fork
 
 LOCK_SUFFIX = ".lock"
 NAME_WAIT_S = 0.2
@@ -83,6 +83,7 @@ class StoreLock:
     def save_notes(self, notes: dict[str, Any], *, sync: bool = False) -> None:
         """Keep a little JSON data (about 200 bytes) in the lock file for the next holder, also across a crash. With
         ``sync`` it survives a power loss too. If it cannot be written, the next holder finds no notes."""
+        notice_fork()
         fd = self.descriptor
         if fd is None or self._holder is None:
             return
@@ -121,6 +122,7 @@ class StoreLock:
 
     def release(self, *, withdraw: bool = False) -> None:
         """Release the lock. Idempotent. ``withdraw`` also removes the lock file if this lock created it."""
+        notice_fork()
         fd, self.descriptor = self.descriptor, None
         if fd is None:
             return
