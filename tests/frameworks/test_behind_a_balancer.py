@@ -11,6 +11,7 @@ import pytest
 from example_shop import PAGE, Shop, installed, typed, until
 
 from raftkit_http import SyncClient
+from raftkit_http.client.links import DirectLink
 
 pytestmark = [pytest.mark.frameworks, pytest.mark.timeout(300)]
 
@@ -192,4 +193,5 @@ def test_haproxy_passes_direct_connections_on_also_when_it_reads_http(tmp_path):
     with shop.node(), shop.running("haproxy -db -f haproxy.cfg"):
         until(lambda: shop.serves(7400))
         with SyncClient([url], discover=False, timeout=30) as client, client.lock("report"):
-            assert [each.is_direct for each in client._connection.client._data_path._pipelines.values()] == [True]
+            [pipeline] = client._connection.client._data_path._pipelines.values()
+            assert type(pipeline._connection._link) is DirectLink

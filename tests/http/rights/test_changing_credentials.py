@@ -157,6 +157,14 @@ def test_an_unusable_token_file_is_refused_at_first_and_passed_over_later(tmp_pa
         Client(["http://127.0.0.1:1"], token="third", token_file=file)
 
 
+async def test_a_blocking_client_makes_its_first_call_while_its_token_file_is_missing(tmp_path):
+    tokens, file = Tokens(tmp_path), tmp_path / "mine.token"
+    file.write_text(tokens["mine"])
+    async with guarded_node(tokens) as node, blocking_writer(node.url, token_file=file) as write:
+        file.unlink()
+        assert await write()
+
+
 @pytest.mark.slow
 async def test_a_running_client_trusts_the_cas_that_its_file_has_now(tmp_path):
     authority, url, trusted = trustme.CA(), f"https://127.0.0.1:{free_ports(1)[0]}", tmp_path / "trusted"
