@@ -27,7 +27,7 @@ def written_bytes(pid: int) -> int:
 @pytest.mark.skipif(not Path("/proc/self/io").exists(), reason="needs /proc/PID/io (Linux)")
 def test_a_minute_of_an_idle_cluster_syncs_and_writes_nothing(tmp_path: Path) -> None:
     plan = LocalCluster.plan(
-        cluster="idle", count=3, ports=free_ports(3), storage="sqlite:raft.db", network="http", state_machine="kv"
+        cluster="idle", count=3, ports=free_ports(3), storage="segments:log", network="http", state_machine="kv"
     )
     folder = ClusterFolder(tmp_path / "cluster", plan)
     environment = {key: value for key, value in os.environ.items() if not key.startswith("RAFTKIT_")}

@@ -72,7 +72,7 @@ class Gateways(ClusterFolder):
         self.ports = free_ports(3)
         self._flags = flags
         cluster = LocalCluster.plan(
-            cluster="etcd", count=3, ports=self.ports, storage="sqlite:raft.db", network="http", state_machine=machine
+            cluster="etcd", count=3, ports=self.ports, storage="segments:log", network="http", state_machine=machine
         )
         cluster.etcd_api = True
         super().__init__(folder, cluster)

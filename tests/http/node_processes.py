@@ -39,6 +39,8 @@ class Nodes:
                 "-m",
                 "raftkit_cli",
                 *arguments,
+                "--storage",
+                "segments:log",
                 "-c",
                 str(self.settings),
                 "--initial-cluster",

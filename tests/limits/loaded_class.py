@@ -25,7 +25,7 @@ class Record:
     name: str
 
 
-class Loaded(Replicated, name="loaded/1"):
+class OnEveryNode(Replicated, name="loaded/1"):
     models: dict[int, Model]
     wide: dict[int, Wide]
     records: dict[int, Record]
@@ -54,3 +54,7 @@ class Loaded(Replicated, name="loaded/1"):
     @query
     def count(self, rows: list[Model]) -> int:
         return len(rows)
+
+
+class Loaded(OnEveryNode, name="loaded/1", run_on="leader"):
+    pass

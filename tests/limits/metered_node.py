@@ -33,7 +33,7 @@ class MeteredNode:
         """What the functions of ``stored_data`` have returned, by function."""
         self.log = folder / "node.log"
         command = ["node", "run", "--id", "n1", "--data-dir", "n1", "--network", self.url, "--etcd-api"]
-        command += ["--initial-cluster", f"n1={self.url}", "--state-machine", machine]
+        command += ["--initial-cluster", f"n1={self.url}", "--storage", "segments:log", "--state-machine", machine]
         with self.log.open("wb") as log:
             self._process = subprocess.Popen(
                 [sys.executable, str(HERE / "metered_main.py"), *command],

@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 import stored_data as data
-from loaded_class import Loaded, Model
+from loaded_class import Model, OnEveryNode
 from sending import pack
 from stored_data import VALUE
 
@@ -82,7 +82,7 @@ CALLS = {
     "put_numbers": {f"k{number}": number for number in range(VALUES - 16)},
 }
 PACKED_CALLS = [pack({"type": name, "rows": rows}) for name, rows in CALLS.items()]
-_MODELS = Loaded.__raftkit__.methods["put_models"].call(([Model(**row) for row in ROWS],), {})
+_MODELS = OnEveryNode.__raftkit__.methods["put_models"].call(([Model(**row) for row in ROWS],), {})
 PACKED_CALLS.append(encode_wrapped(_MODELS, is_wrapped=True))  # as a Python client sends models
 WIDEST_IF = If(then=nested(lambda n: Range(KeyRange.of_prefix(f"many/{n:04}")), lambda each: If(then=each)))
 STALE = {"if_membership": "T9-n9.9"}

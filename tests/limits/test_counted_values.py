@@ -5,9 +5,10 @@ import json
 
 import msgspec
 import pytest
+from class_forms import both_forms
 from hypothesis import given
 from hypothesis import strategies as st
-from loaded_class import Loaded, Model
+from loaded_class import Model, OnEveryNode
 from rows import writes
 from sending import begin, pack, session, websocket
 from served_node import served
@@ -56,12 +57,13 @@ async def responses(url, frames):
         return [each[1:] for each in sorted([msgspec.msgpack.decode(await connection.receive()) for _ in frames])]
 
 
-async def test_a_call_with_too_many_values_is_refused_however_it_arrives():
+@both_forms(OnEveryNode)
+async def test_a_call_with_too_many_values_is_refused_however_it_arrives(kind):
     rows = dict.fromkeys(map(str, range(2000)), 1)
     body = pack({"type": "put_numbers", "rows": rows})
-    async with served(Loaded, max_request_values=1000) as (raft, url, _):
+    async with served(kind, max_request_values=1000) as (raft, url, _):
         with pytest.raises(BadCommand, match="1000 values that max_request_values"):
-            await Loaded(raft).put_numbers(rows)
+            await kind(raft).put_numbers(rows)
         with pytest.raises(BadCommand, match="max_request_values"):
             await raft.call(Write(body))  # as a follower forwards it
         async with (
@@ -71,15 +73,16 @@ async def test_a_call_with_too_many_values_is_refused_however_it_arrives():
             assert sent.status == 413
         refused = await responses(url, [("write", body), ("read", {"query": rows}), ("read", {})])
         assert [error["code"] for _, error in refused] == ["REQUEST_TOO_LARGE", "REQUEST_TOO_LARGE", "BAD_REQUEST"]
-        await Loaded(raft).put_numbers({"a": 1})
+        await kind(raft).put_numbers({"a": 1})
 
 
-async def test_a_pydantic_model_counts_as_one_object():
+@both_forms(OnEveryNode)
+async def test_a_pydantic_model_counts_as_one_object(kind):
     rows = [Model(id=number, name="ann") for number in range(100)]
-    async with served(Loaded, max_request_objects=100) as (raft, _, _):
-        await Loaded(raft).put_models(rows[:95])
+    async with served(kind, max_request_objects=100) as (raft, _, _):
+        await kind(raft).put_models(rows[:95])
         with pytest.raises(BadCommand, match="max_request_objects"):
-            await Loaded(raft).put_models(rows)
+            await kind(raft).put_models(rows)
 
 
 async def test_writes_keep_their_order_if_a_frame_is_split():

@@ -9,6 +9,7 @@ import re
 import sys
 from contextlib import ExitStack, contextmanager, suppress
 from functools import cache
+from itertools import product
 from typing import get_args, get_type_hints
 
 import aiohttp
@@ -28,7 +29,7 @@ from redis_storage.redis_servers import BINARIES, NO_SERVER, STRICT, RedisServer
 
 STEP_SECONDS = 0.1
 REQUEST_MIB = 128
-CLASS = "import:loaded_class:Loaded"
+CLASSES = ("import:loaded_class:Loaded", "import:loaded_class:OnEveryNode")
 KV_MACHINES = ("kv", "sqlite-kv", "redis-kv")
 REACHES_KEYS = re.compile("kv|write|read|transaction|range|/if|lease|watch|snapshot|v1/status")
 """The routes and frames whose cost depends on the key-value machine."""
@@ -167,18 +168,19 @@ def illegal_frames(op, sizes):
     yield "many frames", Case(None, at_once=sizes[-1] // 100, outcomes=(*refused, "OVERLOADED"))
 
 
-def has_calls(name):
-    """Illegal bodies are refused before a machine gets them, so only another codec is worth a second round."""
-    return any(case.is_call for case in (ROUTES | FRAMES)[name])
+def illegal(table):
+    """Illegal bodies are refused before a machine gets them, so only another codec is worth a further round."""
+    with_calls = [name for name, cases in table.items() if any(case.is_call for case in cases)]
+    return [*product(["kv"], table), *product(CLASSES, with_calls)]
 
 
 def legal(table):
     return [
-        pytest.param(machine, name, case, id=f"{machine.partition(':')[0]}-{name}-{number}")
-        for machine in (*KV_MACHINES, CLASS)
+        pytest.param(machine, name, case, id=f"{machine.rpartition(':')[2]}-{name}-{number}")
+        for machine in (*KV_MACHINES, *CLASSES)
         for name, cases in table.items()
         for number, case in enumerate(cases)
-        if case.is_call == (machine == CLASS) and (machine in ("kv", CLASS) or REACHES_KEYS.search(name))
+        if case.is_call == (machine in CLASSES) and (machine in ("kv", *CLASSES) or REACHES_KEYS.search(name))
     ]
 
 
@@ -199,9 +201,7 @@ async def test_the_largest_frame(node_with, machine, framing, op, case):
 
 @needs_linux
 @pytest.mark.process
-@pytest.mark.parametrize(
-    ("machine", "name"), [*(("kv", name) for name in ROUTES), *((CLASS, name) for name in ROUTES if has_calls(name))]
-)
+@pytest.mark.parametrize(("machine", "name"), illegal(ROUTES))
 async def test_illegal_requests(node_with, machine, name):
     for label, case in illegal_requests(name, ILLEGAL_SIZES):
         await judge_request(node_with(machine), label, name, case)
@@ -210,9 +210,7 @@ async def test_illegal_requests(node_with, machine, name):
 @needs_linux
 @pytest.mark.process
 @pytest.mark.parametrize("framing", FRAMINGS)
-@pytest.mark.parametrize(
-    ("machine", "op"), [*(("kv", op) for op in FRAMES), *((CLASS, op) for op in FRAMES if has_calls(op))]
-)
+@pytest.mark.parametrize(("machine", "op"), illegal(FRAMES))
 async def test_illegal_frames(node_with, machine, framing, op):
     for label, case in illegal_frames(op, ILLEGAL_SIZES):
         await judge_frames(node_with(machine), label, framing, op, case)

@@ -7,6 +7,7 @@ import threading
 
 import pydantic
 import pytest
+from class_forms import both_forms
 from loaded_class import Model
 from sending import begin, session
 from served_node import served
@@ -62,9 +63,10 @@ def size_in(machine):
     return len(machine.state.rows)
 
 
-async def test_a_small_call_does_not_overtake_a_large_one():
-    async with served(Shelf) as (raft, _, _):
-        _, order = await asyncio.gather(Shelf(raft).put(ROWS), Shelf(raft).mark())
+@both_forms(Shelf)
+async def test_a_small_call_does_not_overtake_a_large_one(kind):
+    async with served(kind) as (raft, _, _):
+        _, order = await asyncio.gather(kind(raft).put(ROWS), kind(raft).mark())
         assert order == ["put", "mark"]
 
 
@@ -85,12 +87,13 @@ async def test_no_reader_sees_a_commit_that_is_not_finished(spoil, waits):
         assert await shelf.size() == size
 
 
-async def test_only_large_arguments_are_validated_in_a_thread():
-    async with served(Shelf) as (raft, _, _):
+@both_forms(Shelf)
+async def test_only_large_arguments_are_validated_in_a_thread(kind):
+    async with served(kind) as (raft, _, _):
         for count in (3, COUNT):
             rows = [Traced(id=number) for number in range(count)]
             threads.clear()
-            assert await Shelf(raft).count(rows) == count
+            assert await kind(raft).count(rows) == count
             assert (threading.current_thread() in threads) == (count == 3)
 
 

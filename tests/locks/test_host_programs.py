@@ -372,7 +372,7 @@ async def test_watches_go_on_after_a_timeout(raft, url):
             assert ((await anext(changes)).key, len(await anext(lists))) == ("k", 1)
 
 
-class Tally(Replicated):
+class Tally(Replicated, run_on="leader"):
     total: int
 
     @command

@@ -182,7 +182,7 @@ async def test_tokens_rise_across_restored_and_rebuilt_clusters(
     # Do not wait for the lock holders of the old cluster.
     monkeypatch.setattr("raftkit_core.services.locks.SESSION_SECONDS", 0)
     backup, node = tmp_path / "backup", Node("memory:tokens/n1")
-    choices: dict[str, Any] = {"storage": "sqlite:raft.db", "network": "memory:tokens"}
+    choices: dict[str, Any] = {"storage": "segments:log", "network": "memory:tokens"}
     began = SystemClock().wall()
     tokens: list[int] = []
 
@@ -207,7 +207,7 @@ async def test_tokens_rise_across_restored_and_rebuilt_clusters(
         await seed_cluster(
             backup,
             inspect(backup),
-            plugins.log_storage("sqlite:raft.db", context),
+            plugins.log_storage("segments:log", context),
             plugins.snapshot_storage(f"file:{folder}/snapshots", context),
             context,
             node=node,

@@ -23,7 +23,7 @@ from raftkit_core.types.kv import Get, Put
 CLOCK = VirtualClock()
 
 
-class Tally(Replicated):
+class Tally(Replicated, run_on="leader"):
     total: int
 
     @command

@@ -15,7 +15,7 @@ TASKS_PER_WORKER = 8
 VISIBILITY_SECONDS = 3
 
 
-class Jobs(Replicated):
+class Jobs(Replicated, run_on="leader"):
     queue: WorkQueue[int]
     acknowledged: Counter[int]
     repeated: int
@@ -41,7 +41,7 @@ async def node(name: str, urls: list[str]) -> None:
     members = {f"n{number}": Node(url) for number, url in enumerate(urls, 1)}
     async with open_raft(
         name,
-        storage="sqlite:raft.db",
+        storage="segments:log",
         network=members[name].peer,
         state_machine=Jobs,
         data_dir=name,

@@ -21,6 +21,10 @@ class App(Replicated):
     cache: ExpiringDict[tuple[str, int], list[int]]
 
 
+class Served(App, run_on="leader"):
+    """The form in which real nodes run it."""
+
+
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("seed", range(SEEDS))
 async def test_random_operations_agree_with_a_model(seed):
@@ -89,9 +93,9 @@ def test_limits_are_refused_by_name():
 
 @pytest.mark.virtual_time
 async def test_a_key_expires_in_an_idle_cluster_whose_leader_dies():
-    async with memory_cluster(3, machine=App) as cluster:
+    async with memory_cluster(3, machine=Served) as cluster:
         leader = await cluster.leader()
-        cache = App(next(raft for raft in cluster.rafts.values() if raft is not leader)).cache
+        cache = Served(next(raft for raft in cluster.rafts.values() if raft is not leader)).cache
         await cache.set(("a", 1), [1], ttl=20)
         await cluster.kill(leader.id)
         await asyncio.sleep(15)

@@ -33,6 +33,10 @@ class App(Replicated):
     jobs: WorkQueue[Job]
 
 
+class Served(App, run_on="leader"):
+    """The form in which real nodes run it."""
+
+
 @dataclass
 class Modelled:
     id: int
@@ -231,8 +235,8 @@ def test_cancel_is_no_part_of_the_description_that_nodes_compare():
 
 @pytest.mark.virtual_time
 async def test_a_worker_that_retries_at_once_does_not_spin_while_its_node_is_down():
-    async with memory_cluster(1, machine=App) as cluster:
-        jobs = App(cluster.raft("n1")).jobs
+    async with memory_cluster(1, machine=Served) as cluster:
+        jobs = Served(cluster.raft("n1")).jobs
         await cluster.kill("n1")
         began = cluster.clock.monotonic()
         for timeout in (None, 60, 0.25, 0):
@@ -300,8 +304,8 @@ async def cancel(tasks):
 
 @pytest.mark.virtual_time
 async def test_one_job_costs_200_waiting_workers_three_log_entries():
-    async with memory_cluster(1, machine=App) as cluster:
-        jobs = App(leader := await cluster.leader()).jobs
+    async with memory_cluster(1, machine=Served) as cluster:
+        jobs = Served(leader := await cluster.leader()).jobs
         tasks = await waiting(jobs, 200)
         before = last_index(leader)
         await asyncio.sleep(5)
@@ -317,8 +321,8 @@ async def test_one_job_costs_200_waiting_workers_three_log_entries():
 
 @pytest.mark.virtual_time
 async def test_workers_that_are_gone_only_delay_a_job():
-    async with memory_cluster(1, machine=App) as cluster:
-        jobs = App(leader := await cluster.leader()).jobs
+    async with memory_cluster(1, machine=Served) as cluster:
+        jobs = Served(leader := await cluster.leader()).jobs
         (alive,) = await waiting(jobs, 1)
         for gone in range(60):
             await jobs._claim(f"gone{gone}", 30, True)
@@ -331,9 +335,9 @@ async def test_workers_that_are_gone_only_delay_a_job():
 
 @pytest.mark.virtual_time
 async def test_a_waiting_worker_gets_an_abandoned_job_after_the_leader_has_died():
-    async with memory_cluster(3, machine=App) as cluster:
+    async with memory_cluster(3, machine=Served) as cluster:
         leader = await cluster.leader()
-        jobs = App(next(raft for raft in cluster.rafts.values() if raft is not leader)).jobs
+        jobs = Served(next(raft for raft in cluster.rafts.values() if raft is not leader)).jobs
         await jobs.put(Job(1))
         abandoned = await jobs.take(visibility_timeout=10)
         worker = asyncio.ensure_future(jobs.take(timeout=60))
@@ -346,8 +350,8 @@ async def test_a_waiting_worker_gets_an_abandoned_job_after_the_leader_has_died(
 
 @pytest.mark.virtual_time
 async def test_cancelled_takes_do_not_delay_a_waiting_worker():
-    async with memory_cluster(1, machine=App) as cluster:
-        jobs = App(await cluster.leader()).jobs
+    async with memory_cluster(1, machine=Served) as cluster:
+        jobs = Served(await cluster.leader()).jobs
         (alive,) = await waiting(jobs, 1)
         for _ in range(10):
             with pytest.raises(TimeoutError):
@@ -360,8 +364,8 @@ async def test_cancelled_takes_do_not_delay_a_waiting_worker():
 
 @pytest.mark.virtual_time
 async def test_a_take_that_is_cancelled_at_any_step_uses_no_attempt():
-    async with memory_cluster(3, machine=App) as cluster:
-        jobs = App(await cluster.leader()).jobs
+    async with memory_cluster(3, machine=Served) as cluster:
+        jobs = Served(await cluster.leader()).jobs
         await jobs.put(Job(1), max_attempts=1)
         await jobs.put(Job(2))
         for steps in range(100):
@@ -379,9 +383,9 @@ async def test_a_take_that_is_cancelled_at_any_step_uses_no_attempt():
 
 @pytest.mark.virtual_time
 async def test_a_cancelled_take_ends_although_the_cluster_has_no_majority():
-    async with memory_cluster(3, machine=App) as cluster:
+    async with memory_cluster(3, machine=Served) as cluster:
         leader = await cluster.leader()
-        tasks = await waiting(App(leader).jobs, 1)
+        tasks = await waiting(Served(leader).jobs, 1)
         for other in [each for each in cluster.rafts if each != leader.id]:
             await cluster.kill(other)
         async with asyncio.timeout(work_queue.WITHDRAW_SECONDS + 0.1):
@@ -423,8 +427,8 @@ def test_a_withdrawn_call_passes_its_turn_on_and_its_late_claim_takes_nothing(mo
 async def test_a_receipt_means_nothing_in_another_cluster():
     deliveries = []
     for seed in 1, 2:
-        async with memory_cluster(1, seed=seed, machine=App) as cluster:
-            jobs = App(cluster.raft("n1")).jobs
+        async with memory_cluster(1, seed=seed, machine=Served) as cluster:
+            jobs = Served(cluster.raft("n1")).jobs
             await jobs.put(Job(seed))
             deliveries.append(await jobs.try_take())
             assert await jobs.ack(deliveries[0].receipt) is (seed == 1)

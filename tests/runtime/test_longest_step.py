@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from typing import Any
 
 import pytest
+from class_forms import both_forms
 
 from raftkit_core import Replicated, command, query
 from raftkit_core.locks.api import LockClient
@@ -248,14 +249,15 @@ class Pairs(Replicated):
 
 
 @pytest.mark.parametrize("operation", ["status", "trigger"])
+@both_forms(Pairs)
 async def test_no_operation_on_a_replicated_class_blocks_the_event_loop(
-    operation: str, monkeypatch: pytest.MonkeyPatch
+    kind, operation: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with memory_cluster(1, machine=Pairs) as cluster:
+    async with memory_cluster(1, machine=kind) as cluster:
         leader = await cluster.leader()
         for first in range(0, KEYS, 5_000):
-            await Pairs(leader).fill(first, 5_000)
-        assert await Pairs(leader).count() == KEYS
+            await kind(leader).fill(first, 5_000)
+        assert await kind(leader).count() == KEYS
         with counted(monkeypatch) as steps:
             await asyncio.create_task(steps_of(OPERATIONS[operation], leader))
         assert steps.longest < LONGEST

@@ -40,7 +40,7 @@ class Job(pydantic.BaseModel):
     tries: int = pydantic.Field(default=0, ge=0)
 
 
-class Catalogue(Replicated):
+class Catalogue(Replicated, run_on="leader"):
     stock: dict[str, int]
     jobs: WorkQueue[Job]
 

@@ -36,7 +36,7 @@ class Nodes:
         self.rafts[name] = await stack.enter_async_context(
             open_raft(
                 name,
-                storage="sqlite:log.db",
+                storage="segments:log",
                 network=self.urls[name],
                 state_machine=self._machine,
                 data_dir=self._folder / name,

@@ -103,7 +103,7 @@ async def test_a_watch_of_keys_raises_in_a_cluster_that_is_built_anew() -> None:
                     await asyncio.wait_for(anext(each), 30)
 
 
-class Note(Replicated):
+class Note(Replicated, run_on="leader"):
     text: str
 
     @command
