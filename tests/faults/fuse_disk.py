@@ -2,21 +2,24 @@
 
 ``FuseDisk`` mounts it from a test; the folder itself runs as a process of its own, this file as a script. A write goes
 to memory, ``fsync`` and ``fdatasync`` bring a file to the folder below, and killing the process forgets the rest: what
-a power loss leaves. Names (create, rename, remove) are durable at once: only contents are lost. Failures can be asked
-for: a sync that fails and drops what it should have written, as Linux does; a write that fails; a disk that is full.
+a power loss leaves. A power cut can also take back the names (create, rename, remove) whose folder was not synced.
+Failures can be asked for: a sync that fails and drops what it should have written, as Linux does; a write that fails; a
+disk that is full; the kill of a process just before its sync.
 
 Needs Linux, ``/dev/fuse``, root, libfuse and the package mfusepy: ``why_not()`` says in words what is missing.
 """
 
 from __future__ import annotations
 
-import contextlib
 import ctypes.util
 import errno
 import importlib.util
 import os
+import shutil
+import signal
 import subprocess
 import sys
+import tempfile
 import threading
 import time
 from pathlib import Path
@@ -38,6 +41,40 @@ def why_not() -> str | None:
     return None
 
 
+class SyncedNames:
+    """Remembers the entries that each folder had at its last sync: a file as a hard link, and a folder as a symbolic
+    link to the record of its own entries."""
+
+    def __init__(self, below: Path) -> None:
+        self._below = below
+        self._records = below.with_name(f"{below.name}-names")
+
+    def _record_of(self, folder: Path) -> Path:
+        return self._records / str(folder.stat().st_ino)
+
+    def sync(self, folder: Path) -> None:
+        """Replace the record of ``folder`` in one step, because this process may be killed at any time."""
+        entries = Path(tempfile.mkdtemp(dir=self._records))
+        for entry in folder.iterdir():
+            if entry.is_dir():
+                (entries / entry.name).symlink_to(self._record_of(entry))
+            else:
+                (entries / entry.name).hardlink_to(entry)
+        (link := self._records / "new").symlink_to(entries)
+        link.replace(self._record_of(folder))
+
+    def sync_all(self) -> None:
+        shutil.rmtree(self._records, ignore_errors=True)
+        self._records.mkdir()
+        for folder, _, _ in os.walk(self._below):
+            self.sync(Path(folder))
+
+    def restore(self) -> None:
+        root = self._record_of(self._below)
+        shutil.rmtree(self._below)
+        shutil.copytree(root, self._below, copy_function=os.link)
+
+
 class FuseDisk:
     """Mounts the folder ``below`` at ``mount`` through the faulty disk. A test that starts the disk must also stop
     it."""
@@ -50,6 +87,7 @@ class FuseDisk:
     def start(self) -> None:
         self.below.mkdir(parents=True, exist_ok=True)
         self.mount.mkdir(parents=True, exist_ok=True)
+        SyncedNames(self.below).sync_all()
         self._process = subprocess.Popen(
             [sys.executable, __file__, str(self.below), str(self.mount)],
             stdin=subprocess.PIPE,
@@ -74,16 +112,19 @@ class FuseDisk:
                     stream.close()
         subprocess.run(["umount", "--lazy", str(self.mount)], check=False, stderr=subprocess.DEVNULL)
 
-    def lose_power(self) -> None:
-        """Drop unsynced data, and mount the disk again without faults."""
+    def lose_power(self, *, names: bool = False) -> None:
+        """Drop unsynced data, with ``names`` also unsynced names, and mount the disk again without faults."""
         self.stop()
+        if names:
+            SyncedNames(self.below).restore()
         self.start()
 
     def ask(self, order: str) -> str:
         """Send a control command to the disk, and return its reply.
 
         ``fail fsync N`` and ``fail write N`` make the next N such calls fail with EIO. ``full`` makes the disk full,
-        and ``free`` undoes that. ``syncs`` returns the number of syncs so far.
+        and ``free`` undoes that. ``syncs`` returns the number of syncs so far. ``kill PID before fsync`` (or
+        ``fsyncdir``) kills that process in place of the next such call, so that it leaves unsynced work behind.
         """
         assert self._process is not None
         assert self._process.stdin is not None
@@ -108,6 +149,7 @@ class _File:
         self.content = bytearray(os.pread(self.fd, os.fstat(self.fd).st_size, 0))
         self.dirty: list[tuple[int, int]] = []
         self.size_changed = False
+        self.has_failed = False
         self.users = 0
 
     def write(self, data: bytes, offset: int) -> None:
@@ -139,6 +181,7 @@ class _File:
 
     def forget(self) -> None:
         """Simulate a failed sync: the dirty pages count as clean, but never reach the disk."""
+        self.has_failed = True
         self.dirty.clear()
         self.size_changed = False
 
@@ -156,6 +199,8 @@ def serve(below: str, mount: str) -> None:
             self.failing = {"fsync": 0, "write": 0}
             self.is_full = False
             self.syncs = 0
+            self.names = SyncedNames(Path(below))
+            self.doomed: dict[str, int] = {}
 
         def _below(self, path: str) -> str:
             return below + path
@@ -180,11 +225,17 @@ def serve(below: str, mount: str) -> None:
                 return True
             return False
 
+        def _kill_doomed(self, call: str) -> None:
+            if (pid := self.doomed.pop(call, None)) is not None:
+                os.kill(pid, signal.SIGKILL)
+                raise mfusepy.FuseOSError(errno.EIO)
+
         def getattr(self, path: str, fh: int | None = None) -> dict[str, Any]:
             found = os.lstat(self._below(path)) if fh is None else os.fstat(self.handles[fh].fd)
             names = ("st_mode", "st_nlink", "st_uid", "st_gid", "st_ino")
             shown = {name: getattr(found, name) for name in names}
             shown |= {"st_atime": found.st_atime_ns, "st_mtime": found.st_mtime_ns, "st_ctime": found.st_ctime_ns}
+            shown["st_nlink"] = min(found.st_nlink, 1)  # without those of SyncedNames
             held = self.handles[fh] if fh is not None else self.files.get((found.st_dev, found.st_ino))
             shown["st_size"] = found.st_size if held is None else len(held.content)
             return shown
@@ -222,6 +273,7 @@ def serve(below: str, mount: str) -> None:
             return 0
 
         def fsync(self, path: str, datasync: int, fh: int) -> int:
+            self._kill_doomed("fsync")
             self.syncs += 1
             file = self.handles[fh]
             if self._fails("fsync"):
@@ -231,7 +283,9 @@ def serve(below: str, mount: str) -> None:
             return 0
 
         def fsyncdir(self, path: str, datasync: int, fh: int) -> int:
+            self._kill_doomed("fsyncdir")
             self.syncs += 1
+            self.names.sync(Path(self._below(path)))
             return 0
 
         def flush(self, path: str, fh: int) -> int:
@@ -240,29 +294,23 @@ def serve(below: str, mount: str) -> None:
         def release(self, path: str, fh: int) -> int:
             file = self.handles.pop(fh)
             file.users -= 1
-            if file.users == 0 and os.fstat(file.fd).st_nlink == 0:
+            if file.users == 0 and not (file.dirty or file.size_changed or file.has_failed):
                 found = os.fstat(file.fd)
                 self.files.pop((found.st_dev, found.st_ino), None)
                 os.close(file.fd)
             return 0
 
         def unlink(self, path: str) -> int:
-            found = os.lstat(self._below(path))
             os.unlink(self._below(path))
-            file = self.files.get((found.st_dev, found.st_ino))
-            if file is not None and file.users == 0:
-                del self.files[(found.st_dev, found.st_ino)]
-                os.close(file.fd)
             return 0
 
         def rename(self, old: str, new: str) -> int:
-            with contextlib.suppress(FileNotFoundError):
-                self.unlink(new)
             os.rename(self._below(old), self._below(new))
             return 0
 
         def mkdir(self, path: str, mode: int) -> int:
             os.mkdir(self._below(path), mode)
+            self.names.sync(Path(self._below(path)))
             return 0
 
         def rmdir(self, path: str) -> int:
@@ -294,6 +342,8 @@ def serve(below: str, mount: str) -> None:
                 case ["fail", ("fsync" | "write") as what, count]:
                     disk.failing[what] = int(count)
                     answer = "ok"
+                case ["kill", pid, "before", ("fsync" | "fsyncdir") as call]:
+                    disk.doomed[call], answer = int(pid), "ok"
                 case ["full"]:
                     disk.is_full, answer = True, "ok"
                 case ["free"]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
+import signal
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -18,21 +19,39 @@ from raftkit_cli.cluster.layout import free_ports
 # --- processes ------------------------------------------------------------------------------------------------------
 
 
+async def recovered(cluster: RealCluster, chance: random.Random) -> None:
+    """Wait until all nodes work again, so that the next fault has acknowledged writes to lose."""
+    await cluster.started()
+    await cluster.progress(chance.randint(10, 60))
+
+
+async def pick_victims(cluster: RealCluster, chance: random.Random, turn: int) -> list[str]:
+    """In turns: one node, all nodes, and a majority. The first is the leader at least half of the time."""
+    count = [1, len(cluster.nodes), len(cluster.nodes) // 2 + 1][turn % 3]
+    first = await pick_leader_first(cluster, chance, cluster.nodes)
+    return [first, *chance.sample(others(cluster, first), count - 1)]
+
+
 async def kills(cluster: RealCluster, chance: random.Random, *, rounds: int = 8) -> None:
-    """Kill one node per round, the leader half of the time. Every fourth round kills all nodes at once."""
+    """Kill nodes and start them again. In every fourth round, one is killed once more while it recovers."""
     for turn in range(rounds):
-        await asyncio.sleep(chance.uniform(0.2, 1.0))
-        cluster.check_alive()
-        victims = list(cluster.nodes) if turn % 4 == 3 else [await pick_leader_first(cluster, chance, cluster.nodes)]
+        await recovered(cluster, chance)
+        victims = await pick_victims(cluster, chance, turn)
         for victim in victims:
             cluster.kill(victim)
-        await asyncio.sleep(chance.uniform(0.0, 1.5))
+        if len(victims) == 1:
+            await cluster.progress(chance.choice([0, 20, 150]))  # after the most, it needs a snapshot
         cluster.start(*victims)
+        if turn % 4 == 3:
+            await cluster.until(cluster.nodes[victims[0]].has_begun, "the start")
+            await asyncio.sleep(chance.uniform(0.0, 0.3))
+            cluster.kill(victims[0])
+            cluster.start(victims[0])
 
 
-async def pauses(cluster: RealCluster, chance: random.Random) -> None:
+async def pauses(cluster: RealCluster, chance: random.Random, *, rounds: int = 6) -> None:
     """Pause nodes for less and for more than a lease and an election. A resumed leader must not serve stale reads."""
-    for _ in range(6):
+    for _ in range(rounds):
         await asyncio.sleep(chance.uniform(0.2, 0.8))
         victim = await pick_leader_first(cluster, chance, cluster.nodes)
         cluster.pause(victim)
@@ -40,9 +59,9 @@ async def pauses(cluster: RealCluster, chance: random.Random) -> None:
         cluster.nodes[victim].resume()
 
 
-async def transfers(cluster: RealCluster, chance: random.Random) -> None:
+async def transfers(cluster: RealCluster, chance: random.Random, *, rounds: int = 6) -> None:
     """Transfer the leadership. Half of the time, kill the old or the new leader at once."""
-    for _ in range(6):
+    for _ in range(rounds):
         await asyncio.sleep(chance.uniform(0.2, 0.8))
         before, to = await cluster.leader(), chance.choice(list(cluster.nodes))
         await cluster.transfer(to)
@@ -67,39 +86,59 @@ def fuse_disks(folder: Path, count: int) -> Iterator[dict[str, FuseDisk]]:
 
 
 class PowerCuts:
-    """Cuts the power of one node, or of all nodes at once. This kills the process and discards all unsynced data."""
+    """Cuts the power of one node, of all nodes, and of a majority. This kills the process and discards unsynced data.
 
-    def __init__(self, disks: dict[str, FuseDisk], rounds: int, *, always_all: bool = False) -> None:
+    With ``after_kills``, the victims are first killed, one of them just before a sync, and started again. They then
+    find data that is not durable, and must not rely on it when the power fails.
+    """
+
+    def __init__(
+        self, disks: dict[str, FuseDisk], rounds: int, *, always_all: bool = False, after_kills: bool = False
+    ) -> None:
         self._disks = disks
         self._rounds = rounds
         self._always_all = always_all
+        self._after_kills = after_kills
 
     async def __call__(self, cluster: RealCluster, chance: random.Random) -> None:
         for turn in range(self._rounds):
-            await asyncio.sleep(chance.uniform(0.3, 1.2))
-            cluster.check_alive()
-            is_for_all = self._always_all or turn % 2 == 1
-            victims = list(cluster.nodes) if is_for_all else [chance.choice(list(cluster.nodes))]
+            await recovered(cluster, chance)
+            victims = list(cluster.nodes) if self._always_all else await pick_victims(cluster, chance, turn)
+            if self._after_kills:
+                await self._kill_and_restart(cluster, victims, chance.choice(["fsync", "fsyncdir"]))
+                await cluster.progress(chance.choice([0, 10]))
             for victim in victims:
                 cluster.kill(victim, counted_as="power cut")
-            for victim in victims:
-                await asyncio.to_thread(self._disks[victim].lose_power)
+            await asyncio.gather(
+                *(asyncio.to_thread(self._disks[victim].lose_power, names=chance.random() < 0.75) for victim in victims)
+            )
             cluster.start(*victims)
+
+    async def _kill_and_restart(self, cluster: RealCluster, victims: list[str], call: str) -> None:
+        first = cluster.nodes[victims[0]]
+        cluster.may_die.add(first.id)
+        self._disks[first.id].ask(f"kill {first.process.pid} before {call}")
+        await cluster.until(lambda: first.exit_code is not None, f"a call of {call}")
+        assert first.exit_code == -signal.SIGKILL, first.tail()
+        for victim in victims:
+            cluster.kill(victim)
+        cluster.mend()
+        await cluster.started()
 
 
 # --- links ----------------------------------------------------------------------------------------------------------
 
-LinkNemesis = Callable[[Links, RealCluster, random.Random], Awaitable[None]]
+LinkNemesis = Callable[[Links, RealCluster, random.Random, int], Awaitable[None]]
 
 
 @asynccontextmanager
-async def proxied(folder: Path, count: int = 3) -> AsyncIterator[tuple[RealCluster, Links]]:
+async def proxied(folder: Path, count: int = 3, machine: str = "kv") -> AsyncIterator[tuple[RealCluster, Links]]:
     """A running cluster whose members reach each other through proxies. Clients connect directly."""
     ports = free_ports(2 * count)
     names = [f"n{number}" for number in range(1, count + 1)]
     listen = {name: f"http://127.0.0.1:{port}" for name, port in zip(names, ports[:count], strict=True)}
     peer = {name: f"http://127.0.0.1:{port}" for name, port in zip(names, ports[count:], strict=True)}
-    with RealCluster(folder, count, listen=listen, peer=peer) as cluster:
+    with RealCluster(folder, count, machine=machine, listen=listen, peer=peer) as cluster:
 
         def pids() -> dict[str, int]:
             return {node.id: node.process.pid for node in cluster.nodes.values() if node.process is not None}
@@ -116,9 +155,9 @@ async def proxied(folder: Path, count: int = 3) -> AsyncIterator[tuple[RealClust
                 await proxy.close()
 
 
-async def slow(links: Links, cluster: RealCluster, chance: random.Random) -> None:
+async def slow(links: Links, cluster: RealCluster, chance: random.Random, rounds: int) -> None:
     """Delay each direction by between about a heartbeat interval and an election timeout."""
-    for _ in range(4):
+    for _ in range(rounds):
         for source in cluster.nodes:
             for target in others(cluster, source):
                 longest = chance.choice([0.0, 0.02, 0.15, 0.6])
@@ -127,9 +166,9 @@ async def slow(links: Links, cluster: RealCluster, chance: random.Random) -> Non
         await asyncio.sleep(2)
 
 
-async def one_way(links: Links, cluster: RealCluster, chance: random.Random) -> None:
+async def one_way(links: Links, cluster: RealCluster, chance: random.Random, rounds: int) -> None:
     """Cut links one way, so that a node can send but not receive, or the reverse."""
-    for turn in range(4):
+    for turn in range(rounds):
         victim = await pick_leader_first(cluster, chance, cluster.nodes)
         for other in others(cluster, victim):
             links.hold(*((victim, other) if turn % 2 == 0 else (other, victim)))
@@ -139,9 +178,9 @@ async def one_way(links: Links, cluster: RealCluster, chance: random.Random) -> 
         await asyncio.sleep(0.7)
 
 
-async def partitions(links: Links, cluster: RealCluster, chance: random.Random) -> None:
+async def partitions(links: Links, cluster: RealCluster, chance: random.Random, rounds: int) -> None:
     """Isolate the leader, and break open connections."""
-    for _ in range(4):
+    for _ in range(rounds):
         victim = await pick_leader_first(cluster, chance, cluster.nodes)
         links.isolate(victim, others(cluster, victim))
         cluster.counts["partition"] += 1
@@ -151,37 +190,37 @@ async def partitions(links: Links, cluster: RealCluster, chance: random.Random) 
         await asyncio.sleep(0.7)
 
 
-async def repeats(links: Links, cluster: RealCluster, chance: random.Random) -> None:
+async def repeats(links: Links, cluster: RealCluster, chance: random.Random, rounds: int) -> None:
     """Every third frame arrives twice, and sometimes late."""
     for source in cluster.nodes:
         for target in others(cluster, source):
             links.link(source, target).repeat = 0.3
             links.link(source, target).delay_s = (0.0, 0.03)
-    for _ in range(3):
+    for _ in range(rounds):
         await asyncio.sleep(1.5)
         links.cut(chance.choice(list(cluster.nodes)))
-    assert links.repeated > 50, "nothing was repeated: have peers another protocol now?"
+    assert links.repeated > 12 * rounds, "nothing was repeated: have peers another protocol now?"
     cluster.counts["repeated frame"] += links.repeated
 
 
-async def garbles(links: Links, cluster: RealCluster, chance: random.Random) -> None:
+async def garbles(links: Links, cluster: RealCluster, chance: random.Random, rounds: int) -> None:
     """Garble one frame in twenty. A garbled frame must close its connection and do no other harm."""
     for source in cluster.nodes:
         for target in others(cluster, source):
             links.link(source, target).garble = 0.05
-    for _ in range(3):
+    for _ in range(rounds):
         await asyncio.sleep(1.5)
         links.cut(chance.choice(list(cluster.nodes)))
-    assert links.garbled > 20, "nothing was garbled: have peers another protocol now?"
+    assert links.garbled > 5 * (rounds - 1), "nothing was garbled: have peers another protocol now?"
     cluster.counts["garbled frame"] += links.garbled
 
 
-def on(links: Links, nemesis: LinkNemesis) -> Callable[[RealCluster, random.Random], Awaitable[None]]:
+def on(links: Links, nemesis: LinkNemesis, rounds: int = 4) -> Callable[[RealCluster, random.Random], Awaitable[None]]:
     """Adapt ``nemesis`` for ``trial``, and heal the links afterwards."""
 
     async def break_links(cluster: RealCluster, chance: random.Random) -> None:
-        assert {("n1", "n2"), ("n2", "n1")} <= set(links.links), "the proxy does not know who dials"
-        await nemesis(links, cluster, chance)
+        await cluster.until(lambda: {("n1", "n2"), ("n2", "n1")} <= set(links.links), "the proxy knows who dials")
+        await nemesis(links, cluster, chance, rounds)
         links.heal()
 
     return break_links

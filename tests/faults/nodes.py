@@ -15,9 +15,12 @@ import subprocess
 import sys
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Collection, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable
 from pathlib import Path
 from types import TracebackType
+
+from registers import Registers
+from users import CLASS, Books, ClassUser, KeyUser
 
 from raftkit_cli.cluster.layout import free_ports
 from raftkit_core.admin.client import Consistency
@@ -25,17 +28,19 @@ from raftkit_core.admin.status import NodeStatus
 from raftkit_core.errors import RaftError
 from raftkit_core.testing.linearizability import History, Report, judge
 from raftkit_core.testing.linearizability.workload import Workload, header_of, record
+from raftkit_http import Client
 from raftkit_http.client.base import HttpClusterClient
 
 SETTLE_S = 60.0
 """Seconds that a repaired cluster may take until it serves and all nodes agree. Generous, for busy machines."""
 
-STORAGE = os.environ.get("RAFTKIT_FAULTS_STORAGE", "sqlite:raft.db")
+STORAGE = os.environ.get("RAFTKIT_FAULTS_STORAGE", "segments:log")
 """The log storage of the nodes, unless a test names one."""
 SETTINGS = """
 [raft]
-snapshot_policy = "logs:400"
-max_in_snapshot_log_to_keep = 50
+snapshot_policy = "logs:150"
+max_in_snapshot_log_to_keep = 30
+purge_batch_size = 1
 """
 """Thresholds small enough that snapshots are built, sent and installed while a test runs."""
 
@@ -74,6 +79,9 @@ class RealNode:
         if self.peer != self.listen:
             options = "&".join([f"advertise={self.peer}", *([options] if options else [])])
         network = f"{self.listen}?{options}" if options else self.listen
+        environment = {name: value for name, value in os.environ.items() if not name.startswith("RAFTKIT_")}
+        if self.machine == CLASS:
+            environment["PYTHONPATH"] = str(Path(__file__).parent)
         with self.log.open("ab") as log:
             self._log_bytes = log.tell()
             self.process = subprocess.Popen(
@@ -88,7 +96,7 @@ class RealNode:
                 stdout=log,
                 stderr=log,
                 stdin=subprocess.DEVNULL,
-                env={name: value for name, value in os.environ.items() if not name.startswith("RAFTKIT_")},
+                env=environment,
             )
         self.is_paused = False
 
@@ -101,9 +109,12 @@ class RealNode:
             code = await asyncio.to_thread(process.wait, limit_s)
         finally:
             process.kill()
-        has_begun = b" starting: " in self.log.read_bytes()[self._log_bytes :]
-        is_early = not has_begun and code in (-signal.SIGTERM, 128 + signal.SIGTERM)
+        is_early = not self.has_begun() and code in (-signal.SIGTERM, 128 + signal.SIGTERM)
         assert code == 0 or is_early, f"{self.id} ended with {code}:\n{self.tail()}"
+
+    def has_begun(self) -> bool:
+        """Whether the last process has finished its imports, and has begun to start the node."""
+        return b" starting: " in self.log.read_bytes()[self._log_bytes :]
 
     def kill(self) -> None:
         """kill -9, and wait until it is gone."""
@@ -164,6 +175,10 @@ class RealCluster:
             )
             for name in names
         }
+        for node in self.nodes.values():
+            node.log = folder / f"{node.id}.log"  # not on a disk that fails
+        self.has_class = machine == CLASS
+        self.books = Books()
         self._settings = folder / "raftkit.toml"
         self._settings.write_text(settings)
         self.counts: Counter[str] = Counter()
@@ -232,6 +247,40 @@ class RealCluster:
         first = number % len(self.addresses)
         return HttpClusterClient(self.addresses[first:] + self.addresses[:first], timeout=timeout)
 
+    @contextlib.asynccontextmanager
+    async def user(self, number: int = 0, *, in_session: bool = False) -> AsyncIterator[KeyUser | ClassUser]:
+        """An application's client, on the direct connection. Every third one stays with the node that it tries first,
+        so that followers forward writes and serve reads too."""
+        first = number % len(self.addresses)
+        addresses = self.addresses[first:] + self.addresses[:first]
+        async with contextlib.AsyncExitStack() as stack:
+            client = (
+                Client(addresses, timeout=2.0) if number % 3 < 2 else Client(addresses[:1], timeout=2.0, discover=False)
+            )
+            writer = await stack.enter_async_context(client)
+            if in_session:
+                writer = await stack.enter_async_context(client.open_session(ttl=SETTLE_S, timeout=SETTLE_S))
+            yield (ClassUser if self.has_class else KeyUser)(client, writer, self.books)
+
+    async def until(self, condition: Callable[[], object], what: str) -> None:
+        deadline = time.monotonic() + SETTLE_S
+        while not condition():
+            self.check_alive()
+            assert time.monotonic() < deadline, f"not within {SETTLE_S} s: {what}"
+            await asyncio.sleep(0.01)
+
+    async def progress(self, writes: int) -> None:
+        """Wait until the clients of a trial have got this many more acknowledgements."""
+        wanted = self.books.acknowledged + writes
+        await self.until(lambda: self.books.acknowledged >= wanted, f"{writes} more writes")
+
+    async def started(self) -> None:
+        """Wait until every node has opened its store and answers."""
+        async with asyncio.timeout(SETTLE_S):
+            while len(await self.statuses()) < len(self.nodes):
+                self.check_alive()
+                await asyncio.sleep(0.1)
+
     async def statuses(self, *, digest: bool = False) -> dict[str, NodeStatus]:
         """What every node that answers says about itself."""
 
@@ -254,7 +303,7 @@ class RealCluster:
     async def serving(self, limit_s: float = SETTLE_S) -> float:
         """Wait until a write is answered; returns the seconds it took."""
         began = time.monotonic()
-        async with self.client() as client:
+        async with self.user() as client:
             while True:
                 self.check_alive()
                 try:
@@ -310,10 +359,12 @@ async def trial(
     clients: int = 5,
     keys: int = 4,
     consistency: Consistency = "linearizable",
+    sessions: bool = False,
 ) -> Trial:
     """Run clients while ``nemesis`` injects faults. Then repair the cluster, and check history and final state.
 
-    A history that fails the check is saved in ``keep``.
+    A history that fails the check is saved in ``keep``. With ``sessions``, every second client writes in a session, and
+    so retries a write whose outcome is unknown.
     """
     chance = random.Random(seed)
     workload = Workload(
@@ -329,10 +380,14 @@ async def trial(
     history = History(header=header_of(workload))
     await cluster.serving()
     stop = asyncio.Event()
-    recording = asyncio.create_task(
-        record(workload, lambda name: cluster.client(int(name[1:])), history=history, stop=stop)
-    )
+
+    def open_user(name: str) -> contextlib.AbstractAsyncContextManager[KeyUser | ClassUser]:
+        number = int(name[1:])
+        return cluster.user(number, in_session=sessions and number % 2 == 1)
+
+    recording = asyncio.create_task(record(workload, open_user, history=history, stop=stop))
     try:
+        await cluster.progress(1)
         await nemesis(cluster, chance)
         cluster.check_alive()
         cluster.mend()
@@ -342,6 +397,9 @@ async def trial(
         stop.set()
         await asyncio.wait_for(recording, 2 * SETTLE_S)
         status = await cluster.agreed()
+        if cluster.has_class:
+            async with Client(cluster.addresses, timeout=SETTLE_S) as client:
+                cluster.books.check(await Registers(client).all_tickets())
         report = judge(history, search_all=True)
     except BaseException:
         history.save(keep / f"history-{seed}.jsonl")

@@ -1,118 +1,156 @@
-"""Trials of all kinds until at least 100 nodes were killed. Resumable; prints as it goes; about 8 minutes.
+"""Real nodes on the segment log come through 500 kills and 200 power cuts. Resumable; prints as it goes.
 
-    uv run --group faults pytest -m soak tests/faults/test_faults_soak.py -n 0 -s
+    uv run --group faults pytest -m "soak and not short" tests/faults/test_faults_soak.py -n 0 -s
 
-Every round is a new cluster, seeded by its number: kills, pauses, leadership transfers, power cuts, bad links. Its
-history must be linearizable, its nodes must come to one state, nothing acknowledged may be missing. It prints a table
-at the end; docs/reliability.md gives its totals.
+Half of the faults strike nodes with keys, and half nodes with a class that runs on the leader. ``KILLS`` and
+``POWER_CUTS`` in the environment set other totals. Every round is a new cluster, seeded by its number. Its history must
+be linearizable, its nodes must come to one state, and nothing acknowledged may be missing or applied twice. Each test
+prints a table at its end; docs/reliability.md gives the totals.
 """
 
 from __future__ import annotations
 
 import asyncio
+import os
+import random
 import sys
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Callable
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 from fuse_disk import why_not
-from nemeses import PowerCuts, fuse_disks, kills, on, one_way, partitions, pauses, proxied, repeats, slow, transfers
-from nodes import Nemesis, RealCluster, Trial, trial
+from nemeses import (
+    PowerCuts,
+    fuse_disks,
+    garbles,
+    kills,
+    on,
+    one_way,
+    partitions,
+    pauses,
+    proxied,
+    repeats,
+    slow,
+    transfers,
+)
+from nodes import Nemesis, RealCluster, trial
+from users import CLASS
 
 sys.path.append(str(Path(__file__).parents[1] / "soak"))
-from ledger import SOAK_DIR, Ledger, percentile, say
+from ledger import Ledger, percentile, say
 
-KILLS = 100
-POWER_CUTS = 30
+pytestmark = [pytest.mark.soak, pytest.mark.skipif(why_not() is not None, reason=why_not() or "")]
+
+KILLS = int(os.environ.get("KILLS", "500"))
+POWER_CUTS = int(os.environ.get("POWER_CUTS", "200"))
 SEED = 20261126
-LINKS = {"slow links": slow, "one-way cuts": one_way, "partitions": partitions, "repeated frames": repeats}
+MACHINES = {"keys": "kv", "class": CLASS}
 
-Round = Callable[[int, Path], Awaitable[tuple[Trial, Counter[str]]]]
+Scene = tuple[RealCluster, list[Nemesis]]
 
 
-async def processes(nemesis: Nemesis, count: int, machine: str, seed: int, folder: Path) -> tuple[Trial, Counter[str]]:
+@asynccontextmanager
+async def killed(folder: Path, machine: str, rounds: int, count: int = 3) -> AsyncIterator[Scene]:
     with RealCluster(folder, count, machine=machine) as cluster:
         cluster.start()
-        return await trial(cluster, nemesis, seed=seed, keep=SOAK_DIR), cluster.counts
+        yield cluster, [partial(kills, rounds=rounds)]
 
 
-async def power(machine: str, seed: int, folder: Path) -> tuple[Trial, Counter[str]]:
+@asynccontextmanager
+async def cut(folder: Path, machine: str, rounds: int, *, after_kills: bool = False) -> AsyncIterator[Scene]:
     with fuse_disks(folder, 3) as disks:
         folders = {name: disk.mount / "data" for name, disk in disks.items()}
         with RealCluster(folder, machine=machine, folders=folders) as cluster:
             cluster.start()
-            return await trial(cluster, PowerCuts(disks, 8), seed=seed, keep=SOAK_DIR), cluster.counts
+            yield cluster, [PowerCuts(disks, rounds, after_kills=after_kills)]
 
 
-async def links(name: str, seed: int, folder: Path) -> tuple[Trial, Counter[str]]:
-    async with proxied(folder) as (cluster, links):
-        return await trial(cluster, on(links, LINKS[name]), seed=seed, keep=SOAK_DIR), cluster.counts
+@asynccontextmanager
+async def disturbed(folder: Path, machine: str, rounds: int) -> AsyncIterator[Scene]:
+    async with proxied(folder, machine=machine) as (cluster, links):
+        bad_links = [on(links, each, rounds) for each in (repeats, garbles, slow, one_way, partitions)]
+        yield cluster, [*bad_links, partial(pauses, rounds=rounds), partial(transfers, rounds=rounds)]
 
 
-def plan() -> list[tuple[str, Round]]:
-    """One round of each kind, repeated."""
-    more_kills = partial(kills, rounds=12)
-    rounds: list[tuple[str, Round]] = [
-        ("kill -9, 3 nodes", partial(processes, more_kills, 3, "kv")),
-        ("kill -9, 5 nodes", partial(processes, more_kills, 5, "kv")),
-        ("kill -9, 3 nodes, sqlite-kv", partial(processes, more_kills, 3, "sqlite-kv")),
-        ("SIGSTOP", partial(processes, pauses, 3, "kv")),
-        ("hand-overs and kills", partial(processes, transfers, 3, "kv")),
-    ]
-    if why_not() is None:
-        rounds += [("power cuts", partial(power, "kv")), ("power cuts, sqlite-kv", partial(power, "sqlite-kv"))]
-    if sys.platform == "linux":
-        rounds += [(name, partial(links, name)) for name in LINKS]
-    return rounds
+KINDS: dict[str, tuple[Callable[[Path, str, int], AbstractAsyncContextManager[Scene]], int]] = {
+    "kills": (killed, 18),
+    "power cuts": (cut, 12),
+    "kill, restart, power cut": (partial(cut, after_kills=True), 12),
+    "kills, 5 nodes": (partial(killed, count=5), 12),
+    "links, pauses, hand-overs": (disturbed, 2),
+}
+"""The kinds of round, and how often each strikes."""
 
 
-@pytest.mark.soak
-@pytest.mark.timeout(7200)
-def test_100_killed_nodes_and_every_other_fault_lose_nothing(tmp_path: Path) -> None:
-    ledger = Ledger("faults")
-    rounds = plan()
-    if (reason := why_not()) is not None:
-        say(f"no power cuts: {reason}")
-    while not is_enough(ledger.rounds, len(rounds)):
-        number = len(ledger.rounds)
-        name, run = rounds[number % len(rounds)]
-        folder = tmp_path / f"round{number}"
-        folder.mkdir()
-        began = time.monotonic()
-        result, counts = asyncio.run(run(SEED + number, folder))
-        ledger.add(
-            {
-                "round": number,
-                "kind": name,
-                "faults": dict(counts),
-                "seconds": round(time.monotonic() - began, 1),
-                "operations": result.report.operations,
-                "outcomes": result.report.outcomes,
-                "acknowledged": result.acknowledged,
-                "lost": len(result.report.findings),
-                "undecided": len(result.report.undecided),
-                "recovery_s": round(result.recovery_s, 2),
-            }
-        )
-        say(f"round {number + 1}, {name}: {result.report.operations} operations, {dict(counts)}; 0 lost, 0 undecided")
+def next_kind(rounds: list[dict[str, Any]]) -> str | None:
+    """Each kind once, and then those whose faults are still lacking."""
+    if len(rounds) < len(KINDS):
+        return list(KINDS)[len(rounds)]
+    faults = total(rounds)
+    if faults["power cut"] < POWER_CUTS / len(MACHINES):
+        return "kill, restart, power cut" if len(rounds) % 2 else "power cuts"
+    return "kills" if faults["kill -9"] < KILLS / len(MACHINES) else None
+
+
+async def run_round(ledger: Ledger, kind: str, machine: str, strikes: int, folder: Path) -> None:
+    async def strike(cluster: RealCluster, chance: random.Random) -> None:
+        await cluster.started()
+        while not all(each.purged for each in (await cluster.statuses()).values()):
+            await cluster.progress(50)  # every restart shall need a snapshot
+        for nemesis in nemeses:
+            await nemesis(cluster, chance)
+
+    number, began = len(ledger.rounds), time.monotonic()
+    (folder := folder / f"round{number}").mkdir()
+    async with KINDS[kind][0](folder, machine, strikes) as (cluster, nemeses):
+        result = await trial(cluster, strike, seed=SEED + number, keep=ledger.folder, sessions=True)
+    entry = {
+        "round": number,
+        "kind": kind,
+        "faults": dict(cluster.counts),
+        "seconds": round(time.monotonic() - began, 1),
+        "operations": result.report.operations,
+        "outcomes": result.report.outcomes,
+        "acknowledged": result.acknowledged,
+        "lost": len(result.report.findings),
+        "undecided": len(result.report.undecided),
+        "recovery_s": round(result.recovery_s, 2),
+    }
+    ledger.add(entry)
+    say(f"round {number + 1}, {kind}: {entry['seconds']} s, {result.acknowledged} changes, {entry['faults']}")
+
+
+def conclude(ledger: Ledger, name: str) -> None:
     table = table_of(ledger.rounds)
-    (SOAK_DIR / "faults.md").write_text(table)
+    (ledger.folder / f"faults-{name}.md").write_text(table)
     say(table)
     assert all(entry["lost"] == entry["undecided"] == 0 for entry in ledger.rounds)
 
 
-def is_enough(rounds: list[dict[str, Any]], kinds: int) -> bool:
-    faults = total(rounds)
-    has_power = any("power" in entry["kind"] for entry in rounds) or why_not() is not None
-    return (
-        len(rounds) >= 2 * kinds
-        and faults["kill -9"] >= KILLS
-        and (why_not() is not None or (has_power and faults["power cut"] >= POWER_CUTS))
-    )
+@pytest.mark.timeout(7200)
+@pytest.mark.parametrize("name", MACHINES)
+def test_hundreds_of_kills_and_power_cuts_lose_nothing(name: str, tmp_path: Path) -> None:
+    ledger = Ledger(f"faults-{name}")
+    while (kind := next_kind(ledger.rounds)) is not None:
+        asyncio.run(run_round(ledger, kind, MACHINES[name], KINDS[kind][1], tmp_path))
+    conclude(ledger, name)
+
+
+@pytest.mark.short
+@pytest.mark.parametrize(
+    ("name", "kind", "strikes"),
+    [("keys", "kills", 4), ("class", "kill, restart, power cut", 2), ("class", "links, pauses, hand-overs", 1)],
+)
+def test_a_small_round_loses_nothing(name: str, kind: str, strikes: int, tmp_path: Path) -> None:
+    ledger = Ledger("faults", tmp_path)
+    asyncio.run(run_round(ledger, kind, MACHINES[name], strikes, tmp_path))
+    conclude(ledger, name)
+    assert next_kind(ledger.rounds) is not None
 
 
 def total(rounds: list[dict[str, Any]]) -> Counter[str]:

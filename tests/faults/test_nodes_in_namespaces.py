@@ -74,18 +74,20 @@ def large_ones_vanish(network: Namespaces, chance: random.Random) -> None:
 
 @pytest.mark.claim("threat-N12", "threat-N17")
 @pytest.mark.parametrize(
-    ("breaking", "seed"),
+    ("breaking", "seed", "seconds"),
     [
-        pytest.param(partitions, 61, id="partitions"),
-        pytest.param(one_way, 62, id="one way"),
-        pytest.param(partial, 63, id="partial"),
-        pytest.param(loss, 64, id="loss"),
-        pytest.param(large_ones_vanish, 65, id="large ones vanish"),
+        pytest.param(partitions, 61, DURATION_S, id="partitions"),
+        pytest.param(one_way, 62, DURATION_S, id="one way"),
+        pytest.param(partial, 63, DURATION_S, id="partial"),
+        pytest.param(loss, 64, DURATION_S, id="loss"),
+        pytest.param(large_ones_vanish, 65, DURATION_S, id="large ones vanish"),
+        pytest.param(partitions, 66, 5, id="one partition", marks=pytest.mark.short),
     ],
 )
 def test_dropped_packets_cause_no_lost_write_and_no_stale_read(
     breaking: Callable[[Namespaces, random.Random], None],
     seed: int,
+    seconds: int,
     network: Namespaces,
     cluster: RealCluster,
     tmp_path: Path,
@@ -94,11 +96,11 @@ def test_dropped_packets_cause_no_lost_write_and_no_stale_read(
     command = [*network.inside(), sys.executable, "-m", "raftkit_cli", "--json", "-e", ",".join(cluster.addresses)]
     _until_healthy(command)
     history = tmp_path / "history.jsonl"
-    check = [*command, "check", "linearizable", "--duration", f"{DURATION_S}s", "--seed", str(seed)]
+    check = [*command, "check", "linearizable", "--duration", f"{seconds}s", "--seed", str(seed)]
     check += ["--timeout", "2s", "--save", str(history)]
     with subprocess.Popen(check, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as recording:
         try:
-            until = time.monotonic() + DURATION_S - 4
+            until = time.monotonic() + seconds - 4
             while time.monotonic() < until:
                 time.sleep(chance.uniform(0.4, 1.0))
                 breaking(network, chance)
@@ -112,7 +114,7 @@ def test_dropped_packets_cause_no_lost_write_and_no_stale_read(
     assert recording.returncode == 0, (document, errors[-2000:])
     print(document["data"]["outcomes"])
     assert document["data"]["verdict"] == "linearizable"
-    assert document["data"]["outcomes"]["ok"] > 100
+    assert document["data"]["outcomes"]["ok"] > 7 * seconds
     assert _until_healthy(command)["quorum"]
 
 

@@ -15,9 +15,11 @@ from pathlib import Path
 import pytest
 from fuse_disk import why_not
 from nemeses import PowerCuts, fuse_disks
-from nodes import RealCluster, others, said, trial
+from nodes import STORAGE, RealCluster, others, said, trial
+from users import CLASS
 
 from raftkit_core.errors import RaftError
+from raftkit_core.testing.linearizability import History, judge
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(300)]
 
@@ -51,7 +53,9 @@ def fill(disk: Path) -> Path:
     return filler
 
 
-@pytest.mark.parametrize("is_leader", [False, True], ids=["a follower", "the leader"])
+@pytest.mark.parametrize(
+    "is_leader", [False, pytest.param(True, marks=pytest.mark.short)], ids=["a follower", "the leader"]
+)
 async def test_a_node_with_a_full_disk_stops_with_a_clear_error_and_can_restart(
     is_leader: bool, small_disk: Path, tmp_path: Path
 ) -> None:
@@ -85,11 +89,17 @@ needs_fuse = pytest.mark.skipif(why_not() is not None, reason=why_not() or "")
 
 
 @needs_fuse
-@pytest.mark.parametrize(("machine", "seed"), [("kv", 51), ("sqlite-kv", 52)])
-async def test_power_cuts_of_one_and_of_all_nodes_lose_nothing(machine: str, seed: int, tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("storage", "machine", "seed"), [(STORAGE, CLASS, 50), (STORAGE, "sqlite-kv", 51), ("sqlite:raft.db", "kv", 52)]
+)
+async def test_power_cuts_of_one_and_of_all_nodes_lose_nothing(
+    storage: str, machine: str, seed: int, tmp_path: Path
+) -> None:
     with (
         fuse_disks(tmp_path, 3) as disks,
-        RealCluster(tmp_path, machine=machine, folders={n: d.mount / "data" for n, d in disks.items()}) as cluster,
+        RealCluster(
+            tmp_path, storage=storage, machine=machine, folders={n: d.mount / "data" for n, d in disks.items()}
+        ) as cluster,
     ):
         cluster.start()
         result = await trial(cluster, PowerCuts(disks, 6), seed=seed, keep=tmp_path)
@@ -114,6 +124,27 @@ async def test_power_cuts_with_relaxed_durability_lose_writes_and_are_detected(t
     assert any(word in str(found.value) for word in ("NEEDS_REJOIN", "STORE_LOST_WRITES", "violation:"))
 
 
+@pytest.mark.short
+async def test_the_loss_of_acknowledged_calls_of_a_class_is_detected(tmp_path: Path) -> None:
+    """Control for the trials of the class: the only node goes back to an earlier copy of its folder, unaware."""
+
+    async def nemesis(cluster: RealCluster, chance: random.Random) -> None:
+        folder, copy = cluster.nodes["n1"].folder, tmp_path / "copy"
+        cluster.kill("n1")
+        shutil.copytree(folder, copy)
+        cluster.start()
+        await cluster.progress(20)
+        cluster.kill("n1")
+        shutil.rmtree(folder)
+        copy.rename(folder)
+
+    with RealCluster(tmp_path, 1, machine=CLASS) as cluster:
+        cluster.start()
+        with pytest.raises(AssertionError, match="acknowledged calls are lost"):
+            await trial(cluster, nemesis, seed=55, keep=tmp_path)
+    assert judge(History.load(tmp_path / "history-55.jsonl")).findings
+
+
 @needs_fuse
 async def test_a_failed_sync_stops_only_its_own_node(tmp_path: Path) -> None:
     async def nemesis(cluster: RealCluster, chance: random.Random) -> None:
@@ -136,7 +167,9 @@ async def test_a_failed_sync_stops_only_its_own_node(tmp_path: Path) -> None:
 
     with (
         fuse_disks(tmp_path, 3) as disks,
-        RealCluster(tmp_path, folders={name: disk.mount / "data" for name, disk in disks.items()}) as cluster,
+        RealCluster(
+            tmp_path, machine=CLASS, folders={name: disk.mount / "data" for name, disk in disks.items()}
+        ) as cluster,
     ):
         cluster.start()
         result = await trial(cluster, nemesis, seed=54, keep=tmp_path)

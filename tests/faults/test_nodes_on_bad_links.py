@@ -9,6 +9,7 @@ import pytest
 from nemeses import LinkNemesis, garbles, on, one_way, partitions, proxied, repeats, slow
 from nodes import said, trial
 from tcp_proxy import Frames
+from users import CLASS
 
 pytestmark = [
     pytest.mark.faults,
@@ -28,12 +29,13 @@ pytestmark = [
     ],
 )
 async def test_bad_links_cause_no_lost_write_and_no_stale_read(nemesis: LinkNemesis, seed: int, tmp_path: Path) -> None:
-    async with proxied(tmp_path) as (cluster, links):
+    async with proxied(tmp_path, machine=CLASS) as (cluster, links):
         result = await trial(cluster, on(links, nemesis), seed=seed, keep=tmp_path)
     print(said(result))
     assert result.acknowledged > 20
 
 
+@pytest.mark.short
 def test_the_proxy_finds_whole_frames() -> None:
     head = b"GET /x HTTP/1.1\r\nUpgrade: tcp\r\nRaftkit-Frames: 1\r\n\r\n"
     small, large = b"\0\0\0\x03abc", b"\0\0\x01\x2c" + b"x" * 300

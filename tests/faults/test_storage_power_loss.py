@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -24,8 +25,8 @@ from raftkit_sqlite import SqliteLogStorage
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(180)]
 
-LOGS = ("sqlite:n1.db", "segments:log")
-ROUNDS = (1, 3, 20, 60, 150)
+LOGS = ("segments:log", "sqlite:n1.db")
+ROUNDS = (1, 3, pytest.param(20, marks=pytest.mark.short), 60, 150)
 """The numbers of acknowledged batches after which the power is cut."""
 
 
@@ -163,6 +164,7 @@ def cut_under_redis(server: RedisServer, url: str, folder: Path, acknowledged: i
     return said
 
 
+@pytest.mark.short
 @pytest.mark.claim("fault-D6")
 @pytest.mark.parametrize("writes", [1, 30])
 def test_a_snapshot_file_that_was_published_survives(disk: FuseDisk, writes: int) -> None:
@@ -178,7 +180,7 @@ def test_a_snapshot_file_that_was_published_survives(disk: FuseDisk, writes: int
         # No close: the power fails while the node runs.
 
     asyncio.run(publish())
-    disk.lose_power()
+    disk.lose_power(names=True)
 
     async def look() -> int:
         snapshots = FileSnapshotStorage(folder)
@@ -192,6 +194,7 @@ def test_a_snapshot_file_that_was_published_survives(disk: FuseDisk, writes: int
     assert asyncio.run(look()) == writes - 1
 
 
+@pytest.mark.short
 @pytest.mark.claim("fault-D1", "fault-D2")
 @pytest.mark.parametrize("fault", ["fail fsync 1", "fail write 1", "full"])
 @pytest.mark.parametrize("url", LOGS)
@@ -219,6 +222,7 @@ def test_a_disk_error_fails_the_handle_and_keeps_acknowledged_writes(disk: FuseD
     assert index_of(state.last_log_id) == (4 if state.vote == vote(1) else 299)
 
 
+@pytest.mark.short
 @pytest.mark.claim("fault-D3")
 def test_a_checkpoint_on_a_full_disk_loses_nothing(disk: FuseDisk, monkeypatch: pytest.MonkeyPatch) -> None:
     """Full disk (fault D3): the write-ahead log is full of confirmed entries, and the file cannot grow to take them."""
@@ -238,3 +242,21 @@ def test_a_checkpoint_on_a_full_disk_loses_nothing(disk: FuseDisk, monkeypatch: 
     asyncio.run(run())
     disk.ask("free")
     assert index_of(asyncio.run(state_of("sqlite:n1.db", disk.mount)).last_log_id) == 999
+
+
+@pytest.mark.short
+def test_the_disk_takes_back_the_names_whose_folder_was_not_synced(disk: FuseDisk) -> None:
+    def sync(path: Path) -> None:
+        descriptor = os.open(path, os.O_RDONLY)
+        os.fsync(descriptor)
+        os.close(descriptor)
+
+    (folder := disk.mount / "folder").mkdir()
+    (folder / "current").write_text("old")
+    for path in (folder / "current", folder, disk.mount):
+        sync(path)
+    (folder / "next").write_text("new")
+    sync(folder / "next")
+    (folder / "next").replace(folder / "current")
+    disk.lose_power(names=True)
+    assert {each.name: each.read_text() for each in folder.iterdir()} == {"current": "old"}

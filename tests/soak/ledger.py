@@ -12,11 +12,12 @@ SOAK_DIR = Path(os.environ.get("RAFTKIT_SOAK_DIR", ".soak")).resolve()
 
 
 class Ledger:
-    """Rounds of one suite, appended and flushed one by one."""
+    """Rounds of one suite, appended and flushed one by one. A short form passes a temporary ``folder``."""
 
-    def __init__(self, name: str) -> None:
-        SOAK_DIR.mkdir(parents=True, exist_ok=True)
-        self._path = SOAK_DIR / f"{name}.jsonl"
+    def __init__(self, name: str, folder: Path = SOAK_DIR) -> None:
+        self.folder = folder
+        folder.mkdir(parents=True, exist_ok=True)
+        self._path = folder / f"{name}.jsonl"
         self.rounds: list[dict[str, Any]] = []
         if self._path.exists():
             for line in self._path.read_text().splitlines():

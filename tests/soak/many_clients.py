@@ -1,6 +1,6 @@
 """Programs that use a cluster, many in one process: each writes, lists, watches, stops reading or vanishes at random.
 
-    python many_clients.py URL,URL,URL FIRST COUNT SECONDS
+    python many_clients.py URL,URL,URL FIRST COUNT SECONDS PAUSE_SECONDS
 
 Prints one JSON document: how many calls had which outcome.
 """
@@ -19,8 +19,6 @@ from typing import Any
 from raftkit_core.errors import RaftError
 from raftkit_http import Client
 
-PAUSE_SECONDS = 30.0
-"""The average time between two calls of a program."""
 CALLS = 20
 """The average number of calls of a program; another one follows it."""
 END_SECONDS = 30.0
@@ -32,7 +30,9 @@ OUTCOMES = {"unknown": "unknown", "not_applied": "refused", "applied": "done"}
 
 
 class Program:
-    def __init__(self, number: int, urls: list[str], outcomes: Counter[str]) -> None:
+    def __init__(self, number: int, urls: list[str], outcomes: Counter[str], pause: float) -> None:
+        self.pause = pause
+        """The average number of seconds between two calls."""
         self.chance = random.Random(number)
         self.urls = urls
         self.outcomes = outcomes
@@ -41,7 +41,7 @@ class Program:
         actions = [self.write, self.write_once, self.list, self.watch, self.stop_reading, self.vanish]
         task = asyncio.current_task()
         assert task is not None
-        await asyncio.sleep(self.chance.uniform(0, PAUSE_SECONDS))
+        await asyncio.sleep(self.chance.uniform(0, self.pause))
         while True:
             async with Client(self.urls) as client:
                 while self.chance.random() > 1 / CALLS:
@@ -55,7 +55,7 @@ class Program:
                         outcome = f"refused {type(error).__name__}"
                     assert not task.cancelling(), f"{action.__name__} has swallowed a cancellation: {outcome}"
                     self.outcomes[f"{action.__name__}: {outcome}"] += 1
-                    await asyncio.sleep(self.chance.uniform(0, 2 * PAUSE_SECONDS))
+                    await asyncio.sleep(self.chance.uniform(0, 2 * self.pause))
 
     @property
     def key(self) -> str:
@@ -74,7 +74,7 @@ class Program:
 
     async def watch(self, client: Client) -> None:
         with suppress(TimeoutError):
-            async with asyncio.timeout(self.chance.uniform(0, 2 * PAUSE_SECONDS)), aclosing(client.watch()) as changes:
+            async with asyncio.timeout(self.chance.uniform(0, 2 * self.pause)), aclosing(client.watch()) as changes:
                 async for _ in changes:
                     pass
 
@@ -85,7 +85,7 @@ class Program:
         writer.write(20 * f"{head}: {len(LIST)}\r\n\r\n{LIST}".encode())
         await reader.read(1000)
         writer.transport.pause_reading()  # type: ignore[attr-defined]
-        await asyncio.sleep(self.chance.uniform(0, 2 * PAUSE_SECONDS))
+        await asyncio.sleep(self.chance.uniform(0, 2 * self.pause))
         writer.transport.abort()
 
     async def vanish(self, client: Client) -> None:
@@ -111,13 +111,13 @@ def give_up() -> None:
     os._exit(1)
 
 
-async def main(urls: str, first: str, count: str, seconds: str) -> None:
+async def main(urls: str, first: str, count: str, seconds: str, pause: str) -> None:
     outcomes: Counter[str] = Counter()
     asyncio.get_running_loop().call_later(float(seconds) + END_SECONDS, give_up)
     with suppress(TimeoutError):
         async with asyncio.timeout(float(seconds)), asyncio.TaskGroup() as programs:
             for number in range(int(first), int(first) + int(count)):
-                programs.create_task(Program(number, urls.split(","), outcomes).run())
+                programs.create_task(Program(number, urls.split(","), outcomes, float(pause)).run())
     print(json.dumps(outcomes))
 
 

@@ -16,6 +16,7 @@ import os
 import sys
 from collections import Counter
 from pathlib import Path
+from typing import NamedTuple
 
 import aiohttp
 import pytest
@@ -28,13 +29,21 @@ from raftkit_core.runtime.log_writer import TAIL_BYTES
 from raftkit_core.types.kv import Put
 from raftkit_http import Client
 
-MINUTES = float(os.environ.get("MINUTES", "10"))
-PROCESSES = 4
-CLIENTS = int(os.environ.get("CLIENTS", "1000"))
-FILL = TAIL_BYTES // len(VALUE)
-"""Writes before the start, so that what a node always keeps in memory (the end of its log) is there."""
-SETTLE_SECONDS = 45.0
 MORE_MEMORY = 1.2
+
+
+class Size(NamedTuple):
+    seconds: float = 60 * float(os.environ.get("MINUTES", "10"))
+    clients: int = int(os.environ.get("CLIENTS", "1000"))
+    processes: int = 4
+    pause_seconds: float = 30.0
+    fill: int = TAIL_BYTES // len(VALUE)
+    """Writes before the start, so that what a node always keeps in memory (the end of its log) is there."""
+    history: int = RING_ENTRIES
+    settle_seconds: float = 45.0
+
+
+SHORT = Size(seconds=3, clients=20, processes=1, pause_seconds=0.3, fill=1000, history=10, settle_seconds=0)
 
 
 def memory(nodes: Nodes, field: str = "VmRSS") -> dict[str, float]:
@@ -50,16 +59,16 @@ def told(sizes: dict[str, float]) -> str:
     return ", ".join(f"{name} {size:.0f}" for name, size in sizes.items()) + " MiB"
 
 
-async def fill(client: Client) -> None:
+async def fill(client: Client, count: int) -> None:
     """Write the keys that the clients use."""
-    for first in range(0, FILL, 1000):
+    for first in range(0, count, 1000):
         commands = [Put(f"key{number % KEYS:05d}", VALUE) for number in range(first, first + 1000)]
         for answer in await client.write_many(commands):
             if isinstance(answer, Exception):
                 raise answer
 
 
-async def fill_history(client: Client, nodes: Nodes) -> None:
+async def fill_history(client: Client, nodes: Nodes, count: int) -> None:
     """Fill what nodes keep for watches with single writes, as the clients do: each takes more than one of a batch. A
     read from every node follows each write, because followers would otherwise apply several writes together."""
 
@@ -68,7 +77,7 @@ async def fill_history(client: Client, nodes: Nodes) -> None:
             await response.read()
 
     async with aiohttp.ClientSession(raise_for_status=True) as http:
-        for number in range(RING_ENTRIES):
+        for number in range(count):
             await client.kv_put(f"key{number % KEYS:05d}", VALUE)
             await asyncio.gather(*map(read, nodes.urls.values()))
 
@@ -77,17 +86,17 @@ async def terms(client: Client, nodes: Nodes) -> list[int]:
     return [(await client.status_of(url)).term for url in nodes.urls.values()]
 
 
-async def use(nodes: Nodes, seconds: float) -> Counter[str]:
+async def use(nodes: Nodes, size: Size) -> Counter[str]:
     """Run all clients. Returns the number of calls per outcome."""
     script = Path(__file__).with_name("many_clients.py")
-    count = CLIENTS // PROCESSES
+    count = size.clients // size.processes
     programs = [
         await asyncio.create_subprocess_exec(
             *(sys.executable, str(script), ",".join(nodes.urls.values()), str(number * count), str(count)),
-            str(seconds),
+            *(str(size.seconds), str(size.pause_seconds)),
             stdout=asyncio.subprocess.PIPE,
         )
-        for number in range(PROCESSES)
+        for number in range(size.processes)
     ]
     outcomes: Counter[str] = Counter()
     try:
@@ -101,26 +110,40 @@ async def use(nodes: Nodes, seconds: float) -> Counter[str]:
 
 
 @pytest.mark.soak
-@pytest.mark.timeout(60 * MINUTES + 900)
+@pytest.mark.timeout(Size().seconds + 900)
 async def test_1000_clients_cause_no_election_no_unknown_outcome_and_no_memory_leak(tmp_path: Path) -> None:
-    async with cluster(tmp_path) as nodes, Client(list(nodes.urls.values()), timeout=30) as client:
+    elections, growth = await run_clients(Size(), tmp_path)
+    assert elections == 0
+    assert growth <= MORE_MEMORY
+
+
+@pytest.mark.soak
+@pytest.mark.short
+async def test_20_clients_get_their_answers(tmp_path: Path) -> None:
+    """Memory does not settle within seconds, and a busy machine may cause an election."""
+    await run_clients(SHORT, tmp_path)
+
+
+async def run_clients(size: Size, folder: Path) -> tuple[int, float]:
+    """Return the number of elections, and the largest factor by which the memory of a node has grown."""
+    async with cluster(folder) as nodes, Client(list(nodes.urls.values()), timeout=30) as client:
         for name in nodes.urls:
             await nodes.caught_up(client, name)
-        await fill(client)
+        await fill(client, size.fill)
         say(f"with the keys: {told(memory(nodes))}")
-        await fill_history(client, nodes)
-        await asyncio.sleep(SETTLE_SECONDS)
+        await fill_history(client, nodes, size.history)
+        await asyncio.sleep(size.settle_seconds)
         before, terms_before = memory(nodes), await terms(client, nodes)
         say(f"before: {told(before)}")
-        outcomes = await use(nodes, 60 * MINUTES)
+        outcomes = await use(nodes, size)
         peak = memory(nodes, "VmHWM")
-        await asyncio.sleep(SETTLE_SECONDS)
+        await asyncio.sleep(size.settle_seconds)
         after, terms_after = memory(nodes), await terms(client, nodes)
     for outcome, count in sorted(outcomes.items()):
         say(f"{count:8d} {outcome}")
     elections = max(terms_after) - min(terms_before)
     say(f"{elections} elections; at most {told(peak)}; after: {told(after)}")
-    assert elections == 0
-    assert not [outcome for outcome in outcomes if "unknown" in outcome]
-    assert sum(outcomes.values()) > CLIENTS * MINUTES, "the clients must have got answers"
-    assert all(after[name] <= MORE_MEMORY * before[name] for name in nodes.urls), (before, after)
+    assert elections or not [outcome for outcome in outcomes if "unknown" in outcome]
+    assert outcomes["write: done"], "the clients must have written"
+    assert sum(outcomes.values()) > size.clients * size.seconds / 60, "the clients must have got answers"
+    return elections, max(after[name] / before[name] for name in nodes.urls)

@@ -28,7 +28,7 @@ import pytest
 from ledger import Ledger, percentile, say
 
 from raftkit_core.errors import RaftError
-from raftkit_http.client.base import HttpClusterClient
+from raftkit_http import Client
 
 KILLS = 200
 BATCH = 10
@@ -88,7 +88,7 @@ class Writers:
 
     async def write_for_ever(self, number: int) -> None:
         count = 0
-        async with HttpClusterClient(self._addresses, timeout=2.0) as client:
+        async with Client(self._addresses, timeout=2.0) as client:
             while True:
                 count += 1
                 key, value = f"{self._prefix}/{number}/{count:06d}", f"{number}-{count}".encode()
@@ -117,14 +117,14 @@ class Writers:
 
 async def missing_keys(addresses: list[str], acknowledged: dict[str, bytes], prefix: str) -> list[str]:
     """Acknowledged keys that a linearizable read does not find with their value."""
-    async with HttpClusterClient(addresses, timeout=10.0) as client:
+    async with Client(addresses, timeout=10.0) as client:
         found = {pair.key: pair.value for pair in await client.kv_list(prefix + "/", limit=10_000_000)}
     return sorted(key for key, value in acknowledged.items() if found.get(key) != value)
 
 
 async def digests_agree(addresses: list[str]) -> bool:
     """Whether all nodes hold one digest at one applied index, within a while."""
-    async with HttpClusterClient(addresses, timeout=5.0) as client:
+    async with Client(addresses, timeout=5.0) as client:
         deadline = time.monotonic() + SETTLE_SECONDS
         while time.monotonic() < deadline:
             try:
@@ -156,7 +156,7 @@ async def kill_batch(folder: Path, addresses: list[str], first: int, count: int)
             await asyncio.sleep(chance.uniform(0.0, 0.5))
             await asyncio.to_thread(raftkit, folder, "local", "restart", victim, *place)
             rounds.append({"kill": number, "victim": victim, "seconds": round(seconds, 3)})
-            say(f"kill {number + 1}/{KILLS}: {victim}, next served write after {seconds:.2f} s")
+            say(f"kill {number + 1}: {victim}, next served write after {seconds:.2f} s")
             assert killed["ok"]
     finally:
         for task in tasks:
@@ -181,13 +181,22 @@ async def kill_batch(folder: Path, addresses: list[str], first: int, count: int)
 @pytest.mark.soak
 @pytest.mark.timeout(7200)
 def test_200_kills_lose_no_acknowledged_write(tmp_path: Path) -> None:
-    ledger = Ledger("kills")
-    chance = random.Random(SEED + len(ledger.rounds))
-    if len(ledger.rounds) < KILLS:
-        with local_cluster(tmp_path, base_port=chance.randrange(20000, 40000, 10)) as addresses:
-            while len(ledger.rounds) < KILLS:
+    assert run_kills(Ledger("kills"), KILLS, tmp_path) <= P99_SECONDS
+
+
+@pytest.mark.soak
+@pytest.mark.short
+def test_two_kills_lose_no_acknowledged_write(tmp_path: Path) -> None:
+    run_kills(Ledger("kills", tmp_path), 2, tmp_path)
+
+
+def run_kills(ledger: Ledger, kills: int, tmp_path: Path) -> float:
+    """Return the 99th percentile of the seconds from a kill to the next served write."""
+    if len(ledger.rounds) < kills:
+        with local_cluster(tmp_path, base_port=random.randrange(20000, 30000, 10)) as addresses:
+            while len(ledger.rounds) < kills:
                 first = len(ledger.rounds)
-                for entry in asyncio.run(kill_batch(tmp_path, addresses, first, min(BATCH, KILLS - first))):
+                for entry in asyncio.run(kill_batch(tmp_path, addresses, first, min(BATCH, kills - first))):
                     ledger.add(entry)
     seconds = [entry["seconds"] for entry in ledger.rounds]
     acknowledged = sum(entry.get("acknowledged", 0) for entry in ledger.rounds)
@@ -198,4 +207,4 @@ def test_200_kills_lose_no_acknowledged_write(tmp_path: Path) -> None:
         f" next served write: median {percentile(seconds, 0.5):.2f} s, p99 {p99:.2f} s, longest {max(seconds):.2f} s\n"
     )
     assert lost == 0
-    assert p99 <= P99_SECONDS
+    return p99

@@ -23,7 +23,7 @@ from signal import SIGCONT, SIGKILL, SIGSTOP, Signals
 
 import aiohttp
 import pytest
-from ledger import Ledger, say
+from ledger import SOAK_DIR, Ledger, say
 from test_200_kills import digests_agree, local_cluster, raftkit
 
 from raftkit_http import Client
@@ -154,7 +154,7 @@ async def one_round(folder: Path, client: Client, locks: list[Counted], chance: 
     return happened
 
 
-async def rounds(folder: Path, urls: list[str], ledger: Ledger) -> None:
+async def rounds(folder: Path, urls: list[str], ledger: Ledger, count: int) -> None:
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with closing(writer), suppress(ConnectionError):
             if words := (await reader.readline()).decode().split():
@@ -171,14 +171,14 @@ async def rounds(folder: Path, urls: list[str], ledger: Ledger) -> None:
         locks = [Counted(str(name), kind, server.sockets[0].getsockname()[1], urls) for name, kind in enumerate(KINDS)]
         try:
             await asyncio.gather(*(all_stand_in_line(counted, urls[0]) for counted in locks))
-            while (number := len(ledger.rounds)) < ROUNDS:
+            while (number := len(ledger.rounds)) < count:
                 before = totals()
                 happened = await one_round(folder, client, locks, random.Random(SEED + number))
                 await asyncio.gather(*(all_stand_in_line(counted, urls[0]) for counted in locks))
                 for counted in locks:
                     await counted.check(client)
                 ledger.add(happened + (totals() - before))
-                say(f"round {number + 1}/{ROUNDS}: {dict(totals())}")
+                say(f"round {number + 1}/{count}: {dict(totals())}")
         finally:
             for worker in [worker for counted in locks for worker in counted.workers]:
                 worker.kill()
@@ -188,12 +188,15 @@ async def rounds(folder: Path, urls: list[str], ledger: Ledger) -> None:
 
 @pytest.mark.soak
 @pytest.mark.timeout(7200)
-def test_200_kills_lose_and_double_no_update_under_a_lock(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("count", [ROUNDS, pytest.param(1, marks=pytest.mark.short)])
+def test_kills_lose_and_double_no_update_under_a_lock(
+    count: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("RAFTKIT_CONFIG_DIR", str(tmp_path / "config"))
-    ledger = Ledger("lock-kills")
-    if len(ledger.rounds) < ROUNDS:
+    ledger = Ledger("lock-kills", SOAK_DIR if count == ROUNDS else tmp_path)
+    if len(ledger.rounds) < count:
         with local_cluster(tmp_path, base_port=random.randrange(20000, 30000, 10)) as urls:
-            asyncio.run(rounds(tmp_path, urls, ledger))
+            asyncio.run(rounds(tmp_path, urls, ledger, count))
     total = sum(map(Counter, ledger.rounds), Counter())
     say(f"locks: no update lost or doubled; {dict(sorted(total.items()))}\n")
     assert total["refused"], "no paused holder tried its write, so the fence was not tested"

@@ -10,6 +10,7 @@ import os
 import subprocess
 import sys
 import time
+from pathlib import Path
 
 import pytest
 from ledger import Ledger, percentile, say
@@ -20,8 +21,17 @@ RUNS = 50
 @pytest.mark.soak
 @pytest.mark.timeout(3600)
 def test_demo_passes_50_times_in_a_row() -> None:
-    ledger = Ledger("demo")
-    while len(ledger.rounds) < RUNS:
+    run_demos(Ledger("demo"), RUNS)
+
+
+@pytest.mark.soak
+@pytest.mark.short
+def test_demo_passes_once(tmp_path: Path) -> None:
+    run_demos(Ledger("demo", tmp_path), 1)
+
+
+def run_demos(ledger: Ledger, runs: int) -> None:
+    while len(ledger.rounds) < runs:
         started = time.monotonic()
         done = subprocess.run(
             [sys.executable, "-m", "raftkit_cli", "demo", "--json"],
@@ -40,7 +50,7 @@ def test_demo_passes_50_times_in_a_row() -> None:
         assert data["acknowledged"] >= 200
         assert data["lost"] == 0
         ledger.add({"seconds": round(seconds, 2), "acknowledged": data["acknowledged"], "lost": data["lost"]})
-        say(f"demo {len(ledger.rounds)}/{RUNS}: PASS in {seconds:.1f} s")
+        say(f"demo {len(ledger.rounds)}/{runs}: PASS in {seconds:.1f} s")
     took = [entry["seconds"] for entry in ledger.rounds]
-    say(f"demo: {RUNS} of {RUNS} PASS; median {percentile(took, 0.5):.1f} s, longest {max(took):.1f} s\n")
+    say(f"demo: {runs} of {runs} PASS; median {percentile(took, 0.5):.1f} s, longest {max(took):.1f} s\n")
     assert sum(entry["lost"] for entry in ledger.rounds) == 0
