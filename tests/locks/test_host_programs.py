@@ -25,7 +25,9 @@ from raftkit_http import Client
 process = pytest.mark.process
 OPEN = {
     "SyncClient": "SyncClient([URL.replace('127.0.0.1', 'localhost')])",
-    "SyncRaft": "open_raft('n1', storage='sqlite:n1.db', state_machine='sqlite-kv', network='memory:own',"
+    "SyncRaft": "open_raft('n1', storage='segments:log', network='memory:own',"
+    " initial_cluster={'n1': Node('memory:own/n1')}).result()",
+    "SyncRaft on SQLite": "open_raft('n1', storage='sqlite:n1.db', state_machine='sqlite-kv', network='memory:own',"
     " initial_cluster={'n1': Node('memory:own/n1')}).result()",
 }
 HEAD = """

@@ -306,10 +306,9 @@ def tell_of_close(raft):
     stop = raft._thread.stop
     raft._thread.stop = lambda: (stop(), print(type(raft._raft.fatal).__name__))
 
-def opening():
-    return open_raft(
-        "n1", storage="sqlite:n1.db", network="memory:script", initial_cluster={"n1": Node("memory:script/n1")}
-    )
+def opening(**options):
+    members = {"n1": Node("memory:script/n1")}
+    return open_raft("n1", storage="segments:log", network="memory:script", initial_cluster=members, **options)
 """
 
 
@@ -348,3 +347,34 @@ tell_of_close(raft)
         timeout=60,
     )
     assert (run.returncode, run.stdout, run.stderr) == (0, "Stopped\n", "")
+
+
+@pytest.mark.process
+@pytest.mark.short
+@pytest.mark.parametrize("when", ["atexit.register(write)", "threading.Thread(target=write_late).start()"])
+def test_a_class_on_the_leader_keeps_what_a_program_writes_at_its_end(when: str, tmp_path: Path) -> None:
+    """The writes fill several segments, and each call is so large that it asks for a thread."""
+    program = """
+import atexit, threading
+
+class Pages(Replicated, name="pages/1", run_on="leader"):
+    pages: dict[int, bytes]
+
+    @command
+    def add(self, page: bytes) -> int:
+        self.pages[len(self.pages)] = page
+        return len(self.pages)
+
+def write():
+    print([Pages(raft).add(bytes(100_000)).result() for _ in range(10)][-1])
+
+def write_late():
+    threading.main_thread().join()
+    write()
+
+raft = opening(state_machine=Pages).result()
+"""
+    for pages in (10, 20):
+        words = [sys.executable, "-W", "default", "-c", SCRIPT + program + when]
+        run = subprocess.run(words, capture_output=True, text=True, cwd=tmp_path, timeout=60)
+        assert (run.returncode, run.stdout, run.stderr) == (0, f"{pages}\n", "")
