@@ -289,6 +289,7 @@ def _commands_of(plugins: LoadedPlugins, url: str, samples: Sequence[Any]) -> Ca
     for number, body in enumerate(bodies, 1):
         try:
             getattr(machine.codec, "decode_request", machine.codec.decode_command)(body)
+            machine.codec.decode_command(body)  # a request for the leader is only passed on
         except BadCommand as error:
             raise CliError(
                 "USAGE",
