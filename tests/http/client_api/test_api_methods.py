@@ -104,6 +104,8 @@ class Basket(Replicated):
 @pytest.mark.parametrize(("machine", "name"), [(Catalogue, "Catalogue/1"), ("kv", "kv/1")])
 async def test_a_class_is_not_called_on_a_cluster_with_another_machine(machine, name: str) -> None:
     async with serving(machine) as url, Client([url]) as client, client.open_session() as session:
+        if machine is Catalogue:
+            await Catalogue(client).add("bolt")  # the leader has recorded its types before this
         applied = (await client.status()).applied
         basket = Basket(client)
         for call in (basket.add("a"), Basket(session).add("a"), basket.count("a"), anext(basket.count("a").watch())):
