@@ -58,10 +58,8 @@ async def caught_up(cluster):
     pytest.fail("the nodes have not applied the same entries")
 
 
-@pytest.mark.parametrize(
-    ("machine", "value_bytes"),
-    [("kv", 3000), pytest.param("kv", 400_000, marks=pytest.mark.short), ("sqlite-kv", 3000), ("sqlite-kv", 400_000)],
-)
+@pytest.mark.parametrize("value_bytes", [3000, 400_000])
+@pytest.mark.parametrize("machine", ["kv", "sqlite-kv"])
 async def test_no_node_stops_and_nothing_is_lost(machine, value_bytes, disks, tmp_path):
     with RealCluster(tmp_path, machine=machine, folders=disks, settings="") as cluster:
         cluster.start()

@@ -123,7 +123,6 @@ def _keeps_its_data(machines: Machines, *storage: str) -> None:
 
 
 @pytest.mark.parametrize("machines", [["n1"]], indirect=True, ids=["n1"])
-@pytest.mark.short
 def test_a_new_container_resumes_on_the_volume_of_a_killed_one(machines: Machines) -> None:
     _keeps_its_data(machines)
 
