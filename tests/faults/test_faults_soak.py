@@ -1,6 +1,6 @@
-"""Real nodes on the segment log come through 500 kills and 200 power cuts. Resumable; prints as it goes.
+"""Real nodes on the segment log come through 500 kills and 200 power cuts. The run is resumable.
 
-    uv run --group faults pytest -m "soak and not short" tests/faults/test_faults_soak.py -n 0 -s
+    uv run --group faults pytest -m "soak and not short" tests/faults/test_faults_soak.py -n 2 -rP
 
 Half of the faults strike nodes with keys, and half nodes with a class that runs on the leader. ``KILLS`` and
 ``POWER_CUTS`` in the environment set other totals. Every round is a new cluster, seeded by its number. Its history must

@@ -235,8 +235,7 @@ def test_a_checkpoint_on_a_full_disk_loses_nothing(disk: FuseDisk, monkeypatch: 
         await write(storage, LogBatch(vote=vote(1), entries=entries(1, 0, 1000, b"x" * 2000)))
         disk.ask("full")
         session, database = storage._opened()
-        with pytest.raises(StorageFull):
-            await database.run(session.tidy)
+        assert not await database.run(session.tidy), "the checkpoint is put off"
         await storage.close()
 
     asyncio.run(run())
