@@ -78,9 +78,9 @@ async def disturbed(folder: Path, machine: str, rounds: int) -> AsyncIterator[Sc
 
 
 KINDS: dict[str, tuple[Callable[[Path, str, int], AbstractAsyncContextManager[Scene]], int]] = {
-    "kills": (killed, 18),
-    "power cuts": (cut, 12),
-    "kill, restart, power cut": (partial(cut, after_kills=True), 12),
+    "kills": (killed, 19),
+    "power cuts": (cut, 13),
+    "kill, restart, power cut": (partial(cut, after_kills=True), 13),
     "kills, 5 nodes": (partial(killed, count=5), 12),
     "links, pauses, hand-overs": (disturbed, 2),
 }
