@@ -131,3 +131,15 @@ async def test_a_connection_in_the_backlog_of_a_stopping_node_is_told_that_nothi
             response = waiting.recv(1000)
     assert response.startswith(b"HTTP/1.1 408 ")
     assert b'"outcome":"not_applied"' in response
+    assert b'"code":14' in response
+
+
+async def test_a_client_of_etcd_gets_no_error_in_raftkit_s_format_at_a_stop(api_node):
+    async with api_node() as node:
+        reader, writer = await asyncio.open_connection("127.0.0.1", node.server.port)
+        writer.write(b"POST /v3/kv/range HTTP/1.1\r\nHost: localhost\r\n\r\n")
+        await reader.readline()
+        await node.server.close()
+        rest = await reader.read()
+        writer.close()
+    assert b"STOPPED" not in rest

@@ -147,7 +147,9 @@ def _goodbye() -> bytes:
         "retryable": True,
         "outcome": "not_applied",
     }
-    body = msgspec.json.encode({"schema": "raftkit.error/1", "ok": False, "error": error})
+    # A new connection may be that of a client of etcd, which looks for gRPC's code for "unavailable".
+    for_etcd = {"code": 14, "message": error["message"]}
+    body = msgspec.json.encode({"schema": "raftkit.error/1", "ok": False, "error": error, **for_etcd})
     head = b"HTTP/1.1 408 Request Timeout\r\nConnection: close\r\nContent-Type: application/json\r\n"
     return b"%bContent-Length: %d\r\n\r\n%b" % (head, len(body), body)
 
