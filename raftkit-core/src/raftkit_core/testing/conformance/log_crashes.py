@@ -403,6 +403,8 @@ class LogCrashCases(LogStorageCase):
         synced, storage, second = threading.Event(), opener(), opener()
 
         def slowly(descriptor: int | None) -> None:
+            if ending == "open cancelled" and descriptor is not None and stat.S_ISDIR(os.fstat(descriptor).st_mode):
+                return  # a store may sync its folder before it takes the lock in it
             if not syncing.is_set():
                 syncing.set()
                 time.sleep(0.1)
