@@ -100,6 +100,7 @@ SUCCESS = {
     "certs show": ["certs/known.pem"],
     "token new": ["ops", "--role", "admin"],
     "token list": [],
+    "token rotate": ["known"],
     "token revoke": ["known"],
     "context list": [],
     "context set": ["prod"],

@@ -33,7 +33,9 @@ ROUNDS = (1, 3, pytest.param(20, marks=pytest.mark.short), 60, 150)
 def write_until_killed(writer: str, url: str, folder: Path, acknowledged: int) -> int:
     """Run ``writer``, and kill it after ``acknowledged`` batches. Returns the last number that it printed."""
     process = subprocess.Popen(
-        [sys.executable, Path(__file__).with_name(f"{writer}.py"), url, str(folder)], stdout=subprocess.PIPE, text=True
+        [sys.executable, "-m", f"raftkit_core.testing.conformance.{writer}", url, str(folder)],
+        stdout=subprocess.PIPE,
+        text=True,
     )
     assert process.stdout is not None
     said = [process.stdout.readline() for _ in range(acknowledged)]

@@ -28,6 +28,7 @@ def test_parallel_processes_get_different_ports(monkeypatch: pytest.MonkeyPatch)
 
 def test_a_port_in_use_is_skipped(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ports, "PORTS_PER_RANGE", 2)
+    monkeypatch.setattr(ports, "FIRST", ports.FIRST - 2 * ports.RANGES)  # below the ports of the other workers
     first, second = sorted(free_ports(2))
     with socket.socket() as taken:
         taken.bind((LOCAL, first))

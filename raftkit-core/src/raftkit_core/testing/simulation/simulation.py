@@ -28,7 +28,6 @@ from raftkit_core.testing.simulation.sim_checks import SAMPLE_SECONDS, PeriodicC
 from raftkit_core.testing.simulation.sim_client import SimClient, SimClients, SimSession
 from raftkit_core.testing.simulation.sim_cluster import SimCluster
 from raftkit_core.testing.simulation.sim_disk import SimDisk, SimLogStorage
-from raftkit_core.testing.simulation.sim_processes import SimProcesses
 from raftkit_core.types.ids import NodeId
 from raftkit_core.util.lasting_watch import LastingWatch
 
@@ -81,8 +80,8 @@ class Simulation(SimCluster):
         self._starting: asyncio.Task[None] | None = None
 
     @property
-    def lives(self) -> SimProcesses:
-        """The name that 0.1.0 had for ``processes``."""
+    def lives(self) -> Any:
+        """The name that 0.1.0 had for ``processes``, whose type is internal."""
         return self.processes
 
     @property
