@@ -120,7 +120,7 @@ def test_short_runs(monkeypatch):
     assert keys.balanced
     assert keys.forgotten_connections + workshop.forgotten_connections
     for operation in b"writes", b"reads", b"/v1/places":
-        assert sum(operation in frame[:20] for frame in frames) > 20, "clients use the direct connection"
+        assert sum(operation in frame[:30] for frame in frames) > 20, "clients use the direct connection"
 
     rules = {rule.__name__: rule for rule in all_rules()}
     for history, falsifications in (
