@@ -10,7 +10,9 @@ This folder has what users declare and call:
 - ``failed_timers`` lets operators list and drop timers, and ``description`` describes the methods as JSON.
 - ``machine`` makes the state machine for a class.
 
-Each subfolder is a layer. Imports point to the right::
+Each subfolder is a layer: ``encoding`` stores single values, ``tracking`` records changes of containers, ``editing``
+compares versions of a class, ``running`` applies commands, and ``leader`` adds ``run_on="leader"``. Among these and the
+files above, imports point to the right::
 
     description → machine → leader → running → base, calls … → editing → schema, attributes → tracking → encoding
 """

@@ -1,6 +1,6 @@
 """Single values and their types. Nothing here knows a replicated class, or may import the rest of ``replicated``.
 
-- ``rules`` names the four generations of rules, and their differences.
+- ``rules`` names the four generations of rules by which values are stored and commands are applied.
 - ``datatypes`` adds supported types to those of msgspec; ``annotations`` resolves aliases and generics.
 - ``records`` answers all questions about dataclasses, attrs classes, structs, named tuples and models.
 - ``models`` validates and builds pydantic models, and knows pydantic's versions and field types.
