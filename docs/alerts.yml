@@ -91,10 +91,10 @@ groups:
           summary: "A certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
 
       - alert: RaftkitTokenExpires
-        expr: min without (instance) (raftkit_token_expiry_timestamp_seconds) - time() > 0 < 14 * 86400
+        expr: min without (instance) (raftkit_token_expiry_timestamp_seconds) - time() < 14 * 86400
         labels: {severity: warning}
         annotations:
-          summary: "The token {{ $labels.token }} expires in {{ $value | humanizeDuration }}"
+          summary: "The token {{ $labels.token }} has expired, or expires within 14 days"
 
       - alert: RaftkitBackupOld
         expr: time() - raftkit_backup_last_success_timestamp_seconds > 26 * 3600 # from snapshot save --metrics-file

@@ -80,3 +80,11 @@ def test_checks_of_plugins_are_run_and_one_that_breaks_is_a_finding(raftkit: Any
     result = raftkit("doctor")
     assert "warning  mine: folder None\n         Try:   mend it\n" in result.stdout
     assert "[CHECK_FAILED]" in result.stderr
+
+
+def test_the_folder_of_a_settings_file_is_checked_but_not_its_data(raftkit: Any) -> None:
+    Path("kept").mkdir()
+    Path("n1.toml").write_text("[node]\nid = 'n1'\ndata_dir = 'kept'")
+    result = raftkit("doctor", "-c", "n1.toml")
+    assert "kept takes" in result.stdout
+    assert "raftkit storage verify" in result.stderr

@@ -35,3 +35,11 @@ def test_a_token_that_expires_is_one_warning_for_all_members(raftkit, cluster):
     cluster.status = lambda node: replace(plain(node), expiring_tokens=["app expires"])
     done = raftkit("health", "--quiet")
     assert (done.exit_code, done.stderr) == (0, "Warning: the token app expires: rotate or revoke it\n")
+
+
+def test_tokens_that_differ_are_a_warning(raftkit, cluster):
+    plain = cluster.status
+    cluster.status = lambda node: replace(plain(node), tokens_fingerprint=str(node == "n3"))
+    done = raftkit("health", "--quiet")
+    assert done.exit_code == 0
+    assert done.stderr.startswith("Warning: the access tokens differ between n1+n2 and n3")

@@ -83,3 +83,24 @@ def test_a_look_at_a_log_that_does_not_exist_creates_nothing(raftkit):
     error = raftkit.json("storage", "info", "--id", "n1", "--storage", SEGMENTS, code=10)["error"]
     assert "there is no store of n1" in error["message"]
     assert not list(FOLDER.iterdir())
+
+
+@pytest.mark.parametrize("command", ["storage info", "node run --network memory:damaged"])
+def test_the_advice_after_damage_names_the_node(raftkit, keeper, command):
+    keeper.make("n1")
+    migrate(raftkit, SQLITE, SEGMENTS)
+    for file in (FOLDER / "log").iterdir():
+        file.write_bytes(b"damage" * 2000)
+    advice = raftkit(*command.split(), "--id", "n1", "--storage", SEGMENTS).stderr
+    assert "member rejoin n1" in advice
+    assert " ID" not in advice
+
+
+def test_recover_takes_the_id_of_a_folder_from_the_settings(raftkit, keeper):
+    keeper.make("n1")
+    shutil.copytree(FOLDER, "copy")
+    FOLDER.rename("data")
+    Path("n1.toml").write_text("[node]\nid = 'n1'\ndata_dir = 'data'\n[bootstrap]\ninitial_cluster.n1 = 'memory:a'")
+    assert raftkit.json("recover", "data", "-c", "n1.toml")["data"]["survivor"] == "n1"
+    assert "ID=copy" in raftkit("recover", "copy", "-c", "n1.toml").stderr
+    assert "ID=" in raftkit("recover", "copy").stderr

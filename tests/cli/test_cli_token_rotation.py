@@ -10,6 +10,7 @@ from raftkit_cli.invocation.options import Invocation
 from raftkit_cli.remote.client import make_client
 from raftkit_core.admin.tokens import new_token, parse_tokens, read_tokens
 from raftkit_core.errors import ConfigError
+from raftkit_http import SyncClient
 
 TOKENS = Path("tokens")
 
@@ -59,6 +60,7 @@ def test_a_new_secret_is_void_once_the_line_of_the_old_one_is_deleted(secrets):
 @pytest.mark.parametrize(
     ("words", "reason"),
     [
+        ("app", "a rotation is under way"),
         ("app --show", "has a new secret already"),
         ("app2 --finish", "only one secret"),
         ("app2 --out app.token", "is there already"),
@@ -88,3 +90,18 @@ def test_a_command_that_runs_long_follows_its_token_file(secrets):
     client = make_client(Invocation(), Target(["http://127.0.0.1:1"], "the test", Path("app.token")))
     Path("app.new.token").replace("app.token")
     assert client._credentials.token() == secrets[1]
+
+
+def test_a_secret_in_place_of_its_file_is_not_shown(raftkit, secrets):
+    secret, url = secrets[0], "http://127.0.0.1:1"
+    Path("some.toml").write_text(f"[client]\nendpoints = ['{url}']\ntoken_file = '{secret}'")
+    with pytest.raises(ConfigError) as caught:
+        SyncClient([url], token_file=secret + "\n")
+    for message in (
+        str(caught.value),
+        raftkit("-v", "-e", url, "--token-file", secret, "status").stderr,
+        raftkit("context", "set", "prod", "-e", url, "--token-file", secret).stderr,
+        raftkit("status", "-c", "some.toml").stderr,
+    ):
+        assert "got a token itself" in message
+        assert secret not in message

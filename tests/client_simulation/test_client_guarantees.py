@@ -13,7 +13,7 @@ from client_simulation.loop import simulated_machine
 from client_simulation.machines import HangingKv
 from client_simulation.world import World
 from raftkit_core import Config
-from raftkit_core.errors import BadRequest, RaftError, Unreachable
+from raftkit_core.errors import BadRequest, Overloaded, RaftError, Unreachable
 from raftkit_core.testing.virtual_time import OWNER
 from raftkit_http import Client
 from raftkit_http.client.base import HttpClusterClient
@@ -196,5 +196,17 @@ def test_an_unusual_timeout_concerns_only_its_own_call(kind, timeout):
         async with kind([host.url]) as client:
             await asyncio.gather(client.kv_put("a", b""), write(), client.kv_put("b", b""))
             assert len(await client.kv_list()) == 2 + (timeout in (365 * 86400, math.inf))
+
+    simulate(scene)
+
+
+@pytest.mark.parametrize("timeout", [0, -1])
+def test_a_client_without_a_time_limit_works_and_a_call_without_time_says_so(kind, timeout):
+    async def scene(world, host):
+        async with kind([host.url], timeout=math.inf) as client:
+            await client.kv_put("a", b"")
+            with pytest.raises(Overloaded, match="timeout was over before"):
+                await client.kv_put("b", b"", timeout=timeout)
+            assert len(await client.kv_list()) == 1
 
     simulate(scene)

@@ -60,7 +60,7 @@ CASES = [
     ("WritesRefused", {"raftkit_refuses_writes": "1"}),
     ("MemoryHigh", {'process_resident_memory_bytes{job="raftkit"}': "3e9"}),
     ("TokenExpires", {"raftkit_token_expiry_timestamp_seconds": "86400"}),
-    (None, {"raftkit_token_expiry_timestamp_seconds": "60"}),
+    ("TokenExpires", {"raftkit_token_expiry_timestamp_seconds": "60"}),
     ("CertificateExpires", {"raftkit_certificate_expiry_timestamp_seconds": "86400"}),
     ("BackupOld", {"raftkit_backup_last_success_timestamp_seconds": "-100000"}),
     ("PeerBehind", BEHIND),

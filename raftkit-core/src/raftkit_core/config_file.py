@@ -30,6 +30,7 @@ from typing import Any, NoReturn, TypeVar
 
 import msgspec
 
+from raftkit_core.admin.tokens import refuse_secret_as_path
 from raftkit_core.config import AnySnapshotPolicy, Config, LogBytesSinceLast, LogsSinceLast, Never
 from raftkit_core.errors import ConfigError
 from raftkit_core.types.autopilot import tags_problem
@@ -282,6 +283,7 @@ class _Reader:
     def _path(self, key: str, text: str) -> Path:
         if not text or "\x00" in text:
             raise ConfigError(f"{key} is not a path: {text!r}")
+        refuse_secret_as_path(text, key)
         try:
             return self._folder / Path(text).expanduser()
         except RuntimeError as error:

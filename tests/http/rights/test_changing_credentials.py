@@ -196,8 +196,9 @@ async def test_the_status_and_a_metric_warn_before_a_token_expires(tmp_path):
     for name in "soon", "renewed":
         begin_rotation(tokens.path, name, expires=now + timedelta(days=90))
     async with guarded_node(tokens) as node:
+        expired = f"past expired on {now - timedelta(days=1):%Y-%m-%d %H:%M} UTC"
         warning = f"soon expires on {now + timedelta(days=13):%Y-%m-%d %H:%M} UTC"
-        assert (await node.ask("monitor", "GET", "/v1/status")).data["expiring_tokens"] == [warning]
+        assert (await node.ask("monitor", "GET", "/v1/status")).data["expiring_tokens"] == [expired, warning]
         assert (await node.ask("mine", "GET", "/v1/status")).data["expiring_tokens"] == []
         lines = (await node.ask("monitor", "GET", "/metrics")).text.splitlines()
     found = {line.split('"')[1]: float(line.split()[1]) for line in lines if line.startswith("raftkit_token_expiry")}

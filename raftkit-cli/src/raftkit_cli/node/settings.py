@@ -69,6 +69,7 @@ class NodeSettings:
                 f"the node has no id{where}", hint=f"name it: {command_path} --id n1, or [node] id in -c raftkit.toml"
             )
         check_node_id(node_id)
+        invocation.node_ids.add(node_id)
         settings = cls(
             node_id,
             data_dir=flags["data_dir"] or file.data_dir or DEFAULT_DATA_DIR / node_id,

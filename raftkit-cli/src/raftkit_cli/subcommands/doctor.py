@@ -21,21 +21,27 @@ _COLOURS = {"ok": "green", "warning": "yellow", "error": "red"}
 @click.option(
     "--data-dir",
     type=click.Path(path_type=Path, file_okay=False),
-    help="Also check a node's folder, which need not exist yet.",
+    help="Also check a node's folder, which need not exist yet. [default: as in -c raftkit.toml]",
 )
 @pass_invocation
 def doctor(invocation: Invocation, data_dir: Path | None) -> None:
     """Find problems and suggest fixes.
 
     Checks this installation, its plugins, and a node's folder. Nothing is changed. Plugins bring checks of their own.
-    Exit 5 if anything is wrong; warnings alone are exit 0.
+    Exit 5 if anything is wrong; warnings alone are exit 0. The stored data is not read: raftkit storage verify does
+    that.
 
     \b
     raftkit doctor
     raftkit doctor --data-dir raftkit-data/n1
     """
     from raftkit_cli.node.doctor import examine
+    from raftkit_core.config_file import load_node_file
+    from raftkit_core.defaults import DEFAULT_DATA_DIR
 
+    if data_dir is None and invocation.config_path is not None:
+        file = load_node_file(invocation.config_path)
+        data_dir = file.data_dir or (DEFAULT_DATA_DIR / file.node_id if file.node_id else None)
     found = examine(loaded_plugins(invocation), data_dir)
     data = {"findings": [_fields(name, finding) for name, finding in found]}
     errors = [finding for _, finding in found if finding.level == "error"]
@@ -43,6 +49,8 @@ def doctor(invocation: Invocation, data_dir: Path | None) -> None:
         if errors:
             raise _failure(errors, data)
         invocation.out.result("doctor", data, lambda: _show(invocation, found))
+        if data_dir is not None and data_dir.is_dir():
+            invocation.out.note("the stored data was not read; stop the node and check it: raftkit storage verify")
         return
     _show(invocation, found)
     raise _failure(errors, data)

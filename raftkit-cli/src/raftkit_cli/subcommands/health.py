@@ -50,7 +50,7 @@ def health(invocation: Invocation, only_node: bool, can_stop: tuple[str, ...]) -
        its state differs, or two clusters have one name
 
     What is wrong goes to standard error. Warnings go there too, and leave the exit status as it is: a certificate
-    or a token expires soon, or nodes ask in vain to join.
+    or a token expires soon or has expired, the nodes' tokens differ, or nodes ask in vain to join.
 
     \b
     raftkit health >/dev/null   # cron sends mail only if something is wrong

@@ -192,18 +192,32 @@ def _parts(invocation: Invocation, source: str, flags: dict[str, Any], *, read_o
     if path.suffix == ".toml" and not separator:
         asked = Invocation()
         asked.config_path, asked.plugins = path, invocation.plugins
+        asked.node_ids = invocation.node_ids
         return parts_of(settings_of(asked, {"node_id": None, "data_dir": None, **flags}), read_only=read_only)
     if not path.is_dir():
         raise CliError("STORAGE", f"there is no folder {path}", hint="name the folder of each node: ID=FOLDER")
-    node = node_id if separator else path.resolve().name
+    node = node_id if separator else _owner_of(path, invocation.config_path)
     return parts_of(settings_of(invocation, {"node_id": node, "data_dir": path, **flags}), read_only=read_only)
+
+
+def _owner_of(folder: Path, config_path: Path | None) -> str:
+    """Return the id of the node whose folder is given without one. Raises: CliError if that cannot be a node's id."""
+    from raftkit_core.config_file import NodeFile, load_node_file
+
+    file = NodeFile() if config_path is None else load_node_file(config_path)
+    if file.node_id and file.data_dir and file.data_dir.resolve() == folder.resolve():
+        return file.node_id
+    name = folder.resolve().name
+    if file.initial_cluster is not None and name not in file.initial_cluster:
+        raise CliError("USAGE", f"the folder {folder} is not named like a node", hint=f"name its node: ID={folder}")
+    return name
 
 
 async def _plan(
     invocation: Invocation, stores: dict[str, Parts]
 ) -> tuple[list[Candidate], dict[str, str], RecoveryPlan]:
     """Return the sound stores, the problem of each damaged one, and the plan. Raises: CliError if all are damaged."""
-    from raftkit_core.errors import StorageCorrupt, StoreLostWrites, rejoin_hint
+    from raftkit_core.errors import IdentityError, StorageCorrupt, StoreLostWrites, rejoin_hint
     from raftkit_core.offline.machine import standing_of
     from raftkit_core.offline.recover import look, plan_recovery
     from raftkit_core.offline.store import open_store
@@ -216,6 +230,10 @@ async def _plan(
                 candidates.append(await look(store, await standing_of(store, parts.machine, parts.context)))
         except (StorageCorrupt, StoreLostWrites) as error:
             errors[node_id] = error
+        except IdentityError as error:
+            if "belongs to node" in error.message:
+                error.hint = f"name the folder with the id of that node: ID={parts.context.data_dir}"
+            raise
     damaged = {node_id: error.message for node_id, error in errors.items()}
     if not candidates:
         raise CliError(next(iter(errors.values())).code, "; ".join(damaged.values()), hint=rejoin_hint())

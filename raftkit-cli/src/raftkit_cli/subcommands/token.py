@@ -149,7 +149,7 @@ def rotate(
     raftkit token rotate app
     raftkit token rotate app --finish
     """
-    from raftkit_core.admin.tokens import begin_rotation, end_rotation
+    from raftkit_core.admin.tokens import begin_rotation, check_no_rotation, end_rotation
 
     if finish + cancel + bool(expires or out or show) > 1:
         raise click.UsageError("--finish and --cancel go neither with each other nor with --expires, --out or --show")
@@ -161,6 +161,7 @@ def rotate(
         done = f"the {data['revoked']} secret of {name} is revoked; copy {path} to every node"
         invocation.out.result("token.rotate", data, lambda: invocation.out.line(done))
         return
+    check_no_rotation(path, name)
     out = _secret_file(out, show, default=f"{name}.new.token")
     secret, made = begin_rotation(path, name, expires=expires)
     rights = made.role, made.prefixes, made.expires
@@ -169,7 +170,8 @@ def rotate(
     def human() -> None:
         invocation.out.line(secret if show else f"{out}  the new secret of {name}, {_described(*rights)}")
         invocation.out.note(f"copy {path} to every node; nodes before 0.1.16 accept only the old secret")
-        invocation.out.note(f"then give the new one to its programs, and run: raftkit token rotate {name} --finish")
+        invocation.out.note("once every node has logged 'read new tokens', give the new secret to its programs")
+        invocation.out.note(f"then run: raftkit token rotate {name} --finish")
 
     invocation.out.result("token.rotate", data, human)
 
@@ -190,7 +192,9 @@ def _secret_file(out: Path | None, show: bool, *, default: str) -> Path | None:
         return None
     out = out or Path(default)
     if out.exists():
-        raise ConfigError(f"{out} is there already", hint="remove it, or name another file: --out FILE")
+        raise ConfigError(
+            f"{out} is there already", hint="it may hold the only copy of a secret; name another file: --out FILE"
+        )
     return out
 
 

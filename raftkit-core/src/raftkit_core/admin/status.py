@@ -128,7 +128,7 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     failed_timers: int = 0
     """The number of timers that were put off because the leader could not run their commands."""
     expiring_tokens: list[str] = []
-    """A phrase for each access token that expires within 14 days."""
+    """A phrase for each access token that expires within 14 days, or has expired."""
 
 
 class NodeReport(msgspec.Struct, frozen=True, kw_only=True):

@@ -259,6 +259,14 @@ def _read(path: Path) -> str:
         raise ConfigError(f"the tokens file {path} cannot be read: {error}", hint="save it as UTF-8") from None
 
 
+def refuse_secret_as_path(path: Path | str, setting: str) -> None:
+    """Raises: ConfigError if ``path`` is a secret instead of a file's name, so that no later message shows it."""
+    if re.fullmatch(PREFIX + r"[\w-]{43}", str(path).strip()) and not Path(path).exists():
+        raise ConfigError(
+            f"{setting} takes the name of a file, but got a token itself", hint="name the file that contains the token"
+        )
+
+
 def new_token(
     path: Path, name: str, role: Role, *, prefixes: Iterable[str] = (), expires: datetime | None = None
 ) -> str:
@@ -293,11 +301,7 @@ def begin_rotation(path: Path, name: str, *, expires: datetime | None = None) ->
     secret = PREFIX + secrets.token_urlsafe(32)
     with changing(path):
         text = _read(path)
-        old, *others = _entries_of(name, text, path)
-        if others:
-            raise ConfigError(
-                f"the token {name} has a new secret already", hint=f"raftkit token rotate {name} --finish, or --cancel"
-            )
+        old = _only_entry_of(name, text, path)
         line = f"{ROTATION} {name} sha256:{sha256(secret.encode()).hexdigest()} replaces=sha256:{old.digest.hex()}"
         if expires is not None:
             line += f" expires={expires.astimezone(UTC).isoformat()}"
@@ -309,6 +313,11 @@ def begin_rotation(path: Path, name: str, *, expires: datetime | None = None) ->
             )
         _write(path, text)
     return secret, new
+
+
+def check_no_rotation(path: Path, name: str) -> None:
+    """Raises: ConfigError unless the token ``name`` has exactly one secret."""
+    _only_entry_of(name, _read(path), path)
 
 
 def end_rotation(path: Path, name: str, *, keep: Literal["old", "new"]) -> None:
@@ -338,6 +347,16 @@ def _entries_of(name: str, text: str, path: Path) -> list[Token]:
     if not found:
         raise ConfigError(f"{path} has no token {name[:80]!r}", hint="raftkit token list")
     return found
+
+
+def _only_entry_of(name: str, text: str, path: Path) -> Token:
+    entry, *others = _entries_of(name, text, path)
+    if others:
+        raise ConfigError(
+            f"a rotation is under way: the token {name} has a new secret already",
+            hint=f"once its programs have that secret: raftkit token rotate {name} --finish; to revoke it: --cancel",
+        )
+    return entry
 
 
 def _with_lines(text: str, name: str, lines: list[str]) -> str:

@@ -151,10 +151,10 @@ class HttpClusterClient(WriteCalls, ReadCalls, KeyCalls, ClusterClient):
     ) -> None:
         if isinstance(endpoints, str):
             endpoints = endpoints.split(",")
-        if type(timeout) not in (int, float) or not 0 < timeout < 86400:
+        if type(timeout) not in (int, float) or not timeout > 0:
             raise ConfigError(f"timeout must be a positive number of seconds, not {timeout!r}")
         self._endpoints = Endpoints(endpoints, fixed=not discover, secret=token is not None or token_file is not None)
-        self._timeout = float(timeout)
+        self._timeout = float(checked_timeout(timeout))
         self._group = group
         self._credentials = Credentials(token=token, token_file=token_file, ca=ca, need_tls=self._endpoints.need_tls)
         self._session: aiohttp.ClientSession | None = None

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Generic, TypeVar
 
+from raftkit_core.admin.tokens import refuse_secret_as_path
 from raftkit_core.errors import AccessDenied, ConfigError, RaftError
 from raftkit_core.util.text_files import read_text
 from raftkit_http.protocol.tls import ca_context, file_stamp
@@ -39,6 +40,8 @@ class Credentials:
     ) -> None:
         if token is not None and token_file is not None:
             raise ConfigError("a client takes token or token_file, not both")
+        if token_file is not None:
+            refuse_secret_as_path(token_file, "token_file")
         self._token = None if token is None else _checked(token, "the token")
         self._token_file = None if token_file is None else _FollowedFile(Path(token_file), _read_token)
         self._system_tls = ca_context(None) if need_tls and ca is None else None

@@ -257,7 +257,10 @@ class Attempt:
 
     def _unreachable(self) -> Unreachable | Overloaded:
         if not self._reasons:
-            return crowded(QueueTimeout("this program was busy until the deadline, and asked no node"))
+            return Overloaded(
+                "the timeout was over before any node was asked",
+                hint="give a longer timeout; if it was long enough, this program was too busy",
+            )
         error = unreachable(self._reasons)
         if self._only is not None and self._only in self._reasons:
             # Name only the node that the caller asked for, because the other nodes may be working.

@@ -185,11 +185,11 @@ class Access:
         return found
 
     def expiring_tokens(self, caller: Caller) -> list[str]:
-        """A phrase for each token that expires soon. A restricted caller learns only of its own."""
+        """A phrase for each token that expires soon or has expired. A restricted caller learns only of its own."""
         return [
-            f"{name} expires on {date_of(expiry)}"
+            f"{name} {'expires' if expiry > time.time() else 'expired'} on {date_of(expiry)}"
             for name, expiry in sorted(self.expiry_times().items())
-            if 0 < expiry - time.time() < EXPIRY_WARNING_SECONDS and (not caller.prefixes or name == caller.name)
+            if expiry - time.time() < EXPIRY_WARNING_SECONDS and (not caller.prefixes or name == caller.name)
         ]
 
     def check_secret(self, secret: str, address: str, now: float) -> None:
