@@ -30,7 +30,6 @@ from typing import Any, NoReturn, TypeVar
 
 import msgspec
 
-from raftkit_core.admin.tokens import refuse_secret_as_path
 from raftkit_core.config import AnySnapshotPolicy, Config, LogBytesSinceLast, LogsSinceLast, Never
 from raftkit_core.errors import ConfigError
 from raftkit_core.types.autopilot import tags_problem
@@ -39,6 +38,7 @@ from raftkit_core.types.membership import Node
 from raftkit_core.types.security import Security
 from raftkit_core.types.units import parse_duration_ms, parse_size_bytes, size_text
 from raftkit_core.util.text_files import TooLarge, read_text
+from raftkit_core.util.token_secrets import refuse_secret_as_path
 
 T = TypeVar("T")
 

@@ -17,7 +17,6 @@ from __future__ import annotations
 import hmac
 import os
 import re
-import secrets
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
@@ -32,6 +31,7 @@ import msgspec
 from raftkit_core.errors import ConfigError
 from raftkit_core.util.durable_files import write_durably
 from raftkit_core.util.text_files import TooLarge, decode_text, read_bytes
+from raftkit_core.util.token_secrets import new_secret
 
 try:
     import fcntl
@@ -48,8 +48,6 @@ ROTATION = "#since-0.1.16"
 """The first word of the line with a token's new secret."""
 PREFIXES_MAX = 32
 PREFIX_BYTES_MAX = 512
-PREFIX = "raftkit_"
-"""Start of every token, so that scanners for leaked secrets find them."""
 TOKENS_MAX = 1000
 FILE_BYTES_MAX = 1024 * 1024
 SECRET_CHARS_MAX = 512
@@ -259,14 +257,6 @@ def _read(path: Path) -> str:
         raise ConfigError(f"the tokens file {path} cannot be read: {error}", hint="save it as UTF-8") from None
 
 
-def refuse_secret_as_path(path: Path | str, setting: str) -> None:
-    """Raises: ConfigError if ``path`` is a secret instead of a file's name, so that no later message shows it."""
-    if re.fullmatch(PREFIX + r"[\w-]{43}", str(path).strip()) and not Path(path).exists():
-        raise ConfigError(
-            f"{setting} takes the name of a file, but got a token itself", hint="name the file that contains the token"
-        )
-
-
 def new_token(
     path: Path, name: str, role: Role, *, prefixes: Iterable[str] = (), expires: datetime | None = None
 ) -> str:
@@ -274,7 +264,7 @@ def new_token(
 
     Raises: ConfigError: the name is invalid or taken, the prefixes are invalid, or the file cannot be read or written.
     """
-    secret = PREFIX + secrets.token_urlsafe(32)
+    secret = new_secret()
     if not re.fullmatch(_NAME, name):
         raise ConfigError(f"{name[:80]!r} is no name for a token", hint="use 1 to 63 of A-Z a-z 0-9 . _ -")
     try:
@@ -298,7 +288,7 @@ def begin_rotation(path: Path, name: str, *, expires: datetime | None = None) ->
 
     Raises: ConfigError if there is no such token, if it has two secrets already, or if the new one would have expired.
     """
-    secret = PREFIX + secrets.token_urlsafe(32)
+    secret = new_secret()
     with changing(path):
         text = _read(path)
         old = _only_entry_of(name, text, path)

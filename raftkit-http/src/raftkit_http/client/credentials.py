@@ -12,9 +12,9 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Generic, TypeVar
 
-from raftkit_core.admin.tokens import refuse_secret_as_path
 from raftkit_core.errors import AccessDenied, ConfigError, RaftError
 from raftkit_core.util.text_files import read_text
+from raftkit_core.util.token_secrets import refuse_secret_as_path
 from raftkit_http.protocol.tls import ca_context, file_stamp
 
 T = TypeVar("T")
