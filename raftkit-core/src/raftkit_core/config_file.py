@@ -2,7 +2,7 @@
 
 ::
 
-    [node]           id = "n1"  cluster = "demo"  data_dir = "data/n1"
+    [node]           id = "n1"  cluster = "demo"  group = "east"  data_dir = "data/n1"
                      join = ["https://db:7401"]  tags = { zone = "b" }  services = ["presence"]
     [storage]        url = "sqlite:n1.db"  snapshots = "file:snapshots"
     [network]        url = "http://0.0.0.0:7401?advertise=https://n1:7401"
@@ -66,6 +66,7 @@ class NodeFile(msgspec.Struct, frozen=True, kw_only=True):
     join: list[str] = []
     tags: dict[str, str] = {}
     services: list[str] = []
+    group: str | None = None
 
     def config(self, overrides: Mapping[str, Any] | None = None) -> Config:
         """Build the ``Config`` from the section ``[raft]`` and the key ``cluster`` of ``[node]``.
@@ -95,6 +96,7 @@ class NodeFile(msgspec.Struct, frozen=True, kw_only=True):
 class _NodeSection(msgspec.Struct, frozen=True):
     id: str | None = None
     cluster: str | None = None
+    group: str | None = None
     data_dir: str | None = None
     join: list[str] = []
     tags: dict[str, str] = {}
@@ -240,6 +242,7 @@ class _Reader:
             origin=origin,
             node_id=node.id,
             cluster=node.cluster,
+            group=_not_empty("[node] group", node.group),
             data_dir=self._optional_path("[node] data_dir", node.data_dir),
             storage=_not_empty("[storage] url", storage.url),
             snapshots=_not_empty("[storage] snapshots", storage.snapshots),

@@ -64,12 +64,13 @@ def save_context(
     directory: Path | None = None,
     ca: Path | None = None,
     token_file: Path | None = None,
+    group: str | None = None,
 ) -> None:
     """Save a cluster's connection settings under a name (a context), and make commands use it by default."""
     stored = _load()
-    named = {"dir": directory, "ca": ca, "token_file": token_file}
-    files = {key: str(path) for key, path in named.items() if path is not None}
-    stored["contexts"][name] = {"endpoints": endpoints, **files}
+    named = {"dir": directory, "ca": ca, "token_file": token_file, "group": group}
+    given = {key: str(value) for key, value in named.items() if value is not None}
+    stored["contexts"][name] = {"endpoints": endpoints, **given}
     stored["current"] = name
     _store(stored)
 
@@ -180,7 +181,7 @@ def _is_context(context: Any) -> bool:
     endpoints = context.get("endpoints") if isinstance(context, dict) else None
     if not (isinstance(endpoints, list) and endpoints and all(isinstance(item, str) for item in endpoints)):
         return False
-    return all(isinstance(context.get(key, ""), str) for key in ("dir", "ca", "token_file"))
+    return all(isinstance(context.get(key, ""), str) for key in ("dir", "ca", "token_file", "group"))
 
 
 def _store(stored: dict[str, Any]) -> None:

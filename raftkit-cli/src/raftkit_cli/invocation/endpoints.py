@@ -31,11 +31,13 @@ class Target:
         *,
         context: str | None = None,
         local_dir: Path | None = None,
+        group: str | None = None,
     ) -> None:
         self.endpoints = endpoints
         self.source = source
         self.token_file = token_file
         self.ca = ca
+        self.group = group
         self.context = context
         """The name of the context (saved connection settings) that supplied the endpoints, or None."""
         self.local_dir = local_dir
@@ -50,12 +52,19 @@ class Target:
     def of_context(cls, name: str, context: dict[str, Any]) -> Target:
         files = {key: None if context.get(key) is None else Path(context[key]) for key in ("token_file", "ca")}
         local_dir = Path(context["dir"]) if "dir" in context else None
-        return cls(context["endpoints"], f"context {name}", **files, context=name, local_dir=local_dir)
+        return cls(
+            context["endpoints"],
+            f"context {name}",
+            **files,
+            context=name,
+            local_dir=local_dir,
+            group=context.get("group"),
+        )
 
     def at(self, endpoints: list[str], source: str | None = None) -> Target:
-        """A target with other endpoints and the same token and CA file."""
+        """A target with other endpoints and the same group, token and CA file."""
         local_dir = self.local_dir if self.has(endpoints) else None
-        return Target(endpoints, source or self.source, self.token_file, self.ca, local_dir=local_dir)
+        return Target(endpoints, source or self.source, self.token_file, self.ca, local_dir=local_dir, group=self.group)
 
     def has(self, endpoints: list[str]) -> bool:
         """Whether all of ``endpoints`` are known to belong to this cluster."""
@@ -70,6 +79,12 @@ def resolve(invocation: Invocation) -> Target:
         CliError: an unknown context, or a context file that cannot be read.
         ConfigError: a raftkit.toml that cannot be read.
     """
+    target = _selected(invocation)
+    target.group = invocation.group or target.group
+    return target
+
+
+def _selected(invocation: Invocation) -> Target:
     if invocation.endpoints:
         return _elsewhere(invocation, with_scheme(invocation.endpoints), "-e")
     if invocation.context is None and invocation.config_path is None:
@@ -136,13 +151,14 @@ def _from_config(path: Path) -> Target:
     if ca is None and loaded.security.clients_cert is None:
         ca = loaded.security.ca  # the node presents the same certificate to clients as to peers, so the same CA applies
     if loaded.endpoints:
-        return Target(with_scheme(tuple(loaded.endpoints)), source, loaded.token_file, ca)
-    if loaded.initial_cluster:
+        addresses = with_scheme(tuple(loaded.endpoints))
+    elif loaded.initial_cluster:
         addresses = [node.client_address for node in loaded.initial_cluster.values()]
-        return Target(addresses, source, loaded.token_file, ca)
-    if loaded.network is not None:
-        return Target([advertised(loaded.network)], source, loaded.token_file, ca)
-    return Target([DEFAULT_ENDPOINT], "the default", loaded.token_file, ca)
+    elif loaded.network is not None:
+        addresses = [advertised(loaded.network)]
+    else:
+        addresses, source = [DEFAULT_ENDPOINT], "the default"
+    return Target(addresses, source, loaded.token_file, ca, group=loaded.group)
 
 
 def advertised(network: str) -> str:

@@ -57,7 +57,7 @@ def node_settings(settings: NodeSettings, written: frozenset[str]) -> list[Setti
     config["snapshot_policy"] = raft_text("snapshot_policy", settings.config.snapshot_policy)
     members = settings.initial_cluster
     found = [
-        *_from(written, "node", id=settings.node_id, cluster=cluster, data_dir=settings.data_dir),
+        *_from(written, "node", id=settings.node_id, cluster=cluster, group=settings.group, data_dir=settings.data_dir),
         *_from(written, "node", join=settings.join, tags=settings.tags or None, services=settings.services),
         *_from(written, "storage", url=_masked(settings.storage), snapshots=_masked(settings.snapshots)),
         *_from(written, "network", url=_masked(settings.network)),
@@ -105,6 +105,7 @@ def check_node(settings: NodeSettings) -> list[str]:
         settings.node_id,
         clock=SystemClock(),
         cluster=settings.config.cluster,
+        group=settings.group,
         data_dir=settings.data_dir,
         security=settings.security,
     )

@@ -101,6 +101,7 @@ def adapters_of(settings: NodeSettings, *, creates: bool = False, read_only: boo
         settings.node_id,
         clock=SystemClock(),
         cluster=settings.config.cluster,
+        group=settings.group,
         data_dir=settings.data_dir.resolve(),
         creates=creates,
         read_only=read_only,

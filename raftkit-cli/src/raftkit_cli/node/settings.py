@@ -30,6 +30,7 @@ class NodeSettings:
         self.storage = storage
         self.network = network
         self.state_machine = state_machine
+        self.group: str
         self.services: list[str] = []
         self.config: Config
         self.snapshots: str | None = None
@@ -52,6 +53,7 @@ class NodeSettings:
         from raftkit_core.config_file import NodeFile, load_node_file, written_keys
         from raftkit_core.errors import ConfigError
         from raftkit_core.types.autopilot import tags_problem
+        from raftkit_core.types.ids import DEFAULT_GROUP
         from raftkit_core.types.membership import Node
 
         path = invocation.config_path
@@ -77,6 +79,7 @@ class NodeSettings:
             network=flags["network"] or file.network or DEFAULT_NETWORK,
             state_machine=flags["state_machine"] or file.state_machine or "kv",
         )
+        settings.group = invocation.group or file.group or DEFAULT_GROUP
         if flags["etcd_api"]:
             settings.network = with_etcd_api(settings.network)
         settings.config = file.config({} if flags["cluster"] is None else {"cluster": flags["cluster"]})

@@ -39,6 +39,7 @@ def list_contexts(invocation: Invocation, /) -> None:
             {
                 "name": name,
                 "endpoints": one["endpoints"],
+                "group": one.get("group"),
                 "ca": one.get("ca"),
                 "token_file": one.get("token_file"),
             }
@@ -54,7 +55,7 @@ def list_contexts(invocation: Invocation, /) -> None:
             [
                 "*" if name == current else "",
                 name,
-                ",".join(one["endpoints"]),
+                ",".join(one["endpoints"]) + (f" (group {one['group']})" if "group" in one else ""),
                 one.get("ca") or "-",
                 one.get("token_file") or "-",
             ]
@@ -71,7 +72,7 @@ def list_contexts(invocation: Invocation, /) -> None:
 def set_context(invocation: Invocation, /, name: str) -> None:
     """Save a cluster as NAME, and use it from now on.
 
-    It saves -e, --cacert and --token-file. If the context already exists, it keeps the settings that you do not give.
+    It saves -e, --group, --cacert and --token-file. A context that exists keeps the settings that you do not give.
 
     \b
     raftkit context set prod -e https://n1:7401 \\
@@ -87,14 +88,15 @@ def set_context(invocation: Invocation, /, name: str) -> None:
     ca = _absolute(invocation.ca_file or before.get("ca"))
     token_file = _absolute(invocation.token_file or before.get("token_file"))
     directory = None if invocation.endpoints else before.get("dir")
-    save_context(name, endpoints=endpoints, directory=directory, ca=ca, token_file=token_file)
+    group = invocation.group or before.get("group")
+    save_context(name, endpoints=endpoints, directory=directory, ca=ca, token_file=token_file, group=group)
     data = {"name": name, "endpoints": endpoints, "ca": ca and str(ca), "token_file": token_file and str(token_file)}
 
     def human() -> None:
         files = [f"{what} {path}" for what, path in (("the CA", ca), ("the token in", token_file)) if path is not None]
         invocation.out.line(f"{name} is used from now on" + (f", with {' and '.join(files)}" if files else ""))
 
-    invocation.out.result("context.set", data, human)
+    invocation.out.result("context.set", data | {"group": group}, human)
 
 
 @context.command("use")

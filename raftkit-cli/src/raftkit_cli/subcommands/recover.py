@@ -192,7 +192,7 @@ def _parts(invocation: Invocation, source: str, flags: dict[str, Any], *, read_o
     if path.suffix == ".toml" and not separator:
         asked = Invocation()
         asked.config_path, asked.plugins = path, invocation.plugins
-        asked.node_ids = invocation.node_ids
+        asked.node_ids, asked.group = invocation.node_ids, invocation.group
         return parts_of(settings_of(asked, {"node_id": None, "data_dir": None, **flags}), read_only=read_only)
     if not path.is_dir():
         raise CliError("STORAGE", f"there is no folder {path}", hint="name the folder of each node: ID=FOLDER")

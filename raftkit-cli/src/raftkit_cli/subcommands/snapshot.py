@@ -249,6 +249,7 @@ def restore(invocation: Invocation, /, file: Path, network: str | None, **flags:
         "file": str(file),
         "node": settings.node_id,
         "cluster": settings.config.cluster,
+        "group": settings.group,
         "address": node.peer,
         "data_dir": str(settings.data_dir),
         "cluster_id": None,
@@ -277,11 +278,15 @@ def restore(invocation: Invocation, /, file: Path, network: str | None, **flags:
     def human() -> None:
         out = invocation.out
         where = f"{settings.node_id} in {settings.data_dir}, at {node.peer}"
+        if settings.group != "default":
+            where += f", as group {settings.group}"
         if not data["applied"]:
             out.line(f"would make a new cluster {settings.config.cluster} of {where}; repeat it with --yes")
             return
         out.line(f"new cluster {data['cluster_id']}: {where}")
-        out.note(f"start it: {_start_command(invocation, settings, flags | {'network': network})}")
+        out.note(
+            f"start it: {_start_command(invocation, settings, flags | {'network': network, 'group': invocation.group})}"
+        )
         out.note("then add members: raftkit member add ID URL --voter")
 
     invocation.out.result("snapshot.restore", data, human)
@@ -292,6 +297,7 @@ def _start_command(invocation: Invocation, settings: NodeSettings, flags: dict[s
     given = {
         "--id": settings.node_id,
         "--cluster": settings.config.cluster,
+        "--group": settings.group,
         "--data-dir": str(settings.data_dir),
         "--storage": settings.storage,
         "--network": settings.network,
@@ -301,7 +307,7 @@ def _start_command(invocation: Invocation, settings: NodeSettings, flags: dict[s
         typed = {f"--{name.removeprefix('node_').replace('_', '-')}" for name, value in flags.items() if value}
         given = {"-c": str(invocation.config_path)} | {flag: value for flag, value in given.items() if flag in typed}
         return shlex.join(["raftkit", "node", "run", *(part for flag in given.items() for part in flag)])
-    usual = {"--cluster": "default", "--storage": DEFAULT_STORAGE, "--state-machine": "kv"}
+    usual = {"--cluster": "default", "--group": "default", "--storage": DEFAULT_STORAGE, "--state-machine": "kv"}
     return shlex.join(
         ["raftkit", "node", "run", *(part for flag in given.items() if flag not in usual.items() for part in flag)]
     )

@@ -69,7 +69,7 @@ async def open_raft(
     initial_cluster: Mapping[NodeId, Node] | None = None,
     plugins: LoadedPlugins | Sequence[object] | None = None,
     config_file: Path | str | None = None,
-    group: str = DEFAULT_GROUP,
+    group: str | None = None,
     clock: Clock | None = None,
     entropy: Random | None = None,
     instruments: Sequence[Instrument] = (),
@@ -96,6 +96,8 @@ async def open_raft(
     ``initial_cluster``. ``tags`` are announced too: ``zone`` spreads the voters, and ``vote=never`` makes a read
     replica.
 
+    ``group`` names one of several independent clusters that share an address. Its default is ``default``.
+
     ``services`` add operations and jobs to the node. Each is a class or function that takes a :class:`ServiceHost`, or
     the name under which a plugin has registered one. Give every node the same services.
 
@@ -103,6 +105,8 @@ async def open_raft(
     """
     file = NodeFile() if config_file is None else load_node_file(config_file)
     node_id = node_id or file.node_id
+    if group is None:
+        group = file.group or DEFAULT_GROUP
     storage = _first(storage, file.storage)
     network = _first(network, file.network)
     if config_file is not None:  # with a file, use the same defaults as `raftkit node run -c`

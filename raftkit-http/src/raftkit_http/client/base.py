@@ -724,11 +724,11 @@ def make_client(
     endpoints: list[str], options: Mapping[str, Any], kind: Callable[..., HttpClusterClient] | None = None
 ) -> HttpClusterClient:
     """Create a client; this is the factory that the plugin hook ``raftkit_register_clients`` registers. Options:
-    ``timeout`` (seconds), ``token``, ``token_file``, ``ca``."""
-    unknown = sorted(set(options) - {"ca", "timeout", "token", "token_file"})
+    ``timeout`` (seconds), ``token``, ``token_file``, ``ca``, ``group``."""
+    unknown = sorted(set(options) - {"ca", "group", "timeout", "token", "token_file"})
     if unknown:
         raise UnknownOption(
-            f"the http client has no option {unknown[0]!r}", hint="known options: ca, timeout, token, token_file"
+            f"the http client has no option {unknown[0]!r}", hint="known options: ca, group, timeout, token, token_file"
         )
     return (HttpClusterClient if kind is None else kind)(endpoints, **options)
 
