@@ -131,6 +131,15 @@ async def test_groups_are_served_round_robin_within_the_frame_limits() -> None:
     assert not waiting
 
 
+@pytest.mark.parametrize(("waited", "is_sent"), [(6.0, True), (8.5, False)])
+async def test_a_write_that_has_only_waited_for_a_stalled_node_is_sent_while_a_second_is_left(waited, is_sent):
+    waiting = WaitingRequests()
+    waiting.answered(4.0)
+    waiting.add(write := _pending(timeout=9.0))
+    assert waiting.take(9, 99, _now() + waited) == [write] * is_sent
+    assert is_sent or isinstance(write.answer.exception(), QueueTimeout)
+
+
 async def test_a_queued_write_too_close_to_its_deadline_is_not_sent() -> None:
     waiting = WaitingRequests()
     late, patient, new = _pending(timeout=9.0), _pending(timeout=9.0), _pending(timeout=0.1)
@@ -139,6 +148,7 @@ async def test_a_queued_write_too_close_to_its_deadline_is_not_sent() -> None:
     for request in (late, patient, new):
         waiting.add(request)
     waiting.answered(2.0)
+    assert waiting.take(0, 99, _now()) == []
     assert waiting.take(9, 99, _now()) == [patient, new]
     assert isinstance(late.answer.exception(), QueueTimeout)
     assert waiting.timeout_for(patient.attempt_timeout) == 6.0, "a node that is slow is not silent"
