@@ -126,7 +126,7 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     tokens_fingerprint: str | None = None
     """Equal on nodes that accept the same access tokens. None before 0.1.15, and if the node serves no clients."""
     failed_timers: int = 0
-    """The number of timers that were put off because the leader could not run their commands."""
+    """The number of timers whose commands have hit a bug, or could not be run."""
     expiring_tokens: list[str] = []
     """A phrase for each access token that expires within 14 days, or has expired."""
 

@@ -7,7 +7,7 @@ This folder has what users declare and call:
 - ``schema`` reads a class when it is defined, and rejects wrong declarations; ``attributes`` has its descriptors.
 - ``context`` is what a method can use on ``self``: the time, new ids, and the scheduling of timers.
 - ``calls`` is the caller's side: awaiting a call, and watching a query. ``wrong_types`` explains a wrong argument.
-- ``failed_timers`` lets operators list and drop timers, and ``description`` describes the methods as JSON.
+- ``failed_timers`` lets operators list, retry and drop timers, and ``description`` describes the methods as JSON.
 - ``machine`` makes the state machine for a class.
 
 Each subfolder is a layer: ``encoding`` stores single values, ``tracking`` records changes of containers, ``editing``

@@ -1,5 +1,5 @@
-"""The methods with which an operator sees and drops failed timers. Each class with ``run_on="leader"`` gets them,
-unless it uses their names."""
+"""The methods with which an operator sees, retries and drops failed timers. Each class with ``run_on="leader"`` gets
+them, unless it uses their names."""
 
 from __future__ import annotations
 
@@ -16,7 +16,8 @@ LISTED_MAX = 1000
 
 
 class FailedTimer(msgspec.Struct, frozen=True):
-    """A timer whose command the leader could not run. It is tried again at the cluster time ``due_ms``."""
+    """A timer whose command has failed. It is tried again at the cluster time ``due_ms``; if that is 0, only after
+    ``retry_timers``."""
 
     id: int
     method: str
@@ -25,9 +26,11 @@ class FailedTimer(msgspec.Struct, frozen=True):
 
 
 def failed_timers(self: Any) -> list[FailedTimer]:
-    """List the timers that were put off because the leader could not run their commands."""
+    """List the timers whose commands have hit a bug, or could not be run."""
     failed = islice(vars(self)["_raftkit"].machine.timers.failed.values(), LISTED_MAX)
-    return [FailedTimer(each.number, each.method, each.failure, each.due_ms) for each in failed]
+    return [
+        FailedTimer(each.number, each.method, each.failure, 0 if each.is_parked else each.due_ms) for each in failed
+    ]
 
 
 def drop_timer(self: Any, id: int) -> bool:
@@ -35,7 +38,14 @@ def drop_timer(self: Any, id: int) -> bool:
     return bool(vars(self)["_raftkit"].machine.drop_timer(id))
 
 
+def retry_timers(self: Any, method: str | None = None) -> int:
+    """Run the failed timers again, or only those of one method. Returns how many are now due."""
+    return int(vars(self)["_raftkit"].machine.retry_timers(method))
+
+
 METHODS = {
     "failed_timers": MarkedMethod(failed_timers, is_query=True),
     "drop_timer": MarkedMethod(since_system_level(EFFECTS_LEVEL)(drop_timer), is_query=False, frees_space=True),
+    "retry_timers": MarkedMethod(since_system_level(EFFECTS_LEVEL)(retry_timers), is_query=False, frees_space=True),
 }
+METHODS["retry_timers"].is_in_layout = False

@@ -48,6 +48,9 @@ class MarkedMethod:
     """Descriptor for a ``@command`` or ``@query`` method. Calling the method on an instance returns a ``Call``
     object."""
 
+    is_in_layout = True
+    """False for a command that raftkit has added since layouts are stored. It must not make classes look edited."""
+
     def __init__(self, function: Any, *, is_query: bool, frees_space: bool = False) -> None:
         self.function = function
         self.is_query = is_query

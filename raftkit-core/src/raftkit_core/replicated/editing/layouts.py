@@ -78,6 +78,8 @@ def layout_of(schema: Schema) -> Layout:  # stored format
         layout.lines[name] += _describe(attribute.shape.info, layout.records)
         layout.firsts[name] = _encoded_default(attribute.initial)
     for name, method in schema.commands.items():
+        if not method.marked.is_in_layout:
+            continue
         info = type_info(method.call_type)
         parameters = ", ".join(["self", *map(_field_line, info.fields)])
         inside = _describe(info, layout.records)

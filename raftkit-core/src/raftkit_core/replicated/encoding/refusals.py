@@ -21,6 +21,7 @@ _COLLECTIONS = 100
 _CLASSES = "<classes>"  # stored format
 _STANDARD = {each.__name__: each for each in SCALARS.values()}
 _CAUSES = 16
+_MISTAKES = (AttributeError, NameError, TypeError, AssertionError, LookupError, ArithmeticError, RecursionError)
 
 
 def refusal_of(error: BaseException) -> CommandRejected:
@@ -83,6 +84,11 @@ def _text(thing: object) -> str:
         raise
     except Exception as failure:
         return f"(its text cannot be shown: {type(failure).__name__})"
+
+
+def is_unexpected(error: BaseException) -> bool:
+    """Whether a method's exception is likely a bug, and not the class's own refusal of a call."""
+    return isinstance(error, _MISTAKES) or (isinstance(error, OSError) and error.errno is not None)
 
 
 def may_be_local(error: BaseException | None) -> bool:

@@ -28,7 +28,8 @@ from raftkit_core.replicated.running.legacy import LegacyState
 from raftkit_core.replicated.running.machine import ReplicatedMachine
 from raftkit_core.replicated.running.state import State
 from raftkit_core.replicated.schema import Method, MethodCall, encode_wrapped, passed_arguments
-from raftkit_core.state_machine.effects import EffectMachine
+from raftkit_core.replicated.tracking.timers import MAX_FAILED_TIMERS
+from raftkit_core.state_machine.effects import MAX_EFFECT_BYTES, EffectMachine
 from raftkit_core.state_machine.interface import ApplyBatch, commands_of
 from raftkit_core.system.outcomes import MASK, REFUSED
 from raftkit_core.util.checkpoint import checkpoint
@@ -70,8 +71,21 @@ class LeaderMachine(ReplicatedMachine, EffectMachine):
         return made
 
     def drop_timer(self, number: int) -> bool:
-        timer = self.timers.failed_timer(number)
-        return timer is not None and self.timers.cancel(self._transaction("drop_timer"), timer.key)
+        if (timer := self.timers.failed_timer(number)) is not None:
+            self.timers.cancel(self._transaction("drop_timer"), timer.key)
+        return timer is not None
+
+    def retry_timers(self, method: str | None) -> int:
+        """Make failed timers due, as many as fit into one effect, and return their number."""
+        state, count, room = self._transaction("retry_timers"), 0, MAX_EFFECT_BYTES // 2
+        for timer in map(self.timers.failed_timer, self.timers.failed_numbers()):
+            if timer is not None and timer.failure and method in (None, timer.method):
+                room -= 2 * len(timer.key) + len(timer.body)
+                if room < 0 or count == MAX_FAILED_TIMERS:
+                    break
+                self.timers.add(state, timer.retried(self.time_ms))
+                count += 1
+        return count
 
     def _stored_call(self, name: str, body: bytes) -> Any:
         return self.codec.decode_timer(body) if self.runs_on_leader else super()._stored_call(name, body)

@@ -29,7 +29,7 @@ from msgspec import Raw
 
 from raftkit_core.errors import BadCommand, CommandRejected, RaftError, to_info
 from raftkit_core.replicated.context import Machine
-from raftkit_core.replicated.encoding.refusals import refusal_of
+from raftkit_core.replicated.encoding.refusals import is_unexpected, refusal_of
 from raftkit_core.replicated.encoding.rules import Rules
 from raftkit_core.replicated.encoding.values import ENCODING_ERRORS, PLAIN, Tracked, encode
 from raftkit_core.replicated.leader.effects import (
@@ -52,7 +52,7 @@ from raftkit_core.replicated.running.machine import ReplicatedMachine
 from raftkit_core.replicated.running.state import State
 from raftkit_core.replicated.tracking.containers import ABSENT, Container, StateDict, StateSet
 from raftkit_core.replicated.tracking.deques import StateDeque
-from raftkit_core.replicated.tracking.timers import Fire, Timer, Timers, key_at
+from raftkit_core.replicated.tracking.timers import MAX_FAILED_TIMERS, Fire, Timer, Timers, key_at
 from raftkit_core.state_machine.nesting import with_stack_headroom
 from raftkit_core.system.outcomes import MAY_BE_LOCAL
 
@@ -171,8 +171,17 @@ class WorkingCopy:
         if error.hint == MAY_BE_LOCAL:
             error.hint = None  # the refusal is in the log, so no other node has to confirm it
         if self.fired is not None:
-            self._machine.report_timer(self.fired, error, "failed")
+            self._machine.report_timer(self.fired, error, self._park(self.fired, error))
         return self._effect(refusal=error.with_traceback(None))
+
+    def _park(self, timer: Timer, error: CommandRejected) -> str:
+        """Keep a timer that a bug would otherwise have cost. Return its fate, for the log."""
+        if timer.period_ms or (error.__context__ is not None and not is_unexpected(error.__context__)):
+            return "failed"
+        if self._timers.failed_count >= MAX_FAILED_TIMERS and not timer.failure:
+            return f"failed, and is lost because MAX_FAILED_TIMERS is {MAX_FAILED_TIMERS}"
+        self._timers.set(timer.key, timer.parked(error.message))
+        return "failed, and is kept for retry_timers()"
 
     def _effect(self, result: Any = None, refusal: CommandRejected | None = None) -> bytes:
         state, self.refusal = self._state, refusal
@@ -520,6 +529,14 @@ class _WorkingTimers(Timers):
 
     def _kept(self, key: bytes) -> Timer | None:
         return self._timers.get(key) if key in self.changed else self._committed.get(key)
+
+    @property
+    def failed_count(self) -> int:
+        return len(self._committed.failed) + len(self.failed)
+
+    def failed_numbers(self) -> list[int]:
+        with self._unapplied.lock:
+            return self._committed.failed_numbers()
 
     def failed_timer(self, number: int) -> Timer | None:
         """The timer with this number, if it has failed in the committed state and is still pending."""

@@ -310,7 +310,7 @@ class LeaderCallCodec(CallCodec):
                 return _limited(encode_wrapped(call, is_wrapped=is_wrapped)), None
             return _limited(encode_with(encode, aligned(call))), None
         if (method := self._schema.commands.get(type(call).__name__)) is not None:
-            if method.marked is failed_timers.METHODS["drop_timer"]:  # members with the earlier class do not know it
+            if method.marked is failed_timers.METHODS.get(method.name):  # members with the earlier class lack it
                 raise LevelTooLow("timers fail only once the leader runs the commands; nothing was written")
             filled = method.with_defaults(call)
             command = filled if call is command else type(command)(filled)

@@ -20,7 +20,7 @@ from raftkit_core.replicated.editing.sources import code_of
 from raftkit_core.replicated.encoding import stored_form
 from raftkit_core.replicated.encoding.datatypes import all_fields, to_builtins, with_sorted_sets
 from raftkit_core.replicated.encoding.records import POST_INIT
-from raftkit_core.replicated.encoding.refusals import attributes_of, may_be_local, refusal_of
+from raftkit_core.replicated.encoding.refusals import attributes_of, is_unexpected, may_be_local, refusal_of
 from raftkit_core.replicated.encoding.round_trip import ENCODING_ERRORS, Losses
 from raftkit_core.replicated.encoding.rules import Rules
 from raftkit_core.replicated.encoding.snapshot_frames import chunks_of
@@ -50,7 +50,6 @@ T = TypeVar("T")
 log = logging.getLogger("raftkit")
 log.addFilter(escape_traceback)
 
-_MISTAKES = (AttributeError, NameError, TypeError, AssertionError, LookupError, ArithmeticError, RecursionError)
 _COPYING = (copy.copy.__code__, copy.deepcopy.__code__)
 
 
@@ -74,7 +73,7 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine, EditableMachine):
         self._state_class = state_class
         self._levels = Levels.of(self)
         self._mistakes: set[tuple[str, type[BaseException]]] = set()
-        self._failed_timers: set[tuple[str, str | None]] = set()
+        self._failed_timers: set[tuple[str, str | None, str]] = set()
         self._last_fired = "timer"
         """The method of the timer that fired last."""
         self._added_fields = self._levels.newer_fields(1)
@@ -336,8 +335,7 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine, EditableMachine):
     def _log(self, method: Method, error: BaseException) -> None:
         """Log a method's exception with its traceback. A likely bug, such as a TypeError, is a warning the first time
         that the method raises that type. Everything else is logged at debug level."""
-        is_mistake = isinstance(error, _MISTAKES) or (isinstance(error, OSError) and error.errno is not None)
-        is_news = is_mistake and (method.name, type(error)) not in self._mistakes
+        is_news = is_unexpected(error) and (method.name, type(error)) not in self._mistakes
         if is_news:
             self._mistakes.add((method.name, type(error)))
         with suppress(Exception):  # formatting a user's exception may itself raise
@@ -395,7 +393,7 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine, EditableMachine):
 
     def timer_due_ms(self, key: Any) -> int | None:
         timer = self.timers.get(self._encoded_key(key))
-        return None if timer is None else timer.due_ms
+        return None if timer is None or timer.is_parked else timer.due_ms
 
     def _encoded_key(self, key: Any) -> bytes:
         hash(key)
@@ -442,7 +440,7 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine, EditableMachine):
 
     def report_timer(self, timer: Timer, refusal: RaftError, fate: str) -> None:
         """No caller learns of a timer's failure, so log the first one of each kind as a warning."""
-        kind = timer.method, getattr(refusal, "raised", None)
+        kind = timer.method, getattr(refusal, "raised", None), fate
         level = logging.DEBUG if kind in self._failed_timers else logging.WARNING
         self._failed_timers.add(kind)
         log.log(level, "%s: the timer for %s() %s: %s", self.name, timer.method, fate, escaped(refusal.message))

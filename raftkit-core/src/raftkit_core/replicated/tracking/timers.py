@@ -27,6 +27,11 @@ MAX_TIMER_BYTES = 64 * 1024
 """Size limit of a timer's encoded key and call together."""
 RETRY_MS = (60_000, 600_000, 3_600_000, 86_400_000)
 """How long a timer is put off after each failure."""
+MAX_FAILED_TIMERS = 10_000
+"""While this many timers have failed, a further one whose command hits a bug is not kept."""
+FAILURE_CHARACTERS = 300
+NEVER_MS = 2**53 - 1  # stored format
+"""The due time of a *parked* timer: its command has hit a bug, and it waits for an operator."""
 
 TIMERS_FRAME = "<timers>"  # stored format
 LAST_ID_FRAME = "<last id>"  # stored format
@@ -70,6 +75,10 @@ class Timer(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc
     failure: str = ""
     """Why the leader could not run the command at the last attempt."""
 
+    @property
+    def is_parked(self) -> bool:
+        return self.due_ms == NEVER_MS
+
     def position(self) -> str:
         """A string that sorts in the order of firing, and ends with the key."""
         return f"{self.due_ms:016x}{self.number:016x}{self.key.decode('latin-1')}"
@@ -88,6 +97,12 @@ class Timer(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc
         """This timer, put off after an attempt that may have harmed the leader."""
         due_ms = time_ms + RETRY_MS[min(self.failures, len(RETRY_MS) - 1)]
         return msgspec.structs.replace(self, due_ms=due_ms, begun_with=0, failures=self.failures + 1, failure=failure)
+
+    def parked(self, failure: str) -> Timer:
+        return msgspec.structs.replace(self, due_ms=NEVER_MS, begun_with=0, failure=failure[:FAILURE_CHARACTERS])
+
+    def retried(self, time_ms: int) -> Timer:
+        return msgspec.structs.replace(self, due_ms=time_ms, begun_with=0, failure="")
 
 
 _decode_timers = msgspec.msgpack.Decoder(list[Timer]).decode
@@ -170,6 +185,9 @@ class Timers:
     def failed_timer(self, number: int) -> Timer | None:
         return self.failed.get(number)
 
+    def failed_numbers(self) -> list[int]:
+        return sorted(self.failed)
+
     def new_id(self, transaction: Transaction, log_index: int) -> int:
         """Return an id above all earlier ones. It is at least ``log_index``, which jumps ahead after a restore from a
         backup, so that the ids that were given out after the backup are not used again."""
@@ -194,10 +212,11 @@ class Timers:
         self._change(transaction, timer.key, timer)
 
     def cancel(self, transaction: Transaction, key: bytes) -> bool:
-        if self.get(key) is None:
+        """Remove the timer with this key, and return whether it was pending. A parked one is removed too."""
+        if (timer := self.get(key)) is None:
             return False
         self._change(transaction, key, None)
-        return True
+        return not timer.is_parked
 
     def _change(self, transaction: Transaction, key: bytes, timer: Timer | None) -> None:
         if transaction.savepoints:
@@ -254,7 +273,8 @@ class Timers:
 
     def earliest(self) -> Timer | None:
         firsts = [first for order in (self._freeing_order, self._other_order) for first in _first_of(order)]
-        return self._timers[key_at(min(firsts))] if firsts else None
+        timer = self._timers[key_at(min(firsts))] if firsts else None
+        return None if timer is None or timer.is_parked else timer
 
     def due(self, time_ms: int, limit: int, has_space: bool) -> Sequence[Fire]:
         """Return a command for each of the first ``limit`` timers that are due at ``time_ms``."""

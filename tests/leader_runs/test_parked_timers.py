@@ -1,0 +1,126 @@
+"""A timer whose command hits a bug is kept with its error, and runs again when an operator says so."""
+
+import asyncio
+
+import pytest
+from tills import everywhere, followers, lead, running
+
+from raftkit_core import Replicated, command, query
+from raftkit_core.replicated.leader import machine, working_copy
+
+pytestmark = pytest.mark.virtual_time
+
+
+class Release:
+    has_bug = True
+    runs = 0
+
+
+class NotHeld(Exception):
+    pass
+
+
+class Seats(Replicated, run_on="leader"):
+    held: set[int]
+    expired: list[int]
+
+    @command
+    def hold(self, seats: list[int], seconds: float = 1, note: str = "") -> None:
+        for seat in seats:
+            self.held.add(seat)
+            self.after(seconds=seconds, key=seat).expire(seat, note)
+
+    @command
+    def expire(self, seat: int, note: str) -> None:
+        Release.runs += 1
+        if seat < 0:
+            raise NotHeld
+        self.expired.append(seat)
+        (self.hled if Release.has_bug else self.held).discard(seat)
+
+    @command
+    def sweep(self) -> None:
+        self.every(seconds=1, key=0).expire(0, "")
+
+    @command
+    def pay(self, seat: int) -> tuple[int | None, bool]:
+        return self.timer_due_ms(seat), self.cancel_timer(seat)
+
+    @query
+    def gone(self) -> list[int]:
+        return self.expired
+
+
+@pytest.fixture(autouse=True)
+def _release():
+    Release.has_bug, Release.runs = True, 0
+
+
+async def test_timers_outlast_a_bug_and_restarts_and_run_once_after_the_fix():
+    async with running(machine=Seats) as (cluster, leader):
+        await Seats(leader).hold([3, 1, 2])
+        await asyncio.sleep(2)
+        leader.trigger().snapshot()
+        await asyncio.sleep(1)
+        for node_id in list(cluster.rafts):
+            await cluster.restart(node_id)
+        leader = await lead(cluster, followers(cluster, await cluster.leader())[0].id)
+        failed = await everywhere(cluster, "failed_timers", of=Seats)
+        assert [(each.method, each.due_ms, "'hled'" in each.failure) for each in failed] == [("expire", 0, True)] * 3
+        seats = Seats(followers(cluster, leader)[0])
+        assert (Release.runs, await seats.retry_timers()) == (3, 3)
+        await asyncio.sleep(2)
+        assert (Release.runs, await seats.failed_timers()) == (6, failed)
+
+        Release.has_bug = False
+        assert await seats.retry_timers("hold") == 0
+        assert sorted(await asyncio.gather(seats.retry_timers("expire"), seats.retry_timers())) == [0, 3]
+        await asyncio.sleep(2)
+        assert await everywhere(cluster, "gone", of=Seats) == [3, 1, 2]
+        assert await seats.failed_timers() == []
+
+
+async def test_status_counts_parked_timers_and_the_cluster_stays_idle():
+    async with running(1, machine=Seats) as (_, leader):
+        await Seats(leader).hold([1, 2])
+        await asyncio.sleep(3)
+        before = await leader.status()
+        await asyncio.sleep(100)
+        after = await leader.status()
+        assert (after.failed_timers, after.last_log_index, Release.runs) == (2, before.last_log_index, 2)
+
+
+async def test_a_retry_leaves_out_what_was_cancelled_replaced_or_dropped():
+    async with running(1, machine=Seats) as (_, leader):
+        seats = Seats(leader)
+        await seats.hold([1, 2, 3, 4])
+        await asyncio.sleep(2)
+        assert await seats.pay(1) == (None, False)
+        await seats.hold([2], seconds=60)
+        assert await seats.drop_timer((await seats.failed_timers())[0].id)
+        Release.has_bug = False
+        assert await seats.retry_timers() == 1
+        await asyncio.sleep(2)
+        assert await seats.gone() == [4]
+
+
+async def test_own_refusals_and_repeating_timers_are_not_parked():
+    async with running(1, machine=Seats) as (_, leader):
+        await Seats(leader).hold([-1])
+        await Seats(leader).sweep()
+        await asyncio.sleep(3.5)
+        assert (Release.runs, await Seats(leader).failed_timers()) == (4, [])
+
+
+async def test_kept_timers_and_retries_are_bounded(monkeypatch, caplog):
+    monkeypatch.setattr(working_copy, "MAX_FAILED_TIMERS", 5)
+    monkeypatch.setattr(machine, "MAX_EFFECT_BYTES", 7000)
+    async with running(machine=Seats) as (_, leader):
+        seats = Seats(leader)
+        await seats.hold(list(range(20)), note="x" * 1000)
+        await asyncio.sleep(2)
+        assert "is lost because MAX_FAILED_TIMERS is 5" in caplog.text
+        Release.has_bug = False
+        assert [await seats.retry_timers() for _ in range(3)] == [3, 2, 0]
+        await asyncio.sleep(1)
+        assert await seats.gone() == [0, 1, 2, 3, 4]
