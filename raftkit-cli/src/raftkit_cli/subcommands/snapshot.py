@@ -1,4 +1,4 @@
-"""``raftkit snapshot``: creates, saves, inspects and restores snapshots."""
+"""``raftkit snapshot``: creates, saves, inspects, rewinds and restores snapshots."""
 
 from __future__ import annotations
 
@@ -18,6 +18,7 @@ from raftkit_cli.invocation.options import Duration, Invocation, SubcommandGroup
 from raftkit_cli.invocation.output import human_bytes, is_terminal
 from raftkit_cli.node.offline import (
     Meter,
+    adapters_of,
     check_free,
     log_id_fields,
     parts_of,
@@ -221,6 +222,43 @@ def _show(line: Callable[[str], None], file: Path | str, saved: SavedSnapshot) -
     line(f"{human_bytes(saved.meta.size_bytes)}, {human_bytes(saved.machine_bytes)} of them the state machine's")
     line(f"members {', '.join(sorted(saved.meta.membership.membership.nodes))}")
     line(f"sha256 {saved.meta.sha256}")
+
+
+@snapshot.command("rewind")
+@click.argument("backup", type=click.Path(path_type=Path, dir_okay=False))
+@click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
+@click.option("--until", type=click.IntRange(min=0), required=True, metavar="INDEX", help="The last entry to include.")
+@click.option(
+    "--snapshot",
+    "older",
+    type=click.Path(path_type=Path, dir_okay=False),
+    help="A saved snapshot from before INDEX, if the node's own is newer.",
+)
+@click.option("--state-machine", metavar="NAME", help="The state machine. [default: kv]")
+@pass_invocation
+def rewind(
+    invocation: Invocation, backup: Path, file: Path, until: int, older: Path | None, state_machine: str | None
+) -> None:
+    """Save an earlier state to a new FILE.
+
+    BACKUP is from raftkit storage backup. Its log is replayed up to INDEX, without starting a node. FILE is then like
+    one from raftkit snapshot save: look into it with raftkit state --from, or restore it.
+
+    \b
+    raftkit snapshot rewind n3.backup before.snapshot --until 1702
+    """
+    from raftkit_core.offline.archive import BackupFile
+    from raftkit_core.offline.rewind import rewind
+    from raftkit_core.offline.seed import inspect
+
+    check_free(file)
+    held = BackupFile(backup)
+    held.check()
+    flags = {"node_id": held.header.identity.node_id, "storage": "memory:", "state_machine": state_machine}
+    parts = adapters_of(settings_of(invocation, flags))
+    run(rewind(held, until, file, parts.machine, parts.context, older=older, progress=Meter(invocation.out)))
+    data = {"file": str(file), **_saved_fields(inspect(file))}
+    invocation.out.result("snapshot.rewind", data, lambda: invocation.out.line(f"{file}: the state at index {until}"))
 
 
 @snapshot.command("restore")

@@ -142,6 +142,10 @@ def _show_human(out: Output, cluster: ClusterStatus, places: PlacesStatus | None
     out.table(HEADERS, [_row(out, cluster, node_id, shared) for node_id in cluster.answers], spare=SPARE)
     if shared:
         out.line(f"Indexes with … begin with {shared}.")
+    nodes = [each for each in cluster.answers.values() if each is not None]
+    if any(each.history_bytes or each.purged for each in nodes):
+        reaches = ", ".join(f"{each.purged or 0} on {each.id}" for each in nodes)
+        out.line(wrapped(f"The log goes back to index {reaches}.", sys.stdout))
     for text in release_lines(cluster):
         out.line(text)
     for node_id, answer in cluster.answers.items():

@@ -129,6 +129,8 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The number of timers whose commands have hit a bug, or could not be run."""
     expiring_tokens: list[str] = []
     """A phrase for each access token that expires within 14 days, or has expired."""
+    history_bytes: int = 0
+    """The node's setting of this name. Its log goes back to the index ``purged``."""
 
 
 class NodeReport(msgspec.Struct, frozen=True, kw_only=True):

@@ -19,6 +19,7 @@ class EngineConfig:
         "enable_elect",
         "enable_heartbeat",
         "heartbeat_interval",
+        "history_bytes",
         "id",
         "leader_lease",
         "leader_lease_ms",
@@ -60,6 +61,7 @@ class EngineConfig:
         self.snapshot_policy: AnySnapshotPolicy = config.snapshot_policy
         self.snapshot_logs_to_keep = config.max_in_snapshot_log_to_keep
         self.snapshot_log_bytes_to_keep = config.max_in_snapshot_log_bytes_to_keep
+        self.history_bytes = config.history_bytes
         self.purge_batch_size = config.purge_batch_size
         self.enable_heartbeat = config.enable_heartbeat
         self.enable_elect = config.enable_elect

@@ -229,7 +229,7 @@ async def assemble(
         if identity.needs_index_jump and identity.pending_skips:  # they were requested in the former cluster
             await live_identity.save_skips([skip for skip in identity.skips or () if skip.state != "pending"])
         worker.hold_at(min((skip.log_id.index for skip in live_identity.current.pending_skips), default=None))
-        state = await recover(storage, snapshots, worker, identity)
+        state = await recover(storage, snapshots, worker, identity, keeps_history=config.history_bytes > 0)
         if identity.needs_index_jump:
             if may_jump(identity, state):
                 await publish_ahead(worker, snapshots, identity, clock.wall())

@@ -25,7 +25,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 
 from raftkit_core.engine.log_id_list import LogIdList
-from raftkit_core.engine.log_sizes import LogSizes
+from raftkit_core.engine.log_sizes import PRECISION, LogSizes
 from raftkit_core.engine.log_times import LogTimes
 from raftkit_core.engine.membership_state import MembershipState
 from raftkit_core.engine.raft_state import RaftState
@@ -195,15 +195,20 @@ class _Replay:
                 self._step_entries = max(self._step_entries // 2, 1)
 
 
-async def count_applied(storage: RaftLogStorage, worker: StateMachineWorker, log: LogState) -> LogSizes:
+async def count_applied(
+    storage: RaftLogStorage, worker: StateMachineWorker, log: LogState, keeps_history: bool
+) -> LogSizes:
     """Measure the size of the applied entries in the log, which decides when the next snapshot is due. With an
-    in-memory state machine the result is empty, because only the entries after the snapshot count there."""
-    if not worker.machine.durable:
+    in-memory state machine only the entries after the snapshot count for that. A history is measured in parts, so
+    that its oldest part can be purged alone."""
+    if not worker.machine.durable and not keeps_history:
         return LogSizes(worker.applied_index)
     log_sizes = LogSizes(index_of(log.last_purged))
     first, stop = next_index(log.last_purged), worker.applied_index + 1
-    if first < stop:
-        log_sizes.append(worker.applied_index, await storage.payload_bytes(first, stop))
+    step = (stop - first) // (PRECISION if keeps_history else 1) + 1
+    for start in range(first, stop, step):
+        end = min(start + step, stop)
+        log_sizes.append(end - 1, await storage.payload_bytes(start, end))
     return log_sizes
 
 
@@ -212,6 +217,7 @@ async def recover(
     snapshots: RaftSnapshotStorage,
     worker: StateMachineWorker,
     identity: StoreIdentity,
+    keeps_history: bool = False,
 ) -> RaftState:
     """Load the state, repair what a crash interrupted, and replay committed entries.
 
@@ -246,7 +252,7 @@ async def recover(
     if worker.held_index is not None and index_of(applied) < worker.held_index <= index_of(committed):
         committed = log_ids.get(worker.held_index - 1)  # the next leader commits the rest again
     base = worker.membership
-    log_sizes = await count_applied(storage, worker, log)
+    log_sizes = await count_applied(storage, worker, log, keeps_history)
     replay = _Replay(worker, index_of(committed))
     found = await scan_memberships(storage, next_index(applied), log.last_log_id, log_sizes, replay)
     memberships = [base, *found][-2:]

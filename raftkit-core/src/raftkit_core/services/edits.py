@@ -79,6 +79,7 @@ class EditService:
             or not isinstance(core.worker.machine, HashingMachine)
             or not core.worker.system.hashes_outcomes  # under the rules of 0.1.13, a snapshot may lose values
             or isinstance(core.config.snapshot_policy, Never)
+            or core.config.history_bytes  # going back begins with a stop, which must not purge the log
         ):
             return
         try:

@@ -296,6 +296,7 @@ class StatusService:
             applied_time_ms=time_ms,
             snapshot=_index(m.snapshot),
             purged=_index(m.purged),
+            history_bytes=core.config.history_bytes,
             members=[
                 MemberStatus(id=node_id, node=node, voter=membership.is_voter(node_id))
                 for node_id, node in membership.nodes.items()

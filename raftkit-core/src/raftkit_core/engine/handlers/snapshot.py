@@ -216,6 +216,8 @@ class SnapshotHandler:
         if parts.state.log.first_index + config.purge_batch_size > end:
             end = 0
         end = max(end, parts.state.log_sizes.start_of_last(config.snapshot_log_bytes_to_keep, last))
+        if config.history_bytes:
+            end = min(end, parts.state.log_sizes.start_of_last(config.history_bytes, last))
         if end > 0:
             self._raise_purge(parts.state.log.get(end - 1))
 
