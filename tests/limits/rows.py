@@ -168,6 +168,9 @@ ROUTES = {
         Case({"rows": ROWS}, "/v1/commands/put_models", is_call=True, at_once=5),
         Case({"rows": [{}] * 300}, "/v1/commands/ignore", is_call=True, at_once=100),
     ],
+    "POST /v1/check-command/{method}": [
+        Case({"rows": rows}, f"/v1/check-command/{name}", is_call=True) for name, rows in CALLS.items()
+    ],
     "POST /v1/queries/{method}": [Case({"rows": ROWS}, "/v1/queries/count", is_call=True, at_once=10)],
     "POST /v1/sessions": [Case({"nonce": "n" * 64})],
     "GET /v1/sessions": [Case(needs=(data.sessions, data.registry))],

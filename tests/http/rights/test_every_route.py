@@ -160,6 +160,9 @@ ROWS: dict[str, list[Row]] = {
     "POST /v1/commands/{method}": [
         Row("write", OWN, {}, lambda it, my: f"/v1/commands/{it.name}_add", needs_class=True)
     ],
+    "POST /v1/check-command/{method}": [
+        Row("write", OWN, {}, lambda it, my: f"/v1/check-command/{it.name}_add", needs_class=True)
+    ],
     "POST /v1/queries/{method}": [Row("read", OWN, {}, lambda it, my: f"/v1/queries/{it.name}_get", needs_class=True)],
     # sessions and locks
     "POST /v1/sessions": [Row("write", SAME, {})],

@@ -67,7 +67,7 @@ def parse_arguments(method: MethodInfo, words: Sequence[str], definitions: Mappi
         if "str" in parameters[name].type.split(" | "):  # the word null is text here
             choices = [choice for choice in choices if choice.get("type") != "null"]
         try:
-            arguments[name] = _json(text) if left != name else _value(text, choices)
+            arguments[name] = parse_json(text) if left != name else _value(text, choices)
         except ValueError as error:
             detail = f": {error}" if str(error) else ""
             refuse(f"{name} must be {parameters[name].type}, not {text[:60]!r}{detail}")
@@ -95,7 +95,7 @@ def _value(text: str, choices: Sequence[Schema]) -> Any:
     Raises: ValueError."""
     if any("type" not in choice for choice in choices):
         with suppress(ValueError):
-            return _json(text)
+            return parse_json(text)
         return _text(text, {})
     kinds = {choice["type"] for choice in choices}
     texts = [choice for choice in choices if choice["type"] == "string" and choice.get("const", text) == text]
@@ -109,7 +109,7 @@ def _value(text: str, choices: Sequence[Schema]) -> Any:
         if fits:
             return value
     if kinds & _EXAMPLES.keys() and text.lstrip().startswith(("[", "{")):
-        return _json(text)
+        return parse_json(text)
     if texts:
         return _text(text, texts[0])
     if constants := [str(choice["const"]) for choice in choices if "const" in choice]:
@@ -152,7 +152,8 @@ def _utf8(text: str) -> str:
     return text
 
 
-def _json(text: str) -> Any:
+def parse_json(text: str) -> Any:
+    """Raises: ValueError, also for NaN and for a field that is named twice."""
     try:
         return json.loads(_utf8(text), parse_constant=_finite, parse_float=_finite, object_pairs_hook=_unique)
     except (json.JSONDecodeError, RecursionError) as error:

@@ -36,10 +36,18 @@ _NO_BREAK = "\N{NO-BREAK SPACE}"
 @click.argument("method", required=False, shell_complete=methods)
 @click.argument("words", nargs=-1, metavar="[NAME=VALUE]...", shell_complete=parameters)
 @click.option("--machine", metavar="NAME", help="Only if the cluster runs this state machine, such as Inventory/1.")
+@click.option("--each", metavar="PARAMETER", help="Load JSON Lines from standard input into this parameter.")
+@click.option("--from-line", type=click.IntRange(min=1), metavar="N", help="With --each: leave out the lines before N.")
 @consistency_option
 @pass_invocation
 def call(
-    invocation: Invocation, method: str | None, words: tuple[str, ...], machine: str | None, consistency: Consistency
+    invocation: Invocation,
+    method: str | None,
+    words: tuple[str, ...],
+    machine: str | None,
+    each: str | None,
+    from_line: int | None,
+    consistency: Consistency,
 ) -> None:
     """List and call the methods of a replicated class.
 
@@ -48,11 +56,17 @@ def call(
     Each VALUE is converted to the declared type of its parameter. Write lists, dicts and records as JSON. NAME:=VALUE
     always takes JSON, as in note:=null. Exit 8 if the method raises an exception.
 
+    With --each, all rows are checked first, and then each is written exactly once. A parameter that is a list gets
+    them in batches, and any other one by one.
+
     \b
     raftkit call
     raftkit call add item=bolt count=3
     raftkit call jobs.put item='{"url": "/a"}'
+    raftkit call load --each rows < rows.jsonl
     """
+    if (each is not None and method is None) or (from_line is not None and each is None):
+        raise click.UsageError("--each needs a METHOD, and --from-line needs --each")
     listed = with_client(invocation, lambda client: client.list_methods())
     if machine is not None and listed.machine not in (machine, f"{machine}/1"):
         raise CliError(
@@ -62,6 +76,13 @@ def call(
         invocation.out.result("call", msgspec.to_builtins(listed), lambda: _show_methods(invocation.out, listed))
         return
     found = _find(listed, method)
+    if each is not None:
+        from raftkit_cli.remote.row_loader import RowLoader
+
+        count = RowLoader(invocation, found, each, words, listed.definitions).load(from_line or 1)
+        loaded = {"machine": listed.machine, "method": method, "rows": count}
+        invocation.out.result("call", loaded, lambda: invocation.out.line(f"rows loaded: {count}"))
+        return
     arguments = parse_arguments(found, words, listed.definitions)
     if found.kind == "query":
         result = with_client(invocation, lambda client: client.call_query(method, arguments, consistency=consistency))

@@ -168,6 +168,10 @@ class ClusterClient(LockClient, ABC):
         """
         raise ConfigError(f"{type(self).__name__} cannot call methods", hint="talk to the cluster over http")
 
+    async def check_command(self, name: str, arguments: Mapping[str, Any]) -> None:
+        """Let a node check the arguments as :meth:`call_command` does, without running the command."""
+        raise ConfigError(f"{type(self).__name__} cannot check calls", hint="talk to the cluster over http")
+
     async def call_query(
         self, name: str, arguments: Mapping[str, Any], *, consistency: Consistency = "linearizable"
     ) -> Any:

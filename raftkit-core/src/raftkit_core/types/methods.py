@@ -42,4 +42,11 @@ class MethodList(msgspec.Struct, frozen=True, kw_only=True):
     """The names of the methods that run in the caller's process, so that a node cannot call them."""
 
 
-__all__ = ["DEFINITIONS", "MethodInfo", "MethodList", "ParameterInfo"]
+class NamedCall(msgspec.Struct, frozen=True):
+    """A call of a command by its name, with JSON-like arguments, for ``write`` of a remote client's session."""
+
+    name: str
+    arguments: dict[str, Any]
+
+
+__all__ = ["DEFINITIONS", "MethodInfo", "MethodList", "NamedCall", "ParameterInfo"]

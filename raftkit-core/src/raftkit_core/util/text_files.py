@@ -67,25 +67,30 @@ def read_lines(path: Path) -> Iterator[tuple[int, str]]:
     with path.open("rb") as file:
         if os.fstat(file.fileno()).st_size > LINES_BYTES_MAX:
             raise TooLarge(LINES_BYTES_MAX)
-        size = 0
-        with text_stream(file) as text:
-            for number in count(1):
-                try:
-                    line = text.readline(LINE_BYTES_MAX + 1)
-                    # Raises if the line has bytes that are invalid in the file's encoding.
-                    line_bytes = len(line.encode())
-                except UnicodeError:
-                    raise _no_text(number, text.encoding) from None
-                if not line:
-                    return
-                _refuse_nulls(line)
-                size += line_bytes
-                if line_bytes > LINE_BYTES_MAX:
-                    raise TooLarge(LINE_BYTES_MAX, f"line {number}")
-                if size > LINES_BYTES_MAX:  # checked again while reading, because fstat gives no size for a pipe
-                    raise TooLarge(LINES_BYTES_MAX)
-                if line.strip():
-                    yield number, line
+        yield from lines_of(file)
+
+
+def lines_of(stream: BinaryIO) -> Iterator[tuple[int, str]]:
+    """As :func:`read_lines`, for a stream, which it closes."""
+    size = 0
+    with text_stream(stream) as text:
+        for number in count(1):
+            try:
+                line = text.readline(LINE_BYTES_MAX + 1)
+                # Raises if the line has bytes that are invalid in the file's encoding.
+                line_bytes = len(line.encode())
+            except UnicodeError:
+                raise _no_text(number, text.encoding) from None
+            if not line:
+                return
+            _refuse_nulls(line)
+            size += line_bytes
+            if line_bytes > LINE_BYTES_MAX:
+                raise TooLarge(LINE_BYTES_MAX, f"line {number}")
+            if size > LINES_BYTES_MAX:  # checked again while reading, because fstat gives no size for a pipe
+                raise TooLarge(LINES_BYTES_MAX)
+            if line.strip():
+                yield number, line
 
 
 def decode_text(data: bytes) -> str:

@@ -92,6 +92,7 @@ from raftkit_http.protocol.results import HasResult, exact_result, json_result
 from raftkit_http.protocol.schema import (
     MAX_LIST_KEYS,
     MSGPACK_TYPE,
+    CheckedCall,
     ClusterAnswer,
     EvictedAnswer,
     HealthAnswer,
@@ -631,6 +632,11 @@ class HttpClusterClient(WriteCalls, ReadCalls, KeyCalls, ClusterClient):
         outgoing = json_post(f"/v1/commands/{quote(name, safe='')}", dict(arguments))
         with _older_node_errors("call methods by name"):
             return exact_result(await self._call(outgoing, WriteAnswer, changes=True, timeout=timeout))
+
+    async def check_command(self, name: str, arguments: Mapping[str, Any], *, timeout: float | None = None) -> None:
+        outgoing = json_post(f"/v1/check-command/{quote(name, safe='')}", dict(arguments))
+        with _older_node_errors("check a call without running it"):
+            await self._call(outgoing, CheckedCall, timeout=timeout)
 
     async def call_query(
         self,

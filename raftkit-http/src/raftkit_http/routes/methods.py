@@ -13,7 +13,7 @@ from raftkit_core.types.methods import MethodList
 from raftkit_http.api.envelope import success
 from raftkit_http.api.middleware import Call
 from raftkit_http.protocol.results import not_json
-from raftkit_http.protocol.schema import ONCE_HEADERS, QueryResult, WriteAnswer
+from raftkit_http.protocol.schema import ONCE_HEADERS, CheckedCall, QueryResult, WriteAnswer
 from raftkit_http.routes import rights
 from raftkit_http.routes.declare import Routes
 from raftkit_http.routes.query import ask
@@ -59,6 +59,21 @@ async def post_command(call: Call) -> web.Response:
         return success(call.request, "write", written)
     except TypeError as error:
         raise not_json(error, is_write=True) from error
+
+
+@route(
+    "POST",
+    "/v1/check-command/{method}",
+    "write",
+    "Check the arguments of a command without running it",
+    body=dict[str, Any],
+    example={"item": "bolt", "count": 3},
+    path_example="/v1/check-command/add",
+    answers={"checked": CheckedCall},
+)
+async def post_check_command(call: Call) -> web.Response:
+    await _method_call(call, "command")
+    return success(call.request, "checked", CheckedCall(method=call.request.match_info["method"]))
 
 
 @route(

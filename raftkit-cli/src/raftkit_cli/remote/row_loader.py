@@ -1,0 +1,154 @@
+"""``raftkit call --each``: loads JSON Lines through a command of the application.
+
+The input is copied to a temporary file, and a node checks all rows before the first is written. The writes belong to a
+session, so a batch that is sent again after a failover takes effect once.
+"""
+
+from __future__ import annotations
+
+import sys
+import tempfile
+import time
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from functools import partial
+from typing import IO, Any, NamedTuple
+
+import msgspec
+
+from raftkit_cli.invocation.failures import CliError
+from raftkit_cli.invocation.options import Invocation
+from raftkit_cli.invocation.output import is_terminal
+from raftkit_cli.node.offline import Meter
+from raftkit_cli.remote.arguments import Schema, parse_arguments, parse_json, signature
+from raftkit_cli.remote.client import FOREVER_S, with_client
+from raftkit_core.errors import BadCommand, BadRequest, CommandRejected, RaftError
+from raftkit_core.offline.store import Progress
+from raftkit_core.sessions.client import WRITE_TIMEOUT
+from raftkit_core.types.methods import MethodInfo, NamedCall
+from raftkit_core.util.text_files import lines_of
+
+BATCH_ROWS = 1024
+BATCH_BYTES = 256 * 1024
+BATCH_SECONDS = 0.2
+"""Batches grow only while they are quicker than this, because other writes wait behind them."""
+
+
+class _Row(NamedTuple):
+    line: int
+    json: bytes
+
+
+class RowLoader:
+    """Passes the rows on standard input as ``parameter`` of ``method``. ``words`` give its other arguments.
+
+    Raises: CliError.
+    """
+
+    def __init__(
+        self,
+        invocation: Invocation,
+        method: MethodInfo,
+        parameter: str,
+        words: Sequence[str],
+        definitions: Mapping[str, Schema],
+    ) -> None:
+        if method.kind != "command":
+            raise CliError("USAGE", f"--each needs a command, and {signature(method)} is a query")
+        self._arguments = parse_arguments(method, [*words, f"{parameter}:=null"], definitions)
+        schema = next(each.schema for each in method.parameters if each.name == parameter)
+        self._takes_batches = schema.get("type") == "array" and "prefixItems" not in schema
+        self._invocation = invocation
+        self._method = method.name
+        self._parameter = parameter
+        self._count = 0
+        self._batch: list[_Row] = []
+        """The rows that are under way."""
+
+    def load(self, first_line: int) -> int:
+        """Load the rows from ``first_line`` on, and return their number."""
+        invocation = self._invocation
+        with tempfile.TemporaryFile() as spool:
+            for row in _read_input(first_line):
+                spool.write(b"%d %b\n" % row)
+                self._count += 1
+            with_client(invocation, partial(self._check, spool), limit_s=FOREVER_S)
+            try:
+                with_client(invocation, partial(self._write, spool), changes="the load", limit_s=FOREVER_S, locks=True)
+            except RaftError as error:
+                if self._batch:
+                    is_unknown = error.outcome == "unknown"
+                    error.hint = "; ".join(filter(None, (None if is_unknown else error.hint, self._advice(is_unknown))))
+                raise
+            except BaseException:
+                if self._batch:
+                    invocation.out.warn(self._advice(is_unknown=True))
+                raise
+        return self._count
+
+    def _advice(self, is_unknown: bool) -> str:
+        first, last = self._batch[0].line, self._batch[-1].line
+        loaded = f"the lines before {first} are loaded"
+        if is_unknown:
+            return f"{loaded}, and perhaps all of {first} to {last}; the rest needs --from-line {last + 1}"
+        return f"{loaded}; go on with --from-line {first}"
+
+    async def _check(self, spool: IO[bytes], client: Any) -> None:
+        try:
+            await self._send_all(spool, partial(client.check_command, self._method), "rows checked")
+        except RaftError as error:
+            error.message += "; nothing was written"
+            raise
+
+    async def _write(self, spool: IO[bytes], client: Any) -> None:
+        timeout = max(self._invocation.timeout_s, WRITE_TIMEOUT)
+        async with client.open_session() as session:
+
+            async def write(arguments: dict[str, Any]) -> None:
+                await session.write(NamedCall(self._method, arguments), timeout=timeout)
+
+            await self._send_all(spool, write, "rows loaded")
+
+    async def _send_all(self, spool: IO[bytes], send: Callable[[dict[str, Any]], Awaitable[None]], what: str) -> None:
+        """A refused batch has changed nothing. It is halved until it fits, or until one row is to blame."""
+        meter, done, position = Meter(self._invocation.out), 0, 0
+        size, most = 1, BATCH_ROWS if self._takes_batches else 1
+        while batch := _read_batch(spool, position, size):
+            self._batch, began = batch, time.monotonic()
+            rows = [msgspec.Raw(row.json) for row in batch]
+            try:
+                await send(self._arguments | {self._parameter: rows if self._takes_batches else rows[0]})
+            except (BadCommand, BadRequest, CommandRejected) as error:
+                if len(batch) == 1:
+                    error.message = f"line {batch[0].line}: {error.message}"
+                    raise
+                size = most = len(batch) // 2
+                continue
+            done, position = done + len(batch), spool.tell()
+            if time.monotonic() - began < BATCH_SECONDS:
+                size = min(2 * size, most)
+            meter(Progress(what, done, self._count))
+        self._batch = []
+
+
+def _read_input(first_line: int) -> Iterator[_Row]:
+    hint = "nothing was written; give one JSON value on each line, as jq -c '.[]' prints them"
+    if sys.stdin is None or is_terminal(sys.stdin):
+        raise CliError("USAGE", "--each reads its rows from standard input", hint="add: < rows.jsonl")
+    try:
+        for number, line in lines_of(sys.stdin.buffer):
+            if number >= first_line:
+                try:
+                    yield _Row(number, msgspec.json.encode(parse_json(line.strip())))
+                except (ValueError, RecursionError) as error:
+                    raise CliError("USAGE", f"line {number}: {error}".replace(": line 1 ", ": "), hint=hint) from None
+    except ValueError as error:
+        raise CliError("USAGE", f"the input cannot be read: {error}", hint=hint) from None
+
+
+def _read_batch(spool: IO[bytes], position: int, size: int) -> list[_Row]:
+    spool.seek(position)
+    batch: list[_Row] = []
+    while len(batch) < size and spool.tell() - position < BATCH_BYTES and (line := spool.readline()):
+        number, _, json = line.rstrip().partition(b" ")
+        batch.append(_Row(int(number), json))
+    return batch

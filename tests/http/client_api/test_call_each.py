@@ -1,0 +1,106 @@
+"""``raftkit call --each`` checks all rows, and then loads each of them once."""
+
+import asyncio
+import json
+from dataclasses import dataclass
+
+import pytest
+from click.testing import CliRunner
+from library_nodes import cluster
+
+from raftkit_cli.main import cli
+from raftkit_core import Replicated, command, query
+from raftkit_core.errors import OutcomeUnknown
+from raftkit_http.routes import methods
+
+pytestmark = pytest.mark.slow
+
+
+@dataclass
+class Guest:
+    number: int
+    name: str = ""
+    tags: tuple[tuple[int, ...], ...] = ()
+
+
+class Guests(Replicated, run_on="leader"):
+    loaded: list[tuple[int, str]]
+
+    @command
+    def load(self, rows: list[Guest], suffix: str = "") -> None:
+        for row in rows:
+            if row.name == "nobody":
+                raise ValueError("a guest needs a name")
+            self.loaded.append((row.number, row.name + suffix))
+
+    @command
+    def add(self, row: Guest) -> None:
+        self.loaded.append((row.number, row.name))
+
+    @query
+    def all(self) -> list[tuple[int, str]]:
+        return self.loaded
+
+
+def lines(count, **fields):
+    return [json.dumps({"number": number, **fields}, ensure_ascii=False) for number in range(count)]
+
+
+async def call(nodes, words, rows, encoding="utf-8", newline="\n"):
+    arguments = ["-e", ",".join(nodes.urls.values()), "call", *words.split()]
+    done = await asyncio.to_thread(CliRunner().invoke, cli, arguments, input=newline.join(rows).encode(encoding))
+    return done.exit_code, " ".join(done.output.split())
+
+
+async def loaded(nodes):
+    return await Guests(next(iter(nodes.rafts.values()))).all()
+
+
+async def test_rows_arrive_in_order_in_batches_that_fit_or_one_by_one(tmp_path):
+    async with cluster(tmp_path, machine=Guests) as nodes:
+        rows = lines(600, name="Zoë", tags=[[]] * 50)  # 79 of them exceed max_request_objects
+        assert await call(nodes, "load suffix=! --each rows -q", rows, "utf-16", "\r\n") == (0, "rows loaded: 600")
+        assert (await nodes.rafts["n1"].status()).applied < 100
+        assert await call(nodes, "add --each row -q", lines(2), "utf-8-sig", "\n\n") == (0, "rows loaded: 2")
+        assert await loaded(nodes) == [*((number, "Zoë!") for number in range(600)), (0, ""), (1, "")]
+
+
+async def test_a_bad_line_is_named_before_anything_is_written(tmp_path):
+    async with cluster(tmp_path, machine=Guests) as nodes:
+        for bad in ['{"number": "x"}', '{"number": 1, "nmae": ""}', '{"number": 1', "[]", r'"\ud800"', "[" * 9999]:
+            status, output = await call(nodes, "load --each rows", ["", *lines(40), bad, *lines(9)])
+            assert status not in (0, 1), output
+            assert "line 42: " in output
+            assert "nothing was written" in output
+        for words in ["all --each rows", "load --each row", "load rows=[] --each rows", "--each rows"]:
+            assert (await call(nodes, words, lines(1)))[0] == 2
+        assert await loaded(nodes) == []
+
+
+async def test_a_refused_row_ends_the_load_at_its_line(tmp_path):
+    async with cluster(tmp_path, machine=Guests) as nodes:
+        rows = lines(50)
+        status, output = await call(nodes, "load --each rows", [*rows[:20], *lines(1, name="nobody"), *rows[21:]])
+        assert (status, len(await loaded(nodes))) == (8, 20)
+        assert "line 21: ValueError: a guest needs a name" in output
+        assert "--from-line 21" in output
+        await call(nodes, "load --each rows --from-line 21", rows)
+        assert await loaded(nodes) == [(number, "") for number in range(50)]
+
+
+async def test_a_batch_whose_response_is_lost_with_the_leader_is_loaded_once(tmp_path, monkeypatch):
+    propose, stopping = methods.propose, []
+
+    async def losing(request, command, once):
+        written = await propose(request, command, once)
+        if once.serial == 4 and not stopping:
+            (leader,) = nodes.rafts.keys() - nodes.followers
+            stopping.append(asyncio.ensure_future(nodes.stop(leader)))
+            raise OutcomeUnknown("the leader is gone")
+        return written
+
+    monkeypatch.setattr(methods, "propose", losing)
+    async with cluster(tmp_path, 3, machine=Guests) as nodes:
+        assert await call(nodes, "load --each rows -q", lines(500)) == (0, "rows loaded: 500")
+        await stopping[0]
+        assert await loaded(nodes) == [(number, "") for number in range(500)]
