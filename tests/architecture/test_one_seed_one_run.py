@@ -12,7 +12,8 @@ MAY = {
     "clock.py": {"time"},  # the one place
     "node/sigterm.py": {"time"},  # a thread that waits for the end of the program
     "plugins/trace.py": {"time"},  # how long hooks took, for people
-    "admin/tokens.py": {"datetime", "secrets", "time"},  # makes secrets, waits for a lock, and checks expiry dates
+    "admin/tokens.py": {"datetime", "time"},  # waits for a lock, and checks expiry dates
+    "util/token_secrets.py": {"secrets"},
     "node/raft.py": {"random"},  # the default of an argument
     "replicated/encoding/datatypes.py": {"datetime", "uuid"},  # types of the state
     "replicated/encoding/values.py": {"datetime"},

@@ -71,7 +71,7 @@ def test_a_text_error_shows_message_hint_and_code(raftkit: Any) -> None:
 
 def test_an_error_without_a_hint_of_its_own_gets_one(raftkit: Any) -> None:
     raftkit.cluster.failure = errors.OutcomeUnknown("the leader went away")
-    assert "read it back" in raftkit("kv", "put", "k", "v").stderr
+    assert "only if a second write would be harmless" in raftkit("kv", "put", "k", "v").stderr
 
 
 def test_a_node_that_stopped_exits_with_what_stopped_it() -> None:

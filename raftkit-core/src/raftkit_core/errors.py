@@ -163,6 +163,7 @@ class OutcomeUnknown(RaftError):
 
     code = "OUTCOME_UNKNOWN"
     default_outcome = "unknown"
+    default_hint = "it may still happen, so repeat it only if a second write would be harmless"
 
 
 class Overloaded(RaftError):

@@ -87,12 +87,7 @@ def call(
     if found.kind == "query":
         result = with_client(invocation, lambda client: client.call_query(method, arguments, consistency=consistency))
     else:
-        result = with_client(
-            invocation,
-            lambda client: client.call_command(method, arguments),
-            changes=f"{method}()",
-            hint="read the state with a query before you repeat it: raftkit call",
-        )
+        result = with_client(invocation, lambda client: client.call_command(method, arguments), changes=f"{method}()")
     data = {"machine": listed.machine, "method": method, "result": _as_json(result)}
     invocation.out.result("call", data, lambda: _show_result(invocation.out, found, result))
 

@@ -25,7 +25,7 @@ class Replicated(Context):
     Annotated attributes are the state: they begin empty, or with the value given. Methods marked with ``@command``
     change it, methods marked with ``@query`` read it; unmarked methods are ordinary helpers::
 
-        class Inventory(Replicated):
+        class Inventory(Replicated, run_on="leader"):
             stock: dict[str, int]
 
             @command

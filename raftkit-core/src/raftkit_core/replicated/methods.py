@@ -25,10 +25,12 @@ def command(method: Callable[Concatenate[S, P], R]) -> Callable[Concatenate[S, P
 @overload
 def command(*, frees_space: bool) -> _CommandDecorator: ...
 def command(method: Any = None, *, frees_space: bool = False) -> Any:
-    """Mark a method that changes the state. Every node runs it, with the same arguments and in the same order.
+    """Mark a method that changes the state. If it raises an exception, the state stays as it was, and the caller gets
+    the exception.
 
-    So it must be deterministic: no clock, no randomness, no files, no iteration over a set. If it raises an
-    exception, the state stays as it was, and the caller gets the exception.
+    With ``run_on="leader"``, the leader runs it as ordinary Python, and all nodes store what it has changed. It may
+    use the clock and random numbers, but must not wait, or change anything outside its object. In any other class,
+    every node runs it, so it must be deterministic: no clock, no randomness, no files, no iteration over a set.
 
     ``@command(frees_space=True)`` marks a command that removes data. Such a command is accepted even while other
     commands are refused with ``NoSpace``.

@@ -43,9 +43,7 @@ class Attempts:
         if self._lost is None:
             return error
         why = self._lost.message if error is self._lost else f"{self._lost.message}; then {error.message}"
-        unknown = OutcomeUnknown(
-            f"{self._what} may or may not have been applied: {why}", hint="read the state before you write it again"
-        )
+        unknown = OutcomeUnknown(f"{self._what} may or may not have been applied: {why}")
         unknown.__cause__ = error
         return unknown
 

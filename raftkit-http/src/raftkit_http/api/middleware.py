@@ -677,10 +677,7 @@ class ClientApi:
 
     def _timeout_error(self, call: Call | None) -> errors.RaftError:
         if call is not None and call.changing:
-            return errors.OutcomeUnknown(
-                "no answer within the deadline: the change may have happened, or happen later",
-                hint="read the state before you try again, or raise timeout_ms",
-            )
+            return errors.OutcomeUnknown("no answer within the deadline: the change may have happened, or happen later")
         return errors.RPCTimeout(
             "not finished within the deadline; nothing was changed", hint="raise timeout_ms", outcome="not_applied"
         )

@@ -320,8 +320,8 @@ def _next_step(reasons: dict[str, str]) -> str:
     if NO_TLS in reasons.values():
         return "name nodes that speak plain HTTP as http://HOST:PORT"
     if any(endpoint.startswith("http:") and reason == BROKE for endpoint, reason in reasons.items()):
-        return "if the nodes speak TLS, name them so: -e https://HOST:PORT --cacert FILE; else look at their logs"
-    return "start a cluster: raftkit local up; or name a running node: -e http://HOST:PORT"
+        return "if the nodes speak TLS, give https://HOST:PORT and --cacert FILE (ca= in Python); else read their logs"
+    return "start a cluster: raftkit local up; or name a running node: -e http://HOST:PORT, or Client([URL])"
 
 
 async def send_change(
@@ -363,7 +363,4 @@ async def send_change(
 
 
 def _unknown(endpoint: str, reason: str) -> OutcomeUnknown:
-    return OutcomeUnknown(
-        f"the change may or may not have happened: it was sent to {endpoint}, then {reason}",
-        hint="read the state before you try again",
-    )
+    return OutcomeUnknown(f"the change may or may not have happened: it was sent to {endpoint}, then {reason}")

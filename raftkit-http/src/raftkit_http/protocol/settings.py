@@ -143,12 +143,14 @@ class HttpSettings(msgspec.Struct, frozen=True):
             raise ConfigError(
                 f"listening on {listen.host} without TLS would let anyone on that network act as a peer or a client",
                 hint="listen on 127.0.0.1; or use https:// with certificates (raftkit certs dev) and tokens"
-                " (raftkit token new); or write --insecure, on a network where you trust everybody",
+                " (raftkit token new); or, on a network where you trust everybody, add ?insecure=true to the"
+                " network's URL (node run: --insecure)",
             )
         if security.tokens is None and (listen is self.clients or self.clients is None):
             raise ConfigError(
                 f"listening on {listen.host} without tokens would let anyone on that network act as a client",
-                hint="make one (raftkit token new) and name the file: [security] tokens; or write --insecure",
+                hint="make one (raftkit token new) and name the file: [security] tokens; or add ?insecure=true to the"
+                " network's URL (node run: --insecure)",
             )
 
     def _check_files(self) -> None:

@@ -217,7 +217,9 @@ class Access:
         """The error for a missing token, or for a wrong one, which also counts as a failure of ``address``."""
         if is_wrong and not self.failures.take(address, now):
             return TooManyFailures("too many wrong tokens", hint="wait a second", retryable=True)
-        return Unauthenticated("a valid token is needed", hint="name its file: --token-file FILE")
+        return Unauthenticated(
+            "a valid token is needed", hint="name its file: --token-file FILE, or token_file= in Python"
+        )
 
     def require_current(self, caller: Caller) -> Caller:
         """Return the caller of a long-lived connection with the rights that its token has now. That is ``caller``
@@ -229,7 +231,10 @@ class Access:
             return caller
         token = None if self._table is None else self._table.current(caller.token)
         if token is None:
-            raise Unauthenticated("the token was revoked", hint="name the file of a valid one: --token-file FILE")
+            raise Unauthenticated(
+                "the token was revoked",
+                hint="name the file of a valid one: --token-file FILE, or token_file= in Python",
+            )
         _require_unexpired(token)
         if token is not caller.token:
             turn = (caller.turn or asyncio.Lock()) if token.prefixes else None

@@ -105,6 +105,6 @@ def _resolve(future: asyncio.Future[Any], refusal: RaftError, is_confirmed: bool
     if not future.done():
         unknown = OutcomeUnknown(
             f"the command failed on this node, but no majority has confirmed that: {refusal.message}",
-            hint="it may have taken effect on other nodes; read the state back, and look at: raftkit status",
+            hint="it may have taken effect on other nodes, so repeat it only if that is harmless; see raftkit status",
         )
         future.set_exception(refusal if is_confirmed else unknown)
