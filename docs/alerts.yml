@@ -129,6 +129,21 @@ groups:
           summary: Two clusters have one name, and each may accept writes
           description: Run raftkit status with the addresses of all nodes.
 
+      - alert: RaftkitMethodFails
+        expr: increase(raftkit_method_failures_total[10m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.method }}() fails on {{ $labels.instance }}"
+          description: Read the traceback in the node's log.
+
+      - alert: RaftkitMethodStuck
+        expr: raftkit_method_stuck > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.method }}() is stuck on {{ $labels.instance }}"
+          description: The node's log says where. Restart the node if the method does not end.
+
       - alert: RaftkitLogDropped
         expr: increase(raftkit_log_lines_dropped_total[10m]) > 0
         labels: {severity: warning}

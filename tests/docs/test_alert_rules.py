@@ -42,6 +42,8 @@ HEALTHY = {
     "raftkit_peer_lag_entries": "10",
     "raftkit_leader_changes_total": "5",
     "raftkit_log_lines_dropped_total": "5",
+    "raftkit_method_failures_total": "5",
+    "raftkit_method_stuck": "0",
 }
 """The value of each series; ``a+b`` begins at ``a`` and grows by ``b`` a minute. The time begins at 0."""
 BEHIND = {"raftkit_peer_lag_entries": "9000"}
@@ -72,6 +74,8 @@ CASES = [
     ("TwoClusters", {"raftkit_other_clusters": "1"}),
     ("TwoClusters", {'raftkit_cluster_info{job="raftkit", instance="n5", name="prod", cluster_id="d"}': "1"}),
     ("LogDropped", {"raftkit_log_lines_dropped_total": "0+1"}),
+    ("MethodFails", {"raftkit_method_failures_total": "0+1"}),
+    ("MethodStuck", {"raftkit_method_stuck": "1"}),
     ("LeaderChanges", {"raftkit_leader_changes_total": "0+1"}),
 ]
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import threading
 from dataclasses import dataclass
 
@@ -10,6 +11,7 @@ import pytest
 from tills import RUNS, Till, everywhere, followers, lead, running
 
 from raftkit_core import command
+from raftkit_core.admin.health import ClusterStatus, verdict
 from raftkit_core.errors import CommandRejected
 from raftkit_core.replicated.tracking import timers
 from raftkit_core.services.leader_runs import runner
@@ -279,6 +281,25 @@ async def test_a_timer_that_goes_on_ending_the_process_waits_longer_each_time():
                 await cluster.restart(node_id)
         (timer,) = await Slow(await cluster.leader()).failed_timers()
         assert (RUNS["crash"], timer.due_ms // 60_000) == (3, 1)
+
+
+async def test_a_stuck_command_degrades_the_cluster_until_it_ends(caplog):
+    World.loop = asyncio.get_running_loop()
+    async with running(1, machine=Slow) as (_, leader):
+
+        async def health():
+            status = await leader.status()
+            return ": ".join(verdict(ClusterStatus(status, {status.id: status}, {})))
+
+        with pytest.raises(CommandRejected):
+            await Slow(leader).work(3)
+        assert re.fullmatch(r"degraded: .*the command work\(\) is stuck on n1", await health())
+        assert "work() is stuck at test_slow_and_failing.py:" in caplog.text
+        await finish_threads()
+        assert (await health()).startswith("healthy")
+        (work,) = [each for each in (await leader.status()).methods if each.calls]
+        assert (work.name, work.failures, work.last_failure) == ("work", 1, "too slow")
+        assert work.longest_seconds > 1
 
 
 async def test_slow_commands_are_named_in_the_log_and_counted(caplog):

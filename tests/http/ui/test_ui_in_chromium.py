@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 from held_places import fill_lines
 
-from raftkit_core import AutopilotPolicy, Config, Node, Raft, open_raft
+from raftkit_core import AutopilotPolicy, Config, Node, Raft, Replicated, command, open_raft
 from raftkit_core.admin.tokens import new_token
 from raftkit_core.errors import StorageFull
 from raftkit_core.testing.ports import free_urls
@@ -234,6 +234,34 @@ async def test_the_page_asks_for_a_token_and_keeps_it_in_the_tab(tmp_path: Path)
         kept = await page.run("return [sessionStorage.getItem('raftkit-token'), localStorage.length, location.href]")
         assert kept == [secret, 0, url + "/ui"]
         assert secret not in await page.run("return document.documentElement.outerHTML")
+
+
+class Shares(Replicated, run_on="leader"):
+    @command
+    def divide(self, among: int) -> float:
+        return 1 / among
+
+
+@pytest.mark.slow
+async def test_the_page_and_the_metrics_show_the_methods() -> None:
+    (url,) = free_urls(1)
+    node = open_raft("n1", storage="memory:", network=url, state_machine=Shares, initial_cluster={"n1": Node(url)})
+    async with ui.browser() as page, node as raft:
+        await Shares(raft, timeout=30).divide(2)
+        with pytest.raises(ZeroDivisionError):
+            await Shares(raft, timeout=30).divide(0)
+        await page.size(1200, 900)
+        await page.open(url + "/ui")
+        await page.until("return !document.getElementById('methods').hidden", "the methods")
+        cells = await page.run("return [...document.querySelectorAll('#method-rows tr > *')].map(e => e.textContent)")
+        assert cells[:4] == ["divide command", "2", "0", "1"]
+        assert cells[-1].startswith("ZeroDivisionError at test_ui_in_chromium.py:")
+        await picture(page, "methods", {})
+        await page.size(360, 800)
+        await page.until(FITS, "a page that fits the window")
+        metrics = await page.run("return fetch('metrics').then((response) => response.text())")
+        for name, value in {"calls_total": 2, "failures_total": 1, "seconds_count": 2, "stuck": 0}.items():
+            assert f'raftkit_method_{name}{{kind="command",method="divide"}} {value}.0' in metrics
 
 
 async def test_the_page_shows_what_blocks_autopilot_and_who_is_refused() -> None:

@@ -368,6 +368,8 @@ def _troubles(cluster: ClusterStatus) -> list[str]:
             troubles.append(f"{member.id} has paused commands for an edit")
         elif (warning := node.space.warning()) is not None:
             troubles.append(f"{member.id} {warning}")
+    for node in cluster.reachable:
+        troubles += [f"the {each.kind} {each.name}() is stuck on {node.id}" for each in node.methods if each.stuck]
     if cluster.leader_status is not None and cluster.leader_status.refuses_writes:
         troubles.append("writes are refused for lack of space")
     policy = None if cluster.autopilot is None else cluster.autopilot.policy
@@ -444,6 +446,8 @@ def next_step(cluster: ClusterStatus) -> str | None:
         return f"read in the log of {waiting[0]} what the request to skip an entry waits for"
     if hanging := [status.id for status in cluster.reachable if status.vitals.is_stalled]:
         return f"check the disk and the state machine of {_listed(hanging, 'and')}"
+    if stuck := [status.id for status in cluster.reachable if any(each.stuck for each in status.methods)]:
+        return f"read in the log of {stuck[0]} where the method is stuck; if it does not end, restart that node"
     if any(status.space.is_quota_low for status in cluster.reachable):
         return "delete data or raise max_state_bytes"
     if len(cluster.token_groups) > 1:

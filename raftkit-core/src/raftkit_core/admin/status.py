@@ -7,7 +7,7 @@ import msgspec
 from raftkit_core.types.autopilot import MANAGED_TAG, VOTE_TAG, AutopilotStatus
 from raftkit_core.types.divergence import Divergence
 from raftkit_core.types.membership import Node
-from raftkit_core.types.metrics import NodeEvent
+from raftkit_core.types.metrics import MethodStats, NodeEvent
 from raftkit_core.types.soundness import Vitals
 from raftkit_core.types.space import Space
 
@@ -129,6 +129,8 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The number of timers whose commands have hit a bug, or could not be run."""
     expiring_tokens: list[str] = []
     """A phrase for each access token that expires within 14 days, or has expired."""
+    methods: list[MethodStats] = []
+    """The statistics of each method of a replicated class. A restricted token gets none."""
     history_bytes: int = 0
     """The node's setting of this name. Its log goes back to the index ``purged``."""
 

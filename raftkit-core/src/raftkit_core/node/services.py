@@ -8,10 +8,12 @@ from contextlib import suppress
 from inspect import iscoroutinefunction
 from typing import NamedTuple
 
+from raftkit_core.clock import SystemClock
 from raftkit_core.errors import PluginError, RaftError, Stopped
 from raftkit_core.locks.client import LockKeeper
 from raftkit_core.network.shared import shared_networks
 from raftkit_core.node.parts import Adapters, NodeParts
+from raftkit_core.replicated.running.machine import ReplicatedMachine
 from raftkit_core.runtime.raft_core import RaftCore
 from raftkit_core.services.autopilot.announcer import Announcer, JoinSettings
 from raftkit_core.services.autopilot.driver import Autopilot
@@ -72,6 +74,8 @@ def build_services(
     """Build the services in the order of their dependencies, and last the ``further`` ones of the application."""
     core, identity, levels, peer, events = parts
     network, machine = adapters.network, adapters.machine
+    if isinstance(machine, ReplicatedMachine) and not isinstance(core.clock, SystemClock):
+        machine.monitor.now = asyncio.get_running_loop().time  # a test's clock need not work in other threads
     # The host is made of these, so they register their operations with its forwarder.
     jobs, forwarder, reads = Jobs(core), Forwarder(core), LinearizableReads(core)
     sessions = SessionService(core, forwarder, reads, identity)

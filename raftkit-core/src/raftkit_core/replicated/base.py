@@ -15,7 +15,7 @@ from raftkit_core.replicated import failed_timers
 from raftkit_core.replicated.calls import Connection, Reach
 from raftkit_core.replicated.context import NEWER_NAMES, Context
 from raftkit_core.replicated.editing.stored_types import stored_types_of
-from raftkit_core.replicated.methods import MarkedMethod
+from raftkit_core.replicated.methods import MarkedMethod, check_decorators
 from raftkit_core.replicated.schema import Schema
 
 
@@ -189,6 +189,7 @@ def _methods_of(cls: type) -> dict[str, MarkedMethod]:
     """Return the ``@command`` and ``@query`` methods of ``cls`` by name, inherited methods first."""
     found: dict[str, Any] = {}
     for part in reversed(cls.__mro__):
+        check_decorators(part)
         found |= {name: each for name, each in vars(part).items() if isinstance(each, MarkedMethod)}
     # A command that raftkit has added to a recipe gives way to whatever else a subclass means by that name.
     return {

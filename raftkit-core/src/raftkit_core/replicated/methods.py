@@ -15,6 +15,8 @@ S = TypeVar("S")
 P = ParamSpec("P")
 R = TypeVar("R")
 
+_MARKED = "__raftkit_marked__"
+
 
 class _CommandDecorator(Protocol):
     def __call__(self, method: Callable[Concatenate[S, P], R], /) -> Callable[Concatenate[S, P], Call[R]]: ...
@@ -80,6 +82,20 @@ def _marked(method: Any, *, is_query: bool, frees_space: bool = False) -> Any:
     being defined already has a command or query of that name."""
     if not hasattr(method, "__code__"):
         raise ConfigError(f"{method!r} is no method", hint="write @command or @query directly above its def")
-    if isinstance(sys._getframe(2).f_locals.get(method.__name__), MarkedMethod):
+    namespace = sys._getframe(2).f_locals
+    if isinstance(namespace.get(method.__name__), MarkedMethod):
         raise ConfigError(f"{method.__qualname__} is defined twice", hint="give one of them another name")
+    is_in_class = method.__qualname__ == f"{namespace.get('__qualname__')}.{method.__name__}"
+    if is_in_class and method.__name__ not in namespace:
+        namespace.setdefault(_MARKED, {})[method.__name__] = "@query" if is_query else "@command"
     return MarkedMethod(method, is_query=is_query, frees_space=frees_space)
+
+
+def check_decorators(cls: type) -> None:
+    """Raises: ConfigError if another decorator has replaced a command or query of ``cls``, so that no node runs it."""
+    for name, mark in vars(cls).get(_MARKED, {}).items():
+        if name in vars(cls) and not isinstance(vars(cls)[name], MarkedMethod):
+            raise ConfigError(
+                f"{cls.__name__}.{name} has a decorator above {mark}, or is defined twice",
+                hint=f"write {mark} first; a decorator below it runs on the node, and must use functools.wraps",
+            )

@@ -30,6 +30,7 @@ from raftkit_core.replicated.wrong_types import check_delay, check_numbers
 from raftkit_core.state_machine.levels import Levels
 from raftkit_core.testing.loose_ends import LooseEnds
 from raftkit_core.testing.rehearsed_watch import RehearsedWatch
+from raftkit_core.util.method_threads import without_variables
 from raftkit_core.util.profiling import beside_profilers, profiled
 
 R = TypeVar("R", bound=Replicated)
@@ -73,6 +74,7 @@ class Rehearsal:
 
     def __init__(self, kind: type[Replicated], step_ms: int = 1000, level: int | None = None) -> None:
         self.machine: ReplicatedMachine = machine_type(kind)(_Watched)  # type: ignore[arg-type]  # a class is hashable
+        self.machine.context = without_variables(self.machine.context)
         levels = Levels.of(self.machine)
         self.machine.cluster_level = levels.newest if level is None else level
         levels.check(self.machine.cluster_level)
@@ -168,6 +170,7 @@ class Rehearsal:
         """Copy the machine as a snapshot restore would, but with the opposite iteration order in its sets."""
         other = type(self.machine)(_Reversed)
         other.cluster_level = self.machine.cluster_level
+        other.context = self.machine.context
         other.set_state(self.machine.get_state())
         other.timers = self.machine.timers.copy()
         return other

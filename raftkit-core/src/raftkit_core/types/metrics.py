@@ -120,4 +120,38 @@ class NodeCounters(msgspec.Struct):
     announcements_refused: int = 0
 
 
-__all__ = ["NodeCounters", "NodeEvent", "PeerMetrics", "RaftDataMetrics", "RaftMetrics", "RaftServerMetrics"]
+METHOD_BOUNDS = (0.0001, 0.001, 0.01, 0.05, 0.25, 1.0, 10.0)
+"""The upper bounds of ``MethodStats.buckets``, in seconds."""
+
+
+class MethodStats(msgspec.Struct, kw_only=True):
+    """The runs of one method of a replicated class on one node, since that node has started."""
+
+    name: str
+    kind: str
+    """``command`` or ``query``."""
+    calls: int = 0
+    refusals: int = 0
+    """The calls that the method has refused with an exception of its own."""
+    failures: int = 0
+    """The calls that raised an unexpected exception, took too long, or changed too much."""
+    last_failure: str | None = None
+    """Such as ``KeyError at shop.py:12``."""
+    seconds: float = 0.0
+    longest_seconds: float = 0.0
+    buckets: list[int] = msgspec.field(default_factory=lambda: [0] * (len(METHOD_BOUNDS) + 1))
+    """The number of calls by duration. The last bucket counts those above all ``METHOD_BOUNDS``."""
+    stuck: int = 0
+    """The calls that still run although nobody waits for them."""
+
+
+__all__ = [
+    "METHOD_BOUNDS",
+    "MethodStats",
+    "NodeCounters",
+    "NodeEvent",
+    "PeerMetrics",
+    "RaftDataMetrics",
+    "RaftMetrics",
+    "RaftServerMetrics",
+]

@@ -16,7 +16,7 @@ from prometheus_client.registry import Collector
 
 from raftkit_core.admin.status import NodeStatus
 from raftkit_core.runtime.stats import BOUNDS, Durations, NodeStats
-from raftkit_core.types.metrics import NodeCounters
+from raftkit_core.types.metrics import METHOD_BOUNDS, MethodStats, NodeCounters
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
@@ -188,6 +188,7 @@ class NodeCollector(Collector):
         yield gauge(
             "leader_contact_age_seconds", "Age of the last contact.", seconds(status.millis_since_leader_contact)
         )
+        yield from method_metrics(status.methods)
         peers = status.replication or {}
         yield peer_gauge(
             "peer_match_index", "Last index known to match.", {peer: view.matching for peer, view in peers.items()}
@@ -230,6 +231,24 @@ class NodeCollector(Collector):
         for (kind, peer), count in sorted(figures.call_errors.items()):
             errors.add_metric([kind, peer], count)
         yield errors
+
+
+def method_metrics(methods: list[MethodStats]) -> Iterator[Metric]:
+    labels, bounds = ["kind", "method"], [*map(repr, METHOD_BOUNDS), "+Inf"]
+    for family_type, field, help_text in (
+        (CounterMetricFamily, "calls", "Runs of a method of the replicated class on this node."),
+        (CounterMetricFamily, "refusals", "Calls that the method refused with an exception of its own."),
+        (CounterMetricFamily, "failures", "Calls that raised an unexpected exception, or exceeded a limit."),
+        (GaugeMetricFamily, "stuck", "Calls that still run although nobody waits for them."),
+    ):
+        family = family_type(f"raftkit_method_{field}", help_text, labels=labels)
+        for each in methods:
+            family.add_metric([each.kind, each.name], getattr(each, field))
+        yield family
+    times = HistogramMetricFamily("raftkit_method_seconds", "Duration of a method's runs.", labels=labels)
+    for each in methods:
+        times.add_metric([each.kind, each.name], list(zip(bounds, accumulate(each.buckets), strict=True)), each.seconds)
+    yield times
 
 
 def counter(name: str, help_text: str, value: int) -> Metric:

@@ -111,6 +111,7 @@ function heard(cluster) {
   figures(cluster);
   autopilot(cluster);
   members(cluster);
+  methods(cluster);
   places(cluster.places);
   charts();
   foot(cluster);
@@ -324,6 +325,26 @@ function bar(svg, node, {start, end}) {
   }
   svg.setAttribute("aria-label", label);
   svg.replaceChildren(...pieces);
+}
+
+// --- methods ---------------------------------------------------------------------------------------------------------
+
+function methods(cluster) {
+  const all = cluster.nodes.flatMap((node) => (node.status?.methods || []).map((each) => ({...each, node: node.id})));
+  const names = new Set(all.filter((each) => each.calls || each.stuck).map((each) => each.name));
+  const time = (seconds) => (seconds < 0.01 ? `${(seconds * 1000).toFixed(2)} ms` : age(seconds * 1000));
+  const rows = [...names].sort().map((name) => {
+    const runs = all.filter((each) => each.name === name);
+    const sum = (field) => runs.reduce((total, each) => total + each[field], 0);
+    const troubles = new Set(runs.map((each) => (each.stuck ? `stuck on ${each.node}` : each.last_failure)).filter(Boolean));
+    const cells = [count(sum("calls")), count(sum("refusals")), count(sum("failures")), time(sum("seconds") / (sum("calls") || 1)),
+      time(Math.max(...runs.map((each) => each.longest_seconds))), [...troubles].join("; ") || "–"];
+    const title = make("th", {scope: "row"}, `${name} `, make("span", {class: "term", text: runs[0].kind}));
+    return make("tr", {}, title, ...cells.map((text) => make("td", {text})));
+  });
+  $("methods").hidden = !rows.length;
+  if ($("method-rows").textContent === rows.map((row) => row.textContent).join("")) return;  // keeps the reader's selection
+  $("method-rows").replaceChildren(...rows);
 }
 
 // --- locks, elections, registrations ---------------------------------------------------------------------------------

@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+import dis
+import sys
 from collections.abc import Callable
 from contextlib import suppress
 from enum import Enum
+from pathlib import Path
+from traceback import walk_tb
+from types import FrameType
 from typing import Any
 
 import msgspec
@@ -21,7 +26,9 @@ _COLLECTIONS = 100
 _CLASSES = "<classes>"  # stored format
 _STANDARD = {each.__name__: each for each in SCALARS.values()}
 _CAUSES = 16
-_MISTAKES = (AttributeError, NameError, TypeError, AssertionError, LookupError, ArithmeticError, RecursionError)
+_MISTAKES = (AttributeError, NameError, AssertionError, NotImplementedError, RecursionError, MemoryError)
+"""These are no refusals even if the application raises them itself."""
+_STANDARD_LIBRARY = (str(Path(dis.__file__).parent), "<frozen ")
 
 
 def refusal_of(error: BaseException) -> CommandRejected:
@@ -87,8 +94,36 @@ def _text(thing: object) -> str:
 
 
 def is_unexpected(error: BaseException) -> bool:
-    """Whether a method's exception is likely a bug, and not the class's own refusal of a call."""
-    return isinstance(error, _MISTAKES) or (isinstance(error, OSError) and error.errno is not None)
+    """Whether a method's exception is likely a bug, and not the class's own refusal of a call. A refusal is a
+    ``CommandRejected``, or comes from a ``raise`` statement of the application or of a recipe."""
+    if isinstance(error, CommandRejected):
+        return False
+    if (last := error.__traceback__) is None or isinstance(error, _MISTAKES) or not isinstance(error, Exception):
+        return True
+    own = [frame for frame, _ in application_frames(list(walk_tb(last)))]
+    while last.tb_next is not None:
+        last = last.tb_next
+    frame = last.tb_frame
+    is_own = frame in own or _module_of(frame).startswith("raftkit_core.recipes.")
+    return not is_own or dis.opname[frame.f_code.co_code[last.tb_lasti]] != "RAISE_VARARGS"
+
+
+def application_frames(stack: list[tuple[FrameType, int]]) -> list[tuple[FrameType, int]]:
+    """Leave the frames of raftkit, Python and libraries out of ``stack``, which begins with the outermost. An installed
+    package is a library unless it has the first frame that remains, which is that of the method."""
+    found, own_package = [], None
+    for frame, line in stack:
+        package, file = _module_of(frame).partition(".")[0], frame.f_code.co_filename
+        if package == "raftkit_core" or (package in sys.stdlib_module_names and file.startswith(_STANDARD_LIBRARY)):
+            continue
+        own_package = own_package or package
+        if package == own_package or not ("site-packages" in file or "dist-packages" in file):
+            found.append((frame, line))
+    return found
+
+
+def _module_of(frame: FrameType) -> str:
+    return str(frame.f_globals.get("__name__"))
 
 
 def may_be_local(error: BaseException | None) -> bool:

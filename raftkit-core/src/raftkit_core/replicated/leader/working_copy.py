@@ -55,6 +55,7 @@ from raftkit_core.replicated.tracking.deques import StateDeque
 from raftkit_core.replicated.tracking.timers import MAX_FAILED_TIMERS, Fire, Timer, Timers, key_at
 from raftkit_core.state_machine.nesting import with_stack_headroom
 from raftkit_core.system.outcomes import MAY_BE_LOCAL
+from raftkit_core.util.method_threads import without_variables
 
 log = logging.getLogger("raftkit")
 
@@ -103,6 +104,7 @@ class WorkingCopy:
         self._unapplied = unapplied
         self._codec = machine.codec
         self._machine = copy.copy(machine)
+        self._machine.context = without_variables(machine.context)
         self._state = self._machine._state = _WorkingState(machine._state, self._machine, unapplied)
         self._timers = self._machine.timers = _WorkingTimers(machine.timers, unapplied)
         self.copy_large = self._state.copy_large
@@ -135,6 +137,7 @@ class WorkingCopy:
                 result = with_stack_headroom(lambda result: msgspec.msgpack.decode(encode(result)), result)
             return self._effect(result)
         except (*ENCODING_ERRORS, RecursionError) as error:
+            machine.monitor.raised(machine.schema.methods_by_type[type(command)], error)
             return self.reject(refusal_of(TypeError(f"the result cannot be encoded: {error}")))
 
     def due_timer(self, fire: Fire, time_ms: int) -> Timer | None:

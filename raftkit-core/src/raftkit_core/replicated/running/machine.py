@@ -7,6 +7,7 @@ import copy
 import logging
 from collections.abc import AsyncIterator, Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import suppress
+from contextvars import copy_context
 from functools import partial
 from itertools import chain
 from math import inf
@@ -20,13 +21,14 @@ from raftkit_core.replicated.editing.sources import code_of
 from raftkit_core.replicated.encoding import stored_form
 from raftkit_core.replicated.encoding.datatypes import all_fields, to_builtins, with_sorted_sets
 from raftkit_core.replicated.encoding.records import POST_INIT
-from raftkit_core.replicated.encoding.refusals import attributes_of, is_unexpected, may_be_local, refusal_of
+from raftkit_core.replicated.encoding.refusals import attributes_of, may_be_local, refusal_of
 from raftkit_core.replicated.encoding.round_trip import ENCODING_ERRORS, Losses
 from raftkit_core.replicated.encoding.rules import Rules
 from raftkit_core.replicated.encoding.snapshot_frames import chunks_of
 from raftkit_core.replicated.encoding.values import PLAIN, canonical, encode
 from raftkit_core.replicated.running.codec import CallCodec
 from raftkit_core.replicated.running.legacy import LegacyState
+from raftkit_core.replicated.running.monitor import MethodMonitor
 from raftkit_core.replicated.running.snapshots import frames_of_snapshot, load_snapshot
 from raftkit_core.replicated.running.state import State, all_steps
 from raftkit_core.replicated.schema import Method, MethodCall, Schema, plain_call
@@ -72,7 +74,9 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine, EditableMachine):
     def __init__(self, state_class: type[State] = State) -> None:
         self._state_class = state_class
         self._levels = Levels.of(self)
-        self._mistakes: set[tuple[str, type[BaseException]]] = set()
+        self.monitor = MethodMonitor(self.schema)
+        self.context = copy_context()
+        """Commands run in a copy of this, so that they never see the context variables of a caller."""
         self._failed_timers: set[tuple[str, str | None, str]] = set()
         self._last_fired = "timer"
         """The method of the timer that fired last."""
@@ -136,7 +140,8 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine, EditableMachine):
     def _apply_batch(self, batch: ApplyBatch) -> Any:
         """Return the results, or an awaitable of them if a command of a node's batch takes several steps."""
         results: list[Any] = []
-        steps = self._applying_commands(batch, results)
+        step = partial(self.context.copy().run, next, self._applying_commands(batch, results))
+        steps: Iterator[Any] = iter(step, StopIteration)
         for _ in steps:
             if hasattr(batch, "timed_commands"):
                 self._unfinished = steps, asyncio.get_running_loop(), asyncio.Event()
@@ -172,15 +177,19 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine, EditableMachine):
     def _apply(self, command: Any) -> tuple[Any, int]:
         """Run a command. Return its result, and the amount by which it changed the state's hash, which is a sum over
         all values."""
-        return all_steps(self._applying_command(command))
+        return self.context.copy().run(all_steps, self._applying_command(command))
 
     def _applying_command(self, command: Any) -> Generator[None, None, tuple[Any, int]]:
         """:meth:`_apply`, which yields between the short steps before and after the method of a large call."""
         if type(command) is Fire:
             return None, self.fire(command).change
         method, state = self._methods[type(command)], self._state
+        began = self.monitor.now()
         if isinstance(state, LegacyState):
-            return state.apply(method, command, self._log), 0
+            try:
+                return state.apply(method, command, self.monitor.raised), 0
+            finally:
+                self.monitor.ran(method.name, began)
         if is_wrapped := type(command) is method.exact_type:
             command = command.call
         if is_slow := method.has_models and state.rules >= Rules.EXACT and self.codec.are_slow([command]):
@@ -210,6 +219,8 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine, EditableMachine):
             if has_run and isinstance(raised, GeneratorExit):
                 raise
             error = raised
+        finally:
+            self.monitor.ran(method.name, began)
         if isinstance(error, RecursionError) or not isinstance(error, Exception) or state.losses.is_unsure:
             again = in_new_thread(self._run_again, state, method, body or encode(command), is_wrapped)
             if not isinstance(error, Exception) and type(again) is not type(error):
@@ -219,7 +230,7 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine, EditableMachine):
             error = again
         if isinstance(error, MemoryError):
             raise error
-        self._log(method, error)
+        self.monitor.raised(method, error)
         refusal = refusal_of(error)
         if may_be_local(error):
             refusal.hint = MAY_BE_LOCAL
@@ -304,17 +315,20 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine, EditableMachine):
         self._settled_state()
         method = self._methods[type(query)]
         self.has_read_time = False
+        began = self.monitor.now()
         result = self._run_query(method, query)
+        self.monitor.ran(method.name, began)
         if not isinstance(result, BaseException):
             return result
         if isinstance(result, RaftError):
+            self.monitor.raised(method, result)
             result.message = escaped(str(result.message))
             raise result
         if not isinstance(result, Exception) and type(in_new_thread(self._run_query, method, query)) is not type(
             result
         ):
             raise result  # a second run did not raise it, so it came from a signal handler
-        self._log(method, result)
+        self.monitor.raised(method, result)
         refusal = refusal_of(result)
         refusal.attributes = attributes_of(result)
         raise refusal from None
@@ -331,16 +345,6 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine, EditableMachine):
             return error
         finally:
             state.roll_back()
-
-    def _log(self, method: Method, error: BaseException) -> None:
-        """Log a method's exception with its traceback. A likely bug, such as a TypeError, is a warning the first time
-        that the method raises that type. Everything else is logged at debug level."""
-        is_news = is_unexpected(error) and (method.name, type(error)) not in self._mistakes
-        if is_news:
-            self._mistakes.add((method.name, type(error)))
-        with suppress(Exception):  # formatting a user's exception may itself raise
-            level = logging.WARNING if is_news else logging.DEBUG
-            log.log(level, "%s: %s() failed and changed nothing", self.name, method.name, exc_info=error)
 
     def _plain(self, method: Method, result: Any, is_wrapped: bool) -> Any:
         """Convert ``result`` to builtin types that share no mutable object with the state. Sets are sorted if possible.

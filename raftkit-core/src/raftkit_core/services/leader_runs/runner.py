@@ -9,13 +9,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
-from concurrent.futures import Future
 from functools import partial
 from math import inf
 from typing import Any, NamedTuple, Protocol
 
 from raftkit_core.engine.engine import Engine
 from raftkit_core.errors import BadCommand, CommandRejected, Overloaded, RaftError
+from raftkit_core.replicated.running.machine import ReplicatedMachine
 from raftkit_core.replicated.tracking.timers import Fire
 from raftkit_core.runtime.batches import check_of
 from raftkit_core.runtime.inbox import ClientWrite, definite, refuse
@@ -28,6 +28,7 @@ from raftkit_core.services.leader_runs.slow_methods import SlowMethods
 from raftkit_core.state_machine.effects import MAX_EFFECT_BYTES, EffectMachine, WorkingCopy
 from raftkit_core.types.entry import EFFECTS, ENVELOPE_VERSION, EffectEnvelope, Envelope, encode_envelope
 from raftkit_core.types.log_id import LogId
+from raftkit_core.util.method_threads import MethodThread
 
 STUCK_TIMERS_MAX = 8
 """While this many threads still run timers that were too slow, all timers are put off."""
@@ -45,7 +46,7 @@ class _Run(NamedTuple):
     copy: WorkingCopy
     command: Any
     began: float
-    thread: Future[bytes]
+    thread: MethodThread[bytes]
 
 
 def _method_of(command: Any, timer: Any) -> type | str:
@@ -61,6 +62,8 @@ class LeaderRuns:
     def __init__(self, core: _Core, engine: Engine, effects: EffectMachine) -> None:
         self._core, self._engine, self._now = core, engine, core.clock.monotonic
         self._machine, self._since = core.worker.machine, effects.leader_runs_from
+        assert isinstance(effects, ReplicatedMachine)
+        self._monitor = effects.monitor
         self._held = HeldCalls(effects.name, core.config.max_uncommitted_bytes)
         self._keeper = CopyKeeper(core, effects, partial(core.notify, self.advance))
         self._forecast = SessionForecast(core.worker.system, core.sessions)
@@ -228,6 +231,7 @@ class LeaderRuns:
         if self._is_quick_timer(copy, command, place[1]) if method is Fire else self._is_quick_call(method, call):
             return self._finish(copy, call, command, copy.run(command, *place), self._now() - began, now)
         if self._slow.stuck_runs(method) >= (STUCK_TIMERS_MAX if method is Fire else 1):
+            self._count_failure(command, None, "an earlier call is stuck")
             stuck = self._too_slow(f"{self._name(command, None)} is still running an earlier call")
             return self._keep(copy, call, self._refusing(command, stuck, copy, now), now)
         call.has_begun = True
@@ -276,7 +280,7 @@ class LeaderRuns:
         if not run.thread.done():
             if self._is_too_slow(seconds):
                 self._slow.note_stuck(type(run.command), run.thread)
-                self._abandon(call, run.command, copy.fired, "has not finished in time")
+                self._abandon(call, run.thread, run.command, copy.fired, "has not finished in time")
             return None
         effect, refusal = run.thread.result(), self._refusal_before(call, now)
         self._run = None
@@ -288,10 +292,14 @@ class LeaderRuns:
     def _is_too_slow(self, seconds: float) -> bool:
         return seconds > self._engine.config.election_timeout_max
 
-    def _abandon(self, call: HeldCall, command: Any, timer: Any, fault: str) -> CommandRejected:
+    def _abandon(
+        self, call: HeldCall, thread: MethodThread[bytes], command: Any, timer: Any, fault: str
+    ) -> CommandRejected:
         """Leave the copy to the thread, which cannot be stopped. The next copy refuses the call."""
         self._slow.note_too_slow(_method_of(command, timer))
         self._report_slow(command, timer, fault)
+        self._count_failure(command, timer, "too slow")
+        self._monitor.abandoned(self._name(command, timer).removesuffix("()"), thread)
         call.verdict = self._too_slow(f"{self._name(command, timer)} {fault}")
         self._run = None
         self._keeper.drop()
@@ -318,6 +326,7 @@ class LeaderRuns:
             )
         else:
             return self._keep(copy, call, effect, now)
+        self._count_failure(command, copy.fired, "too slow" if is_too_slow else "too many changes")
         copy.undo()
         if type(command) is not Fire and not call.envelope.session:
             return error  # without an entry, which a leader that was just deposed could not commit
@@ -334,7 +343,7 @@ class LeaderRuns:
         thread = self._slow.in_thread(partial(copy.run, command, *self._place(now)))
         if thread.done():
             return self._finish(copy, call, command, thread.result(), self._now() - began, now)
-        error = self._abandon(call, command, fired, f"took {seconds * 1000:.0f} ms")
+        error = self._abandon(call, thread, command, fired, f"took {seconds * 1000:.0f} ms")
         if type(command) is not Fire and not call.envelope.session:
             refuse([call.future], lambda: error)  # now, because this leader may have been deposed
         return None
@@ -354,6 +363,9 @@ class LeaderRuns:
 
     def _report_slow(self, command: Any, timer: Any, fault: str) -> None:
         self._core.stalls.slow_run(self._name(command, timer).removesuffix("()"), fault)
+
+    def _count_failure(self, command: Any, timer: Any, failure: str) -> None:
+        self._monitor.failed(self._name(command, timer).removesuffix("()"), failure)
 
     def _name(self, command: Any, timer: Any) -> str:
         if type(command) is Fire:

@@ -9,15 +9,14 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable
-from concurrent.futures import Future, wait
-from contextvars import copy_context
+from concurrent.futures import Future
 from math import inf
-from threading import Thread
 from time import process_time
 from typing import TypeVar
 
 from raftkit_core.sessions.state import MAX_RESULTS
 from raftkit_core.types.entry import Envelope
+from raftkit_core.util.method_threads import MethodThread
 
 T = TypeVar("T")
 
@@ -82,22 +81,9 @@ class SlowMethods:
         seconds = self._looked_at[0] - began
         return seconds if self._looked_at[1] - cpu_began < seconds / 2 else 0.0
 
-    def in_thread(self, run: Callable[[], T]) -> Future[T]:
-        """Start ``run`` in a thread, and wait for it up to ``PATIENCE_SECONDS`` on the node's clock. Virtual time
-        stands still meanwhile, so simulations stay deterministic."""
-        result: Future[T] = Future()
-
-        def work() -> None:
-            try:
-                result.set_result(run())
-            except BaseException as error:
-                result.set_exception(error)
-
+    def in_thread(self, run: Callable[[], T]) -> MethodThread[T]:
+        """Start ``run`` in a thread, and wait for it up to ``PATIENCE_SECONDS``."""
         until = self._now() + PATIENCE_SECONDS
-        try:
-            Thread(target=copy_context().run, args=(work,), name="raftkit-command", daemon=True).start()
-        except RuntimeError:  # the system has no thread left, or the interpreter is ending
-            work()
-        while not wait([result], PATIENCE_SECONDS / 5).done and self._now() < until:
-            pass
-        return result
+        thread = MethodThread(run, "raftkit-command")
+        thread.block(self._now, until)
+        return thread

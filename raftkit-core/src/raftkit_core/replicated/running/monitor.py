@@ -1,0 +1,92 @@
+"""Counts and times the runs of a class's methods on one node, and logs where they fail or are stuck."""
+
+from __future__ import annotations
+
+import logging
+from bisect import bisect_left
+from collections.abc import Callable
+from contextlib import suppress
+from math import inf
+from pathlib import Path
+from time import monotonic
+from traceback import walk_stack, walk_tb
+from types import FrameType
+from typing import Any
+
+from msgspec.structs import replace
+
+from raftkit_core.replicated.encoding.refusals import application_frames, is_unexpected
+from raftkit_core.replicated.schema import Method, Schema
+from raftkit_core.types.metrics import METHOD_BOUNDS, MethodStats
+from raftkit_core.util.method_threads import MethodThread
+
+log = logging.getLogger("raftkit")
+
+QUIET_SECONDS = 60.0
+"""The minimum interval between two tracebacks of one place in the code."""
+
+
+class MethodMonitor:
+    """The statistics of each method. The copies of a machine share them, also in other threads."""
+
+    def __init__(self, schema: Schema) -> None:
+        self.now: Callable[[], float] = monotonic
+        """A node in virtual time replaces this."""
+        self._machine = schema.name
+        self._stats = {
+            name: MethodStats(name=name, kind="query" if name in schema.queries else "command")
+            for name in schema.methods
+        }
+        self._logged: dict[tuple[str, str], tuple[float, int]] = {}
+        """For each method and failure, the time of its last traceback, and the number left out since."""
+        self._stuck: list[tuple[str, MethodThread[Any]]] = []
+
+    def ran(self, name: str, began: float) -> None:
+        stats, seconds = self._stats[name], self.now() - began
+        stats.calls += 1
+        stats.seconds += seconds
+        stats.buckets[bisect_left(METHOD_BOUNDS, seconds)] += 1
+        if seconds > stats.longest_seconds:
+            stats.longest_seconds = seconds
+
+    def failed(self, name: str, failure: str) -> None:
+        """Count a failure. Monitoring shows ``failure``, so it must not quote data."""
+        if (stats := self._stats.get(name)) is not None:  # a timer may name a method of another release
+            stats.failures += 1
+            stats.last_failure = failure
+
+    def raised(self, method: Method, error: BaseException) -> None:
+        """Count and log a method's exception. Only an unexpected one is logged above the debug level."""
+        level, text = logging.DEBUG, f"{self._machine}: {method.name}() failed and changed nothing"
+        if is_unexpected(error):
+            failure = type(error).__name__ + _location(list(walk_tb(error.__traceback__)))
+            self.failed(method.name, failure)
+            logged_at, skipped = self._logged.get(key := (method.name, failure), (-inf, 0))
+            if self.now() - logged_at < QUIET_SECONDS:
+                self._logged[key] = logged_at, skipped + 1
+            else:
+                self._logged[key], level = (self.now(), 0), logging.WARNING
+                text += f" ({skipped} more since the last warning)" if skipped else ""
+        else:
+            self._stats[method.name].refusals += 1
+        with suppress(Exception):  # formatting a user's exception may itself raise
+            log.log(level, "%s", text, exc_info=error)
+
+    def abandoned(self, name: str, thread: MethodThread[Any]) -> None:
+        """Record a run for which nobody waits any more. It is stuck until its thread ends."""
+        self._stuck = [each for each in self._stuck if not each[1].done()]
+        if (frame := thread.frame()) is not None:
+            self._stuck.append((name, thread))
+            location = _location(list(walk_stack(frame))[::-1])
+            log.warning("%s: %s() is stuck%s, and cannot be stopped", self._machine, name, location)
+
+    def stats(self) -> list[MethodStats]:
+        stuck = [name for name, thread in self._stuck if not thread.done()]
+        return [replace(each, stuck=stuck.count(each.name), buckets=each.buckets[:]) for each in self._stats.values()]
+
+
+def _location(stack: list[tuple[FrameType, int]]) -> str:
+    """Name the last line of the application in ``stack``, as in " at shop.py:12"; empty if there is none."""
+    for frame, line in reversed(application_frames(stack)):
+        return f" at {Path(frame.f_code.co_filename).name}:{line}"
+    return ""

@@ -1,0 +1,50 @@
+"""The threads and the context in which an application's methods run."""
+
+from __future__ import annotations
+
+import decimal
+import sys
+from collections.abc import Callable
+from concurrent.futures import Future, wait
+from contextvars import Context, copy_context
+from threading import Thread
+from types import FrameType
+from typing import TypeVar
+
+T = TypeVar("T")
+
+
+class MethodThread(Future[T]):
+    """The result of ``run``, which begins at once in a thread that does not keep the process alive."""
+
+    def __init__(self, run: Callable[[], T], name: str) -> None:
+        super().__init__()
+        self._thread = Thread(target=copy_context().run, args=(self._work, run), name=name, daemon=True)
+        try:
+            self._thread.start()
+        except RuntimeError:  # the system has no thread left, or the interpreter is ending
+            self._work(run)
+
+    def _work(self, run: Callable[[], T]) -> None:
+        try:
+            self.set_result(run())
+        except BaseException as error:
+            self.set_exception(error)
+
+    def block(self, now: Callable[[], float], until: float) -> None:
+        """Wait for the result until a time on the node's clock. Virtual time stands still meanwhile, so simulations
+        stay deterministic."""
+        while not wait([self], 0.005).done and now() < until:
+            pass
+
+    def frame(self) -> FrameType | None:
+        """The frame that is running; None after the end."""
+        return None if self.done() else sys._current_frames().get(self._thread.ident or 0)
+
+
+def without_variables(context: Context) -> Context:
+    """Return a context that has only the settings of ``decimal`` from ``context``. Programs make those at their start,
+    and do not think of them as a context variable."""
+    bare = Context()
+    bare.run(decimal.setcontext, context.copy().run(decimal.getcontext))
+    return bare
