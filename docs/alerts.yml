@@ -26,7 +26,7 @@ groups:
           description: Run raftkit status; it says why, and what to do.
 
       - alert: RaftkitGoalUnmet
-        expr: min by (job) (raftkit_autopilot_goal_met) == 0 # only the leader reports it, and the leader may change
+        expr: min by (job, group) (raftkit_autopilot_goal_met) == 0 # only the leader reports it, and the leader may change
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -34,7 +34,7 @@ groups:
           description: raftkit autopilot show says what blocks it.
 
       - alert: RaftkitZoneCritical
-        expr: max by (job) (raftkit_autopilot_zone_critical) == 1
+        expr: max by (job, group) (raftkit_autopilot_zone_critical) == 1
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -121,8 +121,8 @@ groups:
       - alert: RaftkitTwoClusters
         # The second half also finds clusters that cannot reach each other.
         expr: >
-          max by (job) (raftkit_other_clusters) > 0
-          or max by (job) (count by (job, name) (count by (job, name, cluster_id) (raftkit_cluster_info))) > 1
+          max by (job, group) (raftkit_other_clusters) > 0
+          or max by (job, group) (count by (job, group, name) (count by (job, group, name, cluster_id) (raftkit_cluster_info))) > 1
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -152,7 +152,7 @@ groups:
           description: Look at the journal or the log driver that reads the node's output, and at its disk.
 
       - alert: RaftkitLeaderChanges
-        expr: max by (job) (increase(raftkit_leader_changes_total[15m])) > 3
+        expr: max by (job, group) (increase(raftkit_leader_changes_total[15m])) > 3
         labels: {severity: warning}
         annotations:
           summary: The leader changes again and again

@@ -212,7 +212,9 @@ ROUTES = {
     "POST /v1/autopilot": [Case({"policy": {"admit": ["*a" * 30] * 16}, "dry_run": True})],
     "POST /v1/discover": [Case(lambda url: {"seed": url})],
     **dict.fromkeys(("GET /v1", "GET /openapi.json", "GET /ui", "GET /livez", "GET /readyz", "GET /metrics"), PLAIN),
-    **dict.fromkeys(("GET /v1/members", "GET /v1/leader", "GET /v1/events", "GET /v1/autopilot"), PLAIN),
+    **dict.fromkeys(
+        ("GET /v1/members", "GET /v1/groups", "GET /v1/leader", "GET /v1/events", "GET /v1/autopilot"), PLAIN
+    ),
     "* /{tail}": [Case(path="/" + "a/" * 4000, outcomes=(404,))],
     # The etcd gateway
     **dict.fromkeys(("GET /version", "GET /health"), PLAIN),

@@ -388,7 +388,7 @@ async def test_a_replicated_class_returns_values_that_json_would_change(kind: ty
 
 async def test_without_the_header_results_stay_json(monkeypatch: pytest.MonkeyPatch) -> None:
     """The header is missing between an older client and a new node, and between a new client and an older node."""
-    monkeypatch.setattr(exchange, "RESULTS_HEADER", "Other")
+    monkeypatch.delitem(exchange.COMMON_HEADERS, exchange.RESULTS_HEADER)
 
     async def program(client: Client) -> None:
         grid = Grid(client)

@@ -12,11 +12,9 @@ import pytest
 from raftkit_core import Config, Node, hookimpl, open_raft
 from raftkit_core.errors import (
     AddressInUse,
-    BadRequest,
     ConfigError,
     IdentityError,
     NeedsRejoin,
-    NotFound,
     RaftError,
     StorageError,
     StorageLocked,
@@ -495,12 +493,6 @@ async def test_clients_name_the_group_where_several_share_an_address(tmp_path: P
             assert (await orders.read(Get("a"))).value == b"orders"
             assert (await client.kv_get("a")).value == b"stock"
             assert (await stock.read(Get("a"))).value == b"stock"
-            async with Client([url]) as nobody:
-                with pytest.raises(BadRequest, match="several groups are served here: größe, orders, stock"):
-                    await nobody.kv_put("a", b"?")
-            async with Client([url], group="prices") as nobody:
-                with pytest.raises(NotFound, match="no group 'prices'"):
-                    await nobody.kv_put("a", b"?")
             with pytest.raises(AddressInUse, match="group 'stock' is served"):
                 await opened("stock")
             assert (await client.kv_get("a")).value == b"stock"

@@ -22,6 +22,7 @@ ROUTES = {(route.method, route.path): route for route in routes()}
 KEYS = sorted(key for key in ROUTES if "{method}" not in key[1])
 """The routes that a key-value node serves. test_api_methods.py covers those of replicated classes."""
 VALUES = {
+    "group": "east",
     "if_membership": "T0-.0",
     "prefix": "a",
     "limit": "2",

@@ -96,7 +96,7 @@ ROWS: dict[str, list[Row]] = {
     "GET /openapi.json": [Row("open", FILTERED, needs_class=True)],
     "* /{tail}": [Row("open", SAME, path=lambda it, my: "/nothing")],
     # the cluster
-    **{f"GET /v1/{path}": [Row("monitor", SAME)] for path in ("members", "leader", "autopilot")},
+    **{f"GET /v1/{path}": [Row("monitor", SAME)] for path in ("groups", "members", "leader", "autopilot")},
     "GET /v1/status": [Row("monitor", SAME), Row("monitor", DENIED, path=lambda it, my: "/v1/status?digest=1")],
     "GET /v1/cluster": [Row("monitor", FILTERED)],
     "GET /v1/events": [Row("monitor", DENIED)],

@@ -150,7 +150,7 @@ async def test_a_client_with_a_token_does_not_learn_unencrypted_addresses(monkey
 
         async def close(self) -> None: ...
 
-    monkeypatch.setattr(client_module, "make_session", lambda credentials, group: NoNetwork())
+    monkeypatch.setattr(client_module, "make_session", lambda credentials: NoNetwork())
     async with Client(["http://127.0.0.1:7401"], token="t") as client:
         with pytest.raises(ConfigError, match="unencrypted"):
             await client.status_of("http://10.0.0.2:7401")

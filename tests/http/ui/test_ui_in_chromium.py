@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from grouped import opening
 from held_places import fill_lines
 
 from raftkit_core import AutopilotPolicy, Config, Node, Raft, Replicated, command, open_raft
@@ -295,3 +296,19 @@ async def test_the_page_shows_what_blocks_autopilot_and_who_is_refused() -> None
         await picture(page, "autopilot-narrow", small)
         assert await page.console() == []
     check_pictures(small)
+
+
+@pytest.mark.slow
+async def test_the_page_lets_the_user_choose_a_group(tmp_path: Path) -> None:
+    urls = free_urls(1)
+    async with ui.browser() as page, opening(tmp_path, urls, "east") as east, opening(tmp_path, urls, "größe") as other:
+        await page.open(f"{urls[0]}/ui")
+        for raft in (east, other):
+            await raft.wait(30).any_leader()
+        await page.until(f"return document.body.textContent.includes('{east.cluster_id}')", "the first group")
+        await page.run(
+            "const s = document.getElementById('group'); s.selectedIndex = 1; s.dispatchEvent(new Event('change'))"
+        )
+        await page.until(f"return document.body.textContent.includes('{other.cluster_id}')", "the chosen group")
+        assert await page.run("return document.getElementById('group').selectedOptions[0].text") == "größe"
+        await picture(page, "groups", {})

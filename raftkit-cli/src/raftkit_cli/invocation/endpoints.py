@@ -80,7 +80,7 @@ def resolve(invocation: Invocation) -> Target:
         ConfigError: a raftkit.toml that cannot be read.
     """
     target = _selected(invocation)
-    target.group = invocation.group or target.group
+    target.group = invocation.out.group = invocation.group or target.group
     return target
 
 

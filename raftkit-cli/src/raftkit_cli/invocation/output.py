@@ -30,6 +30,8 @@ class Output:
         self.quiet = quiet
         self.verbose = verbose
         self.color = color
+        self.group: str | None = None
+        """The group that suggested commands must name."""
 
     # --- results ------------------------------------------------------------------------------------------------
 
@@ -60,6 +62,7 @@ class Output:
 
     def failure(self, verb: str, failure: Failure) -> None:
         """Print an error and its hint: with ``--json`` on stdout, else on stderr."""
+        failure.hint = failure.hint and self._advice(failure.hint)
         if self.as_json:
             document: dict[str, Any] = {"schema": f"raftkit.{verb}/1", "ok": False, "error": failure.as_error()}
             if failure.data is not None:
@@ -99,10 +102,17 @@ class Output:
 
     # --- notes --------------------------------------------------------------------------------------------------
 
+    def _advice(self, text: str) -> str:
+        if self.group is None:
+            return text
+        from raftkit_core.util.groups import advice_for
+
+        return advice_for(self.group, text)
+
     def note(self, text: str) -> None:
         """Print progress or a remark on stderr; nothing with ``-q``."""
         if not self.quiet:
-            self._echo(text, sys.stderr)
+            self._echo(self._advice(text), sys.stderr)
 
     def hint(self, text: str) -> None:
         """Print what to do next, as a note."""
@@ -110,6 +120,7 @@ class Output:
 
     def warn(self, text: str) -> None:
         """Print a warning on stderr, also with ``-q``."""
+        text = self._advice(text)
         label = self.style("Warning:", "yellow", sys.stderr)
         self._echo(f"{label} {wrapped(text, sys.stderr, len('Warning: '))}", sys.stderr)
 

@@ -79,7 +79,7 @@ class NodeSettings:
             network=flags["network"] or file.network or DEFAULT_NETWORK,
             state_machine=flags["state_machine"] or file.state_machine or "kv",
         )
-        settings.group = invocation.group or file.group or DEFAULT_GROUP
+        settings.group = invocation.out.group = invocation.group or file.group or DEFAULT_GROUP
         if flags["etcd_api"]:
             settings.network = with_etcd_api(settings.network)
         settings.config = file.config({} if flags["cluster"] is None else {"cluster": flags["cluster"]})

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import secrets
 import sys
@@ -10,13 +11,16 @@ from calendar import timegm
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
+from urllib.parse import quote
 
 from raftkit_cli.remote.backups import Backup, Taken
 from raftkit_cli.remote.snapshot_source import Source
+from raftkit_core.admin.status import NodeStatus
 from raftkit_core.errors import StorageError
 from raftkit_core.offline.archive import NewFile, translated
-from raftkit_core.offline.seed import SavedSnapshot, inspect
+from raftkit_core.offline.seed import inspect
 from raftkit_core.offline.store import Progress, ProgressListener
+from raftkit_core.types.ids import DEFAULT_GROUP
 from raftkit_core.util.durable_files import sync_folder
 
 LEFTOVER_SECONDS = 3600
@@ -26,8 +30,8 @@ _STAMP = r"\d{8}T\d{6}Z-[0-9a-f]{6}"
 
 
 class BackupFolder:
-    """A folder that may hold backups of several clusters. Each file name contains the cluster id and a timestamp that
-    increases from one backup to the next."""
+    """A folder that may hold backups of several clusters. Each file name contains a named group, the cluster id and a
+    timestamp that increases from one backup to the next."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -38,9 +42,10 @@ class BackupFolder:
 
     def backups(self, cluster_id: str) -> list[Path]:
         """The backups of one cluster that have no mark, oldest first."""
-        return self._matching(rf"raftkit-{re.escape(cluster_id)}-{_STAMP}\.snapshot")
+        found = self._matching(rf"raftkit-(.+-)?{re.escape(cluster_id)}-{_STAMP}\.snapshot")
+        return sorted(found, key=lambda path: path.name.split("-")[-2:])
 
-    def new_file(self, cluster_id: str, mark: str | None) -> Path:
+    def new_file(self, cluster_id: str, mark: str | None, group: str = DEFAULT_GROUP) -> Path:
         """Return a file name that sorts after all earlier backups, even if the clock was set back or two backups fall
         into one second.
 
@@ -52,7 +57,8 @@ class BackupFolder:
             with suppress(ValueError):
                 seconds = max(seconds, timegm(time.strptime(newest.stem.split("-")[-2], _TIME)) + 1)
         suffix = secrets.token_hex(3) + (f"-{mark}" if mark else "")
-        return self._folder / f"raftkit-{cluster_id}-{time.strftime(_TIME, time.gmtime(seconds))}-{suffix}.snapshot"
+        owner = cluster_id if group == DEFAULT_GROUP else f"{quote(group, safe='')[:100]}-{cluster_id}"
+        return self._folder / f"raftkit-{owner}-{time.strftime(_TIME, time.gmtime(seconds))}-{suffix}.snapshot"
 
     def prune(self, cluster_id: str, keep: int, warn: Callable[[str], None]) -> list[Path]:
         """Delete the backups that are older than the newest ``keep`` intact ones, and return them."""
@@ -70,7 +76,7 @@ class BackupFolder:
     def remove_leftovers(self) -> list[Path]:
         """Delete the unfinished files of killed runs, and return them."""
         old = []
-        for path in self._matching(rf"\.raftkit-[\w-]+-{_STAMP}(-\w+)?\.snapshot\.\d+\.tmp"):
+        for path in self._matching(rf"\.raftkit-[\w%.~-]+-{_STAMP}(-\w+)?\.snapshot\.\d+\.tmp"):
             with translated(path, "read"), suppress(FileNotFoundError):
                 if time.time() - path.stat().st_mtime > LEFTOVER_SECONDS:
                     old.append(path)
@@ -100,7 +106,8 @@ async def store_backup(
         return None, await backup.download(source, send)
 
     def path(mark: str | None) -> Path:
-        return place if isinstance(place, Path) else place.new_file(source.status.cluster_id or "", mark)
+        node = source.status
+        return place if isinstance(place, Path) else place.new_file(node.cluster_id or "", mark, node.group)
 
     with NewFile(path("stale" if backup.is_stale else None)) as new:
 
@@ -115,16 +122,21 @@ async def store_backup(
     return new.path, taken
 
 
-def record_success(file: Path, cluster: str, saved: SavedSnapshot) -> None:
-    """Write the time and size of a successful backup to ``file``, as metrics for the text file collector of Prometheus'
+def record_success(file: Path, backups: list[Taken]) -> None:
+    """Write the time and size of successful backups to ``file``, as metrics for the text file collector of Prometheus'
     node exporter."""
-    label = cluster.replace("\\", "\\\\").replace('"', '\\"')
-    metrics = {"last_success_timestamp_seconds": int(time.time()), "bytes": saved.meta.size_bytes}
-    text = "".join(
-        f'# TYPE raftkit_backup_{name} gauge\nraftkit_backup_{name}{{cluster="{label}"}} {value}\n'
-        for name, value in metrics.items()
-    )
+    sizes = {_labels(each.node): each.saved.meta.size_bytes for each in backups}
+    metrics = {"last_success_timestamp_seconds": dict.fromkeys(sizes, int(time.time())), "bytes": sizes}
+    text = ""
+    for name, samples in metrics.items():
+        text += f"# TYPE raftkit_backup_{name} gauge\n"
+        text += "".join(f"raftkit_backup_{name}{{{labels}}} {value}\n" for labels, value in samples.items())
     scratch = file.with_name(f".{file.name}.tmp")
     with translated(file, "write"):
         scratch.write_text(text, encoding="utf-8")
         scratch.replace(file)
+
+
+def _labels(node: NodeStatus) -> str:
+    labels = {"cluster": node.cluster} | ({} if node.group == DEFAULT_GROUP else {"group": node.group})
+    return ",".join(f"{name}={json.dumps(value, ensure_ascii=False)}" for name, value in labels.items())

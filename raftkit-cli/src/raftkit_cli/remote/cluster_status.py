@@ -186,6 +186,7 @@ def as_data(cluster: ClusterStatus) -> dict[str, Any]:
     working, needed, voters = cluster.quorum()
     return {
         "cluster": cluster.asked.cluster,
+        "group": cluster.asked.group,
         "cluster_id": cluster.asked.cluster_id,
         "leader": cluster.leader,
         "term": cluster.term,

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from functools import partial
-from typing import TYPE_CHECKING
+from functools import cache, partial
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
 
@@ -12,10 +12,11 @@ from raftkit_cli.invocation.endpoints import resolve
 from raftkit_cli.invocation.failures import CliError
 from raftkit_cli.invocation.options import Invocation, Subcommand, pass_invocation
 from raftkit_cli.remote.client import with_client
+from raftkit_cli.remote.groups import raise_failures, with_groups
 
 if TYPE_CHECKING:
     from raftkit_core.admin.client import ClusterClient
-    from raftkit_core.admin.health import ClusterStatus
+    from raftkit_core.errors import RaftError
 
 _CODES = {
     "degraded": "DEGRADED",
@@ -26,6 +27,14 @@ _CODES = {
     "not initialized": "NO_LEADER",
 }
 """The error code with which this command fails for each unhealthy cluster state."""
+
+
+class _Passed(NamedTuple):
+    message: str
+    data: dict[str, Any]
+
+
+_Verdict = _Passed | CliError
 
 
 @click.command(cls=Subcommand, name="health")
@@ -48,6 +57,8 @@ def health(invocation: Invocation, only_node: bool, can_stop: tuple[str, ...]) -
     4  no leader, no quorum, or no response
     5  it works, but something is wrong: a node is missing or cut off,
        its state differs, or two clusters have one name
+
+    If several groups share the address and none is named, the answer is about all of them.
 
     What is wrong goes to standard error. Warnings go there too, and leave the exit status as it is: a certificate
     or a token expires soon or has expired, the nodes' tokens differ, or nodes ask in vain to join.
@@ -72,19 +83,36 @@ def health(invocation: Invocation, only_node: bool, can_stop: tuple[str, ...]) -
 
     per_node_s = min(2.0, invocation.timeout_s)
 
-    async def fetch(client: ClusterClient) -> tuple[ClusterStatus, list[str]]:
-        cluster = await collect_status(client, per_node_s=per_node_s, endpoints=resolve(invocation).endpoints)
-        return cluster, await find_dangers(client, cluster, per_node_s)
+    warn = cache(invocation.out.warn)  # once, although all groups have the same certificates and tokens
 
-    cluster, warnings = with_client(invocation, fetch, limit_s=invocation.timeout_s + 3 * per_node_s)
-    for warning in warnings:
-        invocation.out.warn(warning)
-    data = {key: value for key, value in as_data(cluster).items() if key != "nodes"} | {"warnings": warnings}
-    state, sentence = data["state"], data["verdict"]
-    if state in _CODES:
-        hint = hint_for(cluster, resolve(invocation).local_dir) or "raftkit status"
-        raise CliError(_CODES[state], f"{state}: {sentence}", hint=hint, data=data)
-    invocation.out.result("health", data, lambda: invocation.out.line(f"{state}: {sentence}"))
+    async def judge(client: ClusterClient) -> _Verdict:
+        cluster = await collect_status(client, per_node_s=per_node_s, endpoints=resolve(invocation).endpoints)
+        warnings = await find_dangers(client, cluster, per_node_s)
+        for warning in warnings:
+            warn(warning)
+        data = {key: value for key, value in as_data(cluster).items() if key != "nodes"} | {"warnings": warnings}
+        state, sentence = data["state"], data["verdict"]
+        if state in _CODES:
+            hint = hint_for(cluster, resolve(invocation).local_dir) or "raftkit status"
+            return CliError(_CODES[state], f"{state}: {sentence}", hint=hint, data=data)
+        return _Passed(f"{state}: {sentence}", data)
+
+    found = with_groups(invocation, judge, invocation.timeout_s + 3 * per_node_s)
+    _report(invocation, found)
+
+
+def _report(invocation: Invocation, found: _Verdict | dict[str, _Verdict | RaftError]) -> None:
+    """Print or raise the verdict on one group, or on all."""
+    if isinstance(found, CliError):
+        raise found
+    if isinstance(found, dict):
+        groups = {group: getattr(each, "data", None) for group, each in found.items()}
+        # The usual fields are those of a group in trouble, so that a script that reads only them misses none.
+        shown = min(found.items(), key=lambda item: (isinstance(item[1], _Passed), item[0] != "default"))[0]
+        data = (groups[shown] or {}) | {"groups": groups}
+        raise_failures(found, data)
+        found = _Passed("\n".join(f"group {group}: {each.message}" for group, each in found.items()), data)
+    invocation.out.result("health", found.data, partial(invocation.out.line, found.message))
 
 
 def _show_can_stop(invocation: Invocation, node_id: str) -> None:
@@ -95,11 +123,11 @@ def _show_can_stop(invocation: Invocation, node_id: str) -> None:
 
     per_node_s = min(2.0, invocation.timeout_s)
 
-    async def judge(client: ClusterClient) -> tuple[str, str | None]:
+    async def judge(client: ClusterClient) -> _Verdict:
         collect = partial(collect_status, client, per_node_s=per_node_s, endpoints=resolve(invocation).endpoints)
         cluster = await collect()
         if cluster.members and all(member.id != node_id for member in cluster.members):
-            raise CliError("UNKNOWN_NODE", f"{node_id} is not a member", hint="raftkit member list")
+            return CliError("UNKNOWN_NODE", f"{node_id} is not a member", hint="raftkit member list")
         # A disk that has just begun to hang is no flaw yet. So the others must also apply what is committed now.
         committed = max(node.committed or 0 for node in cluster.reachable)
         end = asyncio.get_running_loop().time() + per_node_s
@@ -109,14 +137,17 @@ def _show_can_stop(invocation: Invocation, node_id: str) -> None:
             await asyncio.sleep(0.1)
             cluster = await collect()
         state, sentence = verdict(cluster)
-        return state, sentence if state in ("not initialized", "split") else why_not_stop(cluster, node_id, committed)
+        reason = sentence if state in ("not initialized", "split") else why_not_stop(cluster, node_id, committed)
+        data = {"node": node_id, "can_stop": reason is None}
+        if reason is not None:
+            message = f"{node_id} must not be stopped now: {reason}"
+            return CliError(_CODES.get(state, "DEGRADED"), message, hint="wait, or see: raftkit status", data=data)
+        return _Passed(f"{node_id} may be stopped", data)
 
-    state, reason = with_client(invocation, judge, limit_s=2 * invocation.timeout_s + 5 * per_node_s)
-    data = {"node": node_id, "can_stop": reason is None}
-    if reason is not None:
-        message = f"{node_id} must not be stopped now: {reason}"
-        raise CliError(_CODES.get(state, "DEGRADED"), message, hint="wait, or see: raftkit status", data=data)
-    invocation.out.result("health", data, lambda: invocation.out.line(f"{node_id} may be stopped"))
+    found = with_groups(invocation, judge, 2 * invocation.timeout_s + 5 * per_node_s)
+    if isinstance(found, dict):  # the node need not be a member of every group
+        found = {group: each for group, each in found.items() if getattr(each, "code", "") != "UNKNOWN_NODE"} or found
+    _report(invocation, found)
 
 
 def _show_node(invocation: Invocation) -> None:

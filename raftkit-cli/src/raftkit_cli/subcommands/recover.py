@@ -83,6 +83,7 @@ def recover(
         stores[parts.context.node_id] = parts
     candidates, damaged, plan = run(_plan(invocation, stores))
     survivor = stores[plan.survivor]
+    invocation.out.group = survivor.context.group
     folder = survivor.context.data_dir
     assert folder is not None, "made by parts_of"
     file = backup or folder.with_name(f"{folder.name}-before-{plan.new_cluster_id[:8]}.raftkit-backup")

@@ -14,6 +14,7 @@ import click
 
 from raftkit_cli.completion import members
 from raftkit_cli.invocation.endpoints import advertised, resolve
+from raftkit_cli.invocation.failures import CliError
 from raftkit_cli.invocation.options import Duration, Invocation, SubcommandGroup, pass_invocation, split_client
 from raftkit_cli.invocation.output import human_bytes, is_terminal
 from raftkit_cli.node.offline import (
@@ -27,7 +28,9 @@ from raftkit_cli.node.offline import (
     snapshot_fields,
     store_options,
 )
+from raftkit_cli.remote.client import run as run_remotely
 from raftkit_cli.remote.client import with_client
+from raftkit_cli.remote.groups import Groups, each_group, find_groups, raise_failures
 from raftkit_core.defaults import DEFAULT_STORAGE
 
 if TYPE_CHECKING:
@@ -37,6 +40,7 @@ if TYPE_CHECKING:
     from raftkit_core.admin.status import NodeStatus
     from raftkit_core.offline.seed import SavedSnapshot
 
+BACKUPS_AT_ONCE = 4
 LOOKS_S = 10.0
 """Seconds beyond ``--wait`` for the statuses that a backup collects before and after its download."""
 
@@ -93,6 +97,7 @@ def _file_or_folder(context: click.Context, parameter: click.Parameter, text: st
 @snapshot.command("save")
 @click.argument("file", metavar="FILE|FOLDER|-", type=click.Path(), callback=_file_or_folder)
 @click.option("--keep", type=click.IntRange(min=1), metavar="N", help="Keep only this many backups in FOLDER.")
+@click.option("--all-groups", is_flag=True, help="Save every group at the address, each to a file in FOLDER.")
 @click.option("--stale", is_flag=True, help="Save what one node has, also without a quorum. It may lack writes.")
 @click.option(
     "--metrics-file",
@@ -106,6 +111,7 @@ def save(
     invocation: Invocation,
     file: Path | None,
     keep: int | None,
+    all_groups: bool,
     stale: bool,
     metrics_file: Path | None,
     node: str | None,
@@ -138,6 +144,8 @@ def save(
     folder = BackupFolder(file) if file is not None and file.is_dir() else None
     if folder is None and keep is not None:
         raise click.UsageError(f"--keep needs a folder that exists, and {file or '-'} is none")
+    if all_groups and (folder is None or resolve(invocation).group is not None):
+        raise click.UsageError("--all-groups needs a folder that exists, and no group from --group, -c or the context")
     if file is None and (out.as_json or is_terminal(sys.stdout)):
         raise click.UsageError(
             "a backup on standard output needs a pipe or a file there, and leaves no room for --json"
@@ -161,32 +169,68 @@ def save(
         )
         return await backup.take(lambda source: store_backup(backup, source, folder or file, progress))
 
-    new, taken = with_client(invocation, work, limit_s=wait + 3 * invocation.timeout_s + LOOKS_S)
-    deleted: list[Path] = []
-    if taken.alarm is not None:
-        out.warn(f'{taken.alarm}, so this backup is in doubt and replaces no other; see "Divergence" in the manual')
-    else:
-        if folder is not None and keep is not None:
+    async def alone(client: ClusterClient) -> tuple[Path | None, Taken]:
+        if (groups := await find_groups(invocation, client)) is not None:
+            _warn_of_others(invocation, groups.names)
+        return await work(client)
+
+    def finish(new: Path | None, taken: Taken) -> dict[str, Any]:
+        """Delete the backups that the new one replaces, and describe it."""
+        deleted: list[Path] = []
+        if taken.alarm is not None:
+            out.warn(f'{taken.alarm}, so this backup is in doubt and replaces no other; see "Divergence" in the manual')
+        elif folder is not None and keep is not None:
             deleted = folder.prune(taken.node.cluster_id or "", keep, out.warn)
-        if metrics_file is not None:
-            record_success(metrics_file, taken.node.cluster, taken.saved)
+        if not out.as_json:
+            _show(out.note if new is None else out.line, new or "standard output", taken.saved)
+            for path in deleted:
+                out.line(f"deleted {path}")
+            if stale:
+                out.note(f"this is the state of {taken.node.id} alone; it may lack acknowledged writes")
+        return {
+            "file": str(new),
+            "node": taken.node.id,
+            "stale": stale,
+            "diverged": taken.alarm is not None,
+            "deleted": [str(path) for path in deleted],
+        } | _saved_fields(taken.saved)
 
-    def human() -> None:
-        _show(out.note if new is None else out.line, new or "standard output", taken.saved)
-        for path in (*leftovers, *deleted):
-            out.line(f"deleted {path}")
-        if stale:
-            out.note(f"this is the state of {taken.node.id} alone; it may lack acknowledged writes")
+    limit_s = wait + 3 * invocation.timeout_s + LOOKS_S
+    data: dict[str, Any] = {"leftovers": [str(path) for path in leftovers]}
+    if all_groups:
+        results = run_remotely(each_group(invocation, _all_groups(invocation), work, limit_s, BACKUPS_AT_ONCE))
+        done = {group: each for group, each in results.items() if isinstance(each, tuple)}
+        data["groups"] = {group: finish(*each) for group, each in done.items()}
+        raise_failures(results, data)
+        backups = [taken for _, taken in done.values()]
+    else:
+        new, taken = with_client(invocation, alone, limit_s=limit_s)
+        data |= finish(new, taken)
+        backups = [taken]
+    if metrics_file is not None and all(each.alarm is None for each in backups):
+        record_success(metrics_file, backups)
+    for path in () if out.as_json else leftovers:
+        out.line(f"deleted {path}")
+    out.result("snapshot.save", data)
 
-    data = {
-        "file": str(new),
-        "node": taken.node.id,
-        "stale": stale,
-        "diverged": taken.alarm is not None,
-        "deleted": [str(path) for path in deleted],
-        "leftovers": [str(path) for path in leftovers],
-    }
-    out.result("snapshot.save", data | _saved_fields(taken.saved), human)
+
+def _warn_of_others(invocation: Invocation, groups: list[str]) -> None:
+    advice = "name one with --group, or save all with --all-groups"
+    if "default" not in groups:
+        raise click.UsageError(f"the groups at this address are {', '.join(groups)}: {advice}")
+    if others := [group for group in groups if group != "default"]:
+        invocation.out.warn(f"this saves only the group default, and not {', '.join(others)}: {advice}")
+
+
+def _all_groups(invocation: Invocation) -> Groups:
+    groups = with_client(
+        invocation, lambda client: find_groups(invocation, client, always=True), limit_s=invocation.timeout_s + LOOKS_S
+    )
+    if groups is None:
+        raise CliError("LEVEL_TOO_LOW", "the node cannot list its groups", hint="upgrade it, or save each: --group")
+    for address in groups.silent:
+        invocation.out.warn(f"{address} does not list its groups, so any that is open only there is not saved")
+    return groups
 
 
 @snapshot.command("inspect")

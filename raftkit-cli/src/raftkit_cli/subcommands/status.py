@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -12,7 +12,8 @@ from raftkit_cli.invocation.endpoints import resolve
 from raftkit_cli.invocation.failures import CliError
 from raftkit_cli.invocation.options import Duration, Invocation, Subcommand, pass_invocation
 from raftkit_cli.invocation.output import Output, human_bytes, human_ms, wrapped
-from raftkit_cli.remote.client import make_client, opened, run, told_where, with_client
+from raftkit_cli.remote.client import make_client, opened, run, told_where
+from raftkit_cli.remote.groups import each_group, find_groups, raise_failures, with_groups
 from raftkit_cli.remote.holders import ask_locks, show_locks
 
 if TYPE_CHECKING:
@@ -21,6 +22,7 @@ if TYPE_CHECKING:
     from raftkit_core.admin.client import ClusterClient
     from raftkit_core.admin.health import ClusterStatus
     from raftkit_core.admin.status import PlacesStatus
+    from raftkit_core.errors import RaftError
 
     Seen = tuple[ClusterStatus, PlacesStatus | None]
 
@@ -45,6 +47,8 @@ def status(invocation: Invocation, watch: bool, interval: float, digest: bool) -
     Below the members it lists the ten locks, elections and registrations with the most waiters. The exit status is 5 if
     the state of a node differs from that of the others, or if two clusters have one name.
 
+    If several groups share the address and none is named, it lists them all, below the members of the group default.
+
     \b
     raftkit status
     raftkit status --watch
@@ -59,17 +63,26 @@ def status(invocation: Invocation, watch: bool, interval: float, digest: bool) -
         cluster = await collect_status(client, per_node_s=per_node_s, digest=digest, endpoints=endpoints)
         return cluster, await ask_locks(client, cluster, per_node_s)
 
+    limit_s = invocation.timeout_s + 3 * per_node_s
     if not watch:
-        cluster, places = with_client(invocation, once, limit_s=invocation.timeout_s + 3 * per_node_s)
-        if cluster.diverged or cluster.other_clusters:
-            _fail(invocation, cluster, places)
+        found = with_groups(invocation, once, limit_s)
+        if isinstance(found, dict):
+            _show_groups(invocation, found)
+            return
+        cluster, places = found
+        if (alarm := _alarm(cluster, places)) is not None:
+            if not invocation.out.as_json:
+                _show_human(invocation.out, cluster, places)
+            raise alarm
         show(invocation, cluster, places)
         return
     invocation.is_endless = True
-    run(_watch(invocation, once, interval))
+    run(_watch(invocation, once, interval, limit_s))
 
 
-async def _watch(invocation: Invocation, once: Callable[[ClusterClient], Awaitable[Seen]], interval: float) -> None:
+async def _watch(
+    invocation: Invocation, once: Callable[[ClusterClient], Awaitable[Seen]], interval: float, limit_s: float
+) -> None:
     """Show the status repeatedly until interrupted, even if the cluster does not answer."""
     from raftkit_cli.invocation.failures import failure_of
     from raftkit_core.errors import RaftError, Unreachable
@@ -79,14 +92,18 @@ async def _watch(invocation: Invocation, once: Callable[[ClusterClient], Awaitab
     async with opened(make_client(invocation, target), target) as client:
         while True:
             try:
-                seen = await once(client)
+                groups = await find_groups(invocation, client)
+                seen = await once(client) if groups is None else await each_group(invocation, groups, once, limit_s)
             except RaftError as error:
                 explained = told_where(error, target) if isinstance(error, Unreachable) else error
                 out.failure("status", failure_of(explained))
             else:
                 if out.is_coloured(sys.stdout):
                     click.clear()
-                show(invocation, *seen)
+                if isinstance(seen, dict):
+                    _show_groups(invocation, seen)
+                else:
+                    show(invocation, *seen)
             await asyncio.sleep(interval)
 
 
@@ -102,18 +119,35 @@ def show(invocation: Invocation, cluster: ClusterStatus, places: PlacesStatus | 
     invocation.out.result("status", _data(cluster, places), human)
 
 
-def _fail(invocation: Invocation, cluster: ClusterStatus, places: PlacesStatus | None) -> NoReturn:
+def _show_groups(invocation: Invocation, found: dict[str, Seen | RaftError | CliError]) -> None:
+    out = invocation.out
+    groups = {
+        group: _data(*each) if isinstance(each, tuple) else {"state": "unknown", "verdict": each.message}
+        for group, each in found.items()
+    }
+    data = groups.get("default", {}) | {"groups": groups}
+    if not out.as_json:
+        if isinstance(default := found.get("default"), tuple):
+            _show_human(out, *default)
+            out.line()
+        rows = [[group, each["state"], each.get("leader") or "-", each["verdict"]] for group, each in groups.items()]
+        out.named_rows(("GROUP", "STATE", "LEADER", "DETAILS"), rows)
+        out.hint("for the members of one group: raftkit status --group NAME")
+    if not invocation.is_endless:
+        raise_failures({group: _alarm(*each) for group, each in found.items() if isinstance(each, tuple)}, data)
+    out.result("status", data)
+
+
+def _alarm(cluster: ClusterStatus, places: PlacesStatus | None) -> CliError | None:
     from raftkit_core.admin.health import next_step, split_sentence
 
-    if not invocation.out.as_json:
-        _show_human(invocation.out, cluster, places)
     if others := cluster.other_clusters:
-        raise CliError(
-            "SPLIT", split_sentence(cluster.asked, others), hint=next_step(cluster), data=_data(cluster, places)
-        )
-    raise CliError(
-        "DIVERGED", "; ".join(map(str, cluster.diverged)), hint=next_step(cluster), data=_data(cluster, places)
-    )
+        code, message = "SPLIT", split_sentence(cluster.asked, others)
+    elif cluster.diverged:
+        code, message = "DIVERGED", "; ".join(map(str, cluster.diverged))
+    else:
+        return None
+    return CliError(code, message, hint=next_step(cluster), data=_data(cluster, places))
 
 
 def _data(cluster: ClusterStatus, places: PlacesStatus | None) -> dict[str, Any]:
@@ -132,6 +166,8 @@ def _show_human(out: Output, cluster: ClusterStatus, places: PlacesStatus | None
     leader = f"leader {cluster.leader}" if cluster.leader else "no leader"
     shown_state = out.style(state, _COLOURS.get(state, "red"))
     head = [cluster.asked.cluster, shown_state]
+    if cluster.asked.group != "default":
+        head.insert(1, f"group {cluster.asked.group}")
     if state != "no leader":
         head.append(leader)
     out.line("  ".join([*head, f"term {cluster.term}"]))

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
+from urllib.parse import quote
 
 import click
 
 from raftkit_cli.invocation.options import Invocation, Subcommand, pass_invocation
 from raftkit_cli.remote.client import with_client
+from raftkit_cli.remote.groups import find_groups
 
 if TYPE_CHECKING:
     from raftkit_core.admin.client import ClusterClient
@@ -33,6 +35,9 @@ def ui(invocation: Invocation, opens: bool) -> None:
     async def work(client: ClusterClient) -> NodeStatus:
         return await client.status()
 
+    groups = with_client(invocation, lambda client: find_groups(invocation, client))
+    if groups is not None and "default" not in groups.names:
+        invocation.group = groups.names[0]  # the page offers the others
     status = with_client(invocation, work)
     own = next((member.node.client_address for member in status.members if member.id == status.id), None)
     if own is None:
@@ -43,6 +48,8 @@ def ui(invocation: Invocation, opens: bool) -> None:
         )
     warn_about(status, invocation.out.warn)
     address = f"{own.rstrip('/')}/ui"
+    if status.group != "default":
+        address += f"?group={quote(status.group, safe='')}"
     if opens:
         click.launch(address)
     invocation.out.result("ui", {"node": status.id, "url": address}, lambda: invocation.out.line(address))

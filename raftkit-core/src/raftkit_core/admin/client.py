@@ -8,6 +8,7 @@ from collections.abc import AsyncGenerator, Mapping, Sequence
 from typing import Any, ClassVar, Literal
 
 from raftkit_core.admin.status import (
+    GroupsStatus,
     MembershipResult,
     NodeReport,
     NodeStatus,
@@ -57,6 +58,10 @@ class ClusterClient(LockClient, ABC):
     @abstractmethod
     async def status_of(self, address: str, *, digest: bool = False) -> NodeStatus:
         """Status of the node at ``address``, a client address from the membership."""
+
+    async def list_groups(self, address: str | None = None) -> GroupsStatus | None:
+        """Return the groups at ``address``, or at the first endpoint that answers; None if that node cannot tell."""
+        return None
 
     async def check_ready(self, address: str) -> str:
         """Return the id of the node at ``address`` if it can serve requests now. Does not retry. Raises: the error that

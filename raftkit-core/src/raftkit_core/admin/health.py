@@ -14,6 +14,7 @@ from raftkit_core.admin.status import MemberStatus, NodeStatus, OtherCluster
 from raftkit_core.types.autopilot import AutopilotStatus
 from raftkit_core.types.divergence import DIGEST, REPLAY, Divergence, one_for_each_node
 from raftkit_core.types.soundness import Flaw, Vitals, flaws
+from raftkit_core.util.groups import advice_for
 
 CONTACT_MS = 1000
 """A node counts as running if another node had contact with it within this time."""
@@ -282,6 +283,7 @@ def verdict(cluster: ClusterStatus) -> tuple[str, str]:
         sentence += f"; the access tokens differ between {' and '.join('+'.join(group) for group in groups)}"
     if failed := (cluster.leader_status or cluster.asked).failed_timers:
         sentence += f"; {failed} {'timer has' if failed == 1 else 'timers have'} failed: raftkit call failed_timers"
+    sentence = advice_for(cluster.asked.group, sentence)
     if alarms := cluster.diverged:
         state = "diverged" if state in ("healthy", "degraded") else state
         sentence = "; ".join([*map(str, alarms), sentence])

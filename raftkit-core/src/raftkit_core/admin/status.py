@@ -133,6 +133,18 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The statistics of each method of a replicated class. A restricted token gets none."""
     history_bytes: int = 0
     """The node's setting of this name. Its log goes back to the index ``purged``."""
+    group: str = "default"
+    """Nodes before 0.1.16 always report ``default``."""
+
+
+class GroupsStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """The groups that are open at one address."""
+
+    groups: list[str]
+    is_shared: bool = False
+    """Whether several groups are served there, or have been."""
+    addresses: list[str] = []
+    """The client addresses of the other members of these groups."""
 
 
 class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
@@ -217,6 +229,7 @@ class MembershipResult(msgspec.Struct, frozen=True, kw_only=True):
 
 
 __all__ = [
+    "GroupsStatus",
     "LevelStatus",
     "LineStatus",
     "MemberStatus",

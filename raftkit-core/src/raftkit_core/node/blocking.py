@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from typing import TYPE_CHECKING, Any, TypeVar, cast, overload
@@ -12,7 +13,8 @@ from raftkit_core.errors import Stopped
 from raftkit_core.kv.watch import KvWatch
 from raftkit_core.locks.blocking import close_locks
 from raftkit_core.node.raft import Raft
-from raftkit_core.node.sigterm import handled_by
+from raftkit_core.node.sigterm import handled_by, is_terminating
+from raftkit_core.node.threads import GroupAddress, NodeThreads
 from raftkit_core.runtime.metrics import Wait
 from raftkit_core.services.leadership import LeadershipTerm
 from raftkit_core.services.writes import Session
@@ -25,6 +27,8 @@ from raftkit_core.util.lasting_watch import LastingWatch
 from raftkit_core.util.loop_thread import LoopThread
 
 T = TypeVar("T")
+
+_threads: NodeThreads[SyncRaft] = NodeThreads()
 
 
 class SyncNodeSession(BlockingSession):
@@ -102,19 +106,19 @@ _AnySession = SyncNodeSession | ClientSession | SessionSerial | None
 
 
 class SyncRaft(SyncCalls):
-    """A running node whose event loop is in a thread of its own. Thread-safe.
+    """A running node whose event loop is in another thread, which the groups at one address share. Thread-safe.
 
     ``with open_raft(…) as raft: raft.write(command)``. Calls have the arguments, results and errors of :class:`Raft`.
     In a forked child process they raise ``Stopped``: only the process that has opened the node runs it.
     """
 
-    def __init__(self, start: Callable[[], Coroutine[Any, Any, Raft]]) -> None:
-        self._thread = LoopThread("node", self.shutdown)
+    def __init__(self, start: Callable[[], Coroutine[Any, Any, Raft]], address: GroupAddress | None = None) -> None:
+        self._thread = _threads.join(self, address, _shut_down_all)
         self._sigterm = ExitStack()
         try:
             self._raft = self._thread.run(start())
         except BaseException:
-            self._thread.stop()
+            _threads.leave(self, self._thread)
             raise
 
         self._sigterm.enter_context(handled_by(None))
@@ -261,10 +265,28 @@ class SyncRaft(SyncCalls):
 
     def shutdown(self) -> None:
         """Transfer leadership if possible, stop, and close everything. Idempotent."""
-        with self._sigterm, suppress(Stopped):
-            close_locks(self._thread, self._raft._services.held_locks)
-            self.run(Raft.shutdown)
-        self._thread.stop()
+        if is_terminating():  # in turn, many groups would take longer than SIGTERM allows
+            _shut_down_all(self._thread)
+        else:
+            _shut_down([self], self._thread)
+
+
+def _shut_down_all(thread: LoopThread) -> None:
+    started = [node for node in _threads.nodes_on(thread) if hasattr(node, "_raft")]
+    _shut_down(started, thread)
+
+
+def _shut_down(nodes: list[SyncRaft], thread: LoopThread) -> None:
+    async def together() -> None:
+        await asyncio.gather(*(node._raft.shutdown() for node in nodes))
+
+    with ExitStack() as sigterm, suppress(Stopped):
+        for node in nodes:
+            sigterm.push(node._sigterm)
+            close_locks(thread, node._raft._services.held_locks)
+        thread.run(together())
+    for node in nodes:
+        _threads.leave(node, thread)
 
 
 async def _begin(call: Callable[[Raft], Coroutine[Any, Any, T]], raft: Raft) -> T:

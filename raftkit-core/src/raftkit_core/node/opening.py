@@ -8,11 +8,13 @@ from collections.abc import Callable, Coroutine, Generator
 from contextlib import ExitStack
 from types import TracebackType
 from typing import Any, ParamSpec
+from weakref import WeakKeyDictionary
 
 from raftkit_core.errors import ConfigError, Fatal
 from raftkit_core.node.blocking import SyncRaft
 from raftkit_core.node.raft import Raft
 from raftkit_core.node.sigterm import exit_if_last, handled_by
+from raftkit_core.node.threads import GroupAddress, address_of
 from raftkit_core.util.cancel_scope import CancelScope
 
 GRACE_SECONDS = 1.0
@@ -29,7 +31,7 @@ def opening(start: Callable[P, Coroutine[Any, Any, Raft]]) -> Callable[P, Openin
 
     @functools.wraps(start)
     def opened(*args: P.args, **kwargs: P.kwargs) -> OpeningRaft:
-        return OpeningRaft(lambda: start(*args, **kwargs))
+        return OpeningRaft(lambda: start(*args, **kwargs), lambda: address_of(*args, **kwargs))
 
     opened.__annotations__ = start.__annotations__ | {"return": "OpeningRaft"}
     return opened
@@ -47,8 +49,11 @@ class OpeningRaft:
     Each of them transfers leadership if the program gets SIGTERM, unless the program handles that itself.
     """
 
-    def __init__(self, start: Callable[[], Coroutine[Any, Any, Raft]]) -> None:
+    def __init__(
+        self, start: Callable[[], Coroutine[Any, Any, Raft]], address: Callable[[], GroupAddress | None] = lambda: None
+    ) -> None:
         self._start = start
+        self._address = address
         self._block: _Block | None = None
         self._sync: SyncRaft | None = None
 
@@ -81,7 +86,7 @@ class OpeningRaft:
             pass  # starting in here would put this error on top of the traceback of every refused start
         else:
             raise ConfigError("this program has an event loop", hint="async with open_raft(…) as raft: …")
-        return SyncRaft(self._start)
+        return SyncRaft(self._start, self._address())
 
     def __enter__(self) -> SyncRaft:
         self._sync = self.result()
@@ -92,12 +97,18 @@ class OpeningRaft:
         self._sync.__exit__(*exc_info)
 
 
+_entered: WeakKeyDictionary[object, list[Raft]] = WeakKeyDictionary()
+"""For each task, the nodes whose ``async with`` blocks it is in."""
+
+
 class _Block:
     """Supervises the ``async with`` block around a node: cancels the block if the node fails or the program gets
     SIGTERM."""
 
     def __init__(self, raft: Raft) -> None:
         self._raft = raft
+        self._nested = _entered.setdefault(asyncio.current_task(), [])
+        self._nested.append(raft)
         self._cancel_scope = CancelScope()
         self._failure: Fatal | None = None
         self._is_terminated = False
@@ -107,11 +118,10 @@ class _Block:
         raft.run_beside(self._watch(), f"block-{raft.id}")
 
     async def _watch(self) -> None:
-        cause = await self._raft.stopped()
+        await self._raft.stopped()
         await asyncio.sleep(GRACE_SECONDS)
         if not self._raft.is_stopping:
-            self._failure = Fatal(f"node {self._raft.id} has stopped: {cause}", hint=getattr(cause, "hint", None))
-            self._failure.__cause__ = cause
+            self._failure = self._raft._core.stop_error()
             self._cancel_scope.request()
 
     def _terminate(self) -> None:
@@ -122,6 +132,11 @@ class _Block:
         """Shut the node down. Raises: Fatal if the block was cancelled because the node failed; SystemExit if it was
         cancelled because of SIGTERM."""
         is_ours = self._cancel_scope.withdraw() and isinstance(error, asyncio.CancelledError)
+        self._nested.remove(self._raft)
+        if self._is_terminated:  # in turn, many groups would take longer than SIGTERM allows
+            for raft in self._nested:
+                if raft._adapters.network is self._raft._adapters.network:
+                    raft._begin_shutdown()
         with self._sigterm:
             await self._raft.shutdown()
         if is_ours and self._is_terminated:

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 from inspect import iscoroutinefunction
 from typing import NamedTuple
+from weakref import WeakValueDictionary
 
 from raftkit_core.clock import SystemClock
 from raftkit_core.errors import PluginError, RaftError, Stopped
@@ -119,6 +120,13 @@ def build_services(
 
 ANSWER_SECONDS = 0.01
 """How often a stopping node checks whether all callers have their response."""
+HANDOVERS_MAX = 12
+"""Groups at one address that transfer their leadership at a time. Each new leader must connect to its peers, and if a
+hundred did so at once, most would lose their election."""
+HANDOVER_WAIT_SECONDS = 3.0
+"""After this time, a group transfers its leadership even if it is not its turn."""
+
+_handovers: WeakValueDictionary[int, asyncio.Semaphore] = WeakValueDictionary()
 
 
 async def close_node(parts: NodeParts, adapters: Adapters, services: Services, closer: object) -> None:
@@ -129,7 +137,7 @@ async def close_node(parts: NodeParts, adapters: Adapters, services: Services, c
     await services.held_locks.close(lambda caller: caller is not closer)
     await services.held_sessions.abandon()
     node = f"node {core.engine.config.id}"
-    if await _transfer_leadership(core, services.members) and forwarder.is_asked:
+    if await _transfer_leadership(core, services.members, adapters.network) and forwarder.is_asked:
         # Other nodes forward writes to this one until they hear from the new leader. Stay up that long to refuse those
         # writes, so that the senders know that nothing was written. After a broken connection they could not know.
         await asyncio.sleep(core.config.heartbeat_interval_ms / 1000)
@@ -149,12 +157,17 @@ async def close_node(parts: NodeParts, adapters: Adapters, services: Services, c
     await services.confirmation.close()
 
 
-async def _transfer_leadership(core: RaftCore, members: MembershipChanges) -> bool:
+async def _transfer_leadership(core: RaftCore, members: MembershipChanges, network: object) -> bool:
     """Transfer leadership if another voter can take it. Returns whether the transfer succeeded."""
     with suppress(RaftError):
         others = [voter for voter in core.engine.effective.voter_ids if voter != core.engine.config.id]
         if others and core.fatal is None and core.engine.is_leader:
-            await members.transfer_leader(timeout=core.config.election_timeout_max_ms / 1000)
+            turns = _handovers.setdefault(id(network), asyncio.Semaphore(HANDOVERS_MAX))
+            async with AsyncExitStack() as turn:
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(HANDOVER_WAIT_SECONDS):
+                        await turn.enter_async_context(turns)
+                await members.transfer_leader(timeout=core.config.election_timeout_max_ms / 1000)
             return True
     return False
 

@@ -54,6 +54,10 @@ class _Sigterm:
             if not self._ends:
                 self._restore()
 
+    def is_terminating(self) -> bool:
+        """Whether this process has received SIGTERM."""
+        return self._is_received and os.getpid() == self._process
+
     def allow_leaving(self) -> None:
         """Extend the limit after SIGTERM by the time that a voter may wait for a standby."""
         self._leave_seconds = LEAVE_SECONDS
@@ -85,7 +89,7 @@ class _Sigterm:
     def main_thread_ended(self) -> None:
         """Called when the main thread has ended. If SIGTERM was received and other threads still run, close all nodes
         and end the process, because Python might wait for those threads forever."""
-        if self._is_received and os.getpid() == self._process and do_other_threads_run():
+        if self.is_terminating() and do_other_threads_run():
             close_all()
             _flush()
             if not _end_after(THREADS_SECONDS):
@@ -94,7 +98,7 @@ class _Sigterm:
 
     def end_process(self) -> None:
         """Let SIGTERM kill the process, so that service managers and shells see the usual exit status."""
-        if self._is_received and os.getpid() == self._process:
+        if self.is_terminating():
             close_all()
             _flush()
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
@@ -131,4 +135,5 @@ atexit.register(_sigterm.end_process)
 
 allow_leaving = _sigterm.allow_leaving
 handled_by = _sigterm.handled_by
+is_terminating = _sigterm.is_terminating
 exit_if_last = _sigterm.exit_if_last

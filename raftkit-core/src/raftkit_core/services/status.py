@@ -283,6 +283,7 @@ class StatusService:
         return NodeStatus(
             id=m.id,
             cluster=identity.cluster,
+            group=identity.group,
             cluster_id=identity.cluster_id,
             store_id=identity.store_id,
             version=toolkit_version(),

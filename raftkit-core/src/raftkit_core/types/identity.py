@@ -65,6 +65,8 @@ class StoreIdentity(msgspec.Struct, frozen=True):
     settling: tuple[int, int] | UnsetType = UNSET
     """A feature version of the system machine that was not enabled yet when this node stopped as its cluster's only
     member, and the wall-clock time of the first such stop, in seconds."""
+    has_shared_address: bool | UnsetType = UNSET
+    """Set once another group has been served at this node's address."""
 
     @property
     def pending_skips(self) -> tuple[Skip, ...]:

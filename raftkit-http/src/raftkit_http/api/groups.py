@@ -1,22 +1,33 @@
 """The client APIs of several independent Raft groups that are served at one address. A request selects its group with
-the header ``Raftkit-Group``."""
+the header ``Raftkit-Group``, and the response names it there, so that clients can keep to it.
+
+A request without the header is for ``default``. A named group stands in for that only if it has never shared its
+address, because the set of open groups changes while a program starts and stops.
+"""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
-from urllib.parse import unquote
+from urllib.parse import quote, unquote
 
 import msgspec
 from aiohttp import web
 
-from raftkit_core.errors import BadRequest, NotFound, RaftError
+from raftkit_core.errors import Unreachable
 from raftkit_core.types.ids import DEFAULT_GROUP
+from raftkit_core.util.groups import current_group, name_groups_in
 from raftkit_http.api.middleware import Call, ClientApi, Route
 from raftkit_http.protocol.printable import quoted
 from raftkit_http.protocol.schema import GROUP_HEADER
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
+
+GROUP = web.RequestKey("raftkit_group", str)
+"""The group that serves a request, encoded for a header."""
+NAMES_SHOWN = 10
+
+name_groups_in("raftkit_http.api", "raftkit_http.peers")
 
 
 class GroupApis:
@@ -25,53 +36,90 @@ class GroupApis:
     def __init__(self, routes: Iterable[Route]) -> None:
         self._routes = list(routes)
         self._apis: dict[str, ClientApi] = {}
-        self._handlers: dict[tuple[str, str], dict[str, Handler]] = {}
-        """The handlers by method and path, then by group."""
+        self._stopped: list[ClientApi] = []
+        """APIs of stopped nodes that are not closed yet. The last group's stays until the server closes."""
+        self._unnamed = DEFAULT_GROUP
+        """The group of requests that name none."""
+        self._is_shared = False
 
-    def add(self, group: str, api: ClientApi) -> None:
-        """Serve ``api`` for ``group``. It replaces the API of an earlier node of that group."""
+    def add(self, group: str, api: ClientApi, *, has_shared: bool = False) -> None:
+        """Serve ``api`` for ``group``. ``has_shared`` says that the group has had others beside it earlier."""
         for other in self._apis.values():
             api.share_budget(other)
-        self._apis[group] = api
-        for route in self._routes:
-            self._handlers.setdefault((route.method, route.path), {})[group] = api.guarded(route)
+        api.group, self._apis[group] = group, api
+        self._is_shared |= has_shared or len(self._apis) > 1
+        self._unnamed = DEFAULT_GROUP if self._is_shared else group
+        if self._is_shared:
+            for each in self._apis.values():
+                each.groups = self._apis
 
-    async def close(self, group: str | None = None) -> None:
-        """Close the API of ``group``, or all APIs. A closed API refuses requests with "shutting down"."""
-        await asyncio.gather(*(api.close() for name, api in self._apis.items() if group in (name, None)))
+    async def settle(self) -> None:
+        """Call this after :meth:`add`. It makes the nodes remember if they share the address."""
+        await self._drop_stopped()
+        if self._is_shared:
+            rafts = [api.raft for api in self._apis.values() if not api.raft.has_shared_address]
+            await asyncio.gather(*(raft.record_shared_address() for raft in rafts))
+
+    async def remove(self, group: str) -> None:
+        """Close and forget the API of a node that stops."""
+        if group in self._apis:
+            self._stopped.append(self._apis[group])
+        await self._drop_stopped()
+
+    async def _drop_stopped(self) -> None:
+        while self._stopped and any(api is not self._stopped[-1] for api in self._apis.values()):
+            api = self._stopped.pop()
+            if self._apis.get(api.group) is api:
+                del self._apis[api.group]
+            await api.close()
+
+    async def close(self) -> None:
+        """Close all APIs. A closed API refuses requests with "shutting down"."""
+        await asyncio.gather(*(api.close() for api in self._apis.values()))
 
     def route_defs(self) -> list[web.RouteDef]:
         """The routes for aiohttp."""
         return [web.route(route.method, route.path, self._handler(route)) for route in self._routes]
 
     def _handler(self, route: Route) -> Handler:
-        handlers = self._handlers.setdefault((route.method, route.path), {})
-
         async def handle(request: web.Request) -> web.StreamResponse:
             given = request.headers.get(GROUP_HEADER)
-            if given is not None:
-                group = unquote(given)
-            else:
-                group = next(iter(handlers)) if len(handlers) == 1 else DEFAULT_GROUP
-            handler = handlers.get(group)
-            return await (self._refusing(route, request) if handler is None else handler(request))
+            group = self._unnamed if given is None else unquote(given)
+            api = self._apis.get(group)
+            if given is None and route.any_group:
+                return await (api or next(iter(self._apis.values()))).guarded(route)(request)
+            if api is None:
+                return await self._refuse(route, request, self._not_open(group))
+            # A group without data cannot know yet whether it will stay alone, so no client may settle on it.
+            if given is not None or group == DEFAULT_GROUP or not api.raft.is_pristine:
+                request[GROUP] = quote(group, safe="")
+            elif route.role in ("read", "write"):
+                return await self._refuse(route, request, f"the group {quoted(group)} belongs to no cluster yet")
+            current_group.set(group)  # each request has a context of its own
+            return await api.guarded(route)(request)
 
         return handle
 
-    def _refusing(self, route: Route, request: web.Request) -> Awaitable[web.StreamResponse]:
-        """Refuse a request for a Raft group that is not served here, or a request that does not say which of several
-        groups it is for. The usual access checks run first."""
-        given = request.headers.get(GROUP_HEADER)
-        if given is None:
-            known = ", ".join(sorted(self._apis))
-            error: RaftError = BadRequest(
-                f"several groups are served here: {known}", hint=f"name one in {GROUP_HEADER}, or in Client(group=…)"
-            )
-        else:
-            error = NotFound(f"no group {quoted(given)} is served here")
+    def _not_open(self, group: str) -> str:
+        names = ", ".join(sorted(self._apis)[:NAMES_SHOWN]) + (", …" if len(self._apis) > NAMES_SHOWN else "")
+        return f"the group {quoted(group)} is not open at this node, which serves {names}"
+
+    def _refuse(self, route: Route, request: web.Request, message: str) -> Awaitable[web.StreamResponse]:
+        """Refuse with the error of a closed port, on which clients of all releases ask another node. The usual access
+        checks run first."""
 
         async def refuse(call: Call) -> web.StreamResponse:
-            raise error
+            hint = f"ask another node, or name the group: --group, Client(group=…), or the header {GROUP_HEADER}"
+            error = Unreachable(message, hint=hint, retryable=True, outcome="not_applied")
+            response = route.failure(request, error, caller=call.caller)
+            response.force_close()  # a load balancer may give the next connection to another node
+            return response
 
         api = next(iter(self._apis.values()))
         return api.guarded(msgspec.structs.replace(route, handler=refuse))(request)
+
+
+async def name_group(request: web.Request, response: web.StreamResponse) -> None:
+    """Tell the client which group has served its request."""
+    if GROUP in request:
+        response.headers[GROUP_HEADER] = request[GROUP]

@@ -79,9 +79,12 @@ class ApiMetrics:
     def expose(self, status: NodeStatus | None, measured: Measured) -> bytes:
         """Return the metrics in the Prometheus text format. ``status`` is None if the node did not report its status in
         time; the status gauges are then left out."""
+        self.update(status, measured)
+        return generate_latest(self.registry)
+
+    def update(self, status: NodeStatus | None, measured: Measured) -> None:
         self._node.status = status
         self._node.measured = measured
-        return generate_latest(self.registry)
 
 
 class ProposalCollector(Collector):

@@ -22,6 +22,7 @@ from aiohttp import web
 from raftkit_core import errors
 from raftkit_core.replicated.description import decode_large
 from raftkit_core.runtime.leader_contact import can_fail_over
+from raftkit_core.types.ids import DEFAULT_GROUP
 from raftkit_core.types.kv import KV_MACHINE
 from raftkit_core.util.checkpoint import checkpoint
 from raftkit_http.api.byte_budget import ByteBudget
@@ -40,7 +41,7 @@ from raftkit_http.api.metrics import ApiMetrics
 from raftkit_http.api.sending import DeferredResponse, refuse_body, send_in_pieces
 from raftkit_http.api.timeouts import Timeout, Timeouts
 from raftkit_http.protocol.frames import abort
-from raftkit_http.protocol.schema import FAILOVER_HEADER, JSON_TYPE, REQUEST_ID_HEADER
+from raftkit_http.protocol.schema import FAILOVER_HEADER, GROUP_HEADER, JSON_TYPE, REQUEST_ID_HEADER
 from raftkit_http.server.access import (
     ANYONE,
     NOBODY,
@@ -155,6 +156,8 @@ class Route(msgspec.Struct, frozen=True):
     """Makes the response to an error. It has the arguments of :func:`raftkit_http.api.envelope.failure`."""
     secret_of: Callable[[str], str] = bearer_secret
     """Extracts the token from the header ``Authorization``."""
+    any_group: bool = False
+    """A request that names no group is about the whole address, so the API of any group may serve it."""
 
 
 class Call:
@@ -201,6 +204,11 @@ class Call:
     def remaining(self) -> float:
         """Seconds until the deadline, at least 0.001."""
         return max(self._deadline - self.now(), 0.001)
+
+    @property
+    def groups(self) -> dict[str, ClientApi]:
+        """The APIs for which a route with ``any_group`` answers; empty if it answers for ``api`` alone."""
+        return {} if GROUP_HEADER in self.request.headers else dict(sorted(self.api.groups.items()))
 
     def timeout(self) -> AbstractContextManager[None]:
         """A context manager that cancels its block ``GRACE_SECONDS`` after the deadline. Raises: TimeoutError."""
@@ -431,6 +439,9 @@ class ClientApi:
 
     def __init__(self, raft: Raft, limits: ApiLimits | None = None, access: Access | None = None) -> None:
         self.raft = raft
+        self.group = DEFAULT_GROUP
+        self.groups: dict[str, ClientApi] = {}
+        """The APIs of all groups at this address; empty unless it is shared, or has been."""
         self.access = Access() if access is None else access
         raft.report_tokens(self.access.fingerprint)
         self.limits = ApiLimits(max_unsent_bytes=raft.config.max_unsent_bytes) if limits is None else limits

@@ -70,6 +70,7 @@ QUERY: dict[str, Json] = {
         "schema": {"enum": ["0", "1", "true", "false"]},
         "description": "Also a digest of the state machine's state.",
     },
+    "group": {"schema": {"type": "string"}, "description": "The group to show, if several share the address."},
     "events_after": {
         "schema": {"type": "string", "pattern": "^[A-Za-z0-9._-]+:[0-9]{1,16}(,[A-Za-z0-9._-]+:[0-9]{1,16})*$"},
         "description": "ID:NUMBER,…: of each node only events with a higher number.",

@@ -19,7 +19,14 @@ import aiohttp
 import msgspec
 
 from raftkit_core.admin.client import LINES_SHOWN, SESSIONS_SHOWN, ClusterClient
-from raftkit_core.admin.status import MembershipResult, NodeReport, NodeStatus, PlacesStatus, SessionsStatus
+from raftkit_core.admin.status import (
+    GroupsStatus,
+    MembershipResult,
+    NodeReport,
+    NodeStatus,
+    PlacesStatus,
+    SessionsStatus,
+)
 from raftkit_core.client.calls import (
     ClusterAdmin,
     KeyCalls,
@@ -129,7 +136,8 @@ class Bulky(msgspec.Struct, frozen=True):
 class HttpClusterClient(WriteCalls, ReadCalls, KeyCalls, ClusterClient):
     """See :class:`ClusterClient`. ``timeout`` (seconds) bounds each call, retries included. With ``discover=False`` the
     client asks only the given endpoints; use that if the addresses that the members advertise cannot be reached from
-    here. ``group`` selects the Raft group if several are served at one address.
+    here. ``group`` selects the Raft group if several are served at one address. Without it, the client keeps to the
+    group that it first reaches.
 
     Use it as ``async with HttpClusterClient(["http://127.0.0.1:7401"]) as client``.
 
@@ -156,8 +164,9 @@ class HttpClusterClient(WriteCalls, ReadCalls, KeyCalls, ClusterClient):
             raise ConfigError(f"timeout must be a positive number of seconds, not {timeout!r}")
         self._endpoints = Endpoints(endpoints, fixed=not discover, secret=token is not None or token_file is not None)
         self._timeout = float(checked_timeout(timeout))
-        self._group = group
-        self._credentials = Credentials(token=token, token_file=token_file, ca=ca, need_tls=self._endpoints.need_tls)
+        self._credentials = Credentials(
+            token=token, token_file=token_file, ca=ca, need_tls=self._endpoints.need_tls, group=group
+        )
         self._session: aiohttp.ClientSession | None = None
         self._discovering: asyncio.Task[None] | None = None
         self._machine: str | None = None
@@ -167,7 +176,7 @@ class HttpClusterClient(WriteCalls, ReadCalls, KeyCalls, ClusterClient):
     async def __aenter__(self) -> HttpClusterClient:
         if self._session is not None:
             raise ConfigError("this client is open already")
-        self._session = make_session(self._credentials, group=self._group)
+        self._session = make_session(self._credentials)
         self._process = os.getpid()
         self._machine, self._asking_machine = None, asyncio.Lock()
         self._own_loop = asyncio.get_running_loop()
@@ -251,6 +260,12 @@ class HttpClusterClient(WriteCalls, ReadCalls, KeyCalls, ClusterClient):
 
     async def status_of(self, address: str, *, digest: bool = False) -> NodeStatus:
         return await self._call(_get_status(digest), NodeStatus, only=address)
+
+    async def list_groups(self, address: str | None = None) -> GroupsStatus | None:
+        try:
+            return await self._call(Outgoing(method="GET", path="/v1/groups"), GroupsStatus, only=address)
+        except NotFound:  # a node before 0.1.16
+            return None
 
     async def check_ready(self, address: str) -> str:
         """Return the id of the node at ``address`` if it is ready. Uses ``/readyz``, which needs no token."""

@@ -11,10 +11,12 @@ import ssl
 from collections.abc import Callable
 from pathlib import Path
 from typing import Generic, TypeVar
+from urllib.parse import quote
 
 from raftkit_core.errors import AccessDenied, ConfigError, RaftError
 from raftkit_core.util.text_files import read_text
 from raftkit_core.util.token_secrets import refuse_secret_as_path
+from raftkit_http.protocol.schema import GROUP_HEADER
 from raftkit_http.protocol.tls import ca_context, file_stamp
 
 T = TypeVar("T")
@@ -25,7 +27,7 @@ TOKEN_CHARS_MAX = 4096
 
 
 class Credentials:
-    """The token and the TLS context of one client. Thread-safe.
+    """The token, the group and the TLS context of one client. Thread-safe.
 
     Raises: ConfigError if the token or a file cannot be used.
     """
@@ -37,11 +39,13 @@ class Credentials:
         token_file: Path | str | None = None,
         ca: Path | str | None = None,
         need_tls: bool = False,
+        group: str | None = None,
     ) -> None:
         if token is not None and token_file is not None:
             raise ConfigError("a client takes token or token_file, not both")
         if token_file is not None:
             refuse_secret_as_path(token_file, "token_file")
+        self._group = {} if group is None else {GROUP_HEADER: quote(group, safe="")}
         self._token = None if token is None else _checked(token, "the token")
         self._token_file = None if token_file is None else _FollowedFile(Path(token_file), _read_token)
         self._system_tls = ca_context(None) if need_tls and ca is None else None
@@ -55,7 +59,11 @@ class Credentials:
 
     def headers(self) -> dict[str, str]:
         token = self.token()
-        return {} if token is None else {"Authorization": f"Bearer {token}"}
+        return self._group | ({} if token is None else {"Authorization": f"Bearer {token}"})
+
+    def keep_to(self, group: str) -> bool:
+        """Adopt the group in a response's header, unless the client has one. Returns whether it is the client's."""
+        return self._group.setdefault(GROUP_HEADER, group) == group
 
     def retry_if_replaced(self, error: RaftError | None, used: str | None) -> bool:
         """Make ``error`` retryable if it refuses the token ``used``, and the file has another token by now. Returns

@@ -14,7 +14,7 @@ from collections import deque
 from math import inf
 from types import SimpleNamespace
 from typing import Any, Generic, TypeVar
-from urllib.parse import quote, urlsplit
+from urllib.parse import urlsplit
 from weakref import WeakKeyDictionary
 
 import aiohttp
@@ -28,6 +28,7 @@ from raftkit_core.errors import (
     Fatal,
     ForwardToLeader,
     NeedsRejoin,
+    NotFound,
     QuorumNotEnough,
     RaftError,
     from_info,
@@ -52,6 +53,8 @@ write is not sent on a connection that the server is closing (aiohttp issue 1328
 
 OF_ONE_NODE = (Diverged, Fatal, ForwardToLeader, NeedsRejoin, QuorumNotEnough)
 """Errors after which the client opens a new connection, which a load balancer may pass to a better node."""
+
+COMMON_HEADERS = {"Accept": JSON_TYPE, "Accept-Encoding": "identity", FAILOVER_HEADER: "1", RESULTS_HEADER: MSGPACK}
 
 NO_TLS = "it does not speak TLS"
 BROKE = "the connection broke"
@@ -245,24 +248,28 @@ def authenticated(session: aiohttp.ClientSession, headers: dict[str, str]) -> di
     return {"headers": headers | credentials.headers(), "ssl": credentials.tls() or True}
 
 
-def common_headers(group: str | None) -> dict[str, str]:
-    """Return the headers of every request of a client."""
-    headers = {"Accept": JSON_TYPE, "Accept-Encoding": "identity", FAILOVER_HEADER: "1", RESULTS_HEADER: MSGPACK}
-    if group is not None:
-        headers[GROUP_HEADER] = quote(group, safe="")
-    return headers
-
-
-def make_session(credentials: Credentials | None, *, group: str | None = None) -> aiohttp.ClientSession:
+def make_session(credentials: Credentials | None) -> aiohttp.ClientSession:
     """An HTTP session without cookies, decompression, or proxies from the environment. The caller must close it."""
+    trace = no_redirects()
+    trace.on_request_end.append(_keep_to_group)
     return aiohttp.ClientSession(
         connector=Connections(credentials or Credentials(), keepalive_timeout=KEEPALIVE_SECONDS),
         cookie_jar=aiohttp.DummyCookieJar(),
-        headers=common_headers(group),
+        headers=COMMON_HEADERS,
         auto_decompress=False,
         trust_env=False,
-        trace_configs=[no_redirects()],
+        trace_configs=[trace],
     )
+
+
+async def _keep_to_group(
+    session: aiohttp.ClientSession, context: SimpleNamespace, params: aiohttp.TraceRequestEndParams
+) -> None:
+    """Make a client that names no group stay with the first one that responds."""
+    group, pool = params.response.headers.get(GROUP_HEADER), session.connector
+    if group is not None and isinstance(pool, Connections) and not pool.credentials.keep_to(group):
+        params.response.close()
+        raise aiohttp.ClientConnectionError(f"another group has answered: {group}")
 
 
 def no_redirects() -> aiohttp.TraceConfig:
@@ -381,6 +388,8 @@ def decode_answer(response: aiohttp.ClientResponse, body: bytes, into: type[T]) 
         if envelope.ok:
             return Answer(msgspec.json.decode(envelope.data, type=into, strict=True), None)
         if envelope.error is not None:
+            if envelope.error.code == NotFound.code and envelope.error.message.startswith("no group "):
+                raise NotSent(envelope.error.message)  # a node before 0.1.16 has not opened the group
             return Answer(None, from_info(envelope.error))
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
         failure: Exception | None = error

@@ -19,7 +19,7 @@ async def get_version(call: Call) -> web.Response:
 
 async def get_health(call: Call) -> web.Response:
     """The same verdict as ``/readyz``."""
-    if (fatal_problem(call) or readiness_problem(call)) is None:
+    if (fatal_problem(call.api) or readiness_problem(call.api)) is None:
         return json_response({"health": "true"})
     return json_response({"health": "false"}, 503)
 

@@ -19,6 +19,7 @@ from raftkit_core.network.serving import ServedConnection
 from raftkit_core.network.wire import CONTROL_KINDS, DATA_KINDS, FrameError, Kind
 from raftkit_core.types.identity import PeerIdentity
 from raftkit_core.types.ids import MAX_FRAME_BYTES, NodeId
+from raftkit_core.util.groups import current_group
 from raftkit_http.peer.announce import AnnouncementReceiver
 from raftkit_http.peer.heartbeats import TICKET_HEADER, receive_heartbeats
 from raftkit_http.peer.snapshots import SnapshotReceiver
@@ -230,6 +231,8 @@ class _Accepted:
     def _received(self, frames: list[memoryview]) -> None:
         """Handle received frames, and pause reading if too many requests are unfinished or too many responses are
         unread. Raises: FrameError."""
+        if self.group in self._endpoint.services:
+            current_group.set(self.group)  # each connection has a context of its own
         self._served.received_many(frames)
         if self._waiting is None and (self._frames.is_full or not self._served.has_room) and not self._can_read:
             self._frames.transport.pause_reading()

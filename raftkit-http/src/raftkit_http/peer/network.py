@@ -34,6 +34,7 @@ from raftkit_core.types.messages import (
     InstallSnapshotResponse,
 )
 from raftkit_core.types.snapshot import SnapshotSource
+from raftkit_core.util.groups import in_group
 from raftkit_http.api.starting import StartingServer
 from raftkit_http.client.exchange import no_redirects
 from raftkit_http.peer.accept import LANES, PeerEndpoint
@@ -99,6 +100,12 @@ class HttpNetwork(LaneNetwork):
 
         super().__init__(channel("control"), channel("data"), factory.encoder)
 
+    async def close(self) -> None:
+        try:
+            await super().close()
+        finally:
+            self._factory.networks.pop(self, None)  # it would keep a closed group's state in memory
+
     def share_heartbeat(self, request: HeartbeatRequest, timeout: float) -> Reply[AppendEntriesResponse] | None:
         if self._factory.serves_several_groups:
             if not self._control.is_open:
@@ -159,7 +166,7 @@ class HttpNetworkFactory(RaftNetworkFactory):
         self.pace = Pace(settings.snapshot_rate)
         self._endpoint = PeerEndpoint(certified=peers_tls)
         self._seeds = SeedResolver(lambda: _PeerResolver(settings.peer_networks))
-        self._networks: list[HttpNetwork] = []
+        self.networks: dict[HttpNetwork, None] = {}
         self._session: aiohttp.ClientSession | None = None
         self._apis: GroupApis | None = None
         self._starting = asyncio.Lock()
@@ -213,7 +220,7 @@ class HttpNetworkFactory(RaftNetworkFactory):
         api = ClientApi(raft, access=self.access)
         api.metrics.watch_certificates(self._certificate_expiry)
         api.expiring_certificates = self._expiring_certificates
-        self._apis.add(group, api)
+        self._apis.add(group, api, has_shared=getattr(raft, "has_shared_address", False))
 
     def _expiring_certificates(self) -> list[str]:
         """A phrase for each certificate in use that expires soon or has expired."""
@@ -265,6 +272,13 @@ class HttpNetworkFactory(RaftNetworkFactory):
     async def serve(self, group: str, service: RaftService) -> None:
         """Start listening and serve ``group``. Raises: AddressInUse, also if the group is served already; ConfigError
         if the host is not an address of this machine."""
+        if self._apis is not None:
+            try:
+                await self._apis.settle()
+            except asyncio.CancelledError:
+                if group not in self._endpoint.services:
+                    await self._apis.remove(group)
+                raise
         async with self._starting:
             if group in self._endpoint.services:
                 raise AddressInUse(
@@ -272,18 +286,21 @@ class HttpNetworkFactory(RaftNetworkFactory):
                     hint="shut that node down first, or give this one another group",
                 )
             await self._starting_server.stop()
-            await self.server.start()
-            if self.clients is not self.server:
-                await self.clients.start()
+            with in_group(DEFAULT_GROUP):  # what starts here works for all groups
+                await self._listen()
+        self._endpoint.services[group] = service
+
+    async def _listen(self) -> None:
+        await self.server.start()
+        if self.clients is not self.server:
+            await self.clients.start()
         files = (self._tls, self._clients_tls, self.settings.security.tokens)
         if self._watching is None and any(known is not None for known in files):
             self._watching = asyncio.get_running_loop().create_task(self._watch_files(), name="watch certificates")
-        self._endpoint.services[group] = service
 
     def connect(self, target: NodeId, node: Node, service: RaftService) -> HttpNetwork:
         network = HttpNetwork(self, target, self._peer_address(node.peer), service)
-        self._networks = [known for known in self._networks if not known.is_closed]
-        self._networks.append(network)
+        self.networks[network] = None
         return network
 
     def advertised(self) -> Node:
@@ -313,15 +330,14 @@ class HttpNetworkFactory(RaftNetworkFactory):
 
     async def stop_serving(self, group: str) -> None:
         await self._endpoint.stop(group)
-        if self._apis is not None and self._endpoint.services:  # the API of the last group is closed with the server
-            await self._apis.close(group)
+        if self._apis is not None:
+            await self._apis.remove(group)
 
     async def close(self) -> None:
         async with self._starting:  # a serve that is under way would listen after the close
             self._closed = True
-        for network in self._networks:
+        for network in list(self.networks):
             await network.close()
-        self._networks.clear()
         await self._seeds.close()
         for group in list(self._endpoint.services):
             await self._endpoint.stop(group)

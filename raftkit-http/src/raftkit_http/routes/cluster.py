@@ -5,7 +5,7 @@ from __future__ import annotations
 from aiohttp import web
 from msgspec.structs import replace
 
-from raftkit_core.admin.status import MembershipResult, NodeStatus
+from raftkit_core.admin.status import GroupsStatus, MembershipResult, NodeStatus
 from raftkit_core.errors import BadRequest, NotFound
 from raftkit_core.types.log_id import LogId, parse_log_id
 from raftkit_core.types.membership import AddVoterIds, Node, RemoveNodes, ReplaceAllVoters, SetNodes
@@ -61,6 +61,19 @@ async def get_status(call: Call) -> web.Response:
         expiring_tokens=call.api.access.expiring_tokens(call.caller),
     )
     return success(call.request, "status", status_for(call.caller, status))
+
+
+@route("GET", "/v1/groups", "monitor", "Groups here", light=True, any_group=True, answers={"groups": GroupsStatus})
+async def get_groups(call: Call) -> web.Response:
+    apis = call.api.groups or {call.api.group: call.api}
+    addresses = {
+        node.client_address
+        for api in apis.values()
+        for node_id, node in api.raft.metrics().value.membership.membership.nodes.items()
+        if node_id != api.raft.id
+    }
+    answer = GroupsStatus(groups=sorted(apis), is_shared=bool(call.api.groups), addresses=sorted(addresses))
+    return success(call.request, "groups", answer)
 
 
 @route("GET", "/v1/members", "monitor", "Members", light=True, answers={"members": MembersAnswer})

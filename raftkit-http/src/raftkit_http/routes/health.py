@@ -3,17 +3,24 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 
 from aiohttp import web
+from msgspec.structs import replace
 
-from raftkit_core.errors import Diverged, Fatal, NeedsRejoin, NoSpace, QuorumNotEnough, RaftError, Stopped
+from raftkit_core.admin.status import NodeStatus
+from raftkit_core.errors import Diverged, Fatal, NeedsRejoin, NoSpace, QuorumNotEnough, RaftError, Stopped, from_info
 from raftkit_core.types.soundness import flaws
+from raftkit_core.util.checkpoint import checkpoint
 from raftkit_http.api.envelope import failure, success
+from raftkit_http.api.group_metrics import expose_groups
 from raftkit_http.api.metrics import CONTENT_TYPE, Measured
-from raftkit_http.api.middleware import Call
+from raftkit_http.api.middleware import Call, ClientApi
+from raftkit_http.api.redact import info_for
 from raftkit_http.protocol.schema import HealthAnswer
 from raftkit_http.routes import rights
 from raftkit_http.routes.declare import Routes
+from raftkit_http.server.access import ANYONE
 
 STATUS_SECONDS = 1.0
 """Seconds that ``/metrics`` waits for the node's status. After that it responds without the status gauges."""
@@ -28,14 +35,14 @@ route = Routes()
     "open",
     "Is the node alive",
     any_host=True,
+    any_group=True,
     answers={"health": HealthAnswer},
     about="200 while the node runs; 500 when it has stopped for good, and restarting it may help.",
 )
 async def get_livez(call: Call) -> web.Response:
     """Respond with 200 unless the node has stopped after a fatal error, in which case a restart may help."""
-    problem = fatal_problem(call)
-    if problem is not None:
-        return failure(call.request, problem, caller=call.caller)
+    if (failed := _first_failure(call, fatal_problem)) is not None:
+        return failed
     return success(call.request, "health", HealthAnswer(node=call.raft.id, alive=True))
 
 
@@ -45,53 +52,66 @@ async def get_livez(call: Call) -> web.Response:
     "open",
     "Can it serve now",
     any_host=True,
+    any_group=True,
     answers={"health": HealthAnswer},
     about="200 if a request sent here now can be served: a leader is known and was heard lately. Else 503.",
 )
 async def get_readyz(call: Call) -> web.Response:
     """Respond with 200 if this node can serve a request now, and is sound, so that another node may be stopped."""
-    problem = fatal_problem(call) or readiness_problem(call)
-    if problem is not None:
-        return failure(call.request, problem, caller=call.caller, status=503)
+    if (failed := _first_failure(call, lambda api: fatal_problem(api) or readiness_problem(api), 503)) is not None:
+        return failed
     return success(call.request, "health", HealthAnswer(node=call.raft.id, ready=True))
 
 
-def fatal_problem(call: Call) -> RaftError | None:
-    metrics = call.raft.metrics().value
+def _first_failure(
+    call: Call, check: Callable[[ClientApi], RaftError | None], status: int | None = None
+) -> web.Response | None:
+    """Return the response for the first problem of the groups that ``call`` is about."""
+    for group, api in call.groups.items():
+        if (problem := check(api)) is not None:
+            shown = info_for(call.caller, problem)
+            shown = replace(shown, message=f"group {group}: {shown.message}")
+            return failure(call.request, from_info(shown), caller=ANYONE, status=status)  # redacted above
+    problem = check(call.api)
+    return None if problem is None else failure(call.request, problem, caller=call.caller, status=status)
+
+
+def fatal_problem(api: ClientApi) -> RaftError | None:
+    metrics = api.raft.metrics().value
     if metrics.fatal is not None:
-        return Fatal(f"{call.raft.id} has stopped: {metrics.fatal}", hint="read its log, then restart it")
+        return Fatal(f"{api.raft.id} has stopped: {metrics.fatal}", hint="read its log, then restart it")
     return None
 
 
-def readiness_problem(call: Call) -> RaftError | None:
-    metrics, config = call.raft.metrics().value, call.raft.config
-    if call.api.closing or call.raft.is_stopping or not metrics.running:
-        return Stopped(f"{call.raft.id} is shutting down", hint="ask another node")
-    if (joining := call.raft.joining) is not None:
-        return QuorumNotEnough(f"{call.raft.id} is joining: {joining}", hint="see: raftkit autopilot show")
+def readiness_problem(api: ClientApi) -> RaftError | None:
+    metrics, config = api.raft.metrics().value, api.raft.config
+    if api.closing or api.raft.is_stopping or not metrics.running:
+        return Stopped(f"{api.raft.id} is shutting down", hint="ask another node")
+    if (joining := api.raft.joining) is not None:
+        return QuorumNotEnough(f"{api.raft.id} is joining: {joining}", hint="see: raftkit autopilot show")
     if metrics.needs_rejoin is not None:
-        return NeedsRejoin(f"{call.raft.id} must rejoin: {metrics.needs_rejoin}")
+        return NeedsRejoin(f"{api.raft.id} must rejoin: {metrics.needs_rejoin}")
     try:
-        call.raft.check_readable()
+        api.raft.check_readable()
     except RaftError as error:
         return error
     if metrics.current_leader is None:
-        return QuorumNotEnough(f"{call.raft.id} knows no leader", hint="see: raftkit status")
+        return QuorumNotEnough(f"{api.raft.id} knows no leader", hint="see: raftkit status")
     acked_ms = metrics.millis_since_quorum_ack
-    if metrics.current_leader == call.raft.id and acked_ms is not None and acked_ms > config.leader_lease_ms:
+    if metrics.current_leader == api.raft.id and acked_ms is not None and acked_ms > config.leader_lease_ms:
         return QuorumNotEnough(
-            f"{call.raft.id} leads, but a quorum was last heard {acked_ms} ms ago", hint="see: raftkit status"
+            f"{api.raft.id} leads, but a quorum was last heard {acked_ms} ms ago", hint="see: raftkit status"
         )
     age_ms = metrics.millis_since_leader_contact
-    if metrics.current_leader != call.raft.id and (age_ms is None or age_ms > config.election_timeout_max_ms):
+    if metrics.current_leader != api.raft.id and (age_ms is None or age_ms > config.election_timeout_max_ms):
         heard = "has not been heard since this node started" if age_ms is None else f"was last heard {age_ms} ms ago"
         return QuorumNotEnough(f"the leader {metrics.current_leader} {heard}", hint="see: raftkit status")
     try:
-        call.raft.check_has_state()
+        api.raft.check_has_state()
     except RaftError as error:
         return error
-    for flaw in flaws(call.raft.vitals()):
-        return _FLAW_ERRORS.get(flaw.kind, QuorumNotEnough)(f"{call.raft.id} {flaw.text}", hint="see: raftkit status")
+    for flaw in flaws(api.raft.vitals()):
+        return _FLAW_ERRORS.get(flaw.kind, QuorumNotEnough)(f"{api.raft.id} {flaw.text}", hint="see: raftkit status")
     return None
 
 
@@ -102,16 +122,29 @@ def readiness_problem(call: Call) -> RaftError | None:
     "Prometheus metrics",
     light=True,
     any_host=True,
+    any_group=True,
     media="text/plain",
     about="Each comes with its meaning.",
 )
 async def get_metrics(call: Call) -> web.Response:
     rights.require_unrestricted(call, "the metrics of the node")
+    if groups := call.groups:
+        measured = await asyncio.gather(*map(_measure, groups.values()))
+        for api, each in zip(groups.values(), measured, strict=True):
+            api.metrics.update(*each)
+        body = await expose_groups({group: api.metrics.registry for group, api in groups.items()})
+    else:
+        body = call.api.metrics.expose(*await _measure(call.api))
+    return web.Response(body=body, headers={"Content-Type": CONTENT_TYPE})
+
+
+async def _measure(api: ClientApi) -> tuple[NodeStatus | None, Measured]:
+    await checkpoint(1 / 4, line="metrics")
     try:
         async with asyncio.timeout(STATUS_SECONDS):
-            status = await call.raft.status()
+            status = await api.raft.status()
     except (RaftError, TimeoutError):
         status = None
-    raft = call.raft
-    own = Measured(raft.counters(), raft.stats(), raft.is_storage_stalled, len(call.api.watches), raft.session_count)
-    return web.Response(body=call.api.metrics.expose(status, own), headers={"Content-Type": CONTENT_TYPE})
+    raft = api.raft
+    own = Measured(raft.counters(), raft.stats(), raft.is_storage_stalled, len(api.watches), raft.session_count)
+    return status, own

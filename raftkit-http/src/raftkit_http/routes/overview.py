@@ -14,6 +14,7 @@ from raftkit_core.admin.health import ClusterStatus, contact_ms, lag_entries, ne
 from raftkit_core.admin.status import MemberStatus, NodeReport, NodeStatus, PlacesStatus
 from raftkit_core.errors import BadRequest
 from raftkit_core.types.ids import is_node_id
+from raftkit_core.util.groups import advice_for
 from raftkit_http.api.envelope import success
 from raftkit_http.api.middleware import Call
 from raftkit_http.api.redact import events_for, report_for
@@ -113,7 +114,7 @@ def cluster_answer(asked: str, reports: list[NodeReport], places: PlacesStatus |
         cluster_id=own.cluster_id,
         state=state,
         verdict=sentence,
-        next_step=next_step(survey),
+        next_step=advice_for(own.group, next_step(survey) or "") or None,
         leader=survey.leader,
         term=survey.term,
         joint=survey.is_joint,

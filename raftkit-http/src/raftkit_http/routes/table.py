@@ -12,7 +12,7 @@ from aiohttp import hdrs, web
 from raftkit_core.errors import BadRequest, NotFound
 from raftkit_core.types.ids import DEFAULT_GROUP
 from raftkit_http.api.envelope import failure, success
-from raftkit_http.api.groups import GroupApis
+from raftkit_http.api.groups import GroupApis, name_group
 from raftkit_http.api.middleware import ApiLimits, Call, ClientApi, Route
 from raftkit_http.api.openapi import document, path_of, with_methods
 from raftkit_http.protocol.printable import quoted
@@ -63,7 +63,7 @@ def cluster_routes() -> list[Route]:
     return [*cluster.route, *overview.route, *autopilot.route, *snapshot_file.route]
 
 
-@route("GET", "/v1", "open", "This list", answers={"index": IndexAnswer})
+@route("GET", "/v1", "open", "This list", any_group=True, answers={"index": IndexAnswer})
 async def get_index(call: Call) -> web.Response:
     listed = [
         RouteAnswer(method=route.method, path=path_of(route), summary=route.summary, role=route.role)
@@ -117,7 +117,7 @@ async def no_such_route(call: Call) -> web.Response:
 
 def served_routes(more_routes: Sequence[Route] = ()) -> list[Route]:
     """The routes and ``more_routes``, followed by a catch-all route for unknown paths."""
-    catch_all = Route(method="*", path=EVERYTHING_ELSE, role="open", summary="", handler=no_such_route)
+    catch_all = Route(method="*", path=EVERYTHING_ELSE, role="open", summary="", handler=no_such_route, any_group=True)
     return [*routes(), *more_routes, catch_all]
 
 
@@ -131,7 +131,7 @@ def attach(
 ) -> ClientApi:
     """Add the client API of ``raft`` to ``server``, which must not have started. Closing the server closes the API."""
     api = ClientApi(raft, limits, access)
-    attach_groups(server).add(DEFAULT_GROUP, api)
+    attach_groups(server).add(getattr(raft, "group", DEFAULT_GROUP), api)
     return api
 
 
@@ -139,5 +139,6 @@ def attach_groups(server: HttpServer, more_routes: Sequence[Route] = ()) -> Grou
     """As :func:`attach`, for the APIs of several groups, which are added later. ``more_routes`` are served too."""
     apis = GroupApis(served_routes(more_routes))
     server.add_routes(apis.route_defs())
+    server.app.on_response_prepare.append(name_group)
     server.on_close(apis.close)
     return apis

@@ -39,7 +39,7 @@ def _hash(text: str) -> str:
     return f"sha256-{base64.b64encode(hashlib.sha256(text.encode()).digest()).decode()}"
 
 
-@route("GET", "/ui", "open", "The cluster as a page", light=True, media="text/html")
+@route("GET", "/ui", "open", "The cluster as a page", query=("group",), light=True, any_group=True, media="text/html")
 async def get_ui(call: Call) -> web.Response:
     body, policy = page()
     return web.Response(

@@ -51,7 +51,8 @@ function bytes(size) {
 // --- state ----------------------------------------------------------------------------------------------------------
 
 const known = {colours: new Map(), cards: new Map(), lastEvent: new Map(), reached: new Map(), events: [], samples: [],
-  cluster: null, heardAt: 0, paused: false, wanted: "", lines: ""};
+  cluster: null, heardAt: 0, paused: false, wanted: "", lines: "", groups: "",
+  group: encodeURIComponent(new URLSearchParams(location.search).get("group") || "")};
 
 function colourOf(id) {
   if (!known.colours.has(id)) known.colours.set(id, `var(--s${known.colours.size % 7})`);
@@ -68,11 +69,26 @@ async function ask() {
   const stop = new AbortController();
   const timer = setTimeout(() => stop.abort(), TIMEOUT_MS);
   try {
+    await chooseGroup(headers, stop.signal);
+    if (known.group) headers["Raftkit-Group"] = known.group;
     const url = `v1/cluster?timeout_ms=4000${after ? `&events_after=${encodeURIComponent(after)}` : ""}`;
     const response = await fetch(url, {headers, signal: stop.signal, cache: "no-store", redirect: "error"});
     const answer = await response.json();
     return {status: response.status, answer};
   } finally { clearTimeout(timer); }
+}
+
+// Offers the groups of a shared address. Names are percent-encoded, as in the header and in the URL.
+async function chooseGroup(headers, signal) {
+  const answer = await (await fetch("v1/groups", {headers, signal, cache: "no-store", redirect: "error"})).json();
+  if (!answer.ok || !answer.data.is_shared) return;
+  const names = answer.data.groups.map(encodeURIComponent);
+  known.group ||= names.includes("default") ? "default" : names[0];
+  if (known.groups === String(names)) return;
+  known.groups = String(names);
+  $("group").replaceChildren(...names.map((value) => make("option", {value, text: decodeURIComponent(value)})));
+  $("group").value = known.group;
+  $("group").hidden = false;
 }
 
 async function turn() {
@@ -174,7 +190,7 @@ function pulse(state, text) { $("pulse").dataset.state = state; say($("pulse-tex
 function pageOf(node) {
   try {
     const url = new URL(node.node.client || node.node.peer);
-    return url.protocol === "http:" || url.protocol === "https:" ? `${url.origin}/ui` : null;
+    return url.protocol === "http:" || url.protocol === "https:" ? `${url.origin}/ui${known.group && `?group=${known.group}`}` : null;
   } catch (error) { return null; }
 }
 
@@ -519,6 +535,7 @@ $("pause").addEventListener("click", () => {
   $("pause").setAttribute("aria-pressed", String(known.paused));
   if (known.paused) pulse("wait", "paused");
 });
+$("group").addEventListener("change", () => { location.search = `group=${$("group").value}`; });
 $("event-node").addEventListener("change", showEvents);
 new ResizeObserver(() => charts()).observe($("lag-chart"));
 turn();

@@ -1,0 +1,210 @@
+"""Which group a request reaches, and what an address says about its groups."""
+
+import asyncio
+import gc
+import logging
+import threading
+import weakref
+from contextlib import AsyncExitStack, asynccontextmanager
+
+import aiohttp
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
+from grouped import opening
+from prometheus_client.parser import text_string_to_metric_families
+from tills import Till
+
+from raftkit_core import Node, open_raft
+from raftkit_core.admin.tokens import new_token
+from raftkit_core.errors import Fatal, IdentityError, NotFound, Stopped, Unreachable
+from raftkit_core.testing.ports import free_urls
+from raftkit_core.types.security import Security
+from raftkit_core.util.groups import advice_for
+from raftkit_http import Client, SyncClient
+from raftkit_http.api.envelope import failure
+from raftkit_http.client.base import HttpClusterClient
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def urls():
+    return free_urls(1)
+
+
+@pytest.fixture
+def led(tmp_path, urls):
+    @asynccontextmanager
+    async def running(group, **options):
+        async with await opening(tmp_path, urls, group, initial_cluster=None, **options) as raft:
+            if raft.is_pristine:
+                await raft.initialize({"n1": Node(urls[0])})
+            await raft.wait(30).any_leader()
+            await raft.ensure_linearizable()
+            yield raft
+
+    return running
+
+
+async def get(urls, path, group=None):
+    async with aiohttp.request("GET", urls[0] + path, headers={"Raftkit-Group": group} if group else {}) as response:
+        return response.status, await response.text()
+
+
+async def keys(raft):
+    return [each.key for each in await raft.kv_list("")]
+
+
+async def test_a_group_that_was_always_alone_serves_clients_that_name_none(led, urls):
+    for key in "ab":
+        async with led("east") as east, Client(urls) as client:
+            await client.kv_put(key, b"")
+            assert key in await keys(east)
+
+
+@pytest.mark.parametrize("order", [("audit", "default"), ("default", "audit"), ("audit", "stock")])
+async def test_a_group_that_has_shared_its_address_never_stands_in_for_default(led, urls, order):
+    async with led(order[0]), led(order[1]):
+        pass
+    async with led("audit") as audit, Client(urls, timeout=0.5) as client:
+        with pytest.raises(Unreachable, match="'default' is not open at this node, which serves audit") as refused:
+            await client.kv_put("k", b"")
+        assert refused.value.outcome == "not_applied"
+        assert await keys(audit) == []
+
+
+@pytest.mark.parametrize("kind", [Client, HttpClusterClient])
+async def test_a_client_keeps_to_the_group_that_it_first_reached(led, urls, kind):
+    async with kind(urls, discover=False) as client:
+        async with led("größe"):
+            await client.kv_put("a", b"")
+        async with led("default") as default, led("größe") as first:
+            await client.kv_get("a")
+            await client.kv_put("b", b"")
+            assert (await keys(first), await keys(default)) == (["a", "b"], [])
+
+
+async def test_no_client_settles_on_a_group_without_data(tmp_path, led, urls):
+    async with opening(tmp_path, urls, "audit", initial_cluster=None), Client(urls) as client:
+        assert (await client.status()).group == "audit"
+        with pytest.raises(Unreachable, match="belongs to no cluster yet"):
+            await client.kv_put("k", b"", timeout=0.5)
+        async with led("default") as default:
+            await client.kv_put("k", b"")
+            assert await keys(default) == ["k"]
+
+
+@pytest.mark.parametrize("is_old", [False, True])
+async def test_writes_locks_and_watches_pass_a_node_without_their_group(tmp_path, led, urls, is_old):
+    async def as_0_1_15(request: web.Request):
+        return failure(request, NotFound("no group 'west' is served here"))
+
+    other = free_urls(1)
+    async with led("west"), opening(tmp_path, other, "east"), RawTestServer(as_0_1_15) as old:
+        endpoints = [f"http://127.0.0.1:{old.port}" if is_old else other[0], *urls]
+        async with Client(endpoints, group="west") as client:
+            written = await client.kv_put("k", b"")
+        async with Client(endpoints, group="west") as client, client.lock("l"):
+            pass
+        async with Client(endpoints, group="west") as client:
+            watch = client.watch("", written.revision)
+            assert (await anext(watch)).key == "k"
+            await watch.aclose()
+
+
+async def test_probes_speak_for_all_groups_and_hide_the_cause_from_strangers(tmp_path, led, urls):
+    new_token(tmp_path / "tokens", "ops", "admin")
+    security = Security(tokens=tmp_path / "tokens")
+    async with led("east", security=security):
+        async with led("west", security=security) as west:
+            assert [(await get(urls, path))[0] for path in ("/livez", "/readyz", "/ui", "/v1")] == [200] * 4
+            assert [(await get(urls, path))[0] for path in ("/metrics", "/v1/groups", "/v1/status")] == [401] * 3
+            west.fail(OSError("private"))
+            await west.stopped()
+            for path, expected in (("/livez", 500), ("/readyz", 503)):
+                status, text = await get(urls, path)
+                assert (status, "group west" in text, "private" in text) == (expected, True, False)
+                assert (await get(urls, path, "east"))[0] == 200
+        assert (await get(urls, "/readyz"))[0] == 200
+
+
+async def test_the_metrics_of_a_shared_address_have_the_label_group(led, urls):
+    odd = 'a "b" {c}\\'
+    async with led("east"), led(odd) as other:
+        await other.kv_put("k", b"")
+        families = list(text_string_to_metric_families((await get(urls, "/metrics"))[1]))
+        assert "group=" not in (await get(urls, "/metrics", "east"))[1]
+    samples = {family.name: family.samples for family in families}
+    assert len(samples) == len(families)
+    assert {each.labels["group"]: each.value for each in samples["raftkit_proposals_committed"]} == {"east": 0, odd: 1}
+    assert {each.labels["group"] for each in samples["raftkit_cluster_info"]} == {"east", odd}
+    assert [each.labels for each in samples["process_open_fds"]] == [{}]
+
+
+async def test_logs_and_errors_name_the_group(tmp_path, led, urls, caplog):
+    caplog.set_level(logging.INFO)
+    async with led("east"), led("default"), led("100%") as last:
+        for group in ("100%", "default"):
+            async with Client(urls, group=group) as client:
+                await client.trigger_snapshot()
+        last.fail(OSError("broken"))
+        with pytest.raises(Fatal, match="of group 100% has stopped"):
+            await last.kv_put("k", b"")
+    assert [text.partition("node")[0] for text in caplog.messages if "is leader" in text] == [
+        "group east: ",
+        "",
+        "group 100%: ",
+    ]
+    assert [text.partition("anyone")[0] for text in caplog.messages if "anyone" in text] == ["group 100%: ", ""]
+    assert "group 100%: node n1 stopped: broken" in caplog.messages
+    with pytest.raises(IdentityError, match="while starting the group east"):
+        await opening(tmp_path, urls, "east", state_machine=Till)
+
+
+def test_advice_names_the_group_once_and_only_in_commands():
+    text = "an older raftkit runs; raftkit member rejoin n1; raftkit status --group b"
+    assert advice_for("a b", text) == text.replace("raftkit member", "raftkit --group 'a b' member")
+    assert advice_for("a", advice_for("a", text)) == advice_for("a", text)
+
+
+async def test_a_closed_group_of_several_nodes_is_freed(tmp_path):
+    urls = free_urls(2)
+
+    async def use(group, stack):
+        rafts = [
+            await stack.enter_async_context(opening(tmp_path, urls, group, node, state_machine=Till))
+            for node in ("n1", "n2")
+        ]
+        async with Client(urls, group=group, timeout=30) as client:
+            await Till(client).sell()
+        return [weakref.ref(raft.machine) for raft in rafts]
+
+    async with AsyncExitStack() as lasting:
+        async with AsyncExitStack() as passing:
+            machines = await use("first", passing)
+            await use("lasting", lasting)
+            machines += await use("last", passing)
+        async with asyncio.timeout(15):
+            while any(machine() for machine in machines):
+                await asyncio.sleep(0.5)
+                gc.collect()
+
+
+def test_blocking_nodes_share_an_address_and_close_in_any_order(tmp_path, urls):
+    file = tmp_path / "west.toml"
+    file.write_text(f'[node]\nid = "n1"\ngroup = "west"\ndata_dir = "west"\n[network]\nurl = "{urls[0]}"\n')
+    before = set(threading.enumerate())
+    with opening(tmp_path, urls, "east") as east, open_raft(config_file=file) as west:
+        west.initialize({"n1": Node(urls[0])})
+        east.kv_put("east", b"", timeout=30)
+        east.shutdown()
+        with pytest.raises(Stopped):
+            east.kv_get("east")
+        with pytest.raises(IdentityError):
+            opening(tmp_path, urls, "east", state_machine=Till).result()
+        with SyncClient(urls, group="west", timeout=30) as client:
+            for key in "abc":
+                client.kv_put(key, b"")
+        assert [each.key for each in west.kv_list("")] == list("abc")
+    assert "raftkit-node" not in {thread.name for thread in set(threading.enumerate()) - before}
