@@ -175,6 +175,9 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     history_bytes: int = 0
     """About this many bytes of commands stay in the log although a snapshot covers them, so that ``raftkit snapshot
     rewind`` can go back. A node that runs short of disk space deletes them."""
+    freeze_gc: bool = False
+    """Exclude the survivors of a slow garbage collection from later ones, so that pauses do not grow with the state.
+    This affects the whole process. In ``raftkit node run`` the default is true."""
 
     def __post_init__(self) -> None:
         for name in _POSITIVE:
@@ -197,6 +200,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
             "enable_heartbeat",
             "enable_elect",
             "hold_levels",
+            "freeze_gc",
         ):
             if type(getattr(self, name)) is not bool:
                 raise ConfigError(f"{name} must be true or false, not {getattr(self, name)!r}")

@@ -82,7 +82,8 @@ class NodeSettings:
         settings.group = invocation.out.group = invocation.group or file.group or DEFAULT_GROUP
         if flags["etcd_api"]:
             settings.network = with_etcd_api(settings.network)
-        settings.config = file.config({} if flags["cluster"] is None else {"cluster": flags["cluster"]})
+        cluster = {} if flags["cluster"] is None else {"cluster": flags["cluster"]}
+        settings.config = file.config({"freeze_gc": file.raft.get("freeze_gc", True), **cluster})
         settings.snapshots, settings.services = file.snapshots, file.services
         settings.security = _security(file.security, flags)
         settings.initial_cluster = file.initial_cluster

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Sequence
 from contextlib import AsyncExitStack, suppress
 from inspect import iscoroutinefunction
+from random import Random
 from typing import NamedTuple
 from weakref import WeakValueDictionary
 
@@ -43,6 +44,7 @@ from raftkit_core.services.writes import Envelopes, HeldSessions, Writes
 from raftkit_core.sessions.client import WRITE_TIMEOUT
 from raftkit_core.system.outcomes import HashingMachine
 from raftkit_core.types.log_id import index_of
+from raftkit_core.util.collector import COLLECTOR
 from raftkit_core.util.timeouts import CLOSE_SECONDS, bounded
 
 
@@ -108,6 +110,8 @@ def build_services(
     lock_calls = LocalLockCalls(locks, forwarder, held_sessions, WRITE_TIMEOUT)
     held_locks = LockKeeper(lock_calls, timeout=WRITE_TIMEOUT, ttl=lock_ttl)
     watched = WatchedQueries(core, machine, reads) if isinstance(machine, HashingMachine) else None
+    if core.config.freeze_gc:
+        host.run(lambda: _sweep_frozen_objects(core, members, network), "sweep")
     for service in further:
         if iscoroutinefunction(checked(service)):
             raise PluginError(f"{service!r} is no service", hint="pass a class, or a function without async")
@@ -118,6 +122,8 @@ def build_services(
     )
 
 
+SWEEP_SECONDS = 3600.0
+"""About how often a node with ``freeze_gc`` checks whether the frozen objects need a collection."""
 ANSWER_SECONDS = 0.01
 """How often a stopping node checks whether all callers have their response."""
 HANDOVERS_MAX = 12
@@ -155,6 +161,18 @@ async def close_node(parts: NodeParts, adapters: Adapters, services: Services, c
     await bounded(parts.identity.close(), CLOSE_SECONDS, f"{node}: its identity")
     await bounded(adapters.storage.close(), CLOSE_SECONDS, f"{node}: its log")
     await services.confirmation.close()
+    COLLECTOR.detach(adapters)
+
+
+async def _sweep_frozen_objects(core: RaftCore, members: MembershipChanges, network: object) -> None:
+    """Free frozen garbage. Nodes do so at different times, and a leader hands over first, because the pause is long."""
+    random = Random(core.engine.config.id)
+    while True:
+        await asyncio.sleep(SWEEP_SECONDS * random.uniform(0.5, 1.5))
+        if COLLECTOR.is_sweep_due:
+            if await _transfer_leadership(core, members, network):
+                await asyncio.sleep(core.config.election_timeout_max_ms / 1000)  # clients move to the new leader
+            COLLECTOR.sweep_if_due()
 
 
 async def _transfer_leadership(core: RaftCore, members: MembershipChanges, network: object) -> bool:
