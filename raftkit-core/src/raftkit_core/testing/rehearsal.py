@@ -308,6 +308,9 @@ class _OrderedState(State):
         lent = super().lend(shape, value)
         return lent if lent is value else self._with_order(lent)
 
+    def copier(self, shape: Shape) -> None:
+        return None
+
     def _with_order(self, value: Any) -> Any:
         kind: Any = type(value)
         if kind is set:

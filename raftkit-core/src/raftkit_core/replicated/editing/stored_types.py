@@ -14,7 +14,7 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from enum import Enum
 from functools import cache
-from itertools import chain, groupby, repeat
+from itertools import chain, groupby
 from typing import Any
 from zlib import crc32
 
@@ -29,8 +29,8 @@ from raftkit_core.replicated.encoding.readers import Reader, constant_defaults
 from raftkit_core.replicated.encoding.records import record_of, record_type, records_in
 from raftkit_core.replicated.encoding.rules import Rules
 from raftkit_core.replicated.encoding.values import (
+    ATOMS,
     ENCODING_ERRORS,
-    PLAIN,
     EncodedDefaults,
     canonical,
     children,
@@ -74,14 +74,14 @@ class StoredTypes:
         while level:  # objects of one class are handled together, which is several times as fast as ``objects_in``
             inner: list[Any] = []
             for kind, group in groupby(level, type):
-                found = [] if kind in PLAIN else [each for each in group if id(each) not in seen]
+                found = [each for each in group if id(each) not in seen]
                 seen.update(map(id, found))
                 inner += _objects_below(kind, found)
                 for name in self._class_defaults.get(kind, ()):
                     for each in found:
                         if name not in getattr(each, "__dict__", (name,)):
                             vars(each)[name] = getattr(each, name)
-            level = inner
+            level = [each for each in inner if type(each) not in ATOMS]
 
     def check(self, recorded: Mapping[str, str]) -> None:
         """Raises: LevelMismatch unless this class has the ``recorded`` types, and otherwise only harmless additions."""
@@ -192,7 +192,7 @@ def _objects_below(kind: type, objects: list[Any]) -> Iterable[Any]:
     if issubclass(kind, dict | list | tuple | deque):  # iterating over a deque of the state would copy its items
         return chain.from_iterable(map(deque.__iter__ if issubclass(kind, deque) else children, objects))
     names = () if (record := record_type(kind)) is None else record.child_names
-    return chain.from_iterable(map(getattr, objects, repeat(name), repeat(None)) for name in names)
+    return [getattr(each, name, None) for name in names for each in objects]
 
 
 def _check_key(place: str, info: Any) -> None:

@@ -7,6 +7,7 @@
 - ``values`` walks through nested values, compares them and backs them up.
 - ``stored_form`` writes a value as it is stored; ``readers`` reads it, and decides when validators run.
 - ``copying`` decides for a declared type whether its values are shared, copied or tracked, and makes the copies.
+- ``copier`` copies a value that has exactly its declared types, which saves encoding and decoding it.
 - ``round_trip`` finds data that a command has written and that storing would lose.
 - ``nondeterminism`` recognises calls that read the clock, draw random numbers or do I/O.
 - ``refusals`` carries a method's exception to its caller.

@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 from collections import defaultdict, deque
 from collections.abc import Callable, Hashable, Iterable
+from contextlib import suppress
 from functools import cached_property, partial
 from typing import Any
 
@@ -13,12 +14,15 @@ from msgspec import inspect
 
 from raftkit_core.replicated.encoding import readers, stored_form
 from raftkit_core.replicated.encoding.annotations import class_of
+from raftkit_core.replicated.encoding.copier import INEXACT, Copiers
+from raftkit_core.replicated.encoding.copier import plain_types as plain_types
 from raftkit_core.replicated.encoding.datatypes import (
     ADDED_TYPES,
     SCALARS,
     DefaultDictType,
     DequeType,
     MappingType,
+    ModelType,
     check_length,
     contains,
     decode,
@@ -29,11 +33,11 @@ from raftkit_core.replicated.encoding.datatypes import (
     python_type,
     types_in,
 )
-from raftkit_core.replicated.encoding.models import Unread, is_model
-from raftkit_core.replicated.encoding.records import record_of, records_in
+from raftkit_core.replicated.encoding.models import Unread, is_model, runs_python, validated
+from raftkit_core.replicated.encoding.records import Copy, record_of, records_in
 from raftkit_core.replicated.encoding.round_trip import Losses
 from raftkit_core.replicated.encoding.rules import Rules
-from raftkit_core.replicated.encoding.values import PLAIN, canonical, encode, objects_in
+from raftkit_core.replicated.encoding.values import canonical, encode, objects_in
 from raftkit_core.state_machine.nesting import MAX_COMMAND_DEPTH, is_deeper, with_stack_headroom
 
 TRACKED_DEPTH = 8
@@ -68,10 +72,14 @@ class Shape:
         self.plain_types = plain_types(info)
         self.is_immutable = is_immutable(info)
         self._is_declared_frozen = _is_frozen(info, rules)
+        self._records = [each.kind for each in records]
         self._models = [each.kind for each in records if each.is_model]
+        is_model_type = isinstance(info, ModelType)
+        self._is_one_model = is_model_type and not any(contains(field.type, ModelType) for field in info.fields)
         self.is_compared_as_copy = rules is Rules.ON_LEADER and any(each.has_private_attributes for each in records)
         """Whether a bare value differs from an equal complete one, because pydantic compares private attributes."""
-        self.has_code = self._reader is not None or any(each.has_post_init for each in records)
+        self.has_post_init = any(each.has_post_init for each in records)
+        self.has_code = self._reader is not None or self.has_post_init
         """Whether records in the type have code that ``Losses`` must reckon with."""
         is_list = [type(each) for each in members] == [inspect.ListType]
         self._has_immutable_items = is_list and is_immutable(members[0].item_type)
@@ -86,6 +94,8 @@ class Shape:
             self.default_factory = empty_maker(mapping.value_type)
         is_subclass = mapping is None and isinstance(first, dict) and type(first) not in (dict, defaultdict)
         self._subclass = first if is_subclass else None
+        self._has_copier = rules >= Rules.EXACT and not is_subclass and all(each.has_only_fields for each in records)
+        self._is_codec_faster = not self._models and (not records or contains(info, inspect.AnyType))
         self.has_length_limit = any(limits_of(each) for each in members)
         self.tracked: dict[type, Entries] = {}
         """The classes (``dict``, ``set``, ``deque`` …) whose change-tracking form can store a value of this type, each
@@ -111,6 +121,20 @@ class Shape:
         """Whether queries may read values of this type without a copy. That holds for immutable types, including frozen
         records, although ``object.__setattr__`` can still change those."""
         return self._is_declared_frozen and readers.irregular_models.isdisjoint(self._models)
+
+    @cached_property
+    def _copy_checked(self) -> Copy:
+        return Copiers().of(self.info)
+
+    @cached_property
+    def _copy_committed(self) -> Copy:
+        return Copiers(committed=True).of(self.info)
+
+    def copier(self) -> Copy | None:
+        """Return a function that does the work of :meth:`copy` or raises one of INEXACT; None if there is none."""
+        if not self._has_copier or self._is_codec_faster:
+            return None
+        return self._copy_committed if readers.irregular_models.isdisjoint(self._records) else self._copy_checked
 
     def _with_defaults(self, value: Any) -> Any:
         """Give a decoded ``defaultdict``, and those directly in it, the defaults of the initial value."""
@@ -156,6 +180,7 @@ class Shape:
             data = msgspec.msgpack.decode(encoded)
             if self.has_added_types or _member_for(self.info, data) is None:
                 raise
+            readers.irregular_models.update(self._records)
             return _decode_leniently(self.info, data), str(error)
 
     def copy(self, value: Any, *, is_for_query: bool) -> Any:
@@ -164,6 +189,11 @@ class Shape:
         shares_items = self._has_frozen_items if is_for_query else self._has_immutable_items
         if shares_items and type(value) is list and readers.irregular_models.isdisjoint(self._models):
             return value.copy()
+        if (is_for_query or self.rules is Rules.ON_LEADER) and (copier := self.copier()) is not None:
+            try:
+                return copier(value)
+            except INEXACT:
+                pass
         try:
             value = self._decode(encode(value) if self._reader is None else stored_form.encode(value))
         except msgspec.ValidationError:
@@ -189,6 +219,11 @@ class Shape:
         if is_deeper(encoded, MAX_COMMAND_DEPTH):
             raise ValueError(f"it is nested deeper than {MAX_COMMAND_DEPTH} levels")
         is_same = self._reader is not None and before is not None and self.encode(before) == encoded
+        if self._has_copier and self.rules is Rules.ON_LEADER:
+            with suppress(*INEXACT):
+                copied = self._copy_checked(value)
+                if is_same or not self._models or self._is_valid(copied, losses):
+                    return before if is_same else copied, len(encoded)
         try:
             if self._reader is None:
                 restored = self._decode(encoded)
@@ -208,6 +243,19 @@ class Shape:
         if self._bare_reader is not None:
             restored = before if is_same else with_stack_headroom(self._bare_reader.read, self.encode(restored))
         return restored, len(encoded)
+
+    def _is_valid(self, value: Any, losses: Losses) -> bool:
+        """Whether validation accepts the new models in ``value``, and changes nothing in them."""
+        spare = self._copy_checked(value) if any(map(runs_python, self._models)) else value
+        for each in [spare] if self._is_one_model else objects_in(spare, {}):
+            if type(each) in self._models and (spare is value or losses.is_new(each)):
+                fields = self.encode(vars(each))
+                try:
+                    if self.encode(vars(validated(each, lambda error: False))) != fields:
+                        return False
+                except Exception:  # the round trip reports or excuses it
+                    return False
+        return True
 
 
 class Entries:
@@ -281,13 +329,6 @@ def _bare(info: Any) -> Shape:
 
 def is_immutable(info: Any) -> bool:
     return all(isinstance(each, _IMMUTABLE) for each in types_in(info))
-
-
-def plain_types(info: Any) -> frozenset[type]:
-    """Return the plain types (None, bool, int, float, str, bytes) that the type ``info`` allows without limits. For
-    ``int | None``, these are int and NoneType."""
-    kinds = (SCALARS.get(type(each), object) for each in members_of(info) if not limits_of(each))
-    return frozenset(kind for kind in kinds if kind in PLAIN)
 
 
 def _is_frozen(info: Any, rules: Rules) -> bool:

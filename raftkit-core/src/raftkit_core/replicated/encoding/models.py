@@ -32,7 +32,7 @@ _STORED_AS: dict[str, type] = {
 def is_model(kind: Any) -> bool:
     base = getattr(sys.modules.get("pydantic.main"), "BaseModel", None)
     # The models of pydantic before 2.10 lack __pydantic_fields__. They count as unknown types.
-    return isinstance(kind, type) and issubclass(kind, base or ()) and hasattr(kind, "__pydantic_fields__")
+    return isinstance(kind, type) and base in kind.__mro__ and hasattr(kind, "__pydantic_fields__")
 
 
 class ModelUnion(type):
@@ -108,10 +108,19 @@ def has_validators(kind: Any) -> bool:
     return bool(decorators.model_validators or decorators.field_validators or kind.__pydantic_post_init__)
 
 
+@cache
+def runs_python(kind: Any) -> bool:
+    """Whether validation may call any function, also one in ``Annotated`` or in a nested model."""
+    schema = repr(kind.__pydantic_core_schema__)
+    return any(each in schema for each in ("'function-", "'post_init'", "'custom_init': True"))
+
+
 def data_of(model: Any, *, with_unset: bool) -> dict[str, Any]:
     """Return the fields of ``model`` by name. Unless ``with_unset``, leave out those that were never set and still have
     their default, so that they are still unset after decoding."""
     values, given = vars(model), model.__pydantic_fields_set__
+    if with_unset and list(values) == list(type(model).__pydantic_fields__):
+        return values | (model.__pydantic_extra__ or {})
     data = {
         name: values[name]
         for name, field in type(model).__pydantic_fields__.items()

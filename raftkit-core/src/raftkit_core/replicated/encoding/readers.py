@@ -22,6 +22,7 @@ from msgspec import Raw, ValidationError, inspect
 
 from raftkit_core.replicated.encoding import datatypes, models
 from raftkit_core.replicated.encoding.annotations import class_of
+from raftkit_core.replicated.encoding.copier import plain_types
 from raftkit_core.replicated.encoding.datatypes import (
     DequeType,
     MappingType,
@@ -440,6 +441,14 @@ class _Model(_Record):
             with suppress(*ENCODING_ERRORS):  # most likely it has no default
                 self._defaults[field.name] = Raw(encode(field.default)), classes_in(field.default)
         self._has_choices = {field.name for field in info.fields if _has_choices(field.type)}
+        self._names = [field.name for field in info.fields]
+        self._others = [at for at, field in enumerate(info.fields) if not _is_simple(field)]
+        self._with_classes = {field.name for field in info.fields if not _are_all(field.type, _UNMARKED)}
+        types = [Raw if at in self._others else python_type(field.type) for at, field in enumerate(info.fields)]
+        names = {f"f{at}": name for at, name in enumerate([*self._names, MARK])}
+        fields = list(zip(names, [*types, Mark], strict=True))
+        struct = msgspec.defstruct("Fields", fields, rename=names, forbid_unknown_fields=True)
+        self._decode_simple = datatypes.decoder(struct).decode
 
     def read(self, encoded: Raw, classes: Classes, reading: Reading) -> Any:
         is_validated = (reading is STORED or not reading.is_stored) and self._rules < Rules.ON_LEADER
@@ -464,12 +473,11 @@ class _Model(_Record):
         return record
 
     def build(self, encoded: Raw, classes: Classes, reading: Reading) -> Any:
-        parts = _by_name(encoded)
-        mark = _mark_of(parts.pop(MARK)) if MARK in parts else _NO_MARK
-        given = parts.keys() - mark.unset
-        values, missing = dict[str, Any](), []
+        values, parts, mark, positions = self._split(encoded, reading)
+        given, missing = (values or parts).keys() - mark.unset, []
         misread: dict[str, tuple[Raw, Exception | None]] = {}
-        for field, read in zip(self.info.fields, self.readers, strict=True):
+        for at in positions:
+            field, read = self.info.fields[at], self.readers[at]
             name = field.name
             if (part := parts.pop(name, None)) is None:
                 missing.append(field)
@@ -503,6 +511,25 @@ class _Model(_Record):
             self._let_pydantic_read(model, misread, mark, reading)
         return model
 
+    def _split(self, encoded: Raw, reading: Reading) -> tuple[dict[str, Any], dict[str, Raw], Mark, Iterable[int]]:
+        """Let msgspec read the simple fields at once, if they are stored as declared. Return the values so far, the
+        encoded other fields, the mark, and the positions of the fields that remain to be read."""
+        if reading is STORED:
+            try:
+                *found, mark = msgspec.structs.astuple(self._decode_simple(encoded))
+            except ValidationError:
+                pass
+            else:
+                values = dict(zip(self._names, found, strict=True))
+                parts = {self._names[at]: found[at] for at in self._others}
+                for name in self._with_classes.union(mark.classes).difference(parts):
+                    if classes_in(values.get(name)) != mark.classes.get(name, _NO_CLASSES):
+                        break
+                else:
+                    return values, parts, mark, self._others
+        parts = _by_name(encoded)
+        return {}, parts, _mark_of(parts.pop(MARK)) if MARK in parts else _NO_MARK, range(len(self._names))
+
     def _let_pydantic_read(
         self, model: Any, misread: Mapping[str, tuple[Raw, Exception | None]], mark: Mark, reading: Reading
     ) -> None:
@@ -526,6 +553,19 @@ class _Model(_Record):
                     f"{self.kind.__name__}.{name} holds members of a union that look alike when they are stored;"
                     " put each into a model of its own"
                 )
+
+
+_UNMARKED = {inspect.ListType, inspect.UnionType, *(info for info, kind in datatypes.SCALARS.items() if kind in PLAIN)}
+
+
+def _are_all(info: Any, kinds: set[Any]) -> bool:
+    return kinds.issuperset(map(type, types_in(info)))
+
+
+def _is_simple(field: Any) -> bool:
+    """Whether a model's field holds scalars or lists of them, and has no default that decoding might convert."""
+    is_kept = field.default is msgspec.NODEFAULT or type(field.default) in plain_types(field.type)
+    return is_kept and _are_all(field.type, _UNMARKED.union(datatypes.SCALARS)) and not _has_choices(field.type)
 
 
 def _keep_unread(

@@ -13,13 +13,17 @@ from contextlib import suppress
 from enum import Enum
 from functools import cache, cached_property, lru_cache
 from importlib import import_module
-from typing import Any
+from inspect import getattr_static
+from types import MemberDescriptorType
+from typing import Any, TypeAlias
 
 import msgspec
 
 from raftkit_core.replicated.encoding import models
 from raftkit_core.replicated.encoding.annotations import class_of
 from raftkit_core.replicated.encoding.datatypes import PLAIN, type_info, types_in
+
+Copy: TypeAlias = Callable[[Any], Any]
 
 POST_INIT = ("__post_init__", "__attrs_post_init__")
 """Names of the methods that run whenever a struct, dataclass or attrs object is decoded."""
@@ -57,6 +61,11 @@ class RecordType:
         self.has_code = self.has_post_init or bool(self._validated_fields)
         """Whether decoding may run any code of the application."""
         self.is_compared_by_identity: bool = kind.__eq__ is object.__eq__
+        descriptors = {type(getattr_static(kind, name, None)) for name in self.child_names}
+        has_setters = any(hasattr(each, "__set__") for each in descriptors - {MemberDescriptorType})
+        self.has_only_fields = not (self.has_code or has_setters or any(name[0] == "_" for name in self.child_names))
+        """Whether a copy of the fields is a complete record. Only then is there a :meth:`copier`."""
+        self._names_in_dict = [] if MemberDescriptorType in descriptors else list(fields.values())
 
     def children(self, record: Any) -> Collection[Any]:
         return [getattr(record, name, None) for name in self.child_names]
@@ -80,6 +89,31 @@ class RecordType:
             object.__setattr__(record, name, value)
         return record
 
+    def has_undeclared(self, record: Any) -> bool:
+        """Whether the attributes of ``record`` are anything but its fields, in their order."""
+        return list(getattr(record, "__dict__", ())) != self._names_in_dict
+
+    def copier(self, inner: Mapping[str, Copy]) -> Copy:
+        """Return a function that copies a record. It copies the fields in ``inner``, and shares the others."""
+        kind, new, copies = self.kind, object.__new__, tuple(inner.items())
+        put: Any = setattr if kind.__setattr__ is object.__setattr__ else object.__setattr__
+        fields = [(name, inner.get(name)) for name in self.child_names]
+
+        def copy_slots(record: Any) -> Any:
+            made = new(kind)
+            for name, copy in fields:
+                put(made, name, getattr(record, name) if copy is None else copy(getattr(record, name)))
+            return made
+
+        def copy_dict(record: Any) -> Any:
+            made, values = new(kind), record.__dict__.copy()
+            for name, copy in copies:
+                values[name] = copy(values[name])
+            put(made, "__dict__", values)
+            return made
+
+        return copy_dict if self._names_in_dict else copy_slots
+
     def run_code(self, record: Any) -> None:
         """Run the code that decoding would run. A model needs ``models.validated`` instead."""
         for each in self._validated_fields:
@@ -102,6 +136,17 @@ class _Struct(RecordType):
         record = _without_post_init(self.kind)(**values)
         vars(object)["__class__"].__set__(record, self.kind)
         return record
+
+    def copier(self, inner: Mapping[str, Copy]) -> Copy:
+        replace, put, copies = msgspec.structs.replace, msgspec.structs.force_setattr, tuple(inner.items())
+
+        def copy_struct(record: Any) -> Any:
+            made = replace(record)
+            for name, copy in copies:
+                put(made, name, copy(getattr(record, name)))
+            return made
+
+        return copy_struct
 
 
 @cache
@@ -146,8 +191,24 @@ class _Model(RecordType):
         self.has_code, self.has_post_init = True, models.has_validators(kind)
         self.extra = kind.model_config.get("extra")
         self.has_private_attributes = bool(kind.__private_attributes__)
-        has_only_fields = not (self.has_private_attributes or self.caches or self.extra == "allow")
-        self.is_frozen = bool(kind.model_config.get("frozen")) and has_only_fields
+        has_more = self.has_private_attributes or self.extra == "allow"
+        self.is_frozen = bool(kind.model_config.get("frozen")) and not (has_more or self.caches)
+        self.has_only_fields = not has_more
+
+    def has_undeclared(self, record: Any) -> bool:
+        is_declared = record.__pydantic_extra__ is None and record.__pydantic_fields_set__ <= self.fields.keys()
+        return not is_declared or record.__pydantic_private__ is not None or super().has_undeclared(record)
+
+    def copier(self, inner: Mapping[str, Copy]) -> Copy:
+        kind, copies = self.kind, tuple(inner.items())
+
+        def copy_model(model: Any) -> Any:
+            values = model.__dict__.copy()
+            for name, copy in copies:
+                values[name] = copy(values[name])
+            return models.made(kind, values, model.__pydantic_fields_set__.copy(), None)
+
+        return copy_model
 
     def attributes(self, record: Any) -> dict[str, Any]:
         return super().attributes(record) | {name: getattr(record, name) for name in (models.EXTRAS, models.PRIVATE)}

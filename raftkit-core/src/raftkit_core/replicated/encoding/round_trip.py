@@ -44,7 +44,7 @@ class Losses(Reading):
 
     def __init__(self, rules: Rules = Rules.TRANSACTIONAL) -> None:
         self._rules = rules
-        self._later: Callable[[], Any] | None = None
+        self._later: list[Callable[[], Any]] = []
         self._given: set[tuple[Any, ...]] = set()
         """The class and the field values of each remembered record, and the class, name and value of each field."""
         self._made: dict[int, tuple[Any, dict[str, bytes | None]]] = {}
@@ -80,13 +80,12 @@ class Losses(Reading):
                 self._given.update((type(each), *field) for field in made.items())
 
     def remember_later(self, make: Callable[[], Any]) -> None:
-        """Remember the arguments that ``make`` decodes, but only if a record has to be compared with them."""
-        self._later = make
+        """Remember what ``make`` returns, but only if a record has to be compared with it."""
+        self._later.append(make)
 
     def is_new(self, record: Any) -> bool:
-        if (make := self._later) is not None:
-            self._later = None
-            self.remember(make())
+        while self._later:
+            self.remember(self._later.pop()())
         described = record_type(type(record))
         assert described is not None
         return (type(record), *map(comparable, described.children(record))) not in self._given

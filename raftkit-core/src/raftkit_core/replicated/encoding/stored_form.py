@@ -15,7 +15,7 @@ from msgspec import Raw
 
 from raftkit_core.replicated.encoding import datatypes, models
 from raftkit_core.replicated.encoding.records import record_type
-from raftkit_core.replicated.encoding.values import PLAIN, are_plain, children, keys_in
+from raftkit_core.replicated.encoding.values import ATOMS, PLAIN, are_plain, children, keys_in
 
 MARK = "<pydantic model>"  # stored format
 """The key of the :class:`Mark` among the fields of a model."""
@@ -43,6 +43,8 @@ def marked_data(model: Any) -> dict[str, Any]:
 
 
 def classes_in(value: Any) -> dict[str, int]:
+    if type(value) in ATOMS:
+        return {} if type(value) in PLAIN else {type(value).__name__: 1}
     if type(value) is list and are_plain(value):
         return {}
     if type(value) is models.Unread:

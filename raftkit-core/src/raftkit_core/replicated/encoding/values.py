@@ -14,9 +14,12 @@ import msgspec
 
 from raftkit_core.replicated.encoding import models
 from raftkit_core.replicated.encoding.datatypes import PLAIN as PLAIN
+from raftkit_core.replicated.encoding.datatypes import SCALARS
 from raftkit_core.replicated.encoding.datatypes import encode as encode
 from raftkit_core.replicated.encoding.records import record_type, set_attribute
 
+ATOMS = frozenset(SCALARS.values())
+"""``PLAIN``, and the other classes that hold no values, such as ``datetime``."""
 _SEQUENCES = (list, tuple, deque)
 STEP_ITEMS = 256
 """Work on a large call lets other tasks run after this many records or keys."""
@@ -49,7 +52,7 @@ def canonical(value: Any, newer: NewerFields) -> Any:
     feature level (version) of raftkit's built-in system machine. Otherwise equal states would seem to differ.
     """
     kind = type(value)
-    if kind in PLAIN:
+    if kind in ATOMS or (kind is list and ATOMS.issuperset(map(type, value))):
         return value
     if (record := record_type(kind)) is not None:
         is_encoded = isinstance(newer, EncodedDefaults)
@@ -58,11 +61,12 @@ def canonical(value: Any, newer: NewerFields) -> Any:
         )
         found: list[Any] = [record.tag]
         for encoded, name in record.fields.items():
-            each = getattr(value, name, msgspec.UNSET)
-            if each is msgspec.UNSET or (name in defaults and not is_encoded and each == defaults[name]):
-                continue
-            data = each if type(each) in PLAIN else canonical(each, newer)
-            if not (is_encoded and name in defaults and encode(data) in defaults[name]):
+            data = each = getattr(value, name, msgspec.UNSET)
+            if type(each) not in ATOMS:
+                if each is msgspec.UNSET:
+                    continue
+                data = canonical(each, newer)
+            if name not in defaults or not (encode(data) in defaults[name] if is_encoded else each == defaults[name]):
                 found += encoded, data
         if record.is_model and (extras := models.extras_of(value)):
             found.append(canonical(extras, newer))

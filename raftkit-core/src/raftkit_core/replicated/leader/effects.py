@@ -182,7 +182,10 @@ def hash_changes(state: State, changes: list[Change], later: list[Iterator[int]]
         for key in path:
             container = _get(container, key)
         if type(container) is StateDeque:
-            later.append(_deque_hashes(container, steps, newer))
+            if is_short and _is_append(container, steps):
+                total += _append_hash(container, steps, newer)
+            else:
+                later.append(_deque_hashes(container, steps, newer))
             continue
         seed, is_quick = container.seed, is_short and isinstance(container, dict)
         for action, data in steps:
@@ -221,6 +224,24 @@ def _hashes(container: Any, action: int, data: Any, newer: NewerFields) -> Itera
         yield from map(int.__neg__, entry_hashes(seed, data, old, newer))
     if action in (REPLACE, ADD):
         yield from entry_hashes(seed, data, data.values() if is_dict else repeat(None), newer)
+
+
+def _is_append(container: StateDeque, steps: list[Step]) -> bool:
+    """Whether ``steps`` add one item on the right, drop at most one on the left, and keep at least one."""
+    (_, items), (_, (first, length)) = steps
+    return first in (0, 1) and first < len(container) == first + length - 1 and len(items) == 1
+
+
+def _append_hash(container: StateDeque, steps: list[Step], newer: NewerFields) -> int:
+    """The sum of :func:`_deque_hashes` for the most common change."""
+    (_, items), (_, (first, _)) = steps
+    pair = partial(neighbours_hash, container.seed)
+    last, new = item_mark(deque.__getitem__(container, -1), newer), item_mark(items[len(container)], newer)
+    change = pair(last, new) + pair(new, 0) - pair(last, 0)
+    if first:
+        dropped, kept = map(item_mark, deque.__iter__(container), (newer, newer))
+        change += pair(0, kept) - pair(0, dropped) - pair(dropped, kept)
+    return change
 
 
 def _deque_hashes(container: StateDeque, steps: list[Step], newer: NewerFields) -> Iterator[int]:

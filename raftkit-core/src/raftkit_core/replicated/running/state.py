@@ -8,6 +8,7 @@ shared. If this round trip would lose data, the command fails.
 from __future__ import annotations
 
 import builtins
+import gc
 import logging
 from collections import deque
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
@@ -23,7 +24,7 @@ from raftkit_core.replicated.context import Machine
 from raftkit_core.replicated.encoding import stored_form
 from raftkit_core.replicated.encoding.copying import Entries, Shape
 from raftkit_core.replicated.encoding.datatypes import type_info
-from raftkit_core.replicated.encoding.records import is_simple_default
+from raftkit_core.replicated.encoding.records import Copy, is_simple_default
 from raftkit_core.replicated.encoding.round_trip import ENCODING_ERRORS, Losses
 from raftkit_core.replicated.encoding.rules import Rules
 from raftkit_core.replicated.encoding.values import (
@@ -64,6 +65,8 @@ LARGE_LOGGED_BYTES = 16 * 1024
 SORTED_AT_ONCE = 1000
 """A rollback re-inserts removed keys at the end of their dict. A dict with at most this many keys gets its original
 order back at once. A larger dict is reordered when its order is next needed."""
+SCAN_OBJECTS = 500_000
+"""The number of new objects after which the garbage collector runs during a scan."""
 
 _SHARED = PLAIN | {StateDict, LendingDict, StateSet, StateDeque, *STATE_MAPPINGS.values()}
 _get = dict.get
@@ -124,6 +127,7 @@ class State:
         has nothing to do."""
         # State of the current call:
         self.is_open = self.is_command = self._was_read = False
+        self._usual_threshold = 0
         self.savepoints: list[Backup] = []
         self.undo_steps: list[Callable[[], Any]] = []
         self.unsorted: list[StateDict] = []
@@ -230,10 +234,21 @@ class State:
     def lend(self, shape: Shape, value: Any) -> Any:
         if shape.is_immutable if self.is_command else shape.is_frozen:
             return value
-        value = shape.copy(value, is_for_query=not self.is_command)
+        lent = shape.copy(value, is_for_query=not self.is_command)
         if shape.has_code and self.is_command:
-            self.losses.remember(value)
-        return value
+            if self.rules is Rules.ON_LEADER and not shape.has_post_init:
+                self.losses.remember_later(partial(shape.copy, value, is_for_query=False))
+            else:
+                self.losses.remember(lent)
+        return lent
+
+    def copier(self, shape: Shape) -> Copy | None:
+        return shape.copier() if self.is_open and not (self.is_command or shape.tracked) else None
+
+    def put_off_collections(self) -> None:
+        if 0 < (threshold := gc.get_threshold()[0]) < SCAN_OBJECTS:
+            self._usual_threshold = threshold
+            gc.set_threshold(SCAN_OBJECTS)
 
     # --- transactions -----------------------------------------------------------------------------------------------
 
@@ -249,6 +264,9 @@ class State:
         for container in self._touched:
             container.roll_back()
         self._touched.clear()
+        if self._usual_threshold:
+            gc.set_threshold(self._usual_threshold)
+            self._usual_threshold = 0
         self._sort_small_dicts()
         self._restore_constants()
 

@@ -12,8 +12,10 @@ from functools import partial
 from itertools import chain, count, islice
 from typing import Any, Protocol, Self
 
+from raftkit_core.replicated.encoding.copier import INEXACT
 from raftkit_core.replicated.encoding.copying import Entries, Shape
-from raftkit_core.replicated.encoding.values import PLAIN, Backup, Tracked
+from raftkit_core.replicated.encoding.records import Copy
+from raftkit_core.replicated.encoding.values import PLAIN, STEP_ITEMS, Backup, Tracked
 
 ABSENT: Any = object()
 
@@ -66,6 +68,13 @@ class Transaction(Protocol):
     def lend(self, shape: Shape, value: Any) -> Any:
         """Return a committed value that is safe to pass to a method: the value itself if it is immutable, else a
         copy."""
+
+    def copier(self, shape: Shape) -> Copy | None:
+        """Return ``shape.copier()`` if it may stand in for :meth:`lend` in this call."""
+
+    def put_off_collections(self) -> None:
+        """Make the garbage collector run rarely until this query ends. It would visit each copy of a scan several
+        times, which takes longer than making it."""
 
 
 class StateDict(dict[Any, Any], Tracked):
@@ -233,10 +242,13 @@ class StateDict(dict[Any, Any], Tracked):
         _set(self, key, old)
 
     def roll_back(self) -> None:
-        for key in self.added:
-            _pop(self, key, None)
-        for key, old in self.before.items():
-            self._put_back(key, old, 0)
+        if not self.added and self.before.keys() <= dict.keys(self):  # it has the same keys
+            dict.update(self, self.before)
+        else:
+            for key in self.added:
+                _pop(self, key, None)
+            for key, old in self.before.items():
+                self._put_back(key, old, 0)
         self.before = {}
 
     def replace_added(self, keys: dict[Any, Any]) -> None:
@@ -311,6 +323,21 @@ class LendingDict(StateDict):
 
     __hash__ = None  # type: ignore[assignment]
 
+    def lent_batches(self) -> Iterator[Iterable[Any]]:
+        """Yield ``self[key]`` for each key. A query cannot change this dict, so its values are copied ahead."""
+        keys, values, size = iter(self), iter(dict.values(self)), 1
+        while (copy := self.transaction.copier(self.entries.value)) and (batch := list(islice(keys, size))):
+            stored, lent = list(islice(values, size)), None
+            if self.before and self.before.keys().isdisjoint(batch):  # the first key enlists this dict
+                with suppress(*INEXACT):
+                    lent = [copy(each) for each in stored]
+                    self.before.update(zip(batch, stored, strict=True))
+                    dict.update(self, zip(batch, lent, strict=True))
+            yield lent or map(self.__getitem__, batch)
+            if (size := min(2 * size, STEP_ITEMS)) == STEP_ITEMS:
+                self.transaction.put_off_collections()
+        yield map(self.__getitem__, keys)
+
     def _is_lending(self) -> bool:
         return self.transaction.is_command or (self.transaction.is_open and not self.entries.value.is_frozen)
 
@@ -320,6 +347,9 @@ class _Values(ValuesView[Any]):
         super().__init__(source)
         self.mapping = source
 
+    def __iter__(self) -> Iterator[Any]:
+        return chain.from_iterable(self.mapping.lent_batches())
+
     def __reversed__(self) -> Iterator[Any]:
         return (self.mapping[key] for key in reversed(self.mapping))
 
@@ -328,6 +358,9 @@ class _Items(ItemsView[Any, Any]):
     def __init__(self, source: LendingDict) -> None:
         super().__init__(source)
         self.mapping = source
+
+    def __iter__(self) -> Iterator[Any]:
+        return zip(self.mapping, _Values(self.mapping), strict=False)
 
     def __reversed__(self) -> Iterator[Any]:
         return ((key, self.mapping[key]) for key in reversed(self.mapping))

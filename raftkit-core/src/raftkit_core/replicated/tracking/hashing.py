@@ -41,8 +41,9 @@ def entry_hash(seed: int, key: Any, value: Any, newer: NewerFields) -> int:
     """Return the hash of one dict entry. To hash an item of a set, pass it as ``key`` with the value None."""
     if isinstance(value, Tracked):
         return sum(partial_hashes(value, newer))
+    encoded = with_stack_headroom(lambda value: encode((canonical(key, newer), canonical(value, newer))), value)
     # A CRC is linear; its square keeps two changes from cancelling each other in the sum.
-    return crc32(with_stack_headroom(partial(_encoded, newer), (key, value)), seed) ** 2
+    return crc32(encoded, seed) ** 2
 
 
 def items_hash(seed: int, items: list[Any], newer: NewerFields) -> int:

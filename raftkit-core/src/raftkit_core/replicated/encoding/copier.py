@@ -1,0 +1,146 @@
+"""Copies values that have exactly their declared types, without encoding them.
+
+Such a copy equals what a snapshot would restore, so it replaces the round trip through the codec. For any other value,
+such as 1 for a float, a copier raises one of ``INEXACT``, and the caller makes the round trip.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from datetime import UTC
+from decimal import Decimal
+from typing import Any
+
+from msgspec import NODEFAULT, inspect
+
+from raftkit_core.replicated.encoding import models
+from raftkit_core.replicated.encoding.datatypes import PLAIN, SCALARS, ModelType, limits_of, members_of, types_in
+from raftkit_core.replicated.encoding.records import Copy, RecordType, record_of
+from raftkit_core.replicated.encoding.stored_form import MARK
+
+INEXACT = (LookupError, AttributeError, TypeError, RecursionError)
+
+_SHARED = {*SCALARS, inspect.EnumType, inspect.LiteralType, inspect.UnionType, inspect.Metadata}
+_SHARED |= {inspect.TupleType, inspect.VarTupleType, inspect.FrozenSetType}
+_DISTINCT = {inspect.BoolType, inspect.IntType, inspect.FloatType, inspect.StrType, inspect.StructType, ModelType}
+"""The members of a union that cannot be mistaken for each other when they are stored."""
+_COLLECTIONS = {inspect.ListType: list, inspect.VarTupleType: tuple, inspect.SetType: set}
+_SURVIVES: dict[type, Callable[[Any], bool]] = {
+    inspect.DateTimeType: lambda value: (value.tzinfo is UTC or value.tzinfo is None) and not value.fold,
+    inspect.TimeType: lambda value: value.tzinfo is None and not value.fold,
+    inspect.DecimalType: Decimal.is_finite,
+}
+
+
+class Copiers:
+    """Makes the copiers of types. If their values are ``committed``, they have been checked before, so a copier shares
+    their immutable parts without looking at them."""
+
+    def __init__(self, *, committed: bool = False) -> None:
+        self._committed = committed
+        self._checking = Copiers() if committed else self
+        self._by_class: dict[int, tuple[Any, dict[type, Copy]]] = {}
+        """For each type so far, the copier of each class that it allows. A record may refer to itself."""
+
+    def of(self, info: Any) -> Copy:
+        if self._committed and _SHARED.issuperset(map(type, types_in(info))):
+            return _same
+        is_new, members = id(info) not in self._by_class, members_of(info)
+        _, by_class = self._by_class.setdefault(id(info), (info, {}))
+        for each in members if is_new and _are_distinct(members) else ():
+            by_class |= self._of_member(each)
+        if self._committed and len(members) == len(by_class) == 1:
+            return next(iter(by_class.values()))
+        return lambda value: by_class[type(value)](value)
+
+    def _of_member(self, info: Any) -> dict[Any, Copy]:
+        kind = type(info)
+        if limits_of(info) and not self._committed:
+            return {}
+        if kind in SCALARS:
+            return {SCALARS[kind]: _only_if(_SURVIVES[kind]) if kind in _SURVIVES else _same}
+        if kind is inspect.EnumType:
+            return {info.cls: _only_if(list(info.cls).__contains__)}
+        if kind is inspect.LiteralType:
+            allowed = {(type(each), each) for each in info.values}
+            return dict.fromkeys(PLAIN, _only_if(lambda value: (type(value), value) in allowed))
+        if kind is inspect.AnyType:
+            lists, dicts = inspect.ListType(info), inspect.DictType(inspect.StrType(), info)
+            return dict.fromkeys(PLAIN, _same) | self._of_member(lists) | self._checking._of_member(dicts)
+        if kind is inspect.DictType and type(info.key_type) in SCALARS:
+            key, item = self.of(info.key_type), self.of(info.value_type)
+            if item is _same:
+                return {dict: dict.copy}
+            unmarked = _only_if(lambda value: MARK not in value)
+            return {dict: lambda value: {key(name): item(each) for name, each in unmarked(value).items()}}
+        if kind in _COLLECTIONS and (kind is not inspect.SetType or type(info.item_type) in SCALARS):
+            return {_COLLECTIONS[kind]: self._of_collection(_COLLECTIONS[kind], info.item_type)}
+        if (record := record_of(info)) is not None and record.has_only_fields:
+            return {record.kind: self._of_record(info, record)}
+        return {}
+
+    def _of_collection(self, make: Any, item_type: Any) -> Copy:
+        item, plain = self.of(item_type), plain_types(item_type)
+        if item is _same and make is list:
+            return list.copy
+        return lambda value: make(iter(value) if plain.issuperset(map(type, value)) else map(item, value))
+
+    def _of_record(self, info: Any, record: RecordType) -> Copy:
+        checked = {field.name: self._checking.of(field.type) for field in info.fields}
+        loose = {field.name: field.default for field in info.fields if not _default_fits(field, checked[field.name])}
+        kept = {name: each for name, each in loose.items() if record.is_model and type(each) in PLAIN}
+        """A model keeps a default such as 0 for a float, as long as the field is unset."""
+        inner = checked | {name: _unless(default, checked[name]) for name, default in kept.items()}
+        if self._committed and not record.caches:
+            inner |= {field.name: self.of(field.type) for field in info.fields if field.name not in loose}
+            return record.copier({name: copy for name, copy in inner.items() if copy is not _same})
+        copy = record.copier(inner)
+
+        def check_and_copy(value: Any) -> Any:
+            if record.has_undeclared(value):
+                raise LookupError
+            for name in kept.keys() & models.given_fields(value) if kept else ():
+                checked[name](getattr(value, name))
+            return copy(value)
+
+        return check_and_copy
+
+
+def plain_types(info: Any) -> frozenset[type]:
+    """Return the plain types (None, bool, int, float, str, bytes) that the type ``info`` allows without limits. For
+    ``int | None``, these are int and NoneType."""
+    kinds = (SCALARS.get(type(each), object) for each in members_of(info) if not limits_of(each))
+    return frozenset(kind for kind in kinds if kind in PLAIN)
+
+
+def _are_distinct(members: list[Any]) -> bool:
+    members = [each for each in members if type(each) is not inspect.NoneType]
+    names = {getattr(each, "cls", type(each)).__name__ for each in members if type(each) in _DISTINCT}
+    return len(members) in (1, len(names))
+
+
+def _default_fits(field: Any, copy: Copy) -> bool:
+    """A committed record may have got a default, which no decoder checks."""
+    if field.default_factory in (list, dict, set, NODEFAULT):
+        with suppress(*INEXACT):
+            copy(field.default if field.default_factory is NODEFAULT else field.default_factory())
+            return True
+    return bool(field.required)
+
+
+def _same(value: Any) -> Any:
+    return value
+
+
+def _unless(default: Any, copy: Copy) -> Copy:
+    return lambda value: value if value is default else copy(value)
+
+
+def _only_if(is_exact: Callable[[Any], bool]) -> Copy:
+    def check(value: Any) -> Any:
+        if not is_exact(value):
+            raise LookupError
+        return value
+
+    return check
