@@ -30,10 +30,15 @@ from .cases import (
     many_keys,
     operating,
     previous_release,
+    records,
 )
 from .measure import FULL, ON_SQLITE, SMOKE, SQLITE, Pace, Row, tell
 
 CASES: dict[str, Callable[[Pace], Awaitable[list[Row]]]] = {
+    "records": records.commands,
+    "scans": records.scans,
+    "growth": records.growth,
+    "sizing": records.sizing,
     "writes": beside_etcd.writes,
     "reads": beside_etcd.reads,
     "locks": beside_etcd.locks,
@@ -48,7 +53,7 @@ CASES: dict[str, Callable[[Pace], Awaitable[list[Row]]]] = {
     "groups": groups.idle_groups,
 }
 ONE_LOG_AT_A_TIME = ("choices", "operating", "lock-queue", "large-state", "many-keys", "groups")
-"""These cases use the segment log. The others need no log on disk, or let both logs take turns."""
+"""These cases use the segment log. The others do not depend on the log, or let both logs take turns."""
 
 
 def main() -> None:
@@ -56,6 +61,7 @@ def main() -> None:
     parser.add_argument("--smoke", action="store_true", help="one short run of each, to see that it works")
     parser.add_argument("--both-logs", action="store_true", help=f"also on SQLite: {', '.join(ONE_LOG_AT_A_TIME)}")
     parser.add_argument("--case", action="append", choices=list(CASES), help="only this one; may be repeated")
+    parser.add_argument("--runs", type=int, default=FULL.runs, help="the number of turns")
     parser.add_argument("--write", action="store_true", help="put the results into results.md")
     arguments = parser.parse_args()
     if not all(map(shutil.which, ("etcd", "h2load"))) or not all(map(find_spec, ("aetcd", "pysyncobj", "uvloop"))):
@@ -63,7 +69,7 @@ def main() -> None:
     _, most_files = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))  # for 1,000 clients or groups
 
-    pace = SMOKE if arguments.smoke else FULL
+    pace = SMOKE if arguments.smoke else replace(FULL, runs=arguments.runs)
     conditions = _conditions(pace)
     rows: dict[str, list[Row]] = {}
     for name in arguments.case or CASES:

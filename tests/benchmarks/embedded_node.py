@@ -95,12 +95,13 @@ class Measuring:
 
 
 @asynccontextmanager
-async def embedded_nodes(storage: str, machine: str) -> AsyncIterator[tuple[Program, ...]]:
+async def embedded_nodes(storage: str, machine: str, environment: dict[str, str] | None = None) -> AsyncIterator[tuple[Program, ...]]:
     """Three programs with the default settings. ``machine`` is ``kv`` or ``Table``."""
     members = addresses()
     with tempfile.TemporaryDirectory(prefix="raftkit-bench-") as folder:
         common = {"members": members, "folder": folder, "storage": storage, "machine": machine}
-        async with running(*(Program("embedded_node", node_id=name, **common) for name in members)) as programs:
+        program = partial(Program, "embedded_node", environment, **common)
+        async with running(*(program(node_id=name) for name in members)) as programs:
             yield programs
 
 

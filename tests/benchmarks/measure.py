@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import gc
-import os
 import resource
 import statistics
 import sys
@@ -147,8 +146,7 @@ def percentile(values: Sequence[float], share: float) -> float:
 
 def cpu_seconds(pids: Iterable[int]) -> float:
     """User and system time of these processes, with all their threads."""
-    stats = [Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split() for pid in pids]
-    return sum(int(fields[11]) + int(fields[12]) for fields in stats) / os.sysconf("SC_CLK_TCK")
+    return sum(time.clock_gettime(~pid << 3 | 2) for pid in pids)  # what clock_getcpuclockid() returns on Linux
 
 
 def resident_mib(pids: Iterable[int]) -> float:

@@ -6,7 +6,9 @@ It has no journal: PySyncObj 0.3.17 does not sync it, so a journal would promise
 from __future__ import annotations
 
 import asyncio
+import gc
 import json
+import random
 import sys
 import threading
 import time
@@ -17,6 +19,7 @@ import msgspec
 
 from ..cluster import Program, addresses, answer_requests, running
 from ..measure import VALUE, Meter
+from ..shop import FILL_BATCH, Order, plain_shop
 
 FOR_MANY = {"appendEntriesUseBatch": True, "appendEntriesPeriod": 0.005, "autoTickPeriod": 0.001}
 """Its best rate with many calls outstanding: a batch every 5 ms."""
@@ -24,16 +27,22 @@ FOR_ONE = {"appendEntriesUseBatch": False}
 """Its best rate with one call at a time."""
 
 
-def pysyncobj_nodes(settings: dict[str, Any]) -> AbstractAsyncContextManager[tuple[Program, ...]]:
+def pysyncobj_nodes(settings: dict[str, Any], orders: int = 0) -> AbstractAsyncContextManager[tuple[Program, ...]]:
     members = [url.removeprefix("http://") for url in addresses().values()]
-    return running(*(Program("baselines.pysyncobj", own=own, members=members, settings=settings) for own in members))
+    common = {"members": members, "settings": settings, "orders": orders}
+    return running(*(Program("baselines.pysyncobj", own=own, **common) for own in members))
 
 
 class Measuring:
     """What the benchmark may ask of the program."""
 
-    def __init__(self, own: str, members: list[str], settings: dict[str, Any]) -> None:
+    def __init__(self, own: str, members: list[str], settings: dict[str, Any], orders: int) -> None:
         from pysyncobj import SyncObj, SyncObjConf, replicated
+
+        shop, self._orders = plain_shop(Order)(), orders
+        for first in range(0, orders, FILL_BATCH):
+            shop.fill(first)
+        gc.freeze()
 
         class Table(SyncObj):
             def __init__(self) -> None:
@@ -44,13 +53,17 @@ class Measuring:
             def put(self, key: str, value: bytes) -> None:
                 self.rows[key] = value
 
+            @replicated
+            def pay(self, key: int) -> Order:
+                return shop.pay(key)
+
         self._table = Table()
 
     async def is_leader(self) -> bool:
         status = self._table.getStatus()
         return bool(status["leader"] == status["self"])
 
-    async def call(self, outstanding: int, seconds: float, servers: list[int]) -> dict[str, Any]:
+    async def call(self, outstanding: int, seconds: float, servers: list[int], name: str = "put") -> dict[str, Any]:
         latencies: list[float] = []
         ended = threading.Semaphore(0)
         meter = Meter(servers)
@@ -67,7 +80,10 @@ class Measuring:
                 else:
                     ended.release()
 
-            self._table.put(key, VALUE, callback=done)
+            if name == "pay":
+                self._table.pay(random.randrange(self._orders), callback=done)
+            else:
+                self._table.put(key, VALUE, callback=done)
 
         for number in range(outstanding):
             call(f"key{number:08d}")

@@ -22,12 +22,12 @@ async def beside_pysyncobj(pace: Pace) -> list[Row]:
         for name, outstanding, settings in (("256 outstanding", 256, FOR_MANY), ("one at a time", 1, FOR_ONE)):
             async with pysyncobj_nodes(settings) as theirs:
                 clusters = {DURABLE: durable, DURABLE + ON_SQLITE: on_sqlite, IN_MEMORY: in_memory, PYSYNCOBJ: theirs}
-                contenders = {who: partial(_call, programs, outstanding) for who, programs in clusters.items()}
+                contenders = {who: partial(call_in_leader, each, outstanding) for who, each in clusters.items()}
                 rows += await with_checkpoints(f"calls of a replicated class: {name}", contenders, pace)
     return rows
 
 
-async def _call(programs: tuple[Program, ...], outstanding: int, seconds: float) -> Sample:
+async def call_in_leader(programs: tuple[Program, ...], outstanding: int, seconds: float, **more: str) -> Sample:
     servers = [program.process.pid for program in programs]
     leader = await leader_of(programs)
-    return Sample(**await leader.ask("call", outstanding=outstanding, seconds=seconds, servers=servers))
+    return Sample(**await leader.ask("call", outstanding=outstanding, seconds=seconds, servers=servers, **more))
