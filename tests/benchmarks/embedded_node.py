@@ -95,7 +95,9 @@ class Measuring:
 
 
 @asynccontextmanager
-async def embedded_nodes(storage: str, machine: str, environment: dict[str, str] | None = None) -> AsyncIterator[tuple[Program, ...]]:
+async def embedded_nodes(
+    storage: str, machine: str, environment: dict[str, str] | None = None
+) -> AsyncIterator[tuple[Program, ...]]:
     """Three programs with the default settings. ``machine`` is ``kv`` or ``Table``."""
     members = addresses()
     with tempfile.TemporaryDirectory(prefix="raftkit-bench-") as folder:

@@ -31,7 +31,7 @@ def replicated_shop(kind: type) -> type:
     class Shop(Replicated, name="shop/1", run_on="leader"):
         orders: dict[int, kind]
         balances: dict[str, int]
-        recent: deque[int] = deque(maxlen=1000)
+        recent: deque[int] = deque(maxlen=1000)  # noqa: RUF012
 
         fill, assign, change_field, pay = map(command, (plain.fill, plain.assign, plain.change_field, plain.pay))
         revenue = query(plain.revenue)
