@@ -120,7 +120,7 @@ def data_of(model: Any, *, with_unset: bool) -> dict[str, Any]:
     their default, so that they are still unset after decoding."""
     values, given = vars(model), model.__pydantic_fields_set__
     if with_unset and list(values) == list(type(model).__pydantic_fields__):
-        return values | (model.__pydantic_extra__ or {})
+        return {**values, **(model.__pydantic_extra__ or {})}
     data = {
         name: values[name]
         for name, field in type(model).__pydantic_fields__.items()
