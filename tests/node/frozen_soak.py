@@ -73,9 +73,9 @@ async def restores(raft, url, folder):
             hub.isolate("n2", silent=False)
             await Shop(raft).touch()
             last = raft.metrics().value.applied_index
-            await raft.trigger().snapshot()
+            raft.trigger().snapshot()
             await until(raft, "snapshot", last)
-            await raft.trigger().purge_log(last)
+            raft.trigger().purge_log(last)
             await until(raft, "purged", last)
             hub.heal()
             await until(learner, "snapshot", last)
