@@ -38,7 +38,7 @@ def _examples(command: click.Command) -> Iterator[list[str]]:
 def _parse(words: list[str]) -> str:
     """Parse a command line without running it, and return the name of its command."""
     command, path = cli, "raftkit"
-    while isinstance(command, click.Group):
+    while isinstance(command, click.Group) and (words or not command.invoke_without_command):
         position = next(at for at, word in enumerate(words) if f"{path} {word}" in COMMANDS)
         command.make_context(path, words[: position + 1], obj=Invocation())
         path, words = f"{path} {words[position]}", words[position + 1 :]

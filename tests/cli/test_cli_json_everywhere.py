@@ -130,6 +130,10 @@ NEED_PROCESSES = {
     "local pause": ["n1"],
     "local resume": ["n1"],
     "local restart": ["n9"],
+    **{f"state {verb}": ["--from", "absent"] for verb in ("export", "changes")},  # they succeed in test_cli_state
+    "state get": ["a", "--from", "absent"],
+    "state set": ["a", "no JSON"],
+    "state delete": [],
     "node run": ["-c", "absent.toml"],
     "storage skip": ["1", "--id", "absent"],  # it succeeds in tests/replicated/test_replay.py
 }

@@ -9,7 +9,7 @@ from client_simulation.machines import HangingKv, Workshop
 from client_simulation.rules.availability import SETTLING_SECONDS
 from client_simulation.rules.watches import DELIVERY_SECONDS
 from client_simulation.shop import NEWEST_BODY, Release
-from client_simulation.workloads import keys, leases, ledger, limits, locks, orders, recipes, timers, watches
+from client_simulation.workloads import feed, keys, leases, ledger, limits, locks, orders, recipes, timers, watches
 from raftkit_core import Config
 from raftkit_core.config import LogsSinceLast
 from raftkit_core.replicated.machine import machine_maker
@@ -191,6 +191,7 @@ class LeaderPlan:
         )
         self.machines = [Release("leader", 0, body) for body in random.sample([1, 2, NEWEST_BODY], 3) + [1]]  # noqa: RUF005
         self.workloads = USERS_OF_THE_SHOP + random.sample(OCCASIONAL_USERS_OF_THE_SHOP, 2 * (only is None))
+        self.workloads.append(feed.mirror)
         rare = [*OPERATIONS, *[deploys.overload, deploys.diverged_node_is_elected] * 2, scenes.deposed_leader_returns]
         faults = [*FAULTS, deploys.busy_leader_falls, deploys.each_node_leads, deploys.sessions_retry_and_close]
         self.scenes = [random.choice(DEPLOYS), random.choice(faults), random.choice(faults + rare + DEPLOYS)]

@@ -96,12 +96,14 @@ def falsifications_of_the_class(history):
 def falsifications_of_the_shop(history):
     order, books = done(history.of("place"))[-1], history.of("books")[-1]
     orders, money, _, most_runs = books.result
+    export = history.having("followed_by")[0]
     return {
         "orders_have_one_history": (order.result, {"code": "of another run"}),
         "books_are_balanced": (books, {"result": (orders, money + 1, [], most_runs)}),
         "only_damaged_nodes_diverge": (books, {"error": Diverged()}),
         "timers_outlast_deploys": (books, {"result": (orders, money, [0], most_runs)}),
         "orders_suit_every_release": (order, {"ok": False, "error": BadCommand("unknown parameter")}),
+        "export_plus_feed_is_the_next_export": (export, {"followed_by": export.followed_by[3:]}),
         "leaders_waste_no_run": (history.runs[1], {"previous": ""}),
     }
 

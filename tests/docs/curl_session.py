@@ -28,7 +28,7 @@ STREAM_EVENTS = 3
 VARIABLES = {"SESSION": r'"session":"([0-9a-f-]+)"', "LEASE": r'raftkit.lease/1.*"id":(\d+)'}
 
 
-class Inventory(Replicated):
+class Inventory(Replicated, run_on="leader"):
     stock: dict[str, int]
 
     @command

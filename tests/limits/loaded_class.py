@@ -30,6 +30,7 @@ class OnEveryNode(Replicated, name="loaded/1"):
     wide: dict[int, Wide]
     records: dict[int, Record]
     numbers: dict[str, int]
+    corrected: dict[int, Model]
 
     @command
     def put_models(self, rows: list[Model]) -> None:

@@ -109,6 +109,15 @@ ETCD_REVOKE = [replace(case, deletes=True) for case in ETCD_OF_LEASE]
 ETCD_LEASES = [Case({}, needs=(data.leases,))]
 
 
+OF_RECORDS = {"needs": (data.records,), "is_call": True}
+FEED = Case(path="/v1/state/changes?follow=0", outcomes=(200, 400), **OF_RECORDS)
+"""A class that runs on every node has no feed."""
+
+
+def correction(check, **_):
+    return {"path": ["corrected"], "json": msgspec.json.encode(dict(enumerate(ROWS))).decode(), "check": check}
+
+
 def etcd_watch(prefix):
     body = {"create_request": etcd_prefix(prefix) | {"prev_kv": True}}
     return {"body": body, "then": ("/v1/delete-range", {"prefix": f"{prefix}/"})}
@@ -208,6 +217,19 @@ ROUTES = {
     "POST /v1/prepare-edit": [Case({"cancel": True}, is_call=True)],
     "POST /v1/snapshot": [Case({}, needs=(data.many_keys, *LARGE, data.registry))],
     "GET /v1/snapshot": [Case(needs=(data.many_keys, *LARGE, data.snapshot))],
+    "GET /v1/state": [Case(**OF_RECORDS)],
+    "POST /v1/state/get": [
+        *(Case({"path": [name]}, outcomes=(413,), **OF_RECORDS) for name in ("models", "numbers")),
+        crowd(Case({"path": ["records"]}, outcomes=(200, 413), **OF_RECORDS), 50),
+        Case({"path": ["models", "[" * 200_000]}, outcomes=(404,), **OF_RECORDS),
+    ],
+    "POST /v1/state/correct": [
+        Case(correction, needs=(data.empty_attribute,), is_call=True, outcomes=(200, 400, 409)),
+        Case({"path": ["numbers"], "json": "{}", "check": ""}, outcomes=(400, 409), **OF_RECORDS),
+        Case({"path": ["wide"], "json": str([{}] * 50_000), "check": ""}, outcomes=(413,), is_call=True),
+    ],
+    "GET /v1/state/export": [Case(**OF_RECORDS), crowd(Case(**OF_RECORDS))],
+    "GET /v1/state/changes": [FEED, crowd(FEED)],
     "GET /v1/cluster": [Case(needs=(data.registry, data.held_locks))],
     "POST /v1/autopilot": [Case({"policy": {"admit": ["*a" * 30] * 16}, "dry_run": True})],
     "POST /v1/discover": [Case(lambda url: {"seed": url})],

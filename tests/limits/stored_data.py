@@ -85,3 +85,17 @@ async def sessions(url):
 async def snapshot(url):
     await post(url, "/v1/snapshot", {})
     return {}
+
+
+async def records(url):
+    """For ``loaded_class``. Its ``records`` are just small enough for a look-up."""
+    rows = [{"id": number, "name": "ann"} for number in range(3000)]
+    await post(url, "/v1/commands/put_records", {"rows": rows})
+    await post(url, "/v1/commands/put_models", {"rows": rows[:1500]})
+    for batch in range(10):
+        await post(url, "/v1/commands/put_numbers", {"rows": {f"{batch}/{n}": n for n in range(10_000)}})
+    return {}
+
+
+async def empty_attribute(url):
+    return {"check": (await post(url, "/v1/state/get", {"path": ["corrected"]}))["check"]}

@@ -11,7 +11,7 @@ from urllib.parse import unquote, unquote_to_bytes
 import msgspec
 import pytest
 from msgspec import inspect
-from write_formats import GOLDEN, RULES, apply, descriptions, formats, new_machine, values
+from write_formats import GOLDEN, RULES, apply, descriptions, formats, new_machine, text, values
 
 import raftkit_core
 from raftkit_core.replicated.encoding import datatypes
@@ -28,6 +28,16 @@ def recorded(name):
     return json.loads((FOLDER / f"class-{name}.json").read_text())
 
 
+ADDED_FIELDS = {"method", "date", "deque_lengths"}
+"""They are at the end of an effect, where release 0.1.15 ignores them."""
+
+
+def without_added_fields(entry):
+    encoded = unquote_to_bytes(entry)
+    added = ADDED_FIELDS.intersection(effects.decode_effect(encoded).__struct_fields__)
+    return text(msgspec.msgpack.encode(msgspec.msgpack.decode(encoded, type=list[msgspec.Raw])[: -len(added)]))
+
+
 def test_a_class_is_described_in_the_released_words():
     today = descriptions()
     for name, description in recorded("descriptions").items():
@@ -37,6 +47,9 @@ def test_a_class_is_described_in_the_released_words():
 @each_rules
 async def test_calls_give_the_released_entries_hashes_and_snapshot(rules):
     today, released = await formats(rules), recorded(rules)
+    if rules == "on-leader":
+        for step in today["log"].values():
+            step["entry"] = without_added_fields(step["entry"])
     for name, step in released["log"].items():
         assert today["log"][name] == step, name
     assert today == released
@@ -70,7 +83,7 @@ def test_the_sample_has_every_form_of_effect():
     long = [each for each in log if isinstance(each, effects.Effect)]
     timers = [timer for each in long for _, timer in each.timers]
     for kind in (effects.Effect, effects.Assignment, Timer):
-        for field in kind.__struct_fields__:
+        for field in set(kind.__struct_fields__) - ADDED_FIELDS:
             assert any(getattr(each, field) for each in log + timers if isinstance(each, kind)), field
     assert None in timers
 

@@ -214,7 +214,7 @@ async def test_emptying_a_dict_and_reading_a_record_are_logged_briefly():
         leader.app.group(key).result()
     leader.app.prune(0).result()
     assert leader.app.total().result() == 20
-    assert max(map(len, leader.log[-2:])) < 25
+    assert max(map(len, leader.log[-2:])) < 40
 
 
 class Labels(Replicated, run_on="leader"):

@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from raftkit_core.node.open import open_raft
     from raftkit_core.node.opening import OpeningRaft
     from raftkit_core.node.raft import Raft
+    from raftkit_core.offline.reading import read_backup
     from raftkit_core.plugins.hookspecs import hookimpl
     from raftkit_core.plugins.manager import load_plugins
     from raftkit_core.replicated.base import Replicated
@@ -87,6 +88,7 @@ __all__ = [
     "open_raft",
     "procedure",
     "query",
+    "read_backup",
     "recipes",
     "testing",
 ]
@@ -101,6 +103,7 @@ _find, __dir__ = lazy_names(
         ".node.open": "open_raft",
         ".node.opening": "OpeningRaft",
         ".node.raft": "Raft",
+        ".offline.reading": "read_backup",
         ".plugins.hookspecs": "hookimpl",
         ".plugins.manager": "load_plugins",
         ".replicated.base": "Replicated",

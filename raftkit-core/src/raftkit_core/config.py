@@ -172,6 +172,9 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     accept_replay: str = ""
     """Lets a node start although its code has changed so that replaying the log gives acknowledged commands a different
     effect. Use the value from the ``REPLAY_DIFFERS`` error; it is valid once, for that node."""
+    feed_bytes: int = 16 * MIB
+    """The memory for the latest changes of a class that runs on the leader. A reader of the feed that is further behind
+    must export again. With 0, a node keeps none."""
     history_bytes: int = 0
     """About this many bytes of commands stay in the log although a snapshot covers them, so that ``raftkit snapshot
     rewind`` can go back. A node that runs short of disk space deletes them."""
@@ -186,6 +189,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
             "max_in_snapshot_log_to_keep",
             "max_in_snapshot_log_bytes_to_keep",
             "history_bytes",
+            "feed_bytes",
             "disk_reserve_bytes",
             "max_state_bytes",
             "max_leases",

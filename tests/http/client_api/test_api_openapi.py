@@ -19,8 +19,8 @@ from raftkit_http.routes.table import routes
 DOCUMENT = msgspec.json.decode(msgspec.json.encode(document(routes())))
 Key = tuple[str, str]
 ROUTES = {(route.method, route.path): route for route in routes()}
-KEYS = sorted(key for key in ROUTES if "{method}" not in key[1])
-"""The routes that a key-value node serves. test_api_methods.py covers those of replicated classes."""
+KEYS = sorted(key for key in ROUTES if "{method}" not in key[1] and not key[1].startswith("/v1/state"))
+"""The routes that a key-value node serves. test_api_methods.py and docs/api.md cover those of replicated classes."""
 VALUES = {
     "group": "east",
     "if_membership": "T0-.0",

@@ -89,7 +89,7 @@ class Guarded:
         if isinstance(body, msgspec.Struct):
             options, headers["Content-Type"] = {"data": msgspec.msgpack.encode(body)}, "application/msgpack"
         async with self.http.request(method, self.url + path, headers=self.headers(who) | headers, **options) as got:
-            is_stream = got.status == 200 and ("/watch" in path or path == "/v1/snapshot")
+            is_stream = got.status == 200 and ("/watch" in path or path.endswith(("/snapshot", "/export", "/changes")))
             return Reply(got.status, "" if is_stream else await got.text())
 
     async def frame(self, who: str | None, op: str, body: Any, *, is_direct: bool = True) -> Reply:

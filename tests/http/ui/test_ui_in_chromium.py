@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 from grouped import opening
 from held_places import fill_lines
+from office import Office
 
 from raftkit_core import AutopilotPolicy, Config, Node, Raft, Replicated, command, open_raft
 from raftkit_core.admin.tokens import new_token
@@ -312,3 +313,26 @@ async def test_the_page_lets_the_user_choose_a_group(tmp_path: Path) -> None:
         await page.until(f"return document.body.textContent.includes('{other.cluster_id}')", "the chosen group")
         assert await page.run("return document.getElementById('group').selectedOptions[0].text") == "größe"
         await picture(page, "groups", {})
+
+
+@pytest.mark.slow
+async def test_the_page_shows_data_as_text_and_only_with_the_role_backup(tmp_path: Path) -> None:
+    (url,) = free_urls(1)
+    tokens = {role: new_token(tmp_path / "tokens", role, role) for role in ("read", "backup")}
+    options = {"state_machine": Office, "security": Security(tokens=tmp_path / "tokens")}
+    shown = "document.getElementById('data-value').textContent"
+    async with ui.browser() as page, open_raft("n1", storage="memory:", network=url, **options) as raft:
+        await raft.initialize({"n1": Node(url)})
+        await Office(raft).book("<b>ann</b>")
+        await page.open(f"{url}/ui")
+        for role, seen in ("read", "this needs backup"), ("backup", "bookings1"):
+            await page.run("sessionStorage.setItem('raftkit-token', arguments[0])", tokens[role])
+            await page.open(f"{url}/ui")
+            await page.until("return !document.getElementById('data').hidden", "the section")
+            await page.run("document.querySelector('#data summary').click()")
+            await page.until(f"return document.getElementById('data').textContent.includes('{seen}')", seen)
+        for key, seen in ("2", "no such key"), ("<b>1</b>", "<b>1</b>"), ("1", "<b>ann</b>"):
+            await page.run("document.getElementById('data-key').value = arguments[0]", key)
+            await page.run("document.querySelector('#data button').click()")
+            await page.until(f"return {shown}.includes('{seen}')", seen)
+        await picture(page, "data", {})

@@ -18,6 +18,7 @@ from raftkit_core.admin.status import (
 from raftkit_core.errors import ConfigError, Fatal, NeedsRejoin, QuorumNotEnough
 from raftkit_core.locks.api import LockClient
 from raftkit_core.types.autopilot import AutopilotPolicy, AutopilotStatus, DiscoveredNode
+from raftkit_core.types.data import CorrectState, StateSizes, StateValue
 from raftkit_core.types.kv import KeyList, KeyValue, KvCommand, KvEvent, WriteResult
 from raftkit_core.types.membership import Node
 from raftkit_core.types.methods import MethodList
@@ -142,6 +143,18 @@ class ClusterClient(LockClient, ABC):
         raise ConfigError(
             f"{type(self).__name__} cannot read snapshots", hint="take one offline: raftkit storage backup"
         )
+
+    async def state_sizes(self) -> StateSizes:
+        """List the attributes of the replicated class. Needs the role backup."""
+        raise ConfigError(f"{type(self).__name__} cannot reach a class's data", hint="talk to the cluster over http")
+
+    async def state_get(self, path: Sequence[str]) -> StateValue:
+        """Look up an attribute, followed by keys and fields. Needs the role backup. Raises: RequestTooLarge."""
+        raise ConfigError(f"{type(self).__name__} cannot reach a class's data", hint="talk to the cluster over http")
+
+    async def state_correct(self, correction: CorrectState) -> int:
+        """Set or delete a value, and return the log index. Needs the role admin. Raises: PreconditionFailed."""
+        raise ConfigError(f"{type(self).__name__} cannot reach a class's data", hint="talk to the cluster over http")
 
     def learned(self) -> list[str]:
         """Return the member addresses that this client has seen in responses. Pass them to ``remember`` of a later

@@ -4,13 +4,14 @@ background thread, and waits for the result."""
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Coroutine
+from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Sequence
 from contextlib import suppress
 from typing import Any, Concatenate, ParamSpec, Self, TypeVar
 
 from raftkit_core.client.calls import ClusterAdmin, KeyCalls, ReadCalls, WriteCalls
 from raftkit_core.locks.blocking import SyncLockClient
 from raftkit_core.sessions.client import WRITE_TIMEOUT, ClientSession
+from raftkit_core.state_machine.change_sets import ChangeSet
 from raftkit_core.util.loop_thread import LoopEnded, LoopThread
 
 P = ParamSpec("P")
@@ -59,6 +60,19 @@ class SyncCalls(SyncWriteCalls, SyncLockClient):
     lease_keep_alive = blocking(KeyCalls.lease_keep_alive)
     lease_status = blocking(KeyCalls.lease_status)
     lease_list = blocking(KeyCalls.lease_list)
+
+    def _iterated(self, call: Callable[[Any], AsyncIterator[T]]) -> Generator[T, None, None]:
+        raise NotImplementedError
+
+    def export(self, kind: type | None = None, *, attributes: Sequence[str] = ()) -> Generator[ChangeSet, None, None]:
+        """See :meth:`DataCalls.export`."""
+        return self._iterated(lambda wrapped: wrapped.export(kind, attributes=attributes))
+
+    def changes(
+        self, kind: type | None = None, *, after: str | None = None, follow: bool = True
+    ) -> Generator[ChangeSet, None, None]:
+        """See :meth:`DataCalls.changes`."""
+        return self._iterated(lambda wrapped: wrapped.changes(kind, after=after, follow=follow))
 
     @property
     def admin(self) -> SyncAdmin:

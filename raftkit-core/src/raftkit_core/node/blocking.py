@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Iterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Generator, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from typing import TYPE_CHECKING, Any, TypeVar, cast, overload
 
@@ -237,6 +237,9 @@ class SyncRaft(SyncCalls):
             return await raft.open_session(ttl, timeout=timeout)
 
         return SyncNodeSession(self, self._thread, self.run(opened))
+
+    def _iterated(self, call: Callable[[Raft], AsyncIterator[T]]) -> Generator[T, None, None]:
+        return self._thread.iterated(lambda: call(self._raft))
 
     def watch(self, prefix: str = "", from_revision: int | None = None) -> Generator[KvEvent, None, None]:
         """See :meth:`Raft.watch`."""

@@ -21,6 +21,7 @@ from raftkit_core.services.autopilot.announcer import Announcer, JoinSettings
 from raftkit_core.services.autopilot.driver import Autopilot
 from raftkit_core.services.autopilot.health import HealthTracker
 from raftkit_core.services.client_address import ClientAddress
+from raftkit_core.services.data import DataService
 from raftkit_core.services.divergence.comparison import Comparison
 from raftkit_core.services.divergence.confirmation import Confirmation
 from raftkit_core.services.divergence.member import Member
@@ -68,6 +69,7 @@ class Services(NamedTuple):
     status: StatusService
     held_sessions: HeldSessions
     held_locks: LockKeeper
+    data: DataService
     watched_queries: WatchedQueries | None
 
 
@@ -96,6 +98,7 @@ def build_services(
     edits = EditService(host, core, member, raising)
     LeaseService(host)
     TimerService(host)
+    data = DataService(host, core, reads, lambda: identity.current.cluster_id or "")
     ClientAddress(host, core, network)
     announcer = Announcer(host, core, identity, network, join, events, peer)
     view = NodeView(core, identity, announcer)
@@ -118,7 +121,7 @@ def build_services(
         service(PluginHost(core, jobs, forwarder, reads, writes))
     return Services(
         *(jobs, forwarder, reads, sessions, writes, view, member, space, raising, locks, edits, announcer),
-        *(members, confirmation, status, held_sessions, held_locks, watched),
+        *(members, confirmation, status, held_sessions, held_locks, data, watched),
     )
 
 

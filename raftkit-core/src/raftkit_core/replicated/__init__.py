@@ -8,11 +8,11 @@ This folder has what users declare and call:
 - ``context`` is what a method can use on ``self``: the time, new ids, and the scheduling of timers.
 - ``calls`` is the caller's side: awaiting a call, and watching a query. ``wrong_types`` explains a wrong argument.
 - ``failed_timers`` lets operators list, retry and drop timers, and ``description`` describes the methods as JSON.
-- ``machine`` makes the state machine for a class.
+- ``machine`` makes the state machine for a class. ``rows`` turns its stored data into exports and changes.
 
 Each subfolder is a layer: ``encoding`` stores single values, ``tracking`` records changes of containers, ``editing``
 compares versions of a class, ``running`` applies commands, and ``leader`` adds ``run_on="leader"``. Among these and the
 files above, imports point to the right::
 
-    description → machine → leader → running → base, calls … → editing → schema, attributes → tracking → encoding
+    description, rows → machine → leader → running → base, calls … → editing → schema, attributes → tracking → encoding
 """

@@ -437,6 +437,7 @@ class Done(Call[T]):
     def __init__(self, value: T) -> None:
         self._value = value
         self._is_begun = True
+        self._running = None
 
     def result(self, timeout: float | None = None) -> T:
         self.is_read = True

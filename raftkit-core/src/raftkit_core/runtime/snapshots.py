@@ -140,8 +140,10 @@ async def restore(
         decoded = SystemMachine()
         decoded.restore(reader.system)
         Levels.of(machine).check(decoded.level(machine.name))
-        if decoded.stored_types and (effects := effect_machine(machine)) is not None:
-            effects.check_stored_types(decoded.stored_types)
+        if (effects := effect_machine(machine)) is not None:
+            effects.last_effect = decoded.last_effect
+            if decoded.stored_types:
+                effects.check_stored_types(decoded.stored_types)
         if isinstance(machine, HashingMachine):
             machine.system_level, machine.cluster_level = decoded.level(SYSTEM_MACHINE), decoded.level(machine.name)
         await stalls.call(machine, "restore_all", source.meta, reader.machine_chunks(), decoded.records())

@@ -23,6 +23,9 @@ class WorkingCopy(Protocol):
     """After :meth:`run`, and perhaps :meth:`reject`, the leader calls :meth:`keep` or :meth:`undo`, or drops the
     copy."""
 
+    date: float
+    """The leader sets this to the time that the next effects record, in seconds since the epoch."""
+
     @property
     def fired(self) -> Any:
         """The timer of the last command, from before its method began; None for a call."""
@@ -58,6 +61,8 @@ class EffectMachine(ABC):
     name: ClassVar[str]
     leader_runs_from: ClassVar[float] = inf
     """The machine's level from which it does so. The methods below are called only if this is finite."""
+    last_effect = 0
+    """The node sets this before a restore: the index of the last effect in the snapshot, or 0."""
     large_call_bytes = 64 * 1024
     """A larger call is decoded and run in a thread, however quick its method has been."""
 

@@ -35,6 +35,7 @@ from raftkit_core.client.calls import (
     check_text,
     checked_policy,
 )
+from raftkit_core.client.data import DataCalls, EffectSource
 from raftkit_core.config import AnyReadPolicy, ReadPolicy, chosen_policy, read_policy
 from raftkit_core.errors import (
     BadCommand,
@@ -49,6 +50,7 @@ from raftkit_core.errors import (
 from raftkit_core.kv.arguments import checked, checked_lease, checked_range
 from raftkit_core.kv.codec import KvCodec
 from raftkit_core.types.autopilot import AutopilotPolicy, AutopilotStatus, DiscoveredNode
+from raftkit_core.types.data import AppliedEffect, CorrectState, StateSizes, StateValue
 from raftkit_core.types.keys import (
     ALL_KEYS,
     KV_LEVELS,
@@ -79,7 +81,7 @@ from raftkit_core.types.methods import MethodList
 from raftkit_core.types.operations import EditPrepared
 from raftkit_core.util.lasting_watch import LastingWatch
 from raftkit_http.client.credentials import Credentials
-from raftkit_http.client.download import download_snapshot
+from raftkit_http.client.download import download
 from raftkit_http.client.endpoints import Endpoints
 from raftkit_http.client.exchange import (
     Answer,
@@ -119,6 +121,7 @@ DISCOVER_SECONDS = 30.0
 LAST_DISCOVERY_SECONDS = 1.0
 """How long a client that closes waits for its background request for the list of members."""
 
+_SHOW_DATA = "show a class's data; raftkit state --from FILE reads a backup"
 _encoder = msgspec.json.Encoder()
 kv_codec = KvCodec()
 
@@ -133,7 +136,7 @@ class Bulky(msgspec.Struct, frozen=True):
     body: bytes
 
 
-class HttpClusterClient(WriteCalls, ReadCalls, KeyCalls, ClusterClient):
+class HttpClusterClient(WriteCalls, ReadCalls, KeyCalls, DataCalls, ClusterClient):
     """See :class:`ClusterClient`. ``timeout`` (seconds) bounds each call, retries included. With ``discover=False`` the
     client asks only the given endpoints; use that if the addresses that the members advertise cannot be reached from
     here. ``group`` selects the Raft group if several are served at one address. Without it, the client keeps to the
@@ -369,7 +372,7 @@ class HttpClusterClient(WriteCalls, ReadCalls, KeyCalls, ClusterClient):
 
     def read_snapshot(self, address: str | None = None) -> AsyncGenerator[bytes, None]:
         only = None if address is None else self._endpoints.checked(address)
-        return download_snapshot(self._http, self._endpoints, only, self._timeout)
+        return download(self._http, self._endpoints, only, self._timeout)
 
     def learned(self) -> list[str]:
         return self._endpoints.learned
@@ -664,6 +667,40 @@ class HttpClusterClient(WriteCalls, ReadCalls, KeyCalls, ClusterClient):
         path = f"/v1/queries/{quote(name, safe='')}?consistency={read_policy(consistency).value}"
         with _older_node_errors("call methods by name"):
             return exact_result(await self._call(json_post(path, dict(arguments)), QueryResult, timeout=timeout))
+
+    async def state_sizes(self) -> StateSizes:
+        with _older_node_errors(_SHOW_DATA):
+            return await self._call(Outgoing(method="GET", path="/v1/state"), StateSizes)
+
+    async def state_get(self, path: Sequence[str]) -> StateValue:
+        with _older_node_errors(_SHOW_DATA):
+            return await self._call(json_post("/v1/state/get", {"path": path}), StateValue)
+
+    async def state_correct(self, correction: CorrectState) -> int:
+        outgoing = json_post("/v1/state/correct", msgspec.structs.asdict(correction))
+        with _older_node_errors("correct a class's data"):
+            return (await self._call(outgoing, dict[str, int], changes=True))["index"]
+
+    async def _frames(self, machine: str, attributes: Sequence[str]) -> AsyncGenerator[bytes, None]:
+        query = urlencode({"machine": machine, "attributes": ",".join(attributes)}, errors="replace")
+        chunks = download(self._http, self._endpoints, None, self._timeout, f"/v1/state/export?{query}")
+        with _older_node_errors(_SHOW_DATA):
+            async with aclosing(chunks):
+                async for chunk in chunks:
+                    yield chunk
+
+    def _effects(self, machine: str, cluster: str, after: int | None, follow: bool) -> EffectSource:
+        params = {"machine": machine, "follow": str(int(follow))}
+        follower = self._follow(params, None if after is None else after + 1, cluster)
+        follower.path = "/v1/state/changes"
+
+        async def effects() -> AsyncGenerator[list[AppliedEffect], None]:
+            with _older_node_errors("follow a class's changes"):
+                async with aclosing(follower.batches()) as batches:
+                    async for batch in batches:
+                        yield batch
+
+        return effects
 
     def _is_unchecked(self, request: Any) -> bool:
         """Whether ``request`` is a call of a replicated class that the cluster is not known to run."""

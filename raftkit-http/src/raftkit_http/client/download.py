@@ -1,4 +1,4 @@
-"""Downloads a snapshot from a node and checks it against the digest that the node sent."""
+"""Downloads a snapshot or an export from a node. A snapshot is checked against the digest that the node sent."""
 
 from __future__ import annotations
 
@@ -24,12 +24,17 @@ from raftkit_http.client.exchange import (
 )
 from raftkit_http.client.retry import Attempt
 
+SNAPSHOT = "/v1/snapshot"
 CHUNK_BYTES = 256 * 1024
 STALL_SECONDS = 60.0
 
 
-async def download_snapshot(
-    http: Callable[[], aiohttp.ClientSession], endpoints: Endpoints, only: str | None, timeout: float
+async def download(
+    http: Callable[[], aiohttp.ClientSession],
+    endpoints: Endpoints,
+    only: str | None,
+    timeout: float,
+    path: str = SNAPSHOT,
 ) -> AsyncGenerator[bytes, None]:
     """Download from ``only``, or else from any node. A node must be reached within ``timeout`` seconds.
 
@@ -41,23 +46,23 @@ async def download_snapshot(
         # A node checks its whole snapshot before it responds, so only a probe can tell it from a silent one in time.
         probe = Outgoing(method="GET", path="/v1/members")
         await exchange(http(), endpoint, probe, msgspec.Raw, left, attempt_timeout)
-        answer = await _begin(http(), endpoint)
+        answer = await _begin(http(), endpoint, path)
         if only is not None and isinstance(answer.error, Diverged):
             raise answer.error  # only another node can help
         return answer
 
     async with await Attempt(endpoints, timeout, only=only).run(send) as response:
-        async for chunk in _checked(response, str(response.url.origin())):
+        async for chunk in _checked(response, str(response.url.origin()), "snapshot" if path == SNAPSHOT else "export"):
             yield chunk
 
 
-async def _begin(session: aiohttp.ClientSession, endpoint: str) -> Answer[aiohttp.ClientResponse]:
-    """Return the response whose body is the snapshot, or the node's error. Raises: NotSent, Lost."""
+async def _begin(session: aiohttp.ClientSession, endpoint: str, path: str) -> Answer[aiohttp.ClientResponse]:
+    """Return the response whose body is the download, or the node's error. Raises: NotSent, Lost."""
     limits = aiohttp.ClientTimeout(total=None, connect=CONNECT_SECONDS, sock_read=STALL_SECONDS)
     try:
         async with asyncio.timeout(STALL_SECONDS):
             response = await session.get(
-                f"{endpoint}/v1/snapshot", allow_redirects=False, timeout=limits, **authenticated(session, {})
+                endpoint + path, allow_redirects=False, timeout=limits, **authenticated(session, {})
             )
             if response.status == 200:
                 return Answer(response, None)
@@ -72,7 +77,7 @@ async def _begin(session: aiohttp.ClientSession, endpoint: str) -> Answer[aiohtt
     return Answer(None, refusal)
 
 
-async def _checked(response: aiohttp.ClientResponse, endpoint: str) -> AsyncGenerator[bytes, None]:
+async def _checked(response: aiohttp.ClientResponse, endpoint: str, what: str) -> AsyncGenerator[bytes, None]:
     digest = hashlib.sha256()
     size = 0
     try:
@@ -82,10 +87,10 @@ async def _checked(response: aiohttp.ClientResponse, endpoint: str) -> AsyncGene
             yield chunk
     except (aiohttp.ClientError, TimeoutError, OSError) as error:
         raise NetworkError(
-            f"the snapshot of {endpoint} broke off after {size} bytes: {error}", outcome="not_applied"
+            f"the {what} of {endpoint} broke off after {size} bytes: {error}", outcome="not_applied"
         ) from error
     promised = response.headers.get("Raftkit-Snapshot-Sha256")
-    if digest.hexdigest() != promised:
+    if what == "snapshot" and digest.hexdigest() != promised:
         raise StorageCorrupt(
             f"the {size} bytes from {endpoint} do not have the sha256 it announced", subject="snapshot", verb="read"
         )

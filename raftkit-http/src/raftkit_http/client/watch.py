@@ -25,6 +25,7 @@ from raftkit_core.errors import (
     Unreachable,
     from_info,
 )
+from raftkit_core.types.data import AppliedEffect
 from raftkit_core.types.keys import MAX_CHANGES_AT_ONCE
 from raftkit_core.types.kv import KvEvent
 from raftkit_http.client.endpoints import Endpoints
@@ -60,6 +61,8 @@ IDLE_SECONDS_MIN = 0.5
 streams before their second progress event."""
 BACKOFF_SECONDS = 0.1
 BACKOFF_SECONDS_MAX = 1.0
+
+Event = KvEvent | QueryEventBody | AppliedEffect
 
 
 class Progress(msgspec.Struct, frozen=True):
@@ -100,7 +103,7 @@ class SseDecoder:
             raise Lost(f"an event is larger than {MAX_ANSWER_BYTES} bytes")
 
 
-def read_event(name: str, payload: bytes) -> KvEvent | QueryEventBody | Progress | RaftError | None:
+def read_event(name: str, payload: bytes) -> Event | Progress | RaftError | None:
     """Decode an event: a change, the progress, or the error that ends the stream; None if its kind is unknown.
 
     Raises: Lost if it cannot be decoded.
@@ -110,6 +113,8 @@ def read_event(name: str, payload: bytes) -> KvEvent | QueryEventBody | Progress
             return msgspec.json.decode(payload, type=KvEventBody).to_event()
         if name == "answer":
             return msgspec.json.decode(payload, type=QueryEventBody)
+        if name == "effect":
+            return msgspec.json.decode(payload, type=AppliedEffect)
         if name == "progress":
             return msgspec.json.decode(payload, type=Progress)
         return from_info(msgspec.json.decode(payload, type=ErrorInfo)) if name == "end" else None
@@ -147,6 +152,7 @@ class Follower:
     ) -> None:
         self._session = session
         self._endpoints = endpoints
+        self.path = "/v1/watch"
         self._params = params
         self._next = from_revision
         self._cluster_id = ""
@@ -224,7 +230,7 @@ class Follower:
             await asyncio.sleep(min(delay * (0.5 + random.random() / 2), left))
             delay = min(delay * 2, BACKOFF_SECONDS_MAX)
 
-    async def _stream(self, endpoint: str, seconds: float) -> AsyncGenerator[list[KvEvent | QueryEventBody], None]:
+    async def _stream(self, endpoint: str, seconds: float) -> AsyncGenerator[list[Event], None]:
         """Yield the changes that ``endpoint`` sends.
 
         Raises: Lost if the stream breaks or does not begin within ``seconds``; the error in the node's response.
@@ -241,7 +247,7 @@ class Follower:
         try:
             async with asyncio.timeout(seconds):
                 answering = await self._session.get(
-                    f"{endpoint}/v1/watch",
+                    endpoint + self.path,
                     params=params,
                     allow_redirects=False,
                     timeout=limits,
@@ -283,7 +289,7 @@ class Follower:
                 self._next = None
             self._cluster_id = cluster_id
 
-    def _take(self, endpoint: str, name: str, payload: bytes) -> list[KvEvent | QueryEventBody]:
+    def _take(self, endpoint: str, name: str, payload: bytes) -> list[Event]:
         """Handle one server-sent event, and return the changes that can be delivered now. The changes of a transaction
         are held back until its last change arrives. Raises: Lost if it is invalid; the error of an ``end`` event."""
         event = read_event(name, payload)

@@ -28,6 +28,7 @@ from raftkit_http.routes import (
     records,
     sessions,
     snapshot_file,
+    state,
     ui,
     watch,
     websocket,
@@ -60,7 +61,7 @@ def data_routes() -> list[Route]:
 
 def cluster_routes() -> list[Route]:
     """The routes for operators."""
-    return [*cluster.route, *overview.route, *autopilot.route, *snapshot_file.route]
+    return [*cluster.route, *overview.route, *autopilot.route, *snapshot_file.route, *state.route]
 
 
 @route("GET", "/v1", "open", "This list", any_group=True, answers={"index": IndexAnswer})

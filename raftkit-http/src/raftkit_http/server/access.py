@@ -221,11 +221,11 @@ class Access:
             "a valid token is needed", hint="name its file: --token-file FILE, or token_file= in Python"
         )
 
-    def require_current(self, caller: Caller) -> Caller:
+    def require_current(self, caller: Caller, role: RouteRole = "read") -> Caller:
         """Return the caller of a long-lived connection with the rights that its token has now. That is ``caller``
         itself unless the tokens were read again. Call it for each frame, and before each event of a watch.
 
-        Raises: AccessDenied if the secret has been revoked or has expired, or may no longer read.
+        Raises: AccessDenied if the secret has been revoked or has expired, or no longer has ``role``.
         """
         if caller.token is None:
             return caller
@@ -239,7 +239,7 @@ class Access:
         if token is not caller.token:
             turn = (caller.turn or asyncio.Lock()) if token.prefixes else None
             caller = Caller(token.name, token.role, token, token.prefixes, turn)
-            caller.require("read")
+            caller.require(role)
         return caller
 
     def _check_host(self, request: web.Request) -> None:

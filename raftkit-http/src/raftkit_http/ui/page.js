@@ -61,11 +61,16 @@ function colourOf(id) {
 
 // --- polling --------------------------------------------------------------------------------------------------------
 
-async function ask() {
-  const after = [...known.lastEvent].map(([id, last]) => `${id}:${last}`).join(",");
+function usualHeaders() {
   const headers = {Accept: "application/json"};
   const token = sessionStorage.getItem(TOKEN);
   if (token) headers.Authorization = `Bearer ${token}`;
+  return headers;
+}
+
+async function ask() {
+  const after = [...known.lastEvent].map(([id, last]) => `${id}:${last}`).join(",");
+  const headers = usualHeaders();
   const stop = new AbortController();
   const timer = setTimeout(() => stop.abort(), TIMEOUT_MS);
   try {
@@ -129,6 +134,7 @@ function heard(cluster) {
   members(cluster);
   methods(cluster);
   places(cluster.places);
+  $("data").hidden = !cluster.nodes.some((node) => node.status && node.status.state_machine !== "kv/1");
   charts();
   foot(cluster);
 }
@@ -510,6 +516,37 @@ function foot(cluster) {
   const id = cluster.cluster_id ? `cluster id ${cluster.cluster_id}` : "no cluster id yet";
   say($("foot"), `${id} · what other nodes say comes over the peer connections of ${cluster.asked}`);
 }
+
+// --- data -----------------------------------------------------------------------------------------------------------
+
+// These requests are audited, so they are made only when the user asks. Returns nothing after an error.
+async function askData(url, options = {}) {
+  const headers = {...usualHeaders(), "Content-Type": "application/json"};
+  if (known.group) headers["Raftkit-Group"] = known.group;
+  try {
+    const signal = AbortSignal.timeout(2 * TIMEOUT_MS);
+    const answer = await (await fetch(url, {...options, headers, signal, cache: "no-store", redirect: "error"})).json();
+    say($("data-value"), answer.ok ? "" : `${answer.error.message}\n${answer.error.hint || ""}`);
+    return answer.data;
+  } catch (error) { say($("data-value"), "This node does not answer."); }
+}
+
+async function showAttributes() {
+  if (!$("data").open) return;
+  const sizes = Object.entries((await askData("v1/state"))?.attributes || {});
+  $("data-sizes").replaceChildren(...sizes.map(([text, size]) => (
+    make("tr", {}, make("th", {scope: "row", text}), make("td", {text: count(size)})))));
+  $("data-attribute").replaceChildren(...sizes.map(([text]) => make("option", {text})));
+  $("data-form").hidden = !sizes.length;
+}
+$("data").addEventListener("toggle", showAttributes);
+$("token-dialog").addEventListener("close", showAttributes);
+$("data-form").addEventListener("submit", async (event) => {
+  event.preventDefault();
+  const path = [$("data-attribute").value, $("data-key").value].filter(Boolean);
+  const found = await askData("v1/state/get", {method: "POST", body: JSON.stringify({path})});
+  if (found) say($("data-value"), found.json ?? "There is no such key.");  // parsing it would round large integers
+});
 
 // --- user input -----------------------------------------------------------------------------------------------------
 

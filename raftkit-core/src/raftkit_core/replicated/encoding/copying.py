@@ -264,7 +264,7 @@ class Entries:
     def __init__(self, info: Any, key: Any, value: Shape, owner: Shape | None) -> None:
         self._keys = Shape(inspect.FrozenSetType(key), rules=min(value.rules, Rules.EXACT))
         """Keys are decoded as items of a frozenset, so that an untyped array becomes a hashable tuple."""
-        self.value = value
+        self.key_type, self.value = key, value
         self.default_factory = None if owner is None else owner.default_factory
         self.exact_keys = plain_types(key) & ({str, bytes, int} if len(members_of(key)) == 1 else {str, bytes})
         """Key types that need no conversion. Such a key survives encoding unchanged, and cannot equal a stored key of

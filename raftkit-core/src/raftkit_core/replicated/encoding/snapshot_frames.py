@@ -57,15 +57,21 @@ def chunks_of(frames: Iterable[bytes]) -> Iterator[bytes]:
             yield each[start : start + PART_BYTES]
 
 
+def take_frames(buffer: bytearray) -> Iterator[tuple[str, msgspec.Raw]]:
+    """Remove the complete frames from ``buffer``, and yield the name and the encoded value of each."""
+    while len(buffer) >= _LENGTH.size and len(buffer) >= (end := _LENGTH.size + _LENGTH.unpack_from(buffer)[0]):
+        yield with_stack_headroom(_decode, bytes(buffer[_LENGTH.size : end]))
+        del buffer[:end]
+
+
 async def read_frames(chunks: AsyncIterator[bytes], take: Callable[[str, msgspec.Raw], None]) -> None:
     """Read a snapshot stream, and call ``take`` with the attribute name and the still encoded value of each frame.
     Raises: ValueError, msgspec.DecodeError."""
     buffer = bytearray()
     async for chunk in chunks:
         buffer += chunk
-        while len(buffer) >= _LENGTH.size and len(buffer) >= (end := _LENGTH.size + _LENGTH.unpack_from(buffer)[0]):
-            take(*with_stack_headroom(_decode, bytes(buffer[_LENGTH.size : end])))
-            del buffer[:end]
+        for name, part in take_frames(buffer):
+            take(name, part)
             await checkpoint()
     if buffer:
         raise ValueError("it ends too early")

@@ -67,6 +67,12 @@ class Effect(msgspec.Struct, array_like=True, omit_defaults=True, tag=0):  # sto
     timers: list[tuple[bytes, Timer | None]] = []
     """The new timer for each key; None removes it."""
     refusal: ErrorInfo | None = None
+    method: str = ""
+    """This and the following fields are only for the feed of changes. Release 0.1.15 ignores them."""
+    date: float = 0
+    """Seconds since the epoch."""
+    deque_lengths: dict[int, int] = {}
+    """The earlier length of each deque, by its position ``n`` in ``changes``, or by ``~n`` in ``typed_changes``."""
 
 
 class Assignment(msgspec.Struct, array_like=True, gc=False, tag=1):  # stored format
@@ -77,6 +83,8 @@ class Assignment(msgspec.Struct, array_like=True, gc=False, tag=1):  # stored fo
     key: Any
     value: Any
     result: Any = None
+    method: str = ""
+    date: float = 0
 
 
 decode_effect = partial(with_stack_headroom, msgspec.msgpack.Decoder(Effect | Assignment).decode)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Generator, Iterator, Mapping
+from collections.abc import AsyncIterator, Generator, Iterator, Mapping
 from itertools import chain, islice
 from typing import Any
 
@@ -22,8 +22,9 @@ from raftkit_core.replicated.leader.effects import (
     make_assignment,
     make_changes,
 )
+from raftkit_core.replicated.leader.recent_effects import RecentEffects
 from raftkit_core.replicated.leader.working_copy import Unapplied, WorkingCopy
-from raftkit_core.replicated.running.codec import LeaderCallCodec
+from raftkit_core.replicated.running.codec import CORRECTION, Correction, LeaderCallCodec
 from raftkit_core.replicated.running.legacy import LegacyState
 from raftkit_core.replicated.running.machine import ReplicatedMachine
 from raftkit_core.replicated.running.state import State
@@ -32,6 +33,7 @@ from raftkit_core.replicated.tracking.timers import MAX_FAILED_TIMERS
 from raftkit_core.state_machine.effects import MAX_EFFECT_BYTES, EffectMachine
 from raftkit_core.state_machine.interface import ApplyBatch, commands_of
 from raftkit_core.system.outcomes import MASK, REFUSED
+from raftkit_core.types.snapshot import SnapshotMeta
 from raftkit_core.util.checkpoint import checkpoint
 
 
@@ -43,6 +45,7 @@ class LeaderMachine(ReplicatedMachine, EffectMachine):
 
     def __init__(self, state_class: type[State] = State) -> None:
         self._unapplied = Unapplied(threading.Lock())
+        self.recent = RecentEffects()
         super().__init__(state_class)
         if self.has_slow_calls:
             self.large_call_bytes = 2 * 1024
@@ -106,10 +109,24 @@ class LeaderMachine(ReplicatedMachine, EffectMachine):
             stored_types_of(self.schema).complete(result)
         return super()._plain(method, result, is_wrapped)
 
+    def frees_space(self, command: Any) -> bool:
+        return command.request.json is None if type(command) is Correction else super().frees_space(command)
+
     def name_of_command(self, command: Any) -> str:
+        if type(command) is Correction:
+            return CORRECTION
         return "effect" if type(command) is bytes else super().name_of_command(command)
 
     # --- on every node ------------------------------------------------------------------------------------------------
+
+    async def restore(self, meta: SnapshotMeta, chunks: AsyncIterator[bytes]) -> None:
+        await super().restore(meta, chunks)
+        self.recent.reset(self.last_effect or self.log_index)
+
+    async def enter_level(self) -> int:
+        if self._state.rules < Rules.ON_LEADER:  # the commands so far have left no effects
+            self.recent.reset(self.log_index)
+        return await super().enter_level()
 
     def decode_effect(self, effect: bytes) -> bytes:
         return effect
@@ -133,7 +150,10 @@ class LeaderMachine(ReplicatedMachine, EffectMachine):
     def _applying(self, batch: ApplyBatch, results: list[Any]) -> Generator[None]:
         state: Any = self._state
         outcomes = self.outcomes = []
+        indexes, effects = [], []
         for log_index, time_ms, command in commands_of(batch):
+            indexes.append(log_index)
+            effects.append(command)
             unapplied = self._unapplied
             own = unapplied.take(command) if unapplied.effects else None
             _, effect, refusal = own or (command, decode_effect(command), None)
@@ -148,6 +168,8 @@ class LeaderMachine(ReplicatedMachine, EffectMachine):
             self.log_index, self.time_ms = log_index, time_ms
             results.append(effect.result if refusal is None else refusal)
             outcomes.append(change & MASK if refusal is None else REFUSED)
+        if effects:
+            self.recent.add(indexes, effects)
 
     def _applying_effect(self, state: State, effect: Effect) -> Generator[None, None, int]:
         """Apply ``effect`` in steps, and return by how much it has changed the hash that nodes compare."""

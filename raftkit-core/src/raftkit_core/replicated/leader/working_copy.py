@@ -47,7 +47,8 @@ from raftkit_core.replicated.leader.effects import (
     is_plain,
     typed_change,
 )
-from raftkit_core.replicated.running.codec import LeaderCallCodec
+from raftkit_core.replicated.leader.paths import correct
+from raftkit_core.replicated.running.codec import CORRECTION, Correction, LeaderCallCodec
 from raftkit_core.replicated.running.machine import ReplicatedMachine
 from raftkit_core.replicated.running.state import State
 from raftkit_core.replicated.tracking.containers import ABSENT, Container, StateDict, StateSet
@@ -103,6 +104,7 @@ class WorkingCopy:
         assert isinstance(machine.codec, LeaderCallCodec)
         self._unapplied = unapplied
         self._codec = machine.codec
+        self.date, self._method = 0.0, ""
         self._machine = copy.copy(machine)
         self._machine.context = without_variables(machine.context)
         self._state = self._machine._state = _WorkingState(machine._state, self._machine, unapplied)
@@ -124,6 +126,11 @@ class WorkingCopy:
         if type(command) is Fire and (command := self._take_timer(command, time_ms)) is None:
             return self._effect()
         try:
+            if type(command) is Correction:
+                self._method = CORRECTION
+                correct(self._state, command.request, self._unapplied.lock)
+                return self._effect()
+            self._method = machine._methods[type(command)].name
             result = machine._apply(command)[0]
         except CommandRejected as refusal:
             return self.reject(refusal)
@@ -189,10 +196,12 @@ class WorkingCopy:
     def _effect(self, result: Any = None, refusal: CommandRejected | None = None) -> bytes:
         state, self.refusal = self._state, refusal
         if (assignment := state.assignment) is not None:
-            assignment.result = result
+            assignment.result, assignment.method, assignment.date = result, self._method, self.date
             self._made = with_stack_headroom(encode, assignment), assignment, None
             return self._made[0]
         logged, own = Effect(state.plain_changes, result, state.typed_changes), Effect(state.changes, result)
+        if state.changes:
+            logged.method, logged.date, logged.deque_lengths = self._method, self.date, state.deque_lengths
         if self._timers.has_changes:
             logged.timers, logged.last_id = own.timers, own.last_id = self._timers.changes()
         if refusal is not None and self.fired is None:
@@ -235,6 +244,7 @@ class _WorkingState(State):
         self.plain_changes: list[Any] = []
         self.typed_changes: list[TypedChange] = []
         """The ``changes`` in the two forms that the log has."""
+        self.deque_lengths: dict[int, int] = {}
         self.assignment: Assignment | None = None
         """Takes the place of the ``changes``."""
 
@@ -366,16 +376,21 @@ class _WorkingState(State):
     def _forget_changes(self) -> None:
         if self.assignment is None:
             self._writes, self.changes, self.plain_changes, self.typed_changes = [], [], [], []
+            self.deque_lengths = {}
         self.assignment = None
 
     def _record(self, container: Container, steps: list[Step]) -> int:
         if steps:
             change = container.path, steps
             if is_plain(container, steps):
+                position = len(self.plain_changes)
                 self.plain_changes.append(Raw(encode(change)))
             else:
+                position = ~len(self.typed_changes)
                 self.typed_changes.append(typed_change(container, steps))
             self.changes.append(change)
+            if type(container) is StateDeque:
+                self.deque_lengths[position] = container.committed_length
         return 0
 
     def _prepare_dict(self, container: StateDict, writes: list[Callable[[], Any]]) -> Generator[None, None, int]:

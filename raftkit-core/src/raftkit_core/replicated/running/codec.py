@@ -36,6 +36,7 @@ from raftkit_core.replicated.tracking.timers import Fire
 from raftkit_core.state_machine.interface import MsgspecCodec
 from raftkit_core.state_machine.nesting import MAX_COMMAND_DEPTH, is_deeper, with_stack_headroom
 from raftkit_core.system.machine import VALUES_LEVEL
+from raftkit_core.types.data import CorrectState
 
 _REQUEST = Request()
 
@@ -280,6 +281,17 @@ class Undecoded(NamedTuple):
     body: bytes
 
 
+class Correction(msgspec.Struct, array_like=True, tag="<correction>"):
+    """The command behind ``raftkit state set``. Only the leader makes one. It is an array, and ``decode_request``
+    accepts only objects, so no ordinary write can carry it."""
+
+    request: CorrectState
+
+
+CORRECTION = "<correction>"
+_CORRECTION = encode([CORRECTION, None])[:-1]
+
+
 class LeaderCallCodec(CallCodec):
     """Codec of a class whose commands run on the leader, at least from some level on.
 
@@ -302,7 +314,7 @@ class LeaderCallCodec(CallCodec):
         if type(command) is Undecoded:
             return self.encode_checked(self.decode_request(command.body))
         if not isinstance(command, MethodCall):
-            return super().encode_checked(command)
+            return (encode(command), None) if type(command) is Correction else super().encode_checked(command)
         call = plain_call(command)
         if self._passes_calls:
             is_wrapped = call is not command
@@ -329,7 +341,12 @@ class LeaderCallCodec(CallCodec):
             return super().decode_command(body)
         if body.startswith(_EXACT, 1):
             return self._unwrapped(body, self._schema.commands, is_new=True)
-        command = super().decode_command(body)
+        try:
+            command = super().decode_command(body)
+        except BadCommand:
+            if not body.startswith(_CORRECTION):
+                raise
+            return msgspec.msgpack.decode(body, type=Correction)
         return command if type(command) is Fire else self._whole(body, command)
 
     def decode_timer(self, body: bytes) -> Any:

@@ -568,9 +568,9 @@ class State:
         self.views.append(ref(view, self.views.remove))
         return view
 
-    def frames(self) -> Iterator[bytes]:
-        """Return the snapshot frames of the state as it is now."""
-        return self._view().frames()
+    def frames(self, names: Sequence[str] = ()) -> Iterator[bytes]:
+        """Return the snapshot frames of the state as it is now, or only those of the attributes ``names``."""
+        return self._view().frames(names)
 
     def digested(self) -> Iterator[bytes]:
         """Compute the hash of the current state piece by piece. Yield an empty byte string after each piece, so that

@@ -3,7 +3,7 @@ commands."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import groupby, islice
 from typing import Any
 
@@ -79,8 +79,10 @@ class View:
             return deque_data(keys, getattr(value, "maxlen", None))
         return dict(zip(keys, values if are_plain(values) else map(self.plain, values), strict=True))
 
-    def frames(self) -> Iterator[bytes]:
+    def frames(self, names: Sequence[str] = ()) -> Iterator[bytes]:
         for name, value in self._items(self.root):
+            if names and name not in names:
+                continue
             if isinstance(value, list) and not self.root.entries.value_at(name).has_length_limit:
                 parts = parts_of(value, self._encode)
             else:

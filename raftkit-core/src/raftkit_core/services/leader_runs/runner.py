@@ -149,6 +149,7 @@ class LeaderRuns:
 
     def _run_held(self, copy: WorkingCopy, now: float) -> None:
         held, until = self._held.calls, self._now() + STEP_SECONDS
+        copy.date = self._core.clock.wall()
         if self._run is None:
             self._slow.idle_seconds()  # it counts from here
         while held:

@@ -1,0 +1,246 @@
+"""``raftkit state``: see, export, follow and correct the data of a replicated class, without its code."""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import aclosing, suppress
+from pathlib import Path
+from typing import Any, TypeVar
+
+import click
+import msgspec
+from msgspec import UNSET
+
+from raftkit_cli.invocation.options import Invocation, SubcommandGroup, pass_invocation
+from raftkit_cli.invocation.output import is_terminal, printable
+from raftkit_cli.node.offline import Meter, run
+from raftkit_cli.remote.arguments import parse_json
+from raftkit_cli.remote.client import FOREVER_S, with_client
+from raftkit_core.client.data import DataCalls
+from raftkit_core.errors import ConfigError, NotFound, RequestTooLarge
+from raftkit_core.offline.store import Progress
+from raftkit_core.types.data import CorrectState
+
+T = TypeVar("T")
+
+_encode_lines = msgspec.json.Encoder().encode_lines
+_FILE = click.Path(dir_okay=False, path_type=Path)
+_from_option = click.option("--from", "file", type=_FILE, help="Read a file of raftkit snapshot save, not the cluster.")
+_dry_run_option = click.option("--dry-run", is_flag=True, help="Show the old and the new value, and change nothing.")
+_path_argument = click.argument("path", metavar="ATTR [KEY]...", nargs=-1, required=True)
+
+
+@click.group(cls=SubcommandGroup, name="state", invoke_without_command=True)
+@_from_option
+@pass_invocation
+def state(invocation: Invocation, file: Path | None) -> None:
+    """See, export, follow and correct the data of a class.
+
+    Without a command, it lists the attributes with their sizes. Reading needs the role backup, and correcting admin.
+
+    \b
+    raftkit state
+    raftkit state get bookings 5
+    """
+    if (command := click.get_current_context().invoked_subcommand) is not None:
+        if file is not None:
+            raise click.UsageError(f"give --from after {command}, not before it")
+        return
+    if file is None:
+        sizes = with_client(invocation, lambda client: client.state_sizes()).attributes
+    else:
+        sizes = _with_data(invocation, file, _counted)
+    rows = [(printable(name), "-" if size is None else str(size)) for name, size in sizes.items()]
+    invocation.out.result("state", {"attributes": sizes}, lambda: invocation.out.table(("ATTRIBUTE", "ITEMS"), rows))
+
+
+async def _counted(data: DataCalls) -> dict[str, int | None]:
+    sizes: dict[str, Any] = {}
+    async for piece in data.export():
+        for row in piece.changes:
+            if len(row.path) > 1:
+                sizes[row.path[0]] += 1
+            else:
+                items = row.value.get("items") if type(row.value) is dict and "maxlen" in row.value else row.value
+                sizes[row.path[0]] = len(items) if type(items) is list or items == {} else None
+    return sizes
+
+
+def _with_data(invocation: Invocation, file: Path | None, work: Callable[[DataCalls], Awaitable[T]]) -> T:
+    async def read(source: object) -> T:
+        if not isinstance(source, DataCalls):
+            raise ConfigError(f"{type(source).__name__} cannot read a class's data", hint="use http, or --from FILE")
+        return await work(source)
+
+    if file is None:
+        return with_client(invocation, read, limit_s=FOREVER_S)
+    from raftkit_core.offline.reading import SavedData
+
+    return run(read(SavedData(file)))
+
+
+@state.command("get")
+@_path_argument
+@_from_option
+@pass_invocation
+def get(invocation: Invocation, path: tuple[str, ...], file: Path | None) -> None:
+    """Print a value as JSON.
+
+    Each KEY is a key of a dict or a field of a record. Write a key that is no text as JSON.
+
+    \b
+    raftkit state get bookings 5
+    raftkit state get bookings 5 price --from monday.snapshot
+    """
+    if (value := _value(invocation, path, file)) is UNSET:
+        raise _no_value(path)
+    text = json.dumps(value, ensure_ascii=False, indent=2 if is_terminal(sys.stdout) else None)
+    invocation.out.result("state.get", {"path": path, "value": value}, lambda: invocation.out.raw(f"{text}\n".encode()))
+
+
+def _value(invocation: Invocation, path: Sequence[str], file: Path | None) -> Any:
+    if file is None:
+        with suppress(RequestTooLarge):
+            text = with_client(invocation, lambda client: client.state_get(path)).json
+            return UNSET if text is None else json.loads(text)
+    return _with_data(invocation, file, lambda data: _searched(data, path))
+
+
+async def _searched(data: DataCalls, path: Sequence[str]) -> Any:
+    """Find the value at ``path`` in an export of its attribute."""
+    from raftkit_core.replicated.encoding.json_form import key_text, value_at
+
+    found: Any = UNSET
+    async for piece in data.export(attributes=path[:1]):
+        for row in piece.changes:
+            if len(row.path) == 1:
+                found = row.value
+            elif (key := key_text(row.path[1])) in path[1:2] or len(path) == 1:
+                found[key] = row.value
+    return value_at(found, path[1:])
+
+
+def _no_value(path: Sequence[str]) -> NotFound:
+    return NotFound(f"{printable(' '.join(path))} has no value", hint="see the keys: raftkit state export ATTR")
+
+
+@state.command("export")
+@click.argument("attributes", metavar="[ATTR]...", nargs=-1)
+@_from_option
+@pass_invocation
+def export(invocation: Invocation, attributes: tuple[str, ...], file: Path | None) -> None:
+    """Print the data of one moment as lines of JSON.
+
+    A dict has a row for each key. The last row has the cursor for raftkit state changes; an export without it is
+    incomplete. An export is no backup.
+
+    \b
+    raftkit state export > office.jsonl
+    raftkit state export bookings --from monday.snapshot
+    """
+    out = invocation.out
+
+    def show(rows: Sequence[Any]) -> None:
+        if out.as_json:
+            rows = [{"schema": "raftkit.state.export/1", "ok": True, "data": row} for row in rows]
+        out.raw(_encode_lines(rows))
+
+    async def work(data: DataCalls) -> int:
+        count, meter = 0, Meter(out)
+        async with aclosing(data.export(attributes=attributes)) as pieces:
+            async for piece in pieces:
+                show(piece.changes)
+                count += len(piece.changes)
+                if not is_terminal(sys.stdout):
+                    meter(Progress("rows", count, 0))
+        show([{"op": "end", "cursor": piece.cursor, "index": piece.index}])
+        return count
+
+    out.note(f"exported rows: {_with_data(invocation, file, work)}")
+
+
+@state.command("changes")
+@click.option("--after", metavar="CLUSTER:INDEX", help="Begin behind this cursor, from a change or an export.")
+@click.option("--no-follow", is_flag=True, help="End at the present. Without --after, list all that a node keeps.")
+@click.option("--from", "file", type=_FILE, help="Read the log in a file of raftkit storage backup.")
+@pass_invocation
+def changes(invocation: Invocation, after: str | None, no_follow: bool, file: Path | None) -> None:
+    """Print what each command changes, as lines of JSON.
+
+    Changes appear as they happen, with method and date, in order and without gaps. Exit 8 if no node still has those
+    behind the cursor; then export again. The class must run on the leader.
+
+    \b
+    raftkit state changes --no-follow
+    raftkit state changes --from n1.backup
+    """
+    out = invocation.out
+
+    def show(event: Any) -> None:
+        out.streamed("state.changes", event, lambda: out.raw(_encode_lines([event])))
+
+    async def work(data: DataCalls) -> None:
+        async with aclosing(data.changes(after=after, follow=not no_follow)) as events:
+            async for event in events:
+                show(msgspec.to_builtins(event))
+
+    invocation.is_endless = file is None and not no_follow
+    _with_data(invocation, file, work)
+
+
+@state.command("set")
+@_path_argument
+@click.argument("value", metavar="JSON")
+@_dry_run_option
+@pass_invocation
+def set_value(invocation: Invocation, path: tuple[str, ...], value: str, dry_run: bool) -> None:
+    """Correct or add one value.
+
+    It shows the old value, and refuses if that changes meanwhile. The leader checks the type, but runs no method of
+    the class, so correct your own indexes too.
+
+    \b
+    raftkit state set bookings 5 price '"2.25"'
+    """
+    try:
+        text = json.dumps(parse_json(value), ensure_ascii=False)
+    except ValueError as error:
+        raise click.UsageError(f"""the value: {error}; write text as '"text"'""") from error
+    _correct(invocation, "set", path, text, dry_run)
+
+
+@state.command("delete")
+@_path_argument
+@_dry_run_option
+@pass_invocation
+def delete(invocation: Invocation, path: tuple[str, ...], dry_run: bool) -> None:
+    """Remove one key from a dict.
+
+    It shows the old value, and refuses if that changes meanwhile.
+
+    \b
+    raftkit state delete bookings 5
+    """
+    _correct(invocation, "delete", path, None, dry_run)
+
+
+def _correct(invocation: Invocation, verb: str, path: Sequence[str], new: str | None, dry_run: bool) -> None:
+    out, index = invocation.out, None
+    old = with_client(invocation, lambda client: client.state_get(path))
+    if old.json is None and new is None:
+        raise _no_value(path)
+    if not out.as_json:
+        out.line(f"old: {old.json or '-'}\nnew: {new or '-'}")
+    if not dry_run:
+        invocation.confirm(f"{verb.capitalize()} {printable(' '.join(path))}?")
+        index = with_client(
+            invocation,
+            lambda client: client.state_correct(CorrectState(list(path), new, old.check)),
+            changes="the correction",
+            hint="see: raftkit state get ATTR KEY",
+        )
+    values = {name: json.loads(text) for name, text in (("old", old.json), ("new", new)) if text is not None}
+    outcome = "dry run: nothing was changed" if dry_run else f"written at index {index}"
+    out.result(f"state.{verb}", {"path": path, **values, "index": index, "dry_run": dry_run}, lambda: out.line(outcome))

@@ -1,0 +1,167 @@
+"""Serves the data of a replicated class from outside the class: sizes, single values, exports, corrections and the
+feed of changes."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import AsyncGenerator, Callable, Sequence
+from contextlib import suppress
+
+from raftkit_core.client.data import EffectSource
+from raftkit_core.config import ReadPolicy
+from raftkit_core.errors import BadRequest, Compacted, LevelTooLow, Overloaded
+from raftkit_core.replicated.encoding.snapshot_frames import chunks_of
+from raftkit_core.replicated.leader.machine import LeaderMachine
+from raftkit_core.replicated.leader.paths import look_up, require_attributes
+from raftkit_core.replicated.rows import end_frame
+from raftkit_core.replicated.running.codec import Correction
+from raftkit_core.replicated.running.machine import ReplicatedMachine
+from raftkit_core.replicated.running.state import State
+from raftkit_core.runtime.views import LeaderView
+from raftkit_core.services.host import ServiceHost
+from raftkit_core.services.reads import LinearizableReads
+from raftkit_core.sessions.client import WRITE_TIMEOUT
+from raftkit_core.types.data import AppliedEffect, CorrectState, StateSizes, StateValue
+from raftkit_core.util.checkpoint import checkpoint
+
+MAX_EXPORTS = 2
+"""Each export keeps a shallow copy of the containers that it reads, and the values that commands replace meanwhile."""
+REST_FACTOR = 2
+"""After each frame, an export rests this many times as long as the frame took, so that most writes never meet it."""
+BATCH_BYTES = 16 * 1024
+
+
+class DataService:
+    """``Raft.data``, for transports. All reads are linearizable. They raise BadRequest unless the node runs a
+    replicated class, and one with the name ``machine`` if that is not empty."""
+
+    def __init__(
+        self, host: ServiceHost, core: LeaderView, reads: LinearizableReads, cluster_id: Callable[[], str]
+    ) -> None:
+        self._host, self._core, self._reads, self._cluster_id = host, core, reads, cluster_id
+        self._exports = 0
+        host.handle(CorrectState, self._correct, int)
+        if isinstance(host.machine, LeaderMachine):
+            host.machine.recent.limit_bytes = host.config.feed_bytes
+
+    async def _state(self, timeout: float, machine: str = "") -> State:
+        own = self._host.machine
+        if not isinstance(own, ReplicatedMachine) or machine not in ("", own.name):
+            raise BadRequest(
+                f"the cluster runs {own.name}, not {repr(machine[:80]) if machine else 'a replicated class'}"
+            )
+        await self._reads.read(lambda _: None, ReadPolicy.READ_INDEX, timeout)
+        await checkpoint(line="values")  # many reads may be confirmed at the same moment
+        await own.settled()
+        if not isinstance(state := own._state, State):
+            raise LevelTooLow(
+                "the cluster still follows the rules of release 0.1.13", hint="read a backup: --from FILE"
+            )
+        return state
+
+    def _leader_machine(self) -> LeaderMachine:
+        machine = self._host.machine
+        if not isinstance(machine, LeaderMachine) or not machine.runs_on_leader:
+            raise BadRequest(f'this needs a class with run_on="leader", and {machine.name} runs on every node')
+        return machine
+
+    async def sizes(self, timeout: float) -> StateSizes:
+        values = dict.items((await self._state(timeout)).root)
+        collections = dict, list, set, frozenset, deque, tuple
+        return StateSizes({name: len(each) if isinstance(each, collections) else None for name, each in values})
+
+    async def get(self, path: Sequence[str], timeout: float) -> StateValue:
+        """Raises: NotFound for an unknown attribute; RequestTooLarge."""
+        return look_up(await self._state(timeout), path)
+
+    async def frames(self, machine: str, attributes: Sequence[str], timeout: float) -> AsyncGenerator[bytes, None]:
+        """Yield the bytes of an export. Raises: NotFound, Overloaded."""
+        state, now = await self._state(timeout, machine), self._host.now
+        require_attributes(attributes, list(state.shapes))
+        if self._exports >= MAX_EXPORTS:
+            raise Overloaded(f"{self._host.node_id} serves {MAX_EXPORTS} exports already", hint="try again later")
+        index = max(self._core.worker.applied_index, state.machine.log_index)  # a batch may be half applied
+        self._exports += 1
+        try:
+            began = now()
+            for chunk in chunks_of(state.frames(attributes)):
+                await asyncio.sleep(min(REST_FACTOR * (now() - began), 0.1))
+                yield chunk
+                began = now()
+            self._core.check_readable()
+            yield end_frame(self._cluster_id(), index)
+        finally:
+            self._exports -= 1
+
+    async def feed(self, machine: str, cluster: str, after: int | None, follow: bool, timeout: float) -> Feed:
+        """Open the feed behind the index ``after`` of ``cluster``; see ``DataCalls.changes``. Raises: Compacted."""
+        await self._state(timeout, machine)
+        own, present = self._leader_machine(), self._core.worker.applied_index
+        if after is None:
+            after = present if follow else own.recent.floor
+        elif cluster not in ("", self._cluster_id()) or after > present:
+            raise _missed("the cursor is from another cluster, or from before a restore", own)
+        return Feed(self._core, own, self._cluster_id(), after, None if follow else present)
+
+    def effects(self, machine: str, cluster: str, after: int | None, follow: bool) -> EffectSource:
+        """The feed for a reader in this process."""
+        feed: Feed | None = None
+
+        async def batches() -> AsyncGenerator[list[AppliedEffect], None]:
+            nonlocal feed
+            feed = feed or await self.feed(machine, cluster, after, follow, WRITE_TIMEOUT)
+            while True:
+                if found := await feed.take(256, 1.0):
+                    yield found
+                else:
+                    self._core.contact.check()
+
+        return batches
+
+    async def _correct(self, correction: CorrectState, timeout: float) -> int:
+        deadline = self._host.now() + timeout
+        leadership = await self._host.leadership(timeout)
+        self._leader_machine()
+        written = await leadership.write(Correction(correction), timeout=max(deadline - self._host.now(), 0.001))
+        return written.log_id.index
+
+
+class Feed:
+    """One reader of the effects that this node applies. It has got all up to the index ``position``."""
+
+    def __init__(self, core: LeaderView, machine: LeaderMachine, cluster: str, after: int, end: int | None) -> None:
+        self._core, self._machine, self._cluster, self._end = core, machine, cluster, end
+        self.position = after
+        self._check()
+
+    def _check(self) -> None:
+        self._core.check_running()
+        self._core.check_readable()
+        if self.position < self._machine.recent.floor:
+            raise _missed(f"the changes after index {self.position} are no longer kept", self._machine)
+
+    async def take(self, limit: int, timeout: float) -> list[AppliedEffect]:
+        """Return the next effects, or none after at most ``timeout`` seconds. Raises: Compacted, Diverged, Fatal."""
+        if self._end is not None and self.position >= self._end:
+            return [AppliedEffect(self._cluster, self.position + 1, b"")]
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout):
+                await self._core.worker.wait_applied(self.position + 1)
+        await checkpoint(1 / 8, line="watches")
+        self._check()
+        found, size_bytes = [], 0
+        for index, effect in self._machine.recent.after(self.position):
+            self.position = index
+            found.append(AppliedEffect(self._cluster, index, effect))
+            if (size_bytes := size_bytes + len(effect)) > BATCH_BYTES or len(found) == limit:
+                return found
+        self.position = max(self.position, self._core.worker.applied_index)
+        return found
+
+
+def _missed(why: str, machine: LeaderMachine) -> Compacted:
+    return Compacted(why, oldest=machine.recent.floor + 1, hint="export again, and continue at the export's cursor")
+
+
+__all__ = ["DataService", "Feed"]

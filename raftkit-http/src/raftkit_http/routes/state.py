@@ -1,0 +1,136 @@
+"""``/v1/state``: the data of a replicated class. A ``read`` token sees only what the class's queries reveal, so these
+routes need ``backup``, which no restricted token has."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import aclosing, suppress
+from typing import Any
+
+import msgspec
+from aiohttp import web
+
+from raftkit_core.errors import RaftError
+from raftkit_core.types.data import CorrectState, StateSizes, StateValue
+from raftkit_http.api.decode import decode_json, one_header
+from raftkit_http.api.envelope import success
+from raftkit_http.api.middleware import Call
+from raftkit_http.api.streams import STREAM_HEADERS, Stream, require_watch_slot
+from raftkit_http.protocol.schema import CLUSTER_HEADER
+from raftkit_http.routes.declare import Routes
+from raftkit_http.routes.watch import EVENT_STREAM, WatchStream, event_frame, start_of, stream_for
+
+BYTES_TYPE = "application/octet-stream"
+
+route = Routes()
+
+
+class StatePath(msgspec.Struct, forbid_unknown_fields=True):
+    path: list[str]
+
+
+class StateCorrection(StatePath):
+    json: str | None
+    check: str
+
+
+class Corrected(msgspec.Struct):
+    index: int
+
+
+@route("GET", "/v1/state", "backup", "The attributes of the class, with their sizes", answers={"state": StateSizes})
+async def get_state(call: Call) -> web.Response:
+    return success(call.request, "state", await call.raft.data.sizes(call.remaining))
+
+
+@route(
+    "POST",
+    "/v1/state/get",
+    "backup",
+    "Look up a value of the class",
+    body=StatePath,
+    example={"path": ["stock", "bolt"]},
+    answers={"state_value": StateValue},
+)
+async def post_get(call: Call) -> web.Response:
+    found = await call.raft.data.get((await call.json(StatePath)).path, call.remaining)
+    await call.admit_value(len(found.json or ""))
+    return success(call.request, "state_value", found)
+
+
+@route(
+    "POST",
+    "/v1/state/correct",
+    "admin",
+    "Set or delete a value of the class",
+    body=StateCorrection,
+    example={"path": ["stock", "rivet"], "json": "3", "check": ""},
+    answers={"corrected": Corrected},
+    about="`json` is the new value as JSON text; null deletes. `check` comes from /v1/state/get. If the record has"
+    " changed since, the error is PRECONDITION_FAILED.",
+)
+async def post_correct(call: Call) -> web.Response:
+    body = await call.json(StateCorrection)
+    if body.json is not None:
+        decode_json(body.json.encode(), Any, call.raft.config)  # applies the limits of a request
+    correction = CorrectState(body.path, body.json, body.check)
+    index = await call.change(call.raft.call(correction, timeout=call.remaining))
+    return success(call.request, "corrected", Corrected(index))
+
+
+@route(
+    "GET",
+    "/v1/state/export",
+    "backup",
+    "The data of the class at one moment",
+    query=("machine", "attributes"),
+    long_lived=True,
+    media=BYTES_TYPE,
+    about="In the stored form, which raftkit's clients and `raftkit state export` turn into rows.",
+)
+async def get_export(call: Call) -> web.StreamResponse:
+    call.require_slot()
+    require_watch_slot(call)
+    names, machine = call.query.text("attributes"), call.query.text("machine") or ""
+    stream = Stream(call, STREAM_HEADERS | {"Content-Type": BYTES_TYPE})
+    async with aclosing(call.raft.data.frames(machine, names.split(",") if names else (), call.remaining)) as chunks:
+        first = await anext(chunks)  # so that a refusal gets its status
+
+        async def send() -> None:
+            await stream.send(first)
+            with suppress(RaftError):  # the client notices that the last frame is missing
+                async for chunk in chunks:
+                    call.api.access.require_current(call.caller, "backup")
+                    await stream.send(chunk)
+
+        return await stream.serve(send)
+
+
+@route(
+    "GET",
+    "/v1/state/changes",
+    "backup",
+    "The changes of the class, as server-sent events",
+    query=("machine", "from_revision", "follow"),
+    long_lived=True,
+    media=EVENT_STREAM,
+    about="As /v1/watch, with an `effect` event for each command. raftkit's clients and `raftkit state changes` turn"
+    " it into rows.",
+)
+async def get_changes(call: Call) -> web.StreamResponse:
+    call.require_slot()
+    start, cluster = start_of(call), one_header(call.request, CLUSTER_HEADER) or ""
+    machine, follow = call.query.text("machine") or "", call.query.integer("follow", minimum=0, maximum=1) != 0
+    with call.api.requests:
+        feed = await call.raft.data.feed(machine, cluster, start and start - 1, follow, call.remaining)
+    require_watch_slot(call)
+    stream = stream_for(call)
+    return await stream.serve(_FeedStream(call, feed, stream).run)
+
+
+class _FeedStream(WatchStream):
+    role = "backup"
+
+    async def _send_all(self, events: Sequence[Any]) -> None:
+        await self._stream.send(b"".join(event_frame("effect", each, each.revision) for each in events))
+        self._is_over = not events[-1].value
