@@ -156,6 +156,8 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     sync_wait_ms: int = 2
     """How long the event loop may block until a write of the segment log is synced, which saves time on a fast disk.
     With 0 it never blocks. At most 10."""
+    query_threads: bool = True
+    """Move long queries of a replicated class to threads. Without this, a query blocks its node until it ends."""
     enable_tick: bool = True
     """For tests: whether the node's timer runs. Without it there are no elections and no heartbeats."""
     enable_heartbeat: bool = True

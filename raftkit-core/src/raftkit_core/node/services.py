@@ -43,7 +43,6 @@ from raftkit_core.services.timers import TimerService
 from raftkit_core.services.watched_queries import WatchedQueries
 from raftkit_core.services.writes import Envelopes, HeldSessions, Writes
 from raftkit_core.sessions.client import WRITE_TIMEOUT
-from raftkit_core.system.outcomes import HashingMachine
 from raftkit_core.types.log_id import index_of
 from raftkit_core.util.collector import COLLECTOR
 from raftkit_core.util.timeouts import CLOSE_SECONDS, bounded
@@ -112,7 +111,7 @@ def build_services(
     held_sessions = HeldSessions(core, forwarder, writes)
     lock_calls = LocalLockCalls(locks, forwarder, held_sessions, WRITE_TIMEOUT)
     held_locks = LockKeeper(lock_calls, timeout=WRITE_TIMEOUT, ttl=lock_ttl)
-    watched = WatchedQueries(core, machine, reads) if isinstance(machine, HashingMachine) else None
+    watched = None if reads.queries is None else WatchedQueries(core, reads.queries, reads)
     if core.config.freeze_gc:
         host.run(lambda: _sweep_frozen_objects(core, members, network), "sweep")
     for service in further:

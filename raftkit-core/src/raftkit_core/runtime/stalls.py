@@ -200,6 +200,9 @@ class StallDetector:
         self.figures.slow_commands[command] += 1
         self._log(f"command {command}", f"the command {command} {fault}: split it into smaller commands")
 
+    def slow_query(self, query: str, seconds: float) -> None:
+        self._log(f"query {query}", f"the query {query} took {seconds * 1000:.0f} ms in a thread, which slows writes")
+
     def unfinished(self, plugin: object, method: str, seconds: float) -> None:
         """Report that ``plugin.method`` has not finished after ``seconds``. The caller must report each call only
         once."""

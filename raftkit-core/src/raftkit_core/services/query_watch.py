@@ -7,13 +7,16 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from raftkit_core.config import ReadPolicy
+from raftkit_core.errors import Overloaded
 from raftkit_core.runtime.state_machine_worker import StateMachineWorker
-from raftkit_core.services.watched_queries import PAUSE_SECONDS, Watched, WatchedQueries, comparable
+from raftkit_core.services.watched_queries import PAUSE_PER_SECOND, PAUSE_SECONDS, Watched, WatchedQueries, comparable
 from raftkit_core.types.response import QueryAnswer
 from raftkit_core.util.checkpoint import checkpoint
 
 CHECK_SECONDS = 1.0
 """An idle watch checks this often that its node still hears a leader."""
+RUN_SECONDS = 300.0
+"""The timeout for one run of a watched query of a class."""
 
 
 class QueryWatch:
@@ -91,10 +94,17 @@ class QueryWatch:
                 continue
             # One entry may wake all watches at once, so let other asyncio tasks run between their queries.
             await checkpoint(line="watches")
-            applied = self._worker.applied_index
-            result = await self._ask(self._policy)
-            self._policy, watched.next_index, watched.run = ReadPolicy.STALE, applied + 1, None
-            self._pause_until = loop.time() + PAUSE_SECONDS
+            applied, began = self._worker.applied_index, loop.time()
+            try:
+                result = await self._ask(self._policy)
+            except Overloaded:
+                if not watched.is_long:
+                    raise
+                self._pause_until, watched.prepared = loop.time() + CHECK_SECONDS, None
+                continue
+            seconds = loop.time() - began if watched.is_long and self._policy is ReadPolicy.STALE else 0
+            self._policy, watched.next_index, watched.prepared = ReadPolicy.STALE, applied + 1, None
+            self._pause_until = loop.time() + max(PAUSE_SECONDS, PAUSE_PER_SECOND * seconds)
             encoded = comparable(result)
             if encoded != watched.last:
                 watched.last = encoded

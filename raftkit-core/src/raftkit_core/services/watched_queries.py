@@ -6,18 +6,21 @@ A watch whose result stays the same is not woken, so a waiting client costs one 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from contextlib import suppress
+from contextvars import copy_context
+from math import inf
 from typing import Any
 
 import msgspec
 
 from raftkit_core.config import ReadPolicy
 from raftkit_core.errors import RaftError
+from raftkit_core.replicated.running.machine import PreparedQuery
+from raftkit_core.replicated.tracking.pace import Interrupted
 from raftkit_core.runtime.views import StateView
 from raftkit_core.services.cluster_time import TICK_SECONDS
+from raftkit_core.services.queries import Queries
 from raftkit_core.services.reads import LinearizableReads
-from raftkit_core.system.outcomes import HashingMachine
 from raftkit_core.util.checkpoint import checkpoint
 
 PAUSE_SECONDS = 0.05
@@ -39,15 +42,18 @@ class Watched:
         self.last: bytes | None = None
         """The last returned result, encoded by :func:`comparable`."""
         self.reads_time = False
-        self.run: Callable[[], Any] | None = None
+        self.prepared: PreparedQuery | None = None
+        self.is_long = False
+        """Whether the last check could not run the query in the event loop."""
+        self.context = copy_context()
 
 
 class WatchedQueries:
     """The watches on one node that wait for a new result."""
 
-    def __init__(self, core: StateView, machine: HashingMachine, reads: LinearizableReads) -> None:
+    def __init__(self, core: StateView, queries: Queries, reads: LinearizableReads) -> None:
         self._core = core
-        self._machine = machine
+        self._queries, self._machine = queries, queries.machine
         self._reads = reads
         self._waiting: dict[Watched, asyncio.Future[None]] = {}
         self._task: asyncio.Task[None] | None = None
@@ -61,16 +67,18 @@ class WatchedQueries:
         worker = self._core.worker
         await worker.wait_applied(watched.next_index - 1)
         if worker.applied_index < watched.next_index and not watched.is_stale:
-            with suppress(Exception):  # the watch gets the error when it runs the query itself
-                self._machine.prepare_query(watched.query)()
-            if self._machine.has_read_time:
+            with suppress(Exception, Interrupted):  # the watch gets an error when it runs the query itself
+                if self._queries.reads_time(PreparedQuery(self._machine, watched.query)) is None:
+                    await self._queries.answer(watched.query, inf, None)
+                self._result_of(watched)
+            if watched.reads_time:
                 await self._ask_for_time()
         await worker.wait_applied(watched.next_index)
 
     async def changed(self, watched: Watched) -> None:
         """Return when the query has another result than ``watched.last``, or raises, or the node has stopped. The
         caller bounds the time."""
-        if (watched.run is None or watched.next_index < self._next_index) and self._has_changed(watched):
+        if (watched.prepared is None or watched.next_index < self._next_index) and self._has_changed(watched):
             return
         woken = self._waiting[watched] = asyncio.get_running_loop().create_future()
         if self._task is None or self._task.done():
@@ -127,18 +135,29 @@ class WatchedQueries:
         return total + now() - began
 
     def _has_changed(self, watched: Watched) -> bool:
-        core, machine = self._core, self._machine
+        core = self._core
         if core.fatal is not None or core.isolated is not None:
             return True
         try:
-            if watched.run is None:
-                watched.run = machine.prepare_query(watched.query)
-            if comparable(watched.run()) != watched.last:
+            if isinstance(result := self._result_of(watched), RaftError) or comparable(result) != watched.last:
                 return True
+        except Interrupted:  # the watch runs it in a thread, and compares the results itself
+            return core.worker.applied_index >= watched.next_index
         except Exception:
             return True
-        watched.next_index, watched.reads_time = core.worker.applied_index + 1, machine.has_read_time
+        watched.next_index = core.worker.applied_index + 1
         return False
+
+    def _result_of(self, watched: Watched) -> Any:
+        """Raises: BadCommand, Interrupted."""
+        prepared = watched.prepared = watched.prepared or PreparedQuery(self._machine, watched.query)
+        try:
+            result = watched.context.run(self._queries.in_loop, prepared)
+        except Interrupted:
+            watched.is_long, watched.reads_time = True, bool(self._queries.reads_time(prepared))
+            raise
+        watched.is_long, watched.reads_time = False, self._machine.has_read_time
+        return result
 
     def _wake(self, watched: Watched) -> None:
         woken = self._waiting.get(watched)

@@ -74,14 +74,6 @@ class HashingMachine(ABC):
         """Read the source files on which the commands may depend."""
 
     @abstractmethod
-    def prepare_query(self, query: Any) -> Callable[[], Any]:
-        """Return a function that runs ``query``, for callers that run it many times. Raises: BadCommand."""
-
-    @abstractmethod
-    async def prepare_one_query(self, query: Any) -> Callable[[], Any]:
-        """Return a function that runs ``query`` once, and should be called at once. Raises: BadCommand."""
-
-    @abstractmethod
     async def settled(self) -> None:
         """Wait while a command is applied in steps. A read in between would have to finish it in one long step."""
 

@@ -7,11 +7,17 @@ import sys
 from collections.abc import Callable
 from concurrent.futures import Future, wait
 from contextvars import Context, copy_context
-from threading import Thread
+from threading import Lock, Thread
 from types import FrameType
 from typing import TypeVar
 
 T = TypeVar("T")
+
+SWITCH_SECONDS = 0.0005
+"""Beside a busy thread, the event loop waits this long after each system call. Python's default is 5 ms."""
+
+_switching = Lock()
+_former_intervals: list[float] = []
 
 
 class MethodThread(Future[T]):
@@ -40,6 +46,18 @@ class MethodThread(Future[T]):
     def frame(self) -> FrameType | None:
         """The frame that is running; None after the end."""
         return None if self.done() else sys._current_frames().get(self._thread.ident or 0)
+
+
+def with_short_turns(run: Callable[[], T]) -> T:
+    """Call ``run``. The process's switch interval is short until the last such call has ended."""
+    with _switching:
+        _former_intervals.append(sys.getswitchinterval())
+        sys.setswitchinterval(min(_former_intervals[0], SWITCH_SECONDS))
+    try:
+        return run()
+    finally:
+        with _switching:
+            sys.setswitchinterval(_former_intervals.pop() + 1e-7)  # Python cuts it to whole microseconds
 
 
 def without_variables(context: Context) -> Context:

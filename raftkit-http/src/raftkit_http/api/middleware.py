@@ -456,6 +456,8 @@ class ClientApi:
         """Further such functions, for the WebSockets of plugins."""
         self.listing = asyncio.Lock()
         """A plugin may hold this while it builds a long list. raftkit's own routes use the budget ``reading``."""
+        self.long_queries: set[str] = set()
+        """The ids that clients have given the long queries that wait or run."""
         self.watches: set[asyncio.Task[None]] = set()
         self.received = ByteBudget(self.limits.max_received_bytes, "being received")
         self.writing = ByteBudget(self.limits.max_writing_bytes, "being written")

@@ -93,6 +93,7 @@ from raftkit_http.client.exchange import (
     make_session,
     retire_connections,
 )
+from raftkit_http.client.long_queries import PatientQuery
 from raftkit_http.client.retry import Attempt, checked_timeout, hedged, send_change, share_of, unreachable
 from raftkit_http.client.watch import Follower
 from raftkit_http.protocol.autopilot_schema import DiscoveredAnswer
@@ -748,22 +749,28 @@ class HttpClusterClient(WriteCalls, ReadCalls, KeyCalls, DataCalls, ClusterClien
         up."""
         session, endpoints = self._http(), self._endpoints
         seconds = self._timeout if timeout is None else timeout
+        query = PatientQuery(session) if into is QueryResult else None
 
         def send(endpoint: str, timeout: float, attempt_timeout: float) -> Awaitable[Answer[T]]:
             if changes:
                 return send_change(session, endpoints, endpoint, outgoing, into, timeout)
+            if query is not None:
+                return query.exchange(endpoint, outgoing, into, timeout, attempt_timeout)
             return exchange(session, endpoint, outgoing, into, timeout, attempt_timeout)
 
         if changes or only is not None or len(endpoints.order()) > 1:
             return await Attempt(endpoints, seconds, changes=changes, only=only).run(send)
         # Silence may mean a slow query or a dead connection. So the request goes on, beside one on a new connection.
         first = Attempt(endpoints, seconds, divides_time=False)
+        share = share_of(first.remaining(), 3)
 
-        def second() -> Awaitable[T]:
+        async def second() -> T:
+            if query is not None:
+                await query.silence(endpoints.order()[0], share)
             retire_connections(session, endpoints.order()[0])
-            return Attempt(endpoints, first.remaining()).run(send)
+            return await Attempt(endpoints, first.remaining()).run(send)
 
-        return await hedged(first.run(send), second, share_of(first.remaining(), 3))
+        return await hedged(first.run(send), second, share if query is None else share / 2)
 
     def _http(self) -> aiohttp.ClientSession:
         """Return the HTTP session. Raises: ConfigError if the client is not open in the caller's event loop."""

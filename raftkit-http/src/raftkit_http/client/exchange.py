@@ -11,6 +11,7 @@ import io
 import itertools
 import os
 from collections import deque
+from collections.abc import Awaitable, Callable
 from math import inf
 from types import SimpleNamespace
 from typing import Any, Generic, TypeVar
@@ -292,10 +293,12 @@ async def exchange(
     into: type[T],
     timeout: float,
     attempt_timeout: float = float("inf"),
+    around: Callable[[Awaitable[Answer[T]]], Awaitable[Answer[T]]] | None = None,
 ) -> Answer[T]:
     """Send a request to ``endpoint`` and decode its response as ``into``. ``session`` comes from :func:`make_session`.
 
     ``timeout`` (seconds) includes the wait for a free connection of this client; ``attempt_timeout`` does not.
+    ``around`` wraps what follows that wait.
 
     Raises: NotSent, Lost; ConfigError if the client is closed.
     """
@@ -307,7 +310,8 @@ async def exchange(
     await connections.slots.acquire(timeout)
     try:
         left = min(began + timeout - now(), attempt_timeout)
-        answer = await _exchange(session, endpoint, outgoing, into, max(left, 0.001))
+        response = _exchange(session, endpoint, outgoing, into, max(left, 0.001))
+        answer = await (response if around is None else around(response))
         if isinstance(answer.error, OF_ONE_NODE):
             retire_connections(session, endpoint)
         return answer

@@ -17,7 +17,7 @@ from raftkit_http.api.group_metrics import expose_groups
 from raftkit_http.api.metrics import CONTENT_TYPE, Measured
 from raftkit_http.api.middleware import Call, ClientApi
 from raftkit_http.api.redact import info_for
-from raftkit_http.protocol.schema import HealthAnswer
+from raftkit_http.protocol.schema import QUERY_HEADER, HealthAnswer
 from raftkit_http.routes import rights
 from raftkit_http.routes.declare import Routes
 from raftkit_http.server.access import ANYONE
@@ -43,7 +43,10 @@ async def get_livez(call: Call) -> web.Response:
     """Respond with 200 unless the node has stopped after a fatal error, in which case a restart may help."""
     if (failed := _first_failure(call, fatal_problem)) is not None:
         return failed
-    return success(call.request, "health", HealthAnswer(node=call.raft.id, alive=True))
+    response = success(call.request, "health", HealthAnswer(node=call.raft.id, alive=True))
+    if call.request.headers.get(QUERY_HEADER) in call.api.long_queries:
+        response.headers[QUERY_HEADER] = "running"
+    return response
 
 
 @route(

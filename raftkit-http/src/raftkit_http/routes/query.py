@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
+from math import inf
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 from raftkit_core.config import ReadPolicy
-from raftkit_core.errors import BadCommand, BadRequest
+from raftkit_core.errors import BadCommand, BadRequest, Stopped
+from raftkit_core.services.queries import QueryCaller, query_caller
 from raftkit_core.types.kv import KV_MACHINE
 from raftkit_http.api.middleware import Call
 from raftkit_http.protocol.printable import clean
 from raftkit_http.protocol.results import accepts_msgpack, result_fields
-from raftkit_http.protocol.schema import QueryResult
+from raftkit_http.protocol.schema import CONFIRM_HEADER, QUERY_HEADER, QueryResult
 from raftkit_http.routes import rights
 
 if TYPE_CHECKING:
@@ -35,11 +38,38 @@ def query_of(raft: Raft, data: Any) -> Any:
         raise BadRequest(f"this is no query of {machine.name}: {clean(str(error))}") from error
 
 
+def set_query_caller(call: Call, on_wait: Callable[[], Awaitable[None]], confirm_seconds: float = inf) -> None:
+    """Count the long queries of this request for its token, and end them when its client has gone."""
+    request, api = call.request, call.api
+
+    async def check() -> None:
+        if request.transport is None or request.transport.is_closing():
+            raise BadRequest("the client has left before its query ended")
+        if api.closing:
+            raise Stopped("the node is shutting down", outcome="not_applied")
+        await on_wait()
+
+    query_caller.set(QueryCaller(call.caller.name if call.caller.by_token else None, check, confirm_seconds))
+
+
 async def ask(call: Call, query: Any, policy: ReadPolicy) -> QueryResult:
     """Run ``query`` on the state machine and return the data of the response. Raises: as ``Raft.read``."""
     rights.require_query(call, query)
     call.require_response_budget()
     if policy is ReadPolicy.STALE:
         call.raft.check_has_state(accept_removed=True)
-    found = await call.raft.read(query, policy, timeout=call.remaining)
+    query_id, confirm_ms = call.request.headers.get(QUERY_HEADER, ""), call.request.headers.get(CONFIRM_HEADER)
+    if confirm_ms is not None and not (confirm_ms.isdecimal() and len(confirm_ms) <= 10):
+        raise BadRequest(f"{CONFIRM_HEADER} must be a number of milliseconds")
+
+    async def on_wait() -> None:
+        if query_id:
+            call.api.long_queries.add(query_id)
+
+    set_query_caller(call, on_wait, inf if confirm_ms is None else int(confirm_ms) / 1000)
+    try:
+        found = await call.raft.read(query, policy, timeout=call.remaining)
+    finally:
+        call.api.long_queries.discard(query_id)
+        query_caller.set(QueryCaller())  # the context may outlive the request, and must not keep its body
     return QueryResult(**result_fields(found, accepts_msgpack(call.request.headers)))

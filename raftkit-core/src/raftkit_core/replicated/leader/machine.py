@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import AsyncIterator, Generator, Iterator, Mapping
 from itertools import chain, islice
-from typing import Any
+from typing import Any, Self
 
 from raftkit_core.errors import from_info
 from raftkit_core.replicated.editing.stored_types import stored_types_of
@@ -99,6 +99,11 @@ class LeaderMachine(ReplicatedMachine, EffectMachine):
         checked = method.shape.restored(method.with_defaults(call), None, state.losses)[0]
         call = method.sent_type(**{name: getattr(checked, name) for name in passed_arguments(call)})
         return encode_wrapped(call) if call.__lists_used__ else stored_form.encode(call), call
+
+    def for_another_thread(self) -> Self:
+        other = super().for_another_thread()
+        other._unapplied = Unapplied(threading.Lock())
+        return other
 
     def _run_query(self, method: Method, query: Any) -> Any:
         with self._unapplied.lock:

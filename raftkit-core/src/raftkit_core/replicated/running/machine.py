@@ -12,7 +12,7 @@ from functools import partial
 from itertools import chain
 from math import inf
 from types import FrameType
-from typing import Any, ClassVar, NamedTuple, TypeVar
+from typing import Any, ClassVar, NamedTuple, Self, TypeVar
 from zlib import crc32
 
 from raftkit_core.errors import BadCommand, CommandRejected, RaftError
@@ -33,6 +33,7 @@ from raftkit_core.replicated.running.snapshots import frames_of_snapshot, load_s
 from raftkit_core.replicated.running.state import State, all_steps
 from raftkit_core.replicated.schema import Method, MethodCall, Schema, plain_call
 from raftkit_core.replicated.tracking.direct_reads import run_guarded
+from raftkit_core.replicated.tracking.pace import Interrupted, Pace
 from raftkit_core.replicated.tracking.timers import Fire, Timer, Timers
 from raftkit_core.state_machine.interface import ApplyBatch, commands_of
 from raftkit_core.state_machine.levels import EditableMachine, Levels
@@ -63,6 +64,25 @@ class Fired(NamedTuple):
     refusal: RaftError | None
     change: int
     """The amount by which the state's hash has changed."""
+
+
+class PreparedQuery:
+    """A query that may run several times. Making it raises BadCommand if ``query`` is none of this class."""
+
+    is_long = False
+    """Whether its last run in the event loop was interrupted."""
+
+    def __init__(self, machine: ReplicatedMachine, query: Any) -> None:
+        self._codec, self._query, self._is_used = machine.codec, query, False
+        self._call: MethodCall = machine.codec.decode_query(query)
+        self.method = machine.schema.methods_by_type[type(self._call)]
+
+    def call(self) -> MethodCall:
+        """A method may change its mutable arguments, so those are decoded for each run."""
+        if self._is_used:
+            self._call = self._codec.decode_query(self._query)
+        self._is_used = not self.method.is_immutable
+        return self._call
 
 
 class ReplicatedMachine(SimpleStateMachine, HashingMachine, EditableMachine):
@@ -296,27 +316,30 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine, EditableMachine):
     def query(self, query: Any) -> Any:
         """Run a query. Raises: BadCommand if ``query`` is not a query of this class; CommandRejected if the method
         raises."""
-        return self._answer(self.codec.decode_query(query))
+        return self.answer(self.codec.decode_query(query))
 
-    def prepare_query(self, query: Any) -> Callable[[], Any]:
-        decoded = self.codec.decode_query(query)
-        # A method may change its mutable arguments, so those are decoded for each run.
-        return partial(self._answer if self._methods[type(decoded)].is_immutable else self.query, decoded)
+    async def prepare_one_query(self, query: Any) -> PreparedQuery:
+        """Decode ``query``, and return when it can run. Raises: BadCommand."""
+        is_slow = self.codec.are_slow([query])
+        prepared = await self.in_thread(PreparedQuery, self, query) if is_slow else PreparedQuery(self, query)
+        if self._unfinished is not None:
+            await self.settled()
+        return prepared
 
-    async def prepare_one_query(self, query: Any) -> Callable[[], Any]:
-        if self.codec.are_slow([query]):
-            run = partial(self._answer, await self.in_thread(self.codec.decode_query, query))
-        else:
-            run = partial(self.query, query)
-        await self.settled()
-        return run
+    def for_another_thread(self) -> Self:
+        """Return a copy for one query. The caller gives it a state and timers of its own."""
+        return copy.copy(self)
 
-    def _answer(self, query: MethodCall) -> Any:
-        self._settled_state()
+    def answer(self, query: MethodCall, pace: Pace | None = None) -> Any:
+        """As :meth:`query`, for a decoded one. Raises: Interrupted if ``pace`` ends it."""
+        if isinstance(state := self._settled_state(), State):
+            state.pace = pace
         method = self._methods[type(query)]
         self.has_read_time = False
         began = self.monitor.now()
         result = self._run_query(method, query)
+        if pace is not None and pace.is_over:
+            raise Interrupted
         self.monitor.ran(method.name, began)
         if not isinstance(result, BaseException):
             return result
@@ -341,6 +364,8 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine, EditableMachine):
             run = partial(run_guarded, method.run) if method.reads_directly else method.run
             result = run(state.instance, plain_call(query))
             return self._plain(method, result, type(query) is method.exact_type)
+        except Interrupted:
+            return None  # its traceback would keep the query's copies alive
         except BaseException as error:
             return error
         finally:

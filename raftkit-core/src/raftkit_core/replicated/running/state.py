@@ -50,7 +50,8 @@ from raftkit_core.replicated.tracking.hashing import (
     seed_below,
 )
 from raftkit_core.replicated.tracking.mappings import STATE_MAPPINGS
-from raftkit_core.replicated.tracking.view import View
+from raftkit_core.replicated.tracking.pace import Pace
+from raftkit_core.replicated.tracking.view import SharedView, View
 from raftkit_core.state_machine.nesting import with_stack_headroom
 
 T = TypeVar("T")
@@ -118,7 +119,7 @@ class State:
         self.root = LendingDict.empty(self, _Attributes(self.shapes), (), 0)
         dict.update(self.root, dict.fromkeys(schema.attributes))
         self.views: list[ref[View]] = []
-        """The snapshots and digests in progress."""
+        """The snapshots, digests and long queries in progress."""
         self._constants: dict[str, Any] = {}
         """Values of the cached properties that do not read the state."""
         self._warned: set[str] = set()
@@ -126,6 +127,7 @@ class State:
         """Whether a rollback has ever left the keys of a large dict out of insertion order. If not, :meth:`in_order`
         has nothing to do."""
         # State of the current call:
+        self.pace: Pace | None = None
         self.is_open = self.is_command = self._was_read = False
         self._usual_threshold = 0
         self.savepoints: list[Backup] = []
@@ -141,6 +143,8 @@ class State:
     # --- for the methods of the class -------------------------------------------------------------------------------
 
     def get(self, name: str) -> Any:
+        if self.pace is not None:
+            self.pace.check()
         self._was_read = True
         value = _get(self.root, name)
         return value if type(value) in _SHARED else self.root[name]
@@ -208,7 +212,8 @@ class State:
     # --- for the containers -----------------------------------------------------------------------------------------
 
     def enlist(self, container: Container) -> None:
-        if self.views and self.is_command:
+        # A query puts its copies of records into the container, where only another thread could meet them.
+        if self.views and (self.is_command or any(isinstance(each(), SharedView) for each in self.views[:])):
             self.keep_for_views(container)
         self._touched.append(container)
 
@@ -234,6 +239,8 @@ class State:
     def lend(self, shape: Shape, value: Any) -> Any:
         if shape.is_immutable if self.is_command else shape.is_frozen:
             return value
+        if self.pace is not None:
+            self.pace.check()
         lent = shape.copy(value, is_for_query=not self.is_command)
         if shape.has_code and self.is_command:
             if self.rules is Rules.ON_LEADER and not shape.has_post_init:
@@ -260,6 +267,7 @@ class State:
             self.losses = Losses(self.rules)
 
     def roll_back(self) -> None:
+        self.pace = None
         self.is_open = self.is_command = False
         for container in self._touched:
             container.roll_back()
@@ -267,8 +275,10 @@ class State:
         if self._usual_threshold:
             gc.set_threshold(self._usual_threshold)
             self._usual_threshold = 0
-        self._sort_small_dicts()
-        self._restore_constants()
+        if self.unsorted:
+            self._sort_small_dicts()
+        if self._guarded:
+            self._restore_constants()
 
     def commit(self) -> Generator[None, None, int]:
         """Keep the changes, and return by how much they change the state's hash. Many changes take several steps,

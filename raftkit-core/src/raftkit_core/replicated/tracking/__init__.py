@@ -3,6 +3,7 @@
 - ``containers`` has dicts and sets, ``deques`` deques, and ``mappings`` defaultdicts, counters and ordered dicts.
 - ``timers`` has the pending timers, with their repetition and backoff, and the counter of ids.
 - ``hashing`` computes the hash of the state, which nodes compare.
+- ``pace`` interrupts a long query where it reads the state.
 - ``view`` keeps the state of one moment, while a snapshot reads it and commands go on.
 - ``direct_reads`` protects dicts from C code that bypasses their methods.
 

@@ -16,6 +16,7 @@ from raftkit_core.replicated.encoding.copier import INEXACT
 from raftkit_core.replicated.encoding.copying import Entries, Shape
 from raftkit_core.replicated.encoding.records import Copy
 from raftkit_core.replicated.encoding.values import PLAIN, STEP_ITEMS, Backup, Tracked
+from raftkit_core.replicated.tracking.pace import Pace, PacedItems, PacedKeys, PacedValues, paced
 
 ABSENT: Any = object()
 
@@ -44,6 +45,8 @@ class Transaction(Protocol):
 
     is_open: bool
     is_command: bool
+    pace: Pace | None
+    """Set during a query that can be interrupted."""
     is_working_copy: bool
     """Whether this is the leader's working copy, which shares containers with the committed state."""
     unsorted: list[StateDict]
@@ -58,6 +61,9 @@ class Transaction(Protocol):
     def enlist(self, container: Container) -> None:
         """Register ``container`` before the current call first touches it, so that its changes are committed or rolled
         back when the call ends."""
+
+    def keep_for_views(self, container: Container) -> None:
+        """Let snapshots and long queries save ``container``, which is about to change."""
 
     def own(self, parent: StateDict, key: Any, container: Any) -> Any:
         """Return ``container``, which is ``parent[key]``, as one that this transaction may change."""
@@ -192,19 +198,22 @@ class StateDict(dict[Any, Any], Tracked):
     def __iter__(self) -> Iterator[Any]:
         """Iterate in insertion order. Overriding this method also makes ``dict(x)``, ``{**x}`` and ``x | y`` call
         ``keys`` and ``__getitem__`` instead of reading the dict's storage directly."""
-        return dict.__iter__(self.in_order())
+        return paced(self, dict.__iter__(self.in_order()))
 
     def __reversed__(self) -> Iterator[Any]:
-        return dict.__reversed__(self.in_order())
+        return paced(self, dict.__reversed__(self.in_order()))
 
     def keys(self) -> Any:
-        return dict.keys(self.in_order())
+        view = dict.keys(self.in_order())
+        return view if self.transaction.pace is None else PacedKeys(self, view)
 
     def values(self) -> Any:
-        return dict.values(self.in_order())
+        view = dict.values(self.in_order())
+        return view if self.transaction.pace is None else PacedValues(self, view)
 
     def items(self) -> Any:
-        return dict.items(self.in_order())
+        view = dict.items(self.in_order())
+        return view if self.transaction.pace is None else PacedItems(self, view)
 
     def __repr__(self) -> str:
         return dict.__repr__(self.in_order())
@@ -219,6 +228,7 @@ class StateDict(dict[Any, Any], Tracked):
     def in_order(self) -> Self:
         """Restore the insertion order if a rollback has re-inserted keys at the end."""
         if self._is_unsorted:
+            self.transaction.keep_for_views(self)  # a query's thread must not find it half filled
             positions = dict(zip(chain(self._order or (), self.added), count()))
             keys = sorted(dict.keys(self), key=positions.__getitem__)
             content = dict(zip(keys, map(partial(_get, self), keys), strict=True))
@@ -387,6 +397,9 @@ class StateSet(set[Any], Tracked):
         self.transaction, self.entries, self.path, self.seed, self.before = transaction, entries, path, seed, {}
         return self
 
+    def __iter__(self) -> Iterator[Any]:
+        return paced(self, set.__iter__(self))
+
     def _toggle(self, items: Iterable[Any]) -> Self:
         """Remove those of ``items`` that the set has, and add the others."""
         transaction = self.transaction
@@ -477,7 +490,7 @@ class StateSet(set[Any], Tracked):
     def committed(self) -> tuple[list[Any], None]:
         """Return the committed items, and None in place of the list of values that a dict returns."""
         if not self.before:
-            return list(self), None
+            return list(set.__iter__(self)), None
         kept = [item for item in self if item not in self.before]
         return kept + [item for item, was_there in self.before.items() if was_there], None
 

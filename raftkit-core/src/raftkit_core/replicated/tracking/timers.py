@@ -12,7 +12,7 @@ from functools import partial
 from heapq import merge
 from itertools import chain, islice, takewhile
 from typing import Any
-from weakref import WeakSet
+from weakref import ref
 from zlib import crc32
 
 import msgspec
@@ -155,7 +155,7 @@ class Timers:
         """The positions of the timers whose commands free space, and of all others."""
         self.failed: dict[int, Timer] = {}
         """The timers that have a ``failure``, by number."""
-        self._views: WeakSet[_View] = WeakSet()
+        self._views: list[ref[_View]] = []
         self._last_id = 0
         self._hash = 0
         """The sum of the hashes of all timers."""
@@ -258,9 +258,11 @@ class Timers:
         self._hash += timer.hashed()
 
     def _remove(self, key: bytes) -> None:
-        if (timer := self._timers.pop(key)) is not None:
-            for view in self._views or ():
-                view.removed.setdefault(key, timer)
+        if (timer := self._timers.get(key)) is not None:
+            for reference in self._views[:]:
+                if (view := reference()) is not None:
+                    view.removed.setdefault(key, timer)
+            self._timers.pop(key)  # only now, because a query's thread may look in between
             self._order_of(timer).remove(timer.position())
             if timer.failure:
                 del self.failed[timer.number]
@@ -310,7 +312,7 @@ class Timers:
 
     def _view(self) -> _View:
         view = _View(self._timers, self._freeing_order.parts() + self._other_order.parts())
-        self._views.add(view)
+        self._views.append(ref(view, self._views.remove))
         return view
 
     def load(self, name: str, encoded: Any) -> None:
@@ -336,6 +338,21 @@ class Timers:
     def digested(self) -> bytes:  # stored format
         """The bytes that the timers add to the state's digest."""
         return b" %x %x" % (self._last_id, self._hash) if self._last_id else b""
+
+
+class FrozenTimers(Timers):
+    """The timers of one moment, for a query in another thread."""
+
+    def __init__(self, live: Timers) -> None:
+        super().__init__(())
+        self._timers, self._last_id, self.failed = live._timers, live._last_id, live.failed.copy()
+        self._moment = _View(live._timers, [])
+        live._views.append(ref(self._moment, live._views.remove))
+
+    def _kept(self, key: bytes) -> Timer | None:
+        current = self._timers.get(key)
+        timer = self._moment.removed.get(key, current)
+        return timer if timer is not None and timer.number <= self._last_id else None
 
 
 def _first_of(order: OrderedKeys[str]) -> Iterator[str]:

@@ -1,0 +1,103 @@
+"""Interrupts a query at its next access to the state. Nothing is raised anywhere else, so no lock stays held."""
+
+from __future__ import annotations
+
+import operator
+from collections.abc import Callable, ItemsView, Iterator, KeysView, ValuesView
+from itertools import chain, islice
+from threading import get_ident
+from types import MappingProxyType
+from typing import Any
+
+FIRST_ITEMS = 16
+MOST_ITEMS = 256
+"""The numbers of items between two checks, at the beginning of an iteration and later."""
+
+
+class Interrupted(BaseException):
+    """It is no ``Exception``, so that the query's own handlers let it pass."""
+
+
+class Pace:
+    """Decides whether one run of a query may go on."""
+
+    is_over = False
+    """The run has no result then, even if the method catches ``Interrupted``."""
+
+    def check(self) -> None:
+        if self.is_over:
+            raise Interrupted
+
+    def batches(self, items: Iterator[Any], count: int) -> Iterator[Iterator[Any]]:
+        size = FIRST_ITEMS
+        while count > 0:
+            yield islice(items, size)
+            self.check()
+            count -= size
+            if size < MOST_ITEMS:
+                size *= 4
+
+
+class LoopPace(Pace):
+    """Ends a run after ``seconds``. They count in two halves, so that one pause of the process ends no quick query."""
+
+    def __init__(self, now: Callable[[], float], seconds: float) -> None:
+        self._now, self._half, self._thread, self.began = now, seconds / 2, get_ident(), now()
+        self._until, self._is_second_half = self.began + self._half, False
+
+    def check(self) -> None:
+        if self._now() > self._until and self._thread == get_ident():  # a command's thread shares containers
+            self.is_over, self._is_second_half = self._is_second_half, True
+            super().check()
+            self._until = self._now() + self._half
+
+
+def paced(container: Any, items: Iterator[Any]) -> Iterator[Any]:
+    """Return the ``items`` of ``container``, with checks between them. No Python code runs for a single item."""
+    if (pace := container.transaction.pace) is None:
+        return items
+    pace.check()
+    return items if len(container) <= FIRST_ITEMS else chain.from_iterable(pace.batches(items, len(container)))
+
+
+class _PacedView:
+    """Stands in for a view of a dict in a query, whatever its size."""
+
+    def __init__(self, source: Any, native: Any) -> None:
+        self._mapping, self._native = source, native
+
+    @property
+    def mapping(self) -> MappingProxyType[Any, Any]:
+        return MappingProxyType(self._mapping)
+
+    def __iter__(self) -> Iterator[Any]:
+        return paced(self._mapping, iter(self._native))
+
+    def __reversed__(self) -> Iterator[Any]:
+        return paced(self._mapping, reversed(self._native))
+
+    def __contains__(self, item: object) -> bool:
+        return item in self._native
+
+    def __repr__(self) -> str:
+        return repr(self._native)
+
+
+def _on_natives(operation: Callable[[Any, Any], Any]) -> Any:
+    return lambda view, other: operation(view._native, other._native if isinstance(other, _PacedView) else other)
+
+
+class _PacedSetView(_PacedView):
+    """Unlike those of ``collections.abc``, these operations visit only the smaller operand."""
+
+    __and__ = __rand__ = _on_natives(operator.and_)
+    isdisjoint = _on_natives(lambda view, other: view.isdisjoint(other))
+
+
+class PacedKeys(_PacedSetView, KeysView[Any]): ...
+
+
+class PacedItems(_PacedSetView, ItemsView[Any, Any]): ...
+
+
+class PacedValues(_PacedView, ValuesView[Any]): ...

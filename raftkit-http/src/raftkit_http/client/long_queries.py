@@ -1,0 +1,60 @@
+"""Tells a long query from a frozen node or a dead connection, so that the query runs on one node only."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Awaitable
+from contextlib import suppress
+from typing import TypeVar
+
+import aiohttp
+from msgspec.structs import replace
+
+from raftkit_http.client.exchange import Answer, Lost, Outgoing, authenticated, exchange, reason_of
+from raftkit_http.client.retry import hedged
+from raftkit_http.protocol.schema import CONFIRM_HEADER, QUERY_HEADER
+
+T = TypeVar("T")
+
+
+class PatientQuery:
+    """A query with a random id. While it has no response, the client asks its node whether that id is running."""
+
+    def __init__(self, session: aiohttp.ClientSession) -> None:
+        self._session = session
+        self._header = {QUERY_HEADER: os.urandom(8).hex()}
+
+    def exchange(
+        self, endpoint: str, outgoing: Outgoing, into: type[T], timeout: float, share: float
+    ) -> Awaitable[Answer[T]]:
+        """As ``exchange``, but the ``share`` of the time begins anew whenever the node says that the query runs."""
+
+        async def stay(response: Awaitable[Answer[T]]) -> Answer[T]:
+            answer: Answer[T] | None = await hedged(response, lambda: self.silence(endpoint, share), share / 2)
+            if answer is None:
+                raise Lost(reason_of(TimeoutError()))
+            return answer
+
+        headers = {**outgoing.headers, **self._header, CONFIRM_HEADER: str(max(int(share * 900), 1))}
+        outgoing = replace(outgoing, headers=headers)
+        return exchange(self._session, endpoint, outgoing, into, timeout, around=stay if share < timeout else None)
+
+    async def silence(self, endpoint: str, share: float) -> None:
+        """Return when the node has not confirmed the query for ``share`` seconds, of which half have passed."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(share / 2) as limit:
+                while True:
+                    if await self._is_running(endpoint):
+                        limit.reschedule(asyncio.get_running_loop().time() + share)
+                    await asyncio.sleep(share / 3)
+
+    async def _is_running(self, endpoint: str) -> bool:
+        if self._session.closed:
+            return False
+        options = authenticated(self._session, dict(self._header))
+        try:
+            async with self._session.get(f"{endpoint}/livez", allow_redirects=False, **options) as response:
+                return QUERY_HEADER in response.headers
+        except (aiohttp.ClientError, OSError):
+            return False
