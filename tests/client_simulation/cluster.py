@@ -2,7 +2,7 @@
 
 import asyncio
 import itertools
-from contextvars import Context, ContextVar
+from contextvars import Context
 from random import Random
 
 from client_simulation.history import Run
@@ -20,8 +20,6 @@ from raftkit_http.protocol.settings import HttpSettings
 
 CLOCK_DRIFT = 0.04
 """A node's clock runs at most this fraction fast or slow. Clients have exact clocks."""
-HOST = ContextVar("HOST")
-"""The host whose node runs the current code."""
 
 
 def spawn(process, coroutine):
@@ -68,8 +66,8 @@ class Host:
 
     async def _start(self):
         log, snapshots, _ = self.store()
-        HOST.set(self)
         self.machine = self.make_machine()
+        self.machine.note_run = self.note_run  # for the shop, whose methods see no context variables
         return await Raft.start(
             self.name,
             storage=log,

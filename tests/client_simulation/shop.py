@@ -11,7 +11,6 @@ from typing import NamedTuple
 
 import pydantic
 
-from client_simulation.cluster import HOST
 from client_simulation.machines import Workshop
 from raftkit_core import command, query
 from raftkit_core.replicated.machine import machine_maker
@@ -94,7 +93,7 @@ def shop_of(release):
         if dice.random() < 0.05:
             raise ValueError("sold out")
         if body:
-            HOST.get().note_run(code, previous)
+            vars(self)["_raftkit"].machine.note_run(code, previous)
         return receipt_type(position, code, *[amount] * (body >= 2))
 
     class Shop(Workshop, name="workshop/1", **MODES[mode]):
