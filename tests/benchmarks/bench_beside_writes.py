@@ -7,15 +7,30 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import subprocess
+import sys
 import time
+from dataclasses import dataclass
 from statistics import median
 
 from benchmarks.cluster import TESTS, raftkit_servers
 from raftkit_core import Replicated, command, query
 
 
+@dataclass(frozen=True)
+class Booking:
+    guest: str
+    seat: int
+    price: float
+
+
 class Ledger(Replicated, run_on="leader"):
     amounts: dict[int, int]
+    bookings: dict[int, Booking]
+
+    @command
+    def fill(self, first: int, count: int) -> None:
+        self.bookings.update({key: Booking(f"guest {key}", key, 2.5) for key in range(first, first + count)})
 
     @command
     def book(self, first: int, count: int) -> None:
@@ -41,7 +56,23 @@ async def long_query(client, is_smoke):
     return run
 
 
-LOADS = {"query": long_query}
+async def export(client, is_smoke):
+    count = 2000 if is_smoke else 1_000_000
+    for first in range(0, count, 2000):
+        await Ledger(client, timeout=60).fill(first, 2000)
+    status = await client.status()
+    leader = next(each.node.peer for each in status.members if each.id == status.leader)
+
+    async def run():
+        words = sys.executable, "-m", "raftkit_cli", "-e", leader, "state", "export", "bookings"
+        process = await asyncio.create_subprocess_exec(*words, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE)
+        _, notes = await process.communicate()
+        assert notes.endswith(b"exported rows: %d\n" % (count + 1)), notes
+
+    return run
+
+
+LOADS = {"query": long_query, "export": export}
 """Each fills the state, and returns the function beside which the writes are timed."""
 
 
