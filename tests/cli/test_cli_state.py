@@ -11,6 +11,7 @@ from office import Booking, Office, apply
 from raftkit_cli.invocation import output
 from raftkit_core import Config, Node, open_raft, read_backup
 from raftkit_core.errors import ConfigError
+from raftkit_core.state_machine.simple import SimpleStateMachine
 from raftkit_core.testing.ports import free_urls
 from raftkit_http import SyncClient
 
@@ -85,9 +86,22 @@ def test_users_text_stays_text_in_a_terminal(run, monkeypatch):
         assert shown.replace("\n", "").isprintable()
 
 
-def test_keys_are_no_class(raftkit, serving):
-    with serving() as url:
-        for words in (), ("get", "a"), ("export",), ("changes",), ("set", "a", "1"):
+class Handwritten(SimpleStateMachine):
+    name, command_type, state_type = "handwritten/1", int, str
+
+    def apply(self, command): ...
+
+    def get_state(self):
+        return "some state"
+
+    def set_state(self, state): ...
+
+
+@pytest.mark.parametrize("machine", ["kv", Handwritten])
+def test_other_machines_are_no_class(raftkit, serving, machine, tmp_path):
+    with serving(machine) as url:
+        raftkit("--timeout", "30s", "snapshot", "save", file := str(tmp_path / "saved"), endpoint=url)
+        for words in (), ("--from", file), ("get", "a"), ("export",), ("changes",), ("set", "a", "1"):
             assert "not a replicated class" in raftkit("--timeout", "30s", "state", *words, endpoint=url).stderr
 
 

@@ -182,9 +182,12 @@ def changes(invocation: Invocation, after: str | None, no_follow: bool, file: Pa
         out.streamed("state.changes", event, lambda: out.raw(_encode_lines([event])))
 
     async def work(data: DataCalls) -> None:
+        event = None
         async with aclosing(data.changes(after=after, follow=not no_follow)) as events:
             async for event in events:
                 show(msgspec.to_builtins(event))
+        if event is None and after is None:
+            out.note(f"no changes are kept here; see the setting {'history_bytes' if file else 'feed_bytes'}")
 
     invocation.is_endless = file is None and not no_follow
     _with_data(invocation, file, work)

@@ -45,17 +45,18 @@ class DataCalls:
         from raftkit_core.replicated.rows import ExportRows  # slow to import
 
         async with aclosing(self._frames(_name_of(kind), attributes)) as chunks:
-            rows, size_bytes, cursor = ExportRows(kind, attributes), 0, ""
+            rows, size_bytes = ExportRows(kind, attributes), 0
             async for chunk in chunks:
                 size_bytes += len(chunk)  # of all chunks, because a small one may complete a large row
                 try:
                     piece = await _converted(rows.feed, chunk, size_bytes)
                 except msgspec.DecodeError as error:
                     raise BadRequest(f"this is not the data of a replicated class: {error}") from error
-                if (cursor := piece.cursor) or piece.changes:
+                if piece.cursor or piece.changes:
                     yield piece
-        if not cursor:
-            raise NetworkError("the export has broken off", hint="export again", outcome="not_applied")
+                if piece.cursor:
+                    return
+        raise NetworkError("the export has broken off", hint="export again", outcome="not_applied")
 
     def changes(
         self, kind: type | None = None, *, after: str | None = None, follow: bool = True

@@ -59,6 +59,8 @@ class SavedData(DataCalls):
         async for chunk in reader.machine_chunks():
             yield chunk
         yield end_frame(saved.header.cluster_id or "", index_of(saved.meta.last_log_id))
+        # The reader stops at that frame, unless it could not tell the frames apart.
+        raise BadRequest(f"{self._path} holds {saved.header.machine}, not a replicated class")
 
     def _effects(self, machine: str, cluster: str, after: int | None, follow: bool) -> EffectSource:
         backup = BackupFile(self._path)
