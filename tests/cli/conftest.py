@@ -260,6 +260,13 @@ class FakeClient(ClusterClient, WriteCalls, KeyCalls):
         cluster.members[node_id] = (Node(node.peer, node.client, held.store_id, node.tags), voter)
         return cluster.result
 
+    async def set_priority(self, node_id: str, priority: int | None) -> MembershipResult:
+        cluster = self._called("set_priority", (node_id, priority))
+        held, voter = cluster.members[node_id]
+        tags = {} if priority is None else {"raftkit.priority": str(priority)}
+        cluster.members[node_id] = (Node(held.peer, held.client, held.store_id, tags), voter)
+        return cluster.result
+
     async def set_autopilot(self, policy: AutopilotPolicy | None, *, dry_run: bool = False) -> AutopilotStatus:
         cluster = self._called("set_autopilot", policy)
         status = msgspec.structs.replace(cluster.autopilot, policy=policy)

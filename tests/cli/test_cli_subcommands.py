@@ -361,6 +361,16 @@ def test_leader_show_prints_the_leader_and_transfer_reports_the_new_one(raftkit:
     assert raftkit("leader", "show").exit_code == 4
 
 
+def test_a_priority_shows_in_the_status_and_a_transfer_against_it_warns(raftkit: Any) -> None:
+    assert raftkit("leader", "priority", "n2", "5").stdout == "n2 has priority 5\n"
+    assert "n1=1, n2=5, n3=1" in raftkit("status").stdout
+    assert "n2 has a higher priority" in raftkit("leader", "transfer", "n3").stderr
+    assert raftkit.json("leader", "priority", "n2", "--reset")["data"] == {"id": "n2", "priority": 1}
+    assert "Priorities" not in raftkit("status").stdout
+    for wrong in ([], ["101"], ["0", "--reset"]):
+        assert raftkit("leader", "priority", "n2", *wrong).exit_code == 2
+
+
 def test_plugins_list_names_what_each_provides_and_what_is_broken(raftkit: Any) -> None:
     plugins = {plugin["name"]: plugin for plugin in raftkit.json("plugins", "list")["data"]["plugins"]}
     assert plugins["core"]["state"] == "active"

@@ -350,3 +350,24 @@ def test_a_won_election_counts_the_own_grant_only_when_the_vote_is_durable() -> 
     assert not engine.is_leader
     flush(engine, 1.0)
     assert engine.is_leader
+
+
+def test_the_lease_returns_in_the_same_term_if_no_target_was_asked() -> None:
+    engine = leading()
+    engine.handle_transfer_leader("n2", 7, 10.2)
+    heard(engine, "n3", sent_at=11.1)
+    assert engine.read_lease_until(11.1) == float("-inf")
+    engine.handle_tick(11.2)
+    assert engine.read_lease_until(11.2) > 11.2
+
+
+@pytest.mark.parametrize("is_followed", [True, False])
+def test_after_asking_a_target_in_vain_a_leader_seeks_a_new_term_if_a_quorum_still_follows(is_followed: bool) -> None:
+    engine = leading()
+    ack(engine, "n2", 1)
+    engine.handle_transfer_leader("n2", 7, 10.1)
+    engine.on_transfer_response(1, "n2", None, 10.1)
+    heard(engine, "n3", sent_at=10.7 if is_followed else 10.3)
+    engine.handle_tick(10.7)
+    requests = [each.request for each in engine.take_commands() if isinstance(each, SendVote)]
+    assert requests == ([VoteRequest(vote(2), NOOP, vote(1, committed=True))] if is_followed else [])

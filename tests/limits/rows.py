@@ -210,6 +210,7 @@ ROUTES = {
     "POST /v1/members/change": [Case(STALE | {"voters": IDS}, outcomes=REFUSED)],
     "POST /v1/members/promote": [Case(STALE | {"ids": IDS}, outcomes=REFUSED)],
     "POST /v1/members/set": [Case(lambda url: STALE | {"members": members(url)}, outcomes=REFUSED)],
+    "POST /v1/leader/priority": [Case(lambda url: {"id": "n1", "priority": 2**62}, outcomes=REFUSED)],
     "POST /v1/members/move": [Case(lambda url: STALE | {"id": "n1", "node": members(url)["m0"]}, outcomes=REFUSED)],
     "POST /v1/members/remove": [Case(STALE | {"ids": IDS}, outcomes=REFUSED)],
     "DELETE /v1/members/{id}": [Case(path="/v1/members/m0?if_membership=T9-n9.9", outcomes=REFUSED)],

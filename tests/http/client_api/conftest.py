@@ -59,6 +59,7 @@ from raftkit_core.types.operations import (
     SessionKept,
     SessionOpened,
     SetAutopilot,
+    SetPriority,
     TransferDone,
     TransferLeader,
 )
@@ -318,6 +319,8 @@ class FakeRaft:
                 return SessionClosed(True)
             case SetAutopilot(policy):
                 return AutopilotStatus(leader=self.id, policy=policy)
+            case SetPriority():
+                return MembershipDone(LogId(LeaderId(1, self.id), self.index), self.membership)
             case PrepareEdit():
                 return EditPrepared([self.id], self.index)
             case Evict():

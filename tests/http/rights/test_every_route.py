@@ -108,6 +108,7 @@ ROWS: dict[str, list[Row]] = {
     "POST /v1/state/correct": ADMIN,
     **{f"POST /v1/members{path}": ADMIN for path in ("", "/change", "/promote", "/set", "/move", "/remove")},
     **{f"POST /v1/{path}": ADMIN for path in ("initialize", "autopilot", "discover", "leader/transfer")},
+    "POST /v1/leader/priority": ADMIN,
     **{f"POST /v1/{path}": ADMIN for path in ("prepare-edit", "sessions/evict")},
     "DELETE /v1/members/{id}": [Row("admin", DENIED, path=lambda it, my: "/v1/members/n9")],
     # keys

@@ -52,7 +52,7 @@ class NodeSettings:
         from raftkit_cli.invocation.endpoints import DEFAULT_CONFIG_FILE
         from raftkit_core.config_file import NodeFile, load_node_file, written_keys
         from raftkit_core.errors import ConfigError
-        from raftkit_core.types.autopilot import tags_problem
+        from raftkit_core.types.autopilot import tags_problem, unannounced_tags_problem
         from raftkit_core.types.ids import DEFAULT_GROUP
         from raftkit_core.types.membership import Node
 
@@ -102,8 +102,8 @@ class NodeSettings:
                 "join and initial_cluster exclude each other: a node that joins must never begin a cluster by itself",
                 hint="keep join, and begin the cluster once: raftkit cluster init --discover URL --expect N",
             )
-        if settings.tags and not settings.join:
-            raise ConfigError("tags are announced, so they need join", hint="add --join URL, or [node] join")
+        if not settings.join and (problem := unannounced_tags_problem(settings.tags)) is not None:
+            raise ConfigError(problem, hint="write --tag priority=2; for other tags, add --join URL, or [node] join")
         if settings.initial_cluster is not None and node_id not in settings.initial_cluster:
             listed = ", ".join(sorted(settings.initial_cluster))
             raise ConfigError(

@@ -1,4 +1,4 @@
-"""``raftkit leader``: shows the leader, and transfers leadership."""
+"""``raftkit leader``: shows the leader, transfers leadership, and sets priorities."""
 
 from __future__ import annotations
 
@@ -13,11 +13,12 @@ from raftkit_cli.remote.client import with_client
 
 @click.group(cls=SubcommandGroup, name="leader", no_args_is_help=True)
 def leader() -> None:
-    """Show the leader, or transfer leadership.
+    """Show the leader, or choose who leads.
 
     \b
     raftkit leader show
     raftkit leader transfer n2
+    raftkit leader priority n2 5
     """
 
 
@@ -65,7 +66,8 @@ def show(invocation: Invocation) -> None:
 def transfer(invocation: Invocation, node: str | None) -> None:
     """Transfer leadership to another voter.
 
-    Without NODE, it chooses the voter with the most complete log.
+    Without NODE, it chooses an up-to-date voter, by priority. A voter with a higher priority than the new leader takes
+    over again; `raftkit leader priority` makes a lasting choice.
 
     \b
     raftkit leader transfer
@@ -73,15 +75,17 @@ def transfer(invocation: Invocation, node: str | None) -> None:
     """
     from raftkit_cli.remote.cluster_status import PER_NODE_S, find_leader
     from raftkit_core.admin.client import ClusterClient
+    from raftkit_core.admin.status import NodeStatus
 
-    async def current_leader(client: ClusterClient) -> str | None:
+    async def current(client: ClusterClient) -> NodeStatus:
         asked, found = await find_leader(client, resolve(invocation).endpoints)
-        return (found or asked).leader
+        return found or asked
 
     async def work(client: ClusterClient) -> str:
         return await client.transfer_leader(node)
 
-    before = with_client(invocation, current_leader, limit_s=2 * invocation.timeout_s + 3 * PER_NODE_S)
+    seen = with_client(invocation, current, limit_s=2 * invocation.timeout_s + 3 * PER_NODE_S)
+    before = seen.leader
     after = with_client(invocation, work, changes="the transfer", hint="see who leads: raftkit leader show")
     invocation.out.result(
         "leader.transfer",
@@ -90,3 +94,34 @@ def transfer(invocation: Invocation, node: str | None) -> None:
             f"{after} leads already" if before == after else f"{after} leads now (was {before or 'nobody'})"
         ),
     )
+    priorities = {member.id: member.node.priority for member in seen.members if member.voter}
+    if after in priorities and priorities[best := max(priorities, key=priorities.__getitem__)] > priorities[after]:
+        invocation.out.warn(
+            f"{best} has a higher priority, and takes over when it is sound;"
+            f" to prevent that: raftkit leader priority {after} {priorities[best]}"
+        )
+
+
+@leader.command("priority")
+@click.argument("node", shell_complete=members)
+@click.argument("priority", required=False, type=click.IntRange(0, 100))
+@click.option("--reset", is_flag=True, help="Return to the priority with which the node was started.")
+@pass_invocation
+def set_priority(invocation: Invocation, node: str, priority: int | None, reset: bool) -> None:
+    """Set the priority of a member, from 0 to 100.
+
+    The sound voter with the highest priority leads. The default is 1. A node with priority 0 leads only while no other
+    can. The setting outlasts restarts, and overrides the node's tag.
+
+    \b
+    raftkit leader priority n2 5
+    raftkit leader priority n2 --reset
+    """
+    if reset == (priority is not None):
+        raise click.UsageError("give either PRIORITY or --reset")
+    done = with_client(
+        invocation, lambda client: client.set_priority(node, priority), changes="the change", hint="see: raftkit status"
+    )
+    in_force = next(member.node.priority for member in done.members if member.id == node)
+    data = {"id": node, "priority": in_force}
+    invocation.out.result("leader.priority", data, lambda: invocation.out.line(f"{node} has priority {in_force}"))

@@ -182,6 +182,9 @@ def _show_human(out: Output, cluster: ClusterStatus, places: PlacesStatus | None
     if any(each.history_bytes or each.purged for each in nodes):
         reaches = ", ".join(f"{each.purged or 0} on {each.id}" for each in nodes)
         out.line(wrapped(f"The log goes back to index {reaches}.", sys.stdout))
+    if any(member.node.priority != 1 for member in cluster.members):
+        priorities = ", ".join(f"{member.id}={member.node.priority}" for member in cluster.members)
+        out.line(wrapped(f"Priorities for leading: {priorities}.", sys.stdout))
     for text in release_lines(cluster):
         out.line(text)
     for node_id, answer in cluster.answers.items():

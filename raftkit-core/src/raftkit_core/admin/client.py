@@ -123,6 +123,10 @@ class ClusterClient(LockClient, ABC):
         who it is."""
         raise ConfigError(f"{type(self).__name__} cannot discover nodes", hint="talk to the cluster over http")
 
+    async def set_priority(self, node_id: str, priority: int | None) -> MembershipResult:
+        """Set the priority with which a member is preferred as leader; None returns to its tag ``priority``."""
+        raise ConfigError(f"{type(self).__name__} cannot set a priority", hint="talk to the cluster over http")
+
     async def prepare_edit(self, *, cancel: bool = False, timeout: float = 60.0) -> EditPrepared:
         """Prepare all members for a stop and an edit of their replicated class: each pauses commands and timers until
         its restart, and builds a snapshot. With ``cancel``, resume them instead."""

@@ -21,6 +21,7 @@ from raftkit_core.types.operations import (
     MembershipDone,
     PrepareEdit,
     SetAutopilot,
+    SetPriority,
     TransferDone,
     TransferLeader,
 )
@@ -39,6 +40,10 @@ class ForwardingAdmin(ClusterAdmin):
     async def transfer_leader(self, to: str | None = None) -> str:
         done: TransferDone = await self._call(TransferLeader(to))
         return done.leader
+
+    async def set_priority(self, node_id: str, priority: int | None) -> MembershipResult:
+        with _older_leader("has no priorities"):
+            return _result(await self._call(SetPriority(node_id, priority)))
 
     async def add_learner(
         self, node_id: str, node: Node, *, blocking: bool = True, if_membership: str | None = None
@@ -80,12 +85,15 @@ class ForwardingAdmin(ClusterAdmin):
             operation = change if if_membership is None else IfMembership(parse_log_id(if_membership), change)
         except ValueError:
             raise BadRequest("if_membership is no membership id", hint="take membership_id of status()") from None
-        done: MembershipDone = await self._call(operation)
-        members = [
-            MemberStatus(id=node_id, node=node, voter=done.membership.is_voter(node_id))
-            for node_id, node in done.membership.nodes.items()
-        ]
-        return MembershipResult(members=members, log_index=done.log_id.index, membership_id=str(done.log_id))
+        return _result(await self._call(operation))
+
+
+def _result(done: MembershipDone) -> MembershipResult:
+    members = [
+        MemberStatus(id=node_id, node=node, voter=done.membership.is_voter(node_id))
+        for node_id, node in done.membership.nodes.items()
+    ]
+    return MembershipResult(members=members, log_index=done.log_id.index, membership_id=str(done.log_id))
 
 
 @contextmanager

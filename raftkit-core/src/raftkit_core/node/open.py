@@ -94,7 +94,7 @@ async def open_raft(
     With ``join``, a list of peer addresses or DNS names, the node announces itself to the cluster that it finds there,
     whose autopilot may admit it. Such a node never initializes a cluster by itself, so ``join`` excludes
     ``initial_cluster``. ``tags`` are announced too: ``zone`` spreads the voters, and ``vote=never`` makes a read
-    replica.
+    replica. The tag ``priority``, from 0 to 100, needs no ``join``: the sound voter with the highest one leads.
 
     ``group`` names one of several independent clusters that share an address. Its default is ``default``.
 

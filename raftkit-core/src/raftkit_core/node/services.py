@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from contextlib import AsyncExitStack, suppress
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, suppress
 from inspect import iscoroutinefunction
 from random import Random
 from typing import NamedTuple
@@ -29,17 +29,21 @@ from raftkit_core.services.edits import EditService
 from raftkit_core.services.forwarding import Forwarder
 from raftkit_core.services.host import PluginHost, Service, ServiceHost
 from raftkit_core.services.jobs import Jobs, checked
+from raftkit_core.services.leader_runs.timer_guard import TimerGuard
 from raftkit_core.services.leader_runs.type_recording import TypeRecording
+from raftkit_core.services.leadership import LeadershipTerm, hold_leadership
 from raftkit_core.services.leases import LeaseService
 from raftkit_core.services.level_raising import LevelRaising
 from raftkit_core.services.local_locks import LocalLockCalls
 from raftkit_core.services.locks import LockService
 from raftkit_core.services.membership import MembershipChanges
+from raftkit_core.services.preference import LeaderPreference
+from raftkit_core.services.priorities import Priorities
 from raftkit_core.services.reads import LinearizableReads
 from raftkit_core.services.sessions import SessionService
 from raftkit_core.services.space import SpaceMonitor
 from raftkit_core.services.status import NodeView, StatusService
-from raftkit_core.services.timers import TimerService
+from raftkit_core.services.timers import MAX_ROUND, TimerService
 from raftkit_core.services.watched_queries import WatchedQueries
 from raftkit_core.services.writes import Envelopes, HeldSessions, Writes
 from raftkit_core.sessions.client import WRITE_TIMEOUT
@@ -96,7 +100,7 @@ def build_services(
     locks = LockService(host, core, reads, sessions, levels, raising, identity)
     edits = EditService(host, core, member, raising)
     LeaseService(host)
-    TimerService(host)
+    TimerService(host, TimerGuard(MAX_ROUND, core.runner.begun_timer))
     data = DataService(host, core, reads, lambda: identity.current.cluster_id or "")
     ClientAddress(host, core, network)
     announcer = Announcer(host, core, identity, network, join, events, peer)
@@ -107,6 +111,8 @@ def build_services(
     confirmation = Confirmation(core, comparison.ask)
     health = HealthTracker(core, core.runner.snapshot_progress, comparison.finding)
     autopilot = Autopilot(host, core, identity, network, events, peer, reads, raising, members, health, announcer)
+    Priorities(host, core, members, join.tags)
+    LeaderPreference(host, core, members, health, levels, autopilot.leaving, events)
     status = StatusService(host, core, view, levels, adapters.storage, events, peer, member, autopilot)
     held_sessions = HeldSessions(core, forwarder, writes)
     lock_calls = LocalLockCalls(locks, forwarder, held_sessions, WRITE_TIMEOUT)
@@ -114,10 +120,14 @@ def build_services(
     watched = None if reads.queries is None else WatchedQueries(core, reads.queries, reads)
     if core.config.freeze_gc:
         host.run(lambda: _sweep_frozen_objects(core, members, network), "sweep")
+
+    def hold(timeout: float) -> AbstractAsyncContextManager[LeadershipTerm]:
+        return hold_leadership(core, reads, writes, view.wait(timeout), locks.raise_tokens)
+
     for service in further:
         if iscoroutinefunction(checked(service)):
             raise PluginError(f"{service!r} is no service", hint="pass a class, or a function without async")
-        service(PluginHost(core, jobs, forwarder, reads, writes))
+        service(PluginHost(core, jobs, forwarder, reads, writes, hold))
     return Services(
         *(jobs, forwarder, reads, sessions, writes, view, member, space, raising, locks, edits, announcer),
         *(members, confirmation, status, held_sessions, held_locks, data, watched),

@@ -28,6 +28,7 @@ from raftkit_core.errors import (
 from raftkit_core.network.reply import Reply
 from raftkit_core.runtime.leader_contact import can_fail_over
 from raftkit_core.runtime.views import PeersView
+from raftkit_core.services.operation_fields import fields_of
 from raftkit_core.sessions.retry import Attempts
 from raftkit_core.types.ids import NodeId
 from raftkit_core.types.messages import ForwardRequest, ForwardResponse
@@ -152,6 +153,11 @@ class _Handler(NamedTuple):
     run: Callable[[Any, float], Awaitable[Any]]
     result: Any
     is_idempotent: bool
+    checked_type: msgspec.inspect.Type | None
+    """The operation's type, if the receiver must know all fields that the sender has set."""
+
+    def fields(self, operation: Operation) -> set[tuple[str, bool]]:
+        return set() if self.checked_type is None else set(fields_of(operation, self.checked_type))
 
 
 class Forwarder:
@@ -170,7 +176,13 @@ class Forwarder:
         self._served_at = float("-inf")
 
     def handle(
-        self, kind: type, run: Callable[[Any, float], Awaitable[Any]], result: Any, *, idempotent: bool = False
+        self,
+        kind: type,
+        run: Callable[[Any, float], Awaitable[Any]],
+        result: Any,
+        *,
+        idempotent: bool = False,
+        checks_fields: bool = False,
     ) -> None:
         """See ``ServiceHost.handle``."""
         tag = kind.__struct_config__.tag if issubclass(kind, Operation) else None
@@ -180,7 +192,8 @@ class Forwarder:
                 f"the operation {kind.__name__} needs a tag that no other operation of this node has",
                 hint=f'write class {kind.__name__}(msgspec.Struct, tag="SERVICE/NAME"), and list each service once',
             )
-        self._kinds[name], self._handlers[kind] = kind, _Handler(name, run, result, idempotent)
+        checked_type = msgspec.inspect.type_info(kind) if checks_fields else None
+        self._kinds[name], self._handlers[kind] = kind, _Handler(name, run, result, idempotent, checked_type)
 
     def _handler(self, operation: Operation) -> _Handler:
         if (handler := self._handlers.get(type(operation))) is None:
@@ -348,7 +361,8 @@ class Forwarder:
         if node is None or leader == self._core.engine.config.id:
             raise ForwardToLeader("the leader is changing")
         client, handler = self._core.peers.get(leader, node), self._handler(operation)
-        request = ForwardRequest(handler.name, _encoder.encode(operation), max(1, int(timeout * 1000)))
+        set_fields = sorted(name for name, is_set in handler.fields(operation) if is_set)
+        request = ForwardRequest(handler.name, _encoder.encode(operation), max(1, int(timeout * 1000)), set_fields)
         try:
             sent: Awaitable[ForwardResponse] = self._core.stalls.call(client, "forward", request, timeout)
             if not isinstance(sent, Reply):  # a Reply ends by its deadline, so it needs no task that watches it
@@ -389,5 +403,11 @@ class Forwarder:
             operation = msgspec.msgpack.decode(request.body, type=operation_type)
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
             raise BadRequest(f"operation {request.operation!r} cannot be decoded: {error}") from error
-        result = await self._handlers[operation_type].run(operation, request.timeout_ms / 1000)
+        handler = self._handlers[operation_type]
+        if unknown := set(request.set_fields).difference(name for name, _ in handler.fields(operation)):
+            raise BadRequest(
+                f"{self._core.engine.config.id} does not know the field {min(unknown)!r} of {request.operation!r}",
+                hint="leave the field at its default until all nodes run the same release of the service",
+            )
+        result = await handler.run(operation, request.timeout_ms / 1000)
         return ForwardResponse(_encoder.encode(result))

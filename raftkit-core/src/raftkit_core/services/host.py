@@ -5,32 +5,42 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractAsyncContextManager, contextmanager
 from functools import partial
 from typing import Any, TypeVar
 
 import msgspec
 
-from raftkit_core.config import ReadPolicy
-from raftkit_core.errors import BadRequest, Fatal, ForwardToLeader, OutcomeUnknown, PluginError, RaftError
+from raftkit_core.config import AnyReadPolicy, ReadPolicy, chosen_policy
+from raftkit_core.errors import (
+    BadRequest,
+    Fatal,
+    ForwardToLeader,
+    LeadershipLost,
+    OutcomeUnknown,
+    PluginError,
+    RaftError,
+    WaitTimeout,
+)
 from raftkit_core.replicated.schema import plain_call
 from raftkit_core.runtime.views import LeaderView
 from raftkit_core.runtime.write_limit import Quota
 from raftkit_core.services.forwarding import OVERDUE_SECONDS, Forwarder
 from raftkit_core.services.jobs import Job, Jobs, checked
-from raftkit_core.services.leadership import Leadership
+from raftkit_core.services.leadership import Leadership, LeadershipTerm
 from raftkit_core.services.reads import LinearizableReads
 from raftkit_core.services.writes import Writes
 from raftkit_core.sessions.client import WRITE_TIMEOUT
 from raftkit_core.types.ids import NodeId
 from raftkit_core.types.log_id import index_of
+from raftkit_core.types.response import ClientWriteResponse
 from raftkit_core.util.timeouts import cancelled
 
 log = logging.getLogger("raftkit.runtime")
 
 Op = TypeVar("Op", bound=msgspec.Struct)
 T = TypeVar("T")
-LeaderJob = Callable[[Leadership], Awaitable[None]]
+LeaderJob = Callable[[LeadershipTerm], Awaitable[None]]
 
 
 class ServiceHost:
@@ -44,7 +54,7 @@ class ServiceHost:
         self.node_id = core.engine.config.id
         self.config = core.config
         self.machine = core.worker.machine
-        """The state machine. Read its state through a leadership, or with :meth:`inspect`."""
+        """The state machine. Read its state with :meth:`read` or :meth:`inspect`."""
 
     @property
     def level(self) -> int:
@@ -71,7 +81,8 @@ class ServiceHost:
         self._jobs.run(checked(job), name)
 
     def while_leading(self, job: LeaderJob, name: str) -> None:
-        """Run ``job(leadership)`` anew in each period in which this node leads, and cancel it at the period's end.
+        """Run ``job(leadership)`` whenever this node leads. An application's job runs as in a block of
+        ``raft.leadership()``: it has a fencing token, and is cancelled before another node can lead.
 
         If it raises a ``RaftError``, as any write may, it starts again after a heartbeat interval. Any other error
         stops the node.
@@ -79,6 +90,7 @@ class ServiceHost:
         self._jobs.run(partial(self._follow_periods, checked(job), name), f"{name}-periods")
 
     async def _follow_periods(self, job: LeaderJob, name: str) -> None:
+        """raftkit's own jobs act only through the log, so they need no lease and last for the whole period."""
         core = self._core
         while core.fatal is None:
             core.leading.follow(self.now())
@@ -93,12 +105,17 @@ class ServiceHost:
         await core.worker.wait_applied(index_of(core.engine.noop_log_id))
         while core.leading.is_ready and core.fatal is None:
             try:
-                return await job(Leadership(core, self._reads, self._writes))
+                return await job(LeadershipTerm(core, self._reads, self._writes))
             except RaftError as error:
-                if not isinstance(error, Fatal) and not error.retryable and error.code != logged:
-                    log.warning("node %s starts its job %s again: %s", self.node_id, name, error)
-                    logged = error.code
+                logged = self._log_restart(name, error, logged)
             await asyncio.sleep(core.engine.config.heartbeat_interval)
+
+    def _log_restart(self, name: str, error: RaftError, logged: str | None) -> str | None:
+        """Log an unexpected error, unless it has the code ``logged``. Returns the code that was logged last."""
+        if isinstance(error, Fatal | LeadershipLost | WaitTimeout) or error.retryable or error.code == logged:
+            return logged
+        log.warning("node %s starts its job %s again: %s", self.node_id, name, error)
+        return error.code
 
     def on_close(self, close: Callable[[], Awaitable[None]]) -> None:
         """Await ``close()`` at the shutdown, for at most 15 s. The jobs have ended then, but the node still runs."""
@@ -128,6 +145,21 @@ class ServiceHost:
             raise ForwardToLeader(f"{self.node_id} lost leadership meanwhile")
         return Leadership(self._core, self._reads, self._writes)
 
+    async def write(self, command: Any, *, timeout: float = WRITE_TIMEOUT) -> ClientWriteResponse:
+        """As ``Raft.write``. With this and :meth:`read`, ``Room(host)`` calls a replicated class on any node."""
+        return await self._writes.write(command, None, timeout)
+
+    async def read(
+        self,
+        fn_or_query: Any,
+        policy: AnyReadPolicy | None = None,
+        *,
+        consistency: AnyReadPolicy | None = None,
+        timeout: float = WRITE_TIMEOUT,
+    ) -> Any:
+        """As ``Raft.read``."""
+        return await self._reads.read(fn_or_query, chosen_policy(consistency, policy), timeout)
+
     async def inspect(self, function: Callable[[Any], T]) -> T:
         """Return ``function(machine)``, called while no entry is being applied. The state may lag behind the leader's.
         This waits as long as the state machine is busy. Raises: Diverged, Overloaded."""
@@ -137,7 +169,8 @@ class ServiceHost:
     @contextmanager
     def on_applied(self, callback: Callable[[Sequence[Any]], object]) -> Iterator[None]:
         """Within the ``with`` block, call ``callback(results)`` whenever this node has applied a batch of entries, with
-        what the state machine has returned. It must be quick, such as setting an event, and change nothing."""
+        what the state machine has returned, and with no results when it has installed a snapshot. It must be quick,
+        such as setting an event, and change nothing."""
         self._core.watch_results(callback)
         try:
             yield
@@ -161,6 +194,34 @@ class ServiceHost:
 class PluginHost(ServiceHost):
     """The host of an application's services. Their mistakes show on the caller's own node as they would on another."""
 
+    def __init__(
+        self,
+        core: LeaderView,
+        jobs: Jobs,
+        forwarder: Forwarder,
+        reads: LinearizableReads,
+        writes: Writes,
+        hold: Callable[[float], AbstractAsyncContextManager[LeadershipTerm]],
+    ) -> None:
+        super().__init__(core, jobs, forwarder, reads, writes)
+        self._hold = hold
+
+    async def _follow_periods(self, job: LeaderJob, name: str) -> None:
+        """An application's job may act outside the cluster, so it runs only within the lease."""
+        core, logged, finished_period = self._core, None, 0
+        while core.fatal is None and not self._jobs.is_closed:
+            core.leading.follow(self.now())
+            if core.engine.period in (0, finished_period):
+                await core.leading.changed.wait()
+                continue
+            try:
+                async with self._hold(core.engine.config.election_timeout_max) as leadership:
+                    await job(leadership)
+                finished_period = core.engine.period
+            except RaftError as error:
+                logged = self._log_restart(name, error, logged)
+                await asyncio.sleep(core.engine.config.heartbeat_interval)
+
     def handle(
         self, kind: type[Op], handler: Callable[[Op, float], Awaitable[Any]], result: Any, *, idempotent: bool = False
     ) -> None:
@@ -183,7 +244,7 @@ class PluginHost(ServiceHost):
             wrong = PluginError(f"the handler of {kind.__name__} has returned another type", outcome="applied")
             return _as_received(value, result, wrong)
 
-        super().handle(kind, run, result, idempotent=idempotent)
+        self._forwarder.handle(kind, run, result, idempotent=idempotent, checks_fields=True)
 
 
 def _as_received(value: Any, kind: Any, error: RaftError) -> Any:

@@ -26,7 +26,7 @@ class Jobs:
         """The jobs to run at the start; None afterwards."""
         self._tasks: dict[asyncio.Task[None], None] = {}
         self.closers: list[Callable[[], Awaitable[None]]] = []
-        self._is_closed = False
+        self.is_closed = False
 
     def run(self, job: Job, name: str) -> None:
         if self._waiting is None:
@@ -44,7 +44,7 @@ class Jobs:
         task = asyncio.get_running_loop().create_task(work, name=name)
         self._tasks[task] = None
         task.add_done_callback(self.supervise)
-        if self._is_closed:
+        if self.is_closed:
             task.cancel()
         return task
 
@@ -56,7 +56,7 @@ class Jobs:
 
     async def close(self) -> None:
         """Cancel all jobs, then call the closers, last first. Whatever does not end in time is abandoned."""
-        self._is_closed = True
+        self.is_closed = True
         await cancelled(*self._tasks)
         for close in reversed(self.closers):
             await bounded(_called(close), 3 * CLOSE_SECONDS, f"node {self._core.engine.config.id}: a service")

@@ -180,6 +180,16 @@ class _Watcher:
 
 TOKENS_TIMEOUT = 5.0
 PAUSE_SECONDS = 0.05
+INTERIM_TIMEOUTS = 3
+"""For this many election timeouts, a new leader with priority 0 expects to hand over, and begins no job."""
+
+
+def _is_interim(core: LeaderView, now: float) -> bool:
+    members, config = core.engine.effective, core.engine.config
+    if not members.preferred_to(config.id) or members.nodes[config.id].priority > 0:
+        return False
+    since = core.leading.follow(now)
+    return since is not None and now - since < INTERIM_TIMEOUTS * config.election_timeout_max
 
 
 @asynccontextmanager
@@ -197,12 +207,14 @@ async def hold_leadership(
     from. It returns True at once if nothing has to be done; otherwise it commits a higher base for the tokens and
     returns False.
 
-    Raises: LeadershipLost if the lease ended inside the body; WaitTimeout if this node does not become leader in time.
+    Raises: LeadershipLost if the lease ended inside the body; WaitTimeout if this node does not become leader in time;
+    Stopped if it has stopped.
     """
 
     def leads(m: RaftMetrics) -> bool:
         now = core.clock.monotonic()
-        return core.leading.is_ready and core.engine.read_lease_until(now) > now
+        has_lease = core.fatal is None and core.engine.read_lease_until(now) > now
+        return has_lease and core.leading.is_ready and not _is_interim(core, now)
 
     while True:
         await wait.metrics(leads, "leadership")

@@ -507,9 +507,14 @@ class MembershipChanges:
         if known is None:
             raise ChangeMembershipError(f"{node_id} is not a member")
         if known.client is None:
-            change = SetNodes({node_id: replace(known, client=operation.address)})
-            await self._change(change, retain=True, force=False, timeout=timeout, store_ids={})
+            await self.set_node(node_id, replace(known, client=operation.address), timeout)
         return ClientAddressSet()
+
+    async def set_node(self, node_id: NodeId, node: Node, timeout: float) -> MembershipDone:
+        """Leader only: replace the record of a member, without contacting it. Raises: as change_membership."""
+        done = await self._change(SetNodes({node_id: node}), retain=True, force=False, timeout=timeout, store_ids={})
+        assert done.membership is not None, "the result of a membership entry is its membership"
+        return MembershipDone(done.log_id, done.membership)
 
     async def transfer_leader(self, to: NodeId | None = None, *, timeout: float) -> NodeId:
         """Leader only: transfer leadership to ``to``. If ``to`` is None, try the voters that answer, the most

@@ -25,9 +25,9 @@ PAUSE_HEARTBEATS = 1 / 5
 class TimerService:
     """The leader's job that proposes due timers. It raises what the machine's timer methods raise."""
 
-    def __init__(self, host: ServiceHost) -> None:
+    def __init__(self, host: ServiceHost, guard: TimerGuard) -> None:
         self._host = host
-        self._guard = TimerGuard(MAX_ROUND)
+        self._guard = guard
         self._heartbeat = host.config.heartbeat_interval_ms / 1000
         if type(host.machine).next_due_ms is not RaftStateMachine.next_due_ms:
             host.while_leading(self._run, "timers")

@@ -326,7 +326,7 @@ class ClusterLevels:
     def stored_types_of(self, node: NodeId) -> tuple[int, int]:
         """The summary of the stored types that ``node`` reported when it last connected."""
         if node == self._node_id:
-            return self._stored_types[self._machine.name]
+            return self._stored_types.get(self._machine.name, OLDER.stored_types)
         return self._heard.get(node, {}).get(self._machine.name, OLDER).stored_types
 
     def is_at_fault(self, peer: NodeId) -> bool:

@@ -10,7 +10,7 @@ from typing import Literal
 import msgspec
 
 from raftkit_core.types.ids import NodeId
-from raftkit_core.types.membership import Node
+from raftkit_core.types.membership import PRIORITIES, PRIORITY_MAX, PRIORITY_TAG, Node
 
 ZONE_TAG = "zone"
 VOTE_TAG = "vote"
@@ -88,6 +88,19 @@ def tags_problem(tags: object) -> str | None:
         if name == VOTE_TAG and value != "never":
             return f"the tag {VOTE_TAG} can only be never, not {value}"
     return None
+
+
+def unannounced_tags_problem(tags: Mapping[str, str]) -> str | None:
+    """Why a node without ``join`` cannot have ``tags``; None if it can."""
+    if tags.keys() - {PRIORITY_TAG}:
+        return f"tags other than {PRIORITY_TAG} are announced, so they need join"
+    return priority_problem(tags)
+
+
+def priority_problem(tags: Mapping[str, str]) -> str | None:
+    if tags.get(PRIORITY_TAG, "1") in PRIORITIES:
+        return None
+    return f"the tag {PRIORITY_TAG} must be a whole number from 0 to {PRIORITY_MAX}, not {tags[PRIORITY_TAG]!r}"
 
 
 def _is_text(value: object) -> bool:

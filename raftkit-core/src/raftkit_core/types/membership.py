@@ -10,6 +10,13 @@ import msgspec
 from raftkit_core.types.ids import NodeId, is_node_id
 from raftkit_core.types.log_id import LogId, log_id_le
 
+PRIORITY_TAG = "priority"
+SET_PRIORITY_TAG = "raftkit.priority"
+"""The priority that an operator has set. It overrides the one with which the node was started."""
+PRIORITY_MAX = 100
+PRIORITIES = {str(number): number for number in range(PRIORITY_MAX + 1)}
+"""The valid values of both tags."""
+
 
 class Node(msgspec.Struct, frozen=True, omit_defaults=True):
     """The addresses of a member, and the id of its stored data.
@@ -30,9 +37,21 @@ class Node(msgspec.Struct, frozen=True, omit_defaults=True):
         """Where clients reach this node."""
         return self.peer if self.client is None else self.client
 
+    @property
+    def priority(self) -> int:
+        """From 0 to 100, by default 1. The sound voter with the highest priority leads."""
+        return PRIORITIES.get(self.tags.get(SET_PRIORITY_TAG, self.tags.get(PRIORITY_TAG, "")), 1)
+
     def with_store_of(self, known: Node) -> Node:
         """Return a node with this node's addresses, and with the store id and tags of ``known``."""
         return Node(self.peer, self.client, known.store_id, known.tags)
+
+
+def with_set_priority(node: Node, known: Node | None) -> Node:
+    """Return the announced ``node`` with the priority that an operator has set for the member ``known``."""
+    if known is None or SET_PRIORITY_TAG not in known.tags:
+        return node
+    return msgspec.structs.replace(node, tags=node.tags | {SET_PRIORITY_TAG: known.tags[SET_PRIORITY_TAG]})
 
 
 VoterSet: TypeAlias = tuple[NodeId, ...]
@@ -98,6 +117,12 @@ class Membership(msgspec.Struct, frozen=True):
 
     def is_voter(self, node_id: NodeId) -> bool:
         return any(node_id in config for config in self.configs)
+
+    def preferred_to(self, node_id: NodeId) -> list[NodeId]:
+        """The voters with a higher priority than the voter ``node_id``; none if that is no voter."""
+        if not self.is_voter(node_id):
+            return []
+        return [voter for voter in self.voter_ids if self.nodes[voter].priority > self.nodes[node_id].priority]
 
     def has_members_of(self, other: Membership) -> bool:
         """Whether the two memberships are equal apart from client addresses, which members publish automatically."""

@@ -162,11 +162,13 @@ class TransferLeaderRequest(msgspec.Struct, frozen=True, array_like=True):
     ``last_log_id``. ``vote`` contains the leader's term and node id.
 
     ``sessions_left_ms``: the remaining time to live of client sessions, by id.
+    ``begun_timer``: the number of a timer that the leader has marked as begun, and has not died of.
     """
 
     vote: Vote
     last_log_id: LogId | None
     sessions_left_ms: dict[int, int] = {}
+    begun_timer: int | None = None
 
 
 class TransferLeaderResponse(msgspec.Struct, frozen=True, array_like=True):
@@ -185,7 +187,7 @@ class ReadIndexResponse(msgspec.Struct, frozen=True, array_like=True):
     read_log_id: LogId | None
 
 
-class ForwardRequest(msgspec.Struct, frozen=True, array_like=True):
+class ForwardRequest(msgspec.Struct, frozen=True, omit_defaults=True, array_like=True):
     """A forwarded operation: its name, and its argument as MessagePack.
 
     Forwarded once at most: a receiver that does not lead returns ``ForwardToLeader``. ``timeout_ms`` is the remaining
@@ -195,6 +197,8 @@ class ForwardRequest(msgspec.Struct, frozen=True, array_like=True):
     operation: str
     body: bytes
     timeout_ms: int
+    set_fields: list[str] = []
+    """The fields of a service's operation that differ from their defaults. The receiver must know them all."""
 
 
 class ForwardResponse(msgspec.Struct, frozen=True, array_like=True):

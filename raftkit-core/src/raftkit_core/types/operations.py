@@ -67,6 +67,15 @@ class TransferLeader(msgspec.Struct, frozen=True, array_like=True, tag="transfer
     to: NodeId | None = None
 
 
+class SetPriority(msgspec.Struct, frozen=True, array_like=True, tag="set_priority"):
+    """Override the priority of a member; None ends that. With ``is_own``, record the priority with which the member
+    was started. Result: :class:`MembershipDone`."""
+
+    node_id: NodeId
+    priority: int | None
+    is_own: bool = False
+
+
 class GetReport(msgspec.Struct, frozen=True, array_like=True, tag="look_at"):
     """Ask any member, leader or not, for its state and its events with a number above ``events_after``. Result:
     ``NodeReport``."""
@@ -306,6 +315,7 @@ __all__ = [
     "SessionKept",
     "SessionOpened",
     "SetAutopilot",
+    "SetPriority",
     "TransferDone",
     "TransferLeader",
 ]

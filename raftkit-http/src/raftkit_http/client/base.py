@@ -350,6 +350,10 @@ class HttpClusterClient(WriteCalls, ReadCalls, KeyCalls, DataCalls, ClusterClien
         done = await self._call(json_post("/v1/leader/transfer", {"to": to}), TransferAnswer, changes=True)
         return done.leader
 
+    async def set_priority(self, node_id: str, priority: int | None) -> MembershipResult:
+        with _older_node_errors("set a priority"):
+            return await self._membership("/v1/leader/priority", {"id": node_id, "priority": priority}, None)
+
     async def set_autopilot(self, policy: AutopilotPolicy | None, *, dry_run: bool = False) -> AutopilotStatus:
         outgoing = json_post("/v1/autopilot", {"policy": checked_policy(policy), "dry_run": bool(dry_run)})
         with _older_node_errors("run autopilot"):

@@ -16,6 +16,7 @@ from raftkit_core.types.operations import (
     IfMembership,
     MembershipDone,
     PrepareEdit,
+    SetPriority,
     TransferDone,
     TransferLeader,
 )
@@ -33,6 +34,7 @@ from raftkit_http.protocol.schema import (
     MembersAnswer,
     MoveMemberRequest,
     PrepareEditRequest,
+    PriorityRequest,
     PromoteRequest,
     RemoveMembersRequest,
     SetMembersRequest,
@@ -260,6 +262,21 @@ async def delete_member(call: Call) -> web.Response:
     return await _membership(call, operation, _condition(call.query.text("if_membership")))
 
 
+@route(
+    "POST",
+    "/v1/leader/priority",
+    "admin",
+    "Set the priority with which a member is preferred as leader",
+    body=PriorityRequest,
+    example={"id": "n1", "priority": 2},
+    answers={"membership": MembershipResult},
+)
+async def post_priority(call: Call) -> web.Response:
+    body = await call.json(PriorityRequest)
+    operation = SetPriority(body.id, body.priority)
+    return _changed(call, await call.change(call.raft.call(operation, timeout=call.remaining)))
+
+
 def _condition(text: str | None) -> LogId | None:
     """Parse ``if_membership``: the log id of the membership that must still be current for the change to be made.
     Raises: BadRequest."""
@@ -276,7 +293,10 @@ async def _change(call: Call, operation: AddLearner | ChangeMembership, conditio
 
 
 async def _membership(call: Call, operation: AddLearner | ChangeMembership, condition: LogId | None) -> web.Response:
-    done = await _change(call, operation, condition)
+    return _changed(call, await _change(call, operation, condition))
+
+
+def _changed(call: Call, done: MembershipDone) -> web.Response:
     result = MembershipResult(
         members=member_list(done.membership), log_index=done.log_id.index, membership_id=str(done.log_id)
     )

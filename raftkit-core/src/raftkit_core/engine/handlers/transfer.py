@@ -1,8 +1,8 @@
 """Leadership transfer (Raft dissertation, section 3.10): moves leadership without waiting for an election timeout.
 
-The target is asked to campaign only once it holds the leader's whole log. A transfer ends reads by lease for the rest
-of the leadership, because the target may be elected before the lease is over. If no target takes over in time, the
-transfer ends, so writes are never refused for long.
+The target is asked to campaign only once it holds the leader's whole log. That request ends reads by lease for the rest
+of the term, because it may arrive at any time, and lets the target be elected within the lease. If no target takes over
+in time, the transfer ends, so writes are never refused for long. The leader then regains its lease in a new term.
 """
 
 from __future__ import annotations
@@ -16,6 +16,9 @@ from raftkit_core.errors import TransferFailed
 from raftkit_core.types.ids import NodeId, RequestId
 from raftkit_core.types.log_id import index_of
 from raftkit_core.types.messages import TransferLeaderRequest, TransferLeaderResponse
+
+NEAR_ENTRIES = 1000
+"""A voter that lacks more entries might not catch up during a transfer, so its priority does not count."""
 
 
 class TransferHandler:
@@ -99,6 +102,8 @@ class TransferHandler:
         """Handle a target that did not take over. If this leader chose the target itself, try the next voter.
         Otherwise, or if no voter is left, answer the transfer request and accept writes again."""
         leader.transfer = None
+        if transfer.sent:  # perhaps only the response was lost, so leave the target time to win
+            leader.renews_at = now + self._parts.config.election_timeout_min
         if transfer.chosen:
             transfer.tried.add(transfer.target)
             next_target = self._best_voter(leader, now, transfer.tried)
@@ -108,17 +113,20 @@ class TransferHandler:
                 transfer.deadline = now + self._parts.config.election_timeout_max
                 self.ask_if_ready(leader)
                 return
+        leader.reads_by_lease = leader.renews_at is None
         if transfer.request_id is not None:
             self._parts.output.push(Respond(0, transfer.request_id, outcome))
 
     def _best_voter(self, leader: Leader, now: float, tried: Collection[NodeId] = ()) -> NodeId | None:
-        """Choose the target of a leadership transfer: the voter with the most replicated entries among those that
-        responded within the last lease period. Ties go to the latest response. A new leader also considers voters that
-        have not responded yet."""
-        horizon = now - self._parts.config.leader_lease
-        ranked = [
-            (index_of(leader.progress[voter].matching), leader.acked_at.get(voter, leader.established_at), voter)
-            for voter in self._parts.effective.voter_ids
-            if voter in leader.progress and voter not in tried
-        ]
-        return max((each for each in ranked if each[1] > horizon), default=(0, 0.0, None))[2]
+        """Choose the target of a leadership transfer among the voters that responded within the last lease period: by
+        priority, then by replicated entries, then by the latest response. A new leader also considers voters that have
+        not responded yet."""
+        parts = self._parts
+        ranked = []
+        for voter in parts.effective.voter_ids:
+            acked_at = leader.acked_at.get(voter, leader.established_at)
+            if voter in leader.progress and voter not in tried and acked_at > now - parts.config.leader_lease:
+                held = index_of(leader.progress[voter].matching)
+                is_near = held >= 0 and parts.state.log.last_index - held <= NEAR_ENTRIES
+                ranked.append((parts.effective.nodes[voter].priority if is_near else 0, held, acked_at, voter))
+        return max(ranked)[-1] if ranked else None

@@ -23,7 +23,7 @@ from raftkit_core.services.store_identity import Identity
 from raftkit_core.types.autopilot import MANAGED_TAG, Announcement, Applicant, AutopilotPolicy, tags_problem
 from raftkit_core.types.ids import NodeId, is_node_id
 from raftkit_core.types.log_id import index_of
-from raftkit_core.types.membership import Node
+from raftkit_core.types.membership import Node, with_set_priority
 
 log = logging.getLogger("raftkit.runtime")
 
@@ -121,7 +121,8 @@ class Admission:
         for received in self._recent():
             announcement = received.announcement
             if self._current_refusal(received, policy, observations, dry_run) is None:
-                admitted.setdefault(announcement.node_id, Announced(received.node, announcement.intent == "leave"))
+                node = with_set_priority(received.node, self._core.engine.effective.nodes.get(announcement.node_id))
+                admitted.setdefault(announcement.node_id, Announced(node, announcement.intent == "leave"))
         return admitted
 
     def applicants(self, policy: AutopilotPolicy | None, observations: Mapping[NodeId, Observation]) -> list[Applicant]:

@@ -30,9 +30,10 @@ from raftkit_core.types.autopilot import (
     AnnounceResponse,
     DiscoveredNode,
     tags_problem,
+    unannounced_tags_problem,
 )
 from raftkit_core.types.log_id import index_of
-from raftkit_core.types.membership import Node
+from raftkit_core.types.membership import Node, with_set_priority
 from raftkit_core.util.timeouts import within
 
 log = logging.getLogger("raftkit.runtime")
@@ -63,8 +64,8 @@ def join_settings(join: Sequence[str], tags: Mapping[str, str] | None, network: 
         raise ConfigError(f"join must be a list of addresses, not {join!r}", hint='write it like ["https://db:7401"]')
     if (problem := tags_problem({} if tags is None else tags)) is not None:
         raise ConfigError(problem, hint='tags are written like {"zone": "b", "vote": "never"}')
-    if tags and not join:
-        raise ConfigError("tags are announced, so they need join", hint="add join, or give the tags in initial_cluster")
+    if not join and (problem := unannounced_tags_problem(tags or {})) is not None:
+        raise ConfigError(problem, hint='write {"priority": "2"}; give other tags with join or in initial_cluster')
     for seed in join:
         _check_seed(seed, network)
     return JoinSettings(tuple(join), dict(tags or {}))
@@ -152,7 +153,8 @@ class Announcer:
         return self._core.clock.monotonic() - heard_at <= engine.config.election_timeout_max
 
     def _is_recorded(self) -> bool:
-        record, own = self._engine.effective.nodes.get(self._engine.config.id), self.own_node()
+        record = self._engine.effective.nodes.get(self._engine.config.id)
+        own = with_set_priority(self.own_node(), record)
         return record is not None and (record.peer, record.store_id, record.tags) == (own.peer, own.store_id, own.tags)
 
     # --- joining ------------------------------------------------------------------------------------------------------

@@ -206,12 +206,13 @@ class Situation:
 
     def _best(self, choices: Iterable[Iterable[NodeId]]) -> tuple[NodeId, ...] | None:
         """The best of several sets of voters: the healthiest, then the one with the fewest voters that want to go, the
-        most even zones, the leader, and the lowest ids."""
+        most even zones, the highest priority, the leader, and the lowest ids."""
 
-        def rank(voters: tuple[NodeId, ...]) -> tuple[int, int, int, bool, tuple[NodeId, ...]]:
+        def rank(voters: tuple[NodeId, ...]) -> tuple[int, int, int, int, bool, tuple[NodeId, ...]]:
             healthy = [voter for voter in voters if self.is_healthy(voter)]
             going = sum(self.is_leaving(voter) or self.is_replica(voter) for voter in voters)
-            return -len(healthy), going, self._unevenness(healthy), self.leader not in voters, voters
+            priority = max((self.nodes[voter].priority for voter in healthy), default=0)
+            return -len(healthy), going, self._unevenness(healthy), -priority, self.leader not in voters, voters
 
         return min((tuple(sorted(choice)) for choice in choices), key=rank, default=None)
 

@@ -2,7 +2,7 @@
 
 Where only the leader runs commands, such a command leaves nothing in the log. So a leader first commits that it begins
 the timers which an earlier leader may have died of. If the next leader finds such marks, it begins those timers one by
-one. A timer that was begun alone and has not ended is put off.
+one. A timer that was begun alone and has not ended is put off, unless its leader has handed over.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from typing import Any
 
 from raftkit_core.replicated.leader.machine import LeaderMachine
 from raftkit_core.replicated.tracking.timers import Fire, Timer
+from raftkit_core.runtime.begun_timer import BegunTimer
 from raftkit_core.services.cluster_time import TICK_SECONDS
 from raftkit_core.state_machine.interface import RaftStateMachine
 
@@ -20,20 +21,24 @@ from raftkit_core.state_machine.interface import RaftStateMachine
 class TimerGuard:
     """Chooses the commands for the timers that are due. A leader's round has at most ``round_size`` of them."""
 
-    def __init__(self, round_size: int) -> None:
+    def __init__(self, round_size: int, begun: BegunTimer) -> None:
+        self._begun = begun
         self._round_size = round_size
         self._term = 0
         self._inherited_until_ms = 0.0
         self._last_inherited = 0
         """Timers with a higher number were scheduled in this term."""
         self._marked: set[int] = set()
-        """The numbers of the timers that this node has marked in this term and this process."""
+        """The numbers of the timers that this node has marked in this term and this process, or was handed."""
 
     def follow(self, machine: RaftStateMachine, term: int, time_ms: int) -> None:
         """Note that this node leads in ``term``. The last leader's cluster time was up to a tick ahead of its log."""
         if term != self._term:
             self._term, self._marked, self._inherited_until_ms = term, set(), time_ms + 2000 * TICK_SECONDS
             self._last_inherited = machine.timers.last_id if isinstance(machine, LeaderMachine) else 0
+            if (handed := self._begun.get(term)) is not None:
+                self._marked.add(handed)
+                self._begun.set(term, handed)
 
     def due_commands(self, machine: RaftStateMachine, time_ms: int, limit: int, has_space: bool) -> Sequence[Any]:
         """As ``machine.due_commands``. Suspect timers take two rounds: their marks, and their commands."""
@@ -48,6 +53,8 @@ class TimerGuard:
             return [Fire(first.key, failure=f"a leader stopped while it ran {first.method}()")]
         marked = list(takewhile(self._is_inherited, timers)) or [first]
         self._marked.update(timer.number for timer in marked)
+        if len(marked) == 1:
+            self._begun.set(self._term, first.number)
         return [Fire(timer.key, begins_with=len(marked)) for timer in marked]
 
     def _may_run(self, timer: Timer) -> bool:

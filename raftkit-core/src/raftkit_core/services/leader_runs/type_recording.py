@@ -76,7 +76,9 @@ class TypeRecording:
         previous = self._engine.log_id_at(noop.index - 1)
         left = None if has_waited or previous is None else previous.leader_id.node_id
         if targets := [voter for voter in lacking if voter != left and self._can_take_over(voter)]:
-            target = min(targets, key=self._failed.__getitem__)
+            target = min(
+                targets, key=lambda voter: (self._failed[voter], -self._engine.effective.nodes[voter].priority)
+            )
             if self._failed[target] < HANDOVERS_MAX or not self._is_quorum_without(lacking):
                 return await self._hand_over(target)
         if not lacking or (has_waited and self._is_quorum_without(lacking)):
