@@ -12,9 +12,12 @@ from math import inf
 from typing import Any, ClassVar, Protocol
 
 from raftkit_core.errors import CommandRejected
+from raftkit_core.types.ids import MAX_ENTRY_BYTES
 
 MAX_EFFECT_BYTES = 8 * 1024 * 1024
 """Size limit of an effect. ``max_entry_bytes`` limits only the call."""
+MAX_DRAINING_BYTES = MAX_ENTRY_BYTES - 1024
+"""Size limit of an effect that shrinks or moves a large value. It leaves room for the entry's envelope."""
 LARGE_EFFECT_BYTES = 32 * 1024
 """A larger effect is a batch of its own, so that ``apply`` can prepare it in steps and then make it visible at once."""
 
@@ -42,8 +45,12 @@ class WorkingCopy(Protocol):
 
         This may be called in another thread. If it takes long, the event loop meanwhile applies entries, answers
         queries and builds snapshots, and the leader may drop the copy. None of that may harm the committed state or
-        this copy. Raises: only what must stop the node, such as MemoryError.
+        this copy. Raises: only what a signal handler has raised to end the process.
         """
+
+    def max_effect_bytes(self) -> int:
+        """The size limit of the last effect. It exceeds ``MAX_EFFECT_BYTES`` by the size of the values that the command
+        has shrunk or moved, so that a list which has outgrown that limit can still be drained."""
 
     def reject(self, error: CommandRejected) -> bytes:
         """Take back the changes of the last command, and return the effect that refuses it with ``error``."""

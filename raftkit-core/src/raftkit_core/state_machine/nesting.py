@@ -93,31 +93,45 @@ def check_counts(values: int, objects: int, config: Config) -> None:
 
 def count_values(data: bytes, config: Config) -> tuple[int, int]:
     """Count the values in MessagePack without building them, and the arrays and maps among them. The keys of maps do
-    not count, and a pydantic model is one object. Invalid data is counted as far as it can be read, and left for its
-    decoder to refuse.
+    not count, nor does the mark that is stored with a pydantic model. Invalid data is counted as far as it can be read,
+    and left for its decoder to refuse.
 
     Raises: as :func:`check_counts`, without reading the rest.
     """
-    at, left, values, objects, free = 0, 1, 1, 0, 0
+    at, left, values, objects, skipped = 0, 1, 1, 0, 0
     with suppress(IndexError):
         while left:
             left -= 1
             head = data[at]
             if size := _SIZES[head]:
                 if head == _MARK[0] and data.startswith(_MARK, at):
-                    free = _MARK_OBJECTS
+                    end, items = _end_of_mark(data, at + size, _MARK_ITEMS * values - skipped)
+                    skipped += items
+                    if end and left:
+                        at, left, values = end, left - 1, values - 1
+                        continue
                 at += size
                 continue
             items, at = _begin(data, at)
             if head < 0xA0 or head >= 0xDC:
                 left += items
                 values += items // 2 if head < 0x90 or head >= 0xDE else items
-                if free:
-                    free -= 1
-                else:
-                    objects += 1
-                check_counts(values, objects, config)
+                objects += 1
+                check_counts(values - objects, objects, config)  # each open map may still have a mark
+    check_counts(values, objects, config)
     return values, objects
+
+
+def _end_of_mark(data: bytes, at: int, most: int) -> tuple[int, int]:
+    """Return the offset after the mark at ``at``, and the number of items that were read. The offset is 0 if it has
+    more than ``most`` items, or more arrays than a mark."""
+    read, left, arrays = 0, 1, 0
+    while left and read + left <= most and arrays <= 2:
+        head = data[at]
+        items, at = (0, at + size) if (size := _SIZES[head]) else _begin(data, at)
+        arrays += 0x90 <= head < 0xA0 or head in (0xDC, 0xDD)
+        read, left = read + 1, left + items - 1
+    return 0 if left else at, read
 
 
 def check_values(data: bytes, config: Config) -> None:
@@ -148,8 +162,9 @@ def _begin(data: bytes, at: int) -> tuple[int, int]:
 
 
 _MARK: Final = b"\xb0<pydantic model>\x93"
-_MARK_OBJECTS: Final = 3
-"""How the mark begins that a replicated class stores with each model, and the number of its arrays and maps."""
+"""How the mark begins that a replicated class stores with each model."""
+_MARK_ITEMS: Final = 5
+"""Marks have at most this many items for each value that they describe. What only looks like a mark counts beyond that."""
 _HEADS: Final = bytes([*range(0x80, 0xA0), *range(0xDC, 0xE0)])
 """MessagePack type bytes of arrays and maps. Counting them in a message gives an upper bound for its depth."""
 _LENGTHS: Final = dict(

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from enum import Enum
 from pathlib import Path
+from threading import current_thread, main_thread
 from traceback import walk_tb
 from types import FrameType
 from typing import Any
@@ -124,6 +125,11 @@ def application_frames(stack: list[tuple[FrameType, int]]) -> list[tuple[FrameTy
 
 def _module_of(frame: FrameType) -> str:
     return str(frame.f_globals.get("__name__"))
+
+
+def may_be_signal(error: BaseException) -> bool:
+    """Whether a signal handler may have raised ``error`` in this thread, to end the process."""
+    return isinstance(error, KeyboardInterrupt | SystemExit) and current_thread() is main_thread()
 
 
 def may_be_local(error: BaseException | None) -> bool:

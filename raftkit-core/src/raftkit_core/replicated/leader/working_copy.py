@@ -29,7 +29,7 @@ from msgspec import Raw
 
 from raftkit_core.errors import BadCommand, CommandRejected, RaftError, to_info
 from raftkit_core.replicated.context import Machine
-from raftkit_core.replicated.encoding.refusals import is_unexpected, refusal_of
+from raftkit_core.replicated.encoding.refusals import is_unexpected, may_be_signal, refusal_of
 from raftkit_core.replicated.encoding.rules import Rules
 from raftkit_core.replicated.encoding.values import ENCODING_ERRORS, PLAIN, Tracked, encode
 from raftkit_core.replicated.leader.effects import (
@@ -54,6 +54,7 @@ from raftkit_core.replicated.running.state import State
 from raftkit_core.replicated.tracking.containers import ABSENT, Container, StateDict, StateSet
 from raftkit_core.replicated.tracking.deques import StateDeque
 from raftkit_core.replicated.tracking.timers import MAX_FAILED_TIMERS, Fire, Timer, Timers, key_at
+from raftkit_core.state_machine.effects import MAX_DRAINING_BYTES, MAX_EFFECT_BYTES
 from raftkit_core.state_machine.nesting import with_stack_headroom
 from raftkit_core.system.outcomes import MAY_BE_LOCAL
 from raftkit_core.util.method_threads import without_variables
@@ -131,12 +132,20 @@ class WorkingCopy:
                 correct(self._state, command.request, self._unapplied.lock)
                 return self._effect()
             self._method = machine._methods[type(command)].name
-            result = machine._apply(command)[0]
+            return self._effect_of(command)
         except CommandRejected as refusal:
             return self.reject(refusal)
-        except BaseException:
-            self.undo()
-            raise
+        except BaseException as error:  # such as a MemoryError while the effect is encoded
+            if may_be_signal(error):
+                self.undo()
+                raise
+            failure = refusal_of(error)
+            failure.__context__ = error
+            return self.reject(failure)
+
+    def _effect_of(self, command: Any) -> bytes:
+        machine = self._machine
+        result = machine._apply(command)[0]
         if result is None or self.fired is not None:
             return self._effect()
         try:
@@ -146,6 +155,9 @@ class WorkingCopy:
         except (*ENCODING_ERRORS, RecursionError) as error:
             machine.monitor.raised(machine.schema.methods_by_type[type(command)], error)
             return self.reject(refusal_of(TypeError(f"the result cannot be encoded: {error}")))
+
+    def max_effect_bytes(self) -> int:
+        return min(MAX_EFFECT_BYTES + sum(self._state.drained_bytes()), MAX_DRAINING_BYTES)
 
     def due_timer(self, fire: Fire, time_ms: int) -> Timer | None:
         timer = self._timers.earliest() if fire.key is None else self._timers.get(fire.key)
@@ -167,7 +179,8 @@ class WorkingCopy:
             try:
                 call = self._codec.decode_timer(timer.body)
                 successor = timer.repeated(time_ms) if timer.period_ms else None
-            except BadCommand as error:  # another release has scheduled it, and may lead again
+            except Exception as raised:  # another release has scheduled it, and may lead again
+                error = raised if isinstance(raised, BadCommand) else refusal_of(raised)
                 self._machine.report_timer(timer, error, "is put off")
                 due_ms = time_ms + PUT_OFF_MS
                 successor = msgspec.structs.replace(timer, due_ms=due_ms, begun_with=0, failure=error.message)
@@ -372,6 +385,18 @@ class _WorkingState(State):
     def roll_back(self) -> None:
         super().roll_back()
         self._forget_changes()
+
+    def drained_bytes(self) -> Iterator[int]:
+        """Yield the former size of each value that is logged whole, and that the command has shrunk or removed."""
+        for container in self._touched:
+            if isinstance(container, StateDict | StateDeque):
+                for key, old in container.before.items():
+                    if old is not ABSENT and not isinstance(old, Tracked):
+                        new = _get(container, key) if isinstance(container, dict) else container.item_at(key)
+                        size_bytes = len(self._encoded(old))
+                        with suppress(*ENCODING_ERRORS, RecursionError):  # a dropped container may hold anything
+                            if new is ABSENT or len(self._encoded(new)) < size_bytes:
+                                yield size_bytes
 
     def _forget_changes(self) -> None:
         if self.assignment is None:

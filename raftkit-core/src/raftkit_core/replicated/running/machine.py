@@ -21,7 +21,7 @@ from raftkit_core.replicated.editing.sources import code_of
 from raftkit_core.replicated.encoding import stored_form
 from raftkit_core.replicated.encoding.datatypes import all_fields, to_builtins, with_sorted_sets
 from raftkit_core.replicated.encoding.records import POST_INIT
-from raftkit_core.replicated.encoding.refusals import attributes_of, may_be_local, refusal_of
+from raftkit_core.replicated.encoding.refusals import attributes_of, may_be_local, may_be_signal, refusal_of
 from raftkit_core.replicated.encoding.round_trip import ENCODING_ERRORS, Losses
 from raftkit_core.replicated.encoding.rules import Rules
 from raftkit_core.replicated.encoding.snapshot_frames import chunks_of
@@ -148,7 +148,7 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine, EditableMachine):
 
     def apply(self, command: Any) -> Any:
         """Run a command and return its result. Raises: CommandRejected if the method raises, in which case the state is
-        unchanged; MemoryError."""
+        unchanged; MemoryError if every node runs it."""
         return self._apply(command)[0]
 
     def frees_space(self, command: Any) -> bool:
@@ -241,14 +241,16 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine, EditableMachine):
             error = raised
         finally:
             self.monitor.ran(method.name, began)
-        if isinstance(error, RecursionError) or not isinstance(error, Exception) or state.losses.is_unsure:
+        is_on_leader = state.rules is Rules.ON_LEADER
+        may_be_foreign = may_be_signal(error) if is_on_leader else not isinstance(error, Exception)
+        if isinstance(error, RecursionError) or may_be_foreign or state.losses.is_unsure:
             again = in_new_thread(self._run_again, state, method, body or encode(command), is_wrapped)
-            if not isinstance(error, Exception) and type(again) is not type(error):
+            if may_be_foreign and type(again) is not type(error):
                 raise error  # the second run did not raise it, so it came from a signal handler
             if not isinstance(again, BaseException):
                 return again
             error = again
-        if isinstance(error, MemoryError):
+        if isinstance(error, MemoryError) and not is_on_leader:
             raise error
         self.monitor.raised(method, error)
         refusal = refusal_of(error)

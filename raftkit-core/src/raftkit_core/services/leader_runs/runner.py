@@ -15,6 +15,7 @@ from typing import Any, NamedTuple, Protocol
 
 from raftkit_core.engine.engine import Engine
 from raftkit_core.errors import BadCommand, CommandRejected, Overloaded, RaftError
+from raftkit_core.replicated.encoding.refusals import may_be_signal, refusal_of
 from raftkit_core.replicated.running.machine import ReplicatedMachine
 from raftkit_core.replicated.tracking.timers import Fire
 from raftkit_core.runtime.batches import check_of
@@ -183,14 +184,14 @@ class LeaderRuns:
         held, kept, entries, clock = self._held.calls, self._kept, self._entries, self._now
         if len(held) == 1 or held[0].envelope.session or not self._has_room_for_a_step(now):
             return None
-        decode, quick = self._machine.codec.decode_command, self._slow.quick
+        decode, quick = self._decode, self._slow.quick
         (index, time_ms), began = self._place(now), clock()
         while not ((call := held[0]).envelope.session or call.condition or call.has_begun or call.future.done()):
             if len(call.payload) > self._large_bytes:
                 break
             try:
                 command = decode(call.envelope.body)
-            except Exception:
+            except BadCommand:
                 break
             if type(command) not in quick:
                 break
@@ -221,10 +222,8 @@ class LeaderRuns:
         try:
             if (command := self._decoded(call)) is None:
                 return None
-        except MemoryError:
-            raise
-        except Exception as error:  # a validator of an argument may raise anything
-            return error if isinstance(error, BadCommand) else BadCommand(f"the call cannot be decoded: {error!r}")
+        except BadCommand as error:
+            return error
         if call.verdict is not None:
             return self._keep(copy, call, self._refusing(command, call.verdict, copy, now), now)
         method, began = type(command), self._now()
@@ -251,15 +250,23 @@ class LeaderRuns:
         return self._engine.write_refusal(now, 0, call.condition)
 
     def _decoded(self, call: HeldCall) -> Any:
-        """Return the command of ``call``; None while a thread decodes it. Raises: whatever its validators raise."""
-        decode = self._machine.codec.decode_command
+        """Return the command of ``call``; None while a thread decodes it. Raises: BadCommand."""
         if len(call.payload) <= self._large_bytes:
-            return decode(call.envelope.body)
-        thread = call.decoding = call.decoding or self._slow.in_thread(partial(decode, call.envelope.body))
+            return self._decode(call.envelope.body)
+        thread = call.decoding = call.decoding or self._slow.in_thread(partial(self._decode, call.envelope.body))
         if not thread.done():
             return None
         call.decoding = None  # a run may change the arguments, so a second run must not get them
         return thread.result()
+
+    def _decode(self, body: bytes) -> Any:
+        """Raises: BadCommand, whatever the validator of an argument has raised."""
+        try:
+            return self._machine.codec.decode_command(body)
+        except BaseException as error:
+            if isinstance(error, BadCommand) or may_be_signal(error):
+                raise
+            raise BadCommand(f"the call cannot be decoded: {refusal_of(error).message}") from error
 
     def _is_quick_call(self, method: type, call: HeldCall) -> bool:
         if call.envelope.session and self._slow.may_be_carried_over(call.envelope):
@@ -319,11 +326,12 @@ class LeaderRuns:
         if is_too_slow:
             self._slow.note_too_slow(_method_of(command, copy.fired))
             error = self._too_slow(f"{self._name(command, copy.fired)} took {seconds * 1000:.0f} ms")
-        elif len(effect) > MAX_EFFECT_BYTES:
+        elif len(effect) > MAX_EFFECT_BYTES and len(effect) > copy.max_effect_bytes():
             error = CommandRejected(
                 f"the changes and the result of {self._name(command, copy.fired)} take {len(effect)} bytes,"
                 f" MAX_EFFECT_BYTES is {MAX_EFFECT_BYTES}; nothing was changed",
-                hint="split it into smaller commands",
+                hint="split it into smaller commands; a list is logged whole, so copy a large one into a deque"
+                " piece by piece, and then clear it",
             )
         else:
             return self._keep(copy, call, effect, now)
@@ -340,7 +348,10 @@ class LeaderRuns:
         something. A second run, in a thread, is quick only in the first case."""
         fired, began = copy.fired, self._now()
         copy.undo()
-        command = self._machine.codec.decode_command(call.envelope.body)  # the first run may have changed the arguments
+        try:
+            command = self._decode(call.envelope.body)  # the first run may have changed the arguments
+        except BadCommand as invalid:  # a validator may read the clock
+            return invalid
         thread = self._slow.in_thread(partial(copy.run, command, *self._place(now)))
         if thread.done():
             return self._finish(copy, call, command, thread.result(), self._now() - began, now)
