@@ -8,7 +8,7 @@ import threading
 from dataclasses import dataclass
 
 import pytest
-from tills import RUNS, Till, everywhere, followers, lead, running
+from tills import RUNS, ProcessEnds, Till, allow_crashes, everywhere, followers, lead, running
 
 from raftkit_core import command
 from raftkit_core.admin.health import ClusterStatus, verdict
@@ -33,6 +33,7 @@ class World:
 
 @pytest.fixture(autouse=True)
 def _world(monkeypatch):
+    allow_crashes(monkeypatch)
     monkeypatch.setattr(timers, "RETRY_MS", (6000, 60_000))
     World.gate, World.in_loop, World.is_mended, World.stalls = threading.Event(), [], False, []
     yield
@@ -66,7 +67,7 @@ class Slow(Till):
     @command
     def crash(self) -> None:
         RUNS["crash"] += 1
-        raise MemoryError
+        raise ProcessEnds
 
     @command
     def grow(self) -> None:

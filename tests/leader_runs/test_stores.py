@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 from click.testing import CliRunner
-from tills import Till
+from tills import ProcessEnds, Till, allow_crashes
 
 from raftkit_cli.main import cli
 from raftkit_core import Config, Node, SnapshotPolicy, command, open_raft
@@ -34,7 +34,7 @@ class Edited(Till):
 
     @command
     def crash(self) -> None:
-        raise MemoryError
+        raise ProcessEnds
 
 
 @asynccontextmanager
@@ -99,7 +99,8 @@ async def test_an_effect_that_cannot_be_applied_can_be_skipped(tmp_path, monkeyp
     assert await issue("after") == ["before", "after"]
 
 
-async def test_an_operator_drops_the_timer_that_has_ended_a_lone_node(tmp_path):
+async def test_an_operator_drops_the_timer_that_has_ended_a_lone_node(tmp_path, monkeypatch):
+    allow_crashes(monkeypatch)
     url = f"http://127.0.0.1:{free_ports(1)[0]}"
 
     async def run_until_the_crash(is_first):

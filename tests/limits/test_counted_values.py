@@ -2,6 +2,8 @@
 
 import io
 import json
+from datetime import date
+from decimal import Decimal
 
 import msgspec
 import pytest
@@ -16,7 +18,8 @@ from served_node import served
 from raftkit_cli.remote.key_files import BadItem, read_items
 from raftkit_core import Config
 from raftkit_core.errors import BadCommand, RequestTooLarge
-from raftkit_core.state_machine.nesting import check_values
+from raftkit_core.replicated.encoding import stored_form
+from raftkit_core.state_machine.nesting import check_values, count_values
 from raftkit_core.types.keys import If, KeyRange, Range
 from raftkit_core.types.kv import Put
 from raftkit_core.types.operations import Write
@@ -83,6 +86,24 @@ async def test_a_pydantic_model_counts_as_one_object(kind):
         await kind(raft).put_models(rows[:95])
         with pytest.raises(BadCommand, match="max_request_objects"):
             await kind(raft).put_models(rows)
+
+
+class Priced(Model):
+    price: Decimal = Decimal(1)
+    days: tuple[date, ...] = (date.min,)
+
+
+def test_models_count_as_much_as_their_fields():
+    rows = [Priced(id=number, name="ann") for number in range(50)]
+    values, objects = counts([row.model_dump(mode="json") for row in rows])
+    config = Config(max_request_values=values, max_request_objects=objects)
+    assert count_values(stored_form.encode(rows), config) == (values, objects)
+
+
+@pytest.mark.parametrize("item", [[], {}, 0])
+def test_data_that_looks_like_the_mark_of_a_model_counts(item):
+    with pytest.raises(RequestTooLarge):
+        check_values(pack({stored_form.MARK: ["Model", [item] * 200, {}]}), Config(max_request_values=100))
 
 
 async def test_writes_keep_their_order_if_a_frame_is_split():

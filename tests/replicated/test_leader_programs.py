@@ -13,6 +13,7 @@ from random import Random
 
 import pytest
 import random_models
+from random_ledgers import World
 from random_models import Release, Surroundings, carried, edit, random_design, shown
 from random_programs import random_class
 from test_against_plain_python import Model, look, method, shown_state, state_hash
@@ -29,6 +30,15 @@ from raftkit_core.testing.conformance.machine_case import meta_at
 
 FIRST, COUNT = map(int, os.environ.get("PROGRAM_SEEDS", "0:6").split(":"))
 COMMANDS = 40
+LEDGER_COMMANDS = 12
+
+
+class CheckedLeader(Leader):
+    def run(self, call):
+        before = self.machine.digest()
+        effect = super().run(call)
+        assert self.machine.digest() == before, "a run has changed the committed state"
+        return effect
 
 
 def check_containers(seed, monkeypatch):
@@ -45,7 +55,7 @@ def check_containers(seed, monkeypatch):
     ):
         monkeypatch.setattr(module, name, random.choice(values))
     monkeypatch.setattr(effects, "LONG_LIST_ITEMS", seed % 3)
-    leader = Leader(kind, followers=[machine_of(kind), machine_of(kind)])
+    leader = CheckedLeader(kind, followers=[machine_of(kind), machine_of(kind)])
     committed, expected, snapshot, since = copy.copy(model), deque(), None, 0
 
     def apply_all_but(left):
@@ -105,7 +115,7 @@ def no_code_runs():
     assert not ran
 
 
-class Node(Leader):
+class Node(CheckedLeader):
     def __init__(self, release, machine=None, followers=()):
         super().__init__(release.app, machine, followers)
 
@@ -153,6 +163,34 @@ def check_records(seed, monkeypatch):
     assert Node(release, restored(replayed, release.app)).shown() == shown(carried(model[:2], release))
 
 
+def check_ledgers(seed, monkeypatch):
+    random = Random(seed)
+    monkeypatch.setattr(working_copy, "KEPT_COPIES", random.choice((0, 64)))
+    world = World(random)
+    leader = CheckedLeader(world.app, followers=[machine_of(world.app)])
+    for _ in range(LEDGER_COMMANDS):
+        world.go_on()
+        program = random.getrandbits(32)
+        effect = leader.run(method(leader.machine, "run").call((program,), {}))
+        refusal, before = leader.copy.refusal, state_hash(leader.machine)
+        world.misuse_references()
+        if random.random() < 0.1:
+            leader.copy.undo()
+        else:
+            assert (refusal and refusal.raised) == world.run_plainly(program), refusal
+            leader.keep(effect)
+        assert state_hash(leader.machine) == before
+        if random.random() < 0.3:
+            leader.apply()
+            assert leader.app.look().result() == world.expected()
+            if random.random() < 0.3:
+                leader.machine, leader.followers[0] = leader.followers[0], leader.machine
+                leader.elect()
+    leader.apply()
+    for machine in leader.machine, *leader.followers:
+        assert Leader(world.app, restored(machine, world.app)).app.look().result() == world.expected()
+
+
 def check_seeds(check, seeds, monkeypatch):
     for seed in seeds:
         try:
@@ -168,7 +206,9 @@ def surroundings(tmp_path, monkeypatch):
 
 
 @pytest.mark.virtual_time
-@pytest.mark.parametrize("check", [check_containers, check_records], ids=["containers", "records"])
+@pytest.mark.parametrize(
+    "check", [check_containers, check_records, check_ledgers], ids=["containers", "records", "ledgers"]
+)
 @pytest.mark.parametrize("first", range(FIRST, FIRST + COUNT, 50))
 async def test_programs_on_the_leader_agree_with_plain_python(first, check, monkeypatch):
     check_seeds(check, range(first, min(first + 50, FIRST + COUNT)), monkeypatch)
@@ -190,6 +230,11 @@ BUGS = {
     "snapshots see later effects": (check_containers, 0, state.State, "keep_for_views", lambda *_: None),
     "deques are not hashed": (check_containers, 5, effects, "neighbours_hash", lambda *_: 0),
     "effects run validators": (check_records, 3, readers._Record, "read", read_with_code),
+    "methods get committed keys": (check_ledgers, 0, state.State, "lend_key", lambda *each: each[2]),
+    "dicts keep a method's keys": (check_ledgers, 2, state.State, "take_key", lambda *each: each[2]),
+    "methods get committed items": (check_ledgers, 0, state.State, "use_keys", lambda *_: False),
+    "callbacks get committed values": (check_ledgers, 0, state.State, "lend_outside", lambda *each: each[2]),
+    "all fields are refreshed": (check_ledgers, 0, readers._Record, "_not_derived", lambda *_: ()),
 }
 """The check and a seed that find each bug, and what to replace by what."""
 

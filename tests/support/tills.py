@@ -8,6 +8,7 @@ from collections import Counter
 from contextlib import asynccontextmanager
 
 from raftkit_core import Replicated, command, query
+from raftkit_core.replicated.leader.working_copy import WorkingCopy
 from raftkit_core.testing.cluster import memory_cluster
 
 RUNS = Counter()
@@ -64,6 +65,22 @@ async def running(voters=3, machine=Till, **options):
         await asyncio.sleep(0.3)
         RUNS.clear()
         yield cluster, leader
+
+
+class ProcessEnds(Exception):
+    """Stands for a crash of the interpreter in a command, after :func:`allow_crashes`."""
+
+
+def allow_crashes(monkeypatch):
+    run = WorkingCopy.run
+
+    def run_or_crash(copy, *arguments):
+        effect = run(copy, *arguments)
+        if copy.refusal is not None and copy.refusal.raised == "ProcessEnds":
+            raise ProcessEnds
+        return effect
+
+    monkeypatch.setattr(WorkingCopy, "run", run_or_crash)
 
 
 def followers(cluster, leader):

@@ -164,7 +164,7 @@ def _begin(data: bytes, at: int) -> tuple[int, int]:
 _MARK: Final = b"\xb0<pydantic model>\x93"
 """How the mark begins that a replicated class stores with each model."""
 _MARK_ITEMS: Final = 5
-"""Marks have at most this many items for each value that they describe. What only looks like a mark counts beyond that."""
+"""Marks have at most this many items for each value that they describe. Beyond that, they count as data."""
 _HEADS: Final = bytes([*range(0x80, 0xA0), *range(0xDC, 0xE0)])
 """MessagePack type bytes of arrays and maps. Counting them in a message gives an upper bound for its depth."""
 _LENGTHS: Final = dict(

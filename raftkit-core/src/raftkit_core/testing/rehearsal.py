@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from functools import partial
+from functools import cached_property, partial
 from math import inf
 from types import FrameType
 from typing import Any, ClassVar, Never, TypeVar
@@ -19,6 +19,7 @@ from raftkit_core.replicated.encoding.copying import Shape
 from raftkit_core.replicated.encoding.nondeterminism import package_of, verdict_on
 from raftkit_core.replicated.encoding.records import record_type, set_attribute
 from raftkit_core.replicated.encoding.round_trip import ENCODING_ERRORS
+from raftkit_core.replicated.encoding.rules import Rules
 from raftkit_core.replicated.encoding.values import canonical, encode
 from raftkit_core.replicated.machine import machine_type
 from raftkit_core.replicated.running.machine import ReplicatedMachine
@@ -30,6 +31,7 @@ from raftkit_core.replicated.wrong_types import check_delay, check_numbers
 from raftkit_core.state_machine.levels import Levels
 from raftkit_core.testing.loose_ends import LooseEnds
 from raftkit_core.testing.rehearsed_watch import RehearsedWatch
+from raftkit_core.testing.stale_values import StaleValues
 from raftkit_core.util.method_threads import without_variables
 from raftkit_core.util.profiling import beside_profilers, profiled
 
@@ -44,7 +46,8 @@ def rehearse(kind: type[R], *, step_ms: int = 1000, level: int | None = None) ->
     clock, draws random numbers or does I/O, or if the copies end up different. They differ if the method depends on the
     order of a set; this is not detected for set literals such as ``{a, b}``. A method also fails if it forgets
     the ``.result()`` of a query that it calls, or calls no command on ``after(…)``. A class with ``run_on="leader"``
-    need not be deterministic, so its commands run once, and only these last two checks apply.
+    need not be deterministic, so its commands run once, and only these last two checks apply. Its commands also fail if
+    they change a list or record that was kept from an earlier call.
 
     Each command's timestamp is ``step_ms`` later than the previous one, and timers that become due meanwhile fire
     first. :func:`advance` and ``until`` also move the clock. ``level`` is the feature version that methods read from
@@ -121,7 +124,8 @@ class Rehearsal:
         self._other.log_index, self._other.time_ms = self.machine.log_index, self.machine.time_ms
         other, loose_ends = self._other, self._new_loose_ends()
         if self.machine.runs_on_leader:
-            result, _ = beside_profilers(_watched, partial(self._apply, self.machine, body), function, loose_ends)
+            with vars(self.machine.state)["_raftkit"].stale_values.unchanged_by(name):
+                result, _ = beside_profilers(_watched, partial(self._apply, self.machine, body), function, loose_ends)
             if not isinstance(result, CommandRejected):
                 _report(name, loose_ends)
             return result
@@ -333,6 +337,15 @@ class _Reversed(_OrderedState):
 
 class _Watched(_OrderedState):
     loose_ends: LooseEnds | None = None
+
+    @cached_property
+    def stale_values(self) -> StaleValues:
+        return StaleValues()
+
+    def prepare(self, writes: list[Callable[[], Any]]) -> Generator[None, None, int]:
+        if self.rules is Rules.ON_LEADER:
+            self.stale_values.add(self._touched)
+        return super().prepare(writes)
 
     def call(self, function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> Done[Any]:
         done = super().call(function, args, kwargs)

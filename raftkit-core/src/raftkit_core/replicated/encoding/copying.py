@@ -49,6 +49,10 @@ _IMMUTABLE = (
     *(inspect.EnumType, inspect.LiteralType, inspect.UnionType, inspect.Metadata),
     *(inspect.TupleType, inspect.VarTupleType, inspect.NamedTupleType, inspect.FrozenSetType),
 )
+_MUTABLE = (
+    *(inspect.ListType, inspect.SetType, inspect.DictType, inspect.TypedDictType),
+    *(inspect.ByteArrayType, inspect.AnyType, DequeType),
+)
 
 
 class Shape:
@@ -211,6 +215,14 @@ class Shape:
 
         Raises: one of ENCODING_ERRORS if it does not fit the type, or would lose something.
         """
+        try:
+            return self._restored(value, before, losses)
+        except Exception:
+            if not (self.has_code and losses.remember_keys()):
+                raise
+        return self._restored(value, before, losses)
+
+    def _restored(self, value: Any, before: Any, losses: Losses) -> tuple[Any, int]:
         if self._subclass is not None and isinstance(value, dict):
             value = dict(value)  # msgspec ignores the order of an OrderedDict
         encoded = self.encode(value)
@@ -230,6 +242,7 @@ class Shape:
             elif is_same:
                 restored = with_stack_headroom(self._decode, encoded) if self.rules is Rules.ON_LEADER else before
             else:
+                losses.begin_value(value, before)
                 restored = with_stack_headroom(lambda data: self._decode(data, losses), encoded)
         except msgspec.ValidationError:
             if before is not None and encode(canonical(before, {})) == encode(canonical(value, {})):
@@ -269,6 +282,10 @@ class Entries:
         self.exact_keys = plain_types(key) & ({str, bytes, int} if len(members_of(key)) == 1 else {str, bytes})
         """Key types that need no conversion. Such a key survives encoding unchanged, and cannot equal a stored key of
         another type (the way 1 equals 1.0)."""
+        self.has_record_keys = value.rules is Rules.ON_LEADER and bool(records_in(key))
+        self.has_mutable_keys = self.has_record_keys and any(map(_is_mutable_record, types_in(key)))
+        self.has_keys_with_code = self.has_record_keys and self._keys.has_code
+        """All three are False unless commands run on the leader, because earlier logs must replay as they did."""
         self.has_length_limit = bool(limits_of(info))
         self._info = info
 
@@ -278,10 +295,11 @@ class Entries:
     def restored_key(self, key: Any, losses: Losses) -> Any:
         """Return ``key`` as a node would restore it from a snapshot. Raises: one of ENCODING_ERRORS."""
         (restored,), _ = self._keys.restored([key], None, losses)
-        if self.value.rules is Rules.ON_LEADER:  # other nodes must find it, and methods get it without a copy
+        if self.value.rules is Rules.ON_LEADER:  # other nodes must find it, and methods get it bare
             (bare,) = self.decode_keys(stored_form.encode([restored]))
-            if bare != restored or (self._keys.has_code and Losses().find(restored, bare)):
+            if bare not in {restored} or (self._keys.has_code and Losses().find(restored, bare)):
                 raise ValueError(f"the key {key!r:.60} is not equal to one that is made from its fields alone")
+            return bare  # the code of ``restored`` has run, and may have kept it
         return restored
 
     def decode_keys(self, encoded: bytes | msgspec.Raw) -> frozenset[Any]:
@@ -291,7 +309,7 @@ class Entries:
         return found
 
     def complete_keys(self, keys: Iterable[Any]) -> None:
-        """Replace each ``Unread`` in bare keys by its value, because methods get keys without a copy. A key whose
+        """Replace each ``Unread`` in bare keys by its value, because methods get bare keys. A key whose
         classes a validator has chosen is never stored, so such a field comes from an edit."""
         if self.value.rules is Rules.ON_LEADER and self._keys.has_code:
             for each in objects_in(list(keys), {}):
@@ -329,6 +347,10 @@ def _bare(info: Any) -> Shape:
 
 def is_immutable(info: Any) -> bool:
     return all(isinstance(each, _IMMUTABLE) for each in types_in(info))
+
+
+def _is_mutable_record(info: Any) -> bool:
+    return (record := record_of(info)) is not None and (not record.is_frozen or contains(info, _MUTABLE))
 
 
 def _is_frozen(info: Any, rules: Rules) -> bool:

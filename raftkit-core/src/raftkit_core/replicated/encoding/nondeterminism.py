@@ -6,7 +6,7 @@ import io
 import sys
 from collections.abc import Callable
 from functools import cache, partial
-from random import getrandbits
+from random import Random, getrandbits
 from types import FrameType
 from typing import Any
 
@@ -74,3 +74,15 @@ def _varies(factory: Callable[..., Any]) -> bool:
         return not {_CLOCK, _CHANCE, _IO}.isdisjoint(verdicts) or comparable(first) != comparable(factory())
     except Exception:  # it may need the other fields of a pydantic model
         return True
+
+
+def draws_numbers(function: Callable[[], Any]) -> bool:
+    """Call ``function``, and return whether it has drawn a random number, even from a generator with a seed."""
+    called: list[Any] = []
+
+    def run() -> None:
+        with profiled(lambda frame, event, each: called.append(each) if event == "c_call" else None):
+            function()
+
+    in_new_thread(run)
+    return any(isinstance(getattr(each, "__self__", None), Random) or each.__name__ == "urandom" for each in called)

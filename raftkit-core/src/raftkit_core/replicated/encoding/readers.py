@@ -32,7 +32,7 @@ from raftkit_core.replicated.encoding.datatypes import (
     python_type,
     types_in,
 )
-from raftkit_core.replicated.encoding.nondeterminism import varies
+from raftkit_core.replicated.encoding.nondeterminism import draws_numbers, varies
 from raftkit_core.replicated.encoding.records import RecordType, record_of, records_in, set_attribute
 from raftkit_core.replicated.encoding.rules import Rules
 from raftkit_core.replicated.encoding.stored_form import (
@@ -53,6 +53,8 @@ class Reading:
 
     is_stored = True
     """Whether the value has been validated before."""
+    keeps_fields = False
+    """Whether the code of a changed record may refresh only the fields that follow from the change."""
 
     def check_fields(self, info: Any, mark: Mark, unknown: Mapping[Any, Raw], missing: Sequence[Any]) -> None:
         """Check a record of the type ``info``, whose ``mark`` is empty unless it was stored from a model. The
@@ -69,6 +71,10 @@ class Reading:
         """Whether the validators or the ``__post_init__`` of ``record`` must run."""
         return False
 
+    def original(self, kind: type, encoded: bytes) -> bytes | None:
+        """Return the stored form that the record ``encoded`` had before it was changed; None if that is unknown."""
+        return None
+
     def is_excused(self, model: Any, error: Mapping[str, Any]) -> bool:
         """Whether ``model`` may be kept in spite of ``error``, one of the errors of pydantic's validation."""
         return False
@@ -83,6 +89,8 @@ irregular_models: set[type] = set()
 mutable, or an ``Unread``, so queries get copies of these models even if they are frozen."""
 
 _Read: TypeAlias = Callable[[Raw, Classes, Reading], Any]
+_RUNS_WITH_CHANCE = 32
+"""How often code that draws random numbers must give a field the same value, before the field counts as derived."""
 _NO_CLASSES: Classes = {}
 _NO_MARK = Mark("", (), {})
 _by_name = msgspec.msgpack.Decoder(dict[str, Raw]).decode
@@ -310,6 +318,7 @@ class _Record:
         """For a bare reader, the encoded defaults that hold records with code, which making them would run."""
         self.kind = class_of(info.cls)
         self.readers: list[_Read] = []
+        self._uses_chance: bool | None = None
         self._type = record_of(info) or RecordType(dict, {})  # a TypedDict is a plain dict
         self._is_array = datatypes.is_array(info)
         self._tag = None if getattr(info, "tag", None) is None else Raw(encode(info.tag))
@@ -319,21 +328,57 @@ class _Record:
         if self._rules is Rules.ON_LEADER or not self._type.has_code:
             return record
         if reading.is_new(record):
-            record = self._validated(record, classes, reading)
+            record = self._validated(record, encoded, classes, reading)
         return self.completed(record, partial(self._spare, record, classes))
 
     def _spare(self, record: Any, classes: Classes) -> Any:
         """Return a copy of ``record`` to run its code on."""
         return self.build(Raw(encode(record)), classes, _SPARE)
 
-    def _validated(self, record: Any, classes: Classes, reading: Reading) -> Any:
+    def _validated(self, record: Any, encoded: Raw, classes: Classes, reading: Reading) -> Any:
         """Run the code of a new record, so that it can refuse the record or refresh a derived field. Code that changes
         its own output again, such as a validator that hashes a password, has done its work when the record was made."""
         once = self.run_code(self._spare(record, classes), reading)
         if (result := comparable(once)) == comparable(record):
             return record
-        is_stable = comparable(self.run_code(self._spare(once, classes), reading)) == result
-        return self.build(Raw(encode(once)), classes, STORED) if is_stable else record
+        if reading.keeps_fields and (original := reading.original(self.kind, bytes(encoded))) is not None:
+            for name in self._not_derived(record, once, Raw(original), classes, reading):
+                set_attribute(once, name, getattr(record, name, msgspec.UNSET))
+        elif any(comparable(again) != result for again in self._reruns(once, classes, reading)):
+            return record
+        return self.build(Raw(encode(once)), classes, STORED)
+
+    def _not_derived(self, record: Any, once: Any, original: Raw, classes: Classes, reading: Reading) -> set[str]:
+        """Return the fields of ``once`` that do not follow from a command's change of ``original`` into ``record``.
+        The code gives such a field the same value without that change, or another value each time."""
+        unchanged = self.build(original, classes, _SPARE)
+        written, failure = self._differences(record, unchanged), None
+        try:
+            unchanged = self.run_code(unchanged, reading)
+        except Exception as error:
+            failure = error
+        varying = set[str]()  # found last, so that it includes what a tick of the clock has changed meanwhile
+        for again in self._reruns(once, classes, reading):
+            varying |= self._differences(once, again)
+        refreshed = self._differences(once, record)
+        derived = refreshed & self._differences(once, unchanged) - written - varying
+        if derived and failure is not None:
+            raise ValueError(
+                f"{self.kind.__name__}.{min(derived)} would change, perhaps without cause, because the record was no"
+                f" longer valid ({failure}); assign that field too, or make a new record"
+            )
+        return refreshed - derived if varying else refreshed - derived - written
+
+    def _reruns(self, record: Any, classes: Classes, reading: Reading) -> Iterable[Any]:
+        """Run the code on copies of ``record``, often enough to show which fields vary."""
+        if reading.keeps_fields and self._uses_chance is None:
+            self._uses_chance = draws_numbers(partial(self.run_code, self._spare(record, classes), reading))
+        for _ in range(_RUNS_WITH_CHANCE if reading.keeps_fields and self._uses_chance else 1):
+            yield self.run_code(self._spare(record, classes), reading)
+
+    def _differences(self, one: Any, other: Any) -> set[str]:
+        fields = zip(self._type.child_names, self._type.children(one), self._type.children(other), strict=True)
+        return {name for name, first, second in fields if comparable(first) != comparable(second)}
 
     def run_code(self, record: Any, reading: Reading) -> Any:
         self._type.run_code(record)

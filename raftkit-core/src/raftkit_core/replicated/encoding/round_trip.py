@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
 from functools import lru_cache
 from typing import Any
 
 import msgspec
 
-from raftkit_core.replicated.encoding import models
+from raftkit_core.replicated.encoding import models, stored_form
 from raftkit_core.replicated.encoding.datatypes import decode, is_array, type_info
 from raftkit_core.replicated.encoding.readers import Reading, constant_defaults
 from raftkit_core.replicated.encoding.records import RecordType, record_type
@@ -48,6 +49,14 @@ class Losses(Reading):
         self._given: set[tuple[Any, ...]] = set()
         """The class and the field values of each remembered record, and the class, name and value of each field."""
         self._made: dict[int, tuple[Any, dict[str, bytes | None]]] = {}
+        self.keeps_fields = rules is Rules.ON_LEADER
+        self._originals: dict[int, bytes] = {}
+        """The stored form that each record of ``_made`` had, if this object ``keeps_fields``."""
+        self._value: Any = None
+        self._before: Any = None
+        self._originals_in_value: dict[tuple[type, bytes], bytes] | None = None
+        self.keyed: dict[int, Any] = {}
+        """The containers that the command has used and whose keys have code, by id."""
         self.is_unsure = False
         """Whether a reported loss may be a false alarm. That is so if a record's original field values are unknown: its
         ``__post_init__`` may only have refreshed a derived field. The machine then runs the command again to find
@@ -67,7 +76,7 @@ class Losses(Reading):
 
     def remembering(self, value: Any) -> Iterator[None]:
         """:meth:`remember` in short steps."""
-        for count, each in enumerate(objects_in(value, {}), 1):
+        for count, each in enumerate(objects_in(value, {}, with_keys=self.keeps_fields), 1):
             if not count % STEP_ITEMS:
                 yield
             record = record_type(type(each))
@@ -78,10 +87,37 @@ class Losses(Reading):
                 self._made[id(each)] = each, made
                 self._given.add((type(each), *(made.get(name) for name in record.child_names)))
                 self._given.update((type(each), *field) for field in made.items())
+                if self.keeps_fields:
+                    with suppress(*ENCODING_ERRORS):
+                        self._originals[id(each)] = stored_form.encode(each)
 
     def remember_later(self, make: Callable[[], Any]) -> None:
         """Remember what ``make`` returns, but only if a record has to be compared with it."""
         self._later.append(make)
+
+    def remember_keys(self) -> bool:
+        """Remember the keys that the command may have got, and return whether there are any. That costs their number,
+        so it is worthwhile only after a record has been refused."""
+        containers, self.keyed = self.keyed.values(), {}
+        self.remember([each.committed()[0] for each in containers])
+        return bool(containers)
+
+    def begin_value(self, value: Any, before: Any) -> None:
+        """Prepare to read the stored form of ``value``, which replaces ``before``."""
+        if self.keeps_fields:
+            self._value, self._before, self._originals_in_value = value, before, None
+            moved: Iterable[Any] = (each for each in _all_in(value) if isinstance(each, Tracked))
+            self.remember_later(lambda: [each.committed() for each in moved])
+
+    def original(self, kind: type, encoded: bytes) -> bytes | None:
+        if self._originals_in_value is None:
+            known = (each for each in _all_in(self._value) if id(each) in self._originals)
+            found = self._originals_in_value = {
+                (type(each), stored_form.encode(each)): self._originals[id(each)] for each in known
+            }
+            if type(self._before) is type(self._value):  # it may be a changed copy
+                found.setdefault((type(self._value), stored_form.encode(self._value)), stored_form.encode(self._before))
+        return self._originals_in_value.get((kind, encoded))
 
     def is_new(self, record: Any) -> bool:
         while self._later:
@@ -101,6 +137,8 @@ class Losses(Reading):
         ``__post_init__``."""
         if id(original) in self._made:
             self._made.setdefault(id(copied), (copied, self._made[id(original)][1]))
+        if id(original) in self._originals:
+            self._originals.setdefault(id(copied), self._originals[id(original)])
 
     def find(self, given: Any, restored: Any) -> str | None:
         """Describe the first piece of data in ``given`` that is missing or changed in ``restored``; None if nothing is
@@ -184,6 +222,16 @@ class Request(Reading):
 _ORDER_OF_SET = (
     "a set would become a list, whose order differs from node to node; store sorted(…), or declare a set there"
 )
+
+
+def _all_in(value: Any) -> Iterator[Any]:
+    """Yield all objects in ``value``, including keys and the content of containers that track their changes."""
+    stack, seen = [value], dict[int, Any]()
+    while stack:
+        for each in objects_in(stack.pop(), seen, with_keys=True):
+            yield each
+            if isinstance(each, Tracked):
+                stack.append([*keys_in(each), *children(each)])
 
 
 def _holds_set(value: Any) -> bool:

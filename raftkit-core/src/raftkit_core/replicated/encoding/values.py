@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import OrderedDict, deque
 from collections.abc import Collection, Iterator, Mapping
+from copy import deepcopy
 from datetime import timedelta
 from decimal import Decimal
 from enum import Enum
@@ -96,8 +97,8 @@ class Tracked:
 
 
 def children(value: Any, *, with_unstored: bool = False) -> Collection[Any]:
-    """Return the values of a dict, the items of a sequence, or the data of a record. Keys and the items of a set cannot
-    change, so they are left to :func:`keys_in`."""
+    """Return the values of a dict, the items of a sequence, or the data of a record. Keys and the items of a set are
+    left to :func:`keys_in`."""
     if isinstance(value, dict):
         return dict.values(value)
     if isinstance(value, _SEQUENCES):
@@ -114,7 +115,7 @@ def keys_in(value: Any) -> Collection[Any]:
     return value if isinstance(value, set | frozenset) else ()
 
 
-def objects_in(value: Any, seen: dict[int, Any]) -> Iterator[Any]:
+def objects_in(value: Any, seen: dict[int, Any], *, with_keys: bool = False) -> Iterator[Any]:
     """Yield ``value`` and all objects nested in it, and add them to ``seen``. Numbers, text, bytes, None and objects
     already in ``seen`` are skipped. A container that tracks its own changes is yielded, but its content is not."""
     stack = [value]
@@ -126,6 +127,17 @@ def objects_in(value: Any, seen: dict[int, Any]) -> Iterator[Any]:
         yield value
         if not isinstance(value, Tracked) and not are_plain(inner := children(value, with_unstored=True)):
             stack += inner
+        if with_keys and not isinstance(value, Tracked) and not are_plain(keys := keys_in(value)):
+            stack += keys
+
+
+def deep_copy(value: Any) -> Any:
+    """As ``copy.deepcopy``, which would run the ``__post_init__`` of a struct."""
+    copies: dict[int, Any] = {}
+    for each in reversed(list(objects_in(value, {}, with_keys=True))):
+        if (record := record_type(type(each))) is not None and record.is_struct:
+            copies[id(each)] = record.make({name: deepcopy(getattr(each, name), copies) for name in record.child_names})
+    return deepcopy(value, copies)
 
 
 def align(value: Any) -> None:
@@ -139,13 +151,14 @@ def align(value: Any) -> None:
 class Backup:
     """Saves the content of objects and restores it in place, so that references to them stay valid."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, with_keys: bool = False) -> None:
+        self._with_keys = with_keys
         self._seen: dict[int, Any] = {}
         self._saved: list[tuple[Any, Any]] = []
 
     def add(self, value: Any) -> None:
         """Save ``value`` and all objects in it, unless they are saved already."""
-        for each in objects_in(value, self._seen):
+        for each in objects_in(value, self._seen, with_keys=self._with_keys):
             if (content := _content(each)) is not None:
                 self._saved.append((each, content))
 
@@ -158,6 +171,9 @@ class Backup:
         changed = [(value, content) for value, content in self._saved if not _is_same(_content(value), content)]
         for value, content in changed:
             _refill(value, content)
+        for value, content in self._saved if self._with_keys and changed else ():
+            if isinstance(value, set) and not are_plain(content):  # the hashes of its items may have changed
+                _refill(value, content)
         return bool(changed)
 
 

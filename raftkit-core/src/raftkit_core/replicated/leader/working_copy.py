@@ -139,6 +139,8 @@ class WorkingCopy:
             if may_be_signal(error):
                 self.undo()
                 raise
+            if (method := machine.schema.methods_by_type.get(type(command))) is not None:
+                machine.monitor.raised(method, error)
             failure = refusal_of(error)
             failure.__context__ = error
             return self.reject(failure)
@@ -238,8 +240,6 @@ class WorkingCopy:
 class _WorkingState(State):
     """Its :meth:`commit` only checks and records a command's changes. They can be rolled back until :meth:`keep`."""
 
-    is_working_copy = True
-
     def __init__(self, committed: State, machine: Machine, unapplied: Unapplied) -> None:
         super().__init__(machine.schema, machine, committed.newer, rules=Rules.ON_LEADER)
         dict.update(self.root, dict.items(committed.root))
@@ -266,7 +266,8 @@ class _WorkingState(State):
     def get(self, name: str) -> Any:
         self._was_read = True
         value = _get(self.root, name)
-        return value if isinstance(value, Tracked) and value.transaction is self else self.root[name]  # type: ignore[attr-defined]
+        is_own = isinstance(value, Tracked) and value.transaction is self  # type: ignore[attr-defined]
+        return value if is_own and name not in self._with_record_keys else self.root[name]
 
     def own(self, parent: StateDict, key: Any, container: Any) -> Any:
         if container.transaction is not self:
@@ -305,7 +306,7 @@ class _WorkingState(State):
                 yield from _touch_memory(sys.getsizeof(shared))
         parent = self.root
         for key in shared.path[:-1]:
-            parent = parent[key]
+            parent = self.own(parent, key, _get(parent, key))
         dict.__setitem__(parent, shared.path[-1], own)
         if is_huge:
             _trim_heap()
@@ -348,7 +349,7 @@ class _WorkingState(State):
         self.assignment = self._only_assignment()
         if self.assignment is None:
             return (yield from self.prepare(self._writes))
-        self.is_open = self.is_command = False
+        self._reader = self._writer = None
         return 0
 
     def _only_assignment(self) -> Assignment | None:
@@ -364,7 +365,7 @@ class _WorkingState(State):
         was_removed = len(container.added) > (1 if old is ABSENT else 0)
         if was_removed or not (old is ABSENT or type(old) in PLAIN):
             return None
-        if entries.has_length_limit or self._guarded or self._machine.timers.has_changes:
+        if entries.has_length_limit or self._guarded or self._loans or self._machine.timers.has_changes:
             return None
         try:
             encode((key, new))

@@ -14,6 +14,7 @@ from collections import deque
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import chain, islice
+from threading import get_ident
 from typing import Any, TypeVar
 from weakref import ref
 from zlib import crc32
@@ -34,6 +35,7 @@ from raftkit_core.replicated.encoding.values import (
     NewerFields,
     Tracked,
     align,
+    deep_copy,
     encode,
     is_scalar,
     objects_in,
@@ -49,6 +51,7 @@ from raftkit_core.replicated.tracking.hashing import (
     partial_hashes,
     seed_below,
 )
+from raftkit_core.replicated.tracking.loans import Loans, is_lent_whole
 from raftkit_core.replicated.tracking.mappings import STATE_MAPPINGS
 from raftkit_core.replicated.tracking.pace import Pace
 from raftkit_core.replicated.tracking.view import SharedView, View
@@ -92,7 +95,6 @@ class State:
     """
 
     set_type = StateSet
-    is_working_copy = False
 
     def __init__(self, schema: Schema, machine: Machine, newer: NewerFields, rules: Rules) -> None:
         self.rules = rules
@@ -126,9 +128,19 @@ class State:
         self._has_unsorted = False
         """Whether a rollback has ever left the keys of a large dict out of insertion order. If not, :meth:`in_order`
         has nothing to do."""
+        self._with_record_keys = {
+            name for name, shape in self.shapes.items() if any(each.has_record_keys for each in shape.tracked.values())
+        }
+        self._thread: Callable[[], int] = get_ident if rules is Rules.ON_LEADER else int
+        """Identifies the current thread. Under earlier rules, all threads count as one."""
         # State of the current call:
         self.pace: Pace | None = None
-        self.is_open = self.is_command = self._was_read = False
+        self._reader: int | None = None
+        self._writer: int | None = None
+        self._checker: int | None = None
+        """The threads that are running a method, a command and :meth:`prepare`."""
+        self._loans: Loans | None = None
+        self._was_read = False
         self._usual_threshold = 0
         self.savepoints: list[Backup] = []
         self.undo_steps: list[Callable[[], Any]] = []
@@ -140,6 +152,14 @@ class State:
         """Containers, by id, whose key the call has replaced with an equal key that encodes differently, such as
         Decimal 1.00 for 1.0. :meth:`prepare` checks and hashes such a container as one whole value, not key by key."""
 
+    @property
+    def is_open(self) -> bool:
+        return self._reader == self._thread()
+
+    @property
+    def is_command(self) -> bool:
+        return self._writer == self._thread()
+
     # --- for the methods of the class -------------------------------------------------------------------------------
 
     def get(self, name: str) -> Any:
@@ -147,7 +167,7 @@ class State:
             self.pace.check()
         self._was_read = True
         value = _get(self.root, name)
-        return value if type(value) in _SHARED else self.root[name]
+        return value if type(value) in _SHARED and name not in self._with_record_keys else self.root[name]
 
     def set(self, name: str, value: Any) -> None:
         if value is not _get(self.root, name) or (self.is_command and name in self.unassigned):
@@ -188,7 +208,8 @@ class State:
         changes are undone."""
         if not self.is_command or function.__name__ in self._schema.queries:
             return Done(function(self.instance, *args, **kwargs))
-        backup, depth, steps = Backup(), len(self.savepoints), len(self.undo_steps)
+        backup = Backup(with_keys=self.rules is Rules.ON_LEADER)
+        depth, steps = len(self.savepoints), len(self.undo_steps)
         backup.add((args, kwargs))  # arguments and cached values may be mutable parts of the state
         backup.add(tuple(self._caches.values()))
         self.savepoints.append(backup)
@@ -234,7 +255,10 @@ class State:
         return found if isinstance(found, Tracked) else None
 
     def refuse_change(self) -> None:
-        raise ConfigError("the state changes in a command only", hint="mark the method that changes it with @command")
+        hint = "mark the method that changes it with @command"
+        if self.rules is Rules.ON_LEADER and not self.is_open:
+            hint = "a thread or callback must send a command of its own, and nothing may keep a part of the state"
+        raise ConfigError("the state changes in a command only", hint=hint)
 
     def lend(self, shape: Shape, value: Any) -> Any:
         if shape.is_immutable if self.is_command else shape.is_frozen:
@@ -249,6 +273,42 @@ class State:
                 self.losses.remember(lent)
         return lent
 
+    def lend_outside(self, shape: Shape, value: Any) -> Any:
+        if self.rules < Rules.ON_LEADER or self._checker == self._thread() or shape.is_frozen:
+            return value
+        if isinstance(value, Tracked) and not is_lent_whole(value):
+            return value
+        lent = shape.copy(value, is_for_query=True)
+        if self._writer is not None:
+            self._open_loans().lend_to_thread(lent)
+        return lent
+
+    def lend_key(self, container: StateDict, key: Any) -> Any:
+        if not self.is_open:
+            return key if self._checker == self._thread() else deep_copy(key)
+        lent = self._open_loans().lend_key(container, key)
+        if self.is_command and container.entries.has_keys_with_code:
+            self.losses.remember(lent)
+        for savepoint in self.savepoints:
+            savepoint.add(lent)
+        return lent
+
+    def take_key(self, container: StateDict, key: Any) -> Any:
+        return self._open_loans().take_key(container, key)
+
+    def use_keys(self, parent: StateDict, key: Any, container: Any) -> bool:
+        if container.entries.has_keys_with_code:
+            self.losses.keyed[id(container)] = container
+        if is_copied := is_lent_whole(container):
+            self._open_loans().lend_set(parent, key)
+            if len(container) > LARGE_ITEMS:
+                self._warn(container.path[0], "make the items of the set frozen")
+        return is_copied
+
+    def _open_loans(self) -> Loans:
+        loans = self._loans = self._loans or Loans(self.losses)
+        return loans
+
     def copier(self, shape: Shape) -> Copy | None:
         return shape.copier() if self.is_open and not (self.is_command or shape.tracked) else None
 
@@ -260,7 +320,8 @@ class State:
     # --- transactions -----------------------------------------------------------------------------------------------
 
     def begin(self, is_command: bool) -> None:
-        self.is_open, self.is_command = True, is_command
+        self._reader, self._loans = self._thread(), None
+        self._writer = self._reader if is_command else None
         if len(self._caches) > 1 or self._schema.cache_clearers:
             self._drop_caches()
         if self._has_code:
@@ -268,7 +329,7 @@ class State:
 
     def roll_back(self) -> None:
         self.pace = None
-        self.is_open = self.is_command = False
+        self._reader = self._writer = self._checker = self._loans = None
         for container in self._touched:
             container.roll_back()
         self._touched.clear()
@@ -301,7 +362,10 @@ class State:
         Functions that store the encoded and decoded values are appended to ``writes``. Raises: TypeError if a value
         cannot be stored; the caller must then roll back.
         """
-        self.is_open = self.is_command = False
+        if self._loans is not None and self.is_command:
+            self._loans.settle(self._schema.owner.__name__)
+        self._checker = self._thread()
+        self._reader = self._writer = self._loans = None
         if self._guarded and (names := self._restore_constants()):
             raise TypeError(
                 f"{self._schema.owner.__name__}.{names[0]} is no annotated attribute, so its change would be lost:"
@@ -328,6 +392,8 @@ class State:
                 if self._rekeyed and id(found) in self._rekeyed:
                     found = None
             if found is not container:
+                if self.rules is Rules.ON_LEADER:
+                    self._check_not_stale(container)
                 continue  # the container was removed, or moved to a key whose whole value is checked anyway
             if isinstance(container, StateDict):
                 change += yield from self._prepare_dict(container, writes)
@@ -335,7 +401,17 @@ class State:
                 change += self._prepare_set(container, writes)
             elif isinstance(container, StateDeque):
                 change += yield from self._prepare_deque(container, writes)
+        self._checker = None
         return change
+
+    def _check_not_stale(self, container: Container) -> None:
+        """Raises: TypeError if ``container`` had left the state before this call began."""
+        found: Any = self.root
+        for key in container.path:
+            found = found.before.get(key, _get(found, key)) if isinstance(found, StateDict) else None
+        if found is not container:
+            problem = "a collection was kept from an earlier call, so its change would be lost; read it from self again"
+            raise self._unfit(container.path[0], ValueError(problem))
 
     def _prepare_dict(self, container: StateDict, writes: list[Callable[[], Any]]) -> Generator[None, None, int]:
         entries, seed, change, key = container.entries, container.seed, 0, None

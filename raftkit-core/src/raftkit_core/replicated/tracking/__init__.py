@@ -2,6 +2,7 @@
 
 - ``containers`` has dicts and sets, ``deques`` deques, and ``mappings`` defaultdicts, counters and ordered dicts.
 - ``timers`` has the pending timers, with their repetition and backoff, and the counter of ids.
+- ``loans`` checks the copies that stand in for mutable keys, and for sets of mutable items.
 - ``hashing`` computes the hash of the state, which nodes compare.
 - ``pace`` interrupts a long query where it reads the state.
 - ``view`` keeps the state of one moment, while a snapshot reads it and commands go on.

@@ -6,16 +6,16 @@ gets one of these containers, an immutable value, or a copy that stands in for t
 
 from __future__ import annotations
 
-from collections.abc import Callable, ItemsView, Iterable, Iterator, ValuesView
+from collections.abc import Callable, ItemsView, Iterable, Iterator, KeysView, ValuesView
 from contextlib import suppress
-from functools import partial
+from functools import cache, partial
 from itertools import chain, count, islice
 from typing import Any, Protocol, Self
 
 from raftkit_core.replicated.encoding.copier import INEXACT
 from raftkit_core.replicated.encoding.copying import Entries, Shape
 from raftkit_core.replicated.encoding.records import Copy
-from raftkit_core.replicated.encoding.values import PLAIN, STEP_ITEMS, Backup, Tracked
+from raftkit_core.replicated.encoding.values import PLAIN, STEP_ITEMS, Backup, Tracked, keys_in
 from raftkit_core.replicated.tracking.pace import Pace, PacedItems, PacedKeys, PacedValues, paced
 
 ABSENT: Any = object()
@@ -43,12 +43,8 @@ class Container(Protocol):
 class Transaction(Protocol):
     """The interface through which containers report changes to the current method call."""
 
-    is_open: bool
-    is_command: bool
     pace: Pace | None
     """Set during a query that can be interrupted."""
-    is_working_copy: bool
-    """Whether this is the leader's working copy, which shares containers with the committed state."""
     unsorted: list[StateDict]
     """Dicts whose key order is wrong, because the current rollback re-inserted removed keys at the end."""
     savepoints: list[Backup]
@@ -57,6 +53,13 @@ class Transaction(Protocol):
     undo_steps: list[Callable[[], Any]]
     """Functions that undo the changes of commands called by other commands. If such an inner command fails, its
     functions are called in reverse order."""
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the current thread is running a method."""
+
+    @property
+    def is_command(self) -> bool: ...
 
     def enlist(self, container: Container) -> None:
         """Register ``container`` before the current call first touches it, so that its changes are committed or rolled
@@ -74,6 +77,18 @@ class Transaction(Protocol):
     def lend(self, shape: Shape, value: Any) -> Any:
         """Return a committed value that is safe to pass to a method: the value itself if it is immutable, else a
         copy."""
+
+    def lend_outside(self, shape: Shape, value: Any) -> Any:
+        """As :meth:`lend`, for code that reads the state while it is not running as a method."""
+
+    def lend_key(self, container: StateDict, key: Any) -> Any:
+        """Return the copy of a mutable key that a method gets in its place."""
+
+    def take_key(self, container: StateDict, key: Any) -> Any:
+        """Return the copy of a method's mutable key that ``container`` holds in its place."""
+
+    def use_keys(self, parent: StateDict, key: Any, container: Any) -> bool:
+        """Note that the call uses ``parent[key]``, whose keys are records. Return whether it must get a copy."""
 
     def copier(self, shape: Shape) -> Copy | None:
         """Return ``shape.copier()`` if it may stand in for :meth:`lend` in this call."""
@@ -121,6 +136,8 @@ class StateDict(dict[Any, Any], Tracked):
         transaction, old = self.transaction, _get(self, key, ABSENT)
         if not transaction.is_command:
             transaction.refuse_change()
+        if self.entries.has_mutable_keys:
+            key = transaction.take_key(self, key) if old is ABSENT else stored_key(self, key)
         if key not in self.before:
             self._touch(key, old)
         if transaction.savepoints:
@@ -198,12 +215,18 @@ class StateDict(dict[Any, Any], Tracked):
     def __iter__(self) -> Iterator[Any]:
         """Iterate in insertion order. Overriding this method also makes ``dict(x)``, ``{**x}`` and ``x | y`` call
         ``keys`` and ``__getitem__`` instead of reading the dict's storage directly."""
-        return paced(self, dict.__iter__(self.in_order()))
+        return self._lent_keys(dict.__iter__(self.in_order()))
 
     def __reversed__(self) -> Iterator[Any]:
-        return paced(self, dict.__reversed__(self.in_order()))
+        return self._lent_keys(dict.__reversed__(self.in_order()))
+
+    def _lent_keys(self, keys: Iterator[Any]) -> Iterator[Any]:
+        keys = paced(self, keys)
+        return map(partial(self.transaction.lend_key, self), keys) if self.entries.has_mutable_keys else keys
 
     def keys(self) -> Any:
+        if self.entries.has_mutable_keys:
+            return _Keys(self)
         view = dict.keys(self.in_order())
         return view if self.transaction.pace is None else PacedKeys(self, view)
 
@@ -212,6 +235,8 @@ class StateDict(dict[Any, Any], Tracked):
         return view if self.transaction.pace is None else PacedValues(self, view)
 
     def items(self) -> Any:
+        if self.entries.has_mutable_keys:
+            return _Items(self)
         view = dict.items(self.in_order())
         return view if self.transaction.pace is None else PacedItems(self, view)
 
@@ -300,10 +325,12 @@ class LendingDict(StateDict):
         value, transaction = dict.__getitem__(self, key), self.transaction
         if type(value) in PLAIN:
             return value
-        if isinstance(value, Tracked):
-            return transaction.own(self, key, value) if transaction.is_working_copy else value
         if not transaction.is_open:
-            return value
+            return transaction.lend_outside(self.entries.value_at(key), value)
+        if isinstance(value, Tracked):
+            container = value = transaction.own(self, key, value)
+            if not (container.entries.has_record_keys and transaction.use_keys(self, key, container)):
+                return container
         if self.before.get(key, value) is value and key in self:
             lent = transaction.lend(self.entries.value_at(key), value)
             if lent is not value:
@@ -335,7 +362,7 @@ class LendingDict(StateDict):
 
     def lent_batches(self) -> Iterator[Iterable[Any]]:
         """Yield ``self[key]`` for each key. A query cannot change this dict, so its values are copied ahead."""
-        keys, values, size = iter(self), iter(dict.values(self)), 1
+        keys, values, size = paced(self, dict.__iter__(self.in_order())), iter(dict.values(self)), 1
         while (copy := self.transaction.copier(self.entries.value)) and (batch := list(islice(keys, size))):
             stored, lent = list(islice(values, size)), None
             if self.before and self.before.keys().isdisjoint(batch):  # the first key enlists this dict
@@ -349,7 +376,16 @@ class LendingDict(StateDict):
         yield map(self.__getitem__, keys)
 
     def _is_lending(self) -> bool:
-        return self.transaction.is_command or (self.transaction.is_open and not self.entries.value.is_frozen)
+        return self.transaction.is_command or not self.entries.value.is_frozen
+
+
+class _Keys(KeysView[Any]):
+    def __init__(self, source: StateDict) -> None:
+        super().__init__(source)
+        self.mapping = source
+
+    def __reversed__(self) -> Iterator[Any]:
+        return reversed(self.mapping)
 
 
 class _Values(ValuesView[Any]):
@@ -365,12 +401,12 @@ class _Values(ValuesView[Any]):
 
 
 class _Items(ItemsView[Any, Any]):
-    def __init__(self, source: LendingDict) -> None:
+    def __init__(self, source: StateDict) -> None:
         super().__init__(source)
         self.mapping = source
 
     def __iter__(self) -> Iterator[Any]:
-        return zip(self.mapping, _Values(self.mapping), strict=False)
+        return zip(self.mapping, self.mapping.values(), strict=False)
 
     def __reversed__(self) -> Iterator[Any]:
         return ((key, self.mapping[key]) for key in reversed(self.mapping))
@@ -501,17 +537,31 @@ def stored_key(container: StateDict | StateSet, key: Any) -> Any:
         return key
     probe = _Probe(key)
     with suppress(AttributeError):  # a stored key's __eq__ may read attributes that the probe lacks
-        container.__contains__(probe)
-    return probe.key
+        if probe in container:
+            return probe.key
+    if not container.entries.has_record_keys or key not in container:
+        return key
+    with suppress(Exception):  # the key's class may allow no such subclass
+        probe = object.__new__(_probe_type(key.__class__))
+        _Probe.__init__(probe, key)
+        if probe in container:
+            return probe.key
+    return next(each for each in keys_in(container) if each == key)
+
+
+@cache
+def _probe_type(kind: Any) -> Any:
+    """A key's own ``__eq__`` may never defer to a probe. But Python asks the probe first if that is of a subclass."""
+    return type(kind)(kind.__name__, (_Probe, kind), {"__eq__": _Probe.__eq__, "__hash__": _Probe.__hash__})
 
 
 class _Probe:
     """A lookup key that captures the stored key it compares equal to."""
 
-    __slots__ = ("key",)
+    key: Any = None
 
     def __init__(self, key: Any) -> None:
-        self.key = key
+        vars(self)["key"] = key  # a subclass may be frozen
 
     def __hash__(self) -> int:
         return hash(self.key)
@@ -519,5 +569,5 @@ class _Probe:
     def __eq__(self, other: object) -> bool:
         if other != self.key:
             return False
-        self.key = other
+        vars(self)["key"] = other
         return True

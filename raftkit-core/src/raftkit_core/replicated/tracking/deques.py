@@ -103,8 +103,10 @@ class StateDeque(deque[Any], Tracked):
     def _lent(self, index: int, item: Any) -> Any:
         """Return ``item``, which is at ``index``, in a form that a method may change."""
         transaction = self.transaction
-        if type(item) in PLAIN or isinstance(item, Tracked) or not transaction.is_open:
+        if type(item) in PLAIN or isinstance(item, Tracked):
             return item
+        if not transaction.is_open:
+            return transaction.lend_outside(self.entries.value, item)
         if self.before.get(self.first + index, item) is item:
             lent = transaction.lend(self.entries.value, item)
             if lent is not item:

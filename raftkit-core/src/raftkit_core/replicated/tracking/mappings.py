@@ -67,7 +67,7 @@ class StateOrderedDict(_StandIn):
     def move_to_end(self, key: Any, last: bool = True) -> None:
         if key not in self:
             raise KeyError(key)
-        for each in [stored_key(self, key)] if last else [each for each in self if each != key]:
+        for each in self._lent_keys(iter([stored_key(self, key)])) if last else [each for each in self if each != key]:
             self[each] = self.pop(each)
 
     def popitem(self, last: bool = True) -> tuple[Any, Any]:

@@ -30,6 +30,7 @@ from raftkit_core.state_machine.effects import MAX_EFFECT_BYTES, EffectMachine, 
 from raftkit_core.types.entry import EFFECTS, ENVELOPE_VERSION, EffectEnvelope, Envelope, encode_envelope
 from raftkit_core.types.log_id import LogId
 from raftkit_core.util.method_threads import MethodThread
+from raftkit_core.util.profiling import in_new_thread
 
 STUCK_TIMERS_MAX = 8
 """While this many threads still run timers that were too slow, all timers are put off."""
@@ -263,8 +264,11 @@ class LeaderRuns:
         """Raises: BadCommand, whatever the validator of an argument has raised."""
         try:
             return self._machine.codec.decode_command(body)
+        except BadCommand:
+            raise
         except BaseException as error:
-            if isinstance(error, BadCommand) or may_be_signal(error):
+            if may_be_signal(error):
+                in_new_thread(self._decode, body)  # raises BadCommand if it was the validator
                 raise
             raise BadCommand(f"the call cannot be decoded: {refusal_of(error).message}") from error
 
