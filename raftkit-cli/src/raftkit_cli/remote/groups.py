@@ -36,6 +36,7 @@ async def find_groups(invocation: Invocation, client: ClusterClient, *, always: 
     first = await client.list_groups() if always or resolve(invocation).group is None else None
     if first is None or not (always or first.is_shared):
         return None
+    client.remember(first.addresses)  # a context saves them
 
     async def ask(address: str) -> list[str]:
         with suppress(RaftError, TimeoutError):
