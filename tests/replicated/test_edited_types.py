@@ -133,7 +133,6 @@ async def test_an_edit_that_the_data_fits_keeps_values_and_timers(old, value, ne
         (PLAIN, PLAIN(1), record(("a", int), ("b", int)), "give a new field a default, or take back `b: int`"),
         (PLAIN, PLAIN(1), record(("a", int), ("id", UUID, dataclasses.field(default_factory=uuid4))), "UUID | None ="),
         (PLAIN, PLAIN(1), record(("a", int), ("id", int, dataclasses.field(default_factory=counted))), "int | None ="),
-        (SPARSE, SPARSE(), struct(("a", int, 2), omit_defaults=True), "`a: int = 1` in Item"),
         (PAIR, PAIR(1, 2), NamedTuple("Item", [("b", int), ("a", int)]), "the new order of the fields"),
         (LEFT | RIGHT, RIGHT(), LEFT, "Left | Right"),
         (EITHER, EITHER(a=1, id=UUID(int=1)), PLAIN, "`id: UUID | str = "),

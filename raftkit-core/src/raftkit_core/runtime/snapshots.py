@@ -142,8 +142,8 @@ async def restore(
         Levels.of(machine).check(decoded.level(machine.name))
         if (effects := effect_machine(machine)) is not None:
             effects.last_effect = decoded.last_effect
-            if decoded.stored_types:
-                effects.check_stored_types(decoded.stored_types)
+            effects.check_stored_types(decoded.stored_types)
+            effects.snapshot_types = decoded.stored_types
         if isinstance(machine, HashingMachine):
             machine.system_level, machine.cluster_level = decoded.level(SYSTEM_MACHINE), decoded.level(machine.name)
         await stalls.call(machine, "restore_all", source.meta, reader.machine_chunks(), decoded.records())

@@ -72,6 +72,8 @@ class EffectMachine(ABC):
     """The node sets this before a restore: the index of the last effect in the snapshot, or 0."""
     large_call_bytes = 64 * 1024
     """A larger call is decoded and run in a thread, however quick its method has been."""
+    snapshot_types: Mapping[str, str]
+    """The types that were recorded in the snapshot that is being restored. The node sets them."""
 
     @property
     @abstractmethod

@@ -19,6 +19,7 @@ import msgspec
 from msgspec import Raw, inspect
 
 from raftkit_core.errors import LevelMismatch
+from raftkit_core.replicated.editing.stored_types import stored_types_of
 from raftkit_core.replicated.encoding.annotations import class_of
 from raftkit_core.replicated.encoding.datatypes import (
     ModelType,
@@ -29,7 +30,7 @@ from raftkit_core.replicated.encoding.datatypes import (
     type_info,
     types_in,
 )
-from raftkit_core.replicated.encoding.readers import Reader, Reading, default_of, has_varying_default
+from raftkit_core.replicated.encoding.readers import Reader, Reading, constant_defaults, default_of, has_varying_default
 from raftkit_core.replicated.encoding.records import record_of
 from raftkit_core.replicated.encoding.rules import Rules
 from raftkit_core.replicated.encoding.stored_form import Mark, classes_in, encode, untyped
@@ -119,6 +120,13 @@ def _encoded_default(value: Any) -> bytes:
     return encode({_SET: sorted(map(encode, value))} if isinstance(value, set | frozenset) else value)
 
 
+def stored_default(encoded: bytes) -> Raw:
+    """Return a default or an initial value of a layout in the stored form."""
+    with suppress(msgspec.ValidationError, KeyError):
+        encoded = encode(list(map(Raw, msgspec.msgpack.decode(encoded, type=dict[str, list[bytes]])[_SET])))
+    return Raw(encoded)
+
+
 def _class_line(info: Any) -> str:  # stored format
     kind, record = class_of(info.cls), record_of(info)
     options = {
@@ -168,9 +176,12 @@ class _Loss(ValueError):
 
 
 class Edit(Reading):
-    """Compares the class ``schema`` with data that code with another layout has written."""
+    """Compares the class ``schema`` with data that code with another layout has written. This class decides whether
+    the data can be read as it is, as the log must be."""
 
     def __init__(self, schema: Schema, encoded_layout: bytes, rules: Rules) -> None:
+        self._unrecorded: dict[type, set[str]] = {}
+        """The fields in which no command can have stored anything, by class."""
         self._schema = schema
         self._rules = rules
         self._stored = stored = msgspec.msgpack.decode(encoded_layout, type=Layout)
@@ -195,6 +206,32 @@ class Edit(Reading):
                 hint=f'declare the class with run_on="leader", since={stored if was_on_leader else level + 1};'
                 " nothing was changed",
             )
+
+    def check_new_defaults(self) -> None:
+        """Raises: LevelMismatch if stored records would get a default that cannot be read back. That cannot happen to a
+        model, which marks a field that was never set."""
+        for name in sorted(self.changed & self._schema.attributes.keys()):
+            for info in types_in(self._schema.attributes[name].shape.info):
+                if hasattr(info, "fields") and not isinstance(info, ModelType):
+                    self._check_new_defaults_of(name, info)
+
+    def _check_new_defaults_of(self, attribute: str, info: Any) -> None:
+        owner, defaults = class_of(info.cls).__name__, constant_defaults(info)
+        known = {name for record in self._former(owner) for name in record.fields}
+        for field in (each for each in info.fields if each.name in defaults and each.encode_name not in known):
+            try:
+                Reader(field.type, rules=Rules.ON_LEADER).read(encode(defaults[field.name]))
+            except ENCODING_ERRORS as error:
+                problem = f"the default of the new field {owner}.{field.name} does not fit its type"
+                remedy = f"give it another default, or write `{field.name}: {_spelled(field.type)} | None = None`"
+                raise self.refusal(attribute, problem, remedy) from error
+
+    def _former(self, name: str) -> list[RecordLayout]:
+        """Return the stored records that the class ``name`` may have been. If it has been renamed, its former name is
+        one that this code lacks."""
+        same = [each for each in self._stored.records if each.name == name]
+        known = () if same else {each.name for each in self._own.records}
+        return same or [each for each in self._stored.records if each.name not in known]
 
     def attribute(self, name: str, part: Raw) -> bytes | Raw | None:
         """Return a part of a stored attribute as this code stores it; None if it holds nothing, and this code has no
@@ -269,13 +306,11 @@ class Edit(Reading):
                 raise loss
 
     def check_fields(self, info: Any, mark: Mark, unknown: Mapping[Any, Raw], missing: Sequence[Any]) -> None:
-        name, fields = class_of(info.cls).__name__, [each.encode_name for each in info.fields]
-        same = [each for each in self._stored.records if each.name == (mark.name or name)]
+        name, unrecorded = class_of(info.cls).__name__, self._unrecorded.get(class_of(info.cls), ())
+        fields = [each.encode_name for each in info.fields if each.encode_name not in unrecorded]
         if mark.name not in ("", name) and any(each.name == name for each in self._stored.records):
             raise _Loss(f"a {mark.name} would become a {name}")
-        # If the class has been renamed, its former name is one that this code lacks.
-        known = {each.name for each in self._own.records}
-        before = same or [each for each in self._stored.records if each.name not in known]
+        before = self._former(mark.name or name)
         for record in before if is_array(info) else ():
             if moved := [each for at, each in enumerate(record.fields) if each in fields and fields.index(each) != at]:
                 raise _Loss(f"{name}.{moved[0]} has another position, and {name} is stored as an array")
@@ -283,12 +318,41 @@ class Edit(Reading):
             had = [(each, field) for each in before if (field := _field_at(each, key)) is not None]
             if not had or not all(_is_default(each, field, encoded, mark) for each, field in had):
                 raise _Loss(f"{name} has no field {key!r}, in which a value is stored")
-        for field in missing:
+        for field in (each for each in missing if each.encode_name not in unrecorded):
             if has_varying_default(field):
                 raise _varying_default(name, field)
             defaults = [each.defaults[field.encode_name] for each in before if field.encode_name in each.defaults]
             if defaults and not any(_is_same(Raw(encode(default_of(field))), each) for each in defaults):
                 raise _Loss(f"{name}.{field.name} was left out at its default, which is now another")
+
+
+class Conversion(Edit):
+    """An edit whose data is loaded as :meth:`attribute` and :meth:`call` return it, as that of a snapshot is.
+
+    ``recorded`` has the stored types that the cluster had recorded, if any. Whatever else the snapshot has is only an
+    initial value or a default of the code that wrote it, and is dropped.
+    """
+
+    def __init__(self, schema: Schema, encoded_layout: bytes, rules: Rules, recorded: Mapping[str, str]) -> None:
+        super().__init__(schema, encoded_layout, rules)
+        self._recorded = recorded
+        if recorded:
+            self._unrecorded = stored_types_of(schema).added_fields(recorded)
+
+    def attribute(self, name: str, part: Raw) -> bytes | Raw | None:
+        return None if self._recorded and name not in self._recorded else super().attribute(name, part)
+
+    def correct_fields(self, info: Any, mark: Mark, parts: dict[Any, Raw]) -> None:
+        kind = class_of(info.cls)
+        if not mark.name and (missing := [each.encode_name for each in info.fields if each.encode_name not in parts]):
+            # msgspec may have left a field out because it had the default of that time.
+            before = [each for each in self._former(kind.__name__) if all(_field_at(each, key) for key in parts)]
+            for name in missing:
+                if len(defaults := {each.defaults.get(name) for each in before}) == 1 and (default := defaults.pop()):
+                    parts[name] = stored_default(default)
+        for name in self._unrecorded.get(kind, ()):
+            if not mark.name or name in mark.unset:  # a model may have had it as an extra field
+                parts.pop(name, None)
 
 
 def _shifts(kind: type[Enum], stored: Layout, own: Layout) -> dict[str, str]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import sys
 from collections.abc import Callable, Hashable, Mapping
 from contextlib import suppress
@@ -60,6 +61,10 @@ class Unread:
 
     def __hash__(self) -> int:
         return hash(self.data if isinstance(self.data, Hashable) else self.encoded)
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> Any:
+        """A method gets a deep copy of a model that the present validators cannot complete."""
+        return copy.deepcopy(self.data, memo)
 
 
 @cache

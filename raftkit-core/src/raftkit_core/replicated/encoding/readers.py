@@ -14,7 +14,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from enum import Enum
-from functools import partial
+from functools import cached_property, partial
 from typing import Any, TypeAlias
 
 import msgspec
@@ -55,6 +55,9 @@ class Reading:
     """Whether the value has been validated before."""
     keeps_fields = False
     """Whether the code of a changed record may refresh only the fields that follow from the change."""
+
+    def correct_fields(self, info: Any, mark: Mark, parts: dict[Any, Raw]) -> None:
+        """Add or remove encoded fields of a record of the type ``info``, before they are read."""
 
     def check_fields(self, info: Any, mark: Mark, unknown: Mapping[Any, Raw], missing: Sequence[Any]) -> None:
         """Check a record of the type ``info``, whose ``mark`` is empty unless it was stored from a model. The
@@ -411,6 +414,7 @@ class _Record:
         if tag != self._tag:
             raise ValidationError(f"Invalid tag {None if tag is None else untyped(tag)!r}")
         mark = _mark_of(parts.pop(MARK)) if MARK in parts else _NO_MARK  # the class was a model, or the caller's is
+        reading.correct_fields(self.info, mark, parts)
         values, missing = {}, []
         for field, read in zip(self.info.fields, self.readers, strict=True):
             if (part := parts.pop(field.encode_name, None)) is None:
@@ -521,6 +525,7 @@ class _Model(_Record):
         values, parts, mark, positions = self._split(encoded, reading)
         given, missing = (values or parts).keys() - mark.unset, []
         misread: dict[str, tuple[Raw, Exception | None]] = {}
+        reading.correct_fields(self.info, mark, parts)
         for at in positions:
             field, read = self.info.fields[at], self.readers[at]
             name = field.name
@@ -551,6 +556,8 @@ class _Model(_Record):
         if misread:
             irregular_models.add(self.kind)
         if misread and self._rules is Rules.ON_LEADER:
+            if reading is not STORED and any(error or name not in mark.classes for name, (_, error) in misread.items()):
+                return self._complete_reader.read(encoded, reading)
             _keep_unread(model, misread, mark, is_edited=reading is not STORED)
         elif misread and reading is not _SPARE:
             self._let_pydantic_read(model, misread, mark, reading)
@@ -574,6 +581,11 @@ class _Model(_Record):
                     return values, parts, mark, self._others
         parts = _by_name(encoded)
         return {}, parts, _mark_of(parts.pop(MARK)) if MARK in parts else _NO_MARK, range(len(self._names))
+
+    @cached_property
+    def _complete_reader(self) -> Reader:
+        """After an edit, only the validators can tell a value that they have chosen from one of an earlier type."""
+        return Reader(self.info, is_thorough=True)
 
     def _let_pydantic_read(
         self, model: Any, misread: Mapping[str, tuple[Raw, Exception | None]], mark: Mark, reading: Reading
@@ -617,10 +629,10 @@ def _keep_unread(
     model: Any, misread: Mapping[str, tuple[Raw, Exception | None]], mark: Mark, *, is_edited: bool
 ) -> None:
     """Let the fields of a bare model that did not get their stored classes keep them for a later, complete reading."""
-    for name, (part, error) in misread.items():
+    for name, (part, _) in misread.items():
         held = vars(model) if name in vars(model) else models.extras_of(model)
         if classes := mark.classes.get(name):
-            encoded = encode(held[name]) if is_edited and error is None else bytes(part)
+            encoded = encode(held[name]) if is_edited else bytes(part)
             held[name] = models.Unread(encoded, classes, held[name])
         else:
             held[name] = untyped(part)

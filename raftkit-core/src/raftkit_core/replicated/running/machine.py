@@ -103,6 +103,7 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine, EditableMachine):
         self._added_fields = self._levels.newer_fields(1)
         self._edit: Edit | None = None
         """How this code differs from that of the node's last run, until the first snapshot is loaded."""
+        self.snapshot_types: Mapping[str, str] = {}
         self.codec = self.codec.bound_to(self)
         self._methods = self.schema.methods_by_type
         self._freeing = {name for name, method in self.schema.commands.items() if method.frees_space}
@@ -522,7 +523,7 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine, EditableMachine):
 
     async def _load(self, chunks: AsyncIterator[bytes], edit: Edit | None = None) -> None:
         state, timers = self._empty_state(), Timers(self._freeing)
-        self.has_other_hash = not await load_snapshot(self.schema, state, timers, chunks, edit)
+        self.has_other_hash = not await load_snapshot(self.schema, state, timers, chunks, edit, self.snapshot_types)
         self._state, self.timers = state, timers
 
     # --- edits of the class -----------------------------------------------------------------------------------------
@@ -539,6 +540,7 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine, EditableMachine):
         rules = Rules.ON_LEADER if level >= (self.schema.leader_runs_from or inf) else Rules.EXACT
         edit = self._edit = Edit(self.schema, layout, rules)
         edit.check_mode(level)
+        edit.check_new_defaults()
         return partial(self._check_command, edit) if edit.changes_commands else None
 
     def _check_command(self, edit: Edit, body: bytes, where: str) -> None:

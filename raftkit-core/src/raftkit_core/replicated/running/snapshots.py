@@ -7,13 +7,13 @@ code that wrote it, the state must get the same hash. Otherwise ``layouts`` chec
 from __future__ import annotations
 
 import logging
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Iterator, Mapping
 from itertools import chain, islice
 
 import msgspec
 
 from raftkit_core.errors import StorageCorrupt
-from raftkit_core.replicated.editing.layouts import Edit, encoded_layout
+from raftkit_core.replicated.editing.layouts import Conversion, Edit, encoded_layout
 from raftkit_core.replicated.encoding.rules import Rules
 from raftkit_core.replicated.encoding.snapshot_frames import frame, read_frames
 from raftkit_core.replicated.encoding.values import ENCODING_ERRORS
@@ -53,15 +53,21 @@ def frames_of_snapshot(schema: Schema, state: State | LegacyState, timers: Timer
 
 
 async def load_snapshot(
-    schema: Schema, state: State | LegacyState, timers: Timers, chunks: AsyncIterator[bytes], edit: Edit | None
+    schema: Schema,
+    state: State | LegacyState,
+    timers: Timers,
+    chunks: AsyncIterator[bytes],
+    edit: Edit | None,
+    recorded: Mapping[str, str],
 ) -> bool:
     """Fill an empty ``state`` and ``timers``. Return False if the state has another hash than the snapshot says.
 
     ``edit`` checks a snapshot without a header, which a node has if it crashed just after level 5 was reached.
+    ``recorded`` is as in ``Conversion``.
 
     Raises: LevelMismatch if the class has been edited so that the data does not fit; StorageCorrupt.
     """
-    loader = _Loader(schema, state, timers, edit)
+    loader = _Loader(schema, state, timers, edit, recorded)
     try:
         await read_frames(chunks, loader.take)
         if loader.header is None and not loader.loaded and schema.attributes.keys() - schema.hidden_at(1):
@@ -102,7 +108,10 @@ async def load_snapshot(
 
 
 class _Loader:
-    def __init__(self, schema: Schema, state: State | LegacyState, timers: Timers, edit: Edit | None) -> None:
+    def __init__(
+        self, schema: Schema, state: State | LegacyState, timers: Timers, edit: Edit | None, recorded: Mapping[str, str]
+    ) -> None:
+        self._recorded = recorded
         self._schema = schema
         self._state = state
         self._timers = timers
@@ -114,8 +123,9 @@ class _Loader:
     def take(self, name: str, encoded: msgspec.Raw) -> None:
         if name == HEADER_FRAME:
             self.header = msgspec.msgpack.decode(encoded, type=Header)
-            is_edited = self.header.layout != encoded_layout(self._schema)
-            self.edit = Edit(self._schema, self.header.layout, self._state.rules) if is_edited else None
+            self.edit = None
+            if self.header.layout != encoded_layout(self._schema):
+                self.edit = Conversion(self._schema, self.header.layout, self._state.rules, self._recorded)
         elif name == TIMERS_FRAME and self.edit is not None and self.edit.changes_commands:
             timers = [
                 msgspec.structs.replace(each, body=self.edit.call(each.method, each.body, "a pending timer"))
