@@ -284,6 +284,9 @@ def verdict(cluster: ClusterStatus) -> tuple[str, str]:
     if failed := (cluster.leader_status or cluster.asked).failed_timers:
         sentence += f"; {failed} {'timer has' if failed == 1 else 'timers have'} failed: raftkit call failed_timers"
     sentence = advice_for(cluster.asked.group, sentence)
+    if (leader := cluster.leader_status) is not None and leader.other_values:
+        state = "degraded" if state == "healthy" and leader.has_computed_values else state
+        sentence += f"; {leader.other_values}"
     if alarms := cluster.diverged:
         state = "diverged" if state in ("healthy", "degraded") else state
         sentence = "; ".join([*map(str, alarms), sentence])

@@ -127,6 +127,10 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     """Equal on nodes that accept the same access tokens. None before 0.1.15, and if the node serves no clients."""
     failed_timers: int = 0
     """The number of timers whose commands have hit a bug, or could not be run."""
+    other_values: str | None = None
+    """On the leader, a sentence on the initial values and defaults of a class in which members differ."""
+    has_computed_values: bool = False
+    """Whether they differ among members that have the same source."""
     expiring_tokens: list[str] = []
     """A phrase for each access token that expires within 14 days, or has expired."""
     methods: list[MethodStats] = []

@@ -264,7 +264,7 @@ async def assemble(
         instruments=instruments,
         stalls=stalls,
         retire=live_identity.retire,
-        make_stage=lambda core: None if effects is None else LeaderRuns(core, engine, effects),
+        make_stage=lambda core: None if effects is None else LeaderRuns(core, engine, effects, levels),
     )
     service.attach(core)
     return NodeParts(core, live_identity, levels, service, events)

@@ -107,7 +107,7 @@ def build_services(
     view = NodeView(core, identity, announcer)
     members = MembershipChanges(host, core, identity, peer, network, view.wait)
     comparison = Comparison(host, core, identity, member, members)
-    TypeRecording(host, core, levels, members, events)
+    TypeRecording(host, core, levels, members, raising, events)
     confirmation = Confirmation(core, comparison.ask)
     health = HealthTracker(core, core.runner.snapshot_progress, comparison.finding)
     autopilot = Autopilot(host, core, identity, network, events, peer, reads, raising, members, health, announcer)

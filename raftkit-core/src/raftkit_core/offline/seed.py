@@ -115,6 +115,10 @@ async def seed_cluster(
     reader = await read_snapshot(_async(pieces(path)))
     system = SystemMachine()
     system.restore(reader.system)
+    records = reader.system
+    if system.stored_types:  # they may hold values that another process has computed, so the data alone must decide
+        system.stored_types = {}
+        records = system.encode()
     unfinished = f"{UNFINISHED}the restore of snapshot {saved.meta.sha256[:16]}; run raftkit snapshot restore again"
     wanted = StoreIdentity(
         node_id=context.node_id,
@@ -139,7 +143,7 @@ async def seed_cluster(
         sink = await target.snapshots.sink(meta.snapshot_id)
         try:
             done = 0
-            async for piece in encode_snapshot(header, reader.system, reader.machine_chunks()):
+            async for piece in encode_snapshot(header, records, reader.machine_chunks()):
                 await sink.write(piece)
                 done += len(piece)
                 progress(Progress("snapshot bytes", done, saved.meta.size_bytes))

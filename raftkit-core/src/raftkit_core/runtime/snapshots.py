@@ -139,18 +139,23 @@ async def restore(
             )
         decoded = SystemMachine()
         decoded.restore(reader.system)
-        Levels.of(machine).check(decoded.level(machine.name))
-        if (effects := effect_machine(machine)) is not None:
-            effects.last_effect = decoded.last_effect
-            effects.check_stored_types(decoded.stored_types)
-            effects.snapshot_types = decoded.stored_types
-        if isinstance(machine, HashingMachine):
-            machine.system_level, machine.cluster_level = decoded.level(SYSTEM_MACHINE), decoded.level(machine.name)
+        prepare_restore(machine, decoded)
         await stalls.call(machine, "restore_all", source.meta, reader.machine_chunks(), decoded.records())
         system.restore(reader.system)
     finally:
         await source.close()
     return source.meta
+
+
+def prepare_restore(machine: RaftStateMachine, system: SystemMachine) -> None:
+    """Give ``machine`` the levels and the recorded types of a snapshot. Raises: LevelMismatch if it lacks them."""
+    Levels.of(machine).check(system.level(machine.name))
+    if (effects := effect_machine(machine)) is not None:
+        effects.check_stored_types(system.stored_types)
+        effects.snapshot_types = system.stored_types
+        effects.last_effect = system.last_effect
+    if isinstance(machine, HashingMachine):
+        machine.system_level, machine.cluster_level = system.level(SYSTEM_MACHINE), system.level(machine.name)
 
 
 class _SentSnapshot(SnapshotSource):

@@ -202,6 +202,9 @@ class EditService:
         await self._raising.record()
         trigger.snapshot()
         await self._until(lambda: state.snapshot is not None and index_of(state.snapshot.last_log_id) >= index)
+        if (effects := effect_machine(core.worker.machine)) is not None:
+            effects.keeps_values = bool(core.worker.system.stored_types)
+            await self._raising.record()
         await core.external(lambda engine, now: engine.handle_trigger_purge(index, now))
         # A long log is purged in steps. After the first one, a new member gets the snapshot.
         await self._until(lambda: state.log.purged is not None)

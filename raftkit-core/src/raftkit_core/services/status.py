@@ -317,6 +317,8 @@ class StatusService:
                 )
                 for name, said in self._levels.said().items()
             },
+            other_values=self._levels.other_values() if core.engine.is_leader else None,
+            has_computed_values=core.engine.is_leader and self._levels.has_computed_values,
             digest=found,
             diverged=one_for_each_node(self._member.alarms),
             space=vitals.space,

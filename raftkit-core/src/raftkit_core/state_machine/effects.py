@@ -74,6 +74,14 @@ class EffectMachine(ABC):
     """A larger call is decoded and run in a thread, however quick its method has been."""
     snapshot_types: Mapping[str, str]
     """The types that were recorded in the snapshot that is being restored. The node sets them."""
+    keeps_values = False
+    """Whether the next start of the same source must keep the initial values and defaults of this run, because the
+    recorded types depend on them. The node sets it, and saves it with the machine's layout."""
+
+    @property
+    def has_outdated_snapshot(self) -> bool:
+        """Whether the state comes from a snapshot that was prepared for an edit, and the code has been edited."""
+        return False
 
     @property
     @abstractmethod

@@ -55,6 +55,12 @@ class EditableMachine(ABC):
 
     has_other_hash = False
     """Whether the last restore has given another state than the one whose hash the snapshot carries."""
+    source_hash = 0
+    """Identifies the source of a class whose commands run on the leader; 0 if it is unknown."""
+
+    def declared_values(self) -> Mapping[str, int]:
+        """Return a checksum of each initial value and default that still matters, by its attribute or field."""
+        return {}
 
     @property
     @abstractmethod
@@ -65,6 +71,22 @@ class EditableMachine(ABC):
     def check_edit(self, layout: bytes, level: int) -> Callable[[bytes, str], None] | None:
         """Check this code against a store at ``level`` that code with ``layout`` has written. If commands have changed,
         return a function that checks the body of one, and is told where that is stored. Both raise LevelMismatch."""
+
+
+SAME_VALUES = (
+    "if the import computes it, write a constant instead and let a command set the value; a field may have a"
+    " default_factory"
+)
+_TEXT = re.compile(r"""b?(?:'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*")""")
+
+
+def without_texts(declaration: str) -> str:
+    """Hide the text and bytes in an initial value or a default, because they may be secrets."""
+    return re.sub("( = |default ).*", lambda value: _TEXT.sub(_hidden, value[0]), declaration)
+
+
+def _hidden(text: re.Match[str]) -> str:
+    return text[0] if len(text[0].removeprefix("b")) == 2 else "'…'"
 
 
 class _Widening(NamedTuple):
@@ -235,11 +257,16 @@ class Levels:
         description = narrowed.paths
         gone = sorted(known.keys() - description.keys())
         if gone:
-            return Difference(f"{gone[0]} is gone", f"start the earlier code, or put it back: it was {known[gone[0]]}")
+            return Difference(
+                f"{gone[0]} is gone", f"start the earlier code, or put it back: it was {without_texts(known[gone[0]])}"
+            )
         for path, before in known.items():
             if description[path] != before:
+                before, now = without_texts(before), without_texts(whole.paths.get(path, description[path]))
+                if before == now and "…" in now:
+                    return Difference(f"{path} has another default", f"leave it as it was; {SAME_VALUES}")
                 return Difference(
-                    f"{path} was {before}, and is {whole.paths.get(path, description[path])}",
+                    f"{path} was {before}, and is {now}",
                     "leave it as it was, and add a new field or command for the new meaning",
                 )
         added = [path for path in description if path not in known]

@@ -9,6 +9,7 @@ alike. :mod:`raftkit_core.services.level_raising` raises the cluster's level.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from itertools import islice
 from typing import Any, NamedTuple
 from zlib import crc32
 
@@ -18,7 +19,7 @@ from raftkit_core.errors import BadCommand, LevelMismatch, LevelTooLow
 from raftkit_core.kv.codec import KvCodec
 from raftkit_core.state_machine.effects import effect_machine
 from raftkit_core.state_machine.interface import MsgspecCodec, RaftStateMachine
-from raftkit_core.state_machine.levels import RUNS_ON_LEADER, EditableMachine, Levels
+from raftkit_core.state_machine.levels import RUNS_ON_LEADER, SAME_VALUES, EditableMachine, Levels
 from raftkit_core.system.commands import RaiseLevel
 from raftkit_core.system.machine import (
     EFFECTS_LEVEL,
@@ -38,6 +39,8 @@ from raftkit_core.types.levels import CodeLevels, StoredLevel
 
 HEARD_KEPT = 16
 """Number of non-members whose feature versions are remembered; one of them may be about to join."""
+VALUES_MAX = 2000
+"""A hello has the checksums of at most this many initial values and defaults."""
 OLDER = CodeLevels(1, {})
 """The feature versions assumed for a node that sends none, because its release predates them."""
 _ALL_AT_ONCE = (
@@ -149,6 +152,10 @@ class ClusterLevels:
         self._state_machine = machine
         effects = effect_machine(machine)
         self._stored_types = {} if effects is None else {machine.name: types_summary(effects.stored_types)}
+        self._editable = machine if isinstance(machine, EditableMachine) else None
+        self._source = 0 if self._editable is None else self._editable.source_hash
+        declared = {} if self._editable is None else self._editable.declared_values()
+        self._values = {crc32(name.encode()): each for name, each in islice(declared.items(), VALUES_MAX)}
         self.built_in = (SYSTEM_MACHINE, machine.name) if _has_kv_levels(machine) else (SYSTEM_MACHINE,)
         """The state machines whose feature versions raftkit itself defines. The cluster enables a new version of these
         only a minute after all members support it, or earlier if a caller needs it."""
@@ -187,6 +194,8 @@ class ClusterLevels:
                 self._is_stored(name),
                 self._detailed[name],
                 self._stored_types.get(name, OLDER.stored_types),
+                {} if name == SYSTEM_MACHINE else self._values,
+                0 if name == SYSTEM_MACHINE else self._source,
             )
             for name, known in self._known.items()
         }
@@ -329,6 +338,31 @@ class ClusterLevels:
             return self._stored_types.get(self._machine.name, OLDER.stored_types)
         return self._heard.get(node, {}).get(self._machine.name, OLDER).stored_types
 
+    def other_values(self, peers: Iterable[NodeId] | None = None) -> str | None:
+        """Say in which initial values and defaults ``peers`` differ from this node; by default, the members. Only the
+        leader hears of every member's restart."""
+        found = {peer: names for peer in sorted(peers or self._members()) if (names := self._values_unlike(peer))}
+        if not found:
+            return None
+        listed = ", ".join(sorted(set().union(*found.values())))
+        return (
+            f"the initial value or default of {listed} differs between {self._node_id} and {', '.join(found)}"
+            f" ({SAME_VALUES})"
+        )
+
+    @property
+    def has_computed_values(self) -> bool:
+        """Whether a member has other values although it has this node's source, so that no deploy explains them."""
+        peers = filter(self._values_unlike, self._members())
+        return any(0 != self._source == self._heard[peer][self._machine.name].source for peer in peers)
+
+    def _values_unlike(self, peer: NodeId) -> list[str]:
+        theirs = self._heard.get(peer, {}).get(self._machine.name, OLDER).values
+        if self._editable is None or not theirs or theirs == self._values:
+            return []
+        own = self._editable.declared_values()
+        return [name for name, each in own.items() if theirs.get(crc32(name.encode()), each) != each]
+
     def is_at_fault(self, peer: NodeId) -> bool:
         """Whether this node must stop because its feature versions conflict with those of ``peer``.
 
@@ -382,6 +416,8 @@ class ClusterLevels:
                 "give both nodes the same run_on and since. Found a cluster with one release of the class, and deploy"
                 " edits only when raftkit status shows the level that since names"
             )
+        elif values := self.other_values([peer]):
+            return LevelMismatch(f"{name}: {values}", hint="give all nodes the same value")
         return LevelMismatch(
             f"{name}: {self._node_id} and {peer} read different commands or state at the same level {level}", hint=hint
         )

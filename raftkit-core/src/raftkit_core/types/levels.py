@@ -24,6 +24,10 @@ class CodeLevels(msgspec.Struct, frozen=True, array_like=True):
     """As ``known``, for the schemas of ``Levels.with_annotated_types``. Releases up to 0.1.14 do not send it."""
     stored_types: tuple[int, int] = (0, 0)
     """The number of paths in the stored types and their hash, if the code can run commands on the leader only."""
+    values: dict[int, int] = {}
+    """The checksum of each initial value and default of a replicated class, by the checksum of its name."""
+    source: int = 0
+    """The hash of that class's source; 0 if it is unknown."""
 
     def agrees_with(self, other: CodeLevels, level: int) -> bool:
         """Whether both define ``level`` alike."""

@@ -36,7 +36,7 @@ from raftkit_core.replicated.encoding.rules import Rules
 from raftkit_core.replicated.encoding.stored_form import Mark, classes_in, encode, untyped
 from raftkit_core.replicated.encoding.values import ENCODING_ERRORS, is_scalar
 from raftkit_core.replicated.schema import Schema
-from raftkit_core.state_machine.levels import Levels
+from raftkit_core.state_machine.levels import Levels, without_texts
 from raftkit_core.state_machine.nesting import with_stack_headroom
 
 SHOWN_LINES = 4
@@ -63,6 +63,10 @@ class Layout(msgspec.Struct, array_like=True, omit_defaults=True):
     firsts: dict[str, bytes]
     """The encoded initial value of each attribute."""
     leader_runs_from: int | None = None
+    earlier_defaults: dict[str, bytes] = {}
+    """See ``Schema``."""
+    source: int = 0
+    """In a node's identity, the hash of the source, while the cluster has recorded the types of this layout."""
 
 
 @cache
@@ -72,7 +76,7 @@ def encoded_layout(schema: Schema) -> bytes:
 
 @cache
 def layout_of(schema: Schema) -> Layout:  # stored format
-    layout, owner = Layout({}, [], {}, schema.leader_runs_from), schema.owner.__name__
+    layout, owner = Layout({}, [], {}, schema.leader_runs_from, schema.earlier_defaults), schema.owner.__name__
     for name, attribute in schema.attributes.items():
         first = f" = {_shown(attribute.initial)}" if is_scalar(attribute.initial) else ""
         layout.lines[name] = [(owner, f"{name}: {_spelled(attribute.shape.info)}{first}")]
@@ -430,7 +434,9 @@ def _is_same(encoded: Raw, default: bytes) -> bool:
 def _only_in(lines: Sequence[tuple[str, str]], others: Sequence[tuple[str, str]]) -> str:
     texts = {line for _, line in others}
     found = dict.fromkeys(
-        f"`{line.removesuffix('()')}`" if line.startswith("class ") else f"`{line}` in {owner}"
+        f"`{line.removesuffix('()')}`"
+        if line.startswith("class ")
+        else f"`{without_texts(line) if ': ' in line else line}` in {owner}"
         for owner, line in lines
         if line not in texts
     )

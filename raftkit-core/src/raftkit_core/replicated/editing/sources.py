@@ -13,6 +13,7 @@ import re
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from functools import cache
 from pathlib import Path
 from zlib import crc32
 
@@ -35,6 +36,15 @@ def code_of(schema: Schema) -> Code:
         found = crc32(source, found)
     names = {name for each in schema.methods.values() for name in inspect.unwrap(each.function).__code__.co_names}
     return Code(found, "new_id" in names or any(b".new_id(" in source for source in sources))
+
+
+@cache
+def source_hash(schema: Schema) -> int:
+    """Return the hash of the source files if they tell which class this is, and otherwise 0. They do not for a class
+    that a function has made, or that has no file."""
+    module = sys.modules.get(schema.owner.__module__)
+    is_global = getattr(module, schema.owner.__qualname__, None) is schema.owner
+    return code_of(schema).hash if is_global and Path(getattr(module, "__file__", None) or "").is_file() else 0
 
 
 def _sources(roots: Sequence[str]) -> list[bytes]:

@@ -9,6 +9,7 @@ reworded, nodes no longer start on their data.
 
 from __future__ import annotations
 
+import re
 from collections import deque
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
@@ -38,6 +39,7 @@ from raftkit_core.replicated.encoding.values import (
     is_scalar,
 )
 from raftkit_core.replicated.schema import Schema
+from raftkit_core.state_machine.levels import SAME_VALUES, without_texts
 
 _REQUIRED, _VARYING = "a required field", "a field whose default varies"  # stored format
 _KINDS: dict[type, str] = {ModelType: "a model", inspect.TypedDictType: "a TypedDict"}  # stored format
@@ -45,6 +47,12 @@ _KEEP = (
     "stored types may only grow: put it back, add a new attribute or field, and move the data with a command;"
     " a roll-back keeps the added types"
 )
+_OTHER_VALUE = f"put the earlier one back, or change it after raftkit cluster prepare-edit; {SAME_VALUES}"
+
+
+def readable(what: str) -> str:
+    """Return what a description says of a path, without checksums and possible secrets."""
+    return re.sub(r"a value with the checksum \w+", "…", without_texts(what))
 
 
 class StoredTypes:
@@ -89,15 +97,22 @@ class StoredTypes:
         """Raises: LevelMismatch unless this class has the ``recorded`` types, and otherwise only harmless additions."""
         for path, what in sorted(recorded.items()):
             if path not in self.paths:
-                raise LevelMismatch(f"{self._name} stores {path}, {what}, which this code lacks", hint=_KEEP)
+                raise LevelMismatch(f"{self._name} stores {path}, {readable(what)}, which this code lacks", hint=_KEEP)
             if self.paths[path] != what:
-                raise LevelMismatch(f"{self._name} stores {path} as {what}, not as {self.paths[path]}", hint=_KEEP)
+                raise self._changed(path, readable(what), readable(self.paths[path]))
         for path, record in self._records.items():
             if path not in recorded and record in recorded and self.paths[path].startswith((_REQUIRED, _VARYING)):
                 raise LevelMismatch(
                     f"{self._name}: {path} is new and {self.paths[path]}, so stored records would have no value for it",
                     hint="give it a constant or empty default, such as None",
                 )
+
+    def _changed(self, path: str, before: str, now: str) -> LevelMismatch:
+        if before == now:
+            value = "default" if path in self._records else "initial value"
+            return LevelMismatch(f"{self._name} stores {path} with another {value} than this code", hint=_OTHER_VALUE)
+        hint = _OTHER_VALUE if "the default" in before and "the default" in now else _KEEP
+        return LevelMismatch(f"{self._name} stores {path} as {before}, not as {now}", hint=hint)
 
     def added_fields(self, recorded: Mapping[str, str]) -> dict[type, set[str]]:
         """Return the encoded names of the fields that the ``recorded`` types lack, by class."""
@@ -152,7 +167,7 @@ class StoredTypes:
         has_extras = (record := record_of(info)) is not None and record.extra == "allow"
         self.paths[path] = f"{kind}{' as an array' * is_array(info)}{tag}{' with extra fields' * has_extras}"
         self._around[id(info)] = path
-        constants = constant_defaults(info)
+        constants = self.defaults.constants(info)
         for position, field in enumerate(info.fields):
             if field.name in constants:
                 what = f"a field with the default {self._shown(constants[field.name])}"
@@ -182,14 +197,27 @@ class _Defaults(EncodedDefaults):
     def __init__(self, schema: Schema) -> None:
         infos = (info for each in schema.attributes.values() for info in types_in(each.shape.info))
         self._infos = {class_of(info.cls): info for info in infos if hasattr(info, "fields")}
+        self._earlier = schema.earlier_defaults
         for kind in self._infos:
             self[kind]
+
+    def constants(self, info: Any) -> dict[str, Any]:
+        """Return the constant defaults of a record by name, or the ``earlier_defaults`` that replace them."""
+        found = constant_defaults(info)
+        for field in (each for each in info.fields if each.name in found):
+            if earlier := self._earlier.get(f"{class_of(info.cls).__name__}.{field.encode_name}"):
+                data = stored_form.untyped(msgspec.Raw(earlier))
+                if type(found[field.name]) is not type(data) or not is_scalar(data):
+                    with suppress(*ENCODING_ERRORS):  # it need not fit its type
+                        data = Reader(field.type, rules=Rules.ON_LEADER).read(earlier)
+                found[field.name] = data
+        return found
 
     def __missing__(self, kind: type) -> dict[str, set[bytes]]:
         """A default may hold other records, whose defaults are then needed first."""
         found: dict[str, set[bytes]] = {}
         if (info := self._infos.get(kind)) is not None:
-            self[kind], constants = found, constant_defaults(info)
+            self[kind], constants = found, self.constants(info)
             for field in (each for each in info.fields if each.name in constants):
                 forms = [constants[field.name]]
                 with suppress(*ENCODING_ERRORS):  # as a snapshot restores it, such as 0.0 for 0

@@ -2,16 +2,22 @@
 
 from __future__ import annotations
 
+import logging
 import threading
-from collections.abc import AsyncIterator, Generator, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Generator, Iterator, Mapping
 from itertools import chain, islice
 from typing import Any, Self
 
+import msgspec
+
 from raftkit_core.errors import from_info
+from raftkit_core.replicated.editing.declared_values import with_earlier_values
+from raftkit_core.replicated.editing.layouts import Layout, layout_of
+from raftkit_core.replicated.editing.sources import source_hash
 from raftkit_core.replicated.editing.stored_types import stored_types_of
 from raftkit_core.replicated.encoding import stored_form
 from raftkit_core.replicated.encoding.rules import Rules
-from raftkit_core.replicated.encoding.values import PLAIN
+from raftkit_core.replicated.encoding.values import PLAIN, is_scalar
 from raftkit_core.replicated.leader.effects import (
     HASHES_IN_A_STEP,
     Assignment,
@@ -32,9 +38,12 @@ from raftkit_core.replicated.schema import Method, MethodCall, encode_wrapped, p
 from raftkit_core.replicated.tracking.timers import MAX_FAILED_TIMERS
 from raftkit_core.state_machine.effects import MAX_EFFECT_BYTES, EffectMachine
 from raftkit_core.state_machine.interface import ApplyBatch, commands_of
+from raftkit_core.state_machine.levels import SAME_VALUES
 from raftkit_core.system.outcomes import MASK, REFUSED
 from raftkit_core.types.snapshot import SnapshotMeta
 from raftkit_core.util.checkpoint import checkpoint
+
+log = logging.getLogger("raftkit")
 
 
 class LeaderMachine(ReplicatedMachine, EffectMachine):
@@ -47,6 +56,7 @@ class LeaderMachine(ReplicatedMachine, EffectMachine):
         self._unapplied = Unapplied(threading.Lock())
         self.recent = RecentEffects()
         super().__init__(state_class)
+        self.source_hash = source_hash(self.schema)
         if self.has_slow_calls:
             self.large_call_bytes = 2 * 1024
 
@@ -56,6 +66,32 @@ class LeaderMachine(ReplicatedMachine, EffectMachine):
 
     def check_stored_types(self, recorded: Mapping[str, str]) -> None:
         stored_types_of(self.schema).check(recorded)
+
+    @property
+    def has_outdated_snapshot(self) -> bool:
+        return isinstance(self._state, State) and self._state.is_converted and not self.snapshot_types
+
+    @property
+    def layout(self) -> bytes:
+        source = self.source_hash if self.keeps_values else 0
+        return stored_form.encode(msgspec.structs.replace(layout_of(self.schema), source=source))
+
+    def check_edit(self, layout: bytes, level: int) -> Callable[[bytes, str], None] | None:
+        earlier = msgspec.msgpack.decode(layout, type=Layout)
+        if earlier.source and earlier.source == self.source_hash:
+            self._keep_values(earlier)
+        return super().check_edit(layout, level)
+
+    def _keep_values(self, earlier: Layout) -> None:
+        declared, firsts = self.stored_types, layout_of(self.schema).firsts
+        self.schema, self.keeps_values = with_earlier_values(self.schema, earlier), True
+        self.reset()
+        scalars = [name for name, each in self.schema.attributes.items() if is_scalar(each.initial)]
+        changed = [name for name in scalars if earlier.firsts.get(name) != firsts[name]]
+        changed += [path for path, what in self.stored_types.items() if declared.get(path) != what]
+        if changed:
+            text = "%s: the initial value or default of %s has changed, although the source has not; %s"
+            log.warning(text, self.name, ", ".join(changed), SAME_VALUES)
 
     def _empty_state(self) -> State | LegacyState:
         if not self.runs_on_leader:

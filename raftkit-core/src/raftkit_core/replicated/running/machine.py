@@ -12,10 +12,11 @@ from functools import partial
 from itertools import chain
 from math import inf
 from types import FrameType
-from typing import Any, ClassVar, NamedTuple, Self, TypeVar
+from typing import Any, NamedTuple, Self, TypeVar
 from zlib import crc32
 
 from raftkit_core.errors import BadCommand, CommandRejected, RaftError
+from raftkit_core.replicated.editing.declared_values import checksums_of
 from raftkit_core.replicated.editing.layouts import Edit, check_defaults, encoded_layout
 from raftkit_core.replicated.editing.sources import code_of
 from raftkit_core.replicated.encoding import stored_form
@@ -25,7 +26,7 @@ from raftkit_core.replicated.encoding.refusals import attributes_of, may_be_loca
 from raftkit_core.replicated.encoding.round_trip import ENCODING_ERRORS, Losses
 from raftkit_core.replicated.encoding.rules import Rules
 from raftkit_core.replicated.encoding.snapshot_frames import chunks_of
-from raftkit_core.replicated.encoding.values import PLAIN, canonical, encode
+from raftkit_core.replicated.encoding.values import PLAIN, canonical, encode, is_scalar
 from raftkit_core.replicated.running.codec import CallCodec
 from raftkit_core.replicated.running.legacy import LegacyState
 from raftkit_core.replicated.running.monitor import MethodMonitor
@@ -88,7 +89,7 @@ class PreparedQuery:
 class ReplicatedMachine(SimpleStateMachine, HashingMachine, EditableMachine):
     """Base class of the state machines of replicated classes. ``machine_type`` creates one subclass per class."""
 
-    schema: ClassVar[Schema]
+    schema: Schema
     codec: CallCodec
 
     def __init__(self, state_class: type[State] = State) -> None:
@@ -513,7 +514,13 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine, EditableMachine):
         self._set_values(self.schema.values_of(state))
 
     def snapshot(self) -> AsyncIterator[bytes]:
-        return with_checkpoints(chunks_of(frames_of_snapshot(self.schema, self._settled_state(), self.timers)))
+        state = self._settled_state()
+        places = self.described_level() if state.rules is Rules.EXACT else {}
+        return with_checkpoints(chunks_of(frames_of_snapshot(self.schema, state, self.timers, places)))
+
+    def described_level(self) -> dict[str, str]:
+        """The schema of the cluster's level, on which nodes must agree if each of them runs the commands."""
+        return self._levels.with_annotated_types().description(self.cluster_level)
 
     async def restore(self, meta: SnapshotMeta, chunks: AsyncIterator[bytes]) -> None:
         """See :meth:`RaftStateMachine.restore`. Raises: StorageCorrupt, LevelMismatch; the state is then unchanged."""
@@ -534,6 +541,13 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine, EditableMachine):
     @property
     def layout(self) -> bytes:
         return encoded_layout(self.schema)
+
+    def declared_values(self) -> Mapping[str, int]:
+        assigned: set[str] = set()
+        if isinstance(state := self._state, State) and state.rules is Rules.ON_LEADER:
+            assigned = {name for name, each in self.schema.attributes.items() if is_scalar(each.initial)}
+            assigned -= state.unassigned
+        return {name: each for name, each in checksums_of(self.schema).items() if name not in assigned}
 
     def check_edit(self, layout: bytes, level: int) -> Callable[[bytes, str], None] | None:
         check_defaults(self.schema, self._levels, level)

@@ -30,7 +30,7 @@ HEADER_FRAME = "<header>"  # stored format
 HASHES_IN_A_STEP = 32
 
 
-class Header(msgspec.Struct):  # stored format
+class Header(msgspec.Struct, omit_defaults=True):  # stored format
     hash: int
     """The hash of the attributes, as the commands have left them."""
     layout: bytes
@@ -39,15 +39,24 @@ class Header(msgspec.Struct):  # stored format
     unassigned: list[str]
     """See ``State``."""
     misfits: list[str]
+    places: dict[str, str] = {}
+    """For ``check deploy``, the schema of the level if every node runs the commands. Release 0.1.15 leaves it out."""
 
 
-def frames_of_snapshot(schema: Schema, state: State | LegacyState, timers: Timers) -> Iterator[bytes]:
+def frames_of_snapshot(
+    schema: Schema, state: State | LegacyState, timers: Timers, places: dict[str, str]
+) -> Iterator[bytes]:
     """Return the frames of the state as it is now."""
     frames = chain(state.frames(), timers.frames())
     if not isinstance(state, State) or state.rules < Rules.EXACT:
         return frames
     header = Header(
-        state.hash & MASK, encoded_layout(schema), state.newer_names, sorted(state.unassigned), sorted(state.misfits)
+        state.hash & MASK,
+        encoded_layout(schema),
+        state.newer_names,
+        sorted(state.unassigned),
+        sorted(state.misfits),
+        places,
     )
     return chain([frame(HEADER_FRAME, msgspec.msgpack.encode(header))], frames)
 
@@ -90,7 +99,7 @@ async def load_snapshot(
             )
     if not isinstance(state, State) or state.rules < Rules.EXACT:
         return True
-    header = loader.header
+    header, state.is_converted = loader.header, loader.edit is not None
     state.misfits = {name for name, misfit in loader.loaded.items() if misfit}
     state.unassigned = state.at_first_values() - (set() if header is None else loader.loaded.keys())
     hashes = state.hashes()

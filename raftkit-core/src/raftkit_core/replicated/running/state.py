@@ -106,6 +106,8 @@ class State:
         """The attributes with a scalar initial value that no command has assigned. They follow the class."""
         self.misfits: set[str] = set()
         """The attributes that were loaded with a value that does not fit its type."""
+        self.is_converted = False
+        """Whether it was loaded from a snapshot that code with another layout has written."""
         self._has_code = schema.has_code if rules >= Rules.EXACT else schema.has_post_init
         self._schema = schema
         self._machine = machine

@@ -9,14 +9,18 @@ from collections.abc import Callable, Mapping
 from raftkit_core.errors import Diverged, LevelTooLow, Overloaded, RaftError
 from raftkit_core.runtime.views import StateView
 from raftkit_core.state_machine.effects import EffectMachine, WorkingCopy
+from raftkit_core.system.levels import ClusterLevels
 from raftkit_core.system.machine import EFFECTS_LEVEL, SYSTEM_MACHINE
 
 
 class CopyKeeper:
     """The working copy of one node. ``on_copied`` is called when :meth:`follow` will find a new one."""
 
-    def __init__(self, core: StateView, machine: EffectMachine, on_copied: Callable[[], None]) -> None:
+    def __init__(
+        self, core: StateView, machine: EffectMachine, levels: ClusterLevels, on_copied: Callable[[], None]
+    ) -> None:
         self._core, self._machine, self._system = core, machine, core.worker.system
+        self._levels = levels
         self._on_copied = on_copied
         self.copy: WorkingCopy | None = None
         self.base = 0
@@ -81,8 +85,9 @@ class CopyKeeper:
                 hint="the level rises when every member runs the newer raftkit, without hold_levels: raftkit status",
             )
         if not self._has_recorded_types():
+            why = f": {values}" if (values := self._levels.other_values()) else ""
             return Overloaded(
-                f"the leader {own} has other stored types than the cluster has recorded; nothing was written",
+                f"the leader {own} has other stored types than the cluster has recorded{why}; nothing was written",
                 hint="finish the deploy, or take it back",
             )
         return None

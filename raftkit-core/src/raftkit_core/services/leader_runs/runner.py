@@ -27,6 +27,7 @@ from raftkit_core.services.leader_runs.held_calls import HeldCall, HeldCalls
 from raftkit_core.services.leader_runs.session_forecast import SessionForecast
 from raftkit_core.services.leader_runs.slow_methods import SlowMethods
 from raftkit_core.state_machine.effects import MAX_EFFECT_BYTES, EffectMachine, WorkingCopy
+from raftkit_core.system.levels import ClusterLevels
 from raftkit_core.types.entry import EFFECTS, ENVELOPE_VERSION, EffectEnvelope, Envelope, encode_envelope
 from raftkit_core.types.log_id import LogId
 from raftkit_core.util.method_threads import MethodThread
@@ -61,13 +62,13 @@ class LeaderRuns:
     """Turns calls into entries with effects while this node leads. It is the ``WriteStage`` of the loop, so
     unlike other services it may change the engine."""
 
-    def __init__(self, core: _Core, engine: Engine, effects: EffectMachine) -> None:
+    def __init__(self, core: _Core, engine: Engine, effects: EffectMachine, levels: ClusterLevels) -> None:
         self._core, self._engine, self._now = core, engine, core.clock.monotonic
         self._machine, self._since = core.worker.machine, effects.leader_runs_from
         assert isinstance(effects, ReplicatedMachine)
         self._monitor = effects.monitor
         self._held = HeldCalls(effects.name, core.config.max_uncommitted_bytes)
-        self._keeper = CopyKeeper(core, effects, partial(core.notify, self.advance))
+        self._keeper = CopyKeeper(core, effects, levels, partial(core.notify, self.advance))
         self._forecast = SessionForecast(core.worker.system, core.sessions)
         self._slow = SlowMethods(self._now)
         self._large_bytes = effects.large_call_bytes

@@ -15,7 +15,9 @@ from contextlib import suppress
 from raftkit_core.errors import RaftError, TransferFailed
 from raftkit_core.runtime.events import EventLog
 from raftkit_core.runtime.views import WriteLimitView
+from raftkit_core.services.controls import Trigger
 from raftkit_core.services.host import ServiceHost
+from raftkit_core.services.level_raising import LevelRaising
 from raftkit_core.services.membership import MembershipChanges
 from raftkit_core.state_machine.effects import effect_machine
 from raftkit_core.system.commands import RecordTypes
@@ -40,22 +42,31 @@ class TypeRecording:
         core: WriteLimitView,
         levels: ClusterLevels,
         members: MembershipChanges,
+        raising: LevelRaising,
         events: EventLog,
     ) -> None:
         self._core, self._engine, self._system = core, core.engine, core.worker.system
         self._levels = levels
         self._members = members
+        self._raising = raising
         self._events = events
         self._failed: Counter[NodeId] = Counter()
+        self._reported: str | None = None
         if (effects := effect_machine(core.worker.machine)) is not None:
             self._effects = effects
             host.run(self._run, "stored-types")  # not only while leading: it must learn how a handover has ended
 
     async def _run(self) -> None:
         core, engine = self._core, self._engine
-        leadership, since = None, 0.0
+        leadership, since, has_rebuilt = None, 0.0, False
         while core.fatal is None:
             is_recorded = self._system.stored_types == self._effects.stored_types
+            if is_recorded and not self._effects.keeps_values:
+                await self._keep_values()
+            if is_recorded and not has_rebuilt and self._effects.has_outdated_snapshot:
+                has_rebuilt = True
+                Trigger(core).snapshot()  # or what the edit has removed would return if a later release adds its name
+            self._report_other_values()
             noop, now = engine.noop_log_id, core.clock.monotonic()
             if noop != leadership:
                 leadership, since = noop, now
@@ -63,6 +74,16 @@ class TypeRecording:
                 with suppress(RaftError):
                     await self._step(noop, has_waited=now - since > engine.config.election_timeout_max)
             await asyncio.sleep(engine.config.heartbeat_interval / (1 if is_recorded else 5))
+
+    async def _keep_values(self) -> None:
+        self._effects.keeps_values = True
+        await self._raising.record()
+
+    def _report_other_values(self) -> None:
+        found = self._levels.other_values() if self._core.leading.is_ready else None
+        if found is not None and found != self._reported:
+            self._report(logging.WARNING, f"finds that {found}")
+        self._reported = found
 
     def _may_record(self) -> bool:
         core, level = self._core, self._system.level
@@ -114,6 +135,9 @@ class TypeRecording:
             del self._failed[target]
 
     async def _record(self, noop: LogId, lacking: list[NodeId]) -> None:
+        await self._keep_values()
+        if not self._may_record():
+            return
         is_addition = bool(self._system.stored_types)
         payload = system_payload(RecordTypes(dict(self._effects.stored_types)))
         condition = WriteCondition(leader_id=noop.leader_id)
