@@ -135,6 +135,7 @@ NEED_PROCESSES = {
     "state set": ["a", "no JSON"],
     "state delete": [],
     "node run": ["-c", "absent.toml"],
+    "check deploy": ["absent:Shop"],  # it succeeds in test_cli_check_deploy.py
     "storage skip": ["1", "--id", "absent"],  # it succeeds in tests/replicated/test_replay.py
 }
 """For each subcommand that needs real processes, arguments that make it fail before it starts any."""

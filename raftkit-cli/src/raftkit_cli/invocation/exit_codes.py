@@ -26,6 +26,8 @@ STORAGE: Final = 10
 """A node's stored data is corrupt, locked, retired (barred from further use), or belongs to another node."""
 NOT_COVERED: Final = 11
 """A check found nothing wrong, but did not exercise all the situations that it requires to pass."""
+ONE_WAY: Final = 12
+"""A new release of a class rolls, but cannot be rolled back."""
 TIMEOUT: Final = 124
 INTERRUPTED: Final = 130
 TERMINATED: Final = 143
@@ -119,6 +121,8 @@ EXIT_CODES: Final[dict[str, int]] = {
     "SIM_NOT_COVERED": NOT_COVERED,
     "SIM_WORKER": UNEXPECTED,
     "NOT_LINEARIZABLE": CHECK_FAILED,
+    "DEPLOY_REFUSED": CHECK_FAILED,
+    "DEPLOY_ONE_WAY": ONE_WAY,
     "UNDECIDED": CHECK_FAILED,
     "UNKNOWN_CONTEXT": CONFIG,
     "NO_LOCAL_CLUSTER": NOT_FOUND,

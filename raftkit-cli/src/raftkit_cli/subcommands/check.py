@@ -15,6 +15,7 @@ from raftkit_cli.invocation.endpoints import Target, resolve
 from raftkit_cli.invocation.failures import CliError, Terminated
 from raftkit_cli.invocation.options import Duration, Invocation, SubcommandGroup, pass_invocation
 from raftkit_cli.remote.client import make_client, run, told_where
+from raftkit_cli.subcommands.check_deploy import deploy
 
 if TYPE_CHECKING:
     from raftkit_core.admin.client import ClusterClient, Consistency
@@ -45,12 +46,16 @@ _budget = click.option(
 
 @click.group(cls=SubcommandGroup, name="check", no_args_is_help=True)
 def check() -> None:
-    """Check a cluster for linearizability and performance.
+    """Check linearizability, performance, or a deploy.
 
     \b
     raftkit check linearizable
     raftkit check perf
+    raftkit check deploy shop:Shop
     """
+
+
+check.add_command(deploy)
 
 
 @check.command("linearizable")

@@ -1,0 +1,98 @@
+"""``raftkit check deploy``: says whether a new release of a class rolls, and whether it can be taken back."""
+
+from __future__ import annotations
+
+import tempfile
+import time
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from raftkit_cli.invocation.endpoints import resolve
+from raftkit_cli.invocation.failures import CliError
+from raftkit_cli.invocation.options import Duration, Invocation, Subcommand, pass_invocation
+from raftkit_cli.remote.client import run, with_client
+
+if TYPE_CHECKING:
+    from raftkit_core.admin.client import ClusterClient
+    from raftkit_core.offline.deploy import Forecast
+
+BETWEEN_IMPORTS_S = 1.0
+"""The least time between the two imports, so that a time in whole seconds differs too."""
+
+
+@click.command("deploy", cls=Subcommand)
+@click.argument("name", metavar="MODULE:CLASS")
+@click.option(
+    "--from",
+    "file",
+    type=click.Path(path_type=Path, dir_okay=False),
+    help="Compare with this file of raftkit snapshot save. [default: the running cluster]",
+)
+@click.option("--wait", type=Duration(), default="10m", show_default=True, help="How long it may take.")
+@pass_invocation
+def deploy(invocation: Invocation, name: str, file: Path | None, wait: float) -> None:
+    """Check whether a new release of a class rolls.
+
+    It restores a backup with the class, in this process, and changes no data. It lists the changed types, the pending
+    timers that the class cannot run, and the values that differ between two imports.
+
+    Exit 0: it rolls, and can be rolled back. Exit 12: it rolls, but the running release will not start afterwards.
+    Exit 5: it does not roll.
+
+    \b
+    raftkit check deploy shop:Shop
+    raftkit check deploy shop:Shop --from state.snapshot
+    """
+    from raftkit_cli.node.class_import import machine_of, values_in_another_process
+    from raftkit_core.offline.deploy import check_deploy
+
+    machine, imported_at = machine_of(name), time.monotonic()
+    with tempfile.TemporaryDirectory(prefix="raftkit-") as folder:
+        if file is None:
+            _download(invocation, file := Path(folder, "snapshot"), wait)
+        time.sleep(max(0.0, imported_at + BETWEEN_IMPORTS_S - time.monotonic()))
+        values = values_in_another_process(name, Path(folder, "values"), wait)
+        _report(invocation, run(check_deploy(file, machine, values)))
+
+
+def _download(invocation: Invocation, file: Path, wait_s: float) -> None:
+    from raftkit_cli.remote.backup_files import store_backup
+    from raftkit_cli.remote.backups import Backup
+    from raftkit_core.offline.store import no_progress
+
+    async def work(client: ClusterClient) -> None:
+        backup = Backup(
+            client=client,
+            endpoints=resolve(invocation).endpoints,
+            node=None,
+            is_stale=False,
+            displaces=False,
+            wait_s=wait_s,
+            timeout_s=invocation.timeout_s,
+            warn=invocation.out.warn,
+        )
+        await backup.take(lambda source: store_backup(backup, source, file, no_progress))
+
+    with_client(invocation, work, limit_s=wait_s + 3 * invocation.timeout_s)
+
+
+def _report(invocation: Invocation, found: Forecast) -> None:
+    from msgspec import to_builtins
+
+    out, data = invocation.out, to_builtins(found)
+    lines = [
+        *(found.changes or ["No stored type has changed."]),
+        *(f"Pending timers that this code cannot run: {each}" for each in found.timers),
+        *(f"The initial value or default of {each} differs between two imports." for each in found.computed),
+        *found.notes,
+    ]
+    for line in () if out.as_json else lines:
+        out.line(line)
+    if found.verdict == "refused":
+        raise CliError("DEPLOY_REFUSED", f"it does not roll: {found.reason}", hint=found.way, data=data)
+    if found.verdict == "one_way":
+        message = f"it rolls, but the running release will not start afterwards: {found.reason}"
+        raise CliError("DEPLOY_ONE_WAY", message, hint=found.way, data=data)
+    out.result("check.deploy", data, lambda: out.line("It rolls, and can be rolled back."))

@@ -1,0 +1,192 @@
+"""Predicts a rolling deploy of a replicated class: it restores a saved snapshot with the new code, as a node would."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import AsyncIterator, Iterator, Mapping
+from pathlib import Path
+from typing import Literal
+
+import msgspec
+
+from raftkit_core.errors import BadCommand, IdentityError, LevelMismatch, LevelTooLow
+from raftkit_core.offline.seed import inspect, pieces
+from raftkit_core.replicated.editing.layouts import Layout, layout_of
+from raftkit_core.replicated.editing.stored_types import readable
+from raftkit_core.replicated.encoding.readers import Reader, has_code
+from raftkit_core.replicated.encoding.snapshot_frames import read_frames
+from raftkit_core.replicated.encoding.values import ENCODING_ERRORS
+from raftkit_core.replicated.leader.machine import LeaderMachine
+from raftkit_core.replicated.running.machine import ReplicatedMachine
+from raftkit_core.replicated.running.snapshots import HEADER_FRAME, Header
+from raftkit_core.runtime.snapshots import prepare_restore
+from raftkit_core.state_machine.levels import SAME_VALUES, Levels
+from raftkit_core.state_machine.nesting import with_stack_headroom
+from raftkit_core.storage.snapshot_format import read_snapshot
+from raftkit_core.system.machine import SystemMachine
+from raftkit_core.types.snapshot import SnapshotMeta
+from raftkit_core.util.checkpoint import with_checkpoints
+
+_TYPES_FIRST = "deploy the new types with the earlier methods first, and the new methods afterwards"
+_FULL_STOP = "the data fits this code, so run raftkit cluster prepare-edit, stop all nodes, and start them with it"
+
+
+class Forecast(msgspec.Struct, kw_only=True):
+    """What a deploy would do. After one that is ``one_way``, the running release no longer starts."""
+
+    verdict: Literal["reversible", "one_way", "refused"] = "reversible"
+    reason: str | None = None
+    way: str | None = None
+    starts_after_full_stop: bool = True
+    changes: list[str] = []
+    timers: list[str] = []
+    """A sentence for each kind of pending timer that the new code cannot run."""
+    computed: list[str] = []
+    """The attributes and fields whose initial value or default differs between two imports."""
+    notes: list[str] = []
+
+
+async def check_deploy(path: Path, machine: ReplicatedMachine, other_import: Mapping[str, int]) -> Forecast:
+    """Compare the new ``machine`` with the snapshot at ``path``. ``other_import`` has its ``declared_values`` in
+    another process. Raises: IdentityError, LevelTooLow, StorageError."""
+    saved = inspect(path)
+    if saved.header.machine != machine.name:
+        raise IdentityError(
+            f"the cluster runs {saved.header.machine}, and this class is named {machine.name}",
+            hint=f'name another cluster, or keep name="{saved.header.machine}" in the class',
+        )
+    reader, system = await read_snapshot(with_checkpoints(pieces(path))), SystemMachine()
+    system.restore(reader.system)
+    check = _Check(machine, system, await _header_of(reader.machine_chunks()))
+    check.found.computed = [name for name, each in machine.declared_values().items() if other_import.get(name) != each]
+    check.compare_types()
+    await check.restore(path, saved.meta)
+    check.judge_computed_values()
+    return check.found
+
+
+async def _header_of(chunks: AsyncIterator[bytes]) -> Header:
+    found = []
+
+    def take(name: str, encoded: msgspec.Raw) -> None:
+        if name == HEADER_FRAME:
+            found.append(msgspec.msgpack.decode(encoded, type=Header))
+
+    await read_frames(chunks, take)
+    if not found:
+        raise _too_old()
+    return found[0]
+
+
+def _too_old() -> LevelTooLow:
+    hint = "finish the upgrade of raftkit first, or compare the two classes with check_upgrade"
+    return LevelTooLow("an older raftkit has written this snapshot, without the types of its class", hint=hint)
+
+
+class _Check:
+    def __init__(self, machine: ReplicatedMachine, system: SystemMachine, header: Header) -> None:
+        self._machine, self._system, self._header = machine, system, header
+        self._stored = msgspec.msgpack.decode(header.layout, type=Layout)
+        self._levels = Levels.of(machine).with_annotated_types()
+        self._level = system.level(machine.name)
+        self._is_on_leader = self._stored.leader_runs_from is not None and self._stored.leader_runs_from <= self._level
+        self.found = Forecast()
+
+    def _conclude(self, verdict: Literal["one_way", "refused"], reason: str, way: str | None) -> None:
+        self.found.verdict, self.found.reason, self.found.way = verdict, reason, way
+
+    def compare_types(self) -> None:
+        if self._levels.newest > self._level:
+            way = "to keep the way back open, start one node with hold_levels"
+            self._conclude("one_way", f"the level rises from {self._level} to {self._levels.newest}", way)
+        try:
+            if not self._is_on_leader:
+                self._compare_levels()
+            elif isinstance(self._machine, LeaderMachine):
+                self._compare_stored_types(self._machine)
+        except LevelMismatch as error:
+            self._conclude("refused", error.message, f"{_FULL_STOP}. Without a stop: {error.hint}")
+            self._system.stored_types = {}  # as prepare-edit does
+
+    def _compare_levels(self) -> None:
+        if not (places := self._header.places):
+            raise _too_old()
+        newest = int(min(self._levels.newest, self._levels.leader_runs_from - 1))
+        self.found.changes += _changes(places, self._levels.description(newest)) if newest else ()
+        self.found.notes.append("Every node runs the commands, so also compare the methods, with check_upgrade.")
+        if (difference := self._levels.difference(places, self._level)) is not None:
+            raise LevelMismatch(f"{self._machine.name}: {difference.what}", hint=difference.hint)
+
+    def _compare_stored_types(self, machine: LeaderMachine) -> None:
+        recorded, own, before = self._system.stored_types, layout_of(machine.schema), self._stored
+        if not recorded:
+            names = [name for name in before.firsts | own.firsts if before.lines.get(name) != own.lines.get(name)]
+            self.found.changes += [f"changed {name}" for name in names]
+            raise LevelMismatch("the nodes are prepared for an edit", hint="raftkit cluster prepare-edit --cancel")
+        self.found.changes += _changes(recorded, machine.stored_types)
+        for name in self._header.unassigned:
+            if own.firsts.get(name, before.firsts[name]) != before.firsts[name]:
+                self.found.changes.append(f"changed {name}: another initial value")
+        machine.check_stored_types(recorded)
+        if machine.stored_types != recorded:
+            self._conclude("one_way", "the cluster records the added types", _TYPES_FIRST)
+
+    async def restore(self, path: Path, meta: SnapshotMeta) -> None:
+        machine, reader = self._machine, await read_snapshot(with_checkpoints(pieces(path)))
+        try:
+            if (oldest := self._levels.oldest) > self._level:
+                message = f"{machine.name} is at level {self._level}, and this code needs {oldest} or higher"
+                raise LevelMismatch(message, hint="first deploy a release that knows both")
+            machine.check_edit(self._header.layout, self._level)
+            prepare_restore(machine, self._system)
+            await machine.restore(meta, reader.machine_chunks())
+            await self._read_records()
+        except LevelMismatch as error:
+            self._conclude("refused", error.message, error.hint)
+            self.found.starts_after_full_stop = False
+        if isinstance(machine, LeaderMachine) and self._is_on_leader:
+            counts = Counter(_unfit_timers(machine))
+            self.found.timers = [f"{count} for {method}(): {why}" for (method, why), count in counts.most_common(20)]
+
+    async def _read_records(self) -> None:
+        """Read the records with code as a method would. A restore does not, if the leader runs the commands."""
+        infos = {name: each.shape.info for name, each in self._machine.schema.attributes.items()}
+        readers = {name: Reader(info) for name, info in infos.items() if has_code(info)}
+
+        def take(name: str, encoded: msgspec.Raw) -> None:
+            if name in readers and name not in self._header.misfits:
+                try:
+                    with_stack_headroom(readers[name].read, encoded)
+                except ENCODING_ERRORS as error:
+                    hint = "keep the validator that has made this value"
+                    raise LevelMismatch(f"a value in {name} does not fit this code: {error}", hint=hint) from error
+
+        await read_frames(self._machine.snapshot(), take)
+
+    def judge_computed_values(self) -> None:
+        # If every node runs the commands, a record has the default of the caller that has made it.
+        in_use = self._machine.declared_values() if self._is_on_leader else self._machine.schema.attributes
+        if (names := [name for name in self.found.computed if name in in_use]) and self.found.starts_after_full_stop:
+            self._conclude("refused", f"each node would have another value for {', '.join(names)}", SAME_VALUES)
+
+
+def _unfit_timers(machine: LeaderMachine) -> Iterator[tuple[str, str]]:
+    for timer in machine.timers:
+        try:
+            machine.codec.decode_timer(timer.body)
+        except BadCommand as error:
+            yield timer.method, error.message
+
+
+def _changes(before: Mapping[str, str], now: Mapping[str, str]) -> Iterator[str]:
+    """Yield a line for each changed path, except those within one that is added or removed."""
+    within: tuple[str, ...] = ()
+    for path in sorted({*before, *now}):
+        if before.get(path) == now.get(path) or path.startswith(within):
+            continue
+        if path in before and path in now:
+            old, new = readable(before[path]), readable(now[path])
+            yield f"changed {path}: " + ("another value" if old == new else f"was {old}, is {new}")
+        else:
+            within += tuple(path + sign for sign in ":.[<=")
+            yield f"added   {path}: {readable(now[path])}" if path in now else f"removed {path}"
