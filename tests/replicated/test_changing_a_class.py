@@ -246,6 +246,7 @@ async def test_the_line_to_put_back_hides_a_secret(imported):
 
 class Tally(Replicated):
     count: int
+    price: Decimal = Decimal("2.50")  # only the detailed schema shows such a default
 
     @command
     def add(self) -> None:

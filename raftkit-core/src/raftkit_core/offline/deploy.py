@@ -111,8 +111,7 @@ class _Check:
     def _compare_levels(self) -> None:
         if not (places := self._header.places):
             raise _too_old()
-        newest = int(min(self._levels.newest, self._levels.leader_runs_from - 1))
-        self.found.changes += _changes(places, self._levels.description(newest)) if newest else ()
+        self.found.changes += _changes(places, self._levels.description(self._levels.newest_described))
         self.found.notes.append("Every node runs the commands, so also compare the methods, with check_upgrade.")
         if (difference := self._levels.difference(places, self._level)) is not None:
             raise LevelMismatch(f"{self._machine.name}: {difference.what}", hint=difference.hint)

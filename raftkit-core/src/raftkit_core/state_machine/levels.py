@@ -176,6 +176,11 @@ class Levels:
             levels.leader_runs_from = effects.leader_runs_from
         return levels
 
+    @property
+    def newest_described(self) -> int:
+        """The newest level that has a schema, or else 1. A level at which the leader runs the commands has none."""
+        return int(max(1, min(self.newest, self.leader_runs_from - 1)))
+
     def with_annotated_types(self) -> Levels:
         """Return levels whose schemas look through ``Annotated[…, Meta(description=…)]``, and describe
         each record in a union.
@@ -183,7 +188,7 @@ class Levels:
         The other schemas show such a type only as "metadata", and only the last of such records. That must stay so,
         because releases up to 0.1.14 compare those schemas with their own and would report a mismatch.
         """
-        if self._enters_metadata or not self._describe(self.newest).is_ambiguous:
+        if self._enters_metadata or not self._describe(self.newest_described).is_ambiguous:
             return self
         if self._detailed is None:
             self._detailed = copy.copy(self)
