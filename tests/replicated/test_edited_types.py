@@ -78,9 +78,7 @@ PAINTED = model(colour=(Colour, Colour.RED))
 NOTED, PLAIN = record(("a", int), ("note", str, "")), record(("a", int))
 
 
-class PAIR(NamedTuple):
-    a: int
-    b: int
+PAIR = NamedTuple("Item", [("a", int), ("b", int)])  # noqa: UP014
 
 
 TAGGED = record(("a", int), ("tags", set[str], dataclasses.field(default_factory=lambda: {*"abcdef"})))

@@ -8,7 +8,7 @@ from contextlib import suppress
 from functools import cache
 from zlib import crc32
 
-from raftkit_core.replicated.editing.layouts import Layout, layout_of, stored_default
+from raftkit_core.replicated.editing.layouts import KeptLayout, layout_of, stored_default
 from raftkit_core.replicated.editing.stored_types import stored_types_of
 from raftkit_core.replicated.encoding.annotations import class_of
 from raftkit_core.replicated.encoding.datatypes import types_in
@@ -34,7 +34,7 @@ def checksums_of(schema: Schema) -> dict[str, int]:
     return found
 
 
-def with_earlier_values(schema: Schema, earlier: Layout) -> Schema:
+def with_earlier_values(schema: Schema, earlier: KeptLayout) -> Schema:
     """Return ``schema`` with those values of an ``earlier`` run of its source on which the log depends: the recorded
     types and the hashes depend on the defaults, and effects build on the initial values that are no scalars."""
     own, kept = layout_of(schema), copy.copy(schema)

@@ -63,6 +63,11 @@ class Layout(msgspec.Struct, array_like=True, omit_defaults=True):
     firsts: dict[str, bytes]
     """The encoded initial value of each attribute."""
     leader_runs_from: int | None = None
+
+
+class KeptLayout(Layout):
+    """A layout with what the next start of the same source needs. Read as a ``Layout``, it loses these fields."""
+
     earlier_defaults: dict[str, bytes] = {}
     """See ``Schema``."""
     source: int = 0
@@ -70,13 +75,16 @@ class Layout(msgspec.Struct, array_like=True, omit_defaults=True):
 
 
 @cache
-def encoded_layout(schema: Schema) -> bytes:
-    return encode(layout_of(schema))
+def encoded_layout(schema: Schema, source: int = 0) -> bytes:
+    layout = layout_of(schema)
+    if source or schema.earlier_defaults:
+        layout = KeptLayout(**msgspec.structs.asdict(layout), earlier_defaults=schema.earlier_defaults, source=source)
+    return encode(layout)
 
 
 @cache
 def layout_of(schema: Schema) -> Layout:  # stored format
-    layout, owner = Layout({}, [], {}, schema.leader_runs_from, schema.earlier_defaults), schema.owner.__name__
+    layout, owner = Layout({}, [], {}, schema.leader_runs_from), schema.owner.__name__
     for name, attribute in schema.attributes.items():
         first = f" = {_shown(attribute.initial)}" if is_scalar(attribute.initial) else ""
         layout.lines[name] = [(owner, f"{name}: {_spelled(attribute.shape.info)}{first}")]

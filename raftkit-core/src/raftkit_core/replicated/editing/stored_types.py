@@ -66,7 +66,7 @@ class StoredTypes:
         self.paths: dict[str, str] = {}
         self._records: dict[str, str] = {}
         """The path of the record that each field belongs to."""
-        self._fields: dict[tuple[type, str], list[str]] = {}
+        self._field_paths: dict[tuple[type, str], list[str]] = {}
         """The paths of each field, by its class and its encoded name."""
         self._around: dict[int, str] = {}
         for name, attribute in schema.attributes.items():
@@ -117,7 +117,7 @@ class StoredTypes:
     def added_fields(self, recorded: Mapping[str, str]) -> dict[type, set[str]]:
         """Return the encoded names of the fields that the ``recorded`` types lack, by class."""
         found: dict[type, set[str]] = {}
-        for (kind, name), paths in self._fields.items():
+        for (kind, name), paths in self._field_paths.items():
             if recorded.keys().isdisjoint(paths):
                 found.setdefault(kind, set()).add(name)
         return found
@@ -177,7 +177,7 @@ class StoredTypes:
                 what = _VARYING
             inner = f"{place}.{field.encode_name}"
             self.paths[inner], self._records[inner] = what + f" at position {position}" * is_array(info), path
-            self._fields.setdefault((class_of(info.cls), field.encode_name), []).append(inner)
+            self._field_paths.setdefault((class_of(info.cls), field.encode_name), []).append(inner)
             self._describe(inner, field.type)
         del self._around[id(info)]
 

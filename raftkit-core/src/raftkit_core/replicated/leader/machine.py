@@ -12,7 +12,7 @@ import msgspec
 
 from raftkit_core.errors import from_info
 from raftkit_core.replicated.editing.declared_values import with_earlier_values
-from raftkit_core.replicated.editing.layouts import Layout, layout_of
+from raftkit_core.replicated.editing.layouts import KeptLayout, encoded_layout, layout_of
 from raftkit_core.replicated.editing.sources import source_hash
 from raftkit_core.replicated.editing.stored_types import stored_types_of
 from raftkit_core.replicated.encoding import stored_form
@@ -73,16 +73,15 @@ class LeaderMachine(ReplicatedMachine, EffectMachine):
 
     @property
     def layout(self) -> bytes:
-        source = self.source_hash if self.keeps_values else 0
-        return stored_form.encode(msgspec.structs.replace(layout_of(self.schema), source=source))
+        return encoded_layout(self.schema, self.source_hash if self.keeps_values else 0)
 
     def check_edit(self, layout: bytes, level: int) -> Callable[[bytes, str], None] | None:
-        earlier = msgspec.msgpack.decode(layout, type=Layout)
+        earlier = msgspec.msgpack.decode(layout, type=KeptLayout)
         if earlier.source and earlier.source == self.source_hash:
             self._keep_values(earlier)
         return super().check_edit(layout, level)
 
-    def _keep_values(self, earlier: Layout) -> None:
+    def _keep_values(self, earlier: KeptLayout) -> None:
         declared, firsts = self.stored_types, layout_of(self.schema).firsts
         self.schema, self.keeps_values = with_earlier_values(self.schema, earlier), True
         self.reset()
