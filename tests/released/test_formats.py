@@ -15,6 +15,7 @@ from write_formats import GOLDEN, RULES, apply, descriptions, formats, new_machi
 
 import raftkit_core
 from raftkit_core.replicated.encoding import datatypes
+from raftkit_core.replicated.encoding.snapshot_frames import frame
 from raftkit_core.replicated.leader import effects
 from raftkit_core.replicated.tracking.timers import Timer
 from raftkit_core.testing.conformance.machine_case import meta_at, stream
@@ -38,6 +39,13 @@ def without_added_fields(entry):
     return text(msgspec.msgpack.encode(msgspec.msgpack.decode(encoded, type=list[msgspec.Raw])[: -len(added)]))
 
 
+def without_places(chunk):
+    """Release 0.1.15 ignores this key of a snapshot's header, which only ``check deploy`` reads."""
+    name, header = msgspec.msgpack.decode(unquote_to_bytes(chunk)[4:], type=tuple[str, dict[str, msgspec.Raw]])
+    del header["places"]
+    return text(frame(name, msgspec.msgpack.encode(header)))
+
+
 def test_a_class_is_described_in_the_released_words():
     today = descriptions()
     for name, description in recorded("descriptions").items():
@@ -50,6 +58,8 @@ async def test_calls_give_the_released_entries_hashes_and_snapshot(rules):
     if rules == "on-leader":
         for step in today["log"].values():
             step["entry"] = without_added_fields(step["entry"])
+    if rules == "level-5":
+        today["snapshot"][0] = without_places(today["snapshot"][0])
     for name, step in released["log"].items():
         assert today["log"][name] == step, name
     assert today == released

@@ -76,11 +76,7 @@ Reworded, Shade = enum.Enum("Colour", "PINK BLUE"), enum.Enum("Shade", "GREEN RE
 Rights, MoreRights = enum.Flag("Rights", "READ WRITE"), enum.Flag("Rights", "LIST READ WRITE")
 PAINTED = model(colour=(Colour, Colour.RED))
 NOTED, PLAIN = record(("a", int), ("note", str, "")), record(("a", int))
-
-
 PAIR = NamedTuple("Item", [("a", int), ("b", int)])  # noqa: UP014
-
-
 TAGGED = record(("a", int), ("tags", set[str], dataclasses.field(default_factory=lambda: {*"abcdef"})))
 EITHER = model(a=(int, ...), id=(UUID | str, str(UUID(int=1))))
 LEFT, RIGHT, CHECKED = model("Left", a=(int, 0)), model("Right", a=(int, 0)), model(a=(int, pydantic.Field(gt=5)))
