@@ -11,8 +11,9 @@ import pytest
 
 from raftkit_core.errors import Compacted, PreconditionFailed, Stopped
 from raftkit_core.kv.codec import KvCodec
-from raftkit_core.kv.watch import ChangeRing, KvWatch
+from raftkit_core.kv.watch import ChangeRing, KvWatch, RangeWatch
 from raftkit_core.types.entry import BLANK, NORMAL, Entry, Envelope, encode_envelope, entries_of
+from raftkit_core.types.keys import KeyRange
 from raftkit_core.types.kv import KV_MACHINE, CompareAndSet, Delete, KvCommand, KvEvent, Put, WriteResult
 from raftkit_core.types.log_id import LogId
 from raftkit_core.types.vote import LeaderId
@@ -179,11 +180,11 @@ async def test_a_cancelled_reader_is_removed_from_the_waiters() -> None:
     ring = ChangeRing()
     readers = [asyncio.ensure_future(KvWatch(ring).take()) for _ in range(3)]
     await asyncio.sleep(0)
-    assert len(ring._waiters) == 3
+    assert ring.has_waiters
     for reader in readers:
         reader.cancel()
     await asyncio.gather(*readers, return_exceptions=True)
-    assert not ring._waiters
+    assert not ring.has_waiters
 
 
 async def test_closing_ends_every_reader_with_stopped() -> None:
@@ -208,3 +209,46 @@ async def test_the_cache_of_decoded_batches_is_bounded() -> None:
         tracemalloc.stop()
     assert count == 200
     assert kept_bytes < 50 * 10_000
+
+
+@pytest.mark.parametrize("batch", [1, 30])
+async def test_a_change_wakes_only_the_watches_of_its_key(batch: int) -> None:
+    ring, checks = ChangeRing(), []
+    concerned = ["b/1", KeyRange.of_prefix(""), KeyRange.of_prefix("b/"), KeyRange(b"a", b"c"), KeyRange(b"b/1", None)]
+    others = ["b/", "b/10", "b/2", KeyRange.of_prefix("c/"), KeyRange(b"a", b"b/1"), KeyRange(b"c", b"x")]
+    watches = [RangeWatch(ring, each, None, lambda each=each: checks.append(each)) for each in concerned + others]
+    takes = asyncio.gather(*(watch.take(timeout=5) for watch in watches))
+    await asyncio.sleep(1)
+    checks.clear()
+    feed(ring, *[Put("b/1", b"")] * batch)
+    await asyncio.sleep(1)
+    assert set(checks) == set(concerned)
+    assert [watch.position for watch in watches] == [batch] * len(watches)
+    assert list(map(len, await takes)) == [batch] * len(concerned) + [0] * len(others)
+    assert not ring.has_waiters
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+async def test_a_waiting_watch_outlasts_any_number_of_other_changes(is_cancelled: bool) -> None:
+    ring = ChangeRing(max_entries=2)
+    watch = KvWatch(ring, "a")
+    taking = asyncio.ensure_future(watch.take())
+    await asyncio.sleep(0)
+    for _ in range(9):
+        feed(ring, Put("b", b""))
+    if is_cancelled:
+        taking.cancel()
+        taking = asyncio.ensure_future(watch.take())
+    feed(ring, Put("a", b""))
+    assert keys(await taking) == ["a@10"]
+
+
+async def test_a_waiting_watch_does_not_skip_a_restore() -> None:
+    ring = ChangeRing()
+    watch = KvWatch(ring, "a")
+    taking = asyncio.ensure_future(watch.take())
+    await asyncio.sleep(0)
+    ring.continue_after(7)
+    with pytest.raises(Compacted):
+        await taking
+    assert watch.position == 0
