@@ -65,6 +65,9 @@ is one of ``ABOUT_THE_PEER``."""
 AS_LONG_AS_CLIENTS_WAIT = RAISED_AS_ITSELF
 """Kinds of calls whose timeout does not prove that the connection is dead: the client may have set a short timeout, or
 the peer may be waiting for a quorum."""
+AS_LONG_AS_BYTES_FLOW = frozenset({Kind.APPEND_ENTRIES, Kind.SNAPSHOT_OFFSET})
+"""Kinds of calls that may be large, or wait behind large ones. Their timeout begins anew with each sign of progress:
+a response to an earlier call, or the peer's report that a frame is still arriving."""
 ABOUT_THE_PEER = (Fatal, StorageError)
 """Errors of the peer's own process or disk, which must not look like errors of this node."""
 
@@ -110,6 +113,8 @@ class Connection:
         self._channel = lane
         self.link: Link | None = None
         self.heard_at = 0.0
+        self.answered_id = 0
+        """The id of the call that was answered last."""
         self.is_probed = False
         self.broken: RPCError | None = None
         loop = asyncio.get_running_loop()
@@ -124,6 +129,10 @@ class Connection:
             lane._received(self, data)
         elif self.hello is not None and not self.hello.done():
             self.hello.set_result(bytes(data))
+
+    def receiving(self) -> None:
+        """More bytes of a slow frame have arrived, so the connection is alive."""
+        self.heard_at = self.now()
 
     def received_many(self, frames: Sequence[FrameBytes]) -> None:
         """Handle frames that arrived together: the node processes the responses in them as one batch before this method
@@ -171,6 +180,8 @@ class _Call(Reply[Any]):
     size: int
     sent_at: float
     due: float
+    timeout: float
+    extended_at = 0.0
 
 
 class CallLane:
@@ -234,6 +245,7 @@ class CallLane:
         self._next_id = request_id + 1
         call.kind = kind
         call.size = size
+        call.timeout = timeout
         call.sent_at = now = self._time()
         call.due = due = now + timeout
         calls[request_id] = call
@@ -396,7 +408,7 @@ class CallLane:
             frame = decode_frame(data)
             call = self._calls.get(frame.request_id)
             if call is None:
-                return  # a late response: its call has timed out
+                return  # a report of progress, or a response whose call has timed out
             error: RaftError | None = None
             if frame.kind == _ANSWER:
                 response = decode_answer(call.kind, frame.body)
@@ -408,6 +420,7 @@ class CallLane:
             self._drop(NetworkError(f"{self.target} sent an invalid frame: {garbage}"))
             return
         del self._calls[frame.request_id]
+        connection.answered_id = frame.request_id
         self._call_bytes -= call.size
         call.seconds = connection.heard_at - call.sent_at
         if error is None:
@@ -419,14 +432,18 @@ class CallLane:
         self._drop(error)
 
     def _expired(self, request_id: int) -> None:
-        call = self._forget(request_id)
-        connection = self._connection
+        call, connection = self._calls[request_id], self._connection
+        has_heard = connection is not None and connection.heard_at > max(call.sent_at, call.extended_at)
+        if connection and has_heard and call.kind in AS_LONG_AS_BYTES_FLOW and connection.answered_id < request_id:
+            call.extended_at, call.due = connection.heard_at, connection.heard_at + call.timeout
+            return
+        self._forget(request_id)
         if connection is None:
             call.set_exception(Unreachable(f"no connection to {self.target} in time"))
             self._stop_dialling_for_nobody()
             return
         call.set_exception(RPCTimeout(f"{self.target} did not answer {call.kind.name.lower()} in time"))
-        if connection.heard_at > call.sent_at or self._connection is not connection:
+        if has_heard or self._connection is not connection:
             return
         # No response of any kind has arrived since this call: the connection may be half open.
         if call.kind in AS_LONG_AS_CLIENTS_WAIT:

@@ -124,6 +124,7 @@ class RaftNetwork(ABC):
     - **T3** A heartbeat or vote never waits behind an append or a snapshot.
     - **T4** Each call ends within ``timeout`` seconds with a response or an ``RPCError``; a late response is dropped.
       That includes connecting, and nothing blocks the event loop. An error of the peer's handler is its response.
+      The timeout of an append may begin anew whenever it, or a request before it, makes progress.
     - **T5** When a connection breaks, is reset or is closed, every call pending on it fails at once, and not with
       ``Unreachable`` if it was sent; none is sent twice.
     - **T6** A snapshot continues at the offset that the peer names, and is read only as fast as the peer takes it. Its

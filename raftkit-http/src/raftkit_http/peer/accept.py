@@ -182,6 +182,7 @@ class _Accepted:
             transport.get_protocol(),
             max_frame_bytes=CONTROL_FRAME_BYTES,  # applies until the peer has identified itself
             received=self._received,
+            receiving=self._served.receiving,
             broken=self._broken,
             lost=self._connection_lost,
         )

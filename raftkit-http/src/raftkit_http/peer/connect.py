@@ -84,6 +84,7 @@ class FrameLink(Link):
             transport.get_protocol(),
             max_frame_bytes=min(max_frame_bytes, HELLO_ANSWER_BYTES_MAX),
             received=connection.received_many,
+            receiving=connection.receiving,
             broken=self._broken,
             lost=self._lost,
         )

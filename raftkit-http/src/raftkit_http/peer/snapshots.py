@@ -141,8 +141,10 @@ class SnapshotReceiver:
         response.force_close()
         connected = True
         while not install.done():
+            before = body.position
             await asyncio.wait([install], timeout=KEEPALIVE_INTERVAL)
-            if body.is_read and connected and not install.done():
+            is_slow = 0 < body.position - before < CHUNK_BYTES  # then buffers hide the progress from the sender
+            if (body.is_read or is_slow) and connected and not install.done():
                 connected = await _write(request, response, _NIL)
         if install.cancelled():
             raise web.HTTPServiceUnavailable(text="the node is stopping\n")
@@ -173,12 +175,11 @@ class _Body:
     def __init__(self, content: aiohttp.StreamReader, size: int, offset: int) -> None:
         self._content = content
         self._size = size
-        self.offset = offset
+        self.offset = self.position = offset
         self.is_read = False
 
     async def chunks(self) -> AsyncIterator[bytes]:
         """Raises: NetworkError if the stream breaks off, stalls or is too long."""
-        position = self.offset
         loop = asyncio.get_running_loop()
         seconds_left = CHUNK_TIMEOUT  # only waiting counts, not the time in which this node stores the bytes
         while True:
@@ -193,9 +194,9 @@ class _Body:
             if not chunk:
                 self.is_read = True
                 return
-            position += len(chunk)
+            self.position += len(chunk)
             seconds_left += len(chunk) / RATE_MIN - (loop.time() - asked_at)
-            if position > self._size:
+            if self.position > self._size:
                 raise NetworkError(f"more than the {self._size} bytes of the snapshot were sent")
             yield chunk
 

@@ -29,8 +29,8 @@ that a proxy such as nginx drops the offer. haproxy passes it on, and then tunne
 LENGTH_BYTES = 4
 _length = Struct(">I").unpack_from
 FRAME_DEADLINE = 120.0
-"""Seconds allowed from the first byte of a frame to the last, after which the connection is closed. This is longer than
-any request waits for its response."""
+"""Seconds allowed from the first byte of a frame to the last, after which the connection is closed."""
+PROGRESS_SECONDS = 0.25
 READ_BYTES_MIN = 16 * 1024
 READ_BYTES_MAX = 256 * 1024
 """The read buffer doubles whenever a read fills it, up to this size. It grows further only for a larger frame, and only
@@ -44,11 +44,12 @@ class FrameProtocol(asyncio.BufferedProtocol):
     """Sends and receives frames on an upgraded connection. It takes the transport over from the protocol ``former``,
     which is still notified when the connection ends.
 
-    It has three callbacks:
+    It has four callbacks:
 
     - ``received`` gets the frames that arrived together. They are views of the read buffer, valid until it returns.
     - ``broken`` must end the connection. It is called if ``received`` raises FrameError, or if a frame is larger than
       ``max_frame_bytes``.
+    - ``receiving`` is called every ``PROGRESS_SECONDS`` while the bytes of one frame keep arriving.
     - ``lost`` is called once, when the connection has ended.
     """
 
@@ -62,6 +63,7 @@ class FrameProtocol(asyncio.BufferedProtocol):
         broken: Callable[[FrameError], None],
         lost: Callable[[Exception | None], None],
         frame_seconds: float | None = None,
+        receiving: Callable[[], None] | None = None,
     ) -> None:
         self._frame_seconds = frame_seconds or FRAME_DEADLINE
         self.transport = transport
@@ -70,6 +72,8 @@ class FrameProtocol(asyncio.BufferedProtocol):
         self.max_frame_bytes = max_frame_bytes
         """The limit for received frames. May be changed between two frames."""
         self._received = received
+        self._receiving = receiving
+        self._progress_at = 0.0
         self._broken = broken
         self._lost = lost
         self._store = memoryview(bytearray(READ_BYTES_MIN))
@@ -170,11 +174,13 @@ class FrameProtocol(asyncio.BufferedProtocol):
                 if size == nbytes - LENGTH_BYTES and size <= self.max_frame_bytes:
                     self._received([store[LENGTH_BYTES:nbytes]])  # the common case: exactly one frame
                     return
-            self._end = end
+            was_empty, self._end = self._start == self._end, end
             frames = self._whole_frames()
             self._frames_begun += len(frames)
             if self._start != end and self._partial is None:
                 self._watch_partial()
+            if self._start != end:
+                self._report_progress(is_new_frame=was_empty or bool(frames))
             if frames:
                 self._deliver(frames)
         except FrameError as error:
@@ -182,6 +188,13 @@ class FrameProtocol(asyncio.BufferedProtocol):
             self._broken(error)
             return
         self._prepare_buffer(filled)
+
+    def _report_progress(self, *, is_new_frame: bool) -> None:
+        now = asyncio.get_running_loop().time()
+        if is_new_frame or now >= self._progress_at:
+            self._progress_at = now + PROGRESS_SECONDS
+            if not is_new_frame and self._receiving is not None:
+                self._receiving()
 
     def _whole_frames(self) -> list[memoryview]:
         """Take the complete frames from the buffer. Raises: FrameError."""
@@ -252,6 +265,7 @@ class FrameProtocol(asyncio.BufferedProtocol):
         self._lost(exc)
         # The callbacks refer to this object. Break the cycle, so that the connection's buffers are freed at once.
         self._received = self._broken = self._lost = _ignore
+        self._receiving = None
 
     def _wake_writer(self) -> None:
         waiter, self._writable = self._writable, None

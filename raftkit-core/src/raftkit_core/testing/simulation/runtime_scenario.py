@@ -161,6 +161,8 @@ def _plan(draw: Random, seed: int, profile: str, kind: str, seconds: float) -> R
     spares = draw.randint(0, 2) if kind in ("swarm", "members", "upgrades") else 0
     ids = [f"n{number}" for number in range(1, voters + spares + 1)]
     actions, weather, disks = plan_faults(draw, kind, ids, seconds)
+    if kind == "network" and Random(f"narrow {seed}").random() < 0.25:
+        weather = msgspec.structs.replace(weather, bandwidth=4000)
     if profile == "bursts":
         weather = msgspec.structs.replace(weather, bursts=draw.choice((0.2, 0.6, 0.9)))
     if kind == "staged":

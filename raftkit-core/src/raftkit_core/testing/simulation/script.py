@@ -128,7 +128,8 @@ class RuntimeAction(msgspec.Struct, frozen=True, omit_defaults=True):
 class Weather(msgspec.Struct, frozen=True, omit_defaults=True):
     """Background conditions of the network between simulated whole nodes, apart from injected faults.
 
-    ``latency`` is a range in seconds. The other values are probabilities per message.
+    ``latency`` is a range in seconds, and ``bandwidth`` is in bytes a second (0: unlimited). The other values are
+    probabilities per message.
     """
 
     latency: tuple[float, float] = (0.0005, 0.003)
@@ -140,6 +141,7 @@ class Weather(msgspec.Struct, frozen=True, omit_defaults=True):
     corrupt: float = 0.0
     resets: float = 0.0
     bursts: float = 0.0
+    bandwidth: float = 0.0
 
 
 class Disks(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -37,6 +37,7 @@ from raftkit_core.types.messages import InstallSnapshotRequest, InstallSnapshotR
 from raftkit_core.types.snapshot import SnapshotSource
 
 BURST_SECONDS = 0.002
+PROGRESS_SECONDS = 0.25
 NEVER_TWICE = frozenset({Kind.HELLO})
 """The kinds of frames that are never duplicated: only the handshake, because a connection has exactly one.
 
@@ -68,6 +69,8 @@ class Weather:
         """Share of frames that break their connection."""
         self.bursts = 0.0
         """Share of frames that are delayed and delivered together with the next ones."""
+        self.bandwidth = 0.0
+        """Bytes a second in each direction of each connection; 0 is unlimited."""
 
     def calm(self) -> None:
         self.__init__()  # type: ignore[misc]
@@ -128,14 +131,22 @@ class _Direction:
     """One direction of a connection."""
 
     def __init__(
-        self, hub: SimHub, src: NodeId, dst: NodeId, deliver: Callable[[list[bytes]], None], *, answer: bool
+        self,
+        hub: SimHub,
+        src: NodeId,
+        dst: NodeId,
+        deliver: Callable[[list[bytes]], None],
+        receiving: Callable[[], None],
+        *,
+        answer: bool,
     ) -> None:
         self._hub = hub
         self._src = src
         self._dst = dst
         self._deliver = deliver
         self._answer = answer
-        self._last = 0.0
+        self._receiving = receiving
+        self._last = self._free_at = 0.0
         self._together: list[bytes] = []
         """Frames that have arrived but are held back briefly, so that they are delivered in one burst."""
         self.closed = False
@@ -149,13 +160,28 @@ class _Direction:
             held.append(lambda: self._arrive_at(loop.time() + 0.001, frame))
             return
         for delay in hub.delays(self._src, self._dst, answer=self._answer, twice=twice):
-            due = loop.time() + delay
+            due = self._transmit(len(frame), loop) + delay
             if not hub.weather.reorder or hub.random.random() >= hub.weather.reorder:
                 due = max(due, self._last + 1e-7)  # frames keep their order, as in a TCP stream
                 self._last = due
             elif due < self._last:
                 hub.trace.seen("net.reorder")
             self._arrive_at(due, frame)
+
+    def _transmit(self, size: int, loop: asyncio.AbstractEventLoop) -> float:
+        """Return when the last of ``size`` bytes leaves. Until then, the receiver sees bytes arrive."""
+        hub = self._hub
+        if not hub.weather.bandwidth:
+            return loop.time()
+        moment = max(loop.time(), self._free_at)
+        self._free_at = moment + size / hub.weather.bandwidth
+        while (moment := moment + PROGRESS_SECONDS) < self._free_at:
+            loop.call_at(moment, self._part_arrives, context=hub.contexts(self._dst))
+        return self._free_at
+
+    def _part_arrives(self) -> None:
+        if not self.closed and self._hub.fault(self._src, self._dst) is None:
+            self._receiving()
 
     def _arrive_at(self, due: float, frame: bytes) -> None:
         asyncio.get_running_loop().call_at(due, self._arrive, frame, context=self._hub.contexts(self._dst))
@@ -200,8 +226,8 @@ class SimLink(_MemoryLink):
         self._client = client
         self._lane = lane
         self._asked: dict[int, tuple[Kind, Any]] = {}
-        self._up = _Direction(hub, self._src, self._dst, self._request_arrived, answer=False)
-        self._down = _Direction(hub, self._dst, self._src, self._response_arrived, answer=True)
+        self._up = _Direction(hub, self._src, self._dst, self._request_arrived, self.served.receiving, answer=False)
+        self._down = _Direction(hub, self._dst, self._src, self._response_arrived, connection.receiving, answer=True)
 
     def send(self, frame: bytes, request_id: int) -> None:
         if self._aborted or self._client.dead:
@@ -257,7 +283,8 @@ class SimLink(_MemoryLink):
         if self._aborted or self._server.dead:
             return
         header = decode_frame(frame)
-        asked = self._asked.get(header.request_id)
+        # After the handshake, the id 0 is that of a report of progress.
+        asked = self._asked.get(header.request_id) if header.request_id else self._asked.pop(0, None)
         if asked is not None:
             kind, request = asked
             if header.kind == Kind.ANSWER:
@@ -342,7 +369,7 @@ class SimNetwork(MemoryNetwork):
 
 
 class _Damaging(SnapshotSource):
-    """The bytes of a snapshot, some of them damaged on the way."""
+    """The bytes of a snapshot, delayed and sometimes damaged on the way."""
 
     def __init__(self, source: SnapshotSource, hub: SimHub) -> None:
         self.meta = source.meta
@@ -350,7 +377,10 @@ class _Damaging(SnapshotSource):
         self._hub = hub
 
     async def open(self, offset: int = 0, chunk_bytes: int = 1024 * 1024) -> Any:
+        chunk_bytes = min(chunk_bytes, int(self._hub.weather.bandwidth) or chunk_bytes)  # progress in each second
         async for chunk in self._source.open(offset, chunk_bytes):
+            if bandwidth := self._hub.weather.bandwidth:
+                await asyncio.sleep(len(chunk) / bandwidth)
             corrupt = self._hub.weather.corrupt
             if corrupt and self._hub.random.random() < corrupt:
                 self._hub.trace.seen("net.snapshot_corrupt")
