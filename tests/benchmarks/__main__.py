@@ -28,9 +28,11 @@ from .cases import (
     large_state,
     lock_queue,
     many_keys,
+    narrow_link,
     operating,
     previous_release,
     records,
+    watches_and_ranges,
 )
 from .measure import FULL, ON_SQLITE, SMOKE, SQLITE, Pace, Row, tell
 
@@ -42,6 +44,9 @@ CASES: dict[str, Callable[[Pace], Awaitable[list[Row]]]] = {
     "writes": beside_etcd.writes,
     "reads": beside_etcd.reads,
     "locks": beside_etcd.locks,
+    "watchers": watches_and_ranges.watchers,
+    "ranges": watches_and_ranges.ranges,
+    "narrow-link": narrow_link.narrow_link,
     "classes": classes.beside_pysyncobj,
     "previous-release": previous_release.against_previous_release,
     "containers": containers.containers,

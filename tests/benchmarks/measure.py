@@ -122,10 +122,13 @@ class Meter:
 
 
 async def closed_loop(
-    callers: Sequence[Callable[[], Awaitable[object]]], seconds: float, servers: Sequence[int]
+    callers: Sequence[Callable[[], Awaitable[object]]],
+    seconds: float,
+    servers: Sequence[int],
+    warm_up_calls: int = WARM_UP_CALLS,
 ) -> Sample:
     """Each caller repeats its operation, one at a time. The first calls open connections, and do not count."""
-    for _ in range(WARM_UP_CALLS):
+    for _ in range(warm_up_calls):
         await asyncio.gather(*(operation() for operation in callers))
     latencies: list[float] = []
     meter = Meter(servers)

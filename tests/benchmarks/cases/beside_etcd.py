@@ -55,7 +55,7 @@ async def with_clients(servers: Servers, load: Load, operation: Operation, secon
         return await closed_loop(_callers(clients, load, operation), seconds, servers.pids)
 
 
-async def _with_aetcd(etcd: Etcd, load: Load, operation: Operation, seconds: float) -> Sample:
+async def with_aetcd(etcd: Etcd, load: Load, operation: Operation, seconds: float) -> Sample:
     async with etcd.python_clients(load.etcd_clients) as clients:
         return await closed_loop(_callers(clients, load, operation), seconds, etcd.pids)
 
@@ -76,7 +76,7 @@ async def writes(pace: Pace) -> list[Row]:
         for load in LOADS:
             contenders: dict[str, Run] = {
                 **_on_each(clusters, RAFTKIT, with_clients, load, lambda client: client.kv_put("k", VALUE)),
-                PYTHON: partial(_with_aetcd, etcd, load, lambda client: client.put(b"k", VALUE)),
+                PYTHON: partial(with_aetcd, etcd, load, lambda client: client.put(b"k", VALUE)),
                 NATIVE: partial(_natively, etcd, load, "Put", PutRequest(key=b"k", value=VALUE)),
             }
             if load is ALONE:
@@ -120,7 +120,7 @@ async def reads(pace: Pace) -> list[Row]:
         for load in LOADS:
             contenders = {
                 **_on_each(clusters, RAFTKIT, with_clients, load, lambda client: client.kv_get("k")),
-                PYTHON: partial(_with_aetcd, etcd, load, lambda client: client.get(b"k")),
+                PYTHON: partial(with_aetcd, etcd, load, lambda client: client.get(b"k")),
                 NATIVE: partial(_natively, etcd, load, "Range", RangeRequest(key=b"k")),
             }
             rows += await with_checkpoints(f"linearizable reads: {load.name}", contenders, pace)
@@ -154,7 +154,7 @@ async def locks(pace: Pace) -> list[Row]:
 
         contenders = {
             **_on_each(clusters, RAFTKIT, with_clients, ALONE, ours),
-            PYTHON: partial(_with_aetcd, etcd, ALONE, from_python),
+            PYTHON: partial(with_aetcd, etcd, ALONE, from_python),
             NATIVE: partial(etcd.call_natively, "Txn", toggle, 1, 1, calls=2),
         }
         return await with_checkpoints("locks acquired and released: one at a time", contenders, pace)
