@@ -156,7 +156,7 @@ class SqliteKvStateMachine(KvMachineBase):
         view = self.snapshot()
         try:
             # A batch or a restore may have been committed a moment ago, so only the view knows what it shows.
-            position = await view.read(store.read_position)
+            position = view.read_now(store.read_position)
             view.generation, view.index = position.generation, max(index_of(position.applied), 0)
             view.counts = store.counts.get(position.generation)
             return await answer(view, query, view.index)

@@ -28,7 +28,7 @@ from raftkit_sqlite.kv_session import table_of
 from raftkit_sqlite.translate import translate
 
 _BUSY_S = 0.1
-_IDLE_CONNECTIONS = 2
+_IDLE_CONNECTIONS = 8
 _COUNT_ROWS = 20_000
 
 Result = TypeVar("Result")
@@ -43,7 +43,7 @@ class Readers:
         self._idle: list[sqlite3.Connection] = []
         self._all: set[sqlite3.Connection] = set()
         self._thread = LastingExecutor(max_workers=1, thread_name_prefix="raftkit-sqlite-view")
-        self.is_closed = False
+        self.is_closing = self.is_closed = False
 
     def take(self) -> sqlite3.Connection:
         """Return a connection without a transaction. Raises: sqlite3.Error, StorageError once closed."""
@@ -93,6 +93,7 @@ class Readers:
         """Close all connections, including those of open views, after the current work."""
         if self.is_closed:
             return
+        self.is_closing = True
         try:
             await self.run(self._close_all)
         finally:
@@ -119,6 +120,10 @@ class View(KvTable, AsyncIterator[bytes]):
         self.counts: RangeCounts | None = None
         self.index = 0
         """The applied index that the view shows. It must be set if ``counts`` is."""
+        self._unfinished = 0
+        """Pieces of work that the thread may still be doing. One that was cancelled stays counted."""
+        self._empty: Span | None = None
+        """The span behind the last page, if that has no more rows. Ranges ask for it to find their end."""
         self._chunks: Generator[bytes, None, None] = _nothing()
         self._connection: sqlite3.Connection | None = None
         try:
@@ -132,7 +137,7 @@ class View(KvTable, AsyncIterator[bytes]):
         self._chunks = _chunks_of(Rows(self._connection, readers.path, table_of(generation)))
 
     async def __anext__(self) -> bytes:
-        chunk = await self._readers.run(self._next)
+        chunk = await self._run(self._next)
         if chunk is None:
             raise StopAsyncIteration
         return chunk
@@ -141,7 +146,12 @@ class View(KvTable, AsyncIterator[bytes]):
         return await self._read_rows(lambda rows: rows.cells(keys))
 
     async def page(self, span: Span, limit: int, max_bytes: int) -> Page:
-        return await self._read_rows(lambda rows: rows.page(span, limit, max_bytes))
+        if span == self._empty:
+            return Page([], None)
+        rows, rest = page = await self._read_rows(lambda rows: rows.page(span, limit, max_bytes))
+        if rows and rest is None:
+            self._empty = rows[-1][0] + b"\0", span[1]
+        return page
 
     async def count_rows(self, span: Span) -> int:
         if self.counts is None:
@@ -170,10 +180,22 @@ class View(KvTable, AsyncIterator[bytes]):
 
     async def read(self, work: Callable[[sqlite3.Connection], Result]) -> Result:
         """Run ``work`` in the view's transaction, in the readers' thread. Raises: StorageError or a subclass."""
-        return await self._readers.run(lambda: self._guarded(lambda: work(self._open_connection())))
+        return await self._run(lambda: self.read_now(work))
+
+    def read_now(self, work: Callable[[sqlite3.Connection], Result]) -> Result:
+        """:meth:`read` in the caller's thread, for a single row while no other read is in progress."""
+        return self._guarded(lambda: work(self._open_connection()))
+
+    async def _run(self, work: Callable[[], Result]) -> Result:
+        self._unfinished += 1
+        result = await self._readers.run(work)
+        self._unfinished -= 1
+        return result
 
     async def aclose(self) -> None:
-        if self._connection is not None and not self._readers.is_closed:
+        if not self._unfinished and not self._readers.is_closing:
+            self._release()
+        elif self._connection is not None and not self._readers.is_closed:
             await self._readers.run(self._release)
 
     def __del__(self) -> None:

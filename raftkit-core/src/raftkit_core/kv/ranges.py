@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from bisect import bisect_left
 from collections.abc import Sequence
+from itertools import accumulate
 from operator import attrgetter
 
 from msgspec.structs import replace
@@ -107,12 +108,10 @@ class Selection:
         query = self._query
         count = len(records) if query.limit is None else min(len(records), query.limit - len(self._records))
         if query.max_bytes is not None:
-            for position in range(count):
-                if self._size_bytes >= query.max_bytes:
-                    count = position
-                    break
-                record = records[position]
-                self._size_bytes += size_of(record) - (len(record.value) if query.keys_only else 0)
+            sizes = [len(each.key.encode()) + (0 if query.keys_only else len(each.value)) for each in records[:count]]
+            totals = list(accumulate(sizes, initial=self._size_bytes))
+            count = bisect_left(totals, query.max_bytes, hi=count)
+            self._size_bytes = totals[count]
         self._records += records[:count]
         self._more |= count < len(records)
 

@@ -97,7 +97,7 @@ from raftkit_http.client.long_queries import PatientQuery
 from raftkit_http.client.retry import Attempt, checked_timeout, hedged, send_change, share_of, unreachable
 from raftkit_http.client.watch import Follower
 from raftkit_http.protocol.autopilot_schema import DiscoveredAnswer
-from raftkit_http.protocol.record_schema import LeasesAnswer, RangeAnswer, range_body
+from raftkit_http.protocol.record_schema import PACKED_HEADER, LeasesAnswer, RangeAnswer, range_body
 from raftkit_http.protocol.results import HasResult, exact_result, json_result
 from raftkit_http.protocol.schema import (
     MAX_LIST_KEYS,
@@ -508,8 +508,9 @@ class HttpClusterClient(WriteCalls, ReadCalls, KeyCalls, DataCalls, ClusterClien
         body = {**range_body(checked_range(query, revision)), "consistency": consistency}
         if revision is not None:  # an older node refuses this field
             body["revision"] = revision
+        outgoing = msgspec.structs.replace(json_post("/v1/range", body), headers={PACKED_HEADER: "1"})
         with _older_node_errors("read ranges" if revision is None else "read at a revision"):
-            return (await self._call(json_post("/v1/range", body), RangeAnswer, timeout=timeout)).to_result()
+            return (await self._call(outgoing, RangeAnswer, timeout=timeout)).to_result()
 
     async def lease_keep_alive(self, lease: int | Lease, *, timeout: float | None = None) -> LeaseStatus:
         outgoing = json_post("/v1/leases/keep-alive", {"id": checked_lease(lease)})

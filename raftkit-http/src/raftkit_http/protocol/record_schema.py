@@ -7,7 +7,7 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
-from raftkit_core.errors import BadRequest
+from raftkit_core.errors import BadRequest, NetworkError
 from raftkit_core.types.keys import (
     MAX_IF_ITEMS,
     Compare,
@@ -211,16 +211,27 @@ class RecordBody(msgspec.Struct, frozen=True, kw_only=True):
         return KeyRecord(self.key, value, self.revision, self.create_revision, self.version, self.lease)
 
 
+PACKED_HEADER = "Raftkit-Packed-Records"
+_unpack_records = msgspec.msgpack.Decoder(tuple[KeyRecord, ...]).decode
+
+
 class RangeAnswer(msgspec.Struct, frozen=True, kw_only=True):
     """Records as they were at ``revision``. ``count`` is the number of selected keys, before filters and limits.
-    ``more`` says that a limit left records out."""
+    ``more`` says that a limit left records out. If the request has the header ``Raftkit-Packed-Records``, a small
+    range has its records as MessagePack in ``records_b64`` instead."""
 
     revision: int
     count: int
     more: bool
     records: list[RecordBody]
+    records_b64: bytes | UnsetType = UNSET
 
     def to_result(self) -> RangeResult:
+        if isinstance(self.records_b64, bytes):
+            try:
+                return RangeResult(self.revision, _unpack_records(self.records_b64), self.count, self.more)
+            except (msgspec.DecodeError, ValueError) as error:
+                raise NetworkError(f"the node has sent invalid records: {error}") from error
         return RangeResult(self.revision, tuple(each.to_record() for each in self.records), self.count, self.more)
 
 

@@ -6,6 +6,7 @@ from functools import partial
 from typing import Any
 
 from aiohttp import web
+from msgspec import msgpack
 from msgspec.structs import replace
 
 from raftkit_core.config import ReadPolicy
@@ -27,12 +28,13 @@ from raftkit_core.types.keys import (
     RecordCommand,
     Revoke,
 )
-from raftkit_http.api.deferred import deferred, deferred_list
+from raftkit_http.api.deferred import ITEM_BYTES, PIECE_BYTES, deferred, deferred_list
 from raftkit_http.api.envelope import success
 from raftkit_http.api.middleware import Call
 from raftkit_http.api.result_size import most_result_bytes
 from raftkit_http.protocol.printable import quoted
 from raftkit_http.protocol.record_schema import (
+    PACKED_HEADER,
     DeleteAnswer,
     DeleteRangeRequest,
     GrantRequest,
@@ -101,6 +103,10 @@ async def post_range(call: Call) -> web.Response:
             hint="give a limit, and continue after the last key while `more` is true",
         )
     call.require_response_budget()  # again, because many reads may have ended at the same moment
+    size = sum([ITEM_BYTES + len(each.key) + len(each.value) for each in result.records])
+    if PACKED_HEADER in call.request.headers and size <= PIECE_BYTES:  # neither side converts each record then
+        empty = _range_answer(query, replace(result, records=()))
+        return success(call.request, "range", replace(empty, records_b64=msgpack.encode(result.records)))
     return success(call.request, "range", _range_answer(query, result))
 
 
