@@ -7,10 +7,11 @@ import asyncio
 import pytest
 
 from raftkit_core.config import Config, SnapshotPolicy
-from raftkit_core.errors import Compacted, RaftError, Stopped
+from raftkit_core.errors import Compacted, Diverged, RaftError, Stopped
 from raftkit_core.node.raft import Raft
+from raftkit_core.services import query_watch
 from raftkit_core.testing.cluster import MemoryCluster, memory_cluster
-from raftkit_core.types.kv import Delete, KvEvent, Put
+from raftkit_core.types.kv import Delete, Get, KvEvent, Put
 
 pytestmark = pytest.mark.virtual_time
 
@@ -122,3 +123,29 @@ async def take(raft: Raft, count: int, from_revision: int):  # type: ignore[no-u
     watch = raft.watch("", from_revision)
     for _ in range(count):
         yield await anext(watch)
+
+
+async def test_a_watch_of_quiet_keys_ends_when_its_node_stops_serving_its_state() -> None:
+    async with memory_cluster(1) as cluster:
+        raft = await cluster.leader()
+        watching = asyncio.ensure_future(collect(raft, [], "quiet/"))
+        await asyncio.sleep(0.01)
+        raft._core.set_isolated("its state differs")
+        assert isinstance(await asyncio.wait_for(watching, 0.01), Diverged)
+
+
+async def test_watched_queries_of_a_plain_machine_share_a_rate(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(query_watch, "RUNS_PER_SECOND", 20)
+    runs = []
+    async with memory_cluster(1) as cluster:
+        raft = await cluster.leader()
+        watches = [raft.watch_query(lambda machine: runs.append(1) or machine.query(Get("end"))) for _ in range(10)]
+        await asyncio.gather(*map(anext, watches))
+        ends = asyncio.gather(*map(anext, watches))
+        runs.clear()
+        for _ in range(20):
+            await write(cluster, 1)
+            await asyncio.sleep(0.05)
+        assert len(runs) <= 21
+        await raft.kv_put("end", b"1")
+        assert [each.value for each in await asyncio.wait_for(ends, 0.6)] == [b"1"] * 10

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any
+from weakref import WeakKeyDictionary
 
 from raftkit_core.config import ReadPolicy
 from raftkit_core.errors import Overloaded
@@ -17,6 +18,10 @@ CHECK_SECONDS = 1.0
 """An idle watch checks this often that its node still hears a leader."""
 RUN_SECONDS = 300.0
 """The timeout for one run of a watched query of a class."""
+RUNS_PER_SECOND = 1000
+"""How many queries a node runs for all watches that are not checked together. Any entry may change their results."""
+
+_next_turn: WeakKeyDictionary[StateMachineWorker, float] = WeakKeyDictionary()
 
 
 class QueryWatch:
@@ -105,6 +110,9 @@ class QueryWatch:
             seconds = loop.time() - began if watched.is_long and self._policy is ReadPolicy.STALE else 0
             self._policy, watched.next_index, watched.prepared = ReadPolicy.STALE, applied + 1, None
             self._pause_until = loop.time() + max(PAUSE_SECONDS, PAUSE_PER_SECOND * seconds)
+            if self._queries is None:
+                turn = max(_next_turn.get(self._worker, 0.0), loop.time()) + 1 / RUNS_PER_SECOND
+                _next_turn[self._worker], self._pause_until = turn, max(self._pause_until, turn)
             encoded = comparable(result)
             if encoded != watched.last:
                 watched.last = encoded
