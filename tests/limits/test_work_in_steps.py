@@ -88,12 +88,13 @@ async def test_no_reader_sees_a_commit_that_is_not_finished(spoil, waits):
 
 
 @both_forms(Shelf)
-async def test_only_large_arguments_are_validated_in_a_thread(kind):
+@pytest.mark.parametrize("consistency", ["linearizable", "stale"])
+async def test_only_large_arguments_are_validated_in_a_thread(kind, consistency):
     async with served(kind) as (raft, _, _):
         for count in (3, COUNT):
             rows = [Traced(id=number) for number in range(count)]
             threads.clear()
-            assert await kind(raft).count(rows) == count
+            assert await kind(raft, consistency=consistency).count(rows) == count
             assert (threading.current_thread() in threads) == (count == 3)
 
 

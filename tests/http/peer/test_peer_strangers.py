@@ -259,8 +259,9 @@ async def test_unread_bytes_count_as_pending(monkeypatch: pytest.MonkeyPatch) ->
         p.stop_reading()  # the peer reads nothing from now on
         big = append(0, bytes(15 * MIB))
         calling = p.net.append_entries(big, 0.05)
-        # Pretend that the peer responds now and then, so that the connection is not dropped as silent.
+        # Pretend that the peer responds to later calls, so that the connection is not dropped as silent.
         p.data._connection.heard_at = asyncio.get_running_loop().time() + 60  # type: ignore[union-attr]
+        p.data._connection.answered_id = 1000  # type: ignore[union-attr]
         with pytest.raises(RPCTimeout):
             await calling
         with pytest.raises(PeerBusy):
