@@ -20,7 +20,15 @@ from raftkit_core.types.log_id import index_of
 from raftkit_core.util import collector
 from raftkit_http import Client
 
-CONFIG = Config(freeze_gc=True, max_in_snapshot_log_to_keep=0, purge_batch_size=1)
+CONFIG = Config(
+    freeze_gc=True,
+    max_in_snapshot_log_to_keep=0,
+    purge_batch_size=1,
+    heartbeat_interval_ms=20,
+    leader_lease_ms=50,
+    election_timeout_min_ms=60,
+    election_timeout_max_ms=120,
+)
 
 
 @dataclass
@@ -79,6 +87,8 @@ async def restores(raft, url, folder):
             await until(raft, "purged", last)
             hub.heal()
             await until(learner, "snapshot", last)
+            await Shop(raft).touch()
+            await until(learner, "last_applied", last + 1)  # so the leader has the response to its snapshot
             yield
 
 
@@ -89,7 +99,8 @@ async def until(raft, metric, index):
 async def groups(raft, url, folder):
     while True:
         with tempfile.TemporaryDirectory() as fresh:
-            async with opened("n1", url, fresh, group="other", initial_cluster={"n1": Node(url)}) as group:
+            async with opened("n1", url, fresh, group="other") as group:
+                await group.initialize({"n1": Node(url)})
                 await fill(group)
                 gc.collect()
         del group
@@ -101,7 +112,8 @@ async def soak(kind, rounds, folder):
     services.SWEEP_SECONDS = 0.02 if kind is connections else 3600
     url = "memory:soak/n1" if kind is restores else f"http://127.0.0.1:{free_ports(1)[0]}"
     blocks = []
-    async with opened("n1", url, folder / "n1", initial_cluster={"n1": Node(url)}) as raft:
+    async with opened("n1", url, folder / "n1") as raft:
+        await raft.initialize({"n1": Node(url)})
         steps = kind(raft, url, folder)
         for _ in range(rounds):
             await anext(steps)
