@@ -166,3 +166,13 @@ async def test_a_nested_transaction_in_json_is_applied_once_in_a_session(tmp_pat
                     {"key": "a", "revision": revision, "create_revision": revision, "version": 1, "lease": 0}
                 ]
                 assert (nested["if"]["succeeded"], nested["if"]["results"][0]["delete"]["deleted"]) == (True, 1)
+
+
+async def test_only_a_small_range_is_packed_and_only_on_request(tmp_path: Path) -> None:
+    asking = {"Raftkit-Packed-Records": "1"}
+    async with cluster(tmp_path, machine="kv") as nodes, aiohttp.ClientSession(nodes.urls["n1"]) as http:
+        for size, headers, is_packed in [(1, asking, True), (1, {}, False), (100_000, asking, False)]:
+            await nodes.rafts["n1"].kv_put("k", bytes(size), timeout=30)
+            async with http.post("/v1/range", json={"key": "k"}, headers=headers) as response:
+                data = (await response.json())["data"]
+            assert ("records_b64" in data, len(data["records"])) == (is_packed, 0 if is_packed else 1)
