@@ -245,3 +245,11 @@ async def test_a_wrong_correction_changes_nothing():
                 await correct(raft, path.split(), text)
         await Office(raft).add("bolt")
         assert [each.changes for each in await since(raft, cursor)] == [[Change("set", ("stock", "bolt"), 1)]]
+
+
+async def test_a_cursor_may_lie_inside_a_batch():
+    async with running(3, Office) as (_, raft):
+        await asyncio.gather(*(Office(raft).add("x" * length) for length in range(20)))
+        events = await since(raft, None)
+        assert [len(each.changes[0].path[1]) for each in events] == list(range(20))
+        assert await since(raft, events[10].cursor) == events[11:]

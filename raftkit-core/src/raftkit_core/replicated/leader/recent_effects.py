@@ -7,8 +7,10 @@ from collections import deque
 from collections.abc import Iterator
 from operator import itemgetter
 
-EFFECT_OVERHEAD_BYTES, BATCH_OVERHEAD_BYTES = 90, 200
-"""The memory that Python needs besides the effects' bytes."""
+from msgspec.msgpack import decode, encode
+
+OVERHEAD_BYTES = 180
+"""The memory that Python needs for a batch besides its bytes."""
 
 
 class RecentEffects:
@@ -21,19 +23,22 @@ class RecentEffects:
     def reset(self, floor: int) -> None:
         self.floor = floor
         self._size_bytes = 0
-        self._batches: deque[tuple[int, int, tuple[int, ...], tuple[bytes, ...]]] = deque()
-        """The last index, the size, the indexes and the effects of each batch. The collector ignores such tuples."""
+        self._batches: deque[tuple[int, bytes, bytes]] = deque()
+        """Of each batch: the last index, an encoded table of indexes and lengths, and the joined effects. Keeping an
+        object for each effect would slow down the writes."""
 
     def add(self, indexes: list[int], effects: list[bytes]) -> None:
-        size_bytes = sum(map(len, effects), BATCH_OVERHEAD_BYTES + EFFECT_OVERHEAD_BYTES * len(effects))
-        self._batches.append((indexes[-1], size_bytes, tuple(indexes), tuple(effects)))
-        self._size_bytes += size_bytes
+        table, joined = encode((indexes, [*map(len, effects)])), b"".join(effects)
+        self._batches.append((indexes[-1], table, joined))
+        self._size_bytes += OVERHEAD_BYTES + len(table) + len(joined)
         while self._size_bytes > self.limit_bytes:
-            self.floor, size_bytes, _, _ = self._batches.popleft()
-            self._size_bytes -= size_bytes
+            self.floor, table, joined = self._batches.popleft()
+            self._size_bytes -= OVERHEAD_BYTES + len(table) + len(joined)
 
-    def after(self, index: int) -> Iterator[tuple[int, bytes]]:
-        for position in range(bisect_right(self._batches, index, key=itemgetter(0)), len(self._batches)):
-            _, _, indexes, effects = self._batches[position]
-            start = bisect_right(indexes, index)
-            yield from zip(indexes[start:], effects[start:], strict=True)
+    def after(self, seen: int) -> Iterator[tuple[int, bytes]]:
+        for position in range(bisect_right(self._batches, seen, key=itemgetter(0)), len(self._batches)):
+            (_, table, joined), start = self._batches[position], 0
+            for index, length in zip(*decode(table), strict=True):
+                if index > seen:
+                    yield index, joined[start : start + length]
+                start += length
