@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import sqlite3
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -84,8 +86,8 @@ def test_a_parked_node_and_a_damaged_one_rejoin_by_following_their_hints(site: S
     site.eventually(lambda: has_the_data(site, "n1"), "n1 to count as a voter")
 
     file = site.data("n3") / "raft.db"
-    # This closes the store cleanly, so all its data is now in the main database file.
-    site("storage", "info", "--id", "n3")
+    with closing(sqlite3.connect(file)) as database:
+        database.execute("PRAGMA wal_checkpoint(TRUNCATE)")  # moves all data into the main file
     content = file.read_bytes()
     position = content.rindex(b"money")
     file.write_bytes(content[:position] + b"honey" + content[position + 5 :])
