@@ -76,6 +76,7 @@ SUCCESS = {
     "snapshot create": [],
     "snapshot save": ["saved.snapshot"],
     "snapshot inspect": ["state.snapshot"],
+    "snapshot rewind": ["made.backup", "earlier.snapshot", "--until", "1"],
     "snapshot restore": ["state.snapshot", "--id", "n7", "--yes"],
     "storage info": ["--id", "n1"],
     "storage verify": ["--id", "n1"],
@@ -162,7 +163,7 @@ def test_success_is_one_document(verb: str, raftkit: Any, tmp_path: Path, keeper
     if verb.split()[0] in ("storage", "snapshot", "recover"):
         keeper.make("n1", snapshot=Path("state.snapshot"))
         raftkit.cluster.serve_snapshot(Path("state.snapshot"))
-    if verb == "storage restore":
+    if verb in ("storage restore", "snapshot rewind"):
         raftkit("storage", "backup", "made.backup", "--id", "n1")
     if verb != "snapshot save":  # the snapshot must be as new as the cluster
         raftkit("kv", "put", "known", "value")
