@@ -37,7 +37,7 @@ from raftkit_core.replicated.encoding.models import Unread, is_model, runs_pytho
 from raftkit_core.replicated.encoding.records import Copy, record_of, records_in
 from raftkit_core.replicated.encoding.round_trip import Losses
 from raftkit_core.replicated.encoding.rules import Rules
-from raftkit_core.replicated.encoding.values import canonical, encode, objects_in
+from raftkit_core.replicated.encoding.values import canonical, encode, has_other_field, objects_in
 from raftkit_core.state_machine.nesting import MAX_COMMAND_DEPTH, is_deeper, with_stack_headroom
 
 TRACKED_DEPTH = 8
@@ -230,7 +230,8 @@ class Shape:
             encoded = stored_form.without_marks(encoded)
         if is_deeper(encoded, MAX_COMMAND_DEPTH):
             raise ValueError(f"it is nested deeper than {MAX_COMMAND_DEPTH} levels")
-        is_same = self._reader is not None and before is not None and self.encode(before) == encoded
+        may_be_same = self._reader is not None and before is not None and not has_other_field(value, before)
+        is_same = may_be_same and self.encode(before) == encoded
         if self._has_copier and self.rules is Rules.ON_LEADER:
             with suppress(*INEXACT):
                 copied = self._copy_checked(value)

@@ -90,6 +90,16 @@ def comparable(value: Any) -> bytes | None:
         return None
 
 
+def has_other_field(new: Any, old: Any) -> bool:
+    """Whether two models differ in a number or a text. That is quicker to see than that their stored forms differ."""
+    if type(new) is type(old) and models.is_model(type(new)):
+        before = vars(old)
+        for name, each in vars(new).items():
+            if each is not before.get(name, each) and type(each) in PLAIN and encode(each) != encode(before[name]):
+                return type(before[name]) in PLAIN
+    return False
+
+
 class Tracked:
     """Base class of the containers that record their own changes."""
 

@@ -309,6 +309,11 @@ def make_changes(state: State, changes: list[Change]) -> int:
 
 def _change_deque(container: StateDeque, steps: list[Step]) -> None:
     (_, items), (_, (first, length)) = steps
+    if _is_append(container, steps):
+        if first:
+            deque.popleft(container)
+        container.load(items.values())
+        return
     left, right = _dropped(container, first, length)
     for pop, count in ((deque.popleft, left), (deque.pop, right)):
         deque(map(pop, repeat(container, count)), 0)

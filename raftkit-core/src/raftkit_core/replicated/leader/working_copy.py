@@ -31,7 +31,7 @@ from raftkit_core.errors import BadCommand, CommandRejected, RaftError, to_info
 from raftkit_core.replicated.context import Machine
 from raftkit_core.replicated.encoding.refusals import is_unexpected, may_be_signal, refusal_of
 from raftkit_core.replicated.encoding.rules import Rules
-from raftkit_core.replicated.encoding.values import ENCODING_ERRORS, PLAIN, Tracked, encode
+from raftkit_core.replicated.encoding.values import ENCODING_ERRORS, PLAIN, Tracked, encode, has_other_field
 from raftkit_core.replicated.leader.effects import (
     ADD,
     CLEAR,
@@ -469,7 +469,7 @@ class _WorkingState(State):
 
     def _unless_same(self, new: Any, old: Any) -> Any:
         """Return ``old`` if the command has only read it."""
-        is_comparable = type(new) is type(old) and not isinstance(old, Tracked)
+        is_comparable = type(new) is type(old) and not isinstance(old, Tracked) and not has_other_field(new, old)
         return old if is_comparable and (new is old or self._encoded(new) == self._encoded(old)) else new
 
     def _encoded(self, value: Any) -> bytes:
