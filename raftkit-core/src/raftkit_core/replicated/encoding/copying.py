@@ -33,7 +33,7 @@ from raftkit_core.replicated.encoding.datatypes import (
     python_type,
     types_in,
 )
-from raftkit_core.replicated.encoding.models import Unread, is_model, runs_python, validated
+from raftkit_core.replicated.encoding.models import Unread, checks_only, is_model, runs_python, validated
 from raftkit_core.replicated.encoding.records import Copy, record_of, records_in
 from raftkit_core.replicated.encoding.round_trip import Losses
 from raftkit_core.replicated.encoding.rules import Rules
@@ -235,7 +235,7 @@ class Shape:
         if self._has_copier and self.rules is Rules.ON_LEADER:
             with suppress(*INEXACT):
                 copied = self._copy_checked(value)
-                if is_same or not self._models or self._is_valid(copied, losses):
+                if is_same or not self._needs_validation or self._is_valid(copied, losses):
                     return before if is_same else copied, len(encoded)
         try:
             if self._reader is None:
@@ -257,6 +257,15 @@ class Shape:
         if self._bare_reader is not None:
             restored = before if is_same else with_stack_headroom(self._bare_reader.read, self.encode(restored))
         return restored, len(encoded)
+
+    @cached_property
+    def _needs_validation(self) -> bool:
+        """Whether a model may refuse or change a value that has exactly its declared types."""
+        return bool(self._models) and not all(
+            isinstance(each, ModelType) and checks_only(each.cls, [python_type(field.type) for field in each.fields])
+            for each in types_in(self.info)
+            if hasattr(each, "fields")
+        )
 
     def _is_valid(self, value: Any, losses: Losses) -> bool:
         """Whether validation accepts the new models in ``value``, and changes nothing in them."""

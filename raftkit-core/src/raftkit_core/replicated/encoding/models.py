@@ -120,12 +120,20 @@ def runs_python(kind: Any) -> bool:
     return any(each in schema for each in ("'function-", "'post_init'", "'custom_init': True"))
 
 
+def checks_only(kind: Any, types: list[Any]) -> bool:
+    """Whether validation only checks that the fields have these ``types``."""
+    fields = kind.model_fields.values()
+    if runs_python(kind) or kind.model_config.keys() - {"frozen", "extra", "from_attributes", "validate_assignment"}:
+        return False
+    return [each.annotation for each in fields if not (each.metadata or each.validate_default)] == types
+
+
 def data_of(model: Any, *, with_unset: bool) -> dict[str, Any]:
     """Return the fields of ``model`` by name. Unless ``with_unset``, leave out those that were never set and still have
     their default, so that they are still unset after decoding."""
     values, given = vars(model), model.__pydantic_fields_set__
-    if with_unset and list(values) == list(type(model).__pydantic_fields__):
-        return {**values, **(model.__pydantic_extra__ or {})}
+    if with_unset and not model.__pydantic_extra__ and list(values) == list(type(model).__pydantic_fields__):
+        return dict(values)
     data = {
         name: values[name]
         for name, field in type(model).__pydantic_fields__.items()

@@ -99,6 +99,7 @@ _NO_MARK = Mark("", (), {})
 _by_name = msgspec.msgpack.Decoder(dict[str, Raw]).decode
 _by_position = msgspec.msgpack.Decoder(list[Raw]).decode
 _mark_of = msgspec.msgpack.Decoder(Mark).decode
+_PLAIN_KEYS = (inspect.IntType(), inspect.StrType())
 _NIL, _FLOAT = Raw(b"\xc0"), 0xCB
 
 
@@ -113,6 +114,7 @@ class Reader:
 
     def __init__(self, info: Any, *, is_thorough: bool = False, rules: Rules = Rules.EXACT) -> None:
         self._is_thorough, self._rules = is_thorough, rules
+        self._reads_committed = rules is Rules.ON_LEADER and not is_thorough
         self._records: dict[int, _Read] = {}
         self._read = self.reader_of(info)
         is_native = not (is_thorough or contains(info, ModelType) or (rules is Rules.ON_LEADER and has_code(info)))
@@ -139,6 +141,9 @@ class Reader:
                 self._records[id(info)] = record.read  # first, because a record may refer to itself
                 record.readers = [self.reader_of(field.type) for field in info.fields]
             return self._records[id(info)]
+        if type(info) is inspect.DictType and info.key_type in _PLAIN_KEYS and self._reads_committed:
+            split = datatypes.decoder(python_type(msgspec.structs.replace(info, value_type=inspect.RawType()))).decode
+            return partial(_read_values, split, self.reader_of(info.value_type))
         if isinstance(info, inspect.DictType):
             return partial(_read_dict, info, self.reader_of(info.key_type), self.reader_of(info.value_type))
         if isinstance(info, inspect.CollectionType):
@@ -200,6 +205,10 @@ def _read_dict(info: Any, key: _Read, value: _Read, encoded: Raw, classes: Class
     }
     _complete(info, found, len(parts) // 2, reading)
     return datatypes.mapping_of(info.annotation, found) if isinstance(info, MappingType) else found
+
+
+def _read_values(split: Callable[[Raw], Any], read: _Read, encoded: Raw, classes: Classes, reading: Reading) -> Any:
+    return {key: read(each, classes, reading) for key, each in split(encoded).items()}
 
 
 def _hashable(value: Any) -> Any:
@@ -500,7 +509,9 @@ class _Model(_Record):
         self._decode_simple = datatypes.decoder(struct).decode
 
     def read(self, encoded: Raw, classes: Classes, reading: Reading) -> Any:
-        is_validated = (reading is STORED or not reading.is_stored) and self._rules < Rules.ON_LEADER
+        if self._rules is Rules.ON_LEADER:
+            return self.build(encoded, classes, reading)
+        is_validated = reading is STORED or not reading.is_stored
         if is_validated and MARK not in _by_name(encoded):  # the form of an earlier level, or a dict for a model
             irregular_models.add(self.kind)
             try:
