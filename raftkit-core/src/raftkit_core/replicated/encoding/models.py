@@ -19,7 +19,7 @@ EXTRAS, PRIVATE = "__pydantic_extra__", "__pydantic_private__"
 """The attributes in which a model keeps its undeclared fields and its private attributes."""
 
 extras_of = attrgetter(EXTRAS)
-given_fields = attrgetter("model_fields_set")
+given_fields = attrgetter("__pydantic_fields_set__")
 is_root = attrgetter("__pydantic_root_model__")
 
 _STORED_AS: dict[str, type] = {

@@ -37,8 +37,13 @@ class Mark(msgspec.Struct, array_like=True, gc=False):
 def marked_data(model: Any) -> dict[str, Any]:
     """Return all fields of ``model`` by name, and its mark."""
     data, given = models.data_of(model, with_unset=True), models.given_fields(model)
-    classes = {name: found for name, each in data.items() if type(each) not in PLAIN and (found := classes_in(each))}
-    data[MARK] = Mark(type(model).__name__, [name for name in data if name not in given], classes)
+    unset, classes = [], {}
+    for name, each in data.items():
+        if name not in given:
+            unset.append(name)
+        if type(each) not in PLAIN and (found := classes_in(each)):
+            classes[name] = found
+    data[MARK] = Mark(type(model).__name__, unset, classes)
     return data
 
 
@@ -80,7 +85,8 @@ COLLECTIONS = frozenset(  # stored format
 def _encodable(value: Any) -> Any:
     if type(value) is models.Unread:
         return Raw(value.encoded)
-    return marked_data(value) if models.is_model(type(value)) else datatypes.encodable(value)
+    record = record_type(type(value))
+    return marked_data(value) if record is not None and record.is_model else datatypes.encodable(value)
 
 
 encode = msgspec.msgpack.Encoder(enc_hook=_encodable).encode

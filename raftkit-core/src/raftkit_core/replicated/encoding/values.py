@@ -91,12 +91,12 @@ def comparable(value: Any) -> bytes | None:
 
 
 def has_other_field(new: Any, old: Any) -> bool:
-    """Whether two models differ in a number or a text. That is quicker to see than that their stored forms differ."""
-    if type(new) is type(old) and models.is_model(type(new)):
+    """Whether a number or a text shows at once that two models differ. False means that they may be equal."""
+    if type(new) is type(old) and (record := record_type(type(new))) is not None and record.is_model:
         before = vars(old)
         for name, each in vars(new).items():
-            if each is not before.get(name, each) and type(each) in PLAIN and encode(each) != encode(before[name]):
-                return type(before[name]) in PLAIN
+            if each is not before.get(name, each) and type(each) in PLAIN and type(before[name]) in PLAIN:
+                return encode(each) != encode(before[name])
     return False
 
 
