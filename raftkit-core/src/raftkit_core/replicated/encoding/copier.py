@@ -10,6 +10,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from datetime import UTC
 from decimal import Decimal
+from functools import partial
 from typing import Any
 
 from msgspec import NODEFAULT, inspect
@@ -42,6 +43,7 @@ class Copiers:
         self._checking = Copiers() if committed else self
         self._by_class: dict[int, tuple[Any, dict[type, Copy]]] = {}
         """For each type so far, the copier of each class that it allows. A record may refer to itself."""
+        self._of_lists: dict[int, Copy] = {}
 
     def of(self, info: Any) -> Copy:
         if self._committed and _SHARED.issuperset(map(type, types_in(info))):
@@ -53,6 +55,11 @@ class Copiers:
         if self._committed and len(members) == len(by_class) == 1:
             return next(iter(by_class.values()))
         return lambda value: by_class[type(value)](value)
+
+    def of_lists(self, info: Any) -> Copy:
+        """Return the copier of a list of such values."""
+        copy = self.of(info)
+        return self._of_lists.get(id(info), lambda values: list(map(copy, values)))
 
     def _of_member(self, info: Any) -> dict[Any, Copy]:
         kind = type(info)
@@ -94,7 +101,9 @@ class Copiers:
         inner = checked | {name: _unless(default, checked[name]) for name, default in kept.items()}
         if self._committed and not record.caches:
             inner |= {field.name: self.of(field.type) for field in info.fields if field.name not in loose}
-            return record.copier({name: copy for name, copy in inner.items() if copy is not _same})
+            inner = {name: copy for name, copy in inner.items() if copy is not _same}
+            self._of_lists[id(info)] = partial(record.copy_all, inner)
+            return record.copier(inner)
         copy = record.copier(inner)
 
         def check_and_copy(value: Any) -> Any:

@@ -134,8 +134,16 @@ class Shape:
     def _copy_committed(self) -> Copy:
         return Copiers(committed=True).of(self.info)
 
+    @cached_property
+    def _copy_many(self) -> Copy:
+        return Copiers(committed=True).of_lists(self.info)
+
     def copier(self) -> Copy | None:
-        """Return a function that does the work of :meth:`copy` or raises one of INEXACT; None if there is none."""
+        """Return a function that does :meth:`copy` to each value in a list, or raises one of INEXACT; None if there is
+        no such function."""
+        return self._copy_many if self._copier_of_one() is self._copy_committed else None
+
+    def _copier_of_one(self) -> Copy | None:
         if not self._has_copier or self._is_codec_faster:
             return None
         return self._copy_committed if readers.irregular_models.isdisjoint(self._records) else self._copy_checked
@@ -193,7 +201,7 @@ class Shape:
         shares_items = self._has_frozen_items if is_for_query else self._has_immutable_items
         if shares_items and type(value) is list and readers.irregular_models.isdisjoint(self._models):
             return value.copy()
-        if (is_for_query or self.rules is Rules.ON_LEADER) and (copier := self.copier()) is not None:
+        if (is_for_query or self.rules is Rules.ON_LEADER) and (copier := self._copier_of_one()) is not None:
             try:
                 return copier(value)
             except INEXACT:

@@ -14,6 +14,7 @@ from enum import Enum
 from functools import cache, cached_property, lru_cache
 from importlib import import_module
 from inspect import getattr_static
+from itertools import repeat
 from types import MemberDescriptorType
 from typing import Any, TypeAlias
 
@@ -113,6 +114,19 @@ class RecordType:
             return made
 
         return copy_dict if self._names_in_dict else copy_slots
+
+    def copy_all(self, inner: Mapping[str, Copy], records: list[Any]) -> list[Any]:
+        """Do what :meth:`copier` does to each of ``records``, if possible without a call of Python code for each."""
+        if self.kind.__setattr__ is not object.__setattr__ or not self._names_in_dict:
+            return list(map(self.copier(inner), records))
+        made = list(map(object.__new__, repeat(self.kind, len(records))))
+        dicts = [record.__dict__.copy() for record in records]
+        for name, copy in inner.items():
+            for values in dicts:
+                values[name] = copy(values[name])
+        for record, values in zip(made, dicts, strict=True):
+            record.__dict__ = values
+        return made
 
     def run_code(self, record: Any) -> None:
         """Run the code that decoding would run. A model needs ``models.validated`` instead."""

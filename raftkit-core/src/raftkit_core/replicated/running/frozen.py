@@ -112,11 +112,12 @@ class _FrozenState(State):
         return own
 
     def roll_back(self) -> None:
-        """Free the copies of records one by one, because the event loop would have to wait for all at once."""
+        """Free the copies of records in steps, because the event loop would have to wait for all at once."""
         for container in self._touched:
             if isinstance(container, StateDict):
-                for key, committed in container.before.items():
-                    dict.__setitem__(container, key, committed)
+                committed = iter(container.before.items())
+                for _ in range(0, len(container.before), STEP_ITEMS):
+                    dict.update(container, islice(committed, STEP_ITEMS))
                 container.before = {}
         super().roll_back()
 

@@ -367,7 +367,7 @@ class LendingDict(StateDict):
             stored, lent = list(islice(values, size)), None
             if self.before and self.before.keys().isdisjoint(batch):  # the first key enlists this dict
                 with suppress(*INEXACT):
-                    lent = [copy(each) for each in stored]
+                    lent = copy(stored)
                     self.before.update(zip(batch, stored, strict=True))
                     dict.update(self, zip(batch, lent, strict=True))
             yield lent or map(self.__getitem__, batch)
