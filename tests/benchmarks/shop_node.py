@@ -107,6 +107,12 @@ class MeasuringShop(Measuring):
         await self._raft.add_learner(node_id, Node(url), blocking=False)
 
 
+async def fill(programs: tuple[Program, ...], orders: int) -> None:
+    """Fill in parts, because each request to a program has a time limit."""
+    for count in (*range(0, orders, 100_000), orders):
+        await (await leader_of(programs)).ask("fill", orders=count)
+
+
 @asynccontextmanager
 async def shop_nodes(
     kind: str, orders: int = 0, *, count: int = 3, environment: dict[str, str] | None = None
@@ -115,7 +121,7 @@ async def shop_nodes(
     with tempfile.TemporaryDirectory(prefix="raftkit-bench-") as folder:
         program = partial(Program, "shop_node", environment, members=members, folder=folder, kind=kind)
         async with running(*(program(node_id=name, url=url) for name, url in members.items())) as programs:
-            await (await leader_of(programs)).ask("fill", orders=orders)
+            await fill(programs, orders)
             yield programs
 
 

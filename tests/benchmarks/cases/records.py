@@ -12,7 +12,7 @@ from ..baselines.pysyncobj import FOR_MANY, FOR_ONE, pysyncobj_nodes
 from ..cluster import Program, addresses, leader_of, running
 from ..measure import Pace, Row, figure, resident_mib, with_checkpoints
 from ..shop import DATACLASSES, KINDS, MODELS
-from ..shop_node import shop_nodes
+from ..shop_node import fill, shop_nodes
 from .classes import PYSYNCOBJ, call_in_leader
 from .previous_release import VERSION, previous_release
 
@@ -72,10 +72,9 @@ async def growth(pace: Pace) -> list[Row]:
 
 async def _grow(orders: int) -> tuple[int, float]:
     async with shop_nodes(DATACLASSES) as programs:
-        leader = await leader_of(programs)
-        term = await leader.ask("term")
+        term = max(await _ask_all(programs, "term"))
         await _ask_all(programs, "watch_pauses")
-        await leader.ask("fill", orders=orders)
+        await fill(programs, orders)
         await _ask_all(programs, "read")
         return max(await _ask_all(programs, "term")) - term, 1000 * max(await _ask_all(programs, "longest_pause"))
 
