@@ -75,6 +75,8 @@ def main() -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))  # for 1,000 clients or groups
 
     pace = SMOKE if arguments.smoke else replace(FULL, runs=arguments.runs)
+    if arguments.runs < FULL.runs:
+        pace = replace(pace, description="**provisional: few turns**")
     conditions = _conditions(pace)
     rows: dict[str, list[Row]] = {}
     for name in arguments.case or CASES:
