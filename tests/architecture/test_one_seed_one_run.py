@@ -15,6 +15,7 @@ MAY = {
     "admin/tokens.py": {"datetime", "time"},  # waits for a lock, and checks expiry dates
     "util/token_secrets.py": {"secrets"},
     "node/raft.py": {"random"},  # the default of an argument
+    "replicated/encoding/copier.py": {"datetime"},
     "replicated/encoding/datatypes.py": {"datetime", "uuid"},  # types of the state
     "replicated/encoding/values.py": {"datetime"},
     "state_machine/levels.py": {"datetime", "uuid"},
