@@ -579,11 +579,12 @@ async def test_timers_on_a_working_copy_do_what_they_do_on_every_node(seed):
     results += leader.apply()
     assert repr(results) == repr(expected)
     assert follower.get_state().rung == plain.get_state().rung
-    assert [each.position() for each in follower.timers] == [each.position() for each in plain.timers]
-    assert leader.copy._timers.count == plain.timers.count
+    pending = [each for each in follower.timers if not each.is_parked]
+    assert [each.position() for each in pending] == [each.position() for each in plain.timers]
+    assert leader.copy._timers.count == plain.timers.count + len(follower.timers.failed)
 
 
-async def test_a_timer_whose_effect_is_refused_stays_removed():
+async def test_a_timer_whose_effect_is_refused_is_parked_and_changes_nothing():
     class Later(Shop):
         @command
         def place_later(self) -> None:
@@ -594,7 +595,8 @@ async def test_a_timer_whose_effect_is_refused_stays_removed():
     leader.run(Fire())
     leader.keep(leader.copy.reject(CommandRejected("too large")))
     assert leader.apply() == [None]
-    assert (leader.machine.timers.count, leader.app.sizes().result()) == (0, (0, 0))
+    assert [each.is_parked for each in leader.machine.timers] == [True]
+    assert leader.app.sizes().result() == (0, 0)
 
 
 class Swapper(Replicated):
