@@ -76,6 +76,17 @@ async def test_a_removed_field_does_not_return_with_its_name():
         assert await again.app(cluster.raft("n1")).read() == ([{"a": 7, "b": 2}], {})
 
 
+async def test_nodes_agree_after_a_model_within_a_model_has_become_a_dataclass():
+    steps = release("model"), release("dataclass"), release("dataclass", b=(int, 1))
+    old, changed, grown = (replace(each, holder="model").app for each in steps)
+    async with memory_cluster(3, machine=old) as cluster:
+        await old(cluster.raft("n1")).add({"a": 1})
+        assert await starts_after_full_stop(cluster, changed)
+        await recorded(cluster)
+        assert await starts(cluster, grown, "n3")
+        assert len({each.machine.digest() for each in cluster.rafts.values()}) == 1
+
+
 async def test_a_method_gets_plain_data_if_the_validator_of_a_value_is_gone(tmp_path):
     def prices(annotation):
         price = pydantic.create_model("Price", amount=annotation)

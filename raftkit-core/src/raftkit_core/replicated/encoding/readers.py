@@ -645,7 +645,7 @@ def _keep_unread(
         if classes := mark.classes.get(name):
             encoded = encode(held[name]) if is_edited else bytes(part)
             held[name] = models.Unread(encoded, classes, held[name])
-        else:
+        elif _marked_name(part) is None:  # otherwise a model has become another kind of record, which no layout shows
             held[name] = untyped(part)
 
 
