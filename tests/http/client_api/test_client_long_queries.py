@@ -14,6 +14,8 @@ from raftkit_core.services.queries import query_caller
 from raftkit_core.testing.ports import free_urls
 from raftkit_core.types.security import Security
 from raftkit_http import Client
+from raftkit_http.api.redact import status_for
+from raftkit_http.server.access import Caller
 
 pytestmark = pytest.mark.slow
 EVENTS = []
@@ -75,6 +77,13 @@ async def test_a_query_ends_when_its_client_has_gone(tmp_path, is_watched):
         await events(1)
         task.cancel()
         assert await events(2) == ONE_RUN
+
+
+async def test_a_restricted_token_gets_no_statistics_of_methods(tmp_path):
+    async with client_of(tmp_path) as client:
+        status = await client.status()
+    assert status.methods
+    assert status_for(Caller("other", "read", prefixes=("other",)), status).methods == []
 
 
 async def test_a_frozen_node_gets_only_its_share_of_the_timeout(tmp_path):
