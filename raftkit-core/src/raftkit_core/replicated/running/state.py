@@ -346,16 +346,35 @@ class State:
     def commit(self) -> Generator[None, None, int]:
         """Keep the changes, and return by how much they change the state's hash. Many changes take several steps,
         between which no other call may begin. Raises: as :meth:`prepare`."""
-        writes: list[Callable[[], Any]] = []
-        change = yield from self.prepare(writes)
-        for write in writes:
-            write()
+        if self.rules is Rules.ON_LEADER or (change := self._prepare_assignment()) is None:
+            writes: list[Callable[[], Any]] = []
+            change = yield from self.prepare(writes)
+            for write in writes:
+                write()
         self.hash += change
         if self.unassigned and self.root.before:
             self.unassigned.difference_update(self.root.before)
         for container in self._touched:
             container.commit()
         self._touched.clear()
+        return change
+
+    def _prepare_assignment(self) -> int | None:
+        """A faster :meth:`prepare` for a call that has only replaced one plain value in a dict; None for any other."""
+        if len(self._touched) != 1 or type(container := self._touched[0]) is not StateDict or self._guarded:
+            return None
+        if len(container.before) != 1 or container.added or _get(self.root, container.path[0]) is not container:
+            return None
+        ((key, old),), entries = container.before.items(), container.entries
+        new = _get(container, key, ABSENT)
+        is_plain = type(key) in entries.exact_keys and type(new) in entries.value.plain_types and type(old) in PLAIN
+        if not is_plain or entries.has_length_limit:
+            return None
+        try:
+            change = crc32(encode((key, new)), container.seed) ** 2 - crc32(encode((key, old)), container.seed) ** 2
+        except ENCODING_ERRORS:
+            return None
+        self._reader = self._writer = None
         return change
 
     def prepare(self, writes: list[Callable[[], Any]]) -> Generator[None, None, int]:
