@@ -103,7 +103,6 @@ def simulated_machine(seed):
         patch.setattr(os, "urandom", entropy.randbytes)
         patch.setattr(random, "_urandom", entropy.randbytes)  # the source of the module secrets
         patch.setattr(checkpoint, "_schedulers", _ForEachProcess())
-        patch.setattr("raftkit_core.client.data.STEP_BYTES", float("inf"))  # rows are made without a thread
         random.seed(seed)
         gc.disable()  # finalizers would run at moments that depend on what the process did before
         try:

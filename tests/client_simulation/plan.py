@@ -191,7 +191,7 @@ class LeaderPlan:
         )
         self.machines = [Release("leader", 0, body) for body in random.sample([1, 2, NEWEST_BODY], 3) + [1]]  # noqa: RUF005
         self.workloads = USERS_OF_THE_SHOP + random.sample(OCCASIONAL_USERS_OF_THE_SHOP, 2 * (only is None))
-        self.workloads.append(feed.mirror)
+        self.workloads += [feed.mirror] * (only is None)
         rare = [*OPERATIONS, *[deploys.overload, deploys.diverged_node_is_elected] * 2, scenes.deposed_leader_returns]
         faults = [*FAULTS, deploys.busy_leader_falls, deploys.each_node_leads, deploys.sessions_retry_and_close]
         self.scenes = [random.choice(DEPLOYS), random.choice(faults), random.choice(faults + rare + DEPLOYS)]

@@ -15,6 +15,7 @@ from client_simulation.planted import PLANTED, recorded_seeds
 from client_simulation.rules import Violation, all_rules
 from client_simulation.rules.availability import SETTLING_SECONDS
 from client_simulation.run import judge, play
+from client_simulation.workloads import feed
 from raftkit_core.errors import BadCommand, Compacted, Diverged, LockLost, NotApplied, Unreachable
 from raftkit_http.client.links import DirectLink, WebSocketLink
 
@@ -27,7 +28,9 @@ def short_run(seed):
 
 
 def shop_run():
-    return play(LeaderPlan(1, only=[scenes.crash]))
+    plan = LeaderPlan(1, only=[scenes.crash])
+    plan.workloads.append(feed.mirror)
+    return play(plan)
 
 
 def done(calls, **details):
