@@ -23,6 +23,8 @@ MAY = {
     "replicated/encoding/models.py": {"datetime"},
     "replicated/running/monitor.py": {"time"},  # the default clock, which a node in virtual time replaces
     "replicated/running/frozen.py": {"time"},  # CPU time; it counts only if virtual time passes in a query
+    "replicated/rows.py": {"datetime"},  # converts the date that an effect has recorded
+    "state_machine/change_sets.py": {"datetime"},
     "kv/checks.py": {"datetime"},  # recognises a timedelta that was passed for seconds
     "recipes/work_queue.py": {"time", "uuid"},  # a caller's deadline without an event loop, and the name of its call
     "storage/lock.py": {"time"},  # waits briefly for the name of another process that has the lock

@@ -5,7 +5,6 @@ import json
 from contextlib import aclosing
 from datetime import date
 from decimal import Decimal
-from math import inf
 
 import msgspec
 import pytest
@@ -13,7 +12,6 @@ from office import Booking, Office, OnEveryNode, Seat, apply, listed
 from tills import Till, everywhere, followers, install, running
 
 from raftkit_core import Config, Replicated, command
-from raftkit_core.client import data
 from raftkit_core.errors import (
     BadRequest,
     CommandRejected,
@@ -30,11 +28,6 @@ from raftkit_core.state_machine.change_sets import Change
 from raftkit_core.types.data import AppliedEffect, CorrectState
 
 pytestmark = pytest.mark.virtual_time
-
-
-@pytest.fixture(autouse=True)
-def _no_threads(monkeypatch):
-    monkeypatch.setattr(data, "STEP_BYTES", inf)
 
 
 async def cursor_of(raft):

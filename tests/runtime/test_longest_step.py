@@ -18,7 +18,7 @@ from raftkit_core.testing.cluster import memory_cluster
 from raftkit_core.testing.inside import Inside
 from raftkit_core.types.keys import ALL_KEYS, Compare, KeyRange, Range
 from raftkit_core.types.kv import KeyValue, ListKeys, Put, WriteResult
-from raftkit_core.util.profiling import profiled
+from raftkit_core.util.profiling import in_new_thread, profiled
 
 pytestmark = pytest.mark.virtual_time
 
@@ -160,6 +160,7 @@ CONSTANT = {
     "given_addresses",
     "granted_places",
     "group",
+    "has_shared_address",
     "id",
     "initialize",
     "install_full_snapshot",
@@ -179,6 +180,7 @@ CONSTANT = {
     "line",
     "metrics",
     "pre_vote",
+    "record_shared_address",
     "reload",
     "report",
     "resume_watch_range",
@@ -216,7 +218,7 @@ async def steps_of(operation: Callable[[Raft], Awaitable[Any]], raft: Raft) -> N
 def test_every_public_raft_method_is_measured_or_listed_as_constant_cost() -> None:
     methods = {name for name in {*dir(Raft)} - {*dir(LockClient)} if not name.startswith("_")}
     measured_by_callers = {"list_places_where", "list_sessions_of", "write_at_once", "lock_at_once"}
-    assert methods == OPERATIONS.keys() | CONSTANT | measured_by_callers
+    assert methods == OPERATIONS.keys() | CONSTANT | measured_by_callers | {"data", "export", "changes"}
     assert not OPERATIONS.keys() & CONSTANT
 
 
@@ -261,3 +263,31 @@ async def test_no_operation_on_a_replicated_class_blocks_the_event_loop(
         with counted(monkeypatch) as steps:
             await asyncio.create_task(steps_of(OPERATIONS[operation], leader))
         assert steps.longest < LONGEST
+
+
+class Numbers(Replicated, run_on="leader"):
+    numbers: dict[int, int]
+
+    @command
+    def fill(self, count: int) -> None:
+        self.numbers.update(dict.fromkeys(range(len(self.numbers), len(self.numbers) + count), 0))
+
+
+@pytest.mark.slow
+async def test_reading_the_data_of_a_class_does_not_block_the_event_loop(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def read(raft: Raft) -> None:
+        assert (await raft.data.sizes(5)).attributes == {"numbers": 27_000}
+        assert sum([len(each.changes) async for each in raft.export(Numbers)]) == 27_001
+        assert sum([len(each.changes) async for each in raft.changes(Numbers, follow=False)]) == 27_000
+
+    async def uncounted(*call: Any) -> Any:  # in virtual time, the work of threads runs in the loop
+        return in_new_thread(*call)
+
+    monkeypatch.setattr("raftkit_core.client.data.start_in_thread", uncounted)
+    async with memory_cluster(1, machine=Numbers) as cluster:
+        leader = await cluster.leader()
+        for count in 7_000, 20_000:
+            await Numbers(leader).fill(count)
+        with counted(monkeypatch) as steps:
+            await asyncio.create_task(read(leader))
+    assert steps.longest < LONGEST

@@ -20,7 +20,7 @@ T = TypeVar("T")
 EffectSource: TypeAlias = Callable[[], AsyncGenerator[list[AppliedEffect], None]]
 """Yields batches of effects. After an error, another call continues behind the last batch."""
 
-STEP_BYTES = 32 * 1024
+STEP_BYTES = 4 * 1024
 """More data than this is converted to rows in a thread, because the reader's event loop may also run a node."""
 
 

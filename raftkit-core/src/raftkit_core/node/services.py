@@ -178,9 +178,9 @@ async def close_node(parts: NodeParts, adapters: Adapters, services: Services, c
 
 async def _sweep_frozen_objects(core: RaftCore, members: MembershipChanges, network: object) -> None:
     """Free frozen garbage. Nodes do so at different times, and a leader hands over first, because the pause is long."""
-    random = Random(core.engine.config.id)
+    dice = Random(core.engine.config.id)
     while True:
-        await asyncio.sleep(SWEEP_SECONDS * random.uniform(0.5, 1.5))
+        await asyncio.sleep(SWEEP_SECONDS * dice.uniform(0.5, 1.5))
         if COLLECTOR.is_sweep_due:
             if await _transfer_leadership(core, members, network):
                 await asyncio.sleep(core.config.election_timeout_max_ms / 1000)  # clients move to the new leader
