@@ -1,4 +1,4 @@
-"""Writes the generated parts of ``docs/``: the command line, the settings, the errors and the Python API.
+"""Writes the generated parts of ``docs/``: the command line, settings, errors, limits and the Python API.
 
     uv run python tests/docs/reference_pages.py --write
 
@@ -18,6 +18,7 @@ from pathlib import Path
 
 import cli_page
 import figures
+import limits_table
 import msgspec
 import python_api
 import served_metrics
@@ -79,6 +80,7 @@ PARTS: dict[str, Callable[[], str]] = {
     "cli": cli_page.render,
     "settings": render_settings,
     "errors": render_errors,
+    "limits": limits_table.render,
 }
 
 

@@ -88,7 +88,7 @@ class EffectEntries:
         if self._machine.leader_runs_from == 1:
             raise LevelMismatch(
                 f"entry {log_id} is a command for every node to run, and this code runs commands on the leader",
-                hint="switch through a level: run_on='leader', since=2, new_in={2: []}",
+                hint="switch through a level: run_on='leader', since=2",
             )
         refusal = NotApplied("the cluster has just begun to run commands on the leader", hint="write it again")
         return self._in_session(log_id, call, check, refusal) if call.session else refusal

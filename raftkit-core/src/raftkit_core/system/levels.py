@@ -87,8 +87,7 @@ def _check_where_commands_run(levels: Levels, stored: StoredLevel) -> None:
     if does and not did:
         raise LevelMismatch(
             f"{levels.name}: at level {stored.level} every node runs the commands, in this code only the leader",
-            hint=f"switch through a new level: run_on='leader', since={stored.level + 1}, and {stored.level + 1}: []"
-            " in new_in",
+            hint=f"switch through a new level: run_on='leader', since={stored.level + 1}",
         )
     if did and not does:
         raise LevelMismatch(
