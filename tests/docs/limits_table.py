@@ -86,8 +86,8 @@ CLASSES = [
     ("what a command on the leader changes and returns", size(MAX_EFFECT_BYTES), "`COMMAND_REJECTED`"),
     ("the time of such a command", setting("election_timeout_max_ms", duration), "`COMMAND_REJECTED`"),
     ("calls that wait on the leader", f"{MAX_HELD:,}, and {setting('max_uncommitted_bytes', size)}", "`OVERLOADED`"),
-    ("long queries that run on a node", f"{queries.SLOTS}, and one for each token", "the query waits"),
-    ("long queries that wait", f"{queries.WAITING_MAX}, and half of that for each token", "`OVERLOADED`"),
+    ("long queries that run on a node", f"{queries.SLOTS} in all, and one for each token", "the query waits"),
+    ("long queries that wait", f"{queries.WAITING_MAX} in all, and half for each token", "`OVERLOADED`"),
     ("one run of a watched query", duration(query_watch.RUN_SECONDS * 1000), "`WAIT_TIMEOUT`"),
     ("exports from a node at a time", data.MAX_EXPORTS, "`OVERLOADED`"),
     ("the changes that a node keeps for the feed", setting("feed_bytes", size), "`COMPACTED` for older ones"),
@@ -145,17 +145,17 @@ SESSIONS = [
     ("their time to live", f"{duration(session.MIN_TTL_MS)} to {duration(session.MAX_TTL_MS)}", "400"),
     (
         "results that are kept for retries",
-        f"{sessions.MAX_TOTAL_RESULTS:,}, and {sessions.MAX_RESULTS:,} for each session",
+        f"{sessions.MAX_TOTAL_RESULTS:,} in all, and {sessions.MAX_RESULTS:,} for each session",
         "`SESSION_FULL`",
     ),
     (
         "the size of those results",
-        f"{size(sessions.MAX_TOTAL_BYTES)}, and {size(sessions.MAX_SESSION_BYTES)} for each session",
+        f"{size(sessions.MAX_TOTAL_BYTES)} in all, and {size(sessions.MAX_SESSION_BYTES)} for each session",
         "a retry gets `RESULT_FORGOTTEN`, with the outcome `applied`",
     ),
     (
         "locks, waiting requests and registrations",
-        f"{MAX_LOCK_REQUESTS:,}, and {MAX_SESSION_LOCK_REQUESTS:,} for each session",
+        f"{MAX_LOCK_REQUESTS:,} in all, and {MAX_SESSION_LOCK_REQUESTS:,} for each session",
         "`TOO_MANY_PLACES`",
     ),
     ("the name of a lock, with a prefix such as `lock/`", f"{locks.MAX_NAME_CHARS} characters", "400"),
@@ -165,7 +165,7 @@ SESSIONS = [
 NODES = [
     (
         "connections of a listener",
-        f"{listener.CONNECTIONS_MAX:,}, and {listener.CONNECTIONS_PER_ADDRESS_MAX:,} from one address",
+        f"{listener.CONNECTIONS_MAX:,} in all, and {listener.CONNECTIONS_PER_ADDRESS_MAX:,} from one address",
         "`OVERLOADED`",
     ),
     ("WebSockets and direct connections together", API.max_sockets, "`OVERLOADED`"),
