@@ -42,6 +42,7 @@ def _toctree(pages: list[str], *options: str) -> str:
 def _add_navigation(app: Sphinx, name: str, source: list[str]) -> None:
     """Make each section of the index a part of the sidebar, with the pages that it links to."""
     if name == root_doc:
+        app.env.note_dependency(Path(app.confdir, "index.md"))
         source[0] += _toctree(["All pages <docs/index>"])
         for title, body in SECTION.findall(Path(app.confdir, "index.md").read_text()):
             pages = [posixpath.normpath(f"docs/{page}") for page in PAGE.findall(body)]
