@@ -194,6 +194,13 @@ async def test_after_faults_and_a_deploy_the_preferred_voter_leads_for_good_and_
             return leader if priorities[leader] == max(map(priorities.get, voters)) else None
 
         leader = await sim.eventually(preferred_leader, "the job on the preferred voter", 180)
+        # No later election hides the effects of this failed transfer.
+        sim.hold(leader, target := random.choice(sorted({*sim.effective(leader).membership.voter_ids} - {leader})))
+        with suppress(RaftError):
+            await sim.raft(leader).transfer_leader(target, timeout=3 * random.random())
+        sim.heal()
+        await sim.run_for(3)
+        leader = await sim.eventually(preferred_leader, "the job after a failed transfer", 180)
         before = term(sim.raft(leader)), len(jobs.begun)
         await sim.run_for(25)
         assert (term(sim.raft(leader)), len(jobs.begun)) == before
