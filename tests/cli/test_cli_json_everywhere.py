@@ -50,6 +50,7 @@ SUCCESS = {
     "autopilot off": [],
     "leader show": [],
     "leader transfer": ["n3"],
+    "leader priority": ["n2", "5"],
     "kv put": ["k", "v"],
     "kv get": ["known"],
     "kv delete": ["known"],
