@@ -72,6 +72,7 @@ async def test_a_bad_line_is_named_before_anything_is_written(tmp_path):
             assert status not in (0, 1), output
             assert "line 42: " in output
             assert "nothing was written" in output
+        assert "would become 1.1234567890123457" in (await call(nodes, "load --each rows", ["1.123456789012345678"]))[1]
         for words in ["all --each rows", "load --each row", "load rows=[] --each rows", "--each rows"]:
             assert (await call(nodes, words, lines(1)))[0] == 2
         assert await loaded(nodes) == []

@@ -8,8 +8,9 @@ from __future__ import annotations
 import base64
 import json
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from decimal import Decimal
 from typing import Any, NoReturn
 
 from raftkit_cli.invocation.failures import CliError
@@ -152,10 +153,19 @@ def _utf8(text: str) -> str:
     return text
 
 
-def parse_json(text: str) -> Any:
+def exact_float(text: str) -> float:
+    """Parse a number that may be meant as a decimal. Raises: ValueError if it would lose digits on its way."""
+    number = _finite(text)
+    with suppress(ArithmeticError):  # an exponent that no decimal has
+        if Decimal(repr(number)) == Decimal(text):
+            return number
+    raise ValueError(f"the number {text[:60]} would become {number}; write a decimal in double quotes")
+
+
+def parse_json(text: str, parse_float: Callable[[str], float] = _finite) -> Any:
     """Raises: ValueError, also for NaN and for a field that is named twice."""
     try:
-        return json.loads(_utf8(text), parse_constant=_finite, parse_float=_finite, object_pairs_hook=_unique)
+        return json.loads(_utf8(text), parse_constant=_finite, parse_float=parse_float, object_pairs_hook=_unique)
     except (json.JSONDecodeError, RecursionError) as error:
         raise ValueError(f"it is not valid JSON ({error})") from None
 

@@ -19,7 +19,7 @@ from raftkit_cli.invocation.failures import CliError
 from raftkit_cli.invocation.options import Invocation
 from raftkit_cli.invocation.output import is_terminal
 from raftkit_cli.node.offline import Meter
-from raftkit_cli.remote.arguments import Schema, parse_arguments, parse_json, signature
+from raftkit_cli.remote.arguments import Schema, exact_float, parse_arguments, parse_json, signature
 from raftkit_cli.remote.client import FOREVER_S, with_client
 from raftkit_core.errors import BadCommand, BadRequest, CommandRejected, RaftError
 from raftkit_core.offline.store import Progress
@@ -138,7 +138,7 @@ def _read_input(first_line: int) -> Iterator[_Row]:
         for number, line in lines_of(sys.stdin.buffer):
             if number >= first_line:
                 try:
-                    yield _Row(number, msgspec.json.encode(parse_json(line.strip())))
+                    yield _Row(number, msgspec.json.encode(parse_json(line.strip(), exact_float)))
                 except (ValueError, RecursionError) as error:
                     raise CliError("USAGE", f"line {number}: {error}".replace(": line 1 ", ": "), hint=hint) from None
     except ValueError as error:

@@ -39,7 +39,7 @@ def list_contexts(invocation: Invocation, /) -> None:
             {
                 "name": name,
                 "endpoints": one["endpoints"],
-                "group": one.get("group"),
+                **({"group": one["group"]} if "group" in one else {}),
                 "ca": one.get("ca"),
                 "token_file": one.get("token_file"),
             }

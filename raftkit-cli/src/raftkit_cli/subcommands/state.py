@@ -16,7 +16,7 @@ from msgspec import UNSET
 from raftkit_cli.invocation.options import Invocation, SubcommandGroup, pass_invocation
 from raftkit_cli.invocation.output import is_terminal, printable
 from raftkit_cli.node.offline import Meter, run
-from raftkit_cli.remote.arguments import parse_json
+from raftkit_cli.remote.arguments import exact_float, parse_json
 from raftkit_cli.remote.client import FOREVER_S, with_client
 from raftkit_core.client.data import DataCalls
 from raftkit_core.errors import ConfigError, NotFound, RequestTooLarge
@@ -208,7 +208,7 @@ def set_value(invocation: Invocation, path: tuple[str, ...], value: str, dry_run
     raftkit state set bookings 5 price '"2.25"'
     """
     try:
-        text = json.dumps(parse_json(value), ensure_ascii=False)
+        text = json.dumps(parse_json(value, exact_float), ensure_ascii=False)
     except ValueError as error:
         raise click.UsageError(f"""the value: {error}; write text as '"text"'""") from error
     _correct(invocation, "set", path, text, dry_run)
