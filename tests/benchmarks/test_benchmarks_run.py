@@ -10,7 +10,7 @@ import pytest
 
 from benchmarks.__main__ import CASES
 
-pytestmark = [pytest.mark.benchmarks, pytest.mark.short]
+pytestmark = pytest.mark.benchmarks
 
 HERE = Path(__file__).parent
 TOOLS = {
@@ -36,17 +36,24 @@ def output_of(*arguments):
     return clean_commands.run(sys.executable, "-m", *arguments, cwd=HERE.parent, seconds=170)
 
 
-@pytest.mark.parametrize("case", CASES)
+def with_its_suite(case):
+    """The comparison with the previous release repeats most cases on two releases, which takes minutes."""
+    return pytest.param(case, marks=pytest.mark.soak if case == "previous-release" else pytest.mark.short)
+
+
+@pytest.mark.parametrize("case", [with_its_suite(case) for case in CASES])
 def test_a_published_case_gives_figures(case):
     table = output_of("benchmarks", "--smoke", "--case", case).partition(f"## {case}")[2]
     assert re.search(r"\| [\d.,]*[1-9][\d.,]* \|", table), table
 
 
+@pytest.mark.short
 @pytest.mark.parametrize("line", TOOLS)
 def test_a_tool_gives_figures(line):
     output = output_of(*f"benchmarks.{line}".split())
     assert re.search(TOOLS[line], output), output
 
 
+@pytest.mark.short
 def test_no_tool_is_left_out():
     assert {line.split()[0] for line in TOOLS} == {path.stem for path in HERE.glob("bench_*.py")}

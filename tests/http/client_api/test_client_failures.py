@@ -432,7 +432,7 @@ async def test_the_hint_for_an_unreachable_node_depends_on_the_cause(authority: 
     async with rogue(None, get=None) as broken, plain:
         for url, hint in {
             # A TLS listener breaks the connection in the same way when it gets a plain-text request.
-            broken.url: "-e https://HOST:PORT",
+            broken.url: "give https://HOST:PORT",
             f"https://127.0.0.1:{plain.sockets[0].getsockname()[1]}": "plain HTTP as http://HOST:PORT",
             closed: "raftkit local up",
         }.items():
