@@ -131,6 +131,17 @@ async def test_a_reader_that_has_missed_changes_is_told():
                 await since(raft, wrong)
 
 
+async def test_the_feed_has_the_changes_that_a_restart_has_replayed():
+    async with running(3, Office) as (cluster, raft):
+        for item in ("bolt", "nut", "screw"):
+            await Office(raft).add(item)
+        before = await since(raft, None)
+        await cluster.restart(raft.id)
+        await cluster.leader()
+        assert len(before) == 3
+        assert await since(cluster.rafts[raft.id], None) == before
+
+
 async def test_after_a_restore_only_a_reader_that_had_every_change_continues():
     async with running(1, Office) as (cluster, raft):
         await Office(raft).add("bolt")

@@ -18,6 +18,7 @@ from raftkit_core.errors import IdentityError, NeedsRejoin, PluginError, rejoin_
 from raftkit_core.instrument import Instruments
 from raftkit_core.network.interface import RaftNetworkFactory
 from raftkit_core.network.shared import shared_networks
+from raftkit_core.replicated.leader.machine import LeaderMachine
 from raftkit_core.runtime.events import EventLog
 from raftkit_core.runtime.index_jump import may_jump, publish_ahead
 from raftkit_core.runtime.log_writer import LogWriter
@@ -202,6 +203,8 @@ async def assemble(
     live_identity = Identity(storage, identity, start=f"{entropy.getrandbits(64):016x}")
     writer = LogWriter(storage, live_identity.save_lease, stalls, config.sync_wait_ms)
     system = SystemMachine()
+    if isinstance(machine, LeaderMachine):
+        machine.recent.limit_bytes = config.feed_bytes  # before the replay, whose effects belong to the feed too
     replay_check = None
     if data_dir is not None and not isinstance(storage, MemoryLogStorage):  # no other process replays such a log
         replay_check = ReplayCheck(

@@ -42,8 +42,6 @@ class DataService:
         self._host, self._core, self._reads, self._cluster_id = host, core, reads, cluster_id
         self._exports = 0
         host.handle(CorrectState, self._correct, int)
-        if isinstance(host.machine, LeaderMachine):
-            host.machine.recent.limit_bytes = host.config.feed_bytes
 
     async def _state(self, timeout: float, machine: str = "") -> State:
         own = self._host.machine
