@@ -7,6 +7,7 @@ import signal
 import subprocess
 import sys
 import threading
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -202,7 +203,8 @@ def test_raise_if_lost_raises_in_a_thread_after_its_node_has_failed() -> None:
         async def fail(node: Any) -> None:
             node.fail(StorageError("the disk is on fire"))
 
-        with raft.leadership(timeout=10) as term:
+        # The end of the block raises too, if the node's thread has noticed the loss by then.
+        with suppress(LeadershipLost), raft.leadership(timeout=10) as term:
             term.raise_if_lost()
             raft.run(fail)
             with pytest.raises(LeadershipLost):
