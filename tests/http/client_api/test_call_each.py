@@ -34,6 +34,11 @@ class Guests(Replicated, run_on="leader"):
             self.loaded.append((row.number, row.name + suffix))
 
     @command
+    def load_with_report(self, rows: list[Guest] | None = None) -> str:
+        self.loaded += [(row.number, row.name) for row in rows]
+        return "x" * 2**20  # more than a session remembers
+
+    @command
     def add(self, row: Guest) -> None:
         self.loaded.append((row.number, row.name))
 
@@ -75,7 +80,37 @@ async def test_a_bad_line_is_named_before_anything_is_written(tmp_path):
         assert "would become 1.1234567890123457" in (await call(nodes, "load --each rows", ["1.123456789012345678"]))[1]
         for words in ["all --each rows", "load --each row", "load rows=[] --each rows", "--each rows"]:
             assert (await call(nodes, words, lines(1)))[0] == 2
+        for words in ["load --each rows.jsonl", "load --each rows rows.jsonl"]:
+            assert "< FILE" in (await call(nodes, words, []))[1]
         assert await loaded(nodes) == []
+
+
+async def test_files_as_people_save_them_are_read_exactly_or_refused(tmp_path):
+    async with cluster(tmp_path, machine=Guests) as nodes:
+        rows = lines(2, name=(name := "Zoe\u0308\u00a0\u2028\x85\0\n"))
+        for newline in "\r", "\r\n  \n":
+            await call(nodes, "load --each rows", rows, newline=newline)
+        for wrong in ["```json", *rows], ["// guests", *rows], ["[", ",".join(rows), "]"], [f"{rows[0]},", rows[1]]:
+            assert "line 1: it is not valid JSON" in (await call(nodes, "load --each rows", wrong))[1]
+        assert "line 1 is not UTF-8" in (await call(nodes, "load --each rows", lines(1, name="Zoë"), "cp1252"))[1]
+        assert "no rows from line 1 on" in (await call(nodes, "load --each rows", []))[1]
+        assert "no rows from line 3 on" in (await call(nodes, "load --each rows --from-line 3", rows))[1]
+        assert await loaded(nodes) == [(0, name), (1, name)] * 2
+
+
+async def test_a_forgotten_result_names_both_lines_at_which_to_go_on(tmp_path, monkeypatch):
+    propose = methods.propose
+
+    async def failing(*arguments):
+        await propose(*arguments)
+        raise OutcomeUnknown("the response is lost")
+
+    monkeypatch.setattr(methods, "propose", failing)
+    async with cluster(tmp_path, machine=Guests) as nodes:
+        _, output = await call(nodes, "load_with_report --each rows --from-line 3", lines(9))
+        assert "RESULT_FORGOTTEN" in output
+        assert await loaded(nodes) == [(2, "")]
+        assert "if the data has line 3 too, go on with --from-line 4, else with 3" in output
 
 
 async def test_a_refused_row_ends_the_load_at_its_line(tmp_path):

@@ -64,7 +64,7 @@ def parse_arguments(method: MethodInfo, words: Sequence[str], definitions: Mappi
             refuse(f"{method.name}() has no parameter {name[:60]!r}")
         if name in arguments:
             refuse(f"{name} is given twice")
-        choices = list(_choices(parameters[name].schema, definitions))
+        choices = list(choices_of(parameters[name].schema, definitions))
         if "str" in parameters[name].type.split(" | "):  # the word null is text here
             choices = [choice for choice in choices if choice.get("type") != "null"]
         try:
@@ -77,13 +77,13 @@ def parse_arguments(method: MethodInfo, words: Sequence[str], definitions: Mappi
     return arguments
 
 
-def _choices(schema: Schema, definitions: Mapping[str, Schema]) -> Iterator[Schema]:
+def choices_of(schema: Schema, definitions: Mapping[str, Schema]) -> Iterator[Schema]:
     """Yield the alternatives of a union, with references resolved. Each has a ``type``, unless it allows any value."""
     if "$ref" in schema:
-        yield from _choices(definitions[schema["$ref"].removeprefix(DEFINITIONS)], definitions)
+        yield from choices_of(definitions[schema["$ref"].removeprefix(DEFINITIONS)], definitions)
     elif members := schema.get("anyOf") or schema.get("oneOf"):
         for member in members:
-            yield from _choices(member, definitions)
+            yield from choices_of(member, definitions)
     elif "enum" in schema or "const" in schema:
         for value in schema.get("enum") or [schema.get("const")]:
             yield {"type": _JSON_TYPES[type(value)], "const": value}

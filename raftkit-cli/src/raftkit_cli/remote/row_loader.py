@@ -19,7 +19,7 @@ from raftkit_cli.invocation.failures import CliError
 from raftkit_cli.invocation.options import Invocation
 from raftkit_cli.invocation.output import is_terminal
 from raftkit_cli.node.offline import Meter
-from raftkit_cli.remote.arguments import Schema, exact_float, parse_arguments, parse_json, signature
+from raftkit_cli.remote.arguments import Schema, choices_of, exact_float, parse_arguments, parse_json, signature
 from raftkit_cli.remote.client import FOREVER_S, with_client
 from raftkit_core.errors import BadCommand, BadRequest, CommandRejected, RaftError
 from raftkit_core.offline.store import Progress
@@ -54,9 +54,14 @@ class RowLoader:
     ) -> None:
         if method.kind != "command":
             raise CliError("USAGE", f"--each needs a command, and {signature(method)} is a query")
-        self._arguments = parse_arguments(method, [*words, f"{parameter}:=null"], definitions)
+        try:
+            self._arguments = parse_arguments(method, [*words, f"{parameter}:=null"], definitions)
+        except CliError as error:
+            error.hint = f"give --each PARAMETER [NAME=VALUE]... < FILE for {signature(method)}"
+            raise
         schema = next(each.schema for each in method.parameters if each.name == parameter)
-        self._takes_batches = schema.get("type") == "array" and "prefixItems" not in schema
+        choices = [each for each in choices_of(schema, definitions) if each.get("type") != "null"]
+        self._takes_batches = all(each.get("type") == "array" and "prefixItems" not in each for each in choices)
         self._invocation = invocation
         self._method = method.name
         self._parameter = parameter
@@ -71,12 +76,14 @@ class RowLoader:
             for row in _read_input(first_line):
                 spool.write(b"%d %b\n" % row)
                 self._count += 1
+            if not self._count:
+                invocation.out.warn(f"the input has no rows from line {first_line} on")
             with_client(invocation, partial(self._check, spool), limit_s=FOREVER_S)
             try:
                 with_client(invocation, partial(self._write, spool), changes="the load", limit_s=FOREVER_S, locks=True)
             except RaftError as error:
                 if self._batch:
-                    is_unknown = error.outcome == "unknown"
+                    is_unknown = error.outcome in ("unknown", "applied")  # a forgotten result may have been a refusal
                     error.hint = "; ".join(filter(None, (None if is_unknown else error.hint, self._advice(is_unknown))))
                 raise
             except BaseException:
@@ -89,7 +96,7 @@ class RowLoader:
         first, last = self._batch[0].line, self._batch[-1].line
         loaded = f"the lines before {first} are loaded"
         if is_unknown:
-            return f"{loaded}, and perhaps all of {first} to {last}; the rest needs --from-line {last + 1}"
+            return f"{loaded}; if the data has line {first} too, go on with --from-line {last + 1}, else with {first}"
         return f"{loaded}; go on with --from-line {first}"
 
     async def _check(self, spool: IO[bytes], client: Any) -> None:
