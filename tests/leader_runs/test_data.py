@@ -3,6 +3,7 @@
 import asyncio
 import json
 from contextlib import aclosing
+from dataclasses import dataclass
 from datetime import date
 from decimal import Decimal
 
@@ -21,6 +22,7 @@ from raftkit_core.errors import (
     Overloaded,
     PreconditionFailed,
     QuorumNotEnough,
+    RequestTooLarge,
 )
 from raftkit_core.replicated.leader.effects import Effect, decode_effect
 from raftkit_core.replicated.rows import EffectRows
@@ -242,6 +244,7 @@ async def test_a_wrong_correction_changes_nothing():
             ("bookings 1 price", '"-1"', "greater than"),
             ("bookings 1 prize", '"1"', "prize"),
             ("bookings 1 guest", None, "required"),
+            ("bookings 1 price", None, "cannot be deleted"),
             ("bookings 2 guest", '"bob"', "no dict or record"),
             ("note text", '"a"', "other fields"),
         ]:
@@ -257,3 +260,73 @@ async def test_a_cursor_may_lie_inside_a_batch():
         events = await since(raft, None)
         assert [len(each.changes[0].path[1]) for each in events] == list(range(20))
         assert await since(raft, events[10].cursor) == events[11:]
+
+
+async def test_all_kept_changes_can_be_listed_while_writes_displace_the_oldest():
+    async with running(1, Office, config=Config(feed_bytes=2000)) as (_, raft):
+        for _ in range(20):
+            await Office(raft).add("bolt")
+        feed = await raft.data.feed("", "", None, False, 5)
+        for _ in range(2):
+            await Office(raft).add("bolt")
+        assert [each.revision for each in await feed.take(99, 1)] == [each.index for each in await since(raft, None)]
+
+
+@dataclass
+class Offer:
+    price: int
+    extras: dict[str, int]
+    least_price = 0
+
+    def __post_init__(self):
+        if self.price < self.least_price:
+            raise ValueError("too cheap")
+
+
+class Refund(Booking):
+    pass
+
+
+class Offers(Replicated, run_on="leader"):
+    offers: dict[int, Offer]
+    lines: list[str]
+    sales: dict[int, Booking | Refund]
+
+    @command
+    def fill(self, count: int) -> None:
+        self.offers[1], self.lines = Offer(0, {"a": 1, "b": 2}), ["x" * 100] * count
+        self.sales = {1: Booking(guest="ann"), 2: Refund(guest="bob")}
+
+
+async def test_a_correction_does_not_turn_a_model_into_one_that_looks_alike():
+    async with running(1, Offers) as (_, raft):
+        await Offers(raft).fill(0)
+        for path in ["sales"], ["sales", "2"], ["sales", "2", "guest"]:
+            with pytest.raises(CommandRejected, match="which class of a union"):
+                await correct(raft, path, (await raft.data.get(path, 5)).json)
+        await correct(raft, ["sales", "1", "guest"], '"eve"')
+        await correct(raft, ["sales", "2"], None)
+        assert raft.machine.state.sales == {1: Booking(guest="eve")}
+
+
+async def test_a_stricter_validator_blames_the_old_record_and_not_the_new_field(monkeypatch):
+    async with running(1, Offers) as (_, raft):
+        await Offers(raft).fill(0)
+        await correct(raft, ["offers", "1", "extras", "a"], None)
+        assert (await raft.data.get(["offers", "1", "extras"], 5)).json == '{"b":2}'
+        monkeypatch.setattr(Offer, "least_price", 1)
+        with pytest.raises(CommandRejected, match="the old record is not valid: too cheap"):
+            await correct(raft, ["offers", "1", "price"], "5")
+        await correct(raft, ["offers", "1"], '{"price":5,"extras":{}}')
+
+
+async def test_a_look_up_refuses_a_long_list_without_encoding_all_of_it(monkeypatch):
+    async with running(1, Offers) as (_, raft):
+        await Offers(raft).fill(500)
+        assert json.loads((await raft.data.get(["lines"], 5)).json) == ["x" * 100] * 500
+        await Offers(raft).fill(9000)
+        encode, parts = raft.machine._state.encode, []
+        monkeypatch.setattr(raft.machine._state, "encode", lambda value: parts.append(encode(value)) or parts[-1])
+        with pytest.raises(RequestTooLarge):
+            await raft.data.get(["lines"], 5)
+        assert 0 < sum(map(len, parts)) < 300_000

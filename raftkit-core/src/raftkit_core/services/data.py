@@ -97,7 +97,7 @@ class DataService:
         await self._state(timeout, machine)
         own, present = self._leader_machine(), self._core.worker.applied_index
         if after is None:
-            after = present if follow else own.recent.floor
+            after = present if follow else None
         elif cluster not in ("", self._cluster_id()) or after > present:
             raise _missed("the cursor is from another cluster, or from before a restore", own)
         return Feed(self._core, own, self._cluster_id(), after, None if follow else present)
@@ -126,16 +126,21 @@ class DataService:
 
 
 class Feed:
-    """One reader of the effects that this node applies. It has got all up to the index ``position``."""
+    """One reader of the effects that this node applies. It has got all up to the index ``position``. Without
+    ``after``, it begins with the oldest effect that is kept when it first reads."""
 
-    def __init__(self, core: LeaderView, machine: LeaderMachine, cluster: str, after: int, end: int | None) -> None:
+    def __init__(
+        self, core: LeaderView, machine: LeaderMachine, cluster: str, after: int | None, end: int | None
+    ) -> None:
         self._core, self._machine, self._cluster, self._end = core, machine, cluster, end
-        self.position = after
+        self.position, self._has_begun = after or 0, after is not None
         self._check()
 
     def _check(self) -> None:
         self._core.check_running()
         self._core.check_readable()
+        if not self._has_begun:  # in a full buffer, each write displaces the oldest effects
+            self.position = self._machine.recent.floor
         if self.position < self._machine.recent.floor:
             raise _missed(f"the changes after index {self.position} are no longer kept", self._machine)
 
@@ -148,6 +153,7 @@ class Feed:
                 await self._core.worker.wait_applied(self.position + 1)
         await checkpoint(1 / 8, line="watches")
         self._check()
+        self._has_begun = True
         found, size_bytes = [], 0
         for index, effect in self._machine.recent.after(self.position):
             self.position = index

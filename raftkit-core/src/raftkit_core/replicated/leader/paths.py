@@ -14,6 +14,8 @@ from raftkit_core.replicated.encoding.datatypes import convert, python_type
 from raftkit_core.replicated.encoding.json_form import decoded, joined, shown, value_at
 from raftkit_core.replicated.encoding.refusals import refusal_of
 from raftkit_core.replicated.encoding.round_trip import unknown_field
+from raftkit_core.replicated.encoding.snapshot_frames import parts_of
+from raftkit_core.replicated.encoding.stored_form import MARK
 from raftkit_core.replicated.running.state import State, all_steps
 from raftkit_core.replicated.tracking.containers import StateDict
 from raftkit_core.replicated.tracking.hashing import entry_hash
@@ -44,11 +46,15 @@ def correct(state: State, correction: CorrectState, lock: AbstractContextManager
         if check != correction.check:
             raise PreconditionFailed("the record has changed meanwhile; nothing was written", hint="look at it again")
         data = UNSET if correction.json is None else msgspec.json.decode(correction.json)
+        if (fields or data) and _changes_class(state, container, key, record):
+            raise CommandRejected("JSON cannot tell which class of a union this value has", hint="use a command")
         if fields:
             data = _with_field(container, key, record, fields, data)
         if data is not UNSET:
             container[key] = value = _typed(container, key, data)
             state.losses.remember(value)
+            if correction.json is None and value_at(shown(decoded(state.encode(value))), fields) is not UNSET:
+                raise CommandRejected("a field of a record cannot be deleted", hint="set it to another value")
         elif container.path:
             del container[key]
         else:
@@ -65,14 +71,32 @@ def correct(state: State, correction: CorrectState, lock: AbstractContextManager
 def _with_field(container: StateDict, key: Any, record: Any, fields: Sequence[str], data: Any) -> Any:
     """Return the JSON-like ``record`` with ``data`` in one field."""
     if type(holder := value_at(record, fields[:-1])) is not dict:
-        raise NotFound("the path leads to no dict or record", hint="set the whole value")
-    if _typed(container, key, record) != container[key]:
+        raise NotFound("the path leads to no dict or record", hint="check its keys, or set the whole value")
+    try:
+        is_exact = _typed(container, key, record) == container[key]
+    except msgspec.ValidationError as error:
+        raise CommandRejected(f"the old record is not valid: {error}", hint="set the whole record") from None
+    if not is_exact:
         raise CommandRejected("JSON cannot keep the other fields of this record exactly", hint="set the whole record")
     if data is UNSET:
         del holder[fields[-1]]
     else:
         holder[fields[-1]] = data
     return record
+
+
+def _changes_class(state: State, container: StateDict, key: Any, record: Any) -> bool:
+    """Whether a model in the committed value would come back from its JSON, ``record``, as another class."""
+    with suppress(Exception):  # a value that a validator refuses may be replaced
+        old = _model_names(decoded(state.encode(container.get(key))))
+        return bool(old) and old != _model_names(decoded(state.encode(_typed(container, key, record))))
+    return False
+
+
+def _model_names(data: Any) -> list[str]:
+    if type(data) is dict:
+        return [*data.get(MARK, ())[:1], *_model_names([*data.values()])]
+    return sorted(name for each in data for name in _model_names(each)) if type(data) is list else []
 
 
 def _typed(container: StateDict, key: Any, data: Any) -> Any:
@@ -108,7 +132,8 @@ def _key(container: StateDict, word: str) -> Any:
     with suppress(Exception):
         keys += convert([msgspec.json.decode(word)], kind) if len(word) <= MAX_KEY_JSON else ()
     if not keys:
-        raise NotFound(f"{word!r:.80} does not have the type of the keys in {container.path[0]}")
+        hint = f"see the keys: raftkit state export {container.path[0]}"
+        raise NotFound(f"{word!r:.80} does not have the type of the keys in {container.path[0]}", hint=hint)
     return min(keys, key=lambda key: (key not in container, type(key) is str))
 
 
@@ -117,9 +142,13 @@ def _read(state: State, container: StateDict, key: Any) -> tuple[Any, str]:
     if (value := dict.get(container, key, UNSET)) is UNSET:
         return UNSET, ""
     found, size_bytes = dict[int, Any](), 0
-    for part in View(container, state.encode).parts_of_items([(0, value)]):
+    if isinstance(value, list):  # a view would encode all of it in one step
+        parts = parts_of(value, lambda items: state.encode({0: items}))
+    else:
+        parts = View(container, state.encode).parts_of_items([(0, value)])
+    for part in parts:
         if (size_bytes := size_bytes + len(part)) > MAX_VALUE_BYTES:
-            hint = "name a key in it, or read it with: raftkit state export"
+            hint = "name a key if it is a dict; otherwise read it with raftkit state export, and change it in a command"
             raise RequestTooLarge(f"this value takes more than {MAX_VALUE_BYTES} bytes", hint=hint)
         joined(found, decoded(part))
     return shown(found[0]), f"{entry_hash(0, None, value, state.newer):x}"
