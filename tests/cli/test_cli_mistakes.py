@@ -48,10 +48,10 @@ def test_a_backup_and_a_snapshot_are_told_apart(raftkit: Any, keeper: Any) -> No
     raftkit.json("storage", "backup", "n1.backup", "--id", "n1")
     wrong = raftkit.json("snapshot", "inspect", "n1.backup", code=10)["error"]
     assert "a backup of a store, not a snapshot" in wrong["message"]
-    assert wrong["hint"] == "raftkit storage restore FILE"
+    assert wrong["hint"].startswith("give a file of raftkit snapshot save")
     wrong = raftkit.json("storage", "restore", "state.snapshot", "--id", "n2", code=10)["error"]
     assert "a snapshot, not a backup of a store" in wrong["message"]
-    assert wrong["hint"] == "raftkit snapshot restore FILE"
+    assert wrong["hint"].startswith("give a file of raftkit storage backup")
 
 
 def test_a_new_cluster_from_a_snapshot_says_the_whole_command_that_starts_it(raftkit: Any, keeper: Any) -> None:

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import signal
 from decimal import Decimal
 from functools import partial
 
@@ -76,6 +77,26 @@ def test_a_cluster_and_its_backup_show_the_same(run, tmp_path):
     file.write_bytes(file.read_bytes()[:-50])
     damaged = run("state", "export", "--from", str(file))
     assert (damaged.stdout, "STORAGE_CORRUPT" in damaged.stderr) == ("", True)
+
+
+@pytest.mark.slow
+def test_a_backup_finds_keys_as_the_cluster_does(run, tmp_path):
+    paths = ("pairs", '[1, "a"]'), ("stock", "1.50"), ("stock", "1.5")
+    for value, path in enumerate(paths):
+        run("state", "set", *path, str(value), "--yes")
+    run("snapshot", "save", file := str(tmp_path / "saved"))
+    for source in (), ("--from", file):
+        assert [lines(run("state", "get", *path, *source)) for path in paths] == [[0], [1], [2]]
+        for wrong in ("A1",), ("1", "prize"):
+            assert "state export bookings" in " ".join(run("state", "get", "bookings", *wrong, *source).stderr.split())
+    (export := tmp_path / "export").write_bytes(run("state", "export").stdout_bytes)
+    assert "this is JSON" in " ".join(run("state", "--from", str(export)).stderr.split())
+
+
+def test_an_interrupted_reader_of_a_file_reports_no_damage(raftkit, monkeypatch):
+    monkeypatch.setattr("raftkit_core.offline.reading.inspect", lambda _: signal.default_int_handler(2, None))
+    ended = raftkit("state", "export", "--from", "saved")
+    assert (ended.exit_code, "nothing was changed" in ended.stderr) == (130, True)
 
 
 def test_users_text_stays_text_in_a_terminal(run, monkeypatch):

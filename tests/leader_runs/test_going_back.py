@@ -100,6 +100,7 @@ async def test_a_purged_log_needs_a_snapshot_that_it_reaches():
         (indexes[80], ("--snapshot", "late"), "late has the index"),
         (indexes[80], machine(Prices), "holds the state machine kv/1"),
         (indexes[80], machine("sqlite-kv:kv.db"), "which a replay would overwrite"),
+        (indexes[80], machine("office:Office"), "for a class write import:MODULE:CLASS"),
         (indexes[10], ("--snapshot", "early"), "goes back only to index"),
         (1000, (), "committed only up to index"),
     ]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import secrets
 import shlex
@@ -300,7 +301,7 @@ def rewind(
     held.check()
     flags = {"node_id": held.header.identity.node_id, "storage": "memory:", "state_machine": state_machine}
     parts = adapters_of(settings_of(invocation, flags))
-    run(rewind(held, until, file, parts.machine, parts.context, older=older, progress=Meter(invocation.out)))
+    asyncio.run(rewind(held, until, file, parts.machine, parts.context, older=older, progress=Meter(invocation.out)))
     data = {"file": str(file), **_saved_fields(inspect(file))}
     invocation.out.result("snapshot.rewind", data, lambda: invocation.out.line(f"{file}: the state at index {until}"))
 

@@ -15,9 +15,9 @@ from msgspec import UNSET
 
 from raftkit_cli.invocation.options import Invocation, SubcommandGroup, pass_invocation
 from raftkit_cli.invocation.output import is_terminal, printable
-from raftkit_cli.node.offline import Meter, run
+from raftkit_cli.node.offline import Meter
 from raftkit_cli.remote.arguments import exact_float, parse_json
-from raftkit_cli.remote.client import FOREVER_S, with_client
+from raftkit_cli.remote.client import FOREVER_S, run, with_client
 from raftkit_core.client.data import DataCalls
 from raftkit_core.errors import ConfigError, NotFound, RequestTooLarge
 from raftkit_core.offline.store import Progress
@@ -112,18 +112,25 @@ async def _searched(data: DataCalls, path: Sequence[str]) -> Any:
     """Find the value at ``path`` in an export of its attribute."""
     from raftkit_core.replicated.encoding.json_form import key_text, value_at
 
+    spellings = [[word] for word in path[1:]]
+    for words in spellings:
+        with suppress(ValueError):  # as a node does, also read each key as JSON
+            words.append(key_text(parse_json(words[0])))
     found: Any = UNSET
     async for piece in data.export(attributes=path[:1]):
         for row in piece.changes:
             if len(row.path) == 1:
                 found = row.value
-            elif (key := key_text(row.path[1])) in path[1:2] or len(path) == 1:
-                found[key] = row.value
-    return value_at(found, path[1:])
+            elif not spellings or key_text(row.path[1]) in spellings[0]:
+                found[key_text(row.path[1])] = row.value
+    for words in spellings:
+        found = next((value for word in words if (value := value_at(found, [word])) is not UNSET), UNSET)
+    return found
 
 
 def _no_value(path: Sequence[str]) -> NotFound:
-    return NotFound(f"{printable(' '.join(path))} has no value", hint="see the keys: raftkit state export ATTR")
+    hint = f"a path has only keys of dicts and fields of records; see them: raftkit state export {path[0]}"
+    return NotFound(f"{printable(' '.join(path))} has no value", hint=hint)
 
 
 @state.command("export")
@@ -187,7 +194,8 @@ def changes(invocation: Invocation, after: str | None, no_follow: bool, file: Pa
             async for event in events:
                 show(msgspec.to_builtins(event))
         if event is None and after is None:
-            out.note(f"no changes are kept here; see the setting {'history_bytes' if file else 'feed_bytes'}")
+            in_file = 'this log has no changes of a class with run_on="leader"; history_bytes keeps a longer one'
+            out.note(in_file if file else "this node has no recent changes; older ones may be in its log: see --from")
 
     invocation.is_endless = file is None and not no_follow
     _with_data(invocation, file, work)
@@ -210,7 +218,9 @@ def set_value(invocation: Invocation, path: tuple[str, ...], value: str, dry_run
     try:
         text = json.dumps(parse_json(value, exact_float), ensure_ascii=False)
     except ValueError as error:
-        raise click.UsageError(f"""the value: {error}; write text as '"text"'""") from error
+        raise click.UsageError(
+            f"""the last argument, {value!r:.60}, must be the new value, such as 5 or '"text"': {error}"""
+        ) from error
     _correct(invocation, "set", path, text, dry_run)
 
 
@@ -245,5 +255,5 @@ def _correct(invocation: Invocation, verb: str, path: Sequence[str], new: str | 
             hint="see: raftkit state get ATTR KEY",
         )
     values = {name: json.loads(text) for name, text in (("old", old.json), ("new", new)) if text is not None}
-    outcome = "dry run: nothing was changed" if dry_run else f"written at index {index}"
+    outcome = "dry run: nothing was checked or changed" if dry_run else f"written at index {index}"
     out.result(f"state.{verb}", {"path": path, **values, "index": index, "dry_run": dry_run}, lambda: out.line(outcome))

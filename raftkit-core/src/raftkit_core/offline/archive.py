@@ -213,9 +213,8 @@ class BackupFile:
         with translated(self.path, "read"), self.path.open("rb") as handle:
             magic = handle.read(len(MAGIC))
             if magic.startswith(b"raftkit-snapshot/"):
-                raise _damaged(
-                    self.path, "this is a snapshot, not a backup of a store", hint="raftkit snapshot restore FILE"
-                )
+                hint = "give a file of raftkit storage backup; this one has no log, and is for snapshot restore"
+                raise _damaged(self.path, "this is a snapshot, not a backup of a store", hint=hint)
             if magic != MAGIC:
                 raise _damaged(self.path, f"it starts with {magic!r}: not a raftkit backup, or from another version")
             digest.update(magic)

@@ -23,6 +23,7 @@ from raftkit_core.types.identity import StoreIdentity
 from raftkit_core.types.log_id import index_of
 from raftkit_core.types.membership import StoredMembership
 from raftkit_core.types.snapshot import SnapshotMeta
+from raftkit_core.util.checkpoint import checkpoint
 
 
 async def rewind(
@@ -60,6 +61,7 @@ async def rewind(
             while worker.applied_index < min(entries[-1].index, until):
                 await worker.replay(entries[worker.applied_index + 1 - first : until + 1 - first])
                 progress(Progress("index", worker.applied_index, until))
+                await checkpoint()  # so that it can be cancelled
         assert worker.applied_index == until, "the log reaches that far"
         meta = SnapshotMeta(worker.applied, worker.membership, f"{backup.sha256[:16]}-{until:x}", worker.system.time_ms)
         header = SnapshotHeader.of(meta, cluster_id=identity.cluster_id, machine=machine.name)

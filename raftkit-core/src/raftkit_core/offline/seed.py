@@ -80,8 +80,14 @@ def inspect(path: Path, *, progress: ProgressListener = no_progress) -> SavedSna
     except StorageCorrupt as error:
         message, hint = error.message, "save another one: raftkit snapshot save"
         with translated(path, "read"), path.open("rb") as handle:
-            if handle.read(len(BACKUP)) == BACKUP:
-                message, hint = "this is a backup of a store, not a snapshot", "raftkit storage restore FILE"
+            if (start := handle.read(len(BACKUP))).startswith(b'{"'):
+                message, hint = (
+                    "this is JSON, such as an export, not a snapshot",
+                    "give a file of raftkit snapshot save",
+                )
+            elif start == BACKUP:
+                message = "this is a backup of a store, not a snapshot"
+                hint = "give a file of raftkit snapshot save or rewind; this one is for storage restore and for rewind"
         raise StorageCorrupt(f"{path}: {message}", subject="snapshot", verb="read", hint=hint) from error
 
 

@@ -395,6 +395,8 @@ class LoadedPlugins:
                 return [f"{scheme} is a {KINDS[other]}, not a {KINDS[kind]}"]
         if kind == "storage" and re.search(r"\.(db|sqlite3?)\Z", scheme):
             return [f"for a file write sqlite:{scheme}"]
+        if kind == "state_machine":
+            return ["for a class write import:MODULE:CLASS", "raftkit plugins list"]
         return []
 
 

@@ -87,7 +87,9 @@ async def _checked(response: aiohttp.ClientResponse, endpoint: str, what: str) -
             yield chunk
     except (aiohttp.ClientError, TimeoutError, OSError) as error:
         raise NetworkError(
-            f"the {what} of {endpoint} broke off after {size} bytes: {error}", outcome="not_applied"
+            f"the {what} of {endpoint} broke off after {size} bytes: {error}",
+            hint="try again; a node also drops a reader that pauses, so write to a file first",
+            outcome="not_applied",
         ) from error
     promised = response.headers.get("Raftkit-Snapshot-Sha256")
     if what == "snapshot" and digest.hexdigest() != promised:
