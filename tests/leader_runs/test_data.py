@@ -246,7 +246,8 @@ async def test_a_wrong_correction_changes_nothing():
             ("bookings 1 guest", None, "required"),
             ("bookings 1 price", None, "cannot be deleted"),
             ("bookings 2 guest", '"bob"', "no dict or record"),
-            ("note text", '"a"', "other fields"),
+            ("note text", '"a"', "cannot express"),
+            ("note", (await raft.data.get(["note"], 5)).json, "cannot express"),
         ]:
             with pytest.raises(CommandRejected, match=why):
                 await correct(raft, path.split(), text)
@@ -272,7 +273,7 @@ async def test_all_kept_changes_can_be_listed_while_writes_displace_the_oldest()
         assert [each.revision for each in await feed.take(99, 1)] == [each.index for each in await since(raft, None)]
 
 
-@dataclass
+@dataclass(eq=False)
 class Offer:
     price: int
     extras: dict[str, int]
@@ -295,18 +296,18 @@ class Offers(Replicated, run_on="leader"):
     @command
     def fill(self, count: int) -> None:
         self.offers[1], self.lines = Offer(0, {"a": 1, "b": 2}), ["x" * 100] * count
-        self.sales = {1: Booking(guest="ann"), 2: Refund(guest="bob")}
+        self.sales = {1: Booking(guest="ann", code=b""), 2: Refund(guest="bob", code=b"")}
 
 
 async def test_a_correction_does_not_turn_a_model_into_one_that_looks_alike():
     async with running(1, Offers) as (_, raft):
         await Offers(raft).fill(0)
         for path in ["sales"], ["sales", "2"], ["sales", "2", "guest"]:
-            with pytest.raises(CommandRejected, match="which class of a union"):
+            with pytest.raises(CommandRejected, match="cannot express"):
                 await correct(raft, path, (await raft.data.get(path, 5)).json)
         await correct(raft, ["sales", "1", "guest"], '"eve"')
         await correct(raft, ["sales", "2"], None)
-        assert raft.machine.state.sales == {1: Booking(guest="eve")}
+        assert raft.machine.state.sales == {1: Booking(guest="eve", code=b"")}
 
 
 async def test_a_stricter_validator_blames_the_old_record_and_not_the_new_field(monkeypatch):
@@ -330,3 +331,11 @@ async def test_a_look_up_refuses_a_long_list_without_encoding_all_of_it(monkeypa
         with pytest.raises(RequestTooLarge):
             await raft.data.get(["lines"], 5)
         assert 0 < sum(map(len, parts)) < 300_000
+
+
+async def test_collections_can_be_replaced_whole():
+    async with running(1, Office) as (_, raft):
+        for name, text in ("line", "[%d]"), ("latest", '{"maxlen":3,"items":[%d]}'), ("by_guest", '{"a":[%d]}'):
+            for number in 1, 2:
+                await correct(raft, [name], text % number)
+                assert (await raft.data.get([name], 5)).json == text % number

@@ -15,7 +15,6 @@ from raftkit_core.replicated.encoding.json_form import decoded, joined, shown, v
 from raftkit_core.replicated.encoding.refusals import refusal_of
 from raftkit_core.replicated.encoding.round_trip import unknown_field
 from raftkit_core.replicated.encoding.snapshot_frames import parts_of
-from raftkit_core.replicated.encoding.stored_form import MARK
 from raftkit_core.replicated.running.state import State, all_steps
 from raftkit_core.replicated.tracking.containers import StateDict
 from raftkit_core.replicated.tracking.hashing import entry_hash
@@ -46,10 +45,10 @@ def correct(state: State, correction: CorrectState, lock: AbstractContextManager
         if check != correction.check:
             raise PreconditionFailed("the record has changed meanwhile; nothing was written", hint="look at it again")
         data = UNSET if correction.json is None else msgspec.json.decode(correction.json)
-        if (fields or data) and _changes_class(state, container, key, record):
-            raise CommandRejected("JSON cannot tell which class of a union this value has", hint="use a command")
+        if record is not UNSET and (fields or isinstance(data, dict | list)):
+            _require_exact_json(state, container, key, record, is_replaced=not fields)
         if fields:
-            data = _with_field(container, key, record, fields, data)
+            data = _with_field(record, fields, data)
         if data is not UNSET:
             container[key] = value = _typed(container, key, data)
             state.losses.remember(value)
@@ -68,16 +67,10 @@ def correct(state: State, correction: CorrectState, lock: AbstractContextManager
         raise refusal_of(error) from None
 
 
-def _with_field(container: StateDict, key: Any, record: Any, fields: Sequence[str], data: Any) -> Any:
+def _with_field(record: Any, fields: Sequence[str], data: Any) -> Any:
     """Return the JSON-like ``record`` with ``data`` in one field."""
     if type(holder := value_at(record, fields[:-1])) is not dict:
         raise NotFound("the path leads to no dict or record", hint="check its keys, or set the whole value")
-    try:
-        is_exact = _typed(container, key, record) == container[key]
-    except msgspec.ValidationError as error:
-        raise CommandRejected(f"the old record is not valid: {error}", hint="set the whole record") from None
-    if not is_exact:
-        raise CommandRejected("JSON cannot keep the other fields of this record exactly", hint="set the whole record")
     if data is UNSET:
         del holder[fields[-1]]
     else:
@@ -85,18 +78,16 @@ def _with_field(container: StateDict, key: Any, record: Any, fields: Sequence[st
     return record
 
 
-def _changes_class(state: State, container: StateDict, key: Any, record: Any) -> bool:
-    """Whether a model in the committed value would come back from its JSON, ``record``, as another class."""
-    with suppress(Exception):  # a value that a validator refuses may be replaced
-        old = _model_names(decoded(state.encode(container.get(key))))
-        return bool(old) and old != _model_names(decoded(state.encode(_typed(container, key, record))))
-    return False
-
-
-def _model_names(data: Any) -> list[str]:
-    if type(data) is dict:
-        return [*data.get(MARK, ())[:1], *_model_names([*data.values()])]
-    return sorted(name for each in data for name in _model_names(each)) if type(data) is list else []
+def _require_exact_json(state: State, container: StateDict, key: Any, record: Any, *, is_replaced: bool) -> None:
+    """Refuse if the old value does not come back from its JSON, ``record``, because an edited copy would not either."""
+    try:
+        again = _typed(container, key, record)
+    except Exception as error:  # a validator may raise anything
+        if is_replaced:
+            return
+        raise CommandRejected(f"the old record is not valid: {error}", hint="set the whole record") from None
+    if again != container[key] and state.encode(again) != state.encode(container[key]):
+        raise CommandRejected("JSON cannot express the old value exactly", hint="change it in a command of your own")
 
 
 def _typed(container: StateDict, key: Any, data: Any) -> Any:
