@@ -169,7 +169,7 @@ def export(invocation: Invocation, attributes: tuple[str, ...], file: Path | Non
 
 
 @state.command("changes")
-@click.option("--after", metavar="CLUSTER:INDEX", help="Begin behind this cursor, from a change or an export.")
+@click.option("--after", metavar="CLUSTER:INDEX", help="Begin after this cursor, from a change or an export.")
 @click.option("--no-follow", is_flag=True, help="End at the present. Without --after, list all that a node keeps.")
 @click.option("--from", "file", type=_FILE, help="Read the log in a file of raftkit storage backup.")
 @pass_invocation
@@ -177,7 +177,7 @@ def changes(invocation: Invocation, after: str | None, no_follow: bool, file: Pa
     """Print what each command changes, as lines of JSON.
 
     Changes appear as they happen, with method and date, in order and without gaps. Exit 8 if no node still has those
-    behind the cursor; then export again. The class must run on the leader.
+    after the cursor; then export again. The class must run on the leader.
 
     \b
     raftkit state changes --no-follow

@@ -61,7 +61,7 @@ class DataCalls:
     def changes(
         self, kind: type | None = None, *, after: str | None = None, follow: bool = True
     ) -> AsyncGenerator[ChangeSet, None]:
-        """Yield the changes of each command behind the cursor ``after``, in order and without gaps, or those from now
+        """Yield the changes of each command since the cursor ``after``, in order and without gaps, or those from now
         on. Without ``follow``, it ends at the present, and by default begins with the oldest change that is kept.
 
         Raises: Compacted if changes were missed, so export again; BadRequest unless the class runs on the leader. After

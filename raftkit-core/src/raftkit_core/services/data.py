@@ -133,7 +133,8 @@ class Feed:
         self, core: LeaderView, machine: LeaderMachine, cluster: str, after: int | None, end: int | None
     ) -> None:
         self._core, self._machine, self._cluster, self._end = core, machine, cluster, end
-        self.position, self._has_begun = after or 0, after is not None
+        self.position: int = after or 0
+        self._has_begun = after is not None
         self._check()
 
     def _check(self) -> None:
