@@ -154,6 +154,7 @@ def imported(tmp_path, monkeypatch):
         spec.loader.exec_module(module)
         return module.App
 
+    monkeypatch.setattr("raftkit_core.replicated.encoding.stored_form.written_in_full", set())
     monkeypatch.setattr(sys, "dont_write_bytecode", True)
     return load
 

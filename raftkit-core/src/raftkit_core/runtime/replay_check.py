@@ -14,6 +14,7 @@ from zlib import crc32
 
 from raftkit_core.errors import ReplayDiffers
 from raftkit_core.state_machine.interface import RaftStateMachine
+from raftkit_core.state_machine.levels import SAME_VALUES, EditableMachine
 from raftkit_core.storage.receipts import Receipt, ReceiptFile
 from raftkit_core.system.outcomes import Code, HashingMachine, OutcomeHistory
 from raftkit_core.types.divergence import REPLAY, Divergence
@@ -114,7 +115,9 @@ class ReplayCheck:
 
     def _differs(self, receipt: Receipt) -> None:
         found = Divergence(self._node_id, REPLAY, self._matched + 1, receipt.log_index)
-        machine = self._machine
+        machine, values = self._machine, ""
+        if isinstance(machine, EditableMachine) and (names := ", ".join(machine.changed_values)):
+            values = f"; the initial value or default of {names} has changed ({SAME_VALUES})"
         # The value for the setting names the receipt, not the new code, because writing it into a program changes that
         # code. It is void once the receipts are discarded.
         acceptance = f"code-{crc32(b'%d %d %d' % receipt):08x}"
@@ -125,13 +128,15 @@ class ReplayCheck:
         elif receipt.code_hash in (self._code.hash, machine.code_hash):
             log.warning(
                 "the code of %s is unchanged, so a command depends on something outside the state, such as the clock or"
-                " uuid4(), perhaps in the default of a field; raftkit_core.testing.rehearse names the method",
+                " uuid4(), perhaps in the default of a field; raftkit_core.testing.rehearse names the method%s",
                 machine.name,
+                values,
             )
             self.alarm = found
             self._expected.clear()
         else:
-            raise ReplayDiffers(f"the code of {machine.name} has changed, and {found}", hint=self._ways_on(acceptance))
+            message = f"the code of {machine.name} has changed, and {found}{values}"
+            raise ReplayDiffers(message, hint=self._ways_on(acceptance))
 
     def _ways_on(self, acceptance: str) -> str:
         shifted_ids = (

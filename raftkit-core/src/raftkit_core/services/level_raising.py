@@ -19,6 +19,7 @@ from raftkit_core.runtime.views import LogView
 from raftkit_core.services.controls import Trigger
 from raftkit_core.services.host import ServiceHost
 from raftkit_core.services.store_identity import Identity
+from raftkit_core.state_machine.effects import effect_machine
 from raftkit_core.system.commands import RaiseLevel
 from raftkit_core.system.levels import ClusterLevels
 from raftkit_core.system.machine import SYSTEM_MACHINE, system_payload
@@ -122,10 +123,12 @@ class LevelRaising:
 
     def _can_record(self) -> bool:
         """Whether there are unsaved feature versions, and a quorum works with this code: something was committed since
-        this process started. Saving them earlier could lock out the older release that the cluster still needs."""
-        core = self._core
+        this process started, or its stored types are recorded. Saving them earlier could lock out the older release
+        that the cluster still needs."""
+        core, effects = self._core, effect_machine(self._core.worker.machine)
         has_committed = index_of(core.engine.state.committed) > index_of(self._found)
-        return core.fatal is None and has_committed and not self._levels.are_stored
+        is_recorded = effects is not None and effects.stored_types == core.worker.system.stored_types != {}
+        return core.fatal is None and (has_committed or is_recorded) and not self._levels.are_stored
 
     async def record(self) -> None:
         """Save the feature versions and this code's types in the storage, if that is due. Raises: Fatal."""

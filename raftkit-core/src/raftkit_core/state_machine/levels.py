@@ -57,6 +57,8 @@ class EditableMachine(ABC):
     """Whether the last restore has given another state than the one whose hash the snapshot carries."""
     source_hash = 0
     """Identifies the source of a class whose commands run on the leader; 0 if it is unknown."""
+    changed_values: Sequence[str] = ()
+    """The attributes and fields whose initial value or default is not that of the node's last run."""
 
     def declared_values(self) -> Mapping[str, int]:
         """Return a checksum of each initial value and default that still matters, by its attribute or field."""

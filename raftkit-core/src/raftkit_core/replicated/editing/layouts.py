@@ -66,10 +66,8 @@ class Layout(msgspec.Struct, array_like=True, omit_defaults=True):
 
 
 class KeptLayout(Layout):
-    """A layout with what the next start of the same source needs. Read as a ``Layout``, it loses these fields."""
+    """A layout with what the next start of the same source needs. Read as a ``Layout``, it loses this field."""
 
-    earlier_defaults: dict[str, bytes] = {}
-    """See ``Schema``."""
     source: int = 0
     """In a node's identity, the hash of the source, while the cluster has recorded the types of this layout."""
 
@@ -77,8 +75,8 @@ class KeptLayout(Layout):
 @cache
 def encoded_layout(schema: Schema, source: int = 0) -> bytes:
     layout = layout_of(schema)
-    if source or schema.earlier_defaults:
-        layout = KeptLayout(**msgspec.structs.asdict(layout), earlier_defaults=schema.earlier_defaults, source=source)
+    if source:
+        layout = KeptLayout(**msgspec.structs.asdict(layout), source=source)
     return encode(layout)
 
 
@@ -109,16 +107,19 @@ def _describe(root: Any, records: list[RecordLayout]) -> list[tuple[str, str]]: 
         elif hasattr(info, "fields"):
             kind = class_of(info.cls)
             lines += [(kind.__name__, line) for line in (_class_line(info), *map(_field_line, info.fields))]
-            defaults = dict(_defaults(info))
-            classes = {
-                each.name: classes_in(default_of(each))
-                for each in info.fields
-                if isinstance(info, ModelType) and each.name in defaults
-            }
-            record = RecordLayout(kind.__name__, [each.encode_name for each in info.fields], defaults, classes)
-            if record not in records:
+            if (record := record_layout(info)) not in records:
                 records.append(record)
     return lines
+
+
+def record_layout(info: Any) -> RecordLayout:  # stored format
+    defaults = dict(_defaults(info))
+    classes = {
+        each.name: classes_in(default_of(each))
+        for each in info.fields
+        if isinstance(info, ModelType) and each.name in defaults
+    }
+    return RecordLayout(class_of(info.cls).__name__, [each.encode_name for each in info.fields], defaults, classes)
 
 
 def _defaults(info: Any) -> Iterator[tuple[str, bytes]]:
@@ -207,6 +208,14 @@ class Edit(Reading):
     def changes_commands(self) -> bool:
         """Whether stored calls must be checked. If the leader runs the commands, only it decodes calls."""
         return self._rules < Rules.ON_LEADER and bool(self.changed - self._stored.firsts.keys())
+
+    def changed_values(self) -> list[str]:
+        """Return the attributes and fields that have another initial value or default."""
+        names = {name for name, each in self._own.firsts.items() if self._stored.firsts.get(name, each) != each}
+        for now in (each for each in self._own.records if each not in self._stored.records):
+            for before in self._former(now.name):
+                names |= {f"{now.name}.{k}" for k, each in now.defaults.items() if before.defaults.get(k, each) != each}
+        return sorted(names)
 
     def check_mode(self, level: int) -> None:
         """Raises: LevelMismatch if the edit changes where the commands have run, up to the cluster's ``level``."""

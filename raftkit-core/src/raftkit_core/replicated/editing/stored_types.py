@@ -167,7 +167,7 @@ class StoredTypes:
         has_extras = (record := record_of(info)) is not None and record.extra == "allow"
         self.paths[path] = f"{kind}{' as an array' * is_array(info)}{tag}{' with extra fields' * has_extras}"
         self._around[id(info)] = path
-        constants = self.defaults.constants(info)
+        constants = constant_defaults(info)
         for position, field in enumerate(info.fields):
             if field.name in constants:
                 what = f"a field with the default {self._shown(constants[field.name])}"
@@ -197,27 +197,14 @@ class _Defaults(EncodedDefaults):
     def __init__(self, schema: Schema) -> None:
         infos = (info for each in schema.attributes.values() for info in types_in(each.shape.info))
         self._infos = {class_of(info.cls): info for info in infos if hasattr(info, "fields")}
-        self._earlier = schema.earlier_defaults
         for kind in self._infos:
             self[kind]
-
-    def constants(self, info: Any) -> dict[str, Any]:
-        """Return the constant defaults of a record by name, or the ``earlier_defaults`` that replace them."""
-        found = constant_defaults(info)
-        for field in (each for each in info.fields if each.name in found):
-            if earlier := self._earlier.get(f"{class_of(info.cls).__name__}.{field.encode_name}"):
-                data = stored_form.untyped(msgspec.Raw(earlier))
-                if type(found[field.name]) is not type(data) or not is_scalar(data):
-                    with suppress(*ENCODING_ERRORS):  # it need not fit its type
-                        data = Reader(field.type, rules=Rules.ON_LEADER).read(earlier)
-                found[field.name] = data
-        return found
 
     def __missing__(self, kind: type) -> dict[str, set[bytes]]:
         """A default may hold other records, whose defaults are then needed first."""
         found: dict[str, set[bytes]] = {}
         if (info := self._infos.get(kind)) is not None:
-            self[kind], constants = found, self.constants(info)
+            self[kind], constants = found, constant_defaults(info)
             for field in (each for each in info.fields if each.name in constants):
                 forms = [constants[field.name]]
                 with suppress(*ENCODING_ERRORS):  # as a snapshot restores it, such as 0.0 for 0

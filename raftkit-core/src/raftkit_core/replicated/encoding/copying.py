@@ -69,7 +69,8 @@ class Shape:
         self.encode = stored_form.encode if rules >= Rules.EXACT else encode
         self._reader = readers.Reader(info) if rules >= Rules.EXACT and readers.has_code(info) else None
         self._decode: Callable[..., Any] = self._reader.read if self._reader else decoder(python_type(info)).decode
-        self._bare_reader = readers.Reader(info, rules=rules) if rules is Rules.ON_LEADER and self._reader else None
+        needs_reader = rules is Rules.ON_LEADER and (self._reader or readers.has_kept_fields(info))
+        self._bare_reader = readers.Reader(info, rules=rules) if needs_reader else None
         records, members = records_in(info), members_of(info)
         self.has_added_types = contains(info, ADDED_TYPES)
         """Whether the type needs ``datatypes``. Releases up to 0.1.13 refuse such a type."""

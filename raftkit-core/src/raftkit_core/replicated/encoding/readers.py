@@ -108,6 +108,15 @@ def has_code(info: Any) -> bool:
     return any(record.has_code for record in records_in(info))
 
 
+class KeptField(inspect.Field):
+    """A field with the default of an earlier import, which stored data means if it lacks the field. msgspec and
+    pydantic would fill in the default of this import."""
+
+
+def has_kept_fields(info: Any) -> bool:
+    return any(type(field) is KeptField for each in types_in(info) for field in getattr(each, "fields", ()))
+
+
 class Reader:
     """Reads the values of one type. It leaves to msgspec what holds no code of the application, unless it
     ``is_thorough``, so that a :class:`Reading` sees every part."""
@@ -118,7 +127,7 @@ class Reader:
         self._records: dict[int, _Read] = {}
         self._read = self.reader_of(info)
         is_native = not (is_thorough or contains(info, ModelType) or (rules is Rules.ON_LEADER and has_code(info)))
-        self._decode = datatypes.decoder(python_type(info)).decode if is_native else None
+        self._decode = datatypes.decoder(python_type(info)).decode if is_native and not has_kept_fields(info) else None
 
     def read(self, encoded: bytes | Raw, reading: Reading = STORED) -> Any:
         """Raises: one of ENCODING_ERRORS; for a new record, whatever its code raises."""
@@ -154,7 +163,7 @@ class Reader:
 
 
 def _native_reader(info: Any) -> _Read | None:
-    if has_code(info) or any(hasattr(each, "parse") for each in types_in(info)):
+    if has_code(info) or has_kept_fields(info) or any(hasattr(each, "parse") for each in types_in(info)):
         return None
     try:
         decode = datatypes.decoder(python_type(info)).decode
@@ -561,7 +570,8 @@ class _Model(_Record):
         misread |= {name: (part, None) for name, part in extras.items() if name in mark.classes}
         self.check_fields(mark, parts, missing, reading)
         for field in self._with_coded_defaults(values, missing) if missing else ():
-            values[field.name] = models.default_for(self.kind, field.name, values)
+            is_kept = type(field) is KeptField
+            values[field.name] = default_of(field) if is_kept else models.default_for(self.kind, field.name, values)
         extra_values = {name: untyped(part) for name, part in extras.items()} if self._has_extras else None
         model = models.made(self.kind, values, given - parts.keys(), extra_values)
         if misread:

@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from enum import Enum
-from functools import cache, cached_property, lru_cache
+from functools import cached_property, lru_cache
 from importlib import import_module
 from inspect import getattr_static
 from itertools import repeat
@@ -90,6 +90,10 @@ class RecordType:
             object.__setattr__(record, name, value)
         return record
 
+    def make_in_full(self, values: Mapping[str, Any]) -> Any:
+        """Make an object that is encoded like such a record, but never without a field that has its default."""
+        return self.make(values)
+
     def has_undeclared(self, record: Any) -> bool:
         """Whether the attributes of ``record`` are anything but its fields, in their order."""
         return list(getattr(record, "__dict__", ())) != self._names_in_dict
@@ -147,9 +151,19 @@ class _Struct(RecordType):
         self.is_compared_by_identity |= not config.eq
 
     def make(self, values: Mapping[str, Any]) -> Any:
-        record = _without_post_init(self.kind)(**values)
+        if not self.has_post_init:
+            return self.kind(**values)
+        record = self.make_in_full(values)  # msgspec runs ``__post_init__`` for every new struct
         vars(object)["__class__"].__set__(record, self.kind)
         return record
+
+    def make_in_full(self, values: Mapping[str, Any]) -> Any:
+        return self._plain_subclass(**values)
+
+    @cached_property
+    def _plain_subclass(self) -> Any:
+        members = {"__post_init__": lambda self: None}
+        return type(self.kind)(self.kind.__name__, (self.kind,), members, tag=self.tag, omit_defaults=False)
 
     def copier(self, inner: Mapping[str, Copy]) -> Copy:
         replace, put, copies = msgspec.structs.replace, msgspec.structs.force_setattr, tuple(inner.items())
@@ -161,14 +175,6 @@ class _Struct(RecordType):
             return made
 
         return copy_struct
-
-
-@cache
-def _without_post_init(kind: Any) -> Any:
-    """msgspec runs ``__post_init__`` for every new struct, so it is made as this subclass, then changes its class."""
-    if not hasattr(kind, "__post_init__"):
-        return kind
-    return type(kind)(kind.__name__, (kind,), {"__post_init__": lambda self: None})
 
 
 class _Dataclass(RecordType):

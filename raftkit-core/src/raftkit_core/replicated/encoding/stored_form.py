@@ -86,10 +86,33 @@ def _encodable(value: Any) -> Any:
     if type(value) is models.Unread:
         return Raw(value.encoded)
     record = record_type(type(value))
-    return marked_data(value) if record is not None and record.is_model else datatypes.encodable(value)
+    data = marked_data(value) if record is not None and record.is_model else datatypes.encodable(value)
+    return _in_full(data) if written_in_full else data
 
 
-encode = msgspec.msgpack.Encoder(enc_hook=_encodable).encode
+_encode = msgspec.msgpack.Encoder(enc_hook=_encodable).encode
+written_in_full: set[type] = set()
+"""The classes with a ``readers.KeptField``, except models. msgspec may leave out a field of a struct or dataclass that
+has the default of this import, and a reader would then fill in the kept one."""
+
+
+def encode(value: Any) -> bytes:
+    return _encode(_in_full(value) if written_in_full else value)
+
+
+def _in_full(value: Any) -> Any:
+    if type(value) in ATOMS:
+        return value
+    if isinstance(value, dict):
+        return {_in_full(key): _in_full(each) for key, each in dict.items(value)}
+    if isinstance(value, list | tuple | set | frozenset):
+        return value if are_plain(value) else tuple(map(_in_full, value))
+    if (record := record_type(type(value))) is None or record.is_model:
+        return value
+    make = record.make_in_full if record.kind in written_in_full else record.make
+    return make({name: _in_full(getattr(value, name, msgspec.UNSET)) for name in record.child_names})
+
+
 _MARK_BYTES = encode(MARK)
 
 
