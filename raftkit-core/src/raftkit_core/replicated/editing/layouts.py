@@ -312,6 +312,10 @@ class Edit(Reading):
             self.check_member(value)
         return value
 
+    def keeps_default(self, field: Any) -> bool:
+        own = _field_line(field)
+        return any(line == own for lines in self._stored.lines.values() for _, line in lines)
+
     def check_member(self, member: Enum) -> None:
         kind = type(member)
         if kind not in self._shifts:

@@ -190,6 +190,9 @@ class Shape:
         try:
             return with_stack_headroom(self._bare_reader.read if self._bare_reader else self._decode, encoded), None
         except msgspec.ValidationError as error:
+            if self.has_added_types and self.rules is Rules.ON_LEADER:  # a record's default may not fit its type
+                reader = readers.Reader(self.info, is_thorough=True, rules=self.rules)
+                return with_stack_headroom(reader.read, encoded), None
             data = msgspec.msgpack.decode(encoded)
             if self.has_added_types or _member_for(self.info, data) is None:
                 raise

@@ -66,6 +66,10 @@ class Reading:
     def check_member(self, member: Enum) -> None:
         """Check the member of an enum that a stored value has become."""
 
+    def keeps_default(self, field: Any) -> bool:
+        """Whether ``field`` may hold its default although that does not fit its type."""
+        return self.is_stored
+
     def scalar(self, decode: Callable[[Raw], Any], encoded: Raw) -> Any:
         """Decode a value that is neither a record nor a collection. Only a thorough reader always calls this."""
         return decode(encoded)
@@ -331,6 +335,7 @@ class _Record:
         self.info = info
         self._rules = rules
         constants = constant_defaults(info) if rules is Rules.ON_LEADER else {}
+        self._constants = constants
         self._coded_defaults = {
             field.name: (Raw(encode(constants[field.name])), classes_in(constants[field.name]))
             for field in info.fields
@@ -441,7 +446,10 @@ class _Record:
             try:
                 values[field.name] = read(part, classes, reading)
             except ValidationError as error:
-                raise self.error_in(field.name, error) from error
+                is_default = field.name in self._constants and bytes(part) == encode(self._constants[field.name])
+                if not (is_default and reading.keeps_default(field)):
+                    raise self.error_in(field.name, error) from error
+                values[field.name] = default_of(field)
         self.check_fields(mark, parts, missing, reading)
         if isinstance(self.info, inspect.TypedDictType):
             return values
