@@ -12,6 +12,7 @@ from itertools import product
 import pytest
 from deploying import recorded, roll, snapshot, starts, starts_after_full_stop
 
+from raftkit_core import Raft
 from raftkit_core.testing.cluster import memory_cluster
 
 pytestmark = [pytest.mark.virtual_time, pytest.mark.slow]
@@ -24,7 +25,7 @@ from datetime import date
 from typing import NamedTuple
 import attrs
 from msgspec import Struct
-from pydantic import BaseModel
+from pydantic import BaseModel, Field
 from raftkit_core import Replicated, command, query
 
 DAY = {day}
@@ -68,11 +69,16 @@ KINDS = {
     "dataclass": "@dataclass(frozen=True)\nclass Row:",
     "dataclass with code": "@dataclass(frozen=True)\nclass Row:\n    def __post_init__(self): ...",
     "dataclass without init": "@dataclass(frozen=True)\nclass Row:",
+    "model with factory": "class Row(BaseModel, frozen=True):",
     "attrs": "@attrs.frozen\nclass Row:",
     "struct": "class Row(Struct, frozen=True):",
     "short struct": "class Row(Struct, frozen=True, omit_defaults=True, tag=True):",
     "array struct": "class Row(Struct, frozen=True, omit_defaults=True, array_like=True):",
     "named tuple": "class Row(NamedTuple):",
+}
+DEFAULTS = {
+    "dataclass without init": "field(default={}, init=False)",
+    "model with factory": "Field(default_factory=lambda: {})",
 }
 VALUES = {
     "date": "date(2030, 1, DAY)",
@@ -97,7 +103,7 @@ def imported(tmp_path, monkeypatch):
     """Import the class anew on the given day. Without ``value``, it is the release that lacks the field."""
 
     def load(today, kind, value=None, day="int(os.environ['DAY'])", run_on="leader"):
-        default = f"field(default={VALUES.get(value)}, init=False)" if "without init" in kind else VALUES.get(value)
+        default = DEFAULTS.get(kind, "{}").format(VALUES.get(value))
         source = SOURCE.format(
             day=day,
             run_on=run_on,
@@ -115,6 +121,19 @@ def imported(tmp_path, monkeypatch):
     monkeypatch.setattr("raftkit_core.replicated.encoding.stored_form.written_in_full", set())
     monkeypatch.setattr(sys, "dont_write_bytecode", True)
     return load
+
+
+@pytest.fixture(autouse=True)
+def with_receipts(tmp_path, monkeypatch):
+    """Only a node with a folder and a durable log checks its replay."""
+    start = Raft.start
+
+    def start_in_folder(node_id, **options):
+        (tmp_path / node_id).mkdir(exist_ok=True)
+        return start(node_id, data_dir=tmp_path / node_id, **options)
+
+    monkeypatch.setattr(Raft, "start", start_in_folder)
+    monkeypatch.setattr("raftkit_core.node.parts.MemoryLogStorage", ())
 
 
 async def add(cluster):
