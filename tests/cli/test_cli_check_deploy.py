@@ -11,6 +11,7 @@ from raftkit_http import SyncClient
 pytestmark = pytest.mark.slow
 
 SOURCE = """
+from datetime import date
 from secrets import token_hex
 from raftkit_core import Replicated, command
 
@@ -34,6 +35,12 @@ class Grown(Running):
 
 class Retyped(Running):
     stock: dict[str, str]
+
+class Dated(Running):
+    opened: date = date.today()
+
+class Renamed(Running, name="stall/1"):
+    pass
 
 class Salted(Running):
     salts: list[str] = ["hush" + token_hex()]
@@ -65,6 +72,39 @@ def test_each_verdict_has_its_exit_status_and_its_reason(raftkit, serving, kiosk
     salted = str(raftkit.json("check", "deploy", "kiosk:Salted", "--from", "saved", code=5))
     assert ("'computed': ['salts']" in salted, "hush" in salted) == (True, False)
     assert "is no replicated class" in raftkit("check", "deploy", "kiosk:token_hex").stderr
+
+
+def test_the_hint_fits_the_state_of_the_cluster(raftkit, serving, kiosk):
+    def refusal(name):
+        done = raftkit("--timeout", "30s", "check", "deploy", name, endpoint=url)
+        assert done.exit_code == 5
+        assert f"Comparing {kiosk.__file__} with the group default" in done.stderr
+        return done.stderr
+
+    with serving(kiosk.Running) as url, SyncClient([url]) as client:
+        kiosk.Running(client).add().result()
+        assert "opened would depend on where and when" in refusal("kiosk:Dated")
+        assert 'give it name="kiosk/1"' in refusal("kiosk:Renamed")
+        client.admin.prepare_edit()
+        assert "the data fits, so restart all nodes together" in refusal("kiosk:Grown")
+    with serving("kv") as url:
+        assert "name=" not in refusal("kiosk:Running")
+
+
+@pytest.mark.parametrize(
+    ("name", "source", "status", "hint"),
+    [
+        ("stall.py:Stall", "", 2, "write app.shop:Shop"),
+        ("stall.Stall", "", 2, "write app.shop:Shop"),
+        ("stall:Stall", "import os\nos.environ['NO SUCH']", 9, "see line 2 of"),
+        ("stall:Stall", "raise SystemExit(0)", 9, "see line 1 of"),
+    ],
+)
+def test_a_failed_import_is_no_verdict(raftkit, tmp_path, monkeypatch, name, source, status, hint):
+    (tmp_path / "stall.py").write_text(source)
+    monkeypatch.syspath_prepend(tmp_path)
+    done = raftkit("check", "deploy", name, "--from", "saved")
+    assert (done.exit_code, hint in done.stderr) == (status, True)
 
 
 def test_a_backup_is_restored_although_the_import_computes_another_value(raftkit, serving, kiosk):

@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import subprocess
 import sys
 from contextlib import redirect_stdout
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from traceback import extract_tb
 
+from raftkit_cli.invocation.failures import CliError
 from raftkit_core.errors import BrokenPlugin
 from raftkit_core.plugins.importing import imported
 from raftkit_core.plugins.url import AdapterUrl
@@ -18,19 +22,38 @@ from raftkit_core.replicated.running.machine import ReplicatedMachine
 
 
 def machine_of(name: str) -> ReplicatedMachine:
-    """Make a state machine of the class ``module:Class``. Raises: BadAdapterUrl, BrokenPlugin."""
+    """Make a state machine of the class ``module:Class``. Raises: BadAdapterUrl, BrokenPlugin, CliError."""
+    if not re.fullmatch(r"(import:)?[\w.]+(?<!\.py):[\w.]+", name):
+        raise CliError("USAGE", f"{name} is not MODULE:CLASS", hint="for Shop in app/shop.py, write app.shop:Shop")
     if (folder := str(Path.cwd())) not in sys.path:
         sys.path.append(folder)
-    with redirect_stdout(sys.stderr):
-        found = imported(AdapterUrl.parse(f"import:{name.removeprefix('import:')}"))
+    try:
+        with redirect_stdout(sys.stderr):
+            found = imported(AdapterUrl.parse(f"import:{name.removeprefix('import:')}"))
+    except BrokenPlugin as error:
+        error.hint = error.hint or getattr(error.__cause__, "hint", None) or _import_hint(error.__cause__ or error)
+        raise
     if Replicated not in getattr(found, "__mro__", ())[1:]:
         raise BrokenPlugin(f"{name} is no replicated class", hint="name a subclass of raftkit_core.Replicated")
     return machine_type(found)()
 
 
+def _import_hint(error: BaseException) -> str:
+    frames = [each for each in extract_tb(error.__traceback__) if each.name == "<module>"]
+    place = f"see line {frames[-1].lineno} of {frames[-1].filename}; " if frames else ""
+    return f"{place}the import must work here, with the packages and environment variables that the nodes have"
+
+
+def _zone_with_another_date() -> str:
+    """Return a value for ``TZ``. The two zones are 26 hours apart, so at most one of them has the local date."""
+    now = datetime.now(UTC)
+    return "WEST+12" if (now + timedelta(hours=14)).date() == now.astimezone().date() else "EAST-14"
+
+
 def values_in_another_process(name: str, file: Path, timeout_s: float) -> dict[str, int]:
     """Return the ``declared_values`` of the class in a new process, by way of ``file``. Raises: BrokenPlugin."""
     environment = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path), "PYTHONHASHSEED": "random"}
+    environment["TZ"] = _zone_with_another_date()
     command = [sys.executable, "-P", "-m", __name__, name, str(file)]
     try:
         subprocess.run(command, env=environment, input=b"", capture_output=True, timeout=timeout_s, check=True)

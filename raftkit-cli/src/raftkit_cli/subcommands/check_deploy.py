@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import tempfile
 import time
 from pathlib import Path
@@ -16,6 +17,7 @@ from raftkit_cli.remote.client import run, with_client
 
 if TYPE_CHECKING:
     from raftkit_core.admin.client import ClusterClient
+    from raftkit_core.admin.status import NodeStatus
     from raftkit_core.offline.deploy import Forecast
 
 BETWEEN_IMPORTS_S = 1.0
@@ -50,19 +52,23 @@ def deploy(invocation: Invocation, name: str, file: Path | None, wait: float) ->
 
     machine, imported_at = machine_of(name), time.monotonic()
     with tempfile.TemporaryDirectory(prefix="raftkit-") as folder:
+        against = f"the backup {file}, which lacks any later deploy"
         if file is None:
-            _download(invocation, file := Path(folder, "snapshot"), wait)
+            node = _download(invocation, file := Path(folder, "snapshot"), wait)
+            against = f"the group {node.group} on {node.id}"
+        module = sys.modules.get(machine.schema.owner.__module__)
+        invocation.out.note(f"Comparing {getattr(module, '__file__', name)} with {against}.")
         time.sleep(max(0.0, imported_at + BETWEEN_IMPORTS_S - time.monotonic()))
         values = values_in_another_process(name, Path(folder, "values"), wait)
         _report(invocation, run(check_deploy(file, machine, values)))
 
 
-def _download(invocation: Invocation, file: Path, wait_s: float) -> None:
+def _download(invocation: Invocation, file: Path, wait_s: float) -> NodeStatus:
     from raftkit_cli.remote.backup_files import store_backup
     from raftkit_cli.remote.backups import Backup
     from raftkit_core.offline.store import no_progress
 
-    async def work(client: ClusterClient) -> None:
+    async def work(client: ClusterClient) -> NodeStatus:
         backup = Backup(
             client=client,
             endpoints=resolve(invocation).endpoints,
@@ -73,9 +79,16 @@ def _download(invocation: Invocation, file: Path, wait_s: float) -> None:
             timeout_s=invocation.timeout_s,
             warn=invocation.out.warn,
         )
-        await backup.take(lambda source: store_backup(backup, source, file, no_progress))
+        _, taken = await backup.take(lambda source: store_backup(backup, source, file, no_progress))
+        return taken.node
 
-    with_client(invocation, work, limit_s=wait_s + 3 * invocation.timeout_s)
+    try:
+        return with_client(invocation, work, limit_s=wait_s + 3 * invocation.timeout_s)
+    except CliError as error:
+        if error.code == "NO_QUORUM":
+            error.message = "the cluster has no leader with a quorum, so nothing was checked"
+            error.hint = "run raftkit snapshot save FILE --stale, and check with --from FILE"
+        raise
 
 
 def _report(invocation: Invocation, found: Forecast) -> None:
@@ -83,7 +96,7 @@ def _report(invocation: Invocation, found: Forecast) -> None:
 
     out, data = invocation.out, to_builtins(found)
     lines = [
-        *(found.changes or ["No stored type has changed."]),
+        *(found.changes or ["No stored type has changed."] * found.starts_after_full_stop),
         *(f"Pending timers that this code cannot run: {each}" for each in found.timers),
         *(f"The initial value or default of {each} differs between two imports." for each in found.computed),
         *found.notes,

@@ -9,7 +9,7 @@ from typing import Literal
 
 import msgspec
 
-from raftkit_core.errors import BadCommand, IdentityError, LevelMismatch, LevelTooLow
+from raftkit_core.errors import BadCommand, LevelMismatch, LevelTooLow
 from raftkit_core.offline.seed import inspect, pieces
 from raftkit_core.replicated.editing.layouts import Layout, layout_of
 from raftkit_core.replicated.editing.stored_types import readable
@@ -20,15 +20,17 @@ from raftkit_core.replicated.leader.machine import LeaderMachine
 from raftkit_core.replicated.running.machine import ReplicatedMachine
 from raftkit_core.replicated.running.snapshots import HEADER_FRAME, Header
 from raftkit_core.runtime.snapshots import prepare_restore
-from raftkit_core.state_machine.levels import SAME_VALUES, Levels
+from raftkit_core.state_machine.levels import Levels
 from raftkit_core.state_machine.nesting import with_stack_headroom
 from raftkit_core.storage.snapshot_format import read_snapshot
 from raftkit_core.system.machine import SystemMachine
+from raftkit_core.types.kv import KV_MACHINE
 from raftkit_core.types.snapshot import SnapshotMeta
 from raftkit_core.util.checkpoint import with_checkpoints
 
-_TYPES_FIRST = "deploy the new types with the earlier methods first, and the new methods afterwards"
-_FULL_STOP = "the data fits this code, so run raftkit cluster prepare-edit, stop all nodes, and start them with it"
+_TYPES_FIRST = "if this release changes no method, deploy it; otherwise first deploy one that only adds the types"
+_FULL_STOP = "The data fits this code, so you can also run raftkit cluster prepare-edit and restart all nodes together"
+_CONSTANT = "write a constant, such as None, and let a command set the value"
 
 
 class Forecast(msgspec.Struct, kw_only=True):
@@ -48,13 +50,14 @@ class Forecast(msgspec.Struct, kw_only=True):
 
 async def check_deploy(path: Path, machine: ReplicatedMachine, other_import: Mapping[str, int]) -> Forecast:
     """Compare the new ``machine`` with the snapshot at ``path``. ``other_import`` has its ``declared_values`` in
-    another process. Raises: IdentityError, LevelTooLow, StorageError."""
+    another process. Raises: LevelTooLow, StorageError."""
     saved = inspect(path)
-    if saved.header.machine != machine.name:
-        raise IdentityError(
-            f"the cluster runs {saved.header.machine}, and this class is named {machine.name}",
-            hint=f'name another cluster, or keep name="{saved.header.machine}" in the class',
-        )
+    if (running := saved.header.machine) != machine.name:
+        reason = f"the cluster runs {running}, and this class is named {machine.name}"
+        way = "name the cluster or group that runs this class, with -e or --group"
+        if running != KV_MACHINE:
+            way = f'if you have renamed the class, give it name="{running}"; otherwise {way}'
+        return Forecast(verdict="refused", reason=reason, way=way, starts_after_full_stop=False)
     reader, system = await read_snapshot(with_checkpoints(pieces(path))), SystemMachine()
     system.restore(reader.system)
     check = _Check(machine, system, await _header_of(reader.machine_chunks()))
@@ -79,7 +82,7 @@ async def _header_of(chunks: AsyncIterator[bytes]) -> Header:
 
 
 def _too_old() -> LevelTooLow:
-    hint = "finish the upgrade of raftkit first, or compare the two classes with check_upgrade"
+    hint = "take a new backup once all nodes run this raftkit, or compare the two classes with check_upgrade"
     return LevelTooLow("an older raftkit has written this snapshot, without the types of its class", hint=hint)
 
 
@@ -105,14 +108,18 @@ class _Check:
             elif isinstance(self._machine, LeaderMachine):
                 self._compare_stored_types(self._machine)
         except LevelMismatch as error:
-            self._conclude("refused", error.message, f"{_FULL_STOP}. Without a stop: {error.hint}")
+            self._conclude("refused", error.message, f"{error.hint}. {_FULL_STOP}")
             self._system.stored_types = {}  # as prepare-edit does
 
     def _compare_levels(self) -> None:
         if not (places := self._header.places):
             raise _too_old()
-        self.found.changes += _changes(places, self._levels.description(self._levels.newest_described))
-        self.found.notes.append("Every node runs the commands, so also compare the methods, with check_upgrade.")
+        if self._levels.leader_runs_from > self._level:  # otherwise the restore refuses it
+            self.found.changes += _changes(places, self._levels.description(self._levels.newest_described))
+        self.found.notes.append(
+            "Every node runs the commands, so a changed command can make nodes diverge. The verdict covers only the"
+            " types; compare the methods with check_upgrade."
+        )
         if (difference := self._levels.difference(places, self._level)) is not None:
             raise LevelMismatch(f"{self._machine.name}: {difference.what}", hint=difference.hint)
 
@@ -121,7 +128,8 @@ class _Check:
         if not recorded:
             names = [name for name in before.firsts | own.firsts if before.lines.get(name) != own.lines.get(name)]
             self.found.changes += [f"changed {name}" for name in names]
-            raise LevelMismatch("the nodes are prepared for an edit", hint="raftkit cluster prepare-edit --cancel")
+            way = "the data fits, so restart all nodes together; or run raftkit cluster prepare-edit --cancel and retry"
+            return self._conclude("refused", "the nodes are prepared for a full stop", way)
         self.found.changes += _changes(recorded, machine.stored_types)
         for name in self._header.unassigned:
             if own.firsts.get(name, before.firsts[name]) != before.firsts[name]:
@@ -163,10 +171,9 @@ class _Check:
         await read_frames(self._machine.snapshot(), take)
 
     def judge_computed_values(self) -> None:
-        # If every node runs the commands, a record has the default of the caller that has made it.
-        in_use = self._machine.declared_values() if self._is_on_leader else self._machine.schema.attributes
+        in_use = self._machine.declared_values()
         if (names := [name for name in self.found.computed if name in in_use]) and self.found.starts_after_full_stop:
-            self._conclude("refused", f"each node would have another value for {', '.join(names)}", SAME_VALUES)
+            self._conclude("refused", f"{', '.join(names)} would depend on where and when a node starts", _CONSTANT)
 
 
 def _unfit_timers(machine: LeaderMachine) -> Iterator[tuple[str, str]]:
