@@ -109,6 +109,8 @@ class ContainerKubelet(Kubelet):
         (folder / "bin/kubectl").write_text(KUBECTL.format(kubectl=shutil.which("kubectl"), folder=folder))
         (folder / "bin/kubectl").chmod(0o755)
         self.hosts.touch()
+        self.images: dict[str, Path] = {}
+        """The folder with the application's modules, for each image that has some."""
         self.containers = {name: Container(network, name, folder, hosts=self.hosts) for name in network.names}
 
     def _step(self) -> None:
@@ -138,6 +140,8 @@ class ContainerKubelet(Kubelet):
             if mount["name"] in volumes
         }
         program = container.get("command", RAFTKIT)
+        if container["image"] in self.images:
+            files["/app"], program = self.images[container["image"]], ["env", "PYTHONPATH=/app", *program]
         self.containers[name].start(*map(expanded, container["args"]), host=name, program=program, files=files)
 
     def _secret(self, pod: Any, volume: Any) -> Path:

@@ -1,7 +1,8 @@
-"""Types the commands of ``docs/containers.md``, with Kubernetes' own control plane and real nodes in containers."""
+"""Types the commands of the manual, with Kubernetes' own control plane and real nodes in containers."""
 
 from __future__ import annotations
 
+import json
 import re
 import shutil
 import subprocess
@@ -122,3 +123,27 @@ def test_the_procedures_of_the_page_work(operator: Operator) -> None:
     assert operator.type("echo $best").strip() == "raftkit-1"
     assert operator.keys() == ["newest", "program"]
     operator.type("rk health")
+
+
+def test_after_the_types_the_methods_can_be_rolled_back(operator: Operator, tmp_path: Path) -> None:
+    section = (DOCS / "changing-a-class.md").read_text().partition("## Deploy the types first")[2].partition("\n## ")[0]
+    source, deploy_types, deploy_methods, undo = re.findall(r"```\w+\n(.*?)```", section, re.DOTALL)
+    for image, name in (("raftkit", "Running"), ("shop:types", "Types"), ("shop:methods", "Methods")):
+        folder = operator.kubelet.images[image] = tmp_path / name
+        folder.mkdir()
+        (folder / "shop.py").write_text(f"{source}\nShop = {name}\n")
+    shutil.copy(tmp_path / "Methods/shop.py", operator.folder)
+    manifest, option = operator.folder / "kubernetes.yaml", re.findall("`(--state-machine=.*?)`", section)[0]
+    manifest.write_text(re.sub(r"( +- )run\n", rf"\g<0>\1{option}\n", manifest.read_text()))
+    operator.follow("Three nodes on Kubernetes")
+    operator.type("rk call order item=bolt")
+
+    operator.type(deploy_types)
+    assert "It rolls, and can be rolled back." in operator.type(deploy_methods)
+    operator.type("rk call annotate item=bolt note=urgent")
+    operator.type(undo)
+
+    assert sorted(operator.kubelet.stopped) == sorted([(name, 2) for name in PODS] * 3)
+    assert {pod["spec"]["containers"][0]["image"] for pod in operator.kubelet.plane.pods().values()} == {"shop:types"}
+    operator.type("rk call order item=bolt; rk health")
+    assert json.loads(operator.type("rk state get orders bolt")) == {"count": 2, "note": "urgent"}
