@@ -188,12 +188,13 @@ async def test_a_node_starts_on_the_day_after_a_deploy_to_an_idle_cluster(import
         await check(cluster, expected)
 
 
-async def test_a_replay_on_every_node_names_the_values_that_have_changed(imported, caplog):
-    async with memory_cluster(1, machine=imported(1, "struct", "date", run_on="all")) as cluster:
+@pytest.mark.parametrize("value", ["date", "str"])
+async def test_a_replay_on_every_node_names_the_values_that_have_changed(imported, caplog, value):
+    async with memory_cluster(1, machine=imported(1, "struct", value, run_on="all")) as cluster:
         await asyncio.sleep(1)
         await add(cluster)
         await cluster.kill("n1")
-        await cluster.start("n1", machine=imported(2, "struct", "date", run_on="all"))
+        await cluster.start("n1", machine=imported(2, "struct", value, run_on="all"))
         await cluster.eventually(lambda: "default of Row.made, begun, first has changed" in caplog.text, "the names")
 
 

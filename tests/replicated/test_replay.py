@@ -62,7 +62,7 @@ async def balance(folder, kind, **settings):
 )
 async def test_edited_code_that_changes_an_outcome_starts_only_if_that_is_accepted(tmp_path, edit, entry, after):
     await pay(tmp_path)
-    with pytest.raises(ReplayDiffers, match=f"in entry {entry}\n") as refused:
+    with pytest.raises(ReplayDiffers, match=f"in entry {entry}(\n|; .* of rate has changed)") as refused:
         await balance(tmp_path, variant(**edit))
     assert await balance(tmp_path, Account) == (89, []), "the way back"
     accepted = re.search(r"accept_replay=(\S+)", refused.value.hint)[1]

@@ -205,6 +205,7 @@ async def assemble(
     system = SystemMachine()
     if isinstance(machine, LeaderMachine):
         machine.recent.limit_bytes = config.feed_bytes  # before the replay, whose effects belong to the feed too
+    await check_stored_commands(identity, storage, snapshots, machine)
     replay_check = None
     if data_dir is not None and not isinstance(storage, MemoryLogStorage):  # no other process replays such a log
         replay_check = ReplayCheck(
@@ -228,7 +229,6 @@ async def assemble(
         skipped=lambda: live_identity.current.skipped or (),
     )
     try:
-        await check_stored_commands(identity, storage, snapshots, machine)
         if identity.needs_index_jump and identity.pending_skips:  # they were requested in the former cluster
             await live_identity.save_skips([skip for skip in identity.skips or () if skip.state != "pending"])
         worker.hold_at(min((skip.log_id.index for skip in live_identity.current.pending_skips), default=None))

@@ -54,6 +54,10 @@ class ReplayCheck:
         self._suspects: range | None = None
         self._matched = -1
         self.alarm: Divergence | None = None
+        self._changed_values = ", ".join(machine.changed_values) if isinstance(machine, EditableMachine) else ""
+        if self._changed_values and receipts and receipts[-1].code_hash == self._code.hash:
+            text = "%s: the initial value or default of %s has changed, although the source has not; %s"
+            log.warning(text, machine.name, self._changed_values, SAME_VALUES)
         if unfinished is not None:
             log.error("node %s: its last run ended in entry %d; %s", node_id, unfinished, skip_hint(unfinished))
 
@@ -115,9 +119,7 @@ class ReplayCheck:
 
     def _differs(self, receipt: Receipt) -> None:
         found = Divergence(self._node_id, REPLAY, self._matched + 1, receipt.log_index)
-        machine, values = self._machine, ""
-        if isinstance(machine, EditableMachine) and (names := ", ".join(machine.changed_values)):
-            values = f"; the initial value or default of {names} has changed ({SAME_VALUES})"
+        machine = self._machine
         # The value for the setting names the receipt, not the new code, because writing it into a program changes that
         # code. It is void once the receipts are discarded.
         acceptance = f"code-{crc32(b'%d %d %d' % receipt):08x}"
@@ -128,14 +130,15 @@ class ReplayCheck:
         elif receipt.code_hash in (self._code.hash, machine.code_hash):
             log.warning(
                 "the code of %s is unchanged, so a command depends on something outside the state, such as the clock or"
-                " uuid4(), perhaps in the default of a field; raftkit_core.testing.rehearse names the method%s",
+                " uuid4(), perhaps in the default of a field; raftkit_core.testing.rehearse names the method",
                 machine.name,
-                values,
             )
             self.alarm = found
             self._expected.clear()
         else:
-            message = f"the code of {machine.name} has changed, and {found}{values}"
+            message = f"the code of {machine.name} has changed, and {found}"
+            if self._changed_values:
+                message += f"; the initial value or default of {self._changed_values} has changed"
             raise ReplayDiffers(message, hint=self._ways_on(acceptance))
 
     def _ways_on(self, acceptance: str) -> str:

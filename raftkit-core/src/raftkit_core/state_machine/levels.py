@@ -58,7 +58,7 @@ class EditableMachine(ABC):
     source_hash = 0
     """Identifies the source of a class whose commands run on the leader; 0 if it is unknown."""
     changed_values: Sequence[str] = ()
-    """The attributes and fields whose initial value or default is not that of the node's last run."""
+    """The attributes and fields whose initial value or default is another when the commands are replayed."""
 
     def declared_values(self) -> Mapping[str, int]:
         """Return a checksum of each initial value and default that still matters, by its attribute or field."""

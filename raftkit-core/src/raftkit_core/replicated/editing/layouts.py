@@ -211,10 +211,10 @@ class Edit(Reading):
 
     def changed_values(self) -> list[str]:
         """Return the attributes and fields that have another initial value or default."""
-        names = {name for name, each in self._own.firsts.items() if self._stored.firsts.get(name, each) != each}
+        names = set(_with_other_values(self._stored.firsts, self._own.firsts))
         for now in (each for each in self._own.records if each not in self._stored.records):
             for before in self._former(now.name):
-                names |= {f"{now.name}.{k}" for k, each in now.defaults.items() if before.defaults.get(k, each) != each}
+                names.update(f"{now.name}.{name}" for name in _with_other_values(before.defaults, now.defaults))
         return sorted(names)
 
     def check_mode(self, level: int) -> None:
@@ -450,6 +450,18 @@ def _is_same(encoded: Raw, default: bytes) -> bool:
             data = {_SET: sorted(map(encode, data))}
         return bool(data == expected)
     return False
+
+
+def _with_other_values(before: Mapping[str, bytes], now: Mapping[str, bytes]) -> Iterator[str]:
+    for name in before.keys() & now.keys():
+        old, new = before[name], now[name]
+        # A set within a value has another order in each process.
+        if old != new and (sorted(old) != sorted(new) or not _is_collection(new)):
+            yield name
+
+
+def _is_collection(encoded: bytes) -> bool:
+    return 0x80 <= encoded[0] <= 0x9F or 0xDC <= encoded[0] <= 0xDF
 
 
 def _only_in(lines: Sequence[tuple[str, str]], others: Sequence[tuple[str, str]]) -> str:

@@ -555,7 +555,7 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine, EditableMachine):
         edit = self._edit = Edit(self.schema, layout, rules)
         edit.check_mode(level)
         edit.check_new_defaults()
-        self.changed_values = edit.changed_values()
+        self.changed_values = edit.changed_values() if rules < Rules.ON_LEADER else ()
         return partial(self._check_command, edit) if edit.changes_commands else None
 
     def _check_command(self, edit: Edit, body: bytes, where: str) -> None:
