@@ -88,6 +88,40 @@ async def test_a_restarted_peer_is_reached_again_and_nothing_is_sent_twice() -> 
         assert p.service.count("append_entries") == 5
 
 
+async def test_a_forwarded_write_that_crosses_an_orderly_stop_is_known_to_have_no_effect() -> None:
+    async with pair() as p:
+        gates = {body: asyncio.get_running_loop().create_future() for body in (b"ends", b"hangs")}
+        p.service.reactions["forward"] = lambda request: gates[request.body]
+
+        def forward(body):
+            return asyncio.ensure_future(p.net.forward(ForwardRequest("write", body, 30_000), AMPLE))
+
+        begun = [forward(body) for body in gates]
+        await until(lambda: p.service.count("forward") == 2)
+        stopping = asyncio.ensure_future(p.target.stop_serving(p.service.group))
+        await asyncio.sleep(0)
+        crossing = forward(b"crosses")
+        gates[b"ends"].set_result(ForwardResponse(b"done"))
+        outcomes = await asyncio.gather(*begun, crossing, return_exceptions=True)
+        await stopping
+        assert [type(each) for each in outcomes] == [ForwardResponse, NetworkError, Unreachable]
+        assert p.service.count("forward") == 2
+
+
+async def test_a_stalled_peer_that_forwards_twice_still_reads_the_goodbye() -> None:
+    async with pair() as p:
+        write = ForwardRequest("write", b"body", 30_000)
+        await p.net.forward(write, AMPLE)
+        transport = p.net._data._link._frames.transport
+        transport.pause_reading()
+        stopping = asyncio.ensure_future(p.target.stop_serving(p.service.group))
+        await asyncio.wait([stopping], timeout=0.05)
+        late = [p.net.forward(write, AMPLE) for _ in range(2)]
+        transport.resume_reading()
+        assert [type(each) for each in await asyncio.gather(*late, return_exceptions=True)] == [Unreachable] * 2
+        await stopping
+
+
 async def test_a_closed_port_is_unreachable() -> None:
     async with pair() as p:
         (nowhere,) = free_urls(1)

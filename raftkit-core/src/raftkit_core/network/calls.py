@@ -47,6 +47,7 @@ from raftkit_core.network.wire import (
     encode_frame,
     encode_request,
     frame_head,
+    goodbye_in,
 )
 from raftkit_core.types.ids import MAX_FRAME_BYTES, NodeId
 from raftkit_core.types.messages import HelloResponse
@@ -408,7 +409,9 @@ class CallLane:
             frame = decode_frame(data)
             call = self._calls.get(frame.request_id)
             if call is None:
-                return  # a report of progress, or a response whose call has timed out
+                if (last_begun := goodbye_in(frame)) is not None:
+                    self._dismissed(last_begun)
+                return  # else a report of progress, or a response whose call has timed out
             error: RaftError | None = None
             if frame.kind == _ANSWER:
                 response = decode_answer(call.kind, frame.body)
@@ -427,6 +430,14 @@ class CallLane:
             call.set_result(response)
         else:
             call.set_exception(error)
+
+    def _dismissed(self, last_begun: int) -> None:
+        """The peer stops. Forwarded operations after ``last_begun`` had no effect, so another node may be asked."""
+        later = [number for number, call in self._calls.items() if number > last_begun and call.kind is Kind.FORWARD]
+        unread = [self._forget(number) for number in later]
+        self._drop(NetworkError(f"{self.target} is shutting down"))
+        for call in unread:
+            call.set_exception(Unreachable(f"{self.target} is shutting down"))
 
     def _lost(self, error: RPCError) -> None:
         self._drop(error)

@@ -157,7 +157,7 @@ async def close_node(parts: NodeParts, adapters: Adapters, services: Services, c
     node = f"node {core.engine.config.id}"
     if await _transfer_leadership(core, services.members, adapters.network) and forwarder.is_asked:
         # Other nodes forward writes to this one until they hear from the new leader. Stay up that long to refuse those
-        # writes, so that the senders know that nothing was written. After a broken connection they could not know.
+        # writes, so that the senders know that nothing was written, also if they or the transport know no goodbye.
         await asyncio.sleep(core.config.heartbeat_interval_ms / 1000)
     forwarder.stop()
     core.write_limit.set_pause(lambda: Stopped(f"{node} is shutting down", outcome="not_applied"))

@@ -96,14 +96,23 @@ class PeerEndpoint:
 
     async def stop(self, group: str) -> None:
         """Close the connections of ``group``."""
+        await asyncio.gather(*(accepted.served.finish() for accepted in self._connections_of(group)))
+        for accepted in self._connections_of(group):
+            accepted.served.say_goodbye()
         self.services.pop(group, None)
         await self._snapshots.stop(group)
         await self._announcements.stop(group)
-        ending = [accepted for accepted in self._accepted if accepted.group == group]
+        # Peers close when they read the goodbye. A stalled one may first write to a closed socket, and then miss it.
+        if busy := [accepted.ended for accepted in self._connections_of(group) if accepted.served.has_forwarded_lately]:
+            await asyncio.wait(busy, timeout=STOP_TIMEOUT)
+        ending = self._connections_of(group)
         for accepted in ending:
             accepted.abort()
         if ending:
             await asyncio.wait([accepted.ended for accepted in ending], timeout=STOP_TIMEOUT)
+
+    def _connections_of(self, group: str) -> list[_Accepted]:
+        return [accepted for accepted in self._accepted if accepted.group == group]
 
     async def _connect(self, request: web.Request) -> web.StreamResponse:
         if "Origin" in request.headers:
@@ -166,7 +175,7 @@ class _Accepted:
         transport = request.transport
         assert transport is not None, "a request that is being handled has a connection"
         find: Callable[[], RaftService | None] = lambda: endpoint.services.get(self.group)  # noqa: E731
-        self._served = ServedConnection(
+        self.served = ServedConnection(
             self.group,
             find,
             kinds,
@@ -182,14 +191,14 @@ class _Accepted:
             transport.get_protocol(),
             max_frame_bytes=CONTROL_FRAME_BYTES,  # applies until the peer has identified itself
             received=self._received,
-            receiving=self._served.receiving,
+            receiving=self.served.receiving,
             broken=self._broken,
             lost=self._connection_lost,
         )
 
     @property
     def is_greeted(self) -> bool:
-        return self._served.peer is not None
+        return self.served.peer is not None
 
     def _was_greeted(self, peer: PeerIdentity) -> None:
         self._greeted_as = peer
@@ -205,7 +214,7 @@ class _Accepted:
         """Serve the connection until it ends."""
         ticket = secrets.token_hex(8)
         if self._channel == "control":
-            self._endpoint.by_ticket[ticket] = self._served
+            self._endpoint.by_ticket[ticket] = self.served
         self._frames.transport.write(SWITCHING.removesuffix(b"\r\n") + f"{TICKET_HEADER}: {ticket}\r\n\r\n".encode())
         hello_timer = asyncio.get_running_loop().call_later(HELLO_DEADLINE, self._end_unless_greeted)
         try:
@@ -217,11 +226,11 @@ class _Accepted:
             if self._waiting is not None:
                 self._waiting.cancel()
                 await asyncio.wait([self._waiting])
-            await self._served.close()
+            await self.served.close()
         return web.Response(status=101)  # never sent: the connection has ended
 
     def _send(self, frame: bytes) -> None:
-        peer = self._served.peer
+        peer = self.served.peer
         if peer is not self._greeted_as and peer is not None:
             self._was_greeted(peer)  # ``frame`` is the response to the peer's hello
         self._frames.send(frame)
@@ -234,19 +243,19 @@ class _Accepted:
         unread. Raises: FrameError."""
         if self.group in self._endpoint.services:
             current_group.set(self.group)  # each connection has a context of its own
-        self._served.received_many(frames)
-        if self._waiting is None and (self._frames.is_full or not self._served.has_room) and not self._can_read:
+        self.served.received_many(frames)
+        if self._waiting is None and (self._frames.is_full or not self.served.has_room) and not self._can_read:
             self._frames.transport.pause_reading()
             self._waiting = asyncio.get_running_loop().create_task(self._wait_until_can_read(), name="peer waits")
 
     @property
     def _can_read(self) -> bool:
-        return self._served.has_room and self._frames.unsent_bytes <= UNSENT_BYTES_MAX
+        return self.served.has_room and self._frames.unsent_bytes <= UNSENT_BYTES_MAX
 
     async def _wait_until_can_read(self) -> None:
         """Resume reading once enough requests are finished and the peer has read the responses."""
         while not self._can_read and not self._frames.is_over:
-            await self._served.wait_for_room()
+            await self.served.wait_for_room()
             if self._frames.unsent_bytes > UNSENT_BYTES_MAX:
                 await self._frames.writable()
         self._waiting = None
@@ -265,12 +274,12 @@ class _Accepted:
             self._lost.set_result(None)
 
     def _end_unless_greeted(self) -> None:
-        if self._served.peer is None:
+        if self.served.peer is None:
             logger.info("a connection to group %s said no hello", self.group)
             self.abort()
 
     def _peer_name(self) -> str:
-        return f"peer {self._served.peer.node_id}" if self._served.peer is not None else "an unknown peer"
+        return f"peer {self.served.peer.node_id}" if self.served.peer is not None else "an unknown peer"
 
 
 def _certificate_of(request: web.Request) -> Mapping[str, Any] | None:
