@@ -14,6 +14,7 @@ from raftkit_core.errors import ConfigError, Stopped, Unreachable
 from raftkit_http import Client, SyncClient
 from raftkit_http.protocol.settings import Address
 from raftkit_http.server.app import HttpServer
+from raftkit_http.server.connection import CONNECTION
 
 
 def test_neither_a_call_nor_the_end_of_its_loop_waits_for_the_name_server(monkeypatch):
@@ -132,6 +133,25 @@ async def test_a_connection_in_the_backlog_of_a_stopping_node_is_told_that_nothi
     assert response.startswith(b"HTTP/1.1 408 ")
     assert b'"outcome":"not_applied"' in response
     assert b'"code":14' in response
+
+
+async def test_nothing_follows_a_response_that_announces_the_end_of_its_connection():
+    async def refuse(request):
+        asyncio.get_running_loop().call_soon(request[CONNECTION].dismiss, b"HTTP/1.1 408 goodbye")
+        response = web.Response(status=503)
+        response.force_close()
+        return response
+
+    server = HttpServer(Address("127.0.0.1", 0))
+    server.add_routes([web.get("/", refuse)])
+    await server.start()
+    reader, writer = await asyncio.open_connection("127.0.0.1", server.port)
+    writer.write(b"GET / HTTP/1.1\r\nHost: node\r\n\r\n")
+    received = await reader.read()
+    writer.close()
+    await server.close()
+    assert received.startswith(b"HTTP/1.1 503 ")
+    assert b"goodbye" not in received
 
 
 async def test_a_client_of_etcd_gets_no_error_in_raftkit_s_format_at_a_stop(api_node):

@@ -199,7 +199,9 @@ async def _track_request(request: web.Request, handler: Handler) -> web.StreamRe
         return await handler(request)
     connection.request_began(request)
     try:
-        return await handler(request)
+        response = await handler(request)
+        connection.is_kept_alive = request.keep_alive and response.keep_alive is not False
+        return response
     finally:
         connection.request_ended()
 
