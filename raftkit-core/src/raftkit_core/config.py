@@ -22,6 +22,8 @@ class ReadPolicy(Enum):
     STALE = "stale"
     """The node answers from its own state without asking the leader, so the result may be outdated."""
 
+    __hash__ = object.__hash__  # each read looks its policy up, and Enum hashes in Python
+
 
 ReadPolicyName: TypeAlias = Literal["linearizable", "lease", "stale"]
 """The string values of :class:`ReadPolicy`. Every read accepts them in place of the enum members."""

@@ -70,6 +70,8 @@ class KvStateMachine(KvMachineBase):
     def query(self, query: Any) -> Any:
         """Answer :class:`Get`, :class:`ListKeys`, or one of the ``RECORD_QUERIES``. Raises: CommandRejected,
         BadRequest."""
+        if type(query) is Get:  # most reads, for which the checks below would cost more than the look-up
+            return self._get(query.key)
         if isinstance(query, RECORD_QUERIES):
             return run_now(answer(self._contents, query, self._last_index))
         question = check_query(query)

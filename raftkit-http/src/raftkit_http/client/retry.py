@@ -6,6 +6,7 @@ import asyncio
 import random
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import lru_cache
 from typing import NamedTuple, TypeVar
 
 import aiohttp
@@ -269,6 +270,7 @@ class Attempt:
         return error
 
 
+@lru_cache(maxsize=16)  # nearly all reads of a client have the same timeout
 def share_of(seconds: float, nodes: int) -> float:
     """Return how much of ``seconds`` a read may spend on the first of ``nodes`` nodes. Even the last node gets
     only half, because its connection may be dead, and a new one may work."""
