@@ -6,6 +6,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
+from math import inf
 from typing import Any
 
 from msgspec import DecodeError
@@ -93,7 +94,8 @@ class Envelopes:
         self, machine: RaftStateMachine, levels: ClusterLevels, sessions: SessionService, config: Config
     ) -> None:
         self._config = config
-        self._is_class = isinstance(machine, ReplicatedMachine)
+        is_class = isinstance(machine, ReplicatedMachine)
+        self._uncounted_bytes = min(config.max_request_values, config.max_request_objects) if is_class else inf
         self._machine_name = machine.name
         self._never_new = levels.never_new
         self._encode_unchecked = checked_encoder_of(machine.codec)
@@ -129,7 +131,7 @@ class Envelopes:
 
     def _check_values(self, body: bytes) -> None:
         """Raises: BadCommand for the call of a replicated class with so many values that it could cause an election."""
-        if self._is_class:
+        if len(body) > self._uncounted_bytes:
             try:
                 check_values(body, self._config)
             except RequestTooLarge as error:
@@ -174,7 +176,7 @@ def _checking_recipes(
 ) -> Callable[[Any], tuple[bytes, Any]]:
     """Wrap ``encode`` so that it raises ``LevelTooLow`` for a command that raftkit has added to a recipe, while a
     member may not know it."""
-    if not isinstance(machine, ReplicatedMachine):
+    if not isinstance(machine, ReplicatedMachine) or machine.schema.leader_runs_from == 1:
         return encode
     newer = {each.call_type: each for each in machine.schema.commands.values() if each.system_level > 1}
 
@@ -327,9 +329,9 @@ class Writes:
     ) -> ClientWriteResponse:
         """Write from any node; ``Raft.write`` describes the behaviour."""
         self._core.check_running()
-        if isinstance(session, SessionSerial):
-            return await self.write_once(command, lambda: session, timeout)
         if session is not None:
+            if isinstance(session, SessionSerial):
+                return await self.write_once(command, lambda: session, timeout)
             done: ClientWriteResponse = await session.write(command, timeout=timeout)
             return done
         if type(command) in NEWER_COMMANDS:

@@ -55,7 +55,7 @@ the attributes), the further keys of the path, and the steps. Their data is spli
 
 HASHES_IN_A_STEP = 16
 LONG_LIST_ITEMS = 10_000
-_get = dict.get
+_get, _set = dict.get, dict.__setitem__
 
 
 class Effect(msgspec.Struct, array_like=True, omit_defaults=True, tag=0):  # stored format
@@ -87,8 +87,16 @@ class Assignment(msgspec.Struct, array_like=True, gc=False, tag=1):  # stored fo
     date: float = 0
 
 
-decode_effect = partial(with_stack_headroom, msgspec.msgpack.Decoder(Effect | Assignment).decode)
+_decode_effect: Callable[[bytes], Effect | Assignment] = msgspec.msgpack.Decoder(Effect | Assignment).decode
 _by_name = msgspec.msgpack.Decoder(dict[str, Raw]).decode
+
+
+def decode_effect(encoded: bytes) -> Effect | Assignment:
+    try:
+        return _decode_effect(encoded)
+    except RecursionError:
+        return with_stack_headroom(_decode_effect, encoded)
+
 
 # --- encoding ---------------------------------------------------------------------------------------------------------
 
@@ -171,12 +179,12 @@ def make_assignment(state: State, assignment: Assignment) -> int:
     """Apply ``assignment``, and return by how much it has changed the state's hash."""
     container: Any = _get(state.root, assignment.attribute)
     key, value = assignment.key, assignment.value
-    change = crc32(encode((key, value)), container.seed) ** 2
-    if (old := _get(container, key, ABSENT)) is not ABSENT:
-        change -= crc32(encode((key, old)), container.seed) ** 2
+    old, seed = _get(container, key, ABSENT), container.seed
+    added, removed = crc32(encode((key, value)), seed), 0 if old is ABSENT else crc32(encode((key, old)), seed)
+    change = added * added - removed * removed
     if state.views:
         state.keep_for_views(container)
-    dict.__setitem__(container, key, value)
+    _set(container, key, value)
     state.hash += change
     return change
 

@@ -303,7 +303,6 @@ class LeaderCallCodec(CallCodec):
     def runs_on_leader(self) -> bool:
         return self._machine is not None and self._machine.runs_on_leader
 
-    @property
     def _passes_calls(self) -> bool:
         """The first calls of a new cluster may arrive before its first entry is applied."""
         return self._schema.leader_runs_from == 1 or self.runs_on_leader
@@ -316,7 +315,7 @@ class LeaderCallCodec(CallCodec):
         if not isinstance(command, MethodCall):
             return (encode(command), None) if type(command) is Correction else super().encode_checked(command)
         call = plain_call(command)
-        if self._passes_calls:
+        if self._passes_calls():
             is_wrapped = call is not command
             if is_wrapped or call.__lists_used__:
                 return _limited(encode_wrapped(call, is_wrapped=is_wrapped)), None
@@ -329,7 +328,7 @@ class LeaderCallCodec(CallCodec):
         return super().encode_checked(command)
 
     def decode_request(self, body: bytes) -> Any:
-        if not self._passes_calls or _as_fire(body) is not None:
+        if not self._passes_calls() or _as_fire(body) is not None:
             return super().decode_request(body)
         with _as_bad_command():
             with_stack_headroom(_decode_exact if body.startswith(_EXACT, 1) else _decode_name, body)
@@ -337,7 +336,7 @@ class LeaderCallCodec(CallCodec):
 
     def decode_command(self, body: bytes) -> Any:
         """On the leader, decode and validate a call. Raises: BadCommand, also for an unknown parameter."""
-        if not self._passes_calls:
+        if not self._passes_calls():
             return super().decode_command(body)
         if body.startswith(_EXACT, 1):
             return self._unwrapped(body, self._schema.commands, is_new=True)
@@ -360,7 +359,7 @@ class LeaderCallCodec(CallCodec):
         if not body.startswith(_EXACT, 1):
             return None
         call = _decode_exact(body)
-        if not self._passes_calls:
+        if not self._passes_calls():
             return call.check
         return crc32(self._schema.name.encode() + b"\x00" + (call.used or bytes(call.call)))
 

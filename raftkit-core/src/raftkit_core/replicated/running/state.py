@@ -263,12 +263,13 @@ class State:
         raise ConfigError("the state changes in a command only", hint=hint)
 
     def lend(self, shape: Shape, value: Any) -> Any:
-        if shape.is_immutable if self.is_command else shape.is_frozen:
+        is_command = self.is_command
+        if shape.is_immutable if is_command else shape.is_frozen:
             return value
         if self.pace is not None:
             self.pace.check()
-        lent = shape.copy(value, is_for_query=not self.is_command)
-        if shape.has_code and self.is_command:
+        lent = shape.copy(value, is_for_query=not is_command)
+        if shape.has_code and is_command:
             if self.rules is Rules.ON_LEADER and not shape.has_post_init:
                 self.losses.remember_later(partial(shape.copy, value, is_for_query=False))
             else:
@@ -574,7 +575,9 @@ class State:
     def in_order(self, value: Any) -> Any:
         """Restore the order of all state dicts and ordered dicts in ``value``, and return ``value``. This must precede
         encoding, because msgspec reads dicts directly and bypasses the methods that restore the order lazily."""
-        stack, seen = [value] * (self._has_unsorted or self._schema.has_ordered_dicts), dict[int, Any]()
+        if not (self._has_unsorted or self._schema.has_ordered_dicts):
+            return value
+        stack, seen = [value], dict[int, Any]()
         while stack:
             for each in objects_in(stack.pop(), seen):
                 if isinstance(each, StateDict):
@@ -702,12 +705,14 @@ class State:
 
 def all_steps(steps: Generator[None, None, T]) -> T:
     """Run ``steps`` without a pause, and return their result."""
-    while True:
-        try:
-            next(steps)
-        except StopIteration as done:
-            result: T = done.value
-            return result
+    results: list[T] = []
+    for _ in _keeping_result(steps, results):  # faster than catching StopIteration
+        pass
+    return results[0]
+
+
+def _keeping_result(steps: Generator[None, None, T], results: list[T]) -> Iterator[None]:
+    results.append((yield from steps))
 
 
 def _summed(numbers: Iterator[int]) -> Iterator[bytes]:

@@ -13,7 +13,6 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
-from functools import partial
 from itertools import islice, repeat
 from operator import methodcaller
 from typing import Any, TypeAlias
@@ -64,11 +63,14 @@ def item_mark(item: Any, newer: NewerFields) -> int:
     """Return the checksum of an item of a deque. ABSENT, which stands beyond both ends, has 0."""
     if item is ABSENT:
         return 0
-    return 1 + crc32(encode(item) if type(item) in PLAIN else with_stack_headroom(partial(_encoded, newer), item))
+    return 1 + crc32(encode(item) if type(item) in PLAIN else _encoded(item, newer))
 
 
-def _encoded(newer: NewerFields, value: Any) -> bytes:
-    return encode(canonical(value, newer))
+def _encoded(value: Any, newer: NewerFields) -> bytes:
+    try:
+        return encode(canonical(value, newer))
+    except RecursionError:
+        return with_stack_headroom(lambda value: encode(canonical(value, newer)), value)
 
 
 def neighbours_hash(seed: int, left: int, right: int) -> int:
