@@ -1,9 +1,10 @@
 """CPU time per write of this checkout against earlier commits: three nodes in one process, in turns.
 
-``python -m benchmarks.bench_against_commit [--class | --records] [--durable] [--brief] COMMIT…``. It writes to ``kv``,
-which every release has; with ``--class`` to a dict of a replicated class; with ``--records`` it stores dataclasses in a
-class that runs on the leader. The log is in memory, which shows small differences best; with ``--durable`` it is in
-SQLite. ``--brief`` measures for a tenth of the time, and ``--smoke`` only shows that it works.
+``python -m benchmarks.bench_against_commit [--class | --leader | --records] [--durable] [--brief] COMMIT…``. It writes
+to ``kv``, which every release has; with ``--class`` to a dict of a replicated class; with ``--leader`` that class runs
+on the leader, and with ``--records`` it also stores dataclasses. The log is in memory, which shows small differences
+best; with ``--durable`` it is in SQLite. ``--brief`` measures for a tenth of the time, and ``--smoke`` only shows that
+it works.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from raftkit_core.types.kv import Put
 
 ROOT = Path(__file__).resolve().parents[2]
 SOURCES = ("raftkit-core/src", "raftkit-sqlite/src")
-FLAGS = ("--class", "--records", "--durable", "--brief", "--smoke")
+FLAGS = ("--class", "--leader", "--records", "--durable", "--brief", "--smoke")
 TURNS = 20
 """Each has new processes, because their speed depends a little on their hash seed and addresses."""
 SLICES = 10
@@ -35,10 +36,10 @@ WRITES = {1: 250, 256: 20}
 """Writes of each caller in a slice, by the number of callers."""
 
 
-def dict_class() -> type:
+def dict_class(**options: str) -> type:
     from raftkit_core import Replicated, command
 
-    class Table(Replicated):
+    class Table(Replicated, **options):
         rows: dict[str, bytes]
 
         @command
@@ -132,6 +133,7 @@ def extract(commit: str, sources: tuple[str, ...], tree: Path) -> Path:
 
 def main(commits: list[str], flags: list[str]) -> None:
     turns, slices = (2, 1) if "--smoke" in flags else (5, 4) if "--brief" in flags else (TURNS, SLICES)
+    os.sched_setaffinity(0, {max(os.sched_getaffinity(0))})  # the cores of a virtual machine differ in speed
     with tempfile.TemporaryDirectory() as folder:
         trees = [extract(commit, SOURCES, Path(folder, str(number))) for number, commit in enumerate(commits)]
         for callers in WRITES:
@@ -147,6 +149,8 @@ if __name__ == "__main__":
     if sys.argv[1:2] == ["--serve"]:
         with tempfile.TemporaryDirectory() as data:
             machine = records_class() if "--records" in flags else dict_class() if "--class" in flags else "kv"
+            if "--leader" in flags:
+                machine = dict_class(run_on="leader")
             asyncio.run(serve(int(sys.argv[2]), machine, "sqlite:raft.db" if "--durable" in flags else "memory:", data))
     else:
         main([word for word in sys.argv[1:] if word not in flags], flags)

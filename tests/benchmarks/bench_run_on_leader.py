@@ -31,14 +31,10 @@ from pathlib import Path
 from raftkit_core import Node, Raft, Replicated, command, open_raft, query
 
 from .cluster import LIMIT_SECONDS, Program, addresses, answer_requests, leader_of, running
-from .embedded_node import Measuring, Table
+from .embedded_node import LeaderTable, Measuring, Table
 from .measure import FULL, SMOKE, Pace, Sample, resident_mib, with_checkpoints
 
 FILL_BATCH = 2500
-
-
-class LeaderTable(Table, run_on="leader"):
-    pass
 
 
 @dataclass

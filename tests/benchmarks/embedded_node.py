@@ -35,6 +35,13 @@ class Table(Replicated):
         self.rows[key] = value
 
 
+class LeaderTable(Table, run_on="leader"):
+    pass
+
+
+CLASSES = {"Table": Table, "LeaderTable": LeaderTable}
+
+
 def _key(number: int) -> str:
     return f"key{number:08d}"
 
@@ -98,7 +105,7 @@ class Measuring:
 async def embedded_nodes(
     storage: str, machine: str, environment: dict[str, str] | None = None
 ) -> AsyncIterator[tuple[Program, ...]]:
-    """Three programs with the default settings. ``machine`` is ``kv`` or ``Table``."""
+    """Three programs with the default settings. ``machine`` is ``kv`` or a name in ``CLASSES``."""
     members = addresses()
     with tempfile.TemporaryDirectory(prefix="raftkit-bench-") as folder:
         common = {"members": members, "folder": folder, "storage": storage, "machine": machine}
@@ -112,7 +119,7 @@ async def main(node_id: str, members: dict[str, str], folder: str, storage: str,
         node_id,
         storage=storage,
         network=members[node_id],
-        state_machine=Table if machine == "Table" else machine,
+        state_machine=CLASSES.get(machine, machine),
         data_dir=Path(folder, node_id),
         initial_cluster={name: Node(url) for name, url in members.items()},
     ) as raft:

@@ -17,7 +17,7 @@ from raftkit_http import Client
 
 from ..bench_against_commit import ROOT, WRITES, extract, turn
 from ..cluster import Program, Servers, answer_requests, raftkit_servers, running
-from ..embedded_node import embedded_nodes
+from ..embedded_node import CLASSES, embedded_nodes
 from ..measure import SEGMENTS, VALUE, Pace, Row, figure, share_of_a_core, tell
 from .beside_etcd import ALONE, LOADS, POSTS, PUT, post, with_clients, write_blocking
 from .classes import call_in_leader
@@ -83,20 +83,21 @@ async def _turn(environments: list[dict[str, str]], pace: Pace) -> dict[str, flo
 async def _side(stack: AsyncExitStack, environment: dict[str, str]) -> tuple[dict[str, Any], list[int]]:
     """Start the processes of one release. Return the function that measures each row, and the ids of its servers."""
     (callers,) = await stack.enter_async_context(running(Program("cases.previous_release", environment)))
-    embedded = await stack.enter_async_context(embedded_nodes(SEGMENTS, "Table", environment))
+    embedded = {name: await stack.enter_async_context(embedded_nodes(SEGMENTS, name, environment)) for name in CLASSES}
     servers = await stack.enter_async_context(raftkit_servers("--storage", SEGMENTS, environment=environment))
 
     async def request(what: str, seconds: float) -> float:
         return await callers.ask("request", what=what, url=await servers.leader(), pids=servers.pids, seconds=seconds)
 
-    async def call(outstanding: int, seconds: float) -> float:
-        return (await call_in_leader(embedded, outstanding, seconds)).cpu_us
+    async def call(name: str, outstanding: int, seconds: float) -> float:
+        return (await call_in_leader(embedded[name], outstanding, seconds)).cpu_us
 
     async def use(name: str, _seconds: float) -> float:
         return await callers.ask("use", name=name)
 
     runs = {what: partial(request, what) for what in RUNS}
-    runs |= {f"calls of a replicated class: {each} outstanding": partial(call, each) for each in (256, 1)}
+    for name, what in ("Table", "a replicated class"), ("LeaderTable", "a class that runs on the leader"):
+        runs |= {f"calls of {what}: {each} outstanding": partial(call, name, each) for each in (256, 1)}
     runs |= {f"{name}: {operation}": partial(use, name) for name, operation, *_ in SUBJECTS}
     return runs, servers.pids
 
@@ -112,7 +113,8 @@ class Callers:
             return url
 
         servers = SimpleNamespace(leader=leader, client=lambda url: Client([url]), pids=pids)
-        return (await RUNS[what](servers, seconds)).cpu_us
+        cost = (await RUNS[what](servers, seconds)).cpu_us
+        return cost or (await RUNS[what](servers, 3.0)).cpu_us  # on a busy machine, a short slice may finish nothing
 
     async def use(self, name: str) -> float:
         return self._containers[name].use(CALLS)
