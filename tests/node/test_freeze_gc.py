@@ -1,5 +1,6 @@
-"""The setting ``freeze_gc``. It affects the whole process, so each test starts one."""
+"""The setting ``freeze_gc``. It affects the whole process, so a test that freezes objects starts one."""
 
+import asyncio
 import json
 import os
 import sys
@@ -7,6 +8,11 @@ from pathlib import Path
 
 import clean_commands
 import pytest
+
+from raftkit_core import Config
+from raftkit_core.node import services
+from raftkit_core.testing.cluster import memory_cluster
+from raftkit_core.util.collector import Collector
 
 pytestmark = pytest.mark.slow
 
@@ -52,3 +58,22 @@ def test_frozen_garbage_stays_bounded(kind):
     output = clean_commands.run(sys.executable, "frozen_soak.py", ROUNDS, kind, cwd=Path(__file__).parent, seconds=170)
     blocks = json.loads(output.splitlines()[-1])
     assert max(blocks) < 2 * blocks[0], blocks
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("is_due", [True, False])
+async def test_a_leader_hands_over_only_if_a_sweep_is_due(monkeypatch, is_due):
+    leaders_at_sweeps = []
+
+    def sweep(_):
+        leaders_at_sweeps.extend(name for name in ("n1", "n2", "n3") if cluster.raft(name).is_leader)
+
+    monkeypatch.setattr(services, "SWEEP_SECONDS", 20.0)
+    monkeypatch.setattr(Collector, "attach", lambda *_, freeze: None)
+    monkeypatch.setattr(Collector, "is_sweep_due", is_due)
+    monkeypatch.setattr(Collector, "sweep_if_due", sweep)
+    async with memory_cluster(3, config=Config(freeze_gc=True)) as cluster:
+        first = await cluster.leader()
+        await asyncio.sleep(32)
+        assert bool(set(leaders_at_sweeps) - {first.id}) == is_due
+        assert is_due or first.is_leader
