@@ -5,6 +5,8 @@ from __future__ import annotations
 import re
 import subprocess
 import sys
+from contextlib import closing
+from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
 
@@ -33,6 +35,20 @@ def test_a_node_in_fastapi_transfers_leadership_when_uvicorn_stops(shop: Shop) -
     with shop.running(typed("fastapi_app")):
         until(shop.serves)
         assert shop.ask("POST", "/take/bolt") == (200, 0)
+
+
+def test_a_browser_follows_a_query_and_does_not_keep_the_server_from_stopping(shop: Shop) -> None:
+    pytest.importorskip("fastapi")
+    with shop.running(typed("fastapi_app") + " --timeout-graceful-shutdown 3") as server:
+        until(shop.serves)
+        with closing(HTTPConnection(shop.here("127.0.0.1:8000"), timeout=30)) as browser:
+            browser.request("GET", "/follow/bolt")
+            events = browser.getresponse()
+            assert events.read(9) == b"data: 0\n\n"
+            shop.ask("POST", "/add/bolt?count=2")
+            assert events.read(9) == b"data: 2\n\n"
+            server.terminate()
+            assert server.wait(30) in (0, -15)
 
 
 @pytest.mark.parametrize("program", ["aiohttp_app", "flask_app", "django_app"])
