@@ -21,6 +21,7 @@ from test_over_http import node
 from raftkit_core import Replicated, command, query
 from raftkit_core.errors import BadCommand, ConfigError
 from raftkit_core.replicated.encoding import copying, datatypes, snapshot_frames
+from raftkit_core.replicated.encoding.annotations import with_model_unions
 from raftkit_core.replicated.machine import machine_type
 from raftkit_core.testing import check_upgrade, rehearse
 from raftkit_http import Client
@@ -337,3 +338,22 @@ def test_an_upgrade_sees_the_fields_of_the_items_of_a_deque(make):
     codec.decode_request(machine_type(newer).codec.encode_command(call([deque([new(note="none")])], {})))
     with pytest.raises(BadCommand, match=r"does not know 'added\.0\.note'"):
         codec.decode_request(machine_type(newer).codec.encode_command(call([deque([new(note="new")])], {})))
+
+
+def test_bytes_in_a_union_of_models_are_base64_in_json():
+    class Text(pydantic.BaseModel):
+        kind: Literal["text"] = "text"
+        body: str
+
+    class Blob(pydantic.BaseModel):
+        kind: Literal["blob"] = "blob"
+        body: bytes
+        more: dict[bytes, list[tuple[str, bytes | None]]]
+
+    class Mail(pydantic.BaseModel):
+        parts: list[Text | Blob]
+
+    parts = [Text(body="abcd"), Blob(body=b"\xff\x00", more={b"key": [("abcd", b"abcd")]})]
+    for value, kind in ((parts, with_model_unions(list[Text | Blob])), (Mail(parts=parts), Mail)):
+        data = msgspec.json.decode(msgspec.json.encode(datatypes.to_builtins(value)))
+        assert datatypes.convert(data, kind) == value

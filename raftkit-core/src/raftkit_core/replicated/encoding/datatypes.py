@@ -13,6 +13,7 @@ from __future__ import annotations
 import builtins
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterator, MappingView
+from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
@@ -402,6 +403,51 @@ def convert(data: Any, annotation: Any) -> Any:
     return msgspec.convert(data, annotation, str_keys=True, dec_hook=_from_json)
 
 
+def _from_json(annotation: Any, data: Any) -> Any:
+    info = _with_unions_of_bytes(annotation)
+    return _from_data(convert, annotation, data if info is None else _without_base64(data, [info]))
+
+
+@_cached
+def _with_unions_of_bytes(annotation: Any) -> Any:
+    """Describe a type if pydantic may have to read bytes in it, because it would take their base64 for text."""
+    with suppress(TypeError, NameError):  # only pydantic knows it
+        info = type_info(annotation)
+        if any(isinstance(each, inspect.UnionType) and contains(each, inspect.BytesType) for each in types_in(info)):
+            return info
+    return None
+
+
+def _without_base64(data: Any, infos: list[Any]) -> Any:
+    """Decode the texts in ``data`` that can only be bytes, whichever of the types ``infos`` it has."""
+    members = [each for info in infos for each in members_of(info) if not isinstance(each, inspect.NoneType)]
+    if isinstance(data, list):
+        return [_without_base64(each, _types_at(at, members)) for at, each in enumerate(data)]
+    if isinstance(data, dict):
+        members = [each for each in members if all(_allows(field, data) for field in getattr(each, "fields", ()))]
+        keys = [getattr(each, "key_type", inspect.StrType()) for each in members]
+        return {_without_base64(key, keys): _without_base64(data[key], _types_at(key, members)) for key in data}
+    with suppress(msgspec.ValidationError):
+        if set(map(type, members)) == {inspect.BytesType}:
+            return msgspec.convert(data, bytes)
+    return data
+
+
+def _allows(field: Any, data: dict[Any, Any]) -> bool:
+    if field.encode_name not in data:
+        return not field.required
+    return not isinstance(field.type, inspect.LiteralType) or data[field.encode_name] in field.type.values
+
+
+def _types_at(key: Any, members: list[Any]) -> list[Any]:
+    """Return the types that ``members`` have at a position, key or field."""
+    found = [getattr(each, name) for each in members for name in ("item_type", "value_type") if hasattr(each, name)]
+    for each in members:
+        found += [item for at, item in enumerate(getattr(each, "item_types", ())) if at == key]
+        found += [field.type for at, field in enumerate(getattr(each, "fields", ())) if key in (at, field.encode_name)]
+    return found
+
+
 def _from_data(read: Callable[[Any, Any], Any], annotation: Any, data: Any) -> Any:
     """Build a value of one of the added types from untyped ``data``. ``read(data, annotation)`` builds the values in
     it."""
@@ -432,7 +478,6 @@ maxlen_of = partial(msgspec.convert, type=Annotated[int, msgspec.Meta(ge=0, le=2
 _cached_decoder = _cached(decoder)
 _default_factory = _cached(lambda annotation: empty_maker(type_info(_key_and_value(annotation)[1])))
 _from_msgpack = partial(_from_data, lambda data, annotation: decode(encode(data), annotation))
-_from_json = partial(_from_data, convert)
 
 # --- JSON Schema ------------------------------------------------------------------------------------------------------
 
