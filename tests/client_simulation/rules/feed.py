@@ -4,6 +4,7 @@ from collections import deque
 from itertools import pairwise
 
 from client_simulation.rules import Violation, rule
+from client_simulation.shop import UNIT
 from support.office import apply
 
 ADDED = ("added1", "added2", "added3")
@@ -22,10 +23,17 @@ def _cluster(change_set):
     return change_set.cursor.partition(":")[0]
 
 
+def _shows_planted_damage(history, export):
+    """A scene changes this price in one node's memory, and that node serves until the damage is noticed."""
+    is_damaged = "divergence" in history.faults_between(export.called, export.returned)
+    return is_damaged and _loaded(export)["prices"].get("unit") == UNIT + 1
+
+
 @rule
 def export_plus_feed_is_the_next_export(history):
-    exports = sorted((call for call in history.of("export") if call.ok), key=lambda call: call.result[-1].index)
-    for start in history.having("followed_by"):
+    exports = [call for call in history.of("export") if call.ok and not _shows_planted_damage(history, call)]
+    exports.sort(key=lambda call: call.result[-1].index)
+    for start in (call for call in exports if hasattr(call, "followed_by")):
         first, events, mirror = start.result[-1], deque(start.followed_by), _loaded(start)
         for before, event in pairwise([first, *events]):
             if event.index <= before.index or _cluster(event) != _cluster(first):
