@@ -15,6 +15,7 @@ from client_simulation.etcd_client import EtcdClient
 from client_simulation.history import History
 from client_simulation.loop import simulated_machine
 from client_simulation.rules import Violation, all_rules
+from client_simulation.rules.availability import SETTLING_SECONDS
 from client_simulation.segment_disk import segment_folder
 from client_simulation.workloads.ledger import audit
 from client_simulation.world import User, World
@@ -110,10 +111,17 @@ async def _play_scenes(world):
     for scene in world.plan.scenes:
         await world.sleep(*world.random.choice(world.plan.pauses))
         await scene(world)
+    if "calls without a fault" in world.plan.coverage and not _has_had_calm_reads(world.history):
+        await asyncio.sleep(SETTLING_SECONDS + 3)
     await world.plan.ending(world)
     assert (call := await audit(world.operator, "ledger/")).ok, f"the last audit has failed: {call}"
     world.history.ended = world.now()
     world.history.forgotten_connections = world.balancer.forgotten
+
+
+def _has_had_calm_reads(history):
+    reads = (call for call in history.of("get", "audit", "length", "rings") if call.user in history.options)
+    return any(not history.faults_between(call.called - SETTLING_SECONDS, call.returned) for call in reads if call.ok)
 
 
 def _start_user(world, kind, workload):
