@@ -140,6 +140,13 @@ async def test_a_write_that_has_only_waited_for_a_stalled_node_is_sent_while_a_s
     assert is_sent or isinstance(write.answer.exception(), QueueTimeout)
 
 
+async def test_a_write_of_a_session_that_has_only_waited_for_a_stalled_node_is_sent_until_its_deadline():
+    waiting = WaitingRequests()
+    waiting.answered(4.0)
+    waiting.add(write := _pending("session", timeout=9.0))
+    assert waiting.take(9, 99, _now() + 8.5) == [write]
+
+
 async def test_a_queued_write_too_close_to_its_deadline_is_not_sent() -> None:
     waiting = WaitingRequests()
     late, patient, new = _pending(timeout=9.0), _pending(timeout=9.0), _pending(timeout=0.1)
