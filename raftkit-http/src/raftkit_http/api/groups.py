@@ -41,6 +41,7 @@ class GroupApis:
         self._unnamed = DEFAULT_GROUP
         """The group of requests that name none."""
         self._is_shared = False
+        self._recording = asyncio.Lock()
 
     def add(self, group: str, api: ClientApi, *, has_shared: bool = False) -> None:
         """Serve ``api`` for ``group``. ``has_shared`` says that the group has had others beside it earlier."""
@@ -53,12 +54,14 @@ class GroupApis:
             for each in self._apis.values():
                 each.groups = self._apis
 
-    async def settle(self) -> None:
-        """Call this after :meth:`add`. It makes the nodes remember if they share the address."""
+    async def settle(self, group: str) -> None:
+        """Call this after :meth:`add`. If the address is shared, it makes the node of ``group`` remember that, and the
+        oldest one, which may have been alone so far."""
         await self._drop_stopped()
-        if self._is_shared:
-            rafts = [api.raft for api in self._apis.values() if not api.raft.has_shared_address]
-            await asyncio.gather(*(raft.record_shared_address() for raft in rafts))
+        if self._is_shared and (api := self._apis.get(group)) is not None:
+            async with self._recording:
+                await _record_sharing(next(iter(self._apis.values())))
+            await _record_sharing(api)
 
     async def remove(self, group: str) -> None:
         """Close and forget the API of a node that stops."""
@@ -117,6 +120,11 @@ class GroupApis:
 
         api = next(iter(self._apis.values()))
         return api.guarded(msgspec.structs.replace(route, handler=refuse))(request)
+
+
+async def _record_sharing(api: ClientApi) -> None:
+    if not api.raft.has_shared_address:
+        await api.raft.record_shared_address()
 
 
 async def name_group(request: web.Request, response: web.StreamResponse) -> None:

@@ -274,7 +274,7 @@ class HttpNetworkFactory(RaftNetworkFactory):
         if the host is not an address of this machine."""
         if self._apis is not None:
             try:
-                await self._apis.settle()
+                await self._apis.settle(group)
             except asyncio.CancelledError:
                 if group not in self._endpoint.services:
                     await self._apis.remove(group)
