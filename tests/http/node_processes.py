@@ -33,14 +33,14 @@ class Nodes:
     async def start(self, name: str) -> None:
         everyone = ",".join(f"{node}={url}" for node, url in self.urls.items())
         arguments = ["node", "run", "--id", name, "--data-dir", str(self.folder / name), "--network", self.urls[name]]
+        if "[storage]" not in self.settings.read_text():
+            arguments += ["--storage", "segments:log"]
         with (self.folder / f"{name}.log").open("ab") as log:
             self.processes[name] = await asyncio.create_subprocess_exec(
                 sys.executable,
                 "-m",
                 "raftkit_cli",
                 *arguments,
-                "--storage",
-                "segments:log",
                 "-c",
                 str(self.settings),
                 "--initial-cluster",
