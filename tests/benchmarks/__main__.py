@@ -31,6 +31,7 @@ from .cases import (
     narrow_link,
     operating,
     previous_release,
+    previous_release_sizes,
     records,
     watches_and_ranges,
 )
@@ -48,7 +49,9 @@ CASES: dict[str, Callable[[Pace], Awaitable[list[Row]]]] = {
     "ranges": watches_and_ranges.ranges,
     "narrow-link": narrow_link.narrow_link,
     "classes": classes.beside_pysyncobj,
-    "previous-release": previous_release.against_previous_release,
+    "previous-release": previous_release.with_defaults,
+    "previous-release-choices": previous_release.with_choices,
+    "previous-release-sizes": previous_release_sizes.sizes,
     "containers": containers.containers,
     "choices": operating.choices,
     "operating": operating.operating,

@@ -64,14 +64,17 @@ class Servers:
         self.processes: dict[str, asyncio.subprocess.Process] = {}
         self._flags = flags
         self._command = (sys.executable, *program, "node", "run")
-        self._environment = os.environ | (environment or {})
+        self.environment = os.environ | (environment or {})
 
     @property
     def pids(self) -> list[int]:
         return [process.pid for process in self.processes.values()]
 
     def client(self, url: str) -> Client:
-        return Client([url])
+        return Client([url], **self.credentials())
+
+    def credentials(self) -> dict[str, str]:
+        return {}
 
     def own_flags(self, node_id: str) -> list[str]:
         return []
@@ -82,7 +85,7 @@ class Servers:
         flags += self.own_flags(node_id)
         nowhere = asyncio.subprocess.DEVNULL
         self.processes[node_id] = await asyncio.create_subprocess_exec(
-            *self._command, *flags, cwd=self.folder, env=self._environment, stdout=nowhere, stderr=nowhere
+            *self._command, *flags, cwd=self.folder, env=self.environment, stdout=nowhere, stderr=nowhere
         )
 
     async def leader(self) -> str:
@@ -107,8 +110,8 @@ class SecuredServers(Servers):
         for command in (("certs", "dev", *self.urls), ("token", "new", "app", "--role", "write")):
             subprocess.run([RAFTKIT, *command], cwd=self.folder, check=True, capture_output=True)
 
-    def client(self, url: str) -> Client:
-        return Client([url], ca=self.folder / "certs/ca.pem", token=(self.folder / "app.token").read_text().strip())
+    def credentials(self) -> dict[str, str]:
+        return {"ca": str(self.folder / "certs/ca.pem"), "token": (self.folder / "app.token").read_text().strip()}
 
     def own_flags(self, node_id: str) -> list[str]:
         files = {

@@ -38,7 +38,7 @@ def output_of(*arguments):
 
 def with_its_suite(case):
     """The comparison with the previous release repeats most cases on two releases, which takes minutes."""
-    return pytest.param(case, marks=pytest.mark.soak if case == "previous-release" else pytest.mark.short)
+    return pytest.param(case, marks=pytest.mark.soak if case.startswith("previous-release") else pytest.mark.short)
 
 
 @pytest.mark.parametrize("case", [with_its_suite(case) for case in CASES])

@@ -8,6 +8,8 @@ import json
 import sys
 import tempfile
 import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from pathlib import Path
 
 from raftkit_core import Config, Node, Raft, ServerState, load_plugins, open_raft
@@ -27,34 +29,52 @@ async def idle_groups(pace: Pace) -> list[Row]:
 
 
 async def _idle(count: int, factor: int, pace: Pace) -> list[Row]:
+    async with hosts(pace.storage, factor) as programs:
+        began = time.monotonic()
+        await open_groups(programs, count)
+        took = time.monotonic() - began
+        await settle(programs, factor, pace)
+        before = await _leaders(programs)
+        pids = [program.process.pid for program in programs]
+        share = await share_of_a_core(pids, pace.idle_seconds)
+        kept = len(before & await _leaders(programs))
+        what = f"{count:,} idle groups" + (f", timers {factor} times as long" if factor > 1 else "")
+        return [
+            figure(f"{what}: from opening all at once until all are led", "s", took),
+            figure(f"{what}: CPU of a process", "% of a core", share),
+            figure(f"{what}: memory of a process", "MiB", resident_mib(pids) / len(pids)),
+            figure(f"{what}: groups that kept their leader", "groups", kept),
+        ]
+
+
+@asynccontextmanager
+async def hosts(
+    storage: str, factor: int, environment: dict[str, str] | None = None
+) -> AsyncIterator[tuple[Program, ...]]:
     """``factor`` multiplies the heartbeat interval, the lease and the election timeouts."""
     members = addresses()
     with tempfile.TemporaryDirectory(prefix="raftkit-bench-") as folder:
-        common = {"members": members, "folder": folder, "factor": factor, "storage": pace.storage}
-        async with running(*(Program("cases.groups", node_id=name, **common) for name in members)) as programs:
-            began = time.monotonic()
-            await asyncio.gather(*(program.ask("open", count=count) for program in programs))
+        common = {"members": members, "folder": folder, "factor": factor, "storage": storage}
+        async with running(*(Program("cases.groups", environment, node_id=name, **common) for name in members)) as each:
+            yield each
 
-            async def leaders() -> set[tuple[int, int]]:
-                return {tuple(led) for program in programs for led in await program.ask("leading")}
 
-            while len(await leaders()) < count:
-                assert time.monotonic() < began + SECONDS_MAX, "some groups have no leader"
-                await asyncio.sleep(0.2)
-            took = time.monotonic() - began
-            await asyncio.gather(*(program.ask("spread") for program in programs))
-            await asyncio.sleep(min(SETTLE_SECONDS, pace.idle_seconds) * factor**0.5)
-            before = await leaders()
-            pids = [program.process.pid for program in programs]
-            share = await share_of_a_core(pids, pace.idle_seconds)
-            kept = len(before & await leaders())
-            what = f"{count:,} idle groups" + (f", timers {factor} times as long" if factor > 1 else "")
-            return [
-                figure(f"{what}: from opening all at once until all are led", "s", took),
-                figure(f"{what}: CPU of a process", "% of a core", share),
-                figure(f"{what}: memory of a process", "MiB", resident_mib(pids) / len(pids)),
-                figure(f"{what}: groups that kept their leader", "groups", kept),
-            ]
+async def open_groups(programs: tuple[Program, ...], count: int) -> None:
+    """Returns when every group has a leader."""
+    began = time.monotonic()
+    await asyncio.gather(*(program.ask("open", count=count) for program in programs))
+    while len(await _leaders(programs)) < count:
+        assert time.monotonic() < began + SECONDS_MAX, "some groups have no leader"
+        await asyncio.sleep(0.2)
+
+
+async def settle(programs: tuple[Program, ...], factor: int, pace: Pace) -> None:
+    await asyncio.gather(*(program.ask("spread") for program in programs))
+    await asyncio.sleep(min(SETTLE_SECONDS, pace.idle_seconds) * factor**0.5)
+
+
+async def _leaders(programs: tuple[Program, ...]) -> set[tuple[int, int]]:
+    return {tuple(led) for program in programs for led in await program.ask("leading")}
 
 
 class Host:

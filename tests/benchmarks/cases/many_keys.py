@@ -33,7 +33,7 @@ SLICES = 15
 async def many_keys(pace: Pace, machine: str = "kv") -> list[Row]:
     """Three durable nodes in processes of their own, with the default timeouts."""
     leases = pace.keys // 10
-    async with _cluster(pace.storage, machine) as programs:
+    async with keys_nodes(pace.storage, machine) as programs:
         # A new leader restarts all times to live at once. So a transfer makes the leases expire together, however long
         # it takes to grant them.
         leader = await leader_of(programs)
@@ -41,7 +41,7 @@ async def many_keys(pace: Pace, machine: str = "kv") -> list[Row]:
         await leader.ask("fill", first=0, count=leases, ttl=ttl)
         await leader.ask("transfer")
         rows = await _measured(programs, f"{leases:,} leases with a key each expire together", "await_expiry", leases)
-    async with _cluster(pace.storage, machine) as programs:
+    async with keys_nodes(pace.storage, machine) as programs:
         for first in range(0, pace.keys, FILL_STEP):
             await (await leader_of(programs)).ask("fill", first=first, count=min(FILL_STEP, pace.keys))
         what = f"a prefix with {pace.keys:,} keys is deleted in batches"
@@ -49,11 +49,15 @@ async def many_keys(pace: Pace, machine: str = "kv") -> list[Row]:
 
 
 @asynccontextmanager
-async def _cluster(storage: str, machine: str) -> AsyncIterator[tuple[Program, ...]]:
+async def keys_nodes(
+    storage: str, machine: str, environment: dict[str, str] | None = None
+) -> AsyncIterator[tuple[Program, ...]]:
     members = addresses()
     with tempfile.TemporaryDirectory(prefix="raftkit-bench-") as folder:
         common = {"members": members, "folder": folder, "storage": storage, "machine": machine}
-        async with running(*(Program("keys_node", node_ids=[name], **common) for name in members)) as programs:
+        async with running(
+            *(Program("keys_node", environment, node_ids=[name], **common) for name in members)
+        ) as programs:
             yield programs
 
 

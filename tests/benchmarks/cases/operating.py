@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import random
 import time
 from contextlib import suppress
@@ -20,7 +19,7 @@ FAILOVER = "from `kill -9` of the leader to a client's next acknowledged write"
 IDLE = "CPU of an idle node"
 
 
-class _Unwaiting(Servers):
+class Unwaiting(Servers):
     def own_flags(self, node_id: str) -> list[str]:
         (self.folder / f"{node_id}.toml").write_text("[raft]\nsync_wait_ms = 0\n")
         return ["-c", f"{node_id}.toml"]
@@ -35,7 +34,7 @@ async def choices(pace: Pace) -> list[Row]:
         raftkit_servers(*storage) as usual,
         raftkit_servers(*storage, kind=SecuredServers) as secured,
         raftkit_servers(*storage, "--loop", "asyncio") as plain,
-        raftkit_servers(*storage, kind=_Unwaiting) as unwaiting,
+        raftkit_servers(*storage, kind=Unwaiting) as unwaiting,
     ):
         clusters = {
             "defaults": usual,
@@ -60,15 +59,15 @@ async def operating(pace: Pace) -> list[Row]:
         idle = figure(IDLE, "% of a core", await share_of_a_core(servers.pids, pace.idle_seconds))
         memory = figure("memory of an empty node", "MiB", resident_mib(servers.pids) / 3)
         await client.kv_put("k", VALUE)
-        _writes_bytecode, *commands = [await _shell_command(servers) for _ in range(pace.runs + 1)]
+        _writes_bytecode, *commands = [await shell_command(servers) for _ in range(pace.runs + 1)]
         chance = random.Random(1)
         failovers = [await _failover(servers, client, chance.uniform(0.2, 0.3)) for _ in range(pace.kills)]
     return [figure(FAILOVER, "s", *failovers), idle, memory, figure("`raftkit kv get` in a shell", "s", *commands)]
 
 
-async def _shell_command(servers: Servers) -> float:
+async def shell_command(servers: Servers) -> float:
     command = [RAFTKIT, "kv", "get", "k", "-e", await servers.leader()]
-    variables = os.environ | {"PYTHONDONTWRITEBYTECODE": "", "RAFTKIT_CONFIG_DIR": str(servers.folder)}
+    variables = servers.environment | {"PYTHONDONTWRITEBYTECODE": "", "RAFTKIT_CONFIG_DIR": str(servers.folder)}
     began = time.perf_counter()
     process = await asyncio.create_subprocess_exec(*command, env=variables, stdout=asyncio.subprocess.DEVNULL)
     assert await process.wait() == 0, command

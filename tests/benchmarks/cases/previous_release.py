@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import os
+import resource
 import statistics
 import tempfile
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
 from functools import partial
 from pathlib import Path
@@ -16,12 +18,13 @@ from typing import Any
 from raftkit_http import Client
 
 from ..bench_against_commit import ROOT, WRITES, extract, turn
-from ..cluster import Program, Servers, answer_requests, raftkit_servers, running
+from ..cluster import Program, SecuredServers, Servers, answer_requests, raftkit_servers, running
 from ..embedded_node import CLASSES, embedded_nodes
-from ..measure import SEGMENTS, VALUE, Pace, Row, figure, share_of_a_core, tell
+from ..measure import SEGMENTS, SQLITE, VALUE, Pace, Row, figure, tell
 from .beside_etcd import ALONE, LOADS, POSTS, PUT, post, with_clients, write_blocking
 from .classes import call_in_leader
 from .containers import CALLS, FEW, SUBJECTS, Filled
+from .operating import Unwaiting, shell_command
 
 COMMIT, VERSION = "32ccd288", "0.1.15"
 PACKAGES = tuple(f"raftkit-{name}/src" for name in ("core", "sqlite", "http", "cli"))
@@ -37,13 +40,29 @@ async def _lock(client: Client) -> None:
         pass
 
 
+PUTS = {f"durable writes: {load.name}": _with(load, lambda client: client.kv_put("k", VALUE)) for load in LOADS}
 RUNS = {
-    **{f"durable writes: {load.name}": _with(load, lambda client: client.kv_put("k", VALUE)) for load in LOADS},
+    **PUTS,
     f"durable writes: {ALONE.name}, `SyncClient`": write_blocking,
     POSTS: lambda servers, seconds: post(servers, "/v1/write", PUT, seconds),
     **{f"linearizable reads: {load.name}": _with(load, lambda client: client.kv_get("k")) for load in LOADS},
+    **{
+        f"`{name}` reads: {ALONE.name}": _with(ALONE, partial(Client.kv_get, key="k", consistency=name))
+        for name in ("lease", "stale")
+    },
     f"locks acquired and released: {ALONE.name}": _with(ALONE, _lock),
 }
+CHOICES = {
+    "on SQLite": partial(raftkit_servers, "--storage", SQLITE),
+    "TLS and a token": partial(raftkit_servers, "--storage", SEGMENTS, kind=SecuredServers),
+    "nodes on asyncio": partial(raftkit_servers, "--storage", SEGMENTS, "--loop", "asyncio"),
+    "`sync_wait_ms = 0`": partial(raftkit_servers, "--storage", SEGMENTS, kind=Unwaiting),
+}
+
+Costs = dict[str, Callable[[float], Awaitable[float]]]
+"""For each row, the function that measures the CPU time of an operation for so many seconds."""
+Side = Callable[[AsyncExitStack, dict[str, str]], Awaitable[Costs]]
+"""Starts the processes of the release with this environment."""
 
 
 def previous_release(folder: Path) -> dict[str, str]:
@@ -52,54 +71,87 @@ def previous_release(folder: Path) -> dict[str, str]:
     return {"PYTHONPATH": os.pathsep.join(str(folder / package) for package in PACKAGES)}
 
 
-async def against_previous_release(pace: Pace) -> list[Row]:
-    with tempfile.TemporaryDirectory(prefix="raftkit-bench-") as folder:
-        environments = [{}, previous_release(Path(folder))]
-        turns = [await _turn(environments, pace) for _ in range(pace.runs)]
-        rows = [figure(what, UNIT, *(each[what] for each in turns)) for what in turns[0]]
-        for callers in WRITES:
-            times = [turn([ROOT, Path(folder)], callers, [], slices=pace.runs) for _ in range(pace.runs)]
-            what = "writes in one process: " + ("one at a time" if callers == 1 else f"{callers} outstanding")
-            rows.append(figure(what, UNIT, *(ours / theirs for ours, theirs in times)))
+def ratios(turns: list[dict[str, float]]) -> list[Row]:
+    rows = [figure(what, UNIT, *(each[what] for each in turns)) for what in turns[0]]
     dearer = [row.what for row in rows if row.median().value > 1.05]
     tell(f"over 5 % more CPU time than {VERSION}: {'; '.join(dearer) or 'no row'}")
     return rows
 
 
-async def _turn(environments: list[dict[str, str]], pace: Pace) -> dict[str, float]:
+async def with_defaults(pace: Pace) -> list[Row]:
+    with tempfile.TemporaryDirectory(prefix="raftkit-bench-") as folder:
+        previous = previous_release(Path(folder))
+        turns = [await _turn(_defaults, previous, pace) for _ in range(pace.runs)]
+        for callers, found in itertools.product(WRITES, turns):
+            ours, theirs = turn([ROOT, Path(folder)], callers, [], slices=pace.runs)
+            what = "one at a time" if callers == 1 else f"{callers} outstanding"
+            found[f"writes in one process: {what}"] = ours / theirs
+    return ratios(turns)
+
+
+async def with_choices(pace: Pace) -> list[Row]:
+    with tempfile.TemporaryDirectory(prefix="raftkit-bench-") as folder:
+        previous = previous_release(Path(folder))
+        return ratios([await _turn(_choices, previous, pace) for _ in range(pace.runs)])
+
+
+async def _turn(start: Side, previous: dict[str, str], pace: Pace) -> dict[str, float]:
     """Each turn has new processes, because their speed depends a little on their hash seed and addresses."""
     found = {}
     async with AsyncExitStack() as stack:
-        (ours, our_pids), (theirs, their_pids) = [await _side(stack, each) for each in environments]
+        ours, theirs = await start(stack, {}), await start(stack, previous)
         for what in ours:
             order = (ours, theirs, theirs, ours) * (2 if pace.warms_up else 1)
             costs = [(side, await side[what](pace.seconds / 12)) for side in order]
             new, old = (statistics.median(cost for each, cost in costs if each is side) for side in (ours, theirs))
             found[what] = new / old
-        new, old = await asyncio.gather(*(share_of_a_core(each, pace.seconds) for each in (our_pids, their_pids)))
-    return found | {"an idle node": new / old}
+    return found
 
 
-async def _side(stack: AsyncExitStack, environment: dict[str, str]) -> tuple[dict[str, Any], list[int]]:
-    """Start the processes of one release. Return the function that measures each row, and the ids of its servers."""
+async def _defaults(stack: AsyncExitStack, environment: dict[str, str]) -> Costs:
     (callers,) = await stack.enter_async_context(running(Program("cases.previous_release", environment)))
     embedded = {name: await stack.enter_async_context(embedded_nodes(SEGMENTS, name, environment)) for name in CLASSES}
     servers = await stack.enter_async_context(raftkit_servers("--storage", SEGMENTS, environment=environment))
+    costs = {what: partial(_request, callers, servers, what) for what in RUNS}
+    costs |= _calls("a replicated class", embedded["Table"])
+    costs |= _calls("a class that runs on the leader", embedded["LeaderTable"])
+    costs |= {f"{name}: {operation}": partial(_use, callers, name) for name, operation, *_ in SUBJECTS}
+    return costs | {"`raftkit kv get` in a shell": partial(_in_a_shell, servers)}
 
-    async def request(what: str, seconds: float) -> float:
-        return await callers.ask("request", what=what, url=await servers.leader(), pids=servers.pids, seconds=seconds)
 
-    async def call(name: str, outstanding: int, seconds: float) -> float:
-        return (await call_in_leader(embedded[name], outstanding, seconds)).cpu_us
+async def _choices(stack: AsyncExitStack, environment: dict[str, str]) -> Costs:
+    (callers,) = await stack.enter_async_context(running(Program("cases.previous_release", environment)))
+    costs = {}
+    for choice, storage in ("on SQLite", SQLITE), ("with its log in memory", "memory:"):
+        programs = await stack.enter_async_context(embedded_nodes(storage, "Table", environment))
+        costs |= _calls(f"a replicated class {choice}", programs)
+    for choice, start in CHOICES.items():
+        servers = await stack.enter_async_context(start(environment=environment))
+        costs |= {f"{what}, {choice}": partial(_request, callers, servers, what) for what in PUTS}
+    return costs
 
-    async def use(name: str, _seconds: float) -> float:
-        return await callers.ask("use", name=name)
 
-    runs = {what: partial(request, what) for what in RUNS}
-    for name, what in ("Table", "a replicated class"), ("LeaderTable", "a class that runs on the leader"):
-        runs |= {f"calls of {what}: {each} outstanding": partial(call, name, each) for each in (256, 1)}
-    runs |= {f"{name}: {operation}": partial(use, name) for name, operation, *_ in SUBJECTS}
-    return runs, servers.pids
+async def _request(callers: Program, servers: Servers, what: str, seconds: float) -> float:
+    target = {"url": await servers.leader(), "credentials": servers.credentials(), "pids": servers.pids}
+    return await callers.ask("request", what=what, seconds=seconds, **target)
+
+
+def _calls(what: str, programs: tuple[Program, ...]) -> Costs:
+    async def call(outstanding: int, seconds: float) -> float:
+        return (await call_in_leader(programs, outstanding, seconds)).cpu_us
+
+    return {f"calls of {what}: {each} outstanding": partial(call, each) for each in (256, 1)}
+
+
+async def _use(callers: Program, name: str, _seconds: float) -> float:
+    return await callers.ask("use", name=name)
+
+
+async def _in_a_shell(servers: Servers, _seconds: float) -> float:
+    before = resource.getrusage(resource.RUSAGE_CHILDREN)
+    await shell_command(servers)
+    after = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
 
 
 class Callers:
@@ -108,11 +160,11 @@ class Callers:
     def __init__(self) -> None:
         self._containers = {name: Filled(kind, use, FEW) for name, _, kind, use in SUBJECTS}
 
-    async def request(self, what: str, url: str, pids: list[int], seconds: float) -> float:
+    async def request(self, what: str, url: str, credentials: dict[str, str], pids: list[int], seconds: float) -> float:
         async def leader() -> str:
             return url
 
-        servers = SimpleNamespace(leader=leader, client=lambda url: Client([url]), pids=pids)
+        servers = SimpleNamespace(leader=leader, client=lambda url: Client([url], **credentials), pids=pids)
         cost = (await RUNS[what](servers, seconds)).cpu_us
         return cost or (await RUNS[what](servers, 3.0)).cpu_us  # on a busy machine, a short slice may finish nothing
 
