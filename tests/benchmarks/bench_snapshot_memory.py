@@ -19,10 +19,10 @@ import time
 from pathlib import Path
 from typing import Any
 
-from raftkit_cli.cluster.layout import free_ports
 from raftkit_core import load_plugins
 from raftkit_core.admin.client import ClusterClient
 from raftkit_core.errors import RaftError
+from raftkit_core.testing.ports import free_ports
 from raftkit_core.types.kv import Put
 from raftkit_core.types.membership import Node
 

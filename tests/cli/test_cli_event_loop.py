@@ -18,10 +18,10 @@ from types import ModuleType
 
 import pytest
 
-from raftkit_cli.cluster.layout import free_ports
 from raftkit_cli.node import event_loop
 from raftkit_cli.node.event_loop import INSTALL, loop_factory
 from raftkit_core.errors import ConfigError
+from raftkit_core.testing.ports import free_ports
 
 
 def _new_loop() -> asyncio.AbstractEventLoop:

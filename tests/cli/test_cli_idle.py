@@ -11,7 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from raftkit_cli.cluster.layout import ClusterFolder, LocalCluster, free_ports
+from raftkit_cli.cluster.layout import ClusterFolder, LocalCluster
+from raftkit_core.testing.ports import free_ports
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(300)]
 

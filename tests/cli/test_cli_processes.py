@@ -20,7 +20,7 @@ from typing import Any
 
 import pytest
 
-from raftkit_cli.cluster.layout import free_ports
+from raftkit_core.testing.ports import free_ports
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(120)]
 

@@ -14,7 +14,7 @@ from fuse_disk import FuseDisk
 from nodes import RealCluster, others, pick_leader_first
 from tcp_proxy import Links, Proxy, owner_among
 
-from raftkit_cli.cluster.layout import free_ports
+from raftkit_core.testing.ports import free_ports
 
 # --- processes ------------------------------------------------------------------------------------------------------
 

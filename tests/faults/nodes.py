@@ -22,12 +22,12 @@ from types import TracebackType
 from registers import Registers
 from users import CLASS, Books, ClassUser, KeyUser
 
-from raftkit_cli.cluster.layout import free_ports
 from raftkit_core.admin.client import Consistency
 from raftkit_core.admin.status import NodeStatus
 from raftkit_core.errors import RaftError
 from raftkit_core.testing.linearizability import History, Report, judge
 from raftkit_core.testing.linearizability.workload import Workload, header_of, record
+from raftkit_core.testing.ports import free_ports
 from raftkit_http import Client
 from raftkit_http.client.base import HttpClusterClient
 

@@ -10,9 +10,9 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
-from raftkit_cli.cluster.layout import free_ports
 from raftkit_core.errors import RaftError
 from raftkit_core.testing.cluster import outcome
+from raftkit_core.testing.ports import free_ports
 from raftkit_http import Client
 
 STOP_SECONDS = 10.0

@@ -17,7 +17,7 @@ import pytest
 from node_processes import Nodes, cluster
 from writers import Writers
 
-from raftkit_cli.cluster.layout import free_ports
+from raftkit_core.testing.ports import free_ports
 from raftkit_http import Client
 from raftkit_http.client.watch import SseDecoder
 

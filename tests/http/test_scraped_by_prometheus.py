@@ -15,7 +15,7 @@ import aiohttp
 import pytest
 from node_processes import Nodes, cluster
 
-from raftkit_cli.cluster.layout import free_ports
+from raftkit_core.testing.ports import free_ports
 from raftkit_http import Client
 
 PROMETHEUS = shutil.which("prometheus")

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from contextlib import AsyncExitStack
 
-from raftkit_cli.cluster.layout import free_ports
 from raftkit_core import Node, open_raft
+from raftkit_core.testing.ports import free_ports
 from raftkit_core.types.metrics import RaftMetrics
 from raftkit_http import Client
 

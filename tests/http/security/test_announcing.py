@@ -10,9 +10,9 @@ import aiohttp
 import msgspec
 import pytest
 
-from raftkit_cli.cluster.layout import free_ports
 from raftkit_core import AutopilotPolicy, Node, open_raft
 from raftkit_core.errors import AccessDenied, BadRequest, Unreachable
+from raftkit_core.testing.ports import free_ports
 from raftkit_core.types.autopilot import Announcement
 from raftkit_core.types.security import Security
 from raftkit_http import Client, SyncClient
