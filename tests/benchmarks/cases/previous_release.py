@@ -29,6 +29,7 @@ from .operating import Unwaiting, shell_command
 COMMIT, VERSION = "32ccd288", "0.1.15"
 PACKAGES = tuple(f"raftkit-{name}/src" for name in ("core", "sqlite", "http", "cli"))
 UNIT = f"times the CPU time of {VERSION}"
+PAIRS_MIN, PAIRS_MAX, STANDARD_ERROR = 4, 14, 0.02
 
 
 def _with(load: Any, operation: Callable[[Client], Any]) -> Callable[[Servers, float], Any]:
@@ -59,8 +60,9 @@ CHOICES = {
     "`sync_wait_ms = 0`": partial(raftkit_servers, "--storage", SEGMENTS, kind=Unwaiting),
 }
 
-Costs = dict[str, Callable[[float], Awaitable[float]]]
-"""For each row, the function that measures the CPU time of an operation for so many seconds."""
+Cost = Callable[[float], Awaitable[float]]
+"""Measures the CPU time of an operation for so many seconds."""
+Costs = dict[str, Cost]
 Side = Callable[[AsyncExitStack, dict[str, str]], Awaitable[Costs]]
 """Starts the processes of the release with this environment."""
 
@@ -97,15 +99,20 @@ async def with_choices(pace: Pace) -> list[Row]:
 
 async def _turn(start: Side, previous: dict[str, str], pace: Pace) -> dict[str, float]:
     """Each turn has new processes, because their speed depends a little on their hash seed and addresses."""
-    found = {}
     async with AsyncExitStack() as stack:
-        ours, theirs = await start(stack, {}), await start(stack, previous)
-        for what in ours:
-            order = (ours, theirs, theirs, ours) * (2 if pace.warms_up else 1)
-            costs = [(side, await side[what](pace.seconds / 12)) for side in order]
-            new, old = (statistics.median(cost for each, cost in costs if each is side) for side in (ours, theirs))
-            found[what] = new / old
-    return found
+        ours, theirs = await asyncio.gather(start(stack, {}), start(stack, previous))
+        return {what: await _ratio(ours[what], theirs[what], pace) for what in ours}
+
+
+async def _ratio(ours: Cost, theirs: Cost, pace: Pace) -> float:
+    """The median ratio of neighbouring slices. With many callers they scatter by a tenth, so such rows get more."""
+    pairs: list[float] = []
+    while len(pairs) < (PAIRS_MAX if pace.warms_up else 1):
+        first, second, third, fourth = [await cost(pace.seconds / 12) for cost in (ours, theirs, theirs, ours)]
+        pairs += [first / second, fourth / third]
+        if len(pairs) >= PAIRS_MIN and statistics.stdev(pairs) / len(pairs) ** 0.5 < STANDARD_ERROR:
+            break
+    return statistics.median(pairs)
 
 
 async def _defaults(stack: AsyncExitStack, environment: dict[str, str]) -> Costs:
