@@ -118,8 +118,8 @@ def test_of_a_lost_majority_one_survivor_goes_on_and_the_others_rejoin(site: Sit
 
     # Two of three are gone for good. The third alone neither serves nor may be recovered while it runs.
     site.start("n1")
-    site.eventually(lambda: site.log("n1").count("n1 ready") == 2, "the second start")
-    site.eventually(lambda: site.at("n1", "status", code=4), "a node without a quorum")
+    site.eventually(lambda: site.at("n1", "status"), "an answer")
+    assert site.at("n1", "kv", "get", "k0", "--timeout", "2s", code=4)["code"] == "NO_QUORUM"
     refused = site("recover", "raftkit-data/n1", *machine, code=10)
     assert refused["code"] == "STORAGE_LOCKED"
     site.kill("n1")
