@@ -10,7 +10,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple
+from typing import Any
+
+import msgspec
 
 from raftkit_core.errors import RaftError
 from raftkit_core.network.calls import CallLane
@@ -25,7 +27,7 @@ BODY_BYTES_MAX = 3500
 """Maximum size of combined heartbeats. They and their responses must fit into a frame of the control channel."""
 
 
-class _Heartbeat(NamedTuple):
+class _Heartbeat(msgspec.Struct, frozen=True):
     lane: CallLane
     ticket: str
     request: HeartbeatRequest

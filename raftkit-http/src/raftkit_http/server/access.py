@@ -69,6 +69,9 @@ class Caller(msgspec.Struct, frozen=True):
     def allows(self, role: RouteRole) -> bool:
         return role == "open" or role in _INCLUDES[self.role]
 
+    def may_write_all(self) -> bool:
+        return "write" in _INCLUDES[self.role] and not self.prefixes
+
     def require(self, role: RouteRole) -> None:
         """Raises: AccessDenied unless the caller has a role that includes ``role``."""
         if not self.allows(role):

@@ -212,8 +212,9 @@ class WorkingCopy:
         state, self.refusal = self._state, refusal
         if (assignment := state.assignment) is not None:
             assignment.result, assignment.method, assignment.date = result, self._method, self.date
-            self._made = with_stack_headroom(encode, assignment), assignment, None
-            return self._made[0]
+            encoded = encode(assignment) if result is None else with_stack_headroom(encode, assignment)
+            self._made = encoded, assignment, None
+            return encoded
         logged, own = Effect(state.plain_changes, result, state.typed_changes), Effect(state.changes, result)
         if state.changes:
             logged.method, logged.date, logged.deque_lengths = self._method, self.date, state.deque_lengths

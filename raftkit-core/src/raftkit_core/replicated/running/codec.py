@@ -290,6 +290,8 @@ class Correction(msgspec.Struct, array_like=True, tag="<correction>"):
 
 CORRECTION = "<correction>"
 _CORRECTION = encode([CORRECTION, None])[:-1]
+_SHORT_BYTES = 256
+"""A call up to this size is cheap to decode twice, unless its arguments have validators."""
 
 
 class LeaderCallCodec(CallCodec):
@@ -340,6 +342,12 @@ class LeaderCallCodec(CallCodec):
             return super().decode_command(body)
         if body.startswith(_EXACT, 1):
             return self._unwrapped(body, self._schema.commands, is_new=True)
+        if len(body) <= _SHORT_BYTES and self._machine is not None and not self._machine.has_slow_calls:
+            try:
+                if encode(command := self._command.decode(body)) == body:
+                    return command
+            except Exception:
+                pass  # The general way below meets the same error, and explains it.
         try:
             command = super().decode_command(body)
         except BadCommand:
@@ -373,7 +381,7 @@ class LeaderCallCodec(CallCodec):
 
 
 def _limited(body: bytes) -> bytes:
-    if is_deeper(body, MAX_COMMAND_DEPTH):
+    if len(body) > MAX_COMMAND_DEPTH and is_deeper(body, MAX_COMMAND_DEPTH):
         raise BadCommand(f"the command is nested deeper than {MAX_COMMAND_DEPTH} levels", hint="flatten it")
     return body
 
