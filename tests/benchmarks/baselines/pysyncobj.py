@@ -25,6 +25,7 @@ FOR_MANY = {"appendEntriesUseBatch": True, "appendEntriesPeriod": 0.005, "autoTi
 """Its best rate with many calls outstanding: a batch every 5 ms."""
 FOR_ONE = {"appendEntriesUseBatch": False}
 """Its best rate with one call at a time."""
+LOST_AFTER_SECONDS = 5
 
 
 def pysyncobj_nodes(settings: dict[str, Any], orders: int = 0) -> AbstractAsyncContextManager[tuple[Program, ...]]:
@@ -63,7 +64,10 @@ class Measuring:
         status = self._table.getStatus()
         return bool(status["leader"] == status["self"])
 
-    async def call(self, outstanding: int, seconds: float, servers: list[int], name: str = "put") -> dict[str, Any]:
+    async def call(
+        self, outstanding: int, seconds: float, servers: list[int], name: str = "put"
+    ) -> dict[str, Any] | None:
+        """Returns None if a call got no response. That happens when the leader changes during the turn."""
         latencies: list[float] = []
         ended = threading.Semaphore(0)
         meter = Meter(servers)
@@ -88,7 +92,9 @@ class Measuring:
         for number in range(outstanding):
             call(f"key{number:08d}")
         for _ in range(outstanding):
-            ended.acquire()
+            if not ended.acquire(timeout=seconds + LOST_AFTER_SECONDS):
+                print("PySyncObj has lost a call, so this turn does not count", file=sys.stderr)
+                return None
         return msgspec.to_builtins(meter.sample(latencies))
 
 

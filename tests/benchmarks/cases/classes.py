@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 
 from ..baselines.pysyncobj import FOR_MANY, FOR_ONE, pysyncobj_nodes
-from ..cluster import Program, leader_of
+from ..cluster import Program, leader_of, until
 from ..embedded_node import embedded_nodes
 from ..measure import ON_SQLITE, SEGMENTS, SQLITE, Pace, Row, Sample, with_checkpoints
 
@@ -29,5 +29,9 @@ async def beside_pysyncobj(pace: Pace) -> list[Row]:
 
 async def call_in_leader(programs: tuple[Program, ...], outstanding: int, seconds: float, **more: str) -> Sample:
     servers = [program.process.pid for program in programs]
-    leader = await leader_of(programs)
-    return Sample(**await leader.ask("call", outstanding=outstanding, seconds=seconds, servers=servers, **more))
+
+    async def turn() -> dict[str, float] | None:
+        leader = await leader_of(programs)
+        return await leader.ask("call", outstanding=outstanding, seconds=seconds, servers=servers, **more)
+
+    return Sample(**await until(turn))
