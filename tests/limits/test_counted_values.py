@@ -80,6 +80,14 @@ async def test_a_call_with_too_many_values_is_refused_however_it_arrives(kind):
 
 
 @both_forms(OnEveryNode)
+async def test_a_low_limit_holds_for_a_short_call_too(kind):
+    body = pack({"type": "put_numbers", "rows": dict.fromkeys(map(str, range(30)), 1)})
+    async with served(kind, max_request_values=20) as (raft, _, _):
+        with pytest.raises(BadCommand, match="20 values that max_request_values"):
+            await raft.client_write_ff(raft.machine.codec.decode_request(body))
+
+
+@both_forms(OnEveryNode)
 async def test_a_pydantic_model_counts_as_one_object(kind):
     rows = [Model(id=number, name="ann") for number in range(100)]
     async with served(kind, max_request_objects=100) as (raft, _, _):

@@ -108,9 +108,10 @@ class Envelopes:
         """Precomputed bytes that precede a short encoded command in its payload, indexed by the command's size."""
         self._sessions = sessions
         self._max_entry_bytes = config.max_entry_bytes
-        self._short_bytes = min(SHORT_BYTES, config.max_entry_bytes - len(self._head) - len(encode_body(b"")) - 1)
-        """An encoded command up to this size has a precomputed prefix and cannot exceed ``max_entry_bytes``, so it
-        needs no size check."""
+        fitting_bytes = config.max_entry_bytes - len(self._head) - len(encode_body(b"")) - 1
+        self._short_bytes = min(SHORT_BYTES, fitting_bytes, self._uncounted_bytes)
+        """An encoded command up to this size has a precomputed prefix and cannot exceed a limit, so it needs no
+        check."""
 
     def of(self, command: Any) -> tuple[bytes, Any]:
         """The payload for ``command`` outside a session, and the decoded command (None if the codec does not give it).
@@ -157,9 +158,9 @@ class Envelopes:
         ``SessionService.heard``."""
         if once is None:
             size = len(body)
-            if size <= self._short_bytes and size <= self._uncounted_bytes:
+            if size <= self._short_bytes:
                 return self._short_heads[size] + body
-            payload = self._short_heads[size] + body if size <= SHORT_BYTES else self._head + encode_body(body)
+            payload = self._head + encode_body(body)
         else:
             self._sessions.heard(once)
             session, floor = once.session.id, once.acknowledged_floor
