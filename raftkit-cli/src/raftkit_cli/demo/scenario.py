@@ -74,7 +74,7 @@ class Scenario:
             await self._write(writer, range(half + 2, KEYS))
             self._print_step(
                 f"writes {half + 1} to {KEYS} acknowledged   {report.unknown} with unknown outcome on the way,"
-                f" each {'read back and ' if report.reads_back else ''}written again"
+                " each repeated (harmless in this demo)"
             )
             if self._is_durable and killed not in self._alive:
                 await self._restart(client, killed)
