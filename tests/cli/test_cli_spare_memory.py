@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 
+import clean_commands
 import pytest
 
-from raftkit_cli.node.spare_memory import release, when_quiet
+from raftkit_cli.node.spare_memory import when_quiet
 
 
 @pytest.mark.virtual_time
@@ -44,5 +46,23 @@ async def test_memory_that_grew_without_work_is_released_until_it_is_back_or_pro
     assert released == expected
 
 
-async def test_releasing_works_on_this_system() -> None:
-    await release()
+FROZEN_CYCLE = """
+import asyncio, gc, weakref
+from raftkit_cli.node.spare_memory import release
+from raftkit_core.util.collector import COLLECTOR
+
+class Connection:
+    def __init__(self):
+        self.itself = self
+
+COLLECTOR.attach("a node", freeze=True)
+connection = Connection()
+gc.freeze()
+connection = weakref.ref(connection)
+asyncio.run(release())
+print("left:", connection())
+"""
+
+
+def test_releasing_frees_a_cycle_that_was_frozen_while_it_was_in_use(tmp_path) -> None:
+    assert "left: None" in clean_commands.run(sys.executable, "-c", FROZEN_CYCLE, cwd=tmp_path, seconds=60)

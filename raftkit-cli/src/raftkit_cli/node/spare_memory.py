@@ -7,12 +7,13 @@ peak memory usage.
 from __future__ import annotations
 
 import asyncio
-import gc
 import mmap
 import sys
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+
+from raftkit_core.util.collector import COLLECTOR
 
 INTERVAL_SECONDS = 10.0
 QUIET_CPU_SECONDS = 0.5
@@ -36,7 +37,7 @@ COLLECTED_BLOCKS_MAX = 1_000_000
 async def release() -> None:
     """Collect garbage, and return free memory pages to the operating system."""
     if sys.getallocatedblocks() <= COLLECTED_BLOCKS_MAX:
-        gc.collect()
+        COLLECTOR.sweep()  # connections that were open during a slow collection are frozen
     if sys.platform == "linux":
         await asyncio.to_thread(_trim)
 

@@ -2,7 +2,7 @@
 
 A full collection visits every record of the state, and finds no garbage there. So with ``freeze_gc``, the survivors of
 a slow collection are frozen. They are still freed with their last reference, unless they are in a cycle. To bound that
-leak, a *sweep* collects the frozen objects too, but only after the number of objects has grown by half.
+leak, a *sweep* collects the frozen objects too. One is due after the number of objects has grown by half.
 """
 
 from __future__ import annotations
@@ -62,11 +62,15 @@ class Collector:
         return bool(self._freezing) and sys.getallocatedblocks() > SWEEP_GROWTH * self._swept_blocks
 
     def sweep_if_due(self) -> None:
-        """A sweep pauses the process for as long as a full collection does without ``freeze_gc``."""
         if self.is_sweep_due:
+            self.sweep()
+
+    def sweep(self) -> None:
+        """A sweep pauses the process for as long as a full collection does without ``freeze_gc``."""
+        if self._freezing:
             gc.unfreeze()
-            gc.collect()
-            self._swept_blocks, self._has_closed_node = sys.getallocatedblocks(), False
+        gc.collect()
+        self._swept_blocks, self._has_closed_node = sys.getallocatedblocks(), False
 
     def warn_if_near(self, election_timeout: float) -> None:
         """Warn once about a long pause. The callback cannot log, because it may have interrupted a log handler."""
