@@ -500,7 +500,7 @@ class State:
     def _prepare_deque(self, container: StateDeque, writes: list[Callable[[], Any]]) -> Generator[None, None, int]:
         shape, seed, stored = container.entries.value, container.seed, {}
         marks: dict[int, tuple[int, int]] = {}
-        """The checksums of the committed and the new item at each changed position, and beside it."""
+        """The checksums of the committed and the new item at each changed position."""
         try:
             for count, (position, old) in enumerate(container.before.items(), 1):
                 if not count % STEP_ITEMS:
@@ -515,12 +515,15 @@ class State:
             raise self._unfit(container.path[0], error) from error
         writes.append(partial(container.replace_items, stored))
         change = 0
-        for left in {position - step for position in marks for step in (0, 1)}:
-            for position in (left, left + 1):
-                if position not in marks:
-                    marks[position] = (item_mark(container.item_at(position), self.newer),) * 2
-            (old_left, new_left), (old_right, new_right) = marks[left], marks[left + 1]
-            change += neighbours_hash(seed, new_left, new_right) - neighbours_hash(seed, old_left, old_right)
+        for position, (old_mark, new_mark) in marks.items():
+            if position - 1 not in marks:  # otherwise this pair is counted at that position
+                left = item_mark(container.item_at(position - 1), self.newer)
+                change += neighbours_hash(seed, left, new_mark) - neighbours_hash(seed, left, old_mark)
+            if position + 1 in marks:
+                old_right, new_right = marks[position + 1]
+            else:
+                old_right = new_right = item_mark(container.item_at(position + 1), self.newer)
+            change += neighbours_hash(seed, new_mark, new_right) - neighbours_hash(seed, old_mark, old_right)
         return change
 
     def _restored_key(self, container: Container, key: Any) -> Any:
