@@ -1,4 +1,4 @@
-# Alert rules for Prometheus. They expect every node under the job `raftkit`; see monitoring.md.
+# Alert rules for Prometheus. They expect every node under the job `raftkit`; see operate/monitoring.md.
 groups:
   - name: raftkit
     rules:

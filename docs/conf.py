@@ -31,7 +31,7 @@ html_css_files = ["site.css"]
 
 SECTION = re.compile(r"^## ([^\n]+)\n(.*?)(?=^## |\Z)", re.DOTALL | re.MULTILINE)
 PAGE = re.compile(r"\]\(([\w./-]+)\.md\)")
-SUBPAGES = {"docs/python-api": r"\]\((python/[\w-]+)\.md", "docs/decisions/index": r"\]\((\d[\w-]+)\.md"}
+SUBPAGES = {"docs/reference/python-api": r"\]\((\.\./python/[\w-]+)\.md", "docs/decisions/index": r"\]\((\d[\w-]+)\.md"}
 """Pages with pages below them in the sidebar, and the pattern of their links to those."""
 
 

@@ -13,7 +13,8 @@ from .measure import Row
 FILE = Path(__file__).with_name("results.md")
 HEAD = """# Measurements
 
-From `python -m benchmarks`. [Performance](../../docs/performance.md) explains the rows and says how to repeat it.
+From `python -m benchmarks`. [Performance](../../docs/background/performance.md)
+explains the rows and says how to repeat it.
 """
 COLUMNS = ("what", "who", "median", "unit", "lowest to highest", "p50 / p99 ms", "server CPU, µs per operation")
 

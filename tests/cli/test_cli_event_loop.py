@@ -102,7 +102,7 @@ def node(folder: Path, *words: str, network: str) -> Iterator[subprocess.Popen[s
             process.kill()
 
 
-def until(process: subprocess.Popen[str], word: str) -> str:
+def read_until(process: subprocess.Popen[str], word: str) -> str:
     """Read the process's output until a line contains ``word``, and return that line."""
     assert process.stderr is not None
     for line in process.stderr:
@@ -124,8 +124,8 @@ def test_a_node_serves_and_ends_in_order(tmp_path: Path, choice: str, is_uvloop:
         pytest.importorskip("uvloop", reason="needs uvloop: uv run --group fast pytest …")
     url = f"http://127.0.0.1:{free_ports(1)[0]}"
     with node(tmp_path, "--loop", choice, network=url) as process:
-        assert ("uvloop" in until(process, "starting:")) == is_uvloop
-        until(process, "LEADER")
+        assert ("uvloop" in read_until(process, "starting:")) == is_uvloop
+        read_until(process, "LEADER")
         raftkit(tmp_path, "-e", url, "kv", "put", "key", "value")
         assert raftkit(tmp_path, "-e", url, "kv", "get", "key").strip() == "value"
         process.send_signal(end)
@@ -137,8 +137,8 @@ def test_a_node_on_uvloop_ends_with_its_parent(tmp_path: Path) -> None:
     pytest.importorskip("uvloop", reason="needs uvloop: uv run --group fast pytest …")
     url = f"http://127.0.0.1:{free_ports(1)[0]}"
     with node(tmp_path, "--loop", "uvloop", "--tied", network=url) as process:
-        until(process, "ready:")
+        read_until(process, "ready:")
         assert process.stdin is not None
         process.stdin.close()
-        until(process, "end of the parent process")
+        read_until(process, "end of the parent process")
         assert process.wait(15) == 0

@@ -1,4 +1,5 @@
-"""The commands, and the procedures of docs/backup.md and docs/members.md, for a named group beside another."""
+"""The commands, and the procedures of docs/operate/backup.md and docs/operate/members.md, for a named group beside
+another."""
 
 import shutil
 import time

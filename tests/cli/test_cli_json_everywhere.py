@@ -73,7 +73,7 @@ SUCCESS = {
     "bench": ["--duration", "30ms"],
     "check linearizable": ["--operations", "20"],
     "check perf": ["--duration", "200ms"],
-    "check history": [str(Path(__file__).parents[1] / "golden" / "raftkit-history-1.jsonl")],
+    "check history": [str(Path(__file__).parents[1] / "released/golden" / "raftkit-history-1.jsonl")],
     "snapshot create": [],
     "snapshot save": ["saved.snapshot"],
     "snapshot inspect": ["state.snapshot"],
@@ -138,7 +138,7 @@ NEED_PROCESSES = {
     "state delete": [],
     "node run": ["-c", "absent.toml"],
     "check deploy": ["absent:Shop"],  # it succeeds in test_cli_check_deploy.py
-    "storage skip": ["1", "--id", "absent"],  # it succeeds in tests/replicated/test_replay.py
+    "storage skip": ["1", "--id", "absent"],  # it succeeds in tests/core/replicated/test_replay.py
 }
 """For each subcommand that needs real processes, arguments that make it fail before it starts any."""
 
@@ -199,8 +199,8 @@ def test_failure_of_the_cluster_is_one_document(verb: str, position: str, raftki
 
 
 def _documented() -> tuple[set[int], dict[str, int]]:
-    """The exit statuses of the table in ``docs/errors.md``, and those of the error codes."""
-    page = (Path(__file__).parents[2] / "docs" / "errors.md").read_text()
+    """The exit statuses of the table in ``docs/reference/errors.md``, and those of the error codes."""
+    page = (Path(__file__).parents[2] / "docs" / "reference/errors.md").read_text()
     statuses, codes = page.split("## Exit statuses")[1].split("<!-- generated: errors -->")
     listed = {int(text) for row in re.findall(r"^\| ([\d, ]+) \|", statuses, re.MULTILINE) for text in row.split(",")}
     rows = re.findall(r"^\| `(\w+)`.*? \| (\d+) \|", codes, re.MULTILINE)  # the first number is the exit status

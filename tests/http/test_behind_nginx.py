@@ -1,4 +1,4 @@
-"""Three real nodes behind a real nginx, configured as ``docs/api.md`` says."""
+"""Three real nodes behind a real nginx, configured as ``docs/reference/api.md`` says."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ pytestmark = [
     pytest.mark.skipif(NGINX is None, reason="nginx is not installed"),
 ]
 
-DOCUMENT = Path(__file__).parents[2] / "docs" / "api.md"
+DOCUMENT = Path(__file__).parents[2] / "docs" / "reference/api.md"
 SETTINGS = '[security]\nallowed_hosts = ["raft.example"]\n'
 AS_RAFT_EXAMPLE = {"Host": "raft.example"}
 

@@ -1,4 +1,4 @@
-"""A real Prometheus scrapes three real nodes, configured as ``docs/monitoring.md`` says."""
+"""A real Prometheus scrapes three real nodes, configured as ``docs/operate/monitoring.md`` says."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ SILENT = {"raftkit_proposals_failed_total"}
 
 def configuration(nodes: Nodes) -> str:
     """Return the documented Prometheus configuration, adapted to these nodes, plain HTTP and shorter intervals."""
-    found = re.search(r"```yaml\n(.*?)```", (DOCS / "monitoring.md").read_text(), re.DOTALL)
+    found = re.search(r"```yaml\n(.*?)```", (DOCS / "operate/monitoring.md").read_text(), re.DOTALL)
     assert found is not None
     text = found[1].replace("15s", "1s\n  evaluation_interval: 1s").replace("alerts.yml", str(DOCS / "alerts.yml"))
     for name, url in nodes.urls.items():

@@ -1,16 +1,16 @@
 """On the memory, SQLite and Redis machines, a read at a revision equals a model's state of that time, also while
-entries are applied. ``RAFTKIT_HISTORY_SEEDS=100`` runs more seeds."""
+entries are applied. ``--seeds 0:100`` runs more seeds."""
 
 from __future__ import annotations
 
 import asyncio
-import os
 from functools import partial
 from random import Random
 from typing import Any
 
 import pytest
 from msgspec.structs import replace
+from seeding import seeds
 
 from raftkit_core import Config, Node, Raft, open_raft
 from raftkit_core.errors import Compacted
@@ -19,7 +19,7 @@ from raftkit_core.testing.conformance.kv_commands import RandomKv
 from raftkit_core.types.keys import KeyChange, KeyRange, Range, RangeResult
 from raftkit_core.types.kv import Put
 
-SEEDS = range(int(os.environ.get("RAFTKIT_HISTORY_SEEDS", "1")))
+SEEDS = seeds(1)
 KEPT_CHANGES = 80
 QUICK = Config(heartbeat_interval_ms=10, leader_lease_ms=40, election_timeout_min_ms=40, election_timeout_max_ms=60)
 

@@ -193,7 +193,7 @@ def _readable(api: dict[str, dict[str, Any]]) -> str:
 
 def documented_names(source: Path) -> Iterator[str]:
     """The names of the Python API of the release in ``source``."""
-    page = runpy.run_path(str(source / "tests/docs/python_api.py"))
+    page = runpy.run_path(str(source / "tests/repository/docs/python_api.py"))
     return (f"{module.__name__}:{name}" for module, name, _ in page["public_names"]())
 
 

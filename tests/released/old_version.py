@@ -53,7 +53,7 @@ def install(folder: Path, commit: str) -> Path:
     clean_commands.run("uv", "venv", "-q", "--python", sys.executable, environment, cwd=folder, seconds=STEP_S)
     clean_commands.run(
         *("uv", "pip", "install", "-q", "--no-sources", "--python", python, *(f"./{name}" for name in PACKAGES)),
-        "pydantic",  # for the random programs of tests/replicated
+        "pydantic",  # for the random programs of tests/core/replicated
         cwd=source,
         seconds=STEP_S,
     )

@@ -108,7 +108,13 @@ def test_the_sample_has_every_supported_type():
     classes = [each for module in (inspect, datatypes) for each in vars(module).values() if isinstance(each, type)]
     known = {each.__name__ for each in classes if issubclass(each, inspect.Type)}
     abstract = {"Type", "CollectionType", "MappingType"}
-    unsupported = {"CustomType", "RawType", "ExtType", "MemoryViewType", "FrozenDictType"}  # not in docs/types.md
+    unsupported = {
+        "CustomType",
+        "RawType",
+        "ExtType",
+        "MemoryViewType",
+        "FrozenDictType",
+    }  # the manual omits them
     attributes = new_machine("on-leader").schema.attributes.values()
     used = {type(info).__name__ for each in attributes for info in datatypes.types_in(each.shape.info)}
     assert known - abstract - unsupported - used == set()

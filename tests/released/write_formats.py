@@ -1,4 +1,4 @@
-"""Writes ``tests/golden/VERSION/class-….json``: all that nodes store, send or compare of the class in
+"""Writes ``tests/released/golden/VERSION/class-….json``: all that nodes store, send or compare of the class in
 ``every_type.py``, under each generation of rules. Bytes are percent-encoded, so that their text can be read in a diff.
 
 Run it from ``tests/released`` with the Python of the release, which needs pytest::
@@ -23,7 +23,7 @@ from raftkit_core.state_machine.interface import AppliedEntry
 from raftkit_core.state_machine.levels import Levels
 from raftkit_core.testing.conformance.machine_case import MadeBatch, chunks_of, log_id
 
-GOLDEN = Path(__file__).parents[1] / "golden"
+GOLDEN = Path(__file__).with_name("golden")
 RULES = {
     "on-leader": (OnLeader, 5),
     "level-5": (OnEveryNode, 5),

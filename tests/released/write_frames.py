@@ -1,5 +1,5 @@
-"""Writes ``tests/golden/VERSION/direct-frames.json``: the frames between a client and a node of the release on a
-direct connection. The node starts on a recorded store, so its keys and sessions are the same in every run.
+"""Writes ``tests/released/golden/VERSION/direct-frames.json``: the frames between a client and a node of the release on
+a direct connection. The node starts on a recorded store, so its keys and sessions are the same in every run.
 
 Run it from ``tests/released`` with the Python of the release, which needs pytest::
 
@@ -64,7 +64,7 @@ async def use_class(client):
 
 
 def documented_requests(name, session):
-    """The requests of ``docs/api.md`` that the calls above do not make."""
+    """The requests of ``docs/reference/api.md`` that the calls above do not make."""
     if name.startswith("leader"):
         return [("read", {"query": {"type": "jobs.counts"}})]
     once = "writes", [session, [[2, 1, encode(Put("in a session", b""))]]]

@@ -1,4 +1,4 @@
-"""A client's direct connection to a node, written from the description in docs/api.md."""
+"""A client's direct connection to a node, written from the description in docs/reference/api.md."""
 
 import asyncio
 from contextlib import asynccontextmanager, suppress

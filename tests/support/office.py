@@ -1,4 +1,4 @@
-"""A class with attributes of many types, and a reader of rows that follows the table in docs/data.md."""
+"""A class with attributes of many types, and a reader of rows that follows the table in docs/guides/data.md."""
 
 import copy
 import json

@@ -11,6 +11,7 @@ import aiohttp
 import msgspec
 import pytest
 from aiohttp import web
+from waiting import eventually
 
 from raftkit_http.protocol.frames import DIRECT_HEADERS, LENGTH_BYTES
 from raftkit_http.routes import websocket
@@ -26,12 +27,6 @@ def no_collector() -> Iterator[None]:
     gc.disable()
     yield
     gc.enable()
-
-
-async def until(is_true: Any) -> None:
-    async with asyncio.timeout(20):
-        while not is_true():  # noqa: ASYNC110 (what is waited for is plain data)
-            await asyncio.sleep(0.02)
 
 
 def requests_in_memory(node: Any) -> list[web.Request]:
@@ -60,7 +55,7 @@ async def close_a_websocket(node: Any) -> None:
 
 async def leave_amid_a_body(node: Any) -> None:
     writer = await send(node, "PUT /v1/kv/k", f"Content-Length: {len(LARGE)}\r\n", LARGE[:50_000])
-    await until(lambda: node.api.received.used_bytes)
+    await eventually(lambda: node.api.received.used_bytes)
     writer.transport.abort()
 
 
@@ -69,14 +64,14 @@ async def leave_amid_a_response(node: Any) -> None:
     body = b'{"list": {}}'
     headers = f"Content-Type: application/json\r\nContent-Length: {len(body)}\r\n"
     writer = await send(node, "POST /v1/read", headers, body)
-    await until(lambda: node.api.unsent.used_bytes)
+    await eventually(lambda: node.api.unsent.used_bytes)
     await asyncio.sleep(0.1)
     writer.transport.abort()
 
 
 async def leave_amid_a_watch(node: Any) -> None:
     writer = await send(node, "GET /v1/watch")
-    await until(lambda: node.api.watches)
+    await eventually(lambda: node.api.watches)
     await fill(node)
     writer.transport.abort()
 
@@ -84,18 +79,18 @@ async def leave_amid_a_watch(node: Any) -> None:
 async def leave_amid_websocket_responses(node: Any) -> None:
     await fill(node)
     writer = await send(node, "GET /v1/ws", f"Connection: Upgrade\r\n{WEBSOCKET}")
-    await until(lambda: node.api.sockets)
+    await eventually(lambda: node.api.sockets)
     for number in range(KEYS):
         frame = msgspec.msgpack.encode([number, "read", {"get": {"key": f"k{number}"}}])
         writer.write(bytes([0x82, 0x80 | len(frame), 0, 0, 0, 0]) + frame)
-    await until(lambda: node.api.unsent.used_bytes)
+    await eventually(lambda: node.api.unsent.used_bytes)
     writer.transport.abort()
 
 
 async def connect_directly(node: Any) -> asyncio.StreamWriter:
     upgrade = "".join(f"{name}: {value}\r\n" for name, value in DIRECT_HEADERS.items())
     writer = await send(node, "GET /v1/ws", upgrade + WEBSOCKET)
-    await until(lambda: node.api.sockets)
+    await eventually(lambda: node.api.sockets)
     return writer
 
 
@@ -110,7 +105,7 @@ async def leave_amid_direct_responses(node: Any) -> None:
     for number in range(KEYS):
         frame = msgspec.msgpack.encode([number, "read", {"get": {"key": f"k{number}"}}])
         writer.write(len(frame).to_bytes(LENGTH_BYTES, "big") + frame)
-    await until(lambda: node.api.unsent.used_bytes)
+    await eventually(lambda: node.api.unsent.used_bytes)
     writer.transport.abort()
 
 
@@ -129,7 +124,7 @@ async def leave_amid_direct_responses(node: Any) -> None:
 async def test_a_request_is_freed_when_its_client_has_left(api_node: Any, no_collector: None, leave: Any) -> None:
     async with api_node() as node:
         await leave(node)
-        await until(lambda: not requests_in_memory(node))
+        await eventually(lambda: not requests_in_memory(node))
 
 
 async def test_a_silent_client_is_pinged_twice_and_then_disconnected(
@@ -140,7 +135,7 @@ async def test_a_silent_client_is_pinged_twice_and_then_disconnected(
         async with asyncio.timeout(20):
             received = [message.type async for message in socket]
         assert received.count(aiohttp.WSMsgType.PING) == 2
-        await until(lambda: not node.api.sockets)
+        await eventually(lambda: not node.api.sockets)
 
 
 async def test_a_client_that_answers_pings_stays_connected(api_node: Any, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -20,7 +20,8 @@ DOCUMENT = msgspec.json.decode(msgspec.json.encode(document(routes())))
 Key = tuple[str, str]
 ROUTES = {(route.method, route.path): route for route in routes()}
 KEYS = sorted(key for key in ROUTES if "{method}" not in key[1] and not key[1].startswith("/v1/state"))
-"""The routes that a key-value node serves. test_api_methods.py and docs/api.md cover those of replicated classes."""
+"""The routes that a key-value node serves. test_api_methods.py and docs/reference/api.md cover those of replicated
+classes."""
 VALUES = {
     "group": "east",
     "if_membership": "T0-.0",

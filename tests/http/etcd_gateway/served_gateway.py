@@ -1,4 +1,4 @@
-"""The etcd gateway of a node in this process. tests/etcd/ compares its ordinary responses with those of etcd."""
+"""The etcd gateway of a node in this process. tests/suites/etcd/ compares its ordinary responses with those of etcd."""
 
 from __future__ import annotations
 

@@ -2,12 +2,11 @@
 
 Two nodes differ only in the data outside the prefixes. They get the same random requests, and must give the same
 responses, so nothing of that data has leaked: not through a count, a comparison or an error either.
-``RAFTKIT_RIGHTS_SEEDS=200`` runs more seeds.
+``--seeds 0:200`` runs more seeds.
 """
 
 from __future__ import annotations
 
-import os
 import re
 from collections import Counter
 from pathlib import Path
@@ -17,6 +16,7 @@ from typing import Any
 import msgspec
 import pytest
 from guarded_nodes import Guarded, Tokens, guarded_node
+from seeding import seeds
 from served_gateway import b64
 
 from raftkit_core.types.keys import Compare, DeleteRange, Grant, If, KeyRange, Owned, PutRecord, Range, Revoke
@@ -143,7 +143,7 @@ async def responses(folder: Path, seed: int, world: int) -> list[tuple[Any, ...]
         return seen
 
 
-@pytest.mark.parametrize("seed", range(int(os.environ.get("RAFTKIT_RIGHTS_SEEDS", "1"))))
+@pytest.mark.parametrize("seed", seeds(1))
 async def test_random_requests_neither_see_nor_change_what_is_outside(
     tmp_path_factory: pytest.TempPathFactory, seed: int
 ) -> None:

@@ -9,6 +9,7 @@ from contextlib import AsyncExitStack
 import aiohttp
 import msgspec
 import pytest
+from waiting import eventually
 
 from raftkit_core import AutopilotPolicy, Node, open_raft
 from raftkit_core.errors import AccessDenied, BadRequest, Unreachable
@@ -22,12 +23,6 @@ from raftkit_http.protocol.settings import Address, HttpSettings
 from raftkit_http.protocol.tls import ca_context
 
 POLICY = AutopilotPolicy(3, ("db-*",), stable_after_ms=0)
-
-
-async def until(look) -> None:
-    async with asyncio.timeout(60):
-        while not look():  # noqa: ASYNC110
-            await asyncio.sleep(0.02)
 
 
 async def test_nodes_join_by_a_name_that_no_certificate_has(authority, caplog) -> None:
@@ -51,10 +46,10 @@ async def test_nodes_join_by_a_name_that_no_certificate_has(authority, caplog) -
         await client.initialize({found.id: found.node})
         assert (await client.admin.set_autopilot(POLICY)).policy == POLICY
         second, third, stranger = [await start(node_id) for node_id in ("db-2", "db-3", "stranger")]
-        await until(
+        await eventually(
             lambda: first.metrics().value.committed_membership.membership.configs == (("db-1", "db-2", "db-3"),)
         )
-        await until(lambda: second.joining is third.joining is None and "no pattern" in stranger.joining)
+        await eventually(lambda: second.joining is third.joining is None and "no pattern" in stranger.joining)
 
         def show():
             with SyncClient([f"https://127.0.0.1:{ports['db-2']}"], ca=authority.ca_file, timeout=30) as blocking:
@@ -119,7 +114,7 @@ async def test_a_seed_gives_all_its_addresses_anew_but_a_slow_lookup_is_not_repe
     for count, found in enumerate((["::1", "127.0.0.2", "::1"], ["127.0.0.3"]), 1):
         asked = asyncio.ensure_future(seeds.resolve(seed))
         await asyncio.sleep(0)
-        await until(lambda count=count: len(lookups) == count)
+        await eventually(lambda count=count: len(lookups) == count)
         lookups[-1].set_result(found)
         assert await asked == sorted({Address(ip, 7401).url for ip in found})
 

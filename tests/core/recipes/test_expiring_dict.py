@@ -1,0 +1,103 @@
+"""``ExpiringDict`` behaves like a plain dict of values and deadlines."""
+
+import asyncio
+from decimal import Decimal
+from random import Random
+
+import pytest
+from driven import Driven
+from seeding import seeds
+
+from raftkit_core import Replicated
+from raftkit_core.errors import CommandRejected
+from raftkit_core.recipes import DictFull, ExpiringDict
+from raftkit_core.testing import advance, rehearse
+from raftkit_core.testing.cluster import memory_cluster
+
+SEEDS = seeds(6)
+
+
+class App(Replicated):
+    cache: ExpiringDict[tuple[str, int], list[int]]
+
+
+class Served(App, run_on="leader"):
+    """The form in which real nodes run it."""
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("seed", SEEDS)
+async def test_random_operations_agree_with_a_model(seed):
+    random, driven = Random(seed), Driven(App)
+    cache, now_ms, model = App(driven).cache, 0, {}
+    for step in range(300):
+        key, ttl_ms = ("k", random.randrange(6)), random.choice((1, 250, 1000, 3000))
+        value, end_ms = model.get(key, (None, None))
+        match random.randrange(9):
+            case 0 | 1:
+                cache.set(key, [step], ttl_ms / 1000).result()
+                model[key] = [step], now_ms + ttl_ms
+            case 2:
+                assert cache.add(key, [step], ttl_ms / 1000).result() == (key not in model)
+                model.setdefault(key, ([step], now_ms + ttl_ms))
+            case 3:
+                assert cache.renew(key, ttl_ms / 1000).result() == (key in model)
+                model |= {key: (value, now_ms + ttl_ms)} if key in model else {}
+            case 4:
+                assert cache.pop(key).result() == model.pop(key, (None,))[0]
+            case 5 | 6:
+                ms, fires = random.choice((0, 1, 249, 250, 1000)), random.random() < 0.6
+                driven.advance(ms, fires=fires)
+                now_ms += ms
+                model = {key: entry for key, entry in model.items() if entry[1] > now_ms}
+                assert not fires or cache.size().result() == driven.timer_count() == len(model)
+            case 7:
+                assert cache.get(key).result() == value
+                assert cache.ttl(key).result() == (end_ms and (end_ms - now_ms) / 1000)
+            case 8 if random.random() < 0.2:
+                await driven.restart()
+        assert dict(cache.items().result()) == {key: value for key, (value, _) in model.items()}, step
+
+
+def test_the_timer_of_an_equal_key_does_not_remove_a_renewed_one():
+    class Prices(ExpiringDict[Decimal, str]):
+        pass
+
+    prices = rehearse(Prices, step_ms=0)
+    prices.set(Decimal("1.0"), "old", 1).result()
+    prices.set(Decimal("1.00"), "new", 5).result()
+    advance(prices, seconds=4)
+    assert prices.get(Decimal(1)).result() == "new"
+    advance(prices, seconds=1)
+    assert prices.size().result() == 0
+
+
+def test_limits_are_refused_by_name():
+    class Small(ExpiringDict[str, int]):
+        max_keys: int = 1
+
+    small = Small(Driven(Small))
+    small.set("a", 1, 60).result()
+    small.set("a", 2, 60).result()
+    for call, error, text in [
+        (small.set("b", 1, 60), DictFull, "max_keys = 1"),
+        (small.set("a", 1, 0), ValueError, "ttl must be above 0"),
+        (small.add("a", 1, float("nan")), ValueError, "ttl must be above 0"),
+        (small.renew("a", float("inf")), CommandRejected, "MAX_DELAY_MS"),
+        (small.items(10_001), ValueError, "MAX_LISTED"),
+    ]:
+        with pytest.raises(error, match=text):
+            call.result()
+    assert small.items().result() == [("a", 2)]
+
+
+@pytest.mark.virtual_time
+async def test_a_key_expires_in_an_idle_cluster_whose_leader_dies():
+    async with memory_cluster(3, machine=Served) as cluster:
+        leader = await cluster.leader()
+        cache = Served(next(raft for raft in cluster.rafts.values() if raft is not leader)).cache
+        await cache.set(("a", 1), [1], ttl=20)
+        await cluster.kill(leader.id)
+        await asyncio.sleep(15)
+        assert await cache.get(("a", 1)) == [1]
+        await cache.size().until(lambda size: size == 0, timeout=30)

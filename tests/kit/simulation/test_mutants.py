@@ -1,0 +1,82 @@
+"""Planted bugs are found by their recorded seeds."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from raftkit_core.testing.selftest.engines.run import run_seed
+from raftkit_core.testing.selftest.harnesses import HARNESSES
+from raftkit_core.testing.selftest.mutants import MUTANTS, applied
+from raftkit_core.testing.selftest.mutants.score import countable, load, seeds_to_try, soon_killed
+
+RECORDS = load()
+
+
+TESTED = {mutant: record.test for mutant, record in RECORDS.items() if record.test}
+
+
+def test_every_mutant_has_a_recorded_seed_or_test() -> None:
+    assert len(countable()) >= 60
+    assert not {each.id for each in countable() if not RECORDS[each.id].kills and not RECORDS[each.id].test}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("mutant", sorted(TESTED))
+def test_mutants_without_a_seed_are_found_by_their_test(mutant: str) -> None:
+    here = Path(__file__).parent
+    command = [
+        sys.executable,
+        "-m",
+        "pytest",
+        "-q",
+        "-n",
+        "0",
+        "-m",
+        "",
+        "-p",
+        "planted",
+        "-p",
+        "no:cacheprovider",
+        TESTED[mutant],
+    ]
+    environment = {**os.environ, "PYTHONPATH": str(here), "RAFTKIT_MUTANT": mutant}
+    ran = subprocess.run(command, cwd=here.parents[2], env=environment, capture_output=True, text=True, check=False)
+    assert ran.returncode == 1, ran.stdout + ran.stderr
+
+
+def test_nine_of_ten_mutants_are_found_within_fifty_seeds() -> None:
+    soon = soon_killed(RECORDS)
+    safety = {each.id for each in countable() if each.harm == "safety"}
+    assert len(soon) >= 0.9 * len(countable())
+    assert len(soon & safety) >= 0.9 * len(safety)
+
+
+QUICK = [each.id for each in countable() if each.ring == "engine" and RECORDS[each.id].kills]
+
+
+@pytest.mark.parametrize("mutant", QUICK[::3])
+def test_simulator_finds_mutant(mutant: str) -> None:
+    """Tests every third mutant of the engine harness; ``raftkit sim --ci`` tests all of both harnesses."""
+    record = RECORDS[mutant]
+    ring = HARNESSES[MUTANTS[mutant].ring]
+    plans = (ring.plan(seed, record.profile, seconds=ring.seconds) for seed in seeds_to_try(mutant, record))
+    with applied(mutant):
+        assert any(ring.run(plan).violation is not None for plan in plans)
+
+
+def test_mutants_are_undone_completely() -> None:
+    clean = run_seed(0, seconds=3.0)
+    for each in MUTANTS:
+        with applied(each):
+            pass
+    assert run_seed(0, seconds=3.0) == clean
+
+
+def test_an_unknown_mutant_is_an_error() -> None:
+    with pytest.raises(KeyError), applied("no-such-bug"):
+        pass

@@ -1,0 +1,85 @@
+"""What would let chance into a simulation: core takes time and randomness as arguments, and keeps no order in a set."""
+
+from __future__ import annotations
+
+import ast
+import re
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+
+CORE = Path(__file__).resolve().parents[3] / "raftkit-core/src/raftkit_core"
+MAY = {
+    "clock.py": {"time"},  # the one place
+    "node/sigterm.py": {"time"},  # a thread that waits for the end of the program
+    "plugins/trace.py": {"time"},  # how long hooks took, for people
+    "admin/tokens.py": {"datetime", "time"},  # waits for a lock, and checks expiry dates
+    "util/token_secrets.py": {"secrets"},
+    "node/raft.py": {"random"},  # the default of an argument
+    "replicated/encoding/copier.py": {"datetime"},
+    "replicated/encoding/datatypes.py": {"datetime", "uuid"},  # types of the state
+    "replicated/encoding/values.py": {"datetime"},
+    "state_machine/levels.py": {"datetime", "uuid"},
+    "replicated/encoding/nondeterminism.py": {"random"},  # recognises calls that draw, and draws nothing
+    "replicated/encoding/models.py": {"datetime"},
+    "replicated/running/monitor.py": {"time"},  # the default clock, which a node in virtual time replaces
+    "replicated/running/frozen.py": {"time"},  # CPU time; it counts only if virtual time passes in a query
+    "replicated/rows.py": {"datetime"},  # converts the date that an effect has recorded
+    "state_machine/change_sets.py": {"datetime"},
+    "kv/checks.py": {"datetime"},  # recognises a timedelta that was passed for seconds
+    "recipes/work_queue.py": {"time", "uuid"},  # a caller's deadline without an event loop, and the name of its call
+    "storage/lock.py": {"time"},  # waits briefly for the name of another process that has the lock
+    "storage/segments/store.py": {"secrets"},  # a salt that no payload may guess, and that no caller sees
+    "services/leader_runs/slow_methods.py": {"time"},  # CPU time; it counts only if virtual time passes in a command
+    "node/services.py": {"random"},  # seeded with the node's id
+    "util/collector.py": {"time"},  # CPU time of garbage collections, which the simulator switches off
+    "node/open.py": {"random"},
+    "node/parts.py": {"random"},  # the type of an argument
+}
+SOURCES = {"time", "random", "secrets", "uuid", "datetime"}
+CALLS = {"urandom", "getrandom", "as_completed"}
+UNORDERED = re.compile(r"\b(?:frozen)?set\[(?:asyncio\.(?:Task|Future|Handle|TimerHandle)|Callable)")
+
+
+def modules() -> Iterator[tuple[str, str]]:
+    for path in sorted(CORE.rglob("*.py")):
+        name = path.relative_to(CORE).as_posix()
+        if not name.startswith("testing/"):
+            yield name, path.read_text()
+
+
+def nodes(text: str, *words: str) -> Iterable[ast.AST]:
+    """The syntax nodes of a module. Parsing is slow, so a module that has none of ``words`` gives none."""
+    return ast.walk(ast.parse(text)) if any(re.search(rf"\b{word}\b", text) for word in words) else ()
+
+
+def test_time_and_randomness_come_as_arguments() -> None:
+    for name, text in modules():
+        imported: set[str] = set()
+        for node in nodes(text, *SOURCES, *CALLS):
+            if isinstance(node, ast.Import):
+                imported |= {alias.name.partition(".")[0] for alias in node.names}
+            elif isinstance(node, ast.ImportFrom) and node.module is not None:
+                imported.add(node.module.partition(".")[0])
+            elif isinstance(node, ast.Attribute):
+                assert node.attr not in CALLS, f"{name}:{node.lineno} calls {node.attr}"
+        assert imported & SOURCES <= MAY.get(name, set()), f"{name} imports {sorted(imported & SOURCES)}"
+
+
+def test_random_is_used_through_an_instance() -> None:
+    """``random.random()`` draws from a stream everybody shares."""
+    for name, text in modules():
+        for node in nodes(text, "random"):
+            if isinstance(node, ast.Attribute) and isinstance(node.value, ast.Name):
+                assert node.value.id != "random", f"{name}:{node.lineno}: random.{node.attr}"
+
+
+def test_tasks_and_callbacks_are_kept_in_order() -> None:
+    """A set of objects is walked in the order of their addresses, which differs from process to process; so is the set
+    that ``asyncio.wait`` gives."""
+    for name, text in modules():
+        assert not UNORDERED.search(text), f"{name}: keep them in a dict"
+        for node in nodes(text, r"asyncio\.wait"):
+            if isinstance(node, ast.Assign) and isinstance(node.value, ast.Await):
+                call = node.value.value
+                used = isinstance(call, ast.Call) and ast.unparse(call.func) == "asyncio.wait"
+                assert not used, f"{name}:{node.lineno} uses the sets asyncio.wait gives"

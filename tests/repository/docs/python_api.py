@@ -1,0 +1,472 @@
+"""Writes the Python API as Markdown: every name in an ``__all__``, with its signature and docstring.
+
+Sphinx's autodoc is not used. It triples the time to build the site, replaces type aliases by their expansion, and
+gives a constant without a docstring that of ``int``. Its pages could not be read in the repository either.
+"""
+
+from __future__ import annotations
+
+import ast
+import dataclasses
+import inspect
+import re
+import sys
+import textwrap
+from collections import Counter, defaultdict
+from collections.abc import Iterator
+from enum import Enum
+from fnmatch import fnmatchcase
+from functools import cache
+from importlib import import_module
+from pathlib import Path
+from types import ModuleType
+from typing import Any, NamedTuple, Protocol
+
+import msgspec
+
+from raftkit_core.errors import RaftError
+from raftkit_core.replicated.methods import MarkedMethod
+
+ROOT = Path(__file__).resolve().parents[3]
+ROLE = re.compile(r":\w+:`[~.]?([^`]+)`")
+CODE = re.compile(r"::\n\n((?:    .*\n|\n)+)")
+SECTION = re.compile(r"^(Args|Raises):\n((?:    .*\n)+)", re.MULTILINE)
+DECORATORS = ("classmethod", "staticmethod", "contextmanager", "asynccontextmanager", "command", "query", "procedure")
+STATEMENTS = {
+    "__enter__": "with",
+    "__aenter__": "async with",
+    "__await__": "await",
+    "__iter__": "for",
+    "__aiter__": "async for",
+}
+
+OPENINGS = {
+    "applications": (
+        "Nodes, classes and clients",
+        ("open_raft", "Raft", "SyncRaft", "Replicated", "command", "query", "Client", "SyncClient", "Config"),
+    ),
+    "plugins": ("The three contracts", ("RaftLogStorage", "RaftStateMachine", "RaftNetwork", "RaftNetworkFactory")),
+}
+"""The title and the names of the section that opens a page. All other names stand under their module."""
+
+SHOWS_INTERNALS = ("Inside",)
+"""Classes whose purpose is to show internal objects to tests."""
+
+PAGES = {
+    "applications": (
+        "raftkit_core",
+        "raftkit_http",
+        "raftkit_core.recipes",
+        "raftkit_core.errors",
+        "raftkit_core.config",
+        "raftkit_core.sessions.client",
+        "raftkit_core.types.kv",
+        "raftkit_core.types.keys",
+        "raftkit_core.types.response",
+        "raftkit_core.types.session",
+        "raftkit_core.types.security",
+        "raftkit_core.kv.watch",
+        "raftkit_core.replicated.calls",
+        "raftkit_core.locks.blocking",
+        "raftkit_core.services.*",
+        "raftkit_core.node.*",
+        "raftkit_core.client.*",
+    ),
+    "monitoring": (
+        "raftkit_core.admin.status",
+        "raftkit_core.admin.health",
+        "raftkit_core.instrument",
+        "raftkit_core.runtime.metrics",
+        "raftkit_core.runtime.stats",
+        "raftkit_core.types.metrics",
+        "raftkit_core.types.space",
+        "raftkit_core.types.divergence",
+    ),
+    "testing": ("raftkit_core.testing", "raftkit_core.testing.*"),
+    "plugins": (
+        "raftkit_core.storage.interface",
+        "raftkit_core.state_machine.interface",
+        "raftkit_core.network.interface",
+        "raftkit_core.plugins",
+        "raftkit_core.plugins.*",
+        "raftkit_core.state_machine.*",
+        "raftkit_core.storage.*",
+        "raftkit_core.network.*",
+        "raftkit_core.admin.client",
+        "raftkit_cli.plugin_api",
+        "raftkit_core.types.*",
+        "raftkit_sqlite",
+        "raftkit_http.api",
+    ),
+    "adapter_helpers": ("*",),
+}
+"""The modules of each page, in order. A module is documented on the first page that lists it, and a name under the
+first module that exports it."""
+
+
+@cache
+def public_modules() -> list[ModuleType]:
+    """The modules that have an ``__all__``, in the order of the pages."""
+    files = [file for file in ROOT.glob("raftkit-*/src/**/*.py") if "\n__all__ = " in file.read_text()]
+    names = sorted(
+        ".".join(file.with_suffix("").relative_to(ROOT).parts[2:]).removesuffix(".__init__") for file in files
+    )
+    patterns = [pattern for page in PAGES.values() for pattern in page]
+    names.sort(key=lambda name: next(at for at, pattern in enumerate(patterns) if fnmatchcase(name, pattern)))
+    return [import_module(name) for name in names]
+
+
+def public_names() -> Iterator[tuple[ModuleType, str, Any]]:
+    for module in public_modules():
+        for name in module.__all__:
+            yield module, name, getattr(module, name)
+
+
+@cache
+def _public_ids() -> set[int]:
+    return {id(thing) for _, _, thing in public_names()}
+
+
+def page_of(module: ModuleType) -> str:
+    return next(
+        page for page, patterns in PAGES.items() if any(fnmatchcase(module.__name__, each) for each in patterns)
+    )
+
+
+class Home(NamedTuple):
+    """Where a class or function is described."""
+
+    page: str
+    module: ModuleType
+    name: str
+    opens_page: bool
+    anchor: str = ""
+
+
+@cache
+def _homes() -> dict[Any, Home]:
+    """The home of each public class and function, in the order of the pages. Errors have a page of their own."""
+    homes: dict[Any, Home] = {}
+    for module, name, thing in public_names():
+        if _is_definition(thing) and not _is_error(thing):
+            page = page_of(module)
+            homes.setdefault(thing, Home(page, module, name, page in OPENINGS and name in OPENINGS[page][1]))
+    first = sorted(
+        (thing for thing, home in homes.items() if home.opens_page),
+        key=lambda thing: OPENINGS[homes[thing].page][1].index(homes[thing].name),
+    )
+    homes = {thing: homes[thing] for thing in [*first, *homes]}
+    used: Counter[tuple[str, str]] = Counter()
+    for thing, home in homes.items():  # Markdown numbers the headings that differ only in case, such as query and Query
+        slug = home.name.lower()
+        homes[thing] = home._replace(anchor=f"{slug}-{used[home.page, slug]}".removesuffix("-0"))
+        used[home.page, slug] += 1
+    return homes
+
+
+def _is_definition(thing: Any) -> bool:
+    return (inspect.isclass(thing) or inspect.isroutine(thing)) and _is_ours(thing)
+
+
+def _is_error(thing: Any) -> bool:
+    return inspect.isclass(thing) and issubclass(thing, RaftError) and thing is not RaftError
+
+
+def _link(thing: Any, page: str) -> str:
+    home = _homes()[thing]
+    file = "" if home.page == page else home.page.replace("_", "-") + ".md"
+    return f"[`{home.name}`]({file}#{home.anchor})"
+
+
+def render(page: str) -> str:
+    lines = [f"## {OPENINGS[page][0]}", ""] if page in OPENINGS else []
+    for thing, home in _homes().items():
+        if home.page == page and home.opens_page:
+            lines += [f"### {home.name}", "", f"Import it from `{home.module.__name__}`.", "", *_described(thing)]
+    for module in public_modules():
+        if page_of(module) == page:
+            lines += _module(module, page)
+    return "\n".join(lines)
+
+
+def _module(module: ModuleType, page: str) -> Iterator[str]:
+    values, errors, elsewhere, described = [], [], [], []
+    for name in module.__all__:
+        thing = getattr(module, name)
+        if not _is_definition(thing):
+            values += [] if inspect.ismodule(thing) else _value(module, name)
+        elif _is_error(thing):
+            errors.append(f"`{name}`")
+        elif _homes()[thing].module is not module or _homes()[thing].opens_page:
+            elsewhere.append(_link(thing, page))
+        else:
+            described += [f"### {name}", "", *_described(thing)]
+    yield from (f"## {module.__name__}", "", *(_code("\n".join(values)) if values else ()))
+    if elsewhere:
+        yield from (f"It also exports {', '.join(elsewhere)}.", "")
+    if errors:
+        yield from (f"Its [errors](../reference/errors.md) are {', '.join(errors)}.", "")
+    yield from described
+
+
+@cache
+def _tree(module: ModuleType) -> ast.Module:
+    return ast.parse(inspect.getsource(module))
+
+
+@cache
+def _definition(cls: type) -> ast.ClassDef:
+    """Unlike ``inspect.getsource``, this does not parse the module again for each class."""
+    tree: Any = _tree(sys.modules[cls.__module__])
+    for name in cls.__qualname__.split("."):
+        tree = next(node for node in ast.walk(tree) if isinstance(node, ast.ClassDef) and node.name == name)
+    return tree
+
+
+def _value(module: ModuleType, name: str) -> list[str]:
+    """A constant or a type alias as it is written, with its description."""
+    body = _tree(module).body
+    for each, after in zip(body, [*body[1:], None], strict=True):
+        target = each.targets[0] if isinstance(each, ast.Assign) else getattr(each, "target", None)
+        if target is not None and ast.unparse(target) == name:
+            text = f"{name} = {ast.unparse(each.value)}"
+            about = markdown_of(after.value.value) if _is_text(after) else ""
+            return [*_comment(about), *textwrap.wrap(text, 100, subsequent_indent="    ")]
+    for each in ast.walk(_tree(module)):
+        if isinstance(each, ast.ImportFrom) and name in (alias.name for alias in each.names):
+            return _value(import_module(each.module), name)
+    return [name]
+
+
+def unexported_results() -> dict[type, str]:
+    """Find raftkit classes that a public call or field returns but no module exports. Maps each class to that call."""
+    found = {}
+    for _, name, thing in public_names():
+        for member, annotation, module in _results(thing) if name not in SHOWS_INTERNALS else ():
+            for word in re.findall(r"\w+", annotation):
+                result = getattr(sys.modules[module], word, None)
+                if inspect.isclass(result) and _is_ours(result) and id(result) not in _public_ids():
+                    found.setdefault(result, f"{name}.{member}")
+    return found
+
+
+def _results(thing: Any) -> Iterator[tuple[str, str, str]]:
+    """Name, annotated result and module of a function, or of each public method, property and field of a class."""
+    if inspect.isfunction(thing):
+        yield thing.__name__, str(thing.__annotations__.get("return", "")), inspect.unwrap(thing).__module__
+    for base in filter(_is_ours, thing.__mro__ if inspect.isclass(thing) else ()):
+        if issubclass(base, msgspec.Struct):
+            fields = inspect.get_annotations(base).items()
+            yield from ((name, str(annotation), base.__module__) for name, annotation in fields)
+        for name, member in vars(base).items():
+            if not name.startswith(("_", "test_")):
+                yield from _results(_function_of(member))
+
+
+def _function_of(member: Any) -> Any:
+    """The function behind a property, a class method, a static method, a command or a query."""
+    if isinstance(member, property):
+        return member.fget
+    return member.function if isinstance(member, MarkedMethod) else getattr(member, "__func__", member)
+
+
+def _described(thing: Any) -> Iterator[str]:
+    """The Markdown for one name. The constructor, fields and methods without a description stand inside the class
+    definition, and each other method gets a heading. What a public base class describes is only named."""
+    name, page = _homes()[thing].name, _homes()[thing].page
+    if not inspect.isclass(thing):
+        yield from (*_code(signature(name, thing)), markdown_of(thing.__doc__), "")
+        return
+    members, inherited = {}, defaultdict(list)
+    for member, (how, about) in _members(thing).items():
+        above = [base for base in thing.__mro__[1:] if base in _homes() and member in _members(base)]
+        same = [base for base in above if _members(base)[member] == (how, about)]
+        if same:
+            inherited[same[-1]].append(f"`{member}`")
+        else:
+            members[member] = how, "" if any(_members(base)[member][1] == about for base in above) else about
+    headed = {member: text for member, text in members.items() if text[1] and member not in fields_of(thing)}
+    body = []
+    for member, (how, about) in members.items():
+        if member not in headed:
+            body += [*_comment(about), *_undescribed(how).split("\n")]
+    yield from _code("\n".join([_class_line(name, thing) + (":" if body else ""), *(f"    {line}" for line in body)]))
+    if text := markdown_of(thing.__doc__):
+        yield from (text, "")
+    notes = []
+    if abstract := [f"`{member}`" for member in _members(thing) if member in getattr(thing, "__abstractmethods__", ())]:
+        notes.append(f"**A subclass must implement** {', '.join(abstract)}.")
+    if uses := [f"`{word}`" for method, word in STATEMENTS.items() if method in _own_names(thing)]:
+        notes.append(f"**It works with** {', '.join(uses)}.")
+    notes += [f"**From {_link(base, page)}:** {', '.join(names)}." for base, names in inherited.items()]
+    yield from (line for note in notes for line in (note, ""))
+    for member, (how, about) in headed.items():
+        yield from (f"#### {name}.{member}".replace("__init__", r"\_\_init\_\_"), "", *_code(how), about, "")
+
+
+def _class_line(name: str, cls: type) -> str:
+    """The line ``class Name(Bases)``. An internal base class is replaced by its own bases."""
+    bases = list(dict.fromkeys(_base_names(cls)))
+    bases += [ast.unparse(keyword) for keyword in _definition(cls).keywords if keyword.arg in ("frozen", "kw_only")]
+    line = f"class {name}({', '.join(bases)})" if bases else f"class {name}"
+    return f"@dataclass\n{line}" if dataclasses.is_dataclass(cls) else line
+
+
+def _base_names(cls: type) -> Iterator[str]:
+    for base in cls.__bases__:
+        if _is_ours(base) and id(base) not in _public_ids():
+            yield from _base_names(base)
+        elif base is tuple and hasattr(cls, "_fields"):
+            yield "NamedTuple"
+        elif base.__name__ not in ("object", "Generic") and not base.__name__.startswith("_"):
+            yield base.__name__
+
+
+def _constructor(cls: type) -> dict[str, tuple[str, str]]:
+    """The member ``__init__``. There is none if it has no arguments, or if the fields are its arguments."""
+    function = cls.__init__
+    if not _is_ours(function) or function.__code__.co_filename.startswith("<"):
+        return {}
+    parameters = list(inspect.signature(function).parameters.values())[1:]
+    required = " ".join(str(each.annotation) for each in parameters if each.default is each.empty)
+    if any(_is_internal_class(word, function) for word in re.findall(r"\w+", required)):
+        return {"__init__": ("# The constructor is internal.", "")}
+    return {"__init__": (signature("__init__", function), markdown_of(function.__doc__))} if parameters else {}
+
+
+def _is_internal_class(name: str, function: Any) -> bool:
+    """Whether ``name`` in an annotation of ``function`` is a class of which other code cannot make an instance."""
+    found = function.__globals__.get(name)
+    for each in ast.walk(_tree(sys.modules[function.__module__])) if found is None and name[0].isupper() else ():
+        if isinstance(each, ast.ImportFrom) and name in (alias.name for alias in each.names):
+            found = getattr(import_module(each.module), name)  # imported only for type checkers
+    is_internal = inspect.isclass(found) and _is_ours(found) and id(found) not in _public_ids()
+    return is_internal and (Protocol not in found.__bases__ or found.__module__.startswith("raftkit_core.runtime."))
+
+
+def _undescribed(how: str) -> str:
+    return f"{how}: ..." if re.search(r"\bdef ", how) else how
+
+
+def _code(text: str) -> tuple[str, ...]:
+    return ("```py", text, "```", "")
+
+
+def _comment(text: str) -> list[str]:
+    return textwrap.wrap(" ".join(text.split()), 84, initial_indent="# ", subsequent_indent="# ")
+
+
+def _own_names(cls: type) -> list[str]:
+    """The names that ``cls`` and its base classes in raftkit define."""
+    return list(dict.fromkeys(name for base in cls.__mro__ if _is_ours(base) for name in vars(base)))
+
+
+@cache
+def _members(cls: type) -> dict[str, tuple[str, str]]:
+    """Declaration and description of the constructor, and of every public field, property and method."""
+    members = _constructor(cls) | fields_of(cls)
+    for name in _own_names(cls):
+        value = inspect.getattr_static(cls, name)
+        if name.startswith(("_", "test_")):  # skip private methods and the test cases of the conformance kits
+            continue
+        if isinstance(value, property):
+            members[name] = f"{name}: {value.fget.__annotations__['return']}", markdown_of(_docstring(cls, name))
+        elif inspect.isfunction(function := _function_of(value)) and _is_ours(function):
+            mark = "@abstractmethod\n" if getattr(function, "__isabstractmethod__", False) else ""
+            members[name] = mark + signature(name, function), markdown_of(_docstring(cls, name))
+    return members
+
+
+def _docstring(cls: type, name: str) -> str | None:
+    """Return the docstring of the member ``name`` from the nearest raftkit class in the MRO.
+
+    Docstrings inherited from the standard library are ignored, because they differ between Python versions.
+    """
+    members = [vars(base)[name] for base in cls.__mro__ if _is_ours(base) and name in vars(base)]
+    return next((text for member in members if (text := _function_of(member).__doc__)), None)
+
+
+def _is_ours(thing: Any) -> bool:
+    return str(getattr(thing, "__module__", "")).startswith("raftkit_")
+
+
+@cache
+def fields_of(cls: type) -> dict[str, tuple[str, str]]:
+    """Declaration and description of the fields of structs, and of attributes that have a description or a type."""
+    found: dict[str, tuple[str, str]] = {}
+    for base in cls.__mro__:
+        if not _is_ours(base):
+            continue
+        tree = _definition(base)
+        for scope in [tree, *(each for each in tree.body if getattr(each, "name", "") == "__init__")]:
+            for each, after in zip(scope.body, [*scope.body[1:], None], strict=True):
+                about = after.value.value if _is_text(after) else ""
+                target = each.target if isinstance(each, ast.AnnAssign) else None
+                if isinstance(each, ast.Assign) and (
+                    about or isinstance(each.targets[0], ast.Attribute) or _is_choice(cls, ast.unparse(each.targets[0]))
+                ):
+                    target = each.targets[0]
+                name = ast.unparse(target).removeprefix("self.") if target is not None else "_"
+                if name.isidentifier() and not name.startswith("_"):
+                    found.setdefault(name, (_declared(name, each, scope), markdown_of(about)))
+    return found
+
+
+def _is_choice(cls: type, name: str) -> bool:
+    """Whether ``cls.name`` is a member of an enum, or a class in a namespace such as ``SnapshotPolicy``."""
+    return isinstance(getattr(cls, name, None), Enum | type)
+
+
+def _is_text(node: Any) -> bool:
+    return isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant) and isinstance(node.value.value, str)
+
+
+def _declared(name: str, node: ast.AnnAssign | ast.Assign, scope: ast.ClassDef | ast.FunctionDef) -> str:
+    """A field with its type, and with its value if the class sets one. A copy of an argument has that one's type."""
+    annotation = getattr(node, "annotation", None)
+    if isinstance(scope, ast.FunctionDef) and annotation is None:
+        arguments = {each.arg: each.annotation for each in [*scope.args.args, *scope.args.kwonlyargs]}
+        annotation = arguments.get(ast.unparse(node.value))
+    text = name if annotation is None else f"{name}: {ast.unparse(annotation)}"
+    return f"{text} = {ast.unparse(node.value)}" if isinstance(scope, ast.ClassDef) and node.value else text
+
+
+@cache
+def signature(name: str, function: Any) -> str:
+    """Format a signature on one line if it is short, else with one line for each argument."""
+    node = ast.parse(textwrap.dedent(inspect.getsource(inspect.unwrap(function)))).body[0]
+    assert isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef), name
+    decorators = [f"@{text}" for text in map(ast.unparse, node.decorator_list) if text.split("(")[0] in DECORATORS]
+    node.name, node.decorator_list, node.body = name, [], [ast.Pass()]
+    node.args.posonlyargs, node.args.args = (
+        [each for each in some if each.arg not in ("self", "cls")] for some in (node.args.posonlyargs, node.args.args)
+    )
+    is_wrapped = inspect.unwrap(function) is not function
+    if is_wrapped and "return" in function.__annotations__:  # a decorator may have changed the return type
+        node.returns = ast.parse(function.__annotations__["return"], mode="eval").body
+    text = ast.unparse(node).removesuffix(":\n    pass")
+    if is_wrapped and not decorators and not inspect.iscoroutinefunction(function):
+        text = text.removeprefix("async ")
+    arguments = _arguments(node.args)
+    head, tail = text.split(f"({ast.unparse(node.args)})", 1)
+    if len(text) <= 100:
+        return "\n".join([*decorators, f"{head}({', '.join(arguments)}){tail}"])
+    return "\n".join([*decorators, f"{head}(", *(f"    {argument}," for argument in arguments), f"){tail}"])
+
+
+def _arguments(arguments: ast.arguments) -> list[str]:
+    """Each argument as it is written, with ``*`` and ``/``."""
+    parts, depth = [""], 0
+    for letter in ast.unparse(arguments):
+        depth += (letter in "([{") - (letter in ")]}")
+        if letter == "," and not depth:
+            parts.append("")
+        else:
+            parts[-1] += letter
+    return [re.sub(r"^(\w+: [^=]+)=", r"\1 = ", part.strip()) for part in parts if part.strip()]
+
+
+def markdown_of(docstring: str | None) -> str:
+    text = ROLE.sub(r"`\1`", inspect.cleandoc(docstring or "") + "\n").replace("``", "`")
+    text = SECTION.sub(lambda part: f"{part[1]}:\n\n" + re.sub(r"(?m)^    (\w+):", r"- `\1`:", part[2]), text)
+    return CODE.sub(lambda code: ":\n\n```py\n" + textwrap.dedent(code[1]).strip() + "\n```\n\n", text).strip()

@@ -1,0 +1,113 @@
+"""Writes the generated parts of ``docs/``: the command line, settings, errors, limits and the Python API.
+
+    uv run python tests/repository/docs/reference_pages.py --write
+
+A generated part stands between ``<!-- generated: NAME -->`` and ``<!-- end -->``; test_docs_reference.py checks that
+these parts are up to date.
+"""
+
+from __future__ import annotations
+
+import argparse
+import re
+import sys
+import tomllib
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+
+import cli_page
+import figures
+import limits_table
+import msgspec
+import python_api
+import served_metrics
+
+from raftkit_cli.invocation.exit_codes import exit_code_of
+from raftkit_cli.invocation.failures import HINTS
+from raftkit_core.config import Config
+from raftkit_core.config_file import raft_text
+from raftkit_core.errors import ERRORS_BY_CODE
+from raftkit_core.testing.selftest.mutants import score as mutants
+from raftkit_http.api.envelope import status_of
+
+ROOT = Path(__file__).resolve().parents[3]
+PART = re.compile(r"(<!-- generated: (?P<name>\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
+
+
+def render_settings() -> str:
+    lines = ["| key | default | meaning |", "|---|---|---|"]
+    about = python_api.fields_of(Config)
+    for field in msgspec.structs.fields(Config):
+        if field.name != "cluster":
+            default = raft_text(field.name, field.default) or '""'
+            lines.append(f"| `{field.name}` | `{default}` | {cli_page.cell(about[field.name][1])} |")
+    return "\n".join(lines) + "\n"
+
+
+def render_errors() -> str:
+    lines = ["| code and class | meaning, and what to do | outcome | exit | HTTP |", "|---|---|---|---|---|"]
+    for code, kind in ERRORS_BY_CODE.items():
+        meaning = python_api.markdown_of(kind.__doc__)
+        fields = [
+            f"`{code}` `{kind.__name__}`",
+            f"{meaning} **Next:** {HINTS[code]}" if code in HINTS else meaning,
+            kind.default_outcome + (", retryable" if kind.default_retryable else ""),
+            str(exit_code_of(code)),
+            str(status_of(kind.__new__(kind))),
+        ]
+        lines.append(f"| {' | '.join(map(cli_page.cell, fields))} |")
+    return "\n".join(lines) + "\n"
+
+
+def render_tested() -> str:
+    claims = {file.stem: tomllib.loads(file.read_text()) for file in (ROOT / "tests/repository/claims").glob("*.toml")}
+    count = {name: sum(map(len, sections.values())) for name, sections in claims.items()}
+    lines = [
+        mutants.summary(mutants.load()),
+        "All 114 integration tests of openraft 0.9.22 have a counterpart here.",
+        f"{count['faults']} faults of disks, Redis and plugins, and {count['threats']} network faults and attacks,"
+        " each have tests: `tests/repository/claims/`.",
+    ]
+    return "\n".join(f"- {line}" for line in lines) + "\n"
+
+
+PARTS: dict[str, Callable[[], str]] = {
+    **figures.PARTS,
+    "metrics": served_metrics.table,
+    **{f"api_{page}": partial(python_api.render, page) for page in python_api.PAGES},
+    "tested": render_tested,
+    "cli": cli_page.render,
+    "settings": render_settings,
+    "errors": render_errors,
+    "limits": limits_table.render,
+}
+
+
+def rendered(page: str) -> str:
+    """``page`` with its generated parts as they should be."""
+    return PART.sub(lambda part: f"{part[1]}\n{PARTS[part['name']]().strip()}\n\n{part[3]}", page)
+
+
+def pages() -> list[Path]:
+    return [
+        path
+        for path in [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
+        if "<!-- generated: " in path.read_text()
+    ]
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--write", action="store_true", help="write the pages instead of only naming stale ones")
+    write = parser.parse_args().write
+    stale = [path for path in pages() if rendered(path.read_text()) != path.read_text()]
+    for path in stale:
+        print(("written: " if write else "stale: ") + str(path.relative_to(ROOT)))
+        if write:
+            path.write_text(rendered(path.read_text()))
+    return 0 if write or not stale else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,104 @@
+"""Prometheus' promtool evaluates ``docs/alerts.yml``: each rule fires for its fault, and none for a healthy cluster."""
+
+import json
+import re
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+
+PROMTOOL = shutil.which("promtool")
+DOCS = Path(__file__).parents[3] / "docs"
+RULES = DOCS / "alerts.yml"
+needs_promtool = pytest.mark.skipif(PROMTOOL is None, reason="promtool is not installed")
+
+HEALTHY = {
+    'up{job="raftkit"}': "1",
+    'process_resident_memory_bytes{job="raftkit"}': "1e8",
+    'raftkit_cluster_info{job="raftkit", instance="n1", name="prod", cluster_id="a"}': "1",
+    'raftkit_cluster_info{job="raftkit", instance="n2", name="prod", cluster_id="a"}': "1",
+    'raftkit_cluster_info{job="raftkit", instance="n3", name="copy", cluster_id="b"}': "1",
+    'raftkit_cluster_info{job="staging", instance="n4", name="prod", cluster_id="c"}': "1",
+    "raftkit_other_clusters": "0",
+    "raftkit_has_leader": "1",
+    "raftkit_fatal": "0",
+    "raftkit_needs_rejoin": "0",
+    "raftkit_diverged": "0",
+    "raftkit_autopilot_goal_met": "1",
+    "raftkit_autopilot_zone_critical": "0",
+    "raftkit_storage_stalled": "0",
+    'raftkit_storage_flush_seconds_bucket{le="0.05"}': "0+9",
+    'raftkit_storage_flush_seconds_bucket{le="1"}': "0+9",
+    'raftkit_storage_flush_seconds_bucket{le="+Inf"}': "0+9",
+    "raftkit_disk_spare_bytes": "50",
+    "raftkit_disk_total_bytes": "100",
+    "raftkit_state_bytes": "50",
+    "raftkit_state_quota_bytes": "100",
+    "raftkit_refuses_writes": "0",
+    "raftkit_certificate_expiry_timestamp_seconds": "1e7",
+    "raftkit_token_expiry_timestamp_seconds": "1e7",
+    "raftkit_backup_last_success_timestamp_seconds": "0",
+    "raftkit_peer_lag_entries": "10",
+    "raftkit_leader_changes_total": "5",
+    "raftkit_log_lines_dropped_total": "5",
+    "raftkit_method_failures_total": "5",
+    "raftkit_method_stuck": "0",
+}
+"""The value of each series; ``a+b`` begins at ``a`` and grows by ``b`` a minute. The time begins at 0."""
+BEHIND = {"raftkit_peer_lag_entries": "9000"}
+CASES = [
+    (None, {}),
+    ("NodeDown", {'up{job="raftkit"}': "0"}),
+    ("NoLeader", {"raftkit_has_leader": "0"}),
+    ("NodeStopped", {"raftkit_fatal": "1"}),
+    ("NodeStopped", {"raftkit_needs_rejoin": "1"}),
+    ("GoalUnmet", {"raftkit_autopilot_goal_met": "0"}),
+    ("ZoneCritical", {"raftkit_autopilot_zone_critical": "1"}),
+    ("StorageStalls", {"raftkit_storage_stalled": "1"}),
+    ("SlowStorage", {'raftkit_storage_flush_seconds_bucket{le="0.05"}': "0"}),
+    ("DiskLow", {"raftkit_disk_spare_bytes": "10"}),
+    ("QuotaLow", {"raftkit_state_bytes": "90"}),
+    ("WritesRefused", {"raftkit_refuses_writes": "1"}),
+    ("MemoryHigh", {'process_resident_memory_bytes{job="raftkit"}': "3e9"}),
+    ("TokenExpires", {"raftkit_token_expiry_timestamp_seconds": "86400"}),
+    ("TokenExpires", {"raftkit_token_expiry_timestamp_seconds": "60"}),
+    ("CertificateExpires", {"raftkit_certificate_expiry_timestamp_seconds": "86400"}),
+    ("BackupOld", {"raftkit_backup_last_success_timestamp_seconds": "-100000"}),
+    ("PeerBehind", BEHIND),
+    ("PeerBehind", BEHIND | {"raftkit_peer_is_standby": "0", "raftkit_peer_last_contact_seconds": "600"}),
+    ("PeerBehind", BEHIND | {"raftkit_peer_is_standby": "1", "raftkit_peer_last_contact_seconds": "0.1"}),
+    (None, BEHIND | {"raftkit_peer_is_standby": "1", "raftkit_peer_last_contact_seconds": "600"}),
+    (None, BEHIND | {"raftkit_peer_is_standby": "1"}),
+    ("Diverged", {"raftkit_diverged": "1"}),
+    ("TwoClusters", {"raftkit_other_clusters": "1"}),
+    ("TwoClusters", {'raftkit_cluster_info{job="raftkit", instance="n5", name="prod", cluster_id="d"}': "1"}),
+    ("LogDropped", {"raftkit_log_lines_dropped_total": "0+1"}),
+    ("MethodFails", {"raftkit_method_failures_total": "0+1"}),
+    ("MethodStuck", {"raftkit_method_stuck": "1"}),
+    ("LeaderChanges", {"raftkit_leader_changes_total": "0+1"}),
+]
+
+
+def test_every_rule_has_a_case_here_and_advice_in_the_manual():
+    rules = set(re.findall(r"alert: Raftkit(\w+)", RULES.read_text()))
+    assert rules == {alert for alert, _ in CASES if alert}
+    assert rules == set(re.findall(r"`Raftkit(\w+)`", (DOCS / "operate/monitoring.md").read_text()))
+
+
+@needs_promtool
+def test_each_fault_fires_its_alert_and_no_other(tmp_path):
+    def case(alert, changes):
+        series = [
+            {"series": name, "values": f"{value}x20" if "+" in value else f"{value}+0x20"}
+            for name, value in (HEALTHY | changes).items()
+        ]
+        firing = [{"labels": f'{{alertname="Raftkit{alert}"}}', "value": 1}] if alert else []
+        query = {"expr": 'count by (alertname) (ALERTS{alertstate="firing"})', "eval_time": "15m"}
+        return {"interval": "1m", "input_series": series, "promql_expr_test": [query | {"exp_samples": firing}]}
+
+    file = tmp_path / "cases.json"  # JSON is also YAML
+    file.write_text(json.dumps({"rule_files": [str(RULES)], "tests": [case(*each) for each in CASES]}))
+    for words in (["check", "rules", RULES], ["test", "rules", file]):
+        done = subprocess.run([PROMTOOL, *words], capture_output=True, text=True, check=False)
+        assert done.returncode == 0, done.stdout + done.stderr

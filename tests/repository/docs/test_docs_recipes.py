@@ -1,0 +1,28 @@
+"""docs/guides/recipes.md: producer and worker take at most 15 lines, and every block passes ``mypy --strict``."""
+
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+PAGE = (Path(__file__).resolve().parents[3] / "docs" / "guides/recipes.md").read_text()
+MAILER, *OTHERS = re.findall(r"^```python\n(.*?)^```$", PAGE, re.DOTALL | re.MULTILINE)
+
+
+def test_the_queue_with_its_producer_and_worker_takes_at_most_15_lines() -> None:
+    assert len([line for line in MAILER.splitlines() if line]) <= 15
+
+
+@pytest.mark.process
+@pytest.mark.timeout(600)
+def test_the_blocks_pass_strict_mypy_and_keep_the_type_of_the_items(tmp_path: Path) -> None:
+    wrong = MAILER.replace('put("ann@example.org")', "put(1)  # type: ignore[arg-type]")
+    wrong = wrong.replace("job.item)", "job.item + 1)  # type: ignore[operator]")
+    assert wrong.count("type: ignore") == 2
+    programs = {"mailer": MAILER, "wrong": wrong, **{f"block{number}": text for number, text in enumerate(OTHERS)}}
+    for name, text in programs.items():
+        (tmp_path / f"{name}.py").write_text(text)
+    done = subprocess.run([sys.executable, "-m", "mypy", "--strict", "."], cwd=tmp_path, capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout + done.stderr

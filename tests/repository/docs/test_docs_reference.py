@@ -1,0 +1,195 @@
+"""The reference pages are complete and match the code."""
+
+from __future__ import annotations
+
+import importlib.util
+import inspect
+import re
+from pathlib import Path
+from types import ModuleType
+
+import pytest
+from page_programs import with_free_ports
+
+from raftkit_cli import hookspecs as cli_hookspecs
+from raftkit_cli.invocation.exit_codes import EXIT_CODES
+from raftkit_core import Raft, open_raft
+from raftkit_core.config_file import SECTIONS, parse_node_file
+from raftkit_core.errors import ERRORS_BY_CODE
+from raftkit_core.plugins import hookspecs
+
+ROOT = Path(__file__).resolve().parents[3]
+DOCS = ROOT / "docs"
+LINK = re.compile(r"\]\(([^)#\s]*)(#[^)\s]*)?\)")
+
+
+def _reference_pages() -> ModuleType:
+    spec = importlib.util.spec_from_file_location("reference_pages", Path(__file__).with_name("reference_pages.py"))
+    assert spec is not None
+    assert spec.loader is not None
+    module = importlib.util.module_from_spec(spec)
+    spec.loader.exec_module(module)
+    return module
+
+
+reference = _reference_pages()
+
+
+@pytest.mark.parametrize("page", reference.pages(), ids=lambda page: page.name)
+def test_generated_parts_are_up_to_date(page: Path) -> None:
+    text = page.read_text()
+    assert text == reference.rendered(text), "run: uv run python tests/repository/docs/reference_pages.py --write"
+
+
+def _section(page: str, name: str) -> str:
+    """What the Python API says about one name."""
+    return re.split(r"\n###? ", (DOCS / f"python/{page}.md").read_text().split(f"\n### {name}\n")[1])[0]
+
+
+def test_every_public_name_of_raft_stands_in_the_python_api() -> None:
+    described = _section("applications", "Raft")
+    names = [name for name in dir(Raft) if not name.startswith("_")]
+    assert len(names) > 50
+    places = r"^(#### Raft\.|    (async )?(def )?|\*\*From .*`)"
+    assert not [name for name in names if not re.search(rf"{places}{name}\b", described, re.M)]
+
+
+def test_the_api_for_plugins_opens_with_the_contracts_and_what_they_require() -> None:
+    headings = re.findall(r"^### (\w+)", (DOCS / "python/plugins.md").read_text(), re.M)
+    assert headings[:4] == ["RaftLogStorage", "RaftStateMachine", "RaftNetwork", "RaftNetworkFactory"]
+    assert "must implement** `apply`, `snapshot`, `restore`.\n" in _section("plugins", "RaftStateMachine")
+
+
+@pytest.mark.parametrize(
+    ("page", "name", "text"),
+    [
+        ("plugins", "MsgspecCodec", "def __init__(command_type: Any, result_type: Any)"),
+        ("plugins", "ServedConnection", "find_service: Callable"),
+        ("plugins", "LaneNetwork", "class LaneNetwork(RaftNetwork):"),
+        ("plugins", "StoreOwner", "@classmethod\ndef of("),
+        ("plugins", "StoreGuard", "@contextmanager\ndef writing("),
+        ("applications", "Raft", "# The constructor is internal."),
+        ("applications", "ServerState", "    LEADER = "),
+        ("applications", "WorkQueue", "@command\ndef put("),
+        ("applications", "load_plugins", "\n- `strict`: "),
+    ],
+)
+def test_the_python_api_shows_how_to_use_a_name(page: str, name: str, text: str) -> None:
+    assert text in _section(page, name)
+
+
+def test_an_inherited_method_is_described_once_and_named_by_the_subclass() -> None:
+    assert "#### WriteCalls.kv_delete\n" in _section("applications", "WriteCalls")
+    for name in ("Raft", "Client"):
+        (line,) = re.findall(r"^.*(?:\.kv_delete$|`kv_delete`)", _section("applications", name), re.M)
+        assert line.startswith("**From [`WriteCalls`](#writecalls):**")
+
+
+@pytest.mark.parametrize("page", sorted(DOCS.glob("python/*.md")), ids=lambda page: page.name)
+def test_no_table_or_directive_of_a_docstring_is_left_as_restructured_text(page: Path) -> None:
+    prose = re.sub(r"```.*?```", "", page.read_text(), flags=re.DOTALL)
+    assert re.findall(r"^ *(?:===.*|\+--.*|\.\. .*)|^\w+:\n    .*|:\w+:`.*", prose, re.M) == []
+
+
+def test_every_type_that_a_public_call_returns_is_public() -> None:
+    assert reference.python_api.unexported_results() == {}
+
+
+def test_pages_and_templates_import_only_public_names() -> None:
+    public = {(module.__name__, name) for module, name, _ in reference.python_api.public_names()}
+    files = [*DOCS.rglob("*.md"), *DOCS.rglob("*.py"), *DOCS.parent.glob("raftkit-cli/src/**/*.tmpl")]
+    imports = re.compile(r"from (raftkit_(?:core|http|sqlite|redis|cli)[\w.]*) import (\([^)]*\)|[\w, ]+)")
+    found = [each for file in files for each in imports.findall(file.read_text())]
+    assert len(found) > 50
+    assert {(module, name) for module, names in found for name in re.findall(r"\w+", names)} - public == set()
+
+
+def test_listing_all_commands_keeps_their_short_help_option(capsys: pytest.CaptureFixture[str]) -> None:
+    """The command objects are shared by the whole process, so a change made while listing them would affect later
+    tests."""
+    seen = [path for path, _, _ in reference.cli_page.commands()]
+    assert ("kv", "get") in seen
+    for path in ((), ("kv",), ("kv", "get"), ("node", "run")):
+        with pytest.raises(SystemExit) as ended:
+            reference.cli_page.cli.main([*path, "-h"])
+        assert ended.value.code == 0, path
+    assert "Usage: raftkit kv get" in capsys.readouterr().out
+
+
+CONFIGURATION = (DOCS / "reference/configuration.md").read_text()
+SAMPLES = re.findall(r"^```toml\n(.*?)^```", CONFIGURATION, re.DOTALL | re.MULTILINE)
+
+
+async def test_the_first_sample_of_raftkit_toml_starts_a_node(tmp_path: Path) -> None:
+    (tmp_path / "raftkit.toml").write_text(with_free_ports(SAMPLES[0]))
+    async with open_raft(config_file=tmp_path / "raftkit.toml") as raft:
+        await raft.kv_put("greeting", b"hello", timeout=60)
+        assert (raft.id, raft.config.max_state_bytes) == ("n1", 2 * 1024**3)
+    assert (tmp_path / "data/n1/log").is_dir()
+
+
+def test_the_other_samples_of_raftkit_toml_are_read() -> None:
+    listener, members = map(parse_node_file, SAMPLES[1:])
+    assert listener.endpoints[0] in listener.network
+    assert members.initial_cluster["n3"].tags == {"zone": "c"}
+
+
+def test_every_key_of_raftkit_toml_has_its_line() -> None:
+    described = {}
+    for section, keys in re.findall(r"^\| `\[(\w+)\]` ([^|]+) \|", CONFIGURATION, re.MULTILINE):
+        described.setdefault(section, set()).update(re.findall(r"\w+", keys))
+    assert described == {name: set(kind.__struct_fields__) for name, kind in SECTIONS.items() if name != "raft"}
+
+
+def test_every_code_of_the_command_has_its_line_and_exit_status() -> None:
+    rows = re.findall(r"^\| `([A-Z_]+)` \| (\d+) \|", (DOCS / "reference/errors.md").read_text(), re.MULTILINE)
+    assert {code: int(status) for code, status in rows} == {
+        code: status for code, status in EXIT_CODES.items() if code not in ERRORS_BY_CODE
+    }
+
+
+def test_every_environment_variable_has_its_line() -> None:
+    sources = "\n".join(path.read_text() for path in ROOT.glob("raftkit-*/src/**/*.py"))
+    used = set(re.findall(r"_?RAFTKIT_[A-Z_]+", sources))
+    described = set(re.findall(r"^\| `(_?RAFTKIT_[A-Z_]+)` \|", CONFIGURATION, re.MULTILINE))
+    assert described == used
+
+
+def _hooks() -> dict[str, str]:
+    found = {}
+    for module in (hookspecs, cli_hookspecs):
+        for name, spec in vars(module).items():
+            if hasattr(spec, "raftkit_spec"):
+                found[name] = f"{name}{inspect.signature(spec)}".replace("'", "")
+    return found
+
+
+def test_every_hook_has_a_heading_with_its_exact_signature() -> None:
+    headings = re.findall(r"^## raftkit_\w+\n\n`(.*)`$", (DOCS / "extend/hooks.md").read_text(), re.MULTILINE)
+    assert sorted(headings) == sorted(_hooks().values())
+
+
+def test_every_link_leads_somewhere() -> None:
+    pages = [*ROOT.glob("*.md"), *ROOT.glob("raftkit-*/README.md"), *DOCS.rglob("*.md")]
+    broken = [
+        f"{page.relative_to(ROOT)}: {target}"
+        for page in pages
+        for target, _ in LINK.findall(page.read_text())
+        if target and not target.startswith(("http://", "https://")) and not (page.parent / target).exists()
+    ]
+    assert not broken
+
+
+def test_the_index_names_every_page() -> None:
+    indexes = [DOCS / "reference/python-api.md", *DOCS.rglob("index.md")]
+    named = {index.parent / target for index in indexes for target, _ in LINK.findall(index.read_text())}
+    assert set(DOCS.rglob("*.md")) - named <= {DOCS / "index.md"}
+
+
+def test_installed_code_refers_to_no_docs_page() -> None:
+    """A wheel does not include the docs folder, so messages and docstrings must explain the matter or name a
+    command."""
+    files = [path for path in ROOT.glob("raftkit-*/src/**/*") if path.suffix in (".py", ".tmpl", ".html", ".js")]
+    assert len(files) > 200
+    pages = {path.name for path in DOCS.rglob("*.md")}
+    assert not [str(path) for path in files if set(re.findall(r"[\w-]+\.md\b", path.read_text())) & pages]

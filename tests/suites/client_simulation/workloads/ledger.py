@@ -1,0 +1,51 @@
+"""Each entry of the ledger is written by one call. An audit reads how often each of a user's entries was written."""
+
+from raftkit_core.errors import SessionExpired
+from raftkit_core.types.keys import KeyRange, Range
+from raftkit_core.types.kv import Put
+from suites.client_simulation.machines import Workshop
+from suites.client_simulation.workloads.keys import SESSION_TIMEOUT, write
+
+
+async def ledger(user):
+    while True:
+        await _append(user, None)
+
+
+async def ledger_in_sessions(user):
+    """Use each session until the cluster refuses it."""
+    while True:
+        await user.think(0.5)
+        ttl = user.random.choice([5, 15, 30])
+        opening = await user.call("open_session", user.client.open_session(ttl), ttl=ttl)
+        if not opening.ok:
+            continue
+        session = opening.result
+        opening.issued = ("session", session.ref.token)
+        while not isinstance((await _append(user, session, uses=opening)).error, SessionExpired):
+            pass
+        await session.abandon()
+
+
+async def _append(user, session, **details):
+    await user.think(2)
+    if user.random.random() < 0.2:
+        await audit(user)
+    entry = f"ledger/{user.unique()}"
+    if user.world.plan.has_keys:
+        return await write(user, "ledger/", Put(entry, b"entry"), session, entry=entry, **details)
+    if user.random.random() < 0.3:
+        await user.call("length", Workshop(user.client).length())
+    workshop = Workshop(session, timeout=SESSION_TIMEOUT) if session else Workshop(user.client)
+    return await user.call("append", workshop.append(entry), entry=entry, **details)
+
+
+async def audit(user, prefix=None):
+    prefix = prefix or f"ledger/{user.name}/"
+
+    async def versions():
+        found = await user.client.kv_range(Range(KeyRange.of_prefix(prefix)))
+        return {record.key: record.version for record in found.records}
+
+    counting = versions() if user.world.plan.has_keys else Workshop(user.client).ledger(prefix)
+    return await user.call("audit", counting, prefix=prefix)
