@@ -30,8 +30,8 @@ def measure(pool: WorkerPool, mutant: str) -> Record:
             break
         jobs = [Job(seed, each.ring, seed, each.profile, seconds, mutant) for seed in range(first, first + 10)]
         for done in pool.run(jobs):
-            if done.report.violation is not None:
-                kills[done.report.seed] = done.report.violation.check
+            if done.report.finding is not None:
+                kills[done.report.seed] = done.report.finding.check
         tried = first + 10
     return Record(tried, [Kill(seed, kills[seed]) for seed in sorted(kills)[:KILLS_KEPT]], each.profile)
 
@@ -48,7 +48,7 @@ def stale(pool: WorkerPool, records: dict[str, Record]) -> list[str]:
     for number, job in enumerate(jobs):
         job.id = number
         names[number] = job.mutant
-    return sorted({str(names[done.id]) for done in pool.run(jobs) if done.report.violation is None})
+    return sorted({str(names[done.id]) for done in pool.run(jobs) if done.report.finding is None})
 
 
 def main() -> None:

@@ -9,10 +9,12 @@ from pathlib import Path
 
 import pytest
 
+from raftkit_core.engine.leader import Leader
 from raftkit_core.testing.selftest.engines.run import run_seed
 from raftkit_core.testing.selftest.harnesses import HARNESSES
 from raftkit_core.testing.selftest.mutants import MUTANTS, applied
 from raftkit_core.testing.selftest.mutants.score import countable, load, seeds_to_try, soon_killed
+from raftkit_core.testing.selftest.report import MISFIT
 
 RECORDS = load()
 
@@ -47,6 +49,7 @@ def test_mutants_without_a_seed_are_found_by_their_test(mutant: str) -> None:
     environment = {**os.environ, "PYTHONPATH": str(here), "RAFTKIT_MUTANT": mutant}
     ran = subprocess.run(command, cwd=here.parents[2], env=environment, capture_output=True, text=True, check=False)
     assert ran.returncode == 1, ran.stdout + ran.stderr
+    assert not [line for line in ran.stdout.splitlines() if line.startswith("E ") and MISFIT.search(line)]
 
 
 def test_nine_of_ten_mutants_are_found_within_fifty_seeds() -> None:
@@ -66,7 +69,7 @@ def test_simulator_finds_mutant(mutant: str) -> None:
     ring = HARNESSES[MUTANTS[mutant].ring]
     plans = (ring.plan(seed, record.profile, seconds=ring.seconds) for seed in seeds_to_try(mutant, record))
     with applied(mutant):
-        assert any(ring.run(plan).violation is not None for plan in plans)
+        assert any(ring.run(plan).finding is not None for plan in plans)
 
 
 def test_mutants_are_undone_completely() -> None:
@@ -80,3 +83,11 @@ def test_mutants_are_undone_completely() -> None:
 def test_an_unknown_mutant_is_an_error() -> None:
     with pytest.raises(KeyError), applied("no-such-bug"):
         pass
+
+
+@pytest.mark.parametrize("ring", HARNESSES)
+def test_a_bug_with_the_wrong_arguments_does_not_count_as_found(ring: str, monkeypatch) -> None:
+    monkeypatch.setattr(Leader, "__init__", lambda self: None)
+    report = HARNESSES[ring].run(HARNESSES[ring].plan(0, "mixed", seconds=3.0))
+    assert report.violation is not None
+    assert report.finding is None
