@@ -17,7 +17,7 @@ from sphinx.application import Sphinx
 project = "raftkit"
 author = "raftkit"
 root_doc = "README"
-include_patterns = ["*.md", "raftkit-*/README.md", "docs/**.md", "tests/benchmarks/results.md"]
+include_patterns = ["*.md", "raftkit-*/README.md", "docs/**.md", "tests/README.md", "tests/benchmarks/results.md"]
 extensions = ["myst_parser"]
 myst_heading_anchors = 4
 smartquotes = False  # they would turn --force into a dash and a word

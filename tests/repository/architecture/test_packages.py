@@ -150,6 +150,7 @@ def test_the_top_level_holds_what_it_should_and_nothing_else() -> None:
         "CHANGELOG.md",
         "pyproject.toml",
         ".gitignore",
+        ".gitattributes",
     }
     assert top == files | {package.name for package in PACKAGES} | {"tests", "docs", ".ci"}
 

@@ -20,6 +20,7 @@ PAGES = [
     ROOT / "README.md",
     ROOT / "ARCHITECTURE.md",
     ROOT / "CONTRIBUTING.md",
+    ROOT / "tests/README.md",
     *sorted(ROOT.glob("raftkit-*/README.md")),
     *sorted(path for path in (ROOT / "docs").rglob("*.md") if path.name != "cli.md"),
 ]

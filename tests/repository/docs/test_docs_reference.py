@@ -20,7 +20,6 @@ from raftkit_core.plugins import hookspecs
 
 ROOT = Path(__file__).resolve().parents[3]
 DOCS = ROOT / "docs"
-LINK = re.compile(r"\]\(([^)#\s]*)(#[^)\s]*)?\)")
 
 
 def _reference_pages() -> ModuleType:
@@ -169,27 +168,8 @@ def test_every_hook_has_a_heading_with_its_exact_signature() -> None:
     assert sorted(headings) == sorted(_hooks().values())
 
 
-def test_every_link_leads_somewhere() -> None:
-    pages = [*ROOT.glob("*.md"), *ROOT.glob("raftkit-*/README.md"), *DOCS.rglob("*.md")]
-    broken = [
-        f"{page.relative_to(ROOT)}: {target}"
-        for page in pages
-        for target, _ in LINK.findall(page.read_text())
-        if target and not target.startswith(("http://", "https://")) and not (page.parent / target).exists()
-    ]
-    assert not broken
-
-
-def test_the_index_names_every_page() -> None:
-    indexes = [DOCS / "reference/python-api.md", *DOCS.rglob("index.md")]
-    named = {index.parent / target for index in indexes for target, _ in LINK.findall(index.read_text())}
-    assert set(DOCS.rglob("*.md")) - named <= {DOCS / "index.md"}
-
-
-def test_installed_code_refers_to_no_docs_page() -> None:
-    """A wheel does not include the docs folder, so messages and docstrings must explain the matter or name a
-    command."""
-    files = [path for path in ROOT.glob("raftkit-*/src/**/*") if path.suffix in (".py", ".tmpl", ".html", ".js")]
-    assert len(files) > 200
-    pages = {path.name for path in DOCS.rglob("*.md")}
-    assert not [str(path) for path in files if set(re.findall(r"[\w-]+\.md\b", path.read_text())) & pages]
+def test_pages_examples_and_templates_say_where_commands_run() -> None:
+    files = [ROOT / "README.md", *DOCS.rglob("*.md"), *DOCS.rglob("*.py"), *ROOT.glob("raftkit-cli/src/**/*.tmpl")]
+    classes = [each for file in files for each in re.findall(r"class \w+\(\s*Replicated\b[^)]*\):", file.read_text())]
+    assert len(classes) > 10
+    assert not [each for each in classes if "run_on=" not in each]

@@ -9,15 +9,13 @@ import urllib.request
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from etcd_programs import etcd_binary
 from waiting import until
 
 from raftkit_cli.cluster.layout import ClusterFolder, LocalCluster, LocalNode
 from raftkit_core.testing.ports import free_ports
-
-T = TypeVar("T")
 
 _direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 

@@ -24,7 +24,6 @@ PAGE = Path(__file__).parents[3] / "docs/guides/web-frameworks.md"
 INVENTORY = Path(__file__).parents[3] / "docs/guides/state-machines.md"
 SAVED = re.compile(r"[Ss]ave\s+this\s+as\s+`(\w+\.py)`:\n\n```python\n(.*?)^```$", re.DOTALL | re.MULTILINE)
 CONSOLE = re.compile(r"^```console\n\$ (.*?)\n```$", re.DOTALL | re.MULTILINE)
-READY_SECONDS = 60
 PATH = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"], "/usr/sbin"])
 PORTS = (7400, 7401, 7402, 7403, 8000, 8001, 8080, 6379)
 

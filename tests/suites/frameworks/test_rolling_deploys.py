@@ -19,7 +19,6 @@ from raftkit_core.testing.ports import free_ports
 pytestmark = pytest.mark.frameworks
 
 FIRST_RELEASE = Path(__file__).with_name("rolling_deploys")
-PATIENCE_SECONDS = 120
 
 # Each release maps old text to new text. The hundreds of a price tell which release has computed it.
 BODY = {"uuid4(), price_of(item)": "uuid4(), price_of(item) + 100"}
