@@ -16,7 +16,7 @@ from raftkit_core.errors import ReplayDiffers
 from raftkit_core.state_machine.interface import RaftStateMachine
 from raftkit_core.state_machine.levels import SAME_VALUES, EditableMachine
 from raftkit_core.storage.receipts import Receipt, ReceiptFile
-from raftkit_core.system.outcomes import Code, HashingMachine, OutcomeHistory
+from raftkit_core.system.outcomes import RUN_ON_ADVICE, Code, HashingMachine, OutcomeHistory, runs_on_every_node
 from raftkit_core.types.divergence import REPLAY, Divergence
 from raftkit_core.types.ids import NodeId
 
@@ -130,8 +130,9 @@ class ReplayCheck:
         elif receipt.code_hash in (self._code.hash, machine.code_hash):
             log.warning(
                 "the code of %s is unchanged, so a command depends on something outside the state, such as the clock or"
-                " uuid4(), perhaps in the default of a field; raftkit_core.testing.rehearse names the method",
+                " uuid4(), perhaps in the default of a field; raftkit_core.testing.rehearse names the method%s",
                 machine.name,
+                f"; {RUN_ON_ADVICE}" if runs_on_every_node(machine) else "",
             )
             self.alarm = found
             self._expected.clear()

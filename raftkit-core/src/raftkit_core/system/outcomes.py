@@ -15,6 +15,7 @@ from typing import Any, ClassVar, NamedTuple
 from zlib import crc32
 
 from raftkit_core.kv.changes import Overwritten
+from raftkit_core.state_machine.effects import EffectMachine
 from raftkit_core.state_machine.interface import RaftStateMachine
 from raftkit_core.types.keys import DeleteResult, IfResult, RangeResult
 from raftkit_core.types.kv import KV_MACHINE, WriteResult
@@ -150,3 +151,14 @@ class OutcomeHistory:
         start, before = self._last if self._last[0] <= end else (0, self._hash)
         self._last = end, crc32(self._outcomes[start:end], before)
         return self._last[1]
+
+
+RUN_ON_ADVICE = (
+    'commands that read the clock or draw random numbers need run_on="leader" in the class; one that has data'
+    ' switches at a new level, as in run_on="leader", since=2'
+)
+
+
+def runs_on_every_node(machine: object) -> bool:
+    """Whether ``machine`` is a replicated class without ``run_on="leader"``, to which ``RUN_ON_ADVICE`` applies."""
+    return isinstance(machine, HashingMachine) and not isinstance(machine, EffectMachine)

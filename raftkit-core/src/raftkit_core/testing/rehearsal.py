@@ -29,6 +29,7 @@ from raftkit_core.replicated.tracking.containers import StateSet
 from raftkit_core.replicated.tracking.timers import Fire
 from raftkit_core.replicated.wrong_types import check_delay, check_numbers
 from raftkit_core.state_machine.levels import Levels
+from raftkit_core.system.outcomes import RUN_ON_ADVICE
 from raftkit_core.testing.loose_ends import LooseEnds
 from raftkit_core.testing.rehearsed_watch import RehearsedWatch
 from raftkit_core.testing.stale_values import StaleValues
@@ -135,15 +136,15 @@ class Rehearsal:
                     _watched, partial(self._apply, self.machine, body), function, loose_ends
                 )
             if seen:  # no assert statement, which python -O would remove
-                raise AssertionError(f"{name} {seen[0]}: nodes would differ")
+                raise AssertionError(f"{name} {seen[0]}: nodes would differ; {RUN_ON_ADVICE}")
             with _sets_as(_Backwards, function):
                 expected = self._apply(other, body)
         finally:
             self._other = self._copy()  # also after a failure, or the next command would be blamed for the difference
         if repr(result) != repr(expected):
-            raise AssertionError(f"{name} gives {result!r} on one node and {expected!r} on another")
+            raise AssertionError(f"{name} gives {result!r} on one node and {expected!r} on another; {RUN_ON_ADVICE}")
         if self.machine.digest() != other.digest() or _keys(self.machine) != _keys(other):
-            raise AssertionError(f"{name} leaves another state on another node")
+            raise AssertionError(f"{name} leaves another state on another node; {RUN_ON_ADVICE}")
         if not isinstance(result, CommandRejected):
             _report(name, loose_ends)
         return result

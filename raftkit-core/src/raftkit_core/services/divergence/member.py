@@ -18,7 +18,7 @@ from raftkit_core.services.jobs import Jobs
 from raftkit_core.services.space import SpaceMonitor
 from raftkit_core.services.store_identity import Identity
 from raftkit_core.state_machine.interface import RaftStateMachine
-from raftkit_core.system.outcomes import HashingMachine
+from raftkit_core.system.outcomes import RUN_ON_ADVICE, HashingMachine, runs_on_every_node
 from raftkit_core.types.divergence import REPLAY, Divergence, one_for_each_node
 from raftkit_core.types.ids import NodeId
 from raftkit_core.types.kv import KV_MACHINE
@@ -211,7 +211,8 @@ class Member:
         alarms = one_for_each_node(self.alarms)
         for alarm in alarms:
             if alarm not in self._announced:
-                log.error("node %s: %s", self._id, alarm)
+                advice = f"; {RUN_ON_ADVICE}" if runs_on_every_node(self._core.worker.machine) else ""
+                log.error("node %s: %s%s", self._id, alarm, advice)
                 self._events.add("divergence", f"sees that {alarm}")
         for node in sorted({each.node for each in self._announced} - {each.node for each in alarms}):
             log.warning("node %s: the alarm about the state of %s has ended", self._id, node)

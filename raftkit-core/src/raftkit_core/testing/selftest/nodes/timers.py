@@ -43,7 +43,7 @@ class Event(NamedTuple):
     fails: bool = False
 
 
-class Alarms(Replicated, name="alarms/1"):
+class Alarms(Replicated, name="alarms/1", run_on="all"):
     journal: dict[int, Event]
 
     @command

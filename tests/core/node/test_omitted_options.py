@@ -1,0 +1,137 @@
+"""A node that names no storage opens the log of its folder, and a class that names no ``run_on`` is told of it."""
+
+import asyncio
+import shutil
+from contextlib import AsyncExitStack
+from uuid import uuid4
+
+import pytest
+from click.testing import CliRunner
+
+from raftkit_cli.main import cli
+from raftkit_core import Node, Replicated, command, open_raft
+from raftkit_core.errors import ConfigError, StorageCorrupt
+from raftkit_core.testing import rehearse
+
+
+def opened(folder, **options):
+    return open_raft("n1", network="memory:omitted", data_dir=folder, **options)
+
+
+async def write(folder, **options):
+    async with opened(folder, **options) as raft:
+        await raft.initialize(["n1"])
+        await raft.kv_put("key", b"value", timeout=30)
+
+
+async def read(folder, **options):
+    async with opened(folder, **options) as raft:
+        assert not raft.is_pristine
+        return (await raft.kv_get("key", timeout=30)).value
+
+
+async def raftkit(folder, *words):
+    done = await asyncio.to_thread(CliRunner().invoke, cli, [*words, "--id", "n1", "--data-dir", str(folder), "--yes"])
+    assert done.exit_code == 0, done.output
+
+
+async def test_an_empty_folder_gets_segments(tmp_path):
+    (tmp_path / "lost+found").mkdir()
+    (tmp_path / ".gitkeep").touch()
+    await write(tmp_path)
+    assert await read(tmp_path, storage="segments:log") == b"value"
+
+
+async def test_an_empty_folder_gets_sqlite_with_a_config_file(tmp_path):
+    (tmp_path / "raftkit.toml").touch()
+    await write(tmp_path / "n1", config_file=tmp_path / "raftkit.toml")
+    assert await read(tmp_path / "n1", storage="sqlite:raft.db") == b"value"
+
+
+@pytest.mark.parametrize("storage", ["segments:log", "sqlite:raft.db", "segments:a%20%3Fb", "segments://{}/disk"])
+async def test_nodes_and_commands_find_the_log_of_the_folder(storage, tmp_path):
+    await write(tmp_path / "n1", storage=storage.format(tmp_path))
+    assert await read(tmp_path / "n1") == b"value"
+    await raftkit(tmp_path / "n1", "storage", "verify")
+
+
+@pytest.mark.parametrize(("old", "new"), [("sqlite:raft.db", "segments:log"), ("segments:log", "sqlite:raft.db")])
+async def test_a_moved_log_is_found_beside_its_retired_copy(old, new, tmp_path):
+    await write(tmp_path, storage=old)
+    await raftkit(tmp_path, "storage", "migrate", "--from", old, "--to", new)
+    assert await read(tmp_path) == b"value"
+
+
+async def test_no_empty_log_begins_beside_one_that_is_not_found(tmp_path):
+    await write(tmp_path, storage="sqlite:n1.db")
+    before = set(tmp_path.rglob("*"))
+    with pytest.raises(ConfigError, match="no storage is named"):
+        await read(tmp_path)
+    assert set(tmp_path.rglob("*")) == before
+
+
+async def test_a_lost_log_is_noticed(tmp_path):
+    await write(tmp_path)
+    shutil.rmtree(tmp_path / "log")
+    with pytest.raises(StorageCorrupt, match="was here"):
+        await read(tmp_path)
+
+
+async def test_a_log_without_its_marker_is_found(tmp_path):
+    await write(tmp_path)
+    next(tmp_path.glob("segments-*")).unlink()
+    assert await read(tmp_path) == b"value"
+
+
+class Silent(Replicated):
+    ids: list[str]
+
+    @command
+    def add(self) -> None:
+        self.ids.append(uuid4().hex)
+
+
+class Everywhere(Silent, run_on="all"):
+    pass
+
+
+class Heir(Everywhere):
+    pass
+
+
+class OnLeader(Silent, run_on="leader"):
+    pass
+
+
+@pytest.mark.parametrize(("kind", "warnings"), [(Silent, 1), (Everywhere, 0), (Heir, 0), (OnLeader, 0)])
+async def test_a_lone_node_warns_at_its_first_start_if_run_on_is_omitted(kind, warnings, tmp_path, caplog):
+    async with opened(tmp_path, state_machine=kind) as raft:
+        await raft.initialize(["n1"])
+    async with opened(tmp_path, state_machine=kind):
+        assert caplog.text.count('run_on="leader"') == warnings
+
+
+def test_a_rehearsal_names_run_on():
+    with pytest.raises(AssertionError, match='run_on="leader"'):
+        rehearse(Silent).add().result()
+
+
+async def test_a_replay_that_differs_names_run_on(tmp_path, caplog):
+    async with opened(tmp_path / "n1", state_machine=Everywhere) as raft:
+        await raft.initialize(["n1"])
+        await Everywhere(raft).add()
+        shutil.copytree(tmp_path / "n1", tmp_path / "crashed")
+    async with opened(tmp_path / "crashed", state_machine=Everywhere) as raft:
+        await Everywhere(raft).add()
+    assert [line for line in caplog.messages if "is unchanged" in line and 'run_on="leader"' in line]
+
+
+@pytest.mark.virtual_time
+async def test_nodes_that_differ_name_run_on(caplog):
+    members = {name: Node(f"memory:differ/{name}") for name in ("n1", "n2", "n3")}
+    options = {"storage": "memory:", "network": "memory:differ", "initial_cluster": members}
+    async with AsyncExitStack() as stack:
+        nodes = [await stack.enter_async_context(open_raft(name, state_machine=Heir, **options)) for name in members]
+        await Heir(nodes[0]).add()
+        await asyncio.sleep(30)
+    assert 'run_on="leader"' in caplog.text
