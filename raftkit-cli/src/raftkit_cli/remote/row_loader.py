@@ -117,10 +117,14 @@ class RowLoader:
 
     async def _send_all(self, spool: IO[bytes], send: Callable[[dict[str, Any]], Awaitable[None]], what: str) -> None:
         """A refused batch has changed nothing. It is halved until it fits, or until one row is to blame."""
-        meter, done, position = Meter(self._invocation.out), 0, 0
-        size, most = 1, BATCH_ROWS if self._takes_batches else 1
+        meter = Meter(self._invocation.out)
+        done = 0
+        position = 0
+        size = 1
+        most = BATCH_ROWS if self._takes_batches else 1
         while batch := _read_batch(spool, position, size):
-            self._batch, began = batch, time.monotonic()
+            self._batch = batch
+            began = time.monotonic()
             rows = [msgspec.Raw(row.json) for row in batch]
             try:
                 await send(self._arguments | {self._parameter: rows if self._takes_batches else rows[0]})
@@ -130,7 +134,8 @@ class RowLoader:
                     raise
                 size = most = len(batch) // 2
                 continue
-            done, position = done + len(batch), spool.tell()
+            done += len(batch)
+            position = spool.tell()
             if time.monotonic() - began < BATCH_SECONDS:
                 size = min(2 * size, most)
             meter(Progress(what, done, self._count))

@@ -155,7 +155,8 @@ def export(invocation: Invocation, attributes: tuple[str, ...], file: Path | Non
         out.raw(_encode_lines(rows))
 
     async def work(data: DataCalls) -> int:
-        count, meter = 0, Meter(out)
+        count = 0
+        meter = Meter(out)
         async with aclosing(data.export(attributes=attributes)) as pieces:
             async for piece in pieces:
                 show(piece.changes)
@@ -240,7 +241,8 @@ def delete(invocation: Invocation, path: tuple[str, ...], dry_run: bool) -> None
 
 
 def _correct(invocation: Invocation, verb: str, path: Sequence[str], new: str | None, dry_run: bool) -> None:
-    out, index = invocation.out, None
+    out = invocation.out
+    index = None
     old = with_client(invocation, lambda client: client.state_get(path))
     if old.json is None and new is None:
         raise _no_value(path)

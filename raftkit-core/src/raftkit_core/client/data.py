@@ -45,7 +45,8 @@ class DataCalls:
         from raftkit_core.replicated.rows import ExportRows  # slow to import
 
         async with aclosing(self._frames(_name_of(kind), attributes)) as chunks:
-            rows, size_bytes = ExportRows(kind, attributes), 0
+            rows = ExportRows(kind, attributes)
+            size_bytes = 0
             async for chunk in chunks:
                 size_bytes += len(chunk)  # of all chunks, because a small one may complete a large row
                 try:
@@ -70,7 +71,8 @@ class DataCalls:
         from raftkit_core.replicated.rows import EffectRows  # slow to import
 
         source = self._effects(_name_of(kind), *_parsed(after), follow)
-        rows, pending = EffectRows(kind), list[AppliedEffect]()
+        rows = EffectRows(kind)
+        pending = list[AppliedEffect]()
 
         async def batches() -> AsyncGenerator[list[ChangeSet], None]:
             nonlocal pending  # kept until it is converted, so that an error leaves no gap

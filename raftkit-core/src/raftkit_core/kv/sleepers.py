@@ -39,7 +39,8 @@ class Sleepers:
         groups = self.by_length.get(len(prefix), {})
         if groups.get(prefix, {}).pop(waiter, None) is None:
             return False
-        cursor.is_asleep, cursor.next = False, max(cursor.next, position + 1)
+        cursor.is_asleep = False
+        cursor.next = max(cursor.next, position + 1)
         if not groups[prefix]:
             del groups[prefix]
         if not groups:

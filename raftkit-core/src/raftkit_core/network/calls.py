@@ -443,10 +443,12 @@ class CallLane:
         self._drop(error)
 
     def _expired(self, request_id: int) -> None:
-        call, connection = self._calls[request_id], self._connection
+        call = self._calls[request_id]
+        connection = self._connection
         has_heard = connection is not None and connection.heard_at > max(call.sent_at, call.extended_at)
         if connection and has_heard and call.kind in AS_LONG_AS_BYTES_FLOW and connection.answered_id < request_id:
-            call.extended_at, call.due = connection.heard_at, connection.heard_at + call.timeout
+            call.extended_at = connection.heard_at
+            call.due = connection.heard_at + call.timeout
             return
         self._forget(request_id)
         if connection is None:

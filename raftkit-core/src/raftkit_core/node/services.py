@@ -81,17 +81,21 @@ def build_services(
 ) -> Services:
     """Build the services in the order of their dependencies, and last the ``further`` ones of the application."""
     core, identity, levels, peer, events = parts
-    network, machine = adapters.network, adapters.machine
+    network = adapters.network
+    machine = adapters.machine
     if isinstance(machine, ReplicatedMachine) and not isinstance(core.clock, SystemClock):
         machine.monitor.now = asyncio.get_running_loop().time  # a test's clock need not work in other threads
     # The host is made of these, so they register their operations with its forwarder.
-    jobs, forwarder, reads = Jobs(core), Forwarder(core), LinearizableReads(core)
+    jobs = Jobs(core)
+    forwarder = Forwarder(core)
+    reads = LinearizableReads(core)
     sessions = SessionService(core, forwarder, reads, identity)
     envelopes = Envelopes(machine, levels, sessions, core.config)
     writes = Writes(core, machine, envelopes, forwarder, reads)
     host = ServiceHost(core, jobs, forwarder, reads, writes)
 
-    peer.on_forward, peer.on_read_index = forwarder.serve, reads.serve_read_index
+    peer.on_forward = forwarder.serve
+    peer.on_read_index = reads.serve_read_index
     host.run(peer.skips.run, "skips")
     space = SpaceMonitor(host, core, jobs, (adapters.storage, adapters.snapshots, machine), events)
     member = Member(host, core, jobs, events, identity, space)
@@ -129,8 +133,25 @@ def build_services(
             raise PluginError(f"{service!r} is no service", hint="pass a class, or a function without async")
         service(PluginHost(core, jobs, forwarder, reads, writes, hold))
     return Services(
-        *(jobs, forwarder, reads, sessions, writes, view, member, space, raising, locks, edits, announcer),
-        *(members, confirmation, status, held_sessions, held_locks, data, watched),
+        jobs=jobs,
+        forwarder=forwarder,
+        reads=reads,
+        sessions=sessions,
+        writes=writes,
+        view=view,
+        member=member,
+        space=space,
+        raising=raising,
+        locks=locks,
+        edits=edits,
+        announcer=announcer,
+        members=members,
+        confirmation=confirmation,
+        status=status,
+        held_sessions=held_sessions,
+        held_locks=held_locks,
+        data=data,
+        watched_queries=watched,
     )
 
 
@@ -149,7 +170,8 @@ _handovers: WeakValueDictionary[int, asyncio.Semaphore] = WeakValueDictionary()
 
 async def close_node(parts: NodeParts, adapters: Adapters, services: Services, closer: object) -> None:
     """Shut a node down. ``closer`` is the task that has asked for it, which must not be cancelled for its locks."""
-    core, forwarder = parts.core, services.forwarder
+    core = parts.core
+    forwarder = services.forwarder
     await services.announcer.leave()
     await services.jobs.close()
     await services.held_locks.close(lambda caller: caller is not closer)
@@ -192,11 +214,11 @@ async def _transfer_leadership(core: RaftCore, members: MembershipChanges, netwo
     with suppress(RaftError):
         others = [voter for voter in core.engine.effective.voter_ids if voter != core.engine.config.id]
         if others and core.fatal is None and core.engine.is_leader:
-            turns = _handovers.setdefault(id(network), asyncio.Semaphore(HANDOVERS_MAX))
-            async with AsyncExitStack() as turn:
+            semaphore = _handovers.setdefault(id(network), asyncio.Semaphore(HANDOVERS_MAX))
+            async with AsyncExitStack() as stack:
                 with suppress(TimeoutError):
                     async with asyncio.timeout(HANDOVER_WAIT_SECONDS):
-                        await turn.enter_async_context(turns)
+                        await stack.enter_async_context(semaphore)
                 await members.transfer_leader(timeout=core.config.election_timeout_max_ms / 1000)
             return True
     return False
@@ -205,9 +227,11 @@ async def _transfer_leadership(core: RaftCore, members: MembershipChanges, netwo
 async def _finish_writes(core: RaftCore, forwarder: Forwarder) -> None:
     """Wait for pending writes before the connections close, so that their callers get a result instead of an unknown
     outcome. The wait ends after an election timeout if there is no leader, and otherwise after ``WRITE_TIMEOUT``."""
-    engine, now = core.engine, core.clock.monotonic
+    engine = core.engine
+    now = core.clock.monotonic
     loop = asyncio.get_running_loop()
-    began, last_index = loop.time(), engine.state.log.last_index
+    began = loop.time()
+    last_index = engine.state.log.last_index
     waited = False
     while (len(core.waiting) > 0 or forwarder.under_way > 0) and core.fatal is None:
         # The pause lets commands of sessions and locks pass. Those that came after it do not prolong the wait.

@@ -58,7 +58,8 @@ async def check_deploy(path: Path, machine: ReplicatedMachine, other_import: Map
         if running != KV_MACHINE:
             way = f'if you have renamed the class, give it name="{running}"; otherwise {way}'
         return Forecast(verdict="refused", reason=reason, way=way, starts_after_full_stop=False)
-    reader, system = await read_snapshot(with_checkpoints(pieces(path))), SystemMachine()
+    reader = await read_snapshot(with_checkpoints(pieces(path)))
+    system = SystemMachine()
     system.restore(reader.system)
     check = _Check(machine, system, await _header_of(reader.machine_chunks()))
     check.found.computed = [name for name, each in machine.declared_values().items() if other_import.get(name) != each]
@@ -88,7 +89,9 @@ def _too_old() -> LevelTooLow:
 
 class _Check:
     def __init__(self, machine: ReplicatedMachine, system: SystemMachine, header: Header) -> None:
-        self._machine, self._system, self._header = machine, system, header
+        self._machine = machine
+        self._system = system
+        self._header = header
         self._stored = msgspec.msgpack.decode(header.layout, type=Layout)
         self._levels = Levels.of(machine).with_annotated_types()
         self._level = system.level(machine.name)
@@ -96,7 +99,9 @@ class _Check:
         self.found = Forecast()
 
     def _conclude(self, verdict: Literal["one_way", "refused"], reason: str, way: str | None) -> None:
-        self.found.verdict, self.found.reason, self.found.way = verdict, reason, way
+        self.found.verdict = verdict
+        self.found.reason = reason
+        self.found.way = way
 
     def compare_types(self) -> None:
         if self._levels.newest > self._level:
@@ -124,7 +129,9 @@ class _Check:
             raise LevelMismatch(f"{self._machine.name}: {difference.what}", hint=difference.hint)
 
     def _compare_stored_types(self, machine: LeaderMachine) -> None:
-        recorded, own, before = self._system.stored_types, layout_of(machine.schema), self._stored
+        recorded = self._system.stored_types
+        own = layout_of(machine.schema)
+        before = self._stored
         if not recorded:
             names = [name for name in before.firsts | own.firsts if before.lines.get(name) != own.lines.get(name)]
             self.found.changes += [f"changed {name}" for name in names]
@@ -139,7 +146,8 @@ class _Check:
             self._conclude("one_way", "the cluster records the added types", _TYPES_FIRST)
 
     async def restore(self, path: Path, meta: SnapshotMeta) -> None:
-        machine, reader = self._machine, await read_snapshot(with_checkpoints(pieces(path)))
+        machine = self._machine
+        reader = await read_snapshot(with_checkpoints(pieces(path)))
         try:
             if (oldest := self._levels.oldest) > self._level:
                 message = f"{machine.name} is at level {self._level}, and this code needs {oldest} or higher"

@@ -29,11 +29,13 @@ async def read_backup(path: Path | str, kind: type[R]) -> R:
     its queries awaited. Raises: StorageError; BadRequest for another class; LevelMismatch if the data does not fit."""
     if not hasattr(kind, "__raftkit__"):
         raise ConfigError(f"{kind!r:.80} is no replicated class")
-    machine, system = machine_type(cast(Any, kind))(), SystemMachine()
+    machine = machine_type(cast(Any, kind))()
+    system = SystemMachine()
     saved = _inspected(Path(path), machine.name)
     reader = await read_snapshot(with_checkpoints(pieces(Path(path))))
     system.restore(reader.system)
-    machine.system_level, machine.cluster_level = system.level(SYSTEM_MACHINE), system.level(machine.name)
+    machine.system_level = system.level(SYSTEM_MACHINE)
+    machine.cluster_level = system.level(machine.name)
     await machine.restore(saved.meta, reader.machine_chunks())
     machine._state.begin(False)  # as in a query, so that records are complete and changes are refused
     return cast(R, machine.state)
@@ -65,7 +67,8 @@ class SavedData(DataCalls):
     def _effects(self, machine: str, cluster: str, after: int | None, follow: bool) -> EffectSource:
         backup = BackupFile(self._path)
         backup.check()
-        own, purged = backup.header.identity.cluster_id or "", index_of(backup.header.state.last_purged)
+        own = backup.header.identity.cluster_id or ""
+        purged = index_of(backup.header.state.last_purged)
         if after is not None and (cluster != own or after < purged):
             raise Compacted(f"{self._path} has only the changes after {own}:{max(purged, 0)}", hint="give no cursor")
         sections = backup.entries()

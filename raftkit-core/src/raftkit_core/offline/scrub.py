@@ -26,7 +26,8 @@ async def scrub_store(store: OfflineStore, machine: RaftStateMachine, context: A
 
     Raises: StorageError, also if the snapshot is older than ``index``; nothing is purged then.
     """
-    node_id, snapshot = context.node_id, await store.snapshots.current()
+    node_id = context.node_id
+    snapshot = await store.snapshots.current()
     last = None if snapshot is None else snapshot.last_log_id
     hint = f"start the node, let it catch up, and run: raftkit snapshot create --node {node_id}"
     if last is None or last.index < index:

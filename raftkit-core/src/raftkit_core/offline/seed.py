@@ -81,10 +81,8 @@ def inspect(path: Path, *, progress: ProgressListener = no_progress) -> SavedSna
         message, hint = error.message, "save another one: raftkit snapshot save"
         with translated(path, "read"), path.open("rb") as handle:
             if (start := handle.read(len(BACKUP))).startswith(b'{"'):
-                message, hint = (
-                    "this is JSON, such as an export, not a snapshot",
-                    "give a file of raftkit snapshot save",
-                )
+                message = "this is JSON, such as an export, not a snapshot"
+                hint = "give a file of raftkit snapshot save"
             elif start == BACKUP:
                 message = "this is a backup of a store, not a snapshot"
                 hint = "give a file of raftkit snapshot save or rewind; this one is for storage restore and for rewind"

@@ -76,7 +76,8 @@ async def verify_store(
             report.found("store", "as a whole", error.message)
             return report
         info = await log.info()
-        report.location, report.dropped = info.location, info.dropped
+        report.location = info.location
+        report.dropped = info.dropped
         if report.identity is None and (await log.read_state()).last_log_id is None:
             raise no_store(context, report.location)
         _check_identity(report)
@@ -116,7 +117,8 @@ async def _check_log(log: RaftLogStorage, state: LogState, report: StoreReport, 
     digest = hashlib.sha256()
     before: LogId | None = state.last_purged
     time_ms = 0
-    index, count = first, READ_ENTRIES
+    index = first
+    count = READ_ENTRIES
     while index <= last:
         try:
             entries = await log.read(index, min(index + count, last + 1), READ_BYTES)
@@ -126,7 +128,8 @@ async def _check_log(log: RaftLogStorage, state: LogState, report: StoreReport, 
             if count == 1:
                 end = await _last_unreadable(log, index, last, error.message)
                 report.found("log", f"entry {index}" if end == index else f"entries {index} to {end}", error.message)
-                index, before = end + 1, None
+                index = end + 1
+                before = None
             count = max(count // 8, 1)
             continue
         count = min(2 * count, READ_ENTRIES)

@@ -108,7 +108,8 @@ class ExportRows(_Rows):
             value = joined(self._value, value)
         elif self._path:
             rows.append(self._row("set", self._path, self._value))
-        self._path, self._value = path, value
+        self._path = path
+        self._value = value
 
 
 class EffectRows(_Rows):
@@ -117,7 +118,8 @@ class EffectRows(_Rows):
         return [found for each in effects if each.value and (found := self._change_set(each)).changes]
 
     def _change_set(self, applied: AppliedEffect) -> ChangeSet:
-        effect, rows = decode_effect(applied.value), []
+        effect = decode_effect(applied.value)
+        rows = []
         if isinstance(effect, Assignment):
             rows.append(self._row("set", (effect.attribute, effect.key), effect.value))
         else:

@@ -13,7 +13,8 @@ class BegunTimer:
 
     def set(self, term: int, number: int | None) -> None:
         if term >= self._term:
-            self._term, self._number = term, number
+            self._term = term
+            self._number = number
 
     def get(self, term: int) -> int | None:
         """The timer's number for the leader of ``term``; None if another leader may have begun it since."""

@@ -73,7 +73,9 @@ async def load_log_ids(storage: RaftLogStorage, log: LogState) -> LogIdList:
     if last is None or last.index < first:
         return LogIdList(log.last_purged)
     runs = [await log_id_at(storage, first)]
-    low, ahead, short = runs[0], [last], SHORT_RANGE_ENTRIES
+    low = runs[0]
+    ahead = [last]
+    short = SHORT_RANGE_ENTRIES
     while ahead:  # the known log ids after `low`, the nearest last
         high = ahead[-1]
         between = high.index - low.index - 1

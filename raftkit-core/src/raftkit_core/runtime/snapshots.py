@@ -155,7 +155,8 @@ def prepare_restore(machine: RaftStateMachine, system: SystemMachine) -> None:
         effects.snapshot_types = system.stored_types
         effects.last_effect = system.last_effect
     if isinstance(machine, HashingMachine):
-        machine.system_level, machine.cluster_level = system.level(SYSTEM_MACHINE), system.level(machine.name)
+        machine.system_level = system.level(SYSTEM_MACHINE)
+        machine.cluster_level = system.level(machine.name)
 
 
 class _SentSnapshot(SnapshotSource):

@@ -116,7 +116,8 @@ class WriteLimit:
             return None
         if self.is_far(sum(map(len, payloads))):
             return None
-        refusals, size_bytes = [], 0
+        refusals = []
+        size_bytes = 0
         for payload in payloads:
             refusal = self.bars(payload) or self.lacks_space(payload, size_bytes + len(payload))
             refusals.append(refusal)

@@ -39,7 +39,10 @@ class DataService:
     def __init__(
         self, host: ServiceHost, core: LeaderView, reads: LinearizableReads, cluster_id: Callable[[], str]
     ) -> None:
-        self._host, self._core, self._reads, self._cluster_id = host, core, reads, cluster_id
+        self._host = host
+        self._core = core
+        self._reads = reads
+        self._cluster_id = cluster_id
         self._exports = 0
         host.handle(CorrectState, self._correct, int)
 
@@ -49,6 +52,7 @@ class DataService:
             raise BadRequest(
                 f"the cluster runs {own.name}, not {repr(machine[:80]) if machine else 'a replicated class'}"
             )
+        # This empty read waits until the node has applied every write that was committed before it.
         await self._reads.read(lambda _: None, ReadPolicy.READ_INDEX, timeout)
         await checkpoint(line="values")  # many reads may be confirmed at the same moment
         await own.settled()
@@ -75,7 +79,8 @@ class DataService:
 
     async def frames(self, machine: str, attributes: Sequence[str], timeout: float) -> AsyncGenerator[bytes, None]:
         """Yield the bytes of an export. Raises: NotFound, Overloaded."""
-        state, now = await self._state(timeout, machine), self._host.now
+        state = await self._state(timeout, machine)
+        now = self._host.now
         require_attributes(attributes, list(state.shapes))
         if self._exports >= MAX_EXPORTS:
             raise Overloaded(f"{self._host.node_id} serves {MAX_EXPORTS} exports already", hint="try again later")
@@ -95,7 +100,8 @@ class DataService:
     async def feed(self, machine: str, cluster: str, after: int | None, follow: bool, timeout: float) -> Feed:
         """Open the feed behind the index ``after`` of ``cluster``; see ``DataCalls.changes``. Raises: Compacted."""
         await self._state(timeout, machine)
-        own, present = self._leader_machine(), self._core.worker.applied_index
+        own = self._leader_machine()
+        present = self._core.worker.applied_index
         if after is None:
             after = present if follow else None
         elif cluster not in ("", self._cluster_id()) or after > present:
@@ -120,7 +126,7 @@ class DataService:
     async def _correct(self, correction: CorrectState, timeout: float) -> int:
         deadline = self._host.now() + timeout
         leadership = await self._host.leadership(timeout)
-        self._leader_machine()
+        self._leader_machine()  # raises unless the class runs on the leader
         written = await leadership.write(Correction(correction), timeout=max(deadline - self._host.now(), 0.001))
         return written.log_id.index
 
@@ -132,7 +138,10 @@ class Feed:
     def __init__(
         self, core: LeaderView, machine: LeaderMachine, cluster: str, after: int | None, end: int | None
     ) -> None:
-        self._core, self._machine, self._cluster, self._end = core, machine, cluster, end
+        self._core = core
+        self._machine = machine
+        self._cluster = cluster
+        self._end = end
         self.position: int = after or 0
         self._has_begun = after is not None
         self._check()
@@ -155,11 +164,13 @@ class Feed:
         await checkpoint(1 / 8, line="watches")
         self._check()
         self._has_begun = True
-        found, size_bytes = [], 0
+        found = []
+        size_bytes = 0
         for index, effect in self._machine.recent.after(self.position):
             self.position = index
             found.append(AppliedEffect(self._cluster, index, effect))
-            if (size_bytes := size_bytes + len(effect)) > BATCH_BYTES or len(found) == limit:
+            size_bytes += len(effect)
+            if size_bytes > BATCH_BYTES or len(found) == limit:
                 return found
         self.position = max(self.position, self._core.worker.applied_index)
         return found

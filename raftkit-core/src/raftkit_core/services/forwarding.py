@@ -193,7 +193,8 @@ class Forwarder:
                 hint=f'write class {kind.__name__}(msgspec.Struct, tag="SERVICE/NAME"), and list each service once',
             )
         checked_type = msgspec.inspect.type_info(kind) if checks_fields else None
-        self._kinds[name], self._handlers[kind] = kind, _Handler(name, run, result, idempotent, checked_type)
+        self._kinds[name] = kind
+        self._handlers[kind] = _Handler(name, run, result, idempotent, checked_type)
 
     def _handler(self, operation: Operation) -> _Handler:
         if (handler := self._handlers.get(type(operation))) is None:

@@ -208,7 +208,9 @@ class PluginHost(ServiceHost):
 
     async def _follow_periods(self, job: LeaderJob, name: str) -> None:
         """An application's job may act outside the cluster, so it runs only within the lease."""
-        core, logged, finished_period = self._core, None, 0
+        core = self._core
+        logged = None
+        finished_period = 0
         while core.fatal is None and not self._jobs.is_closed:
             core.leading.follow(self.now())
             if core.engine.period in (0, finished_period):

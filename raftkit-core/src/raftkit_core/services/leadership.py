@@ -185,7 +185,8 @@ INTERIM_TIMEOUTS = 3
 
 
 def _is_interim(core: LeaderView, now: float) -> bool:
-    members, config = core.engine.effective, core.engine.config
+    members = core.engine.effective
+    config = core.engine.config
     if not members.preferred_to(config.id) or members.nodes[config.id].priority > 0:
         return False
     since = core.leading.follow(now)

@@ -125,7 +125,8 @@ class LevelRaising:
         """Whether there are unsaved feature versions, and a quorum works with this code: something was committed since
         this process started, or its stored types are recorded. Saving them earlier could lock out the older release
         that the cluster still needs."""
-        core, effects = self._core, effect_machine(self._core.worker.machine)
+        core = self._core
+        effects = effect_machine(self._core.worker.machine)
         has_committed = index_of(core.engine.state.committed) > index_of(self._found)
         is_recorded = effects is not None and effects.stored_types == core.worker.system.stored_types != {}
         return core.fatal is None and (has_committed or is_recorded) and not self._levels.are_stored

@@ -41,15 +41,21 @@ class LeaderPreference:
         leaving: Callable[[], Collection[NodeId]],
         events: EventLog,
     ) -> None:
-        self._host, self._engine, self._leading = host, core.engine, core.leading
-        self._members, self._health, self._levels = members, health, levels
-        self._leaving, self._events = leaving, events
+        self._host = host
+        self._engine = core.engine
+        self._leading = core.leading
+        self._members = members
+        self._health = health
+        self._levels = levels
+        self._leaving = leaving
+        self._events = events
         self._pauses: dict[NodeId, tuple[float, float]] = {}
         """The time of the last handover to each voter that has not lasted yet, and the length of the pause after it."""
         host.run(self._run, "preference")
 
     async def _run(self) -> None:
-        engine, me = self._engine, self._host.node_id
+        engine = self._engine
+        me = self._host.node_id
         while True:
             self._leading.follow(self._host.now())
             changed = self._leading.changed
@@ -67,8 +73,11 @@ class LeaderPreference:
 
     def _target(self) -> NodeId | None:
         """The voter that should take over now."""
-        me, now, members = self._host.node_id, self._host.now(), self._engine.effective
-        observations, types_of = self._health.observe(now), self._levels.stored_types_of
+        me = self._host.node_id
+        now = self._host.now()
+        members = self._engine.effective
+        observations = self._health.observe(now)
+        types_of = self._levels.stored_types_of
         if not self._leading.is_ready or members.is_joint or not self._engine.state.membership.is_settled:
             return None
         for voter in sorted(members.preferred_to(me), key=lambda each: -members.nodes[each].priority):
@@ -84,6 +93,7 @@ class LeaderPreference:
         engine = self._engine
         if engine.effective.nodes[self._host.node_id].priority > 0:
             return STABLE_SECONDS
+        # The previous leader may have handed over because it is shutting down, so do not hand back at once.
         previous = engine.log_id_at(index_of(engine.noop_log_id) - 1)
         may_be_stopping = previous is not None and previous.leader_id.node_id == voter
         return 2 * engine.config.election_timeout_max if may_be_stopping else 0.0

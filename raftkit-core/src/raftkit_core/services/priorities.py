@@ -26,7 +26,9 @@ class Priorities:
     """Handles ``SetPriority``, and sends it for the priority in ``tags``, with which this node was started."""
 
     def __init__(self, host: ServiceHost, core: StateView, members: MembershipChanges, tags: Mapping[str, str]) -> None:
-        self._host, self._engine, self._members = host, core.engine, members
+        self._host = host
+        self._engine = core.engine
+        self._members = members
         host.handle(SetPriority, self._set, MembershipDone, idempotent=True)
         if (problem := priority_problem(tags)) is not None:  # no error: earlier releases let a node announce any value
             log.warning("node %s ignores a tag: %s", host.node_id, problem)
@@ -34,7 +36,8 @@ class Priorities:
             host.run(partial(self._record_own, tags[PRIORITY_TAG]), "priority")
 
     async def _set(self, operation: SetPriority, timeout: float) -> MembershipDone:
-        node_id, priority = operation.node_id, operation.priority
+        node_id = operation.node_id
+        priority = operation.priority
         if priority is not None and (type(priority) is not int or not 0 <= priority <= PRIORITY_MAX):
             raise BadRequest(f"a priority is a whole number from 0 to {PRIORITY_MAX}, not {priority!r}")
         self._members.check_leader()

@@ -75,7 +75,8 @@ class QueryWatch:
     async def take(self, limit: int = 1, *, timeout: float | None = None) -> list[QueryAnswer]:
         """Return the next changed result in a list, which is empty if nothing changes within ``timeout`` seconds.
         Raises the same errors as iterating."""
-        loop, watched = asyncio.get_running_loop(), self._watched
+        loop = asyncio.get_running_loop()
+        watched = self._watched
         deadline = None if timeout is None else loop.time() + timeout
         while True:
             left = None if deadline is None else deadline - loop.time()
@@ -99,20 +100,28 @@ class QueryWatch:
                 continue
             # One entry may wake all watches at once, so let other asyncio tasks run between their queries.
             await checkpoint(line="watches")
-            applied, began = self._worker.applied_index, loop.time()
+            # Read the index first, so that an entry that is applied during the query causes another run.
+            applied = self._worker.applied_index
+            began = loop.time()
             try:
                 result = await self._ask(self._policy)
             except Overloaded:
                 if not watched.is_long:
                     raise
-                self._pause_until, watched.prepared = loop.time() + CHECK_SECONDS, None
+                self._pause_until = loop.time() + CHECK_SECONDS
+                watched.prepared = None
                 continue
+            # Only a stale read measures the query alone; the others also wait for the leader.
             seconds = loop.time() - began if watched.is_long and self._policy is ReadPolicy.STALE else 0
-            self._policy, watched.next_index, watched.prepared = ReadPolicy.STALE, applied + 1, None
+            self._policy = ReadPolicy.STALE
+            watched.next_index = applied + 1
+            watched.prepared = None
             self._pause_until = loop.time() + max(PAUSE_SECONDS, PAUSE_PER_SECOND * seconds)
             if self._queries is None:
+                # Reserve the node's next free time, so that all such watches together keep to RUNS_PER_SECOND.
                 turn = max(_next_turn.get(self._worker, 0.0), loop.time()) + 1 / RUNS_PER_SECOND
-                _next_turn[self._worker], self._pause_until = turn, max(self._pause_until, turn)
+                _next_turn[self._worker] = turn
+                self._pause_until = max(self._pause_until, turn)
             encoded = comparable(result)
             if encoded != watched.last:
                 watched.last = encoded

@@ -126,7 +126,8 @@ class SpaceMonitor:
     def _measure_log(self) -> None:
         """Tell the snapshot policy what an entry takes on the disk beside its payload. For small writes that arrive one
         at a time, that is most of the log."""
-        core, log_ids = self._core, self._core.engine.state.log
+        core = self._core
+        log_ids = self._core.engine.state.log
         start = log_ids.first_index if core.worker.machine.durable else self._snapshot_index + 1
         try:
             size_bytes = sum(each.overhead_bytes(start) for each in self._adapters if isinstance(each, RaftLogStorage))

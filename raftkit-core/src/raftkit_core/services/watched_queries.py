@@ -53,7 +53,8 @@ class WatchedQueries:
 
     def __init__(self, core: StateView, queries: Queries, reads: LinearizableReads) -> None:
         self._core = core
-        self._queries, self._machine = queries, queries.machine
+        self._queries = queries
+        self._machine = queries.machine
         self._reads = reads
         self._waiting: dict[Watched, asyncio.Future[None]] = {}
         self._task: asyncio.Task[None] | None = None
@@ -154,9 +155,11 @@ class WatchedQueries:
         try:
             result = watched.context.run(self._queries.in_loop, prepared)
         except Interrupted:
-            watched.is_long, watched.reads_time = True, bool(self._queries.reads_time(prepared))
+            watched.is_long = True
+            watched.reads_time = bool(self._queries.reads_time(prepared))
             raise
-        watched.is_long, watched.reads_time = False, self._machine.has_read_time
+        watched.is_long = False
+        watched.reads_time = self._machine.has_read_time
         return result
 
     def _wake(self, watched: Watched) -> None:

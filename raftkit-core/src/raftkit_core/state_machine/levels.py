@@ -269,7 +269,8 @@ class Levels:
             )
         for path, before in known.items():
             if description[path] != before:
-                before, now = without_texts(before), without_texts(whole.paths.get(path, description[path]))
+                before = without_texts(before)
+                now = without_texts(whole.paths.get(path, description[path]))
                 if before == now and "…" in now:
                     return Difference(f"{path} has another default", f"leave it as it was; {SAME_VALUES}")
                 return Difference(

@@ -98,7 +98,11 @@ def count_values(data: bytes, config: Config) -> tuple[int, int]:
 
     Raises: as :func:`check_counts`, without reading the rest.
     """
-    at, left, values, objects, skipped = 0, 1, 1, 0, 0
+    at = 0
+    left = 1
+    values = 1
+    objects = 0
+    skipped = 0
     with suppress(IndexError):
         while left:
             left -= 1
@@ -108,11 +112,14 @@ def count_values(data: bytes, config: Config) -> tuple[int, int]:
                     end, items = _end_of_mark(data, at + size, _MARK_ITEMS * values - skipped)
                     skipped += items
                     if end and left:
-                        at, left, values = end, left - 1, values - 1
+                        at = end
+                        left -= 1
+                        values -= 1
                         continue
                 at += size
                 continue
             items, at = _begin(data, at)
+            # Only arrays and maps begin with these bytes; a map has two items for each value.
             if head < 0xA0 or head >= 0xDC:
                 left += items
                 values += items // 2 if head < 0x90 or head >= 0xDE else items
@@ -125,12 +132,15 @@ def count_values(data: bytes, config: Config) -> tuple[int, int]:
 def _end_of_mark(data: bytes, at: int, most: int) -> tuple[int, int]:
     """Return the offset after the mark at ``at``, and the number of items that were read. The offset is 0 if it has
     more than ``most`` items, or more arrays than a mark."""
-    read, left, arrays = 0, 1, 0
+    read = 0
+    left = 1
+    arrays = 0
     while left and read + left <= most and arrays <= 2:
         head = data[at]
         items, at = (0, at + size) if (size := _SIZES[head]) else _begin(data, at)
         arrays += 0x90 <= head < 0xA0 or head in (0xDC, 0xDD)
-        read, left = read + 1, left + items - 1
+        read += 1
+        left += items - 1
     return 0 if left else at, read
 
 

@@ -109,10 +109,12 @@ class UnsyncedFiles:
     def crash_states(self, descriptor: int | None) -> dict[str, Files]:
         """Return the files that a crash may leave at this moment, for each kind of crash. ``descriptor`` is that of the
         file that is about to be synced."""
-        synced, killed = self._synced_files(), self.killed()
+        synced = self._synced_files()
+        killed = self.killed()
         if killed is None:
             return {"a power loss": synced}
-        now, keys = killed.files, killed.keys
+        now = killed.files
+        keys = killed.keys
         named: Files = {}
         states = {"a kill": now, "a power loss": synced, "a power loss that keeps the names of files": named}
         for path, content in now.items():

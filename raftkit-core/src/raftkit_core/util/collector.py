@@ -70,7 +70,8 @@ class Collector:
         if self._freezing:
             gc.unfreeze()
         gc.collect()
-        self._swept_blocks, self._has_closed_node = sys.getallocatedblocks(), False
+        self._swept_blocks = sys.getallocatedblocks()
+        self._has_closed_node = False
 
     def warn_if_near(self, election_timeout: float) -> None:
         """Warn once about a long pause. The callback cannot log, because it may have interrupted a log handler."""

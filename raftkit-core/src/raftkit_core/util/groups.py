@@ -45,7 +45,8 @@ def name_groups_in(*loggers: str) -> None:
 
 def _name_group(record: logging.LogRecord) -> bool:
     if (group := current_group.get()) != DEFAULT_GROUP:
-        record.msg, record.args = f"group {group}: {advice_for(group, record.getMessage())}", ()
+        record.msg = f"group {group}: {advice_for(group, record.getMessage())}"
+        record.args = ()
     return True
 
 

@@ -90,7 +90,8 @@ class LastingExecutor(ThreadPoolExecutor):
 
 def start_in_thread(function: Callable[..., T], *args: object) -> asyncio.Future[T]:
     """Like ``asyncio.to_thread``, but it also works in a program's own event loop after the main thread has ended."""
-    loop, work = asyncio.get_running_loop(), partial(copy_context().run, function, *args)
+    loop = asyncio.get_running_loop()
+    work = partial(copy_context().run, function, *args)
     try:
         return loop.run_in_executor(None, work)
     except RuntimeError as error:

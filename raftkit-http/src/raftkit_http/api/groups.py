@@ -47,7 +47,8 @@ class GroupApis:
         """Serve ``api`` for ``group``. ``has_shared`` says that the group has had others beside it earlier."""
         for other in self._apis.values():
             api.share_budget(other)
-        api.group, self._apis[group] = group, api
+        api.group = group
+        self._apis[group] = api
         self._is_shared |= has_shared or len(self._apis) > 1
         self._unnamed = DEFAULT_GROUP if self._is_shared else group
         if self._is_shared:

@@ -237,7 +237,8 @@ class NodeCollector(Collector):
 
 
 def method_metrics(methods: list[MethodStats]) -> Iterator[Metric]:
-    labels, bounds = ["kind", "method"], [*map(repr, METHOD_BOUNDS), "+Inf"]
+    labels = ["kind", "method"]
+    bounds = [*map(repr, METHOD_BOUNDS), "+Inf"]
     for family_type, field, help_text in (
         (CounterMetricFamily, "calls", "Runs of a method of the replicated class on this node."),
         (CounterMetricFamily, "refusals", "Calls that the method refused with an exception of its own."),

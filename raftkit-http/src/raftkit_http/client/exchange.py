@@ -267,7 +267,8 @@ async def _keep_to_group(
     session: aiohttp.ClientSession, context: SimpleNamespace, params: aiohttp.TraceRequestEndParams
 ) -> None:
     """Make a client that names no group stay with the first one that responds."""
-    group, pool = params.response.headers.get(GROUP_HEADER), session.connector
+    group = params.response.headers.get(GROUP_HEADER)
+    pool = session.connector
     if group is not None and isinstance(pool, Connections) and not pool.credentials.keep_to(group):
         params.response.close()
         raise aiohttp.ClientConnectionError(f"another group has answered: {group}")

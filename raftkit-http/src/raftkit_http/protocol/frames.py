@@ -174,7 +174,8 @@ class FrameProtocol(asyncio.BufferedProtocol):
                 if size == nbytes - LENGTH_BYTES and size <= self.max_frame_bytes:
                     self._received([store[LENGTH_BYTES:nbytes]])  # the common case: exactly one frame
                     return
-            was_empty, self._end = self._start == self._end, end
+            was_empty = self._start == self._end
+            self._end = end
             frames = self._whole_frames()
             self._frames_begun += len(frames)
             if self._start != end and self._partial is None:

@@ -87,7 +87,8 @@ def fatal_problem(api: ClientApi) -> RaftError | None:
 
 
 def readiness_problem(api: ClientApi) -> RaftError | None:
-    metrics, config = api.raft.metrics().value, api.raft.config
+    metrics = api.raft.metrics().value
+    config = api.raft.config
     if api.closing or api.raft.is_stopping or not metrics.running:
         return Stopped(f"{api.raft.id} is shutting down", hint="ask another node")
     if (joining := api.raft.joining) is not None:

@@ -40,7 +40,8 @@ def query_of(raft: Raft, data: Any) -> Any:
 
 def set_query_caller(call: Call, on_wait: Callable[[], Awaitable[None]], confirm_seconds: float = inf) -> None:
     """Count the long queries of this request for its token, and end them when its client has gone."""
-    request, api = call.request, call.api
+    request = call.request
+    api = call.api
 
     async def check() -> None:
         if request.transport is None or request.transport.is_closing():
@@ -58,7 +59,8 @@ async def ask(call: Call, query: Any, policy: ReadPolicy) -> QueryResult:
     call.require_response_budget()
     if policy is ReadPolicy.STALE:
         call.raft.check_has_state(accept_removed=True)
-    query_id, confirm_ms = call.request.headers.get(QUERY_HEADER, ""), call.request.headers.get(CONFIRM_HEADER)
+    query_id = call.request.headers.get(QUERY_HEADER, "")
+    confirm_ms = call.request.headers.get(CONFIRM_HEADER)
     if confirm_ms is not None and not (confirm_ms.isdecimal() and len(confirm_ms) <= 10):
         raise BadRequest(f"{CONFIRM_HEADER} must be a number of milliseconds")
 

@@ -91,7 +91,8 @@ async def post_correct(call: Call) -> web.Response:
 async def get_export(call: Call) -> web.StreamResponse:
     call.require_slot()
     require_watch_slot(call)
-    names, machine = call.query.text("attributes"), call.query.text("machine") or ""
+    names = call.query.text("attributes")
+    machine = call.query.text("machine") or ""
     stream = Stream(call, STREAM_HEADERS | {"Content-Type": BYTES_TYPE})
     async with aclosing(call.raft.data.frames(machine, names.split(",") if names else (), call.remaining)) as chunks:
         first = await anext(chunks)  # so that a refusal gets its status
@@ -119,8 +120,10 @@ async def get_export(call: Call) -> web.StreamResponse:
 )
 async def get_changes(call: Call) -> web.StreamResponse:
     call.require_slot()
-    start, cluster = start_of(call), one_header(call.request, CLUSTER_HEADER) or ""
-    machine, follow = call.query.text("machine") or "", call.query.integer("follow", minimum=0, maximum=1) != 0
+    start = start_of(call)
+    cluster = one_header(call.request, CLUSTER_HEADER) or ""
+    machine = call.query.text("machine") or ""
+    follow = call.query.integer("follow", minimum=0, maximum=1) != 0
     with call.api.requests:
         feed = await call.raft.data.feed(machine, cluster, start and start - 1, follow, call.remaining)
     require_watch_slot(call)

@@ -46,7 +46,8 @@ def _comparable(value: Any, defaults: NewerFields) -> bytes:
 def with_earlier_values(schema: Schema, earlier: Layout) -> Schema:
     """Return ``schema`` with those values of an ``earlier`` run of its source on which the log depends: the defaults,
     and the initial values that are no scalars."""
-    own, kept = layout_of(schema), copy.copy(schema)
+    own = layout_of(schema)
+    kept = copy.copy(schema)
     if earlier.records == own.records and earlier.firsts == own.firsts:
         return schema
     kept.attributes = {name: Attribute(name, each.type, each.initial) for name, each in schema.attributes.items()}
@@ -69,7 +70,8 @@ def with_earlier_values(schema: Schema, earlier: Layout) -> Schema:
 
 def _keep_defaults(info: Any, before: RecordLayout, now: RecordLayout) -> None:
     """Give the description ``info`` of a record the defaults that it had ``before``."""
-    fields, defaults = list(info.fields), constant_defaults(info)
+    fields = list(info.fields)
+    defaults = constant_defaults(info)
     for at, field in enumerate(fields):
         if field.name not in defaults or (encoded := before.defaults.get(field.encode_name)) is None:
             continue

@@ -141,7 +141,8 @@ def stored_default(encoded: bytes) -> Raw:
 
 
 def _class_line(info: Any) -> str:  # stored format
-    kind, record = class_of(info.cls), record_of(info)
+    kind = class_of(info.cls)
+    record = record_of(info)
     options = {
         "tag": getattr(info, "tag", None),
         "tag_field": getattr(info, "tag_field", None),
@@ -237,7 +238,8 @@ class Edit(Reading):
                     self._check_new_defaults_of(name, info)
 
     def _check_new_defaults_of(self, attribute: str, info: Any) -> None:
-        owner, defaults = class_of(info.cls).__name__, constant_defaults(info)
+        owner = class_of(info.cls).__name__
+        defaults = constant_defaults(info)
         known = {name for record in self._former(owner) for name in record.fields}
         for field in (each for each in info.fields if each.name in defaults and each.encode_name not in known):
             try:
@@ -331,7 +333,8 @@ class Edit(Reading):
                 raise loss
 
     def check_fields(self, info: Any, mark: Mark, unknown: Mapping[Any, Raw], missing: Sequence[Any]) -> None:
-        name, unrecorded = class_of(info.cls).__name__, self._unrecorded.get(class_of(info.cls), ())
+        name = class_of(info.cls).__name__
+        unrecorded = self._unrecorded.get(class_of(info.cls), ())
         fields = [each.encode_name for each in info.fields if each.encode_name not in unrecorded]
         if mark.name not in ("", name) and any(each.name == name for each in self._stored.records):
             raise _Loss(f"a {mark.name} would become a {name}")

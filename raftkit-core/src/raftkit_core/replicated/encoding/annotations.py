@@ -92,7 +92,8 @@ def field_annotations(annotation: Any) -> dict[str, Any]:
 def with_model_unions(annotation: Any) -> Any:
     """Replace each union of models in ``annotation`` by a class that stands for it."""
     inner = unwrapped(annotation)[0]
-    origin, arguments = get_origin(inner), get_args(inner)
+    origin = get_origin(inner)
+    arguments = get_args(inner)
     if origin in (Union, UnionType):
         members = [each for member in arguments for each in _members(member)]
         others = tuple(each for each in members if each is not NoneType)

@@ -48,7 +48,8 @@ class Copiers:
     def of(self, info: Any) -> Copy:
         if self._committed and _SHARED.issuperset(map(type, types_in(info))):
             return _same
-        is_new, members = id(info) not in self._by_class, members_of(info)
+        is_new = id(info) not in self._by_class
+        members = members_of(info)
         _, by_class = self._by_class.setdefault(id(info), (info, {}))
         for each in members if is_new and _are_distinct(members) else ():
             by_class |= self._of_member(each)
@@ -73,10 +74,12 @@ class Copiers:
             allowed = {(type(each), each) for each in info.values}
             return dict.fromkeys(PLAIN, _only_if(lambda value: (type(value), value) in allowed))
         if kind is inspect.AnyType:
-            lists, dicts = inspect.ListType(info), inspect.DictType(inspect.StrType(), info)
+            lists = inspect.ListType(info)
+            dicts = inspect.DictType(inspect.StrType(), info)
             return dict.fromkeys(PLAIN, _same) | self._of_member(lists) | self._checking._of_member(dicts)
         if kind is inspect.DictType and type(info.key_type) in SCALARS:
-            key, item = self.of(info.key_type), self.of(info.value_type)
+            key = self.of(info.key_type)
+            item = self.of(info.value_type)
             if item is _same:
                 return {dict: dict.copy}
             unmarked = _only_if(lambda value: MARK not in value)
@@ -88,7 +91,8 @@ class Copiers:
         return {}
 
     def _of_collection(self, make: Any, item_type: Any) -> Copy:
-        item, plain = self.of(item_type), plain_types(item_type)
+        item = self.of(item_type)
+        plain = plain_types(item_type)
         if item is _same and make is list:
             return list.copy
         return lambda value: make(iter(value) if plain.issuperset(map(type, value)) else map(item, value))

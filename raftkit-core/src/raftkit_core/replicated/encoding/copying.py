@@ -71,7 +71,8 @@ class Shape:
         self._decode: Callable[..., Any] = self._reader.read if self._reader else decoder(python_type(info)).decode
         needs_reader = rules is Rules.ON_LEADER and (self._reader or readers.has_kept_fields(info))
         self._bare_reader = readers.Reader(info, rules=rules) if needs_reader else None
-        records, members = records_in(info), members_of(info)
+        records = records_in(info)
+        members = members_of(info)
         self.has_added_types = contains(info, ADDED_TYPES)
         """Whether the type needs ``datatypes``. Releases up to 0.1.13 refuse such a type."""
         self.plain_types = plain_types(info)
@@ -299,7 +300,8 @@ class Entries:
     def __init__(self, info: Any, key: Any, value: Shape, owner: Shape | None) -> None:
         self._keys = Shape(inspect.FrozenSetType(key), rules=min(value.rules, Rules.EXACT))
         """Keys are decoded as items of a frozenset, so that an untyped array becomes a hashable tuple."""
-        self.key_type, self.value = key, value
+        self.key_type = key
+        self.value = value
         self.default_factory = None if owner is None else owner.default_factory
         self.exact_keys = plain_types(key) & ({str, bytes, int} if len(members_of(key)) == 1 else {str, bytes})
         """Key types that need no conversion. Such a key survives encoding unchanged, and cannot equal a stored key of

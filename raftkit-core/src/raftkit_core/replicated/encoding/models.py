@@ -15,7 +15,8 @@ import msgspec
 
 OLDEST_PYDANTIC = (2, 11)
 """The first release that can validate by field names in place of aliases."""
-EXTRAS, PRIVATE = "__pydantic_extra__", "__pydantic_private__"
+EXTRAS = "__pydantic_extra__"
+PRIVATE = "__pydantic_private__"
 """The attributes in which a model keeps its undeclared fields and its private attributes."""
 
 extras_of = attrgetter(EXTRAS)

@@ -126,7 +126,8 @@ class Reader:
     ``is_thorough``, so that a :class:`Reading` sees every part."""
 
     def __init__(self, info: Any, *, is_thorough: bool = False, rules: Rules = Rules.EXACT) -> None:
-        self._is_thorough, self._rules = is_thorough, rules
+        self._is_thorough = is_thorough
+        self._rules = rules
         self._reads_committed = rules is Rules.ON_LEADER and not is_thorough
         self._records: dict[int, _Read] = {}
         self._read = self.reader_of(info)
@@ -378,7 +379,8 @@ class _Record:
         """Return the fields of ``once`` that do not follow from a command's change of ``original`` into ``record``.
         The code gives such a field the same value without that change, or another value each time."""
         unchanged = self.build(original, classes, _SPARE)
-        written, failure = self._differences(record, unchanged), None
+        written = self._differences(record, unchanged)
+        failure = None
         try:
             unchanged = self.run_code(unchanged, reading)
         except Exception as error:
@@ -551,11 +553,13 @@ class _Model(_Record):
 
     def build(self, encoded: Raw, classes: Classes, reading: Reading) -> Any:
         values, parts, mark, positions = self._split(encoded, reading)
-        given, missing = (values or parts).keys() - mark.unset, []
+        given = (values or parts).keys() - mark.unset
+        missing = []
         misread: dict[str, tuple[Raw, Exception | None]] = {}
         reading.correct_fields(self.info, mark, parts)
         for at in positions:
-            field, read = self.info.fields[at], self.readers[at]
+            field = self.info.fields[at]
+            read = self.readers[at]
             name = field.name
             if (part := parts.pop(name, None)) is None:
                 missing.append(field)

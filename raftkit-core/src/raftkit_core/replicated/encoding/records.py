@@ -102,7 +102,9 @@ class RecordType:
 
     def copier(self, inner: Mapping[str, Copy]) -> Copy:
         """Return a function that copies a record. It copies the fields in ``inner``, and shares the others."""
-        kind, new, copies = self.kind, object.__new__, tuple(inner.items())
+        kind = self.kind
+        new = object.__new__
+        copies = tuple(inner.items())
         put: Any = setattr if kind.__setattr__ is object.__setattr__ else object.__setattr__
         fields = [(name, inner.get(name)) for name in self.child_names]
 
@@ -113,7 +115,8 @@ class RecordType:
             return made
 
         def copy_dict(record: Any) -> Any:
-            made, values = new(kind), record.__dict__.copy()
+            made = new(kind)
+            values = record.__dict__.copy()
             for name, copy in copies:
                 values[name] = copy(values[name])
             put(made, "__dict__", values)
@@ -149,7 +152,9 @@ class _Struct(RecordType):
     def __init__(self, kind: Any) -> None:
         super().__init__(kind, dict(zip(kind.__struct_encode_fields__, kind.__struct_fields__, strict=True)))
         config = kind.__struct_config__
-        self.tag_field, self.tag, self.is_frozen = config.tag_field, config.tag, config.frozen
+        self.tag_field = config.tag_field
+        self.tag = config.tag
+        self.is_frozen = config.frozen
         self.is_compared_by_identity |= not config.eq
 
     def make(self, values: Mapping[str, Any]) -> Any:
@@ -168,7 +173,9 @@ class _Struct(RecordType):
         return type(self.kind)(self.kind.__name__, (self.kind,), members, tag=self.tag, omit_defaults=False)
 
     def copier(self, inner: Mapping[str, Copy]) -> Copy:
-        replace, put, copies = msgspec.structs.replace, msgspec.structs.force_setattr, tuple(inner.items())
+        replace = msgspec.structs.replace
+        put = msgspec.structs.force_setattr
+        copies = tuple(inner.items())
 
         def copy_struct(record: Any) -> Any:
             made = replace(record)
@@ -210,7 +217,8 @@ class _Model(RecordType):
     def __init__(self, kind: Any) -> None:
         super().__init__(kind, {name: name for name in kind.model_fields})
         self.child_names.append(models.EXTRAS)
-        self.has_code, self.has_post_init = True, models.has_validators(kind)
+        self.has_code = True
+        self.has_post_init = models.has_validators(kind)
         self.extra = kind.model_config.get("extra")
         self.has_private_attributes = bool(kind.__private_attributes__)
         has_more = self.has_private_attributes or self.extra == "allow"
@@ -222,7 +230,8 @@ class _Model(RecordType):
         return not is_declared or record.__pydantic_private__ is not None or super().has_undeclared(record)
 
     def copier(self, inner: Mapping[str, Copy]) -> Copy:
-        kind, copies = self.kind, tuple(inner.items())
+        kind = self.kind
+        copies = tuple(inner.items())
 
         def copy_model(model: Any) -> Any:
             values = model.__dict__.copy()

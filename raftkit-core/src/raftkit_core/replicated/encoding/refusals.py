@@ -112,9 +112,11 @@ def is_unexpected(error: BaseException) -> bool:
 def application_frames(stack: list[tuple[FrameType, int]]) -> list[tuple[FrameType, int]]:
     """Leave the frames of raftkit, Python and libraries out of ``stack``, which begins with the outermost. An installed
     package is a library unless it has the first frame that remains, which is that of the method."""
-    found, own_package = [], None
+    found = []
+    own_package = None
     for frame, line in stack:
-        package, file = _module_of(frame).partition(".")[0], frame.f_code.co_filename
+        package = _module_of(frame).partition(".")[0]
+        file = frame.f_code.co_filename
         if package == "raftkit_core" or (package in sys.stdlib_module_names and file.startswith(_STANDARD_LIBRARY)):
             continue
         own_package = own_package or package

@@ -98,14 +98,17 @@ class Losses(Reading):
     def remember_keys(self) -> bool:
         """Remember the keys that the command may have got, and return whether there are any. That costs their number,
         so it is worthwhile only after a record has been refused."""
-        containers, self.keyed = self.keyed.values(), {}
+        containers = self.keyed.values()
+        self.keyed = {}
         self.remember([each.committed()[0] for each in containers])
         return bool(containers)
 
     def begin_value(self, value: Any, before: Any) -> None:
         """Prepare to read the stored form of ``value``, which replaces ``before``."""
         if self.keeps_fields:
-            self._value, self._before, self._originals_in_value = value, before, None
+            self._value = value
+            self._before = before
+            self._originals_in_value = None
             moved: Iterable[Any] = (each for each in _all_in(value) if isinstance(each, Tracked))
             self.remember_later(lambda: [each.committed() for each in moved])
 
@@ -226,7 +229,8 @@ _ORDER_OF_SET = (
 
 def _all_in(value: Any) -> Iterator[Any]:
     """Yield all objects in ``value``, including keys and the content of containers that track their changes."""
-    stack, seen = [value], dict[int, Any]()
+    stack = [value]
+    seen = dict[int, Any]()
     while stack:
         for each in objects_in(stack.pop(), seen, with_keys=True):
             yield each

@@ -36,8 +36,10 @@ class Mark(msgspec.Struct, array_like=True, gc=False):
 
 def marked_data(model: Any) -> dict[str, Any]:
     """Return all fields of ``model`` by name, and its mark."""
-    data, given = models.data_of(model, with_unset=True), models.given_fields(model)
-    unset, classes = [], {}
+    data = models.data_of(model, with_unset=True)
+    given = models.given_fields(model)
+    unset = []
+    classes = {}
     for name, each in data.items():
         if name not in given:
             unset.append(name)

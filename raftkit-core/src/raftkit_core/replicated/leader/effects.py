@@ -55,7 +55,8 @@ the attributes), the further keys of the path, and the steps. Their data is spli
 
 HASHES_IN_A_STEP = 16
 LONG_LIST_ITEMS = 10_000
-_get, _set = dict.get, dict.__setitem__
+_get = dict.get
+_set = dict.__setitem__
 
 
 class Effect(msgspec.Struct, array_like=True, omit_defaults=True, tag=0):  # stored format
@@ -179,8 +180,10 @@ def make_assignment(state: State, assignment: Assignment) -> int:
     """Apply ``assignment``, and return by how much it has changed the state's hash."""
     container: Any = _get(state.root, assignment.attribute)
     key, value = assignment.key, assignment.value
-    old, seed = _get(container, key, ABSENT), container.seed
-    added, removed = crc32(encode((key, value)), seed), 0 if old is ABSENT else crc32(encode((key, old)), seed)
+    old = _get(container, key, ABSENT)
+    seed = container.seed
+    added = crc32(encode((key, value)), seed)
+    removed = 0 if old is ABSENT else crc32(encode((key, old)), seed)
     change = added * added - removed * removed
     if state.views:
         state.keep_for_views(container)
@@ -252,7 +255,8 @@ def _append_hash(container: StateDeque, steps: list[Step], newer: NewerFields) -
     """The sum of :func:`_deque_hashes` for the most common change."""
     (_, items), (_, (first, _)) = steps
     pair = partial(neighbours_hash, container.seed)
-    last, new = item_mark(deque.__getitem__(container, -1), newer), item_mark(items[len(container)], newer)
+    last = item_mark(deque.__getitem__(container, -1), newer)
+    new = item_mark(items[len(container)], newer)
     change = pair(last, new) + pair(new, 0) - pair(last, 0)
     if first:
         dropped, kept = map(item_mark, deque.__iter__(container), (newer, newer))

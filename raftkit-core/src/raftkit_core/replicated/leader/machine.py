@@ -82,8 +82,10 @@ class LeaderMachine(ReplicatedMachine, EffectMachine):
         return super().check_edit(layout, level)
 
     def _keep_values(self, earlier: KeptLayout) -> None:
-        declared, firsts = self.stored_types, layout_of(self.schema).firsts
-        self.schema, self.keeps_values = with_earlier_values(self.schema, earlier), True
+        declared = self.stored_types
+        firsts = layout_of(self.schema).firsts
+        self.schema = with_earlier_values(self.schema, earlier)
+        self.keeps_values = True
         self.reset()
         scalars = [name for name, each in self.schema.attributes.items() if is_scalar(each.initial)]
         changed = [name for name in scalars if earlier.firsts.get(name) != firsts[name]]
@@ -115,7 +117,9 @@ class LeaderMachine(ReplicatedMachine, EffectMachine):
 
     def retry_timers(self, method: str | None) -> int:
         """Make failed timers due, as many as fit into one effect, and return their number."""
-        state, count, room = self._transaction("retry_timers"), 0, MAX_EFFECT_BYTES // 2
+        state = self._transaction("retry_timers")
+        count = 0
+        room = MAX_EFFECT_BYTES // 2
         for timer in map(self.timers.failed_timer, self.timers.failed_numbers()):
             if timer is not None and timer.failure and method in (None, timer.method):
                 room -= 2 * len(timer.key) + len(timer.body)
@@ -190,7 +194,8 @@ class LeaderMachine(ReplicatedMachine, EffectMachine):
     def _applying(self, batch: ApplyBatch, results: list[Any]) -> Generator[None]:
         state: Any = self._state
         outcomes = self.outcomes = []
-        indexes, effects = [], []
+        indexes = []
+        effects = []
         for log_index, time_ms, command in commands_of(batch):
             indexes.append(log_index)
             effects.append(command)
@@ -208,7 +213,8 @@ class LeaderMachine(ReplicatedMachine, EffectMachine):
                 refusal = None if effect.refusal is None else refusal or from_info(effect.refusal)
             if own is not None:
                 unapplied.applied += 1
-            self.log_index, self.time_ms = log_index, time_ms
+            self.log_index = log_index
+            self.time_ms = time_ms
             results.append(effect.result if refusal is None else refusal)
             outcomes.append(change & MASK if refusal is None else REFUSED)
         if effects:

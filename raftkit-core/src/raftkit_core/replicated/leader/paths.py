@@ -132,7 +132,8 @@ def _read(state: State, container: StateDict, key: Any) -> tuple[Any, str]:
     """Return a committed value as JSON-like data, and a checksum that is the same on all nodes."""
     if (value := dict.get(container, key, UNSET)) is UNSET:
         return UNSET, ""
-    found, size_bytes = dict[int, Any](), 0
+    found = dict[int, Any]()
+    size_bytes = 0
     if isinstance(value, list):  # a view would encode all of it in one step
         parts = parts_of(value, lambda items: state.encode({0: items}))
     else:

@@ -28,7 +28,8 @@ class RecentEffects:
         object for each effect would slow down the writes."""
 
     def add(self, indexes: list[int], effects: list[bytes]) -> None:
-        table, joined = encode((indexes, [*map(len, effects)])), b"".join(effects)
+        table = encode((indexes, [*map(len, effects)]))
+        joined = b"".join(effects)
         self._batches.append((indexes[-1], table, joined))
         self._size_bytes += OVERHEAD_BYTES + len(table) + len(joined)
         while self._size_bytes > self.limit_bytes:
@@ -37,7 +38,8 @@ class RecentEffects:
 
     def after(self, seen: int) -> Iterator[tuple[int, bytes]]:
         for position in range(bisect_right(self._batches, seen, key=itemgetter(0)), len(self._batches)):
-            (_, table, joined), start = self._batches[position], 0
+            _, table, joined = self._batches[position]
+            start = 0
             for index, length in zip(*decode(table), strict=True):
                 if index > seen:
                     yield index, joined[start : start + length]

@@ -74,7 +74,9 @@ class PreparedQuery:
     """Whether its last run in the event loop was interrupted."""
 
     def __init__(self, machine: ReplicatedMachine, query: Any) -> None:
-        self._codec, self._query, self._is_used = machine.codec, query, False
+        self._codec = machine.codec
+        self._query = query
+        self._is_used = False
         self._call: MethodCall = machine.codec.decode_query(query)
         self.method = machine.schema.methods_by_type[type(self._call)]
 
@@ -192,7 +194,8 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine, EditableMachine):
             try:
                 result, change = yield from self._applying_command(command)
             except CommandRejected as refusal:
-                result, change = refusal.with_traceback(None), REFUSED
+                result = refusal.with_traceback(None)
+                change = REFUSED
             results.append(result)
             outcomes.append(change & MASK)
 
@@ -205,7 +208,8 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine, EditableMachine):
         """:meth:`_apply`, which yields between the short steps before and after the method of a large call."""
         if type(command) is Fire:
             return None, self.fire(command).change
-        method, state = self._methods[type(command)], self._state
+        method = self._methods[type(command)]
+        state = self._state
         began = self.monitor.now()
         if isinstance(state, LegacyState):
             try:
@@ -218,7 +222,8 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine, EditableMachine):
             yield
         # Encoded now for a possible second run, because the method may change its arguments.
         body = None if method.is_immutable else with_stack_headroom(state.encode, command)
-        losses, has_run = None, False
+        losses = None
+        has_run = False
         if is_slow:
             yield
             with suppress(RecursionError):  # ``_run`` then meets it again
@@ -461,7 +466,8 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine, EditableMachine):
         timer = self.timers.take(fire, self.time_ms)
         if timer is None:
             return Fired(None, None, 0)
-        removed, self._last_fired = -timer.hashed(), timer.method
+        removed = -timer.hashed()
+        self._last_fired = timer.method
         if fire.is_skipped:
             log.warning("%s: the timer for %s() is dropped, because its entry was skipped", self.name, timer.method)
             return Fired(timer, None, removed + REFUSED)
@@ -499,7 +505,8 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine, EditableMachine):
             else:
                 state.load_first(name)
         if isinstance(state, State) and state.rules >= Rules.EXACT:
-            state.unassigned, state.hash = state.at_first_values(), sum(state.hashes())
+            state.unassigned = state.at_first_values()
+            state.hash = sum(state.hashes())
         self._state = state
 
     async def enter_level(self) -> int:
@@ -526,12 +533,15 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine, EditableMachine):
         """See :meth:`RaftStateMachine.restore`. Raises: StorageCorrupt, LevelMismatch; the state is then unchanged."""
         edit, self._edit = self._edit, None
         await self._load(chunks, edit)
-        self.log_index, self.time_ms = max(index_of(meta.last_log_id), 0), meta.time_ms
+        self.log_index = max(index_of(meta.last_log_id), 0)
+        self.time_ms = meta.time_ms
 
     async def _load(self, chunks: AsyncIterator[bytes], edit: Edit | None = None) -> None:
-        state, timers = self._empty_state(), Timers(self._freeing)
+        state = self._empty_state()
+        timers = Timers(self._freeing)
         self.has_other_hash = not await load_snapshot(self.schema, state, timers, chunks, edit, self.snapshot_types)
-        self._state, self.timers = state, timers
+        self._state = state
+        self.timers = timers
 
     # --- edits of the class -----------------------------------------------------------------------------------------
 

@@ -42,7 +42,8 @@ class MethodMonitor:
         self._stuck: list[tuple[str, MethodThread[Any]]] = []
 
     def ran(self, name: str, began: float) -> None:
-        stats, seconds = self._stats[name], self.now() - began
+        stats = self._stats[name]
+        seconds = self.now() - began
         stats.calls += 1
         stats.seconds += seconds
         stats.buckets[bisect_left(METHOD_BOUNDS, seconds)] += 1
@@ -57,7 +58,8 @@ class MethodMonitor:
 
     def raised(self, method: Method, error: BaseException) -> None:
         """Count and log a method's exception. Only an unexpected one is logged above the debug level."""
-        level, text = logging.DEBUG, f"{self._machine}: {method.name}() failed and changed nothing"
+        level = logging.DEBUG
+        text = f"{self._machine}: {method.name}() failed and changed nothing"
         if is_unexpected(error):
             failure = type(error).__name__ + _location(list(walk_tb(error.__traceback__)))
             self.failed(method.name, failure)
@@ -65,7 +67,8 @@ class MethodMonitor:
             if self.now() - logged_at < QUIET_SECONDS:
                 self._logged[key] = logged_at, skipped + 1
             else:
-                self._logged[key], level = (self.now(), 0), logging.WARNING
+                self._logged[key] = (self.now(), 0)
+                level = logging.WARNING
                 text += f" ({skipped} more since the last warning)" if skipped else ""
         else:
             self._stats[method.name].refusals += 1

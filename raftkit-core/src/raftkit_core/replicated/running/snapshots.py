@@ -99,7 +99,8 @@ async def load_snapshot(
             )
     if not isinstance(state, State) or state.rules < Rules.EXACT:
         return True
-    header, state.is_converted = loader.header, loader.edit is not None
+    header = loader.header
+    state.is_converted = loader.edit is not None
     state.misfits = {name for name, misfit in loader.loaded.items() if misfit}
     state.unassigned = state.at_first_values() - (set() if header is None else loader.loaded.keys())
     hashes = state.hashes()

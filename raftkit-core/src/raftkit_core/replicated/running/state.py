@@ -211,7 +211,8 @@ class State:
         if not self.is_command or function.__name__ in self._schema.queries:
             return Done(function(self.instance, *args, **kwargs))
         backup = Backup(with_keys=self.rules is Rules.ON_LEADER)
-        depth, steps = len(self.savepoints), len(self.undo_steps)
+        depth = len(self.savepoints)
+        steps = len(self.undo_steps)
         backup.add((args, kwargs))  # arguments and cached values may be mutable parts of the state
         backup.add(tuple(self._caches.values()))
         self.savepoints.append(backup)
@@ -323,7 +324,8 @@ class State:
     # --- transactions -----------------------------------------------------------------------------------------------
 
     def begin(self, is_command: bool) -> None:
-        self._reader, self._loans = self._thread(), None
+        self._reader = self._thread()
+        self._loans = None
         self._writer = self._reader if is_command else None
         if len(self._caches) > 1 or self._schema.cache_clearers:
             self._drop_caches()
@@ -366,7 +368,8 @@ class State:
             return None
         if len(container.before) != 1 or container.added or _get(self.root, container.path[0]) is not container:
             return None
-        ((key, old),), entries = container.before.items(), container.entries
+        ((key, old),) = container.before.items()
+        entries = container.entries
         new = _get(container, key, ABSENT)
         is_plain = type(key) in entries.exact_keys and type(new) in entries.value.plain_types and type(old) in PLAIN
         if not is_plain or entries.has_length_limit:
@@ -580,7 +583,8 @@ class State:
         encoding, because msgspec reads dicts directly and bypasses the methods that restore the order lazily."""
         if not (self._has_unsorted or self._schema.has_ordered_dicts):
             return value
-        stack, seen = [value], dict[int, Any]()
+        stack = [value]
+        seen = dict[int, Any]()
         while stack:
             for each in objects_in(stack.pop(), seen):
                 if isinstance(each, StateDict):

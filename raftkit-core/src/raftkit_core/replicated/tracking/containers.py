@@ -362,9 +362,12 @@ class LendingDict(StateDict):
 
     def lent_batches(self) -> Iterator[Iterable[Any]]:
         """Yield ``self[key]`` for each key. A query cannot change this dict, so its values are copied ahead."""
-        keys, values, size = paced(self, dict.__iter__(self.in_order())), iter(dict.values(self)), 1
+        keys = paced(self, dict.__iter__(self.in_order()))
+        values = iter(dict.values(self))
+        size = 1
         while (copy := self.transaction.copier(self.entries.value)) and (batch := list(islice(keys, size))):
-            stored, lent = list(islice(values, size)), None
+            stored = list(islice(values, size))
+            lent = None
             if self.before and self.before.keys().isdisjoint(batch):  # the first key enlists this dict
                 with suppress(*INEXACT):
                     lent = copy(stored)

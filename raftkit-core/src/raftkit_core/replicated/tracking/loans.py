@@ -63,7 +63,8 @@ class Loans:
 
     def _return_set(self, parent: StateDict, key: Any) -> None:
         """Put the set ``parent[key]`` back in the place of its copy, and give it the items in which the two differ."""
-        own, lent = parent.before.get(key), dict.get(parent, key)
+        own = parent.before.get(key)
+        lent = dict.get(parent, key)
         if isinstance(own, StateSet) and isinstance(lent, set) and lent is not own:
             if len(set(iter(lent))) < len(lent):
                 raise TypeError(f"two items of the set {own.path[0]} have become equal, so one would be lost")

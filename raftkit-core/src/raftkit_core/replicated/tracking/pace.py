@@ -42,8 +42,12 @@ class LoopPace(Pace):
     """Ends a run after ``seconds``. They count in two halves, so that one pause of the process ends no quick query."""
 
     def __init__(self, now: Callable[[], float], seconds: float) -> None:
-        self._now, self._half, self._thread, self.began = now, seconds / 2, get_ident(), now()
-        self._until, self._is_second_half = self.began + self._half, False
+        self._now = now
+        self._half = seconds / 2
+        self._thread = get_ident()
+        self.began = now()
+        self._until = self.began + self._half
+        self._is_second_half = False
 
     def check(self) -> None:
         if self._now() > self._until and self._thread == get_ident():  # a command's thread shares containers
@@ -64,7 +68,8 @@ class _PacedView:
     """Stands in for a view of a dict in a query, whatever its size."""
 
     def __init__(self, source: Any, native: Any) -> None:
-        self._mapping, self._native = source, native
+        self._mapping = source
+        self._native = native
 
     @property
     def mapping(self) -> MappingProxyType[Any, Any]:

@@ -345,7 +345,9 @@ class FrozenTimers(Timers):
 
     def __init__(self, live: Timers) -> None:
         super().__init__(())
-        self._timers, self._last_id, self.failed = live._timers, live._last_id, live.failed.copy()
+        self._timers = live._timers
+        self._last_id = live._last_id
+        self.failed = live.failed.copy()
         self._moment = _View(live._timers, [])
         live._views.append(ref(self._moment, live._views.remove))
 

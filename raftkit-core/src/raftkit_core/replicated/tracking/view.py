@@ -153,5 +153,6 @@ class SharedView(View):
         if isinstance(container, StateDict):
             for _ in self._sort(container):
                 pass
-        content, self._kept[id(container)] = self.content(container), (container, ([], None))
+        content = self.content(container)
+        self._kept[id(container)] = (container, ([], None))
         return content

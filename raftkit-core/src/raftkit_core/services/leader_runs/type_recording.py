@@ -58,7 +58,9 @@ class TypeRecording:
 
     async def _run(self) -> None:
         core, engine = self._core, self._engine
-        leadership, since, has_rebuilt = None, 0.0, False
+        leadership = None
+        since = 0.0
+        has_rebuilt = False
         while core.fatal is None:
             is_recorded = self._system.stored_types == self._effects.stored_types
             if is_recorded and not self._effects.keeps_values:

@@ -72,7 +72,9 @@ class SegmentLogStorage(RaftLogStorage):
         return 0 if self._thread is None else self._thread.store.overhead_bytes(start)
 
     async def info(self) -> StorageInfo:
-        size_bytes, details, dropped = 0, {}, ""
+        size_bytes = 0
+        details = {}
+        dropped = ""
         if self._thread is not None:
             manifest, state = self._thread.store.manifest, self._thread.store.state
             size_bytes = manifest.active_bytes + sum(segment.size_bytes for segment in manifest.sealed)

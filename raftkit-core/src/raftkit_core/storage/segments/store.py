@@ -157,7 +157,8 @@ class SegmentStore:
         with self._reading(self._files.path(manifest.active), "open") as path:
             _check_size(path, manifest.active_bytes)
             content = path.read_bytes()
-            file, last = BytesIO(content), 0
+            file = BytesIO(content)
+            last = 0
             while True:
                 try:
                     record, end = self._framing.read(file, self._end)
@@ -174,7 +175,9 @@ class SegmentStore:
 
     def _reset_active(self) -> None:
         self._framing = Framing(self.manifest.salt, self.manifest.active)
-        self._end, self._marks, self._payload_bytes = 0, [], 0
+        self._end = 0
+        self._marks = []
+        self._payload_bytes = 0
 
     def _continue_active(self, tail: bytes, offset: int) -> None:
         """Open the active segment for writing. The arguments are the result of :meth:`_load_active`."""
@@ -244,7 +247,8 @@ class SegmentStore:
     def _save(self, manifest: Manifest) -> None:
         write_manifest(self._manifest_path, manifest)
         give_to_folder_owner(self._manifest_path)
-        self.manifest, self._is_manifest_saved = manifest, True
+        self.manifest = manifest
+        self._is_manifest_saved = True
 
     def _update_marker(self) -> None:
         """A retired store, such as one whose log has moved to another storage, may be deleted."""
@@ -328,7 +332,8 @@ class SegmentStore:
             os.close(descriptor)
             raise
         self._close_active()
-        self._descriptor, self._is_manifest_saved = descriptor, False
+        self._descriptor = descriptor
+        self._is_manifest_saved = False
         self.manifest = replace(
             self.manifest, sealed=sealed, active=number, active_bytes=size, synced_bytes=len(framed)
         )
@@ -373,7 +378,8 @@ class SegmentStore:
     def scrub(self) -> None:
         """Copy the entries to a new segment, and delete all others. The first copied record truncates the log, so all
         must appear at once: a complete file replaces the new segment."""
-        state, bodies = self.state, []
+        state = self.state
+        bodies = []
         last = state.last_purged
         while entries := self.read(next_index(last), next_index(state.last_log_id), MARK_BYTES):
             last = entries[-1].log_id
@@ -422,7 +428,8 @@ class SegmentStore:
 
     def overhead_bytes(self, start: int) -> int:
         """See ``RaftLogStorage.overhead_bytes``. Any thread may call it."""
-        total, stop = 0, next_index(self.state.last_log_id)
+        total = 0
+        stop = next_index(self.state.last_log_id)
         for segment in reversed(self._segments()):
             if (first := max(segment.first_index, start)) < stop:
                 total += (segment.size_bytes - segment.payload_bytes) * (stop - first) // (stop - segment.first_index)

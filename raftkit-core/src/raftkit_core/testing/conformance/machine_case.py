@@ -109,7 +109,8 @@ async def apply(machine: RaftStateMachine, batch: MadeBatch) -> Sequence[Any]:
 
 async def _with_effects(machine: EffectMachine, batch: MadeBatch) -> MadeBatch:
     """Run the commands of ``batch`` as a leader does, and return a batch of their effects."""
-    copy, entries = await machine.working_copy(), []
+    copy = await machine.working_copy()
+    entries = []
     for entry in batch.entries:
         effect = copy.run(entry.command, entry.log_id.index, entry.time_ms)
         copy.keep()

@@ -100,7 +100,8 @@ class MachineCrashCases(StateMachineCase):
     async def test_m12_what_a_start_finds_after_a_kill_survives_a_power_loss(self) -> None:
         opener = self._durable_opener()
         self._watched_files()
-        applied, restored = await self._script(2), await self._script(2, "restore")
+        applied = await self._script(2)
+        restored = await self._script(2, "restore")
 
         async def fill(machine: RaftStateMachine) -> None:
             await applied.steps[0].perform(machine)
