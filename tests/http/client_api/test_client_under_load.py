@@ -17,7 +17,7 @@ from raftkit_http import Client
 from raftkit_http.client import pipeline
 from raftkit_http.client import retry as attempt
 from raftkit_http.client.endpoints import Endpoints
-from raftkit_http.client.exchange import NotSent, QueueTimeout, Turns, request_id
+from raftkit_http.client.exchange import FifoSemaphore, NotSent, QueueTimeout, request_id
 from raftkit_http.client.queue import Deadlines, Pending, WaitingRequests
 
 
@@ -86,26 +86,26 @@ async def _opened(client: Client, node: Any) -> Any:
 
 
 async def test_slots_are_granted_in_order_and_cancelled_waiters_pass_them_on() -> None:
-    turns, order = Turns(1), []
-    await turns.acquire(9)
+    slots, order = FifoSemaphore(1), []
+    await slots.acquire(9)
 
     async def call(name: str) -> None:
-        await turns.acquire(9)
+        await slots.acquire(9)
         order.append(name)
-        turns.release()
+        slots.release()
 
     calls = {name: asyncio.ensure_future(call(name)) for name in ("a", "b", "c", "d")}
     await asyncio.sleep(0)
     calls["b"].cancel()
-    turns.release()
+    slots.release()
     calls["a"].cancel()  # "a" has been granted the slot, but is cancelled before it runs
     await asyncio.wait(calls.values())
     assert order == ["c", "d"]
-    await turns.acquire(0.0)
+    await slots.acquire(0.0)
     with pytest.raises(QueueTimeout):
-        await turns.acquire(0.01)
-    turns.release()
-    await turns.acquire(0.0)
+        await slots.acquire(0.01)
+    slots.release()
+    await slots.acquire(0.0)
 
 
 def _now() -> float:

@@ -90,9 +90,9 @@ async def test_heartbeats_pass_while_a_snapshot_streams() -> None:
 
 
 def test_snapshots_share_one_rate_limit() -> None:
-    pace = snapshots.Pace(10)
+    pace = snapshots.RateLimiter(10)
     assert [pace.delay(20, 100.0), pace.delay(20, 100.0), pace.delay(10, 103.0), pace.delay(10, 200.0)] == [0, 2, 1, 0]
-    assert snapshots.Pace(None).delay(2**40, 0.0) == 0
+    assert snapshots.RateLimiter(None).delay(2**40, 0.0) == 0
 
 
 async def test_a_paced_snapshot_arrives_whole_and_within_the_rate_limit() -> None:

@@ -8,7 +8,7 @@ from functools import partial, wraps
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from raftkit_core.errors import ConfigError
-from raftkit_core.replicated.calls import Call, Reach
+from raftkit_core.replicated.calls import Call, CallSender
 from raftkit_core.replicated.encoding.annotations import class_of
 from raftkit_core.replicated.schema import Schema
 
@@ -30,11 +30,11 @@ def procedure(method: Callable[Concatenate[S, P], Coroutine[Any, Any, R]]) -> Ca
 
     @wraps(method)
     def begin(instance: S, /, *args: P.args, **kwargs: P.kwargs) -> Call[R]:
-        reach = vars(instance)["_raftkit"]
-        reach = getattr(reach, "root", reach)
-        if not isinstance(reach, Reach):
+        sender = vars(instance)["_raftkit"]
+        sender = getattr(sender, "root", sender)
+        if not isinstance(sender, CallSender):
             raise TypeError(f"{method.__name__}() runs in the caller's process, so no command or query can call it")
-        return _Procedure(reach, method.__name__, partial(method, instance, *args, **kwargs))
+        return _Procedure(sender, method.__name__, partial(method, instance, *args, **kwargs))
 
     vars(begin)[_MARK] = True
     return begin
@@ -51,8 +51,8 @@ def procedures_of(schema: Schema) -> Iterator[str]:
 
 
 class _Procedure(Call[R]):
-    def __init__(self, reach: Reach, name: str, run: Callable[[], Coroutine[Any, Any, R]]) -> None:
-        super().__init__(reach, _Named(name), None)  # type: ignore[arg-type]  # only its own calls are sent
+    def __init__(self, sender: CallSender, name: str, run: Callable[[], Coroutine[Any, Any, R]]) -> None:
+        super().__init__(sender, _Named(name), None)  # type: ignore[arg-type]  # only its own calls are sent
         self._body = run
 
     async def _run(self) -> R:

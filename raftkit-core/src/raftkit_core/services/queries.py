@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 from raftkit_core.errors import Overloaded, RaftError, WaitTimeout
 from raftkit_core.replicated.running.frozen import FrozenRun
 from raftkit_core.replicated.running.machine import PreparedQuery, ReplicatedMachine
-from raftkit_core.replicated.tracking.pace import Interrupted, LoopPace
+from raftkit_core.replicated.tracking.interrupter import Interrupted, LoopInterrupter
 from raftkit_core.runtime.stalls import STALL_SECONDS
 from raftkit_core.runtime.views import QueueView
 from raftkit_core.system.outcomes import OUTCOMES_LEVEL
@@ -123,18 +123,18 @@ class Queries:
     def in_loop(self, query: PreparedQuery) -> Any:
         """Return the result of ``query``, or its ``RaftError``. Raises: Interrupted if it cannot run here now."""
         history, has_threads = self._histories[query.method.name], self._has_threads
-        pace = LoopPace(self._now, LOOP_SECONDS)
-        if has_threads and (history.trial_items or history.owed_runs or pace.began < history.rest_until):
+        interrupter = LoopInterrupter(self._now, LOOP_SECONDS)
+        if has_threads and (history.trial_items or history.owed_runs or interrupter.began < history.rest_until):
             raise Interrupted
         try:
-            return self.machine.answer(query.call(), pace if has_threads else None)
+            return self.machine.answer(query.call(), interrupter if has_threads else None)
         except RaftError as error:
             return error
         finally:
-            query.is_long = pace.is_over
-            if pace.is_over:
+            query.is_long = interrupter.is_over
+            if interrupter.is_over:
                 history.rest_until = self._now() + LOOP_SECONDS
-            if (seconds := self._now() - pace.began) > STALL_SECONDS:
+            if (seconds := self._now() - interrupter.began) > STALL_SECONDS:
                 self._core.stalls.ran(self.machine, query.method.name, self._core.stalls.now() - seconds)
                 if history.has_blocked:
                     history.owed_runs = QUICK_RUNS

@@ -16,7 +16,7 @@ import msgspec
 from raftkit_core.config import ReadPolicy
 from raftkit_core.errors import RaftError
 from raftkit_core.replicated.running.machine import PreparedQuery
-from raftkit_core.replicated.tracking.pace import Interrupted
+from raftkit_core.replicated.tracking.interrupter import Interrupted
 from raftkit_core.runtime.views import StateView
 from raftkit_core.services.cluster_time import TICK_SECONDS
 from raftkit_core.services.queries import Queries

@@ -38,11 +38,11 @@ class _Scheduler:
         self._began = 0.0
         """When the current iteration's first step was admitted."""
 
-    async def take(self, share: float, line: str) -> None:
+    async def take(self, share: float, queue: str) -> None:
         loop = asyncio.get_running_loop()
         if not self.take_at_once(share, loop):
             waiter = loop.create_future()
-            self._waiting.setdefault(line, deque()).append((share, waiter))
+            self._waiting.setdefault(queue, deque()).append((share, waiter))
             self._schedule(loop)
             await waiter
 
@@ -69,11 +69,11 @@ class _Scheduler:
         self._left = 1.0
         self._has_woken = False
         while self._waiting and self._left > 0:
-            line = next(iter(self._waiting))
-            steps = self._waiting.pop(line)
+            queue = next(iter(self._waiting))
+            steps = self._waiting.pop(queue)
             share, waiter = steps.popleft()
             if steps:
-                self._waiting[line] = steps
+                self._waiting[queue] = steps
             if not waiter.done():  # a waiter is already done if its caller was cancelled
                 self._left -= share
                 waiter.set_result(None)

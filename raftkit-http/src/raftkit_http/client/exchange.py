@@ -126,7 +126,7 @@ class Answer(msgspec.Struct, Generic[T]):
 _envelopes = msgspec.json.Decoder(Envelope, strict=True)
 
 
-class Turns:
+class FifoSemaphore:
     """A FIFO semaphore: lets ``count`` calls of a client run at a time.
 
     Unlike a semaphore of asyncio, its cost does not grow with the number of waiters.
@@ -194,7 +194,7 @@ class Connections(aiohttp.TCPConnector):
     def __init__(self, credentials: Credentials, **options: Any) -> None:
         super().__init__(limit=0, resolver=DetachedResolver(), **options)
         self.credentials = credentials
-        self.slots = Turns(CALLS_MAX)
+        self.slots = FifoSemaphore(CALLS_MAX)
         self.now = asyncio.get_running_loop().time
         self.retired_before: dict[tuple[str | None, int | None], float] = {}
         """For each host and port: a connection whose last request began before this time is not used again."""

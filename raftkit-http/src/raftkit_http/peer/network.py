@@ -41,7 +41,7 @@ from raftkit_http.peer.accept import LANES, PeerEndpoint
 from raftkit_http.peer.announce import CertifiedResponse, SeedResolver, send_announcement
 from raftkit_http.peer.connect import DialGate, dial_frames
 from raftkit_http.peer.heartbeats import HeartbeatCombiner
-from raftkit_http.peer.snapshots import Pace, send_snapshot
+from raftkit_http.peer.snapshots import RateLimiter, send_snapshot
 from raftkit_http.protocol.certificates import near_expiry
 from raftkit_http.protocol.settings import Address, HttpSettings, IpNetwork, parse_peer_address, why_refused, with_port
 from raftkit_http.protocol.tls import TlsContexts
@@ -131,7 +131,7 @@ class HttpNetwork(LaneNetwork):
             offer,
             progressed,
             tls=self._factory.calling_tls,
-            pace=self._factory.pace,
+            limiter=self._factory.limiter,
         )
 
 
@@ -163,7 +163,7 @@ class HttpNetworkFactory(RaftNetworkFactory):
         self.encoder = AppendEncoder()
         self.heartbeats = HeartbeatCombiner()
         self.gates: WeakValueDictionary[str, DialGate] = WeakValueDictionary()
-        self.pace = Pace(settings.snapshot_rate)
+        self.limiter = RateLimiter(settings.snapshot_rate)
         self._endpoint = PeerEndpoint(certified=peers_tls)
         self._seeds = SeedResolver(lambda: _PeerResolver(settings.peer_networks))
         self.networks: dict[HttpNetwork, None] = {}

@@ -61,7 +61,7 @@ class _Announced:
         self.peer = peer
 
 
-class Pace:
+class RateLimiter:
     """Limits the total rate of the snapshots that a node sends, so that appends are not delayed."""
 
     def __init__(self, bytes_per_second: int | None) -> None:
@@ -228,7 +228,7 @@ async def send_snapshot(
     progressed: Callable[[], None],
     *,
     tls: ssl.SSLContext | None = None,
-    pace: Pace | None = None,
+    limiter: RateLimiter | None = None,
 ) -> InstallSnapshotResponse:
     """Upload the snapshot ``source`` to the peer ``name``, from byte ``offer.offset`` on, and return the peer's
     response.
@@ -243,7 +243,7 @@ async def send_snapshot(
             chunks = source.open(offer.offset, CHUNK_BYTES)
             async with aclosing(chunks):  # type: ignore[type-var]
                 async for chunk in chunks:
-                    if pace is not None and (seconds := pace.delay(len(chunk), loop.time())) > 0:
+                    if limiter is not None and (seconds := limiter.delay(len(chunk), loop.time())) > 0:
                         await asyncio.sleep(seconds)
                     yield chunk
                     progressed()

@@ -18,7 +18,7 @@ from raftkit_core.replicated.running.machine import PreparedQuery, ReplicatedMac
 from raftkit_core.replicated.running.state import State
 from raftkit_core.replicated.tracking.containers import StateDict
 from raftkit_core.replicated.tracking.deques import StateDeque
-from raftkit_core.replicated.tracking.pace import Interrupted, Pace
+from raftkit_core.replicated.tracking.interrupter import Interrupted, Interrupter
 from raftkit_core.replicated.tracking.timers import FrozenTimers
 from raftkit_core.replicated.tracking.view import SharedView
 
@@ -27,7 +27,7 @@ CONTAINER_ITEMS = 50
 """Copying a container costs as much as copying this many items."""
 
 
-class FrozenRun(Pace):
+class FrozenRun(Interrupter):
     """One run of ``query``. Make it in the event loop, which takes constant time, and call :meth:`run` in a thread.
 
     It is interrupted if it would copy more than ``spare_items``, or has read the time although it may not.

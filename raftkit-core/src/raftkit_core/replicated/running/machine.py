@@ -34,7 +34,7 @@ from raftkit_core.replicated.running.snapshots import frames_of_snapshot, load_s
 from raftkit_core.replicated.running.state import State, all_steps
 from raftkit_core.replicated.schema import Method, MethodCall, Schema, plain_call
 from raftkit_core.replicated.tracking.direct_reads import run_guarded
-from raftkit_core.replicated.tracking.pace import Interrupted, Pace
+from raftkit_core.replicated.tracking.interrupter import Interrupted, Interrupter
 from raftkit_core.replicated.tracking.timers import Fire, Timer, Timers
 from raftkit_core.state_machine.interface import ApplyBatch, commands_of
 from raftkit_core.state_machine.levels import EditableMachine, Levels
@@ -339,15 +339,15 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine, EditableMachine):
         """Return a copy for one query. The caller gives it a state and timers of its own."""
         return copy.copy(self)
 
-    def answer(self, query: MethodCall, pace: Pace | None = None) -> Any:
-        """As :meth:`query`, for a decoded one. Raises: Interrupted if ``pace`` ends it."""
+    def answer(self, query: MethodCall, interrupter: Interrupter | None = None) -> Any:
+        """As :meth:`query`, for a decoded one. Raises: Interrupted if ``interrupter`` ends it."""
         if isinstance(state := self._settled_state(), State):
-            state.pace = pace
+            state.interrupter = interrupter
         method = self._methods[type(query)]
         self.has_read_time = False
         began = self.monitor.now()
         result = self._run_query(method, query)
-        if pace is not None and pace.is_over:
+        if interrupter is not None and interrupter.is_over:
             raise Interrupted
         self.monitor.ran(method.name, began)
         if not isinstance(result, BaseException):

@@ -51,9 +51,9 @@ from raftkit_core.replicated.tracking.hashing import (
     partial_hashes,
     seed_below,
 )
+from raftkit_core.replicated.tracking.interrupter import Interrupter
 from raftkit_core.replicated.tracking.loans import Loans, is_lent_whole
 from raftkit_core.replicated.tracking.mappings import STATE_MAPPINGS
-from raftkit_core.replicated.tracking.pace import Pace
 from raftkit_core.replicated.tracking.view import SharedView, View
 from raftkit_core.state_machine.nesting import with_stack_headroom
 
@@ -136,7 +136,7 @@ class State:
         self._thread: Callable[[], int] = get_ident if rules is Rules.ON_LEADER else int
         """Identifies the current thread. Under earlier rules, all threads count as one."""
         # State of the current call:
-        self.pace: Pace | None = None
+        self.interrupter: Interrupter | None = None
         self._reader: int | None = None
         self._writer: int | None = None
         self._checker: int | None = None
@@ -165,8 +165,8 @@ class State:
     # --- for the methods of the class -------------------------------------------------------------------------------
 
     def get(self, name: str) -> Any:
-        if self.pace is not None:
-            self.pace.check()
+        if self.interrupter is not None:
+            self.interrupter.check()
         self._was_read = True
         value = _get(self.root, name)
         return value if type(value) in _SHARED and name not in self._with_record_keys else self.root[name]
@@ -267,8 +267,8 @@ class State:
         is_command = self.is_command
         if shape.is_immutable if is_command else shape.is_frozen:
             return value
-        if self.pace is not None:
-            self.pace.check()
+        if self.interrupter is not None:
+            self.interrupter.check()
         lent = shape.copy(value, is_for_query=not is_command)
         if shape.has_code and is_command:
             if self.rules is Rules.ON_LEADER and not shape.has_post_init:
@@ -333,7 +333,7 @@ class State:
             self.losses = Losses(self.rules)
 
     def roll_back(self) -> None:
-        self.pace = None
+        self.interrupter = None
         self._reader = self._writer = self._checker = self._loans = None
         for container in self._touched:
             container.roll_back()

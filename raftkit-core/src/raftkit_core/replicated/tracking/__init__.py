@@ -4,7 +4,7 @@
 - ``timers`` has the pending timers, with their repetition and backoff, and the counter of ids.
 - ``loans`` checks the copies that stand in for mutable keys, and for sets of mutable items.
 - ``hashing`` computes the hash of the state, which nodes compare.
-- ``pace`` interrupts a long query where it reads the state.
+- ``interrupter`` interrupts a long query where it reads the state.
 - ``view`` keeps the state of one moment, while a snapshot reads it and commands go on.
 - ``direct_reads`` protects dicts from C code that bypasses their methods.
 

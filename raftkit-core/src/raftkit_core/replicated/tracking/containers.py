@@ -16,7 +16,13 @@ from raftkit_core.replicated.encoding.copier import INEXACT
 from raftkit_core.replicated.encoding.copying import Entries, Shape
 from raftkit_core.replicated.encoding.records import Copy
 from raftkit_core.replicated.encoding.values import PLAIN, STEP_ITEMS, Backup, Tracked, keys_in
-from raftkit_core.replicated.tracking.pace import Pace, PacedItems, PacedKeys, PacedValues, paced
+from raftkit_core.replicated.tracking.interrupter import (
+    Interrupter,
+    InterruptibleItems,
+    InterruptibleKeys,
+    InterruptibleValues,
+    interruptible,
+)
 
 ABSENT: Any = object()
 
@@ -43,7 +49,7 @@ class Container(Protocol):
 class Transaction(Protocol):
     """The interface through which containers report changes to the current method call."""
 
-    pace: Pace | None
+    interrupter: Interrupter | None
     """Set during a query that can be interrupted."""
     unsorted: list[StateDict]
     """Dicts whose key order is wrong, because the current rollback re-inserted removed keys at the end."""
@@ -221,24 +227,24 @@ class StateDict(dict[Any, Any], Tracked):
         return self._lent_keys(dict.__reversed__(self.in_order()))
 
     def _lent_keys(self, keys: Iterator[Any]) -> Iterator[Any]:
-        keys = paced(self, keys)
+        keys = interruptible(self, keys)
         return map(partial(self.transaction.lend_key, self), keys) if self.entries.has_mutable_keys else keys
 
     def keys(self) -> Any:
         if self.entries.has_mutable_keys:
             return _Keys(self)
         view = dict.keys(self.in_order())
-        return view if self.transaction.pace is None else PacedKeys(self, view)
+        return view if self.transaction.interrupter is None else InterruptibleKeys(self, view)
 
     def values(self) -> Any:
         view = dict.values(self.in_order())
-        return view if self.transaction.pace is None else PacedValues(self, view)
+        return view if self.transaction.interrupter is None else InterruptibleValues(self, view)
 
     def items(self) -> Any:
         if self.entries.has_mutable_keys:
             return _Items(self)
         view = dict.items(self.in_order())
-        return view if self.transaction.pace is None else PacedItems(self, view)
+        return view if self.transaction.interrupter is None else InterruptibleItems(self, view)
 
     def __repr__(self) -> str:
         return dict.__repr__(self.in_order())
@@ -362,7 +368,7 @@ class LendingDict(StateDict):
 
     def lent_batches(self) -> Iterator[Iterable[Any]]:
         """Yield ``self[key]`` for each key. A query cannot change this dict, so its values are copied ahead."""
-        keys = paced(self, dict.__iter__(self.in_order()))
+        keys = interruptible(self, dict.__iter__(self.in_order()))
         values = iter(dict.values(self))
         size = 1
         while (copy := self.transaction.copier(self.entries.value)) and (batch := list(islice(keys, size))):
@@ -437,7 +443,7 @@ class StateSet(set[Any], Tracked):
         return self
 
     def __iter__(self) -> Iterator[Any]:
-        return paced(self, set.__iter__(self))
+        return interruptible(self, set.__iter__(self))
 
     def _toggle(self, items: Iterable[Any]) -> Self:
         """Remove those of ``items`` that the set has, and add the others."""

@@ -12,7 +12,7 @@ from typing import Any, Self, SupportsIndex
 from raftkit_core.replicated.encoding.copying import Entries
 from raftkit_core.replicated.encoding.values import PLAIN, Tracked
 from raftkit_core.replicated.tracking.containers import ABSENT, Transaction
-from raftkit_core.replicated.tracking.pace import paced
+from raftkit_core.replicated.tracking.interrupter import interruptible
 
 _get, _set = deque.__getitem__, deque.__setitem__
 
@@ -121,11 +121,11 @@ class StateDeque(deque[Any], Tracked):
         return self._lent(as_int(index) % len(self), item)
 
     def __iter__(self) -> Iterator[Any]:
-        items = paced(self, deque.__iter__(self))
+        items = interruptible(self, deque.__iter__(self))
         return items if self.entries.value.is_immutable else map(self._lent, count(), items)
 
     def __reversed__(self) -> Iterator[Any]:
-        items = paced(self, deque.__reversed__(self))
+        items = interruptible(self, deque.__reversed__(self))
         return items if self.entries.value.is_immutable else map(self._lent, count(len(self) - 1, -1), items)
 
     def _compared(self) -> deque[Any]:

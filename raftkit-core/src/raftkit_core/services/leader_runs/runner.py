@@ -197,7 +197,7 @@ class LeaderRuns:
             return None
         decode = self._decode
         quick = self._slow.quick
-        index, time_ms = self._place(now)
+        index, time_ms = self._next_index_and_time(now)
         began = clock()
         while not ((call := held[0]).envelope.session or call.condition or call.has_begun or call.future.done()):
             if len(call.payload) > self._large_bytes:
@@ -246,7 +246,7 @@ class LeaderRuns:
             return self._keep(copy, call, self._refusing(command, call.verdict, copy, now), now)
         method = type(command)
         began = self._now()
-        index, time_ms = self._place(now)
+        index, time_ms = self._next_index_and_time(now)
         is_quick = self._is_quick_timer(copy, command, time_ms) if method is Fire else self._is_quick_call(method, call)
         if is_quick:
             effect = copy.run(command, index, time_ms)
@@ -379,7 +379,7 @@ class LeaderRuns:
             command = self._decode(call.envelope.body)  # the first run may have changed the arguments
         except BadCommand as invalid:  # a validator may read the clock
             return invalid
-        thread = self._slow.in_thread(partial(copy.run, command, *self._place(now)))
+        thread = self._slow.in_thread(partial(copy.run, command, *self._next_index_and_time(now)))
         if thread.done():
             return self._finish(copy, call, command, thread.result(), self._now() - began, now)
         error = self._abandon(call, thread, command, fired, f"took {seconds * 1000:.0f} ms")
@@ -391,7 +391,7 @@ class LeaderRuns:
         """The effect that refuses a call, or that puts off a timer, because that has no caller to tell."""
         if type(command) is not Fire:
             return copy.reject(error)
-        return copy.run(Fire(command.key, failure=error.message), *self._place(now))
+        return copy.run(Fire(command.key, failure=error.message), *self._next_index_and_time(now))
 
     def _too_slow(self, what: str) -> CommandRejected:
         return CommandRejected(
@@ -453,7 +453,7 @@ class LeaderRuns:
     def _next_index(self) -> int:
         return self._engine.state.log.last_index + 1 + len(self._entries)
 
-    def _place(self, now: float) -> tuple[int, int]:
+    def _next_index_and_time(self, now: float) -> tuple[int, int]:
         """The index and the cluster time of the next entry."""
         return self._next_index(), self._engine.cluster_time_ms(now) or 0
 

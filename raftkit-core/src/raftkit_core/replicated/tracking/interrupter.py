@@ -18,7 +18,7 @@ class Interrupted(BaseException):
     """It is no ``Exception``, so that the query's own handlers let it pass."""
 
 
-class Pace:
+class Interrupter:
     """Decides whether one run of a query may go on."""
 
     is_over = False
@@ -38,7 +38,7 @@ class Pace:
                 size *= 4
 
 
-class LoopPace(Pace):
+class LoopInterrupter(Interrupter):
     """Ends a run after ``seconds``. They count in two halves, so that one pause of the process ends no quick query."""
 
     def __init__(self, now: Callable[[], float], seconds: float) -> None:
@@ -56,15 +56,15 @@ class LoopPace(Pace):
             self._until = self._now() + self._half
 
 
-def paced(container: Any, items: Iterator[Any]) -> Iterator[Any]:
+def interruptible(container: Any, items: Iterator[Any]) -> Iterator[Any]:
     """Return the ``items`` of ``container``, with checks between them. No Python code runs for a single item."""
-    if (pace := container.transaction.pace) is None:
+    if (interrupter := container.transaction.interrupter) is None:
         return items
-    pace.check()
-    return items if len(container) <= FIRST_ITEMS else chain.from_iterable(pace.batches(items, len(container)))
+    interrupter.check()
+    return items if len(container) <= FIRST_ITEMS else chain.from_iterable(interrupter.batches(items, len(container)))
 
 
-class _PacedView:
+class _InterruptibleView:
     """Stands in for a view of a dict in a query, whatever its size."""
 
     def __init__(self, source: Any, native: Any) -> None:
@@ -76,10 +76,10 @@ class _PacedView:
         return MappingProxyType(self._mapping)
 
     def __iter__(self) -> Iterator[Any]:
-        return paced(self._mapping, iter(self._native))
+        return interruptible(self._mapping, iter(self._native))
 
     def __reversed__(self) -> Iterator[Any]:
-        return paced(self._mapping, reversed(self._native))
+        return interruptible(self._mapping, reversed(self._native))
 
     def __contains__(self, item: object) -> bool:
         return item in self._native
@@ -89,20 +89,22 @@ class _PacedView:
 
 
 def _on_natives(operation: Callable[[Any, Any], Any]) -> Any:
-    return lambda view, other: operation(view._native, other._native if isinstance(other, _PacedView) else other)
+    return lambda view, other: operation(
+        view._native, other._native if isinstance(other, _InterruptibleView) else other
+    )
 
 
-class _PacedSetView(_PacedView):
+class _InterruptibleSetView(_InterruptibleView):
     """Unlike those of ``collections.abc``, these operations visit only the smaller operand."""
 
     __and__ = __rand__ = _on_natives(operator.and_)
     isdisjoint = _on_natives(lambda view, other: view.isdisjoint(other))
 
 
-class PacedKeys(_PacedSetView, KeysView[Any]): ...
+class InterruptibleKeys(_InterruptibleSetView, KeysView[Any]): ...
 
 
-class PacedItems(_PacedSetView, ItemsView[Any, Any]): ...
+class InterruptibleItems(_InterruptibleSetView, ItemsView[Any, Any]): ...
 
 
-class PacedValues(_PacedView, ValuesView[Any]): ...
+class InterruptibleValues(_InterruptibleView, ValuesView[Any]): ...
