@@ -342,6 +342,6 @@ async def test_a_write_proposed_inside_apply_is_applied_afterwards() -> None:
             calls.append(raft.client_write_ff(Put(key, b"1"), timeout=0.1))
             await asyncio.sleep(0.2)
         assert all(isinstance(call.exception(), OutcomeUnknown) for call in calls)
-        raft._core._writes._alone = 2  # as after sequential writes, so that the next write is handled at once
+        raft._core._writes._single_writes = 2  # as after sequential writes: the next write is handled at once
         done = await raft.wait(5).applied_index_at_least(4)
         assert (done.running, applied) == (True, [2, 3, 4])

@@ -21,10 +21,9 @@ from raftkit_core.types.response import ClientWriteResponse
 
 LATE_SECONDS = 0.05
 """Check the deadlines of writes only if they have waited longer than this to be proposed."""
-AFTER_ONE_AT_ONCE = -1000
-"""Makes about 1000 single writes go through the queue after one has finished synchronously, so that their caller yields
-to other asyncio tasks. ``_alone`` is set to this value, and must climb back before a write is proposed at once again. A
-write that does not arrive alone resets ``_alone`` to 0."""
+QUEUED_AFTER_IMMEDIATE = 1000
+"""After a write has finished synchronously, this many single writes go through the queue, so that their caller yields
+to other asyncio tasks."""
 GATHER_SECONDS = 0.005
 BUSY_ENTRIES = 8
 """While ``BUSY_ENTRIES`` wait for a quorum, single writes gather for up to ``GATHER_SECONDS``. Each append costs a
@@ -65,12 +64,14 @@ class ClientWrites:
         self._inbox = inbox
         self._waiting = waiting
         self._limit = limit
-        self._alone = 0
+        self._writes_to_queue = 0
+        """Number of single writes that must still go through the queue before ``_single_writes`` counts again."""
+        self._single_writes = 0
         """Number of consecutive single writes that arrived while no other write was waiting."""
 
     def arrive_singly(self) -> bool:
         """Whether writes come one at a time, so that waiting for more to join is useless."""
-        return self._alone > 1 and not self._waiting.writers
+        return self._single_writes > 1 and not self._waiting.writers
 
     def gathering_left(self, now: float) -> float:
         """The seconds for which the only queued request should wait for more writes to join it; 0 or less if none."""
@@ -82,7 +83,17 @@ class ClientWrites:
     def note_immediate_result(self) -> None:
         """Record that a write finished synchronously. Later writes are then queued instead of being proposed at once,
         because a caller whose writes never wait would starve all other asyncio tasks."""
-        self._alone = AFTER_ONE_AT_ONCE
+        self._single_writes = 0
+        self._writes_to_queue = QUEUED_AFTER_IMMEDIATE
+
+    def _count_arrival(self, *, is_single: bool) -> None:
+        if not is_single or self._waiting.writers:
+            self._single_writes = 0
+            self._writes_to_queue = 0
+        elif self._writes_to_queue:
+            self._writes_to_queue -= 1
+        else:
+            self._single_writes += 1
 
     def append(self, writes: Sequence[ClientWrite], now: float) -> None:
         """Propose ``writes`` as one append. If the engine refuses the append with ``Overloaded``, propose the writes
@@ -92,8 +103,7 @@ class ClientWrites:
             if not writes:
                 return
         if self._stage is not None and self._stage.is_on:
-            is_single = len(writes) == 1 and len(writes[0].payloads) == 1
-            self._alone = self._alone + 1 if is_single and not self._waiting.writers else 0
+            self._count_arrival(is_single=len(writes) == 1 and len(writes[0].payloads) == 1)
             if not (writes := self._stage.take_calls(writes, now)):
                 return
         payloads = writes[0].payloads
@@ -102,7 +112,7 @@ class ClientWrites:
         if (refusals := self._limit.refusals(payloads)) is not None:
             self._append_without(writes, refusals, now)
             return
-        self._alone = self._alone + 1 if len(payloads) == 1 and not self._waiting.writers else 0
+        self._count_arrival(is_single=len(payloads) == 1)
         first = self._engine.handle_client_write(payloads, now, writes[0].condition)
         if isinstance(first, LogId):
             self._waiting.wait_for_all(first, writes)

@@ -72,6 +72,7 @@ class SpaceMonitor:
         self._is_refusing = False
         self._lacks_snapshot_space = False
         self._measured_index = -1
+        """The last log index at the last measurement of the entries' overhead; at first that of an empty log."""
         self._compact_at = 0.0
         self._compacted_bytes = 0
         """The size of the state at the last compaction."""

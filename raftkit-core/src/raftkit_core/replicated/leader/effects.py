@@ -93,10 +93,7 @@ _by_name = msgspec.msgpack.Decoder(dict[str, Raw]).decode
 
 
 def decode_effect(encoded: bytes) -> Effect | Assignment:
-    try:
-        return _decode_effect(encoded)
-    except RecursionError:
-        return with_stack_headroom(_decode_effect, encoded)
+    return with_stack_headroom(_decode_effect, encoded)
 
 
 # --- encoding ---------------------------------------------------------------------------------------------------------

@@ -203,11 +203,8 @@ class LeaderMachine(ReplicatedMachine, EffectMachine):
             own = unapplied.take(command) if unapplied.effects else None
             _, effect, refusal = own or (command, decode_effect(command), None)
             if isinstance(effect, Assignment):
-                unapplied.lock.acquire()  # a with statement takes twice as long
-                try:
+                with unapplied.lock:
                     change = make_assignment(state, effect)
-                finally:
-                    unapplied.lock.release()
             else:
                 change = yield from self._applying_effect(state, effect)
                 refusal = None if effect.refusal is None else refusal or from_info(effect.refusal)

@@ -67,10 +67,7 @@ def item_mark(item: Any, newer: NewerFields) -> int:
 
 
 def _encoded(value: Any, newer: NewerFields) -> bytes:
-    try:
-        return encode(canonical(value, newer))
-    except RecursionError:
-        return with_stack_headroom(lambda value: encode(canonical(value, newer)), value)
+    return with_stack_headroom(lambda value: encode(canonical(value, newer)), value)
 
 
 def neighbours_hash(seed: int, left: int, right: int) -> int:
