@@ -76,6 +76,7 @@ class Session(FileSession):
             return
         rows = connection.execute("SELECT k, v, crc FROM meta").fetchall()
         if sorted(rows) != sorted(schema.meta_rows(*owner)) or connection.execute("SELECT 1 FROM log").fetchone():
+            # parsed message: read in raftkit_cli/subcommands/recover.py
             raise IdentityError(
                 f"{self._path} belongs to node {store.node_id}, group {store.group}; "
                 f"this is node {self.node_id}, group {self.group}",

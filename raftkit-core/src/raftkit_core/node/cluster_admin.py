@@ -102,6 +102,7 @@ def _older_leader(lack: str) -> Iterator[None]:
     try:
         yield
     except BadRequest as error:
+        # parsed message: made in services/forwarding.py
         if not error.message.startswith("unknown operation"):
             raise
         raise LevelTooLow(

@@ -22,12 +22,14 @@ log = logging.getLogger("raftkit.runtime")
 ALARMS_KEPT = 16
 
 _CLUSTER_ID = r"[\w-]{1,64}"
+# parsed message: made by refusal(), on the other node
 _REFUSAL = re.compile(rf"belongs to cluster ({_CLUSTER_ID}), this node to ({_CLUSTER_ID})", re.ASCII)
 
 
 def refusal(peer: NodeId, theirs: str, mine: str) -> IdentityError:
     """Build the error that refuses a node of another cluster. Its text must stay the same in every release, because the
     refused node parses the ids from it."""
+    # parsed message: read with _REFUSAL, on the other node
     return IdentityError(
         f"{peer} belongs to cluster {theirs}, this node to {mine}",
         hint="check the addresses, and that no data folder was copied",

@@ -810,6 +810,7 @@ def _older_node_errors(what: str) -> Iterator[None]:
     try:
         yield
     except (NotFound, BadRequest) as error:
+        # parsed message: made in routes/table.py, in raftkit_core/services/forwarding.py and by msgspec
         if not (
             error.message.startswith(("there is no ", "unknown operation"))
             or error.message.endswith("is not offered here")

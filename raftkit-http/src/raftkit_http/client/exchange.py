@@ -393,6 +393,7 @@ def decode_answer(response: aiohttp.ClientResponse, body: bytes, into: type[T]) 
         if envelope.ok:
             return Answer(msgspec.json.decode(envelope.data, type=into, strict=True), None)
         if envelope.error is not None:
+            # parsed message: made only by older releases
             if envelope.error.code == NotFound.code and envelope.error.message.startswith("no group "):
                 raise NotSent(envelope.error.message)  # a node before 0.1.16 has not opened the group
             return Answer(None, from_info(envelope.error))

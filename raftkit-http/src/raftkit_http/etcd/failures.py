@@ -50,6 +50,7 @@ _HTTP_STATUS = {
 TOO_LARGE = "request is too large"
 TOO_MANY_OPERATIONS = "too many operations in txn request"
 
+# parsed message: made in raftkit_core/kv/checks.py and raftkit_core/services/writes.py
 _INVALID_COMMANDS = (
     (re.compile(r"the If may change the key "), "duplicate key given in txn request"),
     (re.compile(r"(a list of )?the If has \d+ "), TOO_MANY_OPERATIONS),

@@ -105,6 +105,7 @@ async def no_such_route(call: Call) -> web.Response:
             allowed |= (await resource.resolve(call.request))[1]
     if allowed:
         offered = ", ".join(sorted(allowed - {hdrs.METH_HEAD}))
+        # parsed message: read in client/base.py
         error = BadRequest(f"{quoted(call.request.method)} is not offered here", hint=f"use {offered}")
         response = failure(call.request, error, caller=call.caller, status=405)
         response.headers[hdrs.ALLOW] = offered
@@ -113,6 +114,7 @@ async def no_such_route(call: Call) -> web.Response:
     hint = "GET /v1 lists what there is; /ui is the page"
     if path == "/version" or path.startswith(("/v3/", "/v3beta/")):
         hint = "to serve etcd's API, start the node with --etcd-api, or add ?etcd_api=true to its network URL"
+    # parsed message: read in client/base.py
     raise NotFound(f"there is no {quoted(path)}", hint=hint)
 
 

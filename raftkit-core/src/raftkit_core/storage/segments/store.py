@@ -139,6 +139,7 @@ class SegmentStore:
         node_id, group = self._context.node_id, self._context.group
         check_store_identity(found.identity, self._context, str(self._folder))
         if found.active and (found.node_id, found.group) != (node_id, group):
+            # parsed message: read in raftkit_cli/subcommands/recover.py
             raise IdentityError(
                 f"{self._folder} belongs to node {found.node_id}, group {found.group}; "
                 f"this is node {node_id}, group {group}",
