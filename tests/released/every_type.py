@@ -1,5 +1,5 @@
-"""A replicated class with every supported type, and calls that make every form of effect. ``golden/0.1.15`` and
-``0.1.15/stores.tar.gz`` hold its data: nothing here may change.
+"""A replicated class with every supported type, and calls that make every form of effect. The golden files and
+the stores of 0.1.15 and later hold its data: nothing here may change.
 
 Sets with several items hold only numbers, whose order is the same in every process.
 """

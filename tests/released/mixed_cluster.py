@@ -35,6 +35,11 @@ max_in_snapshot_log_to_keep = 20
 purge_batch_size = 1
 """
 """Thresholds so small that nodes of one version constantly receive snapshots from nodes of the other version."""
+RELEASES_ON_SEGMENTS = [
+    pytest.param("0.1.15", marks=pytest.mark.process),
+    pytest.param("0.1.16", marks=pytest.mark.released),
+]
+"""Parameters of a test. CI always runs the newest release, and only samples the others."""
 
 
 class Release(NamedTuple):

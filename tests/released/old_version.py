@@ -19,6 +19,7 @@ RELEASES = {
     "0.1.13": "40b077ab338e0571faf7383de9aee81e99361027",
     "0.1.14": "4e93b7343bdafb70c0a1a99c2e2628196fb5f83f",
     "0.1.15": "32ccd28816352839b80b810ed20db4d7a41f8177",
+    "0.1.16": "807b094b6c52ef050c8880fe198400298d644ec2",
 }
 """Today's nodes must open what these commits stored, and share a cluster with their nodes."""
 PACKAGES = ("raftkit-core", "raftkit-sqlite", "raftkit-redis", "raftkit-http", "raftkit-cli")

@@ -1,11 +1,12 @@
-"""0.1.15 and this version take turns on one folder, each after a kill of the other, and after a scrub."""
+"""A release since 0.1.15 and this version take turns on one folder, after a kill of the other and after a scrub."""
 
 import subprocess
 import sys
 
 import pytest
+from mixed_cluster import RELEASES_ON_SEGMENTS
 
-pytestmark = [pytest.mark.released, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.timeout(600)
 
 LIFE = """
 import asyncio, os, sys
@@ -29,8 +30,9 @@ asyncio.run(live())
 
 
 @pytest.mark.parametrize(("storage", "machine"), [("segments:log", "kv"), ("sqlite:raft.db", "sqlite-kv")])
-def test_each_version_finds_all_that_the_other_has_written(storage, machine, python_0_1_15, tmp_path):
-    old, new = python_0_1_15, sys.executable
+@pytest.mark.parametrize("version", RELEASES_ON_SEGMENTS)
+def test_each_version_finds_all_that_the_other_has_written(storage, machine, old_python, tmp_path):
+    old, new = old_python, sys.executable
     store = ("--id", "n1", "--data-dir", "n1", "--storage", storage, "--state-machine", machine)
     for command in (
         (old, "-c", LIFE, storage, machine, "0"),

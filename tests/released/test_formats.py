@@ -1,4 +1,4 @@
-"""Replicated classes store, send and compare exactly what 0.1.15 did. ``write_formats.py`` has recorded that.
+"""Replicated classes store, send and compare exactly what the releases did, as ``write_formats.py`` has recorded.
 
 If a test here fails, take the change back or tie it to a new level. The golden files must never be written again.
 """
@@ -20,13 +20,15 @@ from raftkit_core.replicated.leader import effects
 from raftkit_core.replicated.tracking.timers import Timer
 from raftkit_core.testing.conformance.machine_case import meta_at, stream
 
-FOLDER = GOLDEN / "0.1.15"
+RELEASES = ("0.1.15", "0.1.16")
+NEWEST = RELEASES[-1]
 MARK = "# stored format"
 each_rules = pytest.mark.parametrize("rules", RULES)
+each_release = pytest.mark.parametrize("release", RELEASES)
 
 
-def recorded(name):
-    return json.loads((FOLDER / f"class-{name}.json").read_text())
+def recorded(release, name):
+    return json.loads((GOLDEN / release / f"class-{name}.json").read_text())
 
 
 ADDED_FIELDS = {"method", "date", "deque_lengths"}
@@ -46,19 +48,22 @@ def without_places(chunk):
     return text(frame(name, msgspec.msgpack.encode(header)))
 
 
-def test_a_class_is_described_in_the_released_words():
+@each_release
+def test_a_class_is_described_in_the_released_words(release):
     today = descriptions()
-    for name, description in recorded("descriptions").items():
+    for name, description in recorded(release, "descriptions").items():
         assert today[name] == description, name
 
 
 @each_rules
-async def test_calls_give_the_released_entries_hashes_and_snapshot(rules):
-    today, released = await formats(rules), recorded(rules)
-    if rules == "on-leader":
+@each_release
+async def test_calls_give_the_released_entries_hashes_and_snapshot(release, rules):
+    today = await formats(rules)
+    released = recorded(release, rules)
+    if release == "0.1.15" and rules == "on-leader":
         for step in today["log"].values():
             step["entry"] = without_added_fields(step["entry"])
-    if rules == "level-5":
+    if release == "0.1.15" and rules == "level-5":
         today["snapshot"][0] = without_places(today["snapshot"][0])
     for name, step in released["log"].items():
         assert today["log"][name] == step, name
@@ -66,8 +71,10 @@ async def test_calls_give_the_released_entries_hashes_and_snapshot(rules):
 
 
 @each_rules
-async def test_a_follower_applies_the_released_log(rules):
-    machine, released = new_machine(rules), recorded(rules)
+@each_release
+async def test_a_follower_applies_the_released_log(release, rules):
+    machine = new_machine(rules)
+    released = recorded(release, rules)
     for name, step in released["log"].items():
         applied = await apply(machine, step["index"], step["time_ms"], unquote_to_bytes(step["entry"]))
         assert applied == step["applied"], name
@@ -75,8 +82,10 @@ async def test_a_follower_applies_the_released_log(rules):
 
 
 @each_rules
-async def test_the_released_snapshot_is_restored(rules):
-    machine, released = new_machine(rules), recorded(rules)
+@each_release
+async def test_the_released_snapshot_is_restored(release, rules):
+    machine = new_machine(rules)
+    released = recorded(release, rules)
     *_, last = released["log"].values()
     meta = msgspec.structs.replace(meta_at(last["index"]), time_ms=last["time_ms"])
     await machine.restore(meta, stream([unquote_to_bytes(chunk) for chunk in released["snapshot"]]))
@@ -89,11 +98,12 @@ async def test_the_released_snapshot_is_restored(rules):
 
 
 def test_the_sample_has_every_form_of_effect():
-    log = [effects.decode_effect(unquote_to_bytes(step["entry"])) for step in recorded("on-leader")["log"].values()]
+    sample = recorded(NEWEST, "on-leader")["log"]
+    log = [effects.decode_effect(unquote_to_bytes(step["entry"])) for step in sample.values()]
     long = [each for each in log if isinstance(each, effects.Effect)]
     timers = [timer for each in long for _, timer in each.timers]
     for kind in (effects.Effect, effects.Assignment, Timer):
-        for field in set(kind.__struct_fields__) - ADDED_FIELDS:
+        for field in kind.__struct_fields__:
             assert any(getattr(each, field) for each in log + timers if isinstance(each, kind)), field
     assert None in timers
 
@@ -135,6 +145,6 @@ def test_the_sample_has_every_stored_phrase():
     sources = [path.read_text() for path in Path(raftkit_core.__file__).parent.rglob("*.py")]
     texts = {each.value for source in sources if MARK in source for each in marked_texts(source)}
     phrases = {text for text in texts if " " in text or text.startswith("<")}
-    sample = unquote("".join(path.read_text() for path in FOLDER.glob("class-*.json")))
+    sample = unquote("".join(path.read_text() for path in (GOLDEN / NEWEST).glob("class-*.json")))
     assert "a type" in phrases
     assert {phrase for phrase in phrases if phrase not in sample} == set()

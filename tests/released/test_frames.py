@@ -1,4 +1,5 @@
-"""A node answers the frames of a client of 0.1.15 as a node of 0.1.15 did. ``write_frames.py`` has recorded them."""
+"""A node answers the frames of a client of a release as that release's node did. ``write_frames.py`` has recorded
+them."""
 
 import asyncio
 import json
@@ -31,9 +32,10 @@ def assert_kept(released, today):
 
 
 @pytest.mark.parametrize("name", NAMES)
-async def test_released_requests_get_the_released_responses(name, tmp_path):
-    exchanges = json.loads((GOLDEN / "0.1.15/direct-frames.json").read_text())[name]
-    async with serving(name, tmp_path) as (url, _), direct_connection(url, HEADERS) as connection:
+@pytest.mark.parametrize("release", ["0.1.15", "0.1.16"])
+async def test_released_requests_get_the_released_responses(release, name, tmp_path):
+    exchanges = json.loads((GOLDEN / release / "direct-frames.json").read_text())[name]
+    async with serving(release, name, tmp_path) as (url, _), direct_connection(url, HEADERS) as connection:
         for request, response in exchanges:
             await connection.send(unquote_to_bytes(request))
             assert_kept(decode(unquote_to_bytes(response)), decode(await asyncio.wait_for(connection.receive(), 60)))

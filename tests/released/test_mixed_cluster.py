@@ -14,6 +14,7 @@ import clean_commands
 import pytest
 from inventory import Add, Reserve
 from mixed_cluster import (
+    RELEASES_ON_SEGMENTS,
     TODAY,
     Release,
     eventually,
@@ -38,14 +39,14 @@ MANY = 200
 """More entries than these clusters keep in their log, so that a node that missed them needs a snapshot."""
 
 
-def last_release_and(*versions: str) -> pytest.MarkDecorator:
-    """CI only samples the case of the last release, because ``test_upgrade_from_0_1_15.py`` covers much of it."""
+def last_releases_and(*versions: str) -> pytest.MarkDecorator:
+    """CI only samples the cases of the last releases, because ``test_upgrade_from_0_1_15.py`` covers much of them."""
     earlier = [pytest.param(each, marks=released) for each in versions]
-    return pytest.mark.parametrize("version", [*earlier, pytest.param("0.1.15", marks=pytest.mark.process)])
+    last = [pytest.param(each, marks=pytest.mark.process) for each in ("0.1.15", "0.1.16")]
+    return pytest.mark.parametrize("version", [*earlier, *last])
 
 
-@released
-@pytest.mark.parametrize("version", ["0.1.0", "0.1.15"])
+@pytest.mark.parametrize("version", [pytest.param("0.1.0", marks=released), *RELEASES_ON_SEGMENTS])
 async def test_nodes_are_replaced_one_by_one_forward_and_back(version: str, old_python: str, tmp_path: Path) -> None:
     """No acknowledged write is lost, none takes effect twice, the history is linearizable, the digests agree."""
 
@@ -60,7 +61,7 @@ async def test_nodes_are_replaced_one_by_one_forward_and_back(version: str, old_
     assert result.acknowledged > 100
 
 
-@last_release_and("0.1.9", "0.1.14")
+@last_releases_and("0.1.9", "0.1.14")
 async def test_a_lock_is_held_while_the_previous_release_is_replaced(
     version: str, old_python: str, tmp_path: Path
 ) -> None:
@@ -164,7 +165,7 @@ async def test_an_application_is_upgraded_together_with_raftkit(released_python:
         assert "store format 2" in cluster.nodes["n1"].tail()
 
 
-@last_release_and("0.1.0")
+@last_releases_and("0.1.0")
 @pytest.mark.parametrize("leads", ["released", "today"])
 async def test_a_snapshot_is_understood_by_the_other_version(
     leads: str, version: str, old_python: str, tmp_path: Path
@@ -185,7 +186,7 @@ async def test_a_snapshot_is_understood_by_the_other_version(
             assert len(await client.kv_list("k")) == MANY
 
 
-@last_release_and("0.1.0")
+@last_releases_and("0.1.0")
 @pytest.mark.parametrize("leads", ["released", "today"])
 async def test_members_of_the_other_version_are_added_and_removed(
     leads: str, version: str, old_python: str, tmp_path: Path
@@ -206,7 +207,7 @@ async def test_members_of_the_other_version_are_added_and_removed(
             assert await client.kv_get("serving") is not None
 
 
-@last_release_and("0.1.0")
+@last_releases_and("0.1.0")
 @pytest.mark.parametrize("nodes", ["released", "today"])
 async def test_commands_of_the_other_version_are_served(
     nodes: str, version: str, old_python: str, tmp_path: Path

@@ -4,9 +4,11 @@ end up with this combination."""
 import clean_commands
 import old_version
 import pytest
-from mixed_cluster import storage_of
+from mixed_cluster import RELEASES_ON_SEGMENTS, storage_of
 
-pytestmark = [pytest.mark.released, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.timeout(600)
+
+RELEASES_ON_SQLITE = [pytest.param(each, marks=pytest.mark.released) for each in ("0.1.13", "0.1.14")]
 
 PROGRAM = """
 import asyncio
@@ -68,7 +70,7 @@ asyncio.run(main())
 """
 
 
-@pytest.fixture(scope="module", params=["0.1.13", "0.1.14", "0.1.15"])
+@pytest.fixture(scope="module", params=[*RELEASES_ON_SQLITE, *RELEASES_ON_SEGMENTS])
 def release(request):
     request.getfixturevalue(f"python_{request.param.replace('.', '_')}")  # skips or fails if it cannot be installed
     return request.param

@@ -1,7 +1,7 @@
 """What people wrote for a released version works, unchanged: the programs of its pages, and packages with plugins.
 
 ``VERSION/programs.tar.gz`` holds them, written by ``write_programs.py``. Run with ``-m released``, and with
-``-m process`` for the packages of 0.1.15, whose tests take long.
+``-m process`` for the packages of 0.1.15 and later, whose tests take long.
 """
 
 from __future__ import annotations
@@ -54,6 +54,7 @@ def unpack(release: str, place: Path) -> Path:
         pytest.param("0.1.0", marks=released),
         pytest.param("0.1.14", marks=released),
         pytest.param("0.1.15", marks=pytest.mark.process),
+        pytest.param("0.1.16", marks=pytest.mark.process),
     ],
 )
 def folder(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
@@ -81,10 +82,17 @@ def test_a_program_of_0_1_0_runs(name: str, tmp_path: Path) -> None:
 
 
 @released
-@pytest.mark.parametrize(("release", "name"), distinct_programs("0.1.13", "0.1.14", "0.1.15"))
+@pytest.mark.parametrize(("release", "name"), distinct_programs("0.1.13", "0.1.14", "0.1.15", "0.1.16"))
 def test_a_program_of_a_later_release_runs(release: str, name: str, tmp_path: Path) -> None:
     place = unpack(release, tmp_path) / "programs"
     run_as_described((place / name).read_text(), place)
+
+
+@released
+@pytest.mark.parametrize("release", ["0.1.16"])
+def test_the_application_of_the_tutorial_passes_its_tests(release: str, tmp_path: Path) -> None:
+    folder = unpack(release, tmp_path)
+    python(folder, *PYTEST, "boxoffice", cwd=folder / "programs")
 
 
 def test_the_tested_examples_pass(folder: Path) -> None:

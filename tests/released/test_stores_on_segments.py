@@ -1,4 +1,4 @@
-"""The folders that stopped and killed nodes of 0.1.15 have left on the segment log open whole.
+"""The folders that stopped and killed nodes of 0.1.15 and later have left on the segment log open whole.
 ``write_stores_on_segments.py`` has written them."""
 
 import json
@@ -15,11 +15,11 @@ HELD = msgspec.structs.replace(CONFIG, hold_levels=True)
 KILLED = [name for name in NAMES if name.endswith("killed")]
 
 
-@pytest.fixture
-def said(name, tmp_path, monkeypatch):
+@pytest.fixture(params=[pytest.param("0.1.15", marks=pytest.mark.slow), "0.1.16"])
+def said(request, name, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("RAFTKIT_CONFIG_DIR", str(tmp_path / "config"))
-    return unpack(name, tmp_path)
+    return unpack(request.param, name, tmp_path)
 
 
 def raftkit(*words):

@@ -1,5 +1,5 @@
-"""Nodes and clients of 0.1.15 and of today work together on the recommended set-up: the segment log, a class whose
-commands run on the leader, and direct connections. Run with ``-m released``."""
+"""Nodes and clients of 0.1.15 or later and of today work together on the recommended set-up: the segment log, a class
+whose commands run on the leader, and direct connections. Run with ``-m released``."""
 
 import asyncio
 from contextlib import suppress
@@ -8,11 +8,11 @@ from pathlib import Path
 import clean_commands
 import pytest
 from every_type import CALLS, OnLeader, Refused
-from mixed_cluster import SEGMENTS, TODAY, Release, eventually, lead, start, started
+from mixed_cluster import RELEASES_ON_SEGMENTS, SEGMENTS, TODAY, Release, eventually, lead, start, started
 
 from raftkit_http import Client
 
-pytestmark = [pytest.mark.timeout(300), pytest.mark.released]
+pytestmark = pytest.mark.timeout(300)
 
 MACHINE = "import:every_type:OnLeader"
 MISSED = 150
@@ -25,12 +25,19 @@ from raftkit_http import SyncClient
 with SyncClient(sys.argv[1:], timeout=60) as client, client.open_session() as session, client.lock("report"):
     assert OnLeader(session).store(records()).result() == records()
     assert OnLeader(session).open(ID, account()).result() == account()
+    if hasattr(client, "export"):  # since 0.1.16
+        pieces = list(client.export(OnLeader))
+        assert records() in [row.value for piece in pieces for row in piece.changes]
+        OnLeader(session).assign("followed", 7).result()
+        (event,) = client.changes(OnLeader, after=pieces[-1].cursor, follow=False)
+        assert [(row.path, row.value) for row in event.changes] == [(("plain", "followed"), 7)]
     print(OnLeader(client).everything().result()["tally"])
 """
 
 
-async def test_each_release_follows_the_other_and_serves_its_clients(python_0_1_15, tmp_path):
-    old, new = Release(python_0_1_15, MACHINE), Release(TODAY, MACHINE)
+@pytest.mark.parametrize("version", RELEASES_ON_SEGMENTS)
+async def test_each_release_follows_the_other_and_serves_its_clients(old_python, tmp_path):
+    old, new = Release(old_python, MACHINE), Release(TODAY, MACHINE)
 
     async def write_under(leader):
         """The new leader has the state of the former one. Then it makes every form of effect."""
@@ -59,7 +66,7 @@ async def test_each_release_follows_the_other_and_serves_its_clients(python_0_1_
             await write_under("n3")
             await lead(cluster, "n1")
             await replace("n2", old)
-        words = (python_0_1_15, "-c", OLD_CLIENT, cluster.nodes["n1"].listen)
+        words = (old_python, "-c", OLD_CLIENT, cluster.nodes["n1"].listen)
         path = str(Path(__file__).parent)
         tally = await asyncio.to_thread(clean_commands.run, *words, cwd=tmp_path, seconds=120, PYTHONPATH=path)
         assert int(tally) == 3 * (MISSED + 2)

@@ -42,7 +42,7 @@ async def stored(client: Client) -> dict[str, int]:
 
 
 @pytest.mark.parametrize("machine", ["kv", "sqlite-kv"])
-@pytest.mark.parametrize("version", ["0.1.13", "0.1.14", "0.1.15"])
+@pytest.mark.parametrize("version", ["0.1.13", "0.1.14", "0.1.15", "0.1.16"])
 async def test_all_data_and_a_lock_outlast_the_upgrade(
     version: str, machine: str, old_python: str, tmp_path: Path
 ) -> None:

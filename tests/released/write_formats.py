@@ -13,7 +13,7 @@ from pathlib import Path
 from urllib.parse import quote
 
 import msgspec
-from every_type import CALLS, HOUR, OnEveryNode, OnLeader
+from every_type import CALLS, HOUR, NOON, OnEveryNode, OnLeader
 from raftkit_core.replicated.timers import Fire
 
 from raftkit_core.errors import RaftError, to_info
@@ -96,6 +96,7 @@ async def write_log(machine, kind):
         body = codec.encode_command(call)
         step["session_check"] = codec.check_of(body)
         if machine.runs_on_leader:
+            working_copy.date = NOON.timestamp() + index / 8
             body = working_copy.run(codec.decode_command(body), index, step["time_ms"])
             working_copy.keep()
         step["entry"] = text(body)

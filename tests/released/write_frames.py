@@ -36,9 +36,9 @@ encode = msgspec.msgpack.encode
 
 
 @asynccontextmanager
-async def serving(name, place):
-    """Run a node on the store ``name``. Yield its address, and the token of a stored session."""
-    (session, _), _ = unpack(name, place)["sessions"]
+async def serving(release, name, place):
+    """Run a node on the store ``name`` of ``release``. Yield its address, and the token of a stored session."""
+    (session, _), _ = unpack(release, name, place)["sessions"]
     (url,), (storage, machine, _) = free_urls(1), STORES[name]
     options = {"data_dir": place / name / "n1", "config": msgspec.structs.replace(CONFIG, hold_levels=True)}
     async with open_raft("n1", storage=storage, state_machine=machine, network=url, **options) as raft:
@@ -81,7 +81,7 @@ def documented_requests(name, session):
     ]
 
 
-async def record(name, place):
+async def record(release, name, place):
     """Return each request with its response. The client and the node send both with the same method."""
     frames, send = [], FrameProtocol.send
 
@@ -89,7 +89,7 @@ async def record(name, place):
         frames.append(bytes(frame) + rest)
         send(self, frame, rest)
 
-    async with serving(name, place) as (url, session), Client([url], discover=False) as client:
+    async with serving(release, name, place) as (url, session), Client([url], discover=False) as client:
         FrameProtocol.send = send_and_keep
         await (use_keys if name.startswith("keys") else use_class)(client)
         FrameProtocol.send = send
@@ -101,6 +101,7 @@ async def record(name, place):
 
 
 if __name__ == "__main__":
+    installed = version("raftkit-core")
     with tempfile.TemporaryDirectory() as folder:
-        found = {name: asyncio.run(record(name, Path(folder))) for name in NAMES}
-    (GOLDEN / version("raftkit-core") / "direct-frames.json").write_text(json.dumps(found, indent=1) + "\n")
+        found = {name: asyncio.run(record(installed, name, Path(folder))) for name in NAMES}
+    (GOLDEN / installed / "direct-frames.json").write_text(json.dumps(found, indent=1) + "\n")

@@ -27,8 +27,12 @@ PAGES = (
     *("quickstart", "clients", "embedding", "hooks", "locks", "state-machines", "testing"),
     *("autopilot", "keys", "recipes", "space", "timers", "types"),  # since 0.1.14
     *("errors", "every-node", "plugin-state-machine", "services"),  # since 0.1.15
+    *("changing-a-class", "data", "groups", "lock-details", "type-details"),  # since 0.1.16
 )
-EXAMPLES = ("bank", "test_bank", "warehouse", "test_warehouse", "sql_machine", "sql_rules", "test_sql_machine")
+EXAMPLES = (
+    *("bank", "test_bank", "sql_machine", "sql_rules", "test_sql_machine"),
+    *(f"boxoffice/{name}" for name in ("__init__", "__main__", "office", "test_office", "tickets", "web")),
+)
 PACKAGES = {"shelf": "storage", "wire": "network", "ledger": "state-machine"}
 BLOCK = re.compile(r"^```python\n(.*?)^```$", re.DOTALL | re.MULTILINE)
 SAVED = re.compile(r"[Ss]ave\s+this\s+as\s+`(\w+\.py)`:\s*" + BLOCK.pattern, BLOCK.flags)
@@ -52,7 +56,9 @@ def write_all(folder: Path) -> None:
             name = f"{page.replace('-', '_')}_{number}.py"
             (programs / (f"test_{name}" if "def test_" in text else name)).write_text(text)
     for name in EXAMPLES:
-        (programs / f"{name}.py").write_text(released(f"docs/examples/{name}.py"))
+        example = programs / f"{name}.py"
+        example.parent.mkdir(exist_ok=True)
+        example.write_text(released(f"docs/examples/{name}.py"))
     with tempfile.TemporaryDirectory() as scratch:
         python = install(Path(scratch), COMMIT)
         for name, kind in PACKAGES.items():

@@ -2,7 +2,9 @@
 with a class whose commands run on the leader. All have locks and sessions.
 
 Half of the data is in a snapshot, and all of it is in the log. ``NAME.json`` records what the release returned,
-at once and an hour and a half later. Run it from ``tests/released`` with the Python of the release::
+at once and an hour and a half later. Since 0.1.16, it also has the class's last export and the end of its feed.
+
+Run it from ``tests/released`` with the Python of the release::
 
     python write_stores_on_segments.py
 """
@@ -23,6 +25,7 @@ import msgspec
 import write_stores_with_leases as with_leases
 from archives import extract, pack
 from every_type import CALLS, HOUR, ID, Account, OnLeader, Refused, account
+from recorded_rows import read_export, read_feed
 from write_stores import DAY_MS, HERE, PLACE, raftkit, store_options
 from write_stores_with_leases import MovableClock, running
 from write_stores_with_locks import HALVES, acquire, queues
@@ -34,9 +37,9 @@ from raftkit_core.types.session import SessionRef, SessionSerial
 NAMES = ("keys-stopped", "keys-killed", "leader-stopped", "leader-killed")
 
 
-def unpack(name, place):
-    """Unpack the store ``name`` of 0.1.15 with its backup, and return what the release has recorded of it."""
-    with tarfile.open(HERE / "0.1.15/stores.tar.gz") as archive:
+def unpack(release, name, place):
+    """Unpack the store ``name`` of ``release`` with its backup, and return what the release has recorded of it."""
+    with tarfile.open(HERE / release / "stores.tar.gz") as archive:
         extract(archive, place, prefix=name)
     return json.loads((place / f"{name}.json").read_text())
 
@@ -95,8 +98,14 @@ async def write_store(name):
             if half == "snapshot":
                 await with_leases.snapshot(raft)
                 await fill_a_segment(name, raft)
+                if name.startswith("leader"):
+                    halfway = (await read_export(raft))["cursor"]
         said = {"sessions": sessions, "content": await content(name, raft)}
         said["digest"] = (await raft.status(digest=True)).digest
+        if name.startswith("leader"):
+            said["halfway_cursor"] = halfway
+            said["feed"] = await read_feed(raft, halfway)
+            said["export"] = await read_export(raft)
         (PLACE / f"{name}.json").write_text(json.dumps(said))
         if name.endswith("killed"):
             os.kill(os.getpid(), signal.SIGKILL)
