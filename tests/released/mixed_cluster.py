@@ -11,13 +11,14 @@ import asyncio
 import contextlib
 import random
 import sys
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator
+from collections.abc import AsyncIterator, Collection, Iterator
 from contextlib import aclosing
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import pytest
 from nodes import RealCluster, others, pick_leader_first
+from waiting import eventually
 from writers import Writers
 
 from raftkit_core.errors import Compacted
@@ -86,14 +87,6 @@ async def lead(cluster: RealCluster, node_id: str) -> None:
         while await cluster.leader() != node_id:
             await cluster.transfer(node_id)
             await asyncio.sleep(0.2)
-
-
-async def eventually(look: Callable[[], Awaitable[bool]]) -> None:
-    async with asyncio.timeout(60):
-        while True:
-            if await look():
-                return
-            await asyncio.sleep(0.1)
 
 
 async def risen(cluster: RealCluster, machine: str) -> None:

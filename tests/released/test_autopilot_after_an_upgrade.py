@@ -9,8 +9,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from mixed_cluster import SETTINGS, SQLITE, TODAY, eventually, lead, session_writers
+from mixed_cluster import SETTINGS, SQLITE, TODAY, lead, session_writers
 from nodes import RealCluster
+from waiting import eventually
 
 from raftkit_core import AutopilotPolicy
 from raftkit_core.errors import LevelTooLow

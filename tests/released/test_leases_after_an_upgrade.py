@@ -11,8 +11,9 @@ from pathlib import Path
 
 import pytest
 from kv_store_steps import in_memory
-from mixed_cluster import TODAY, Release, eventually, lead, start, started
+from mixed_cluster import TODAY, Release, lead, start, started
 from redis_servers import BINARIES, NO_SERVER, STRICT, RedisServer
+from waiting import eventually
 
 from raftkit_core.errors import LevelTooLow
 from raftkit_core.types.keys import KeyRange, KeyRecord

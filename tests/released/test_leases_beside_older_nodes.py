@@ -9,7 +9,8 @@ from pathlib import Path
 
 import aiohttp
 import pytest
-from mixed_cluster import TODAY, Release, eventually, start, started
+from mixed_cluster import TODAY, Release, start, started
+from waiting import eventually
 
 from raftkit_core.errors import LevelTooLow
 from raftkit_core.types.keys import KeyRange

@@ -6,7 +6,8 @@ from asyncio.subprocess import PIPE
 from contextlib import aclosing, suppress
 
 import pytest
-from mixed_cluster import TODAY, Release, eventually, lead, start, started
+from mixed_cluster import TODAY, Release, lead, start, started
+from waiting import eventually
 
 from raftkit_core.errors import LevelTooLow
 from raftkit_http import Client

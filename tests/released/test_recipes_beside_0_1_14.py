@@ -2,7 +2,8 @@
 
 import pytest
 from mail_order import Order, Shop
-from mixed_cluster import TODAY, Release, eventually, lead, start, started
+from mixed_cluster import TODAY, Release, lead, start, started
+from waiting import eventually
 
 from raftkit_core.errors import BadCommand, LevelTooLow
 from raftkit_http import Client

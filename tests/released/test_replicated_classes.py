@@ -11,7 +11,8 @@ import clean_commands
 import pytest
 from kitchen import Kitchen
 from lending import Lending, NoCopyLeft
-from mixed_cluster import TODAY, Release, eventually, lead, start, started
+from mixed_cluster import TODAY, Release, lead, start, started
+from waiting import eventually
 
 from raftkit_core.errors import CommandRejected
 from raftkit_core.replicated.machine import machine_type

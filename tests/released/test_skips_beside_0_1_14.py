@@ -6,7 +6,8 @@ import re
 import subprocess
 
 import pytest
-from mixed_cluster import TODAY, Release, eventually, lead, start, started
+from mixed_cluster import TODAY, Release, lead, start, started
+from waiting import eventually
 
 from raftkit_core.errors import RaftError
 from raftkit_http import Client

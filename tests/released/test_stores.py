@@ -388,3 +388,9 @@ def test_a_local_cluster_is_found(place: Path) -> None:
     assert folder is not None
     assert [(node.id, node.port) for node in folder.cluster.nodes] == [("n1", 7401), ("n2", 7402), ("n3", 7403)]
     assert (folder.cluster.storage, folder.cluster.state_machine) == ("sqlite:raft.db", "kv")
+
+
+@pytest.mark.parametrize("name", ["killed", "raised-durable", "transactions", "leases"])
+async def test_a_node_that_names_no_storage_opens_the_released_log(name: str, place: Path, said) -> None:
+    async with opened(name, place, storage=None) as (raft,):
+        assert raft.store_id == said[name]["verified"]["identity"]["store_id"]

@@ -29,7 +29,7 @@ def raftkit(*words):
 
 
 async def check(name, place, said):
-    async with running(name, place, config=HELD) as raft:
+    async with running(name, place, config=HELD, storage=None) as raft:
         status = await raft.status(digest=True)
         assert status.digest == said["digest"]
         assert not status.diverged

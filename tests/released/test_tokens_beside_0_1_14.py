@@ -8,8 +8,9 @@ from pathlib import Path
 
 import aiohttp
 import pytest
-from mixed_cluster import SETTINGS, SQLITE, TODAY, Release, eventually, start
+from mixed_cluster import SETTINGS, SQLITE, TODAY, Release, start
 from nodes import RealCluster
+from waiting import eventually
 
 from raftkit_core.admin.tokens import new_token, revoke_token
 from raftkit_core.errors import AccessDenied, LevelTooLow

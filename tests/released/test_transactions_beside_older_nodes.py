@@ -7,7 +7,8 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from mixed_cluster import TODAY, Release, eventually, start, started
+from mixed_cluster import TODAY, Release, start, started
+from waiting import eventually
 
 from raftkit_core.errors import LevelTooLow
 from raftkit_core.types.kv import Put

@@ -8,7 +8,8 @@ from itertools import count
 
 import pytest
 from mail_order import Card, Line, Order, Shop
-from mixed_cluster import TODAY, Release, eventually, lead, start, started
+from mixed_cluster import TODAY, Release, lead, start, started
+from waiting import eventually
 
 from raftkit_core import AutopilotPolicy
 from raftkit_core.errors import RaftError

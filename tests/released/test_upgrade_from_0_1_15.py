@@ -8,7 +8,8 @@ from pathlib import Path
 import clean_commands
 import pytest
 from every_type import CALLS, OnLeader, Refused
-from mixed_cluster import RELEASES_ON_SEGMENTS, SEGMENTS, TODAY, Release, eventually, lead, start, started
+from mixed_cluster import RELEASES_ON_SEGMENTS, SEGMENTS, TODAY, Release, lead, start, started
+from waiting import eventually
 
 from raftkit_http import Client
 

@@ -6,8 +6,9 @@ import random
 from pathlib import Path
 
 import pytest
-from mixed_cluster import TODAY, Release, eventually, replace, session_writers, storage_of
+from mixed_cluster import TODAY, Release, replace, session_writers, storage_of
 from nodes import RealCluster, said, trial
+from waiting import eventually
 
 from raftkit_core.types.kv import Put
 from raftkit_http import Client

@@ -5,7 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from mixed_cluster import TODAY, Release, eventually, lead, start, started
+from mixed_cluster import TODAY, Release, lead, start, started
+from waiting import eventually
 
 from raftkit_core.errors import LeaseNotFound, LevelTooLow
 from raftkit_core.types.keys import ALL_KEYS, KeyRecord

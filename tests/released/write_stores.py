@@ -155,12 +155,11 @@ async def opened(name: str, place: Path, port: int = 0, **options: Any) -> Async
             await stack.enter_async_context(
                 open_raft(
                     node_id,
-                    storage=storage.format(port=port),
                     state_machine=machine.format(port=port),
                     network=f"memory:{name}",
                     data_dir=place / name / node_id,
                     initial_cluster=members,
-                    **{"config": CONFIG, **options},
+                    **{"storage": storage.format(port=port), "config": CONFIG, **options},
                 )
             )
             for node_id in node_ids
