@@ -26,7 +26,8 @@ from .classes import call_in_leader
 from .containers import CALLS, FEW, SUBJECTS, Filled
 from .operating import Unwaiting, shell_command
 
-COMMIT, VERSION = "32ccd288", "0.1.15"
+COMMIT = "807b094b"
+VERSION = "0.1.16"
 PACKAGES = tuple(f"raftkit-{name}/src" for name in ("core", "sqlite", "http", "cli"))
 UNIT = f"times the CPU time of {VERSION}"
 PAIRS_MIN, PAIRS_MAX, STANDARD_ERROR = 4, 14, 0.02
