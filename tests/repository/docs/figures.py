@@ -13,7 +13,6 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
 from benchmarks.cases.beside_etcd import ALONE, BLOCKING, MANY_CALLERS, NATIVE, PYTHON, RAFTKIT
 from benchmarks.cases.operating import FAILOVER, IDLE
-from benchmarks.cases.previous_release import VERSION
 from benchmarks.measure import ON_SQLITE
 from benchmarks.results import Line, read, table
 
@@ -92,7 +91,7 @@ def realistic_command() -> str:
 
 def values(*cases: str) -> str:
     """Has a column for SQLite if these cases were measured on it too. Comparisons with a release are left out."""
-    lines = [line for line in _lines(*cases) if VERSION not in line.unit]
+    lines = [line for line in _lines(*cases) if not re.search(r" of \d+\.\d+\.\d+$", line.unit)]
     on_sqlite = {line.what: f"{line.median} {line.unit}" for line in lines if line.who.endswith(ON_SQLITE)}
     rows = [(line.what, f"{line.median} {line.unit}") for line in lines if not line.who.endswith(ON_SQLITE)]
     if not on_sqlite:

@@ -80,10 +80,10 @@ sequences (runtime_scenes.py). ``mixed`` rotates through other profiles by the s
 delivers several messages at a time. In ``stores`` disks are copied and damaged. In ``upgrades`` nodes change the
 release of the state machine. In ``locks`` clients increment counters under locks, while holders are evicted and
 leadership is transferred. In ``rejoins`` a voter is down while two others rejoin with empty disks, and then the three
-must elect a leader (missed_rejoin.py). In ``timers`` clients schedule and cancel timers (sim_timers.py). In
-``leases`` they hold leases, run conditional transactions, and read and watch ranges (sim_keys.py). In ``autopilot``
-no operator helps, while nodes die, flap, leave and lose their disks, and the policy changes (sim_autopilot.py). In
-``soundness`` they also get wrong states, full disks and hanging state machines (sim_soundness.py).
+must elect a leader (missed_rejoin.py). In ``timers`` clients schedule and cancel timers. In
+``leases`` they hold leases, run conditional transactions, and read and watch ranges. In ``autopilot``
+no operator helps, while nodes die, flap, leave and lose their disks, and the policy changes. In
+``soundness`` they also get wrong states, full disks and hanging state machines.
 """
 
 _ROTATION = ("swarm", "staged", "network", "staged", "disk", "staged", "swarm", "staged", "members")

@@ -100,7 +100,7 @@ def durable_write(index: int, payload: bytes) -> DurableWrite | None:
     except (msgspec.MsgspecError, ValueError, RaftError):
         return None
     if not isinstance(command, KvCommand):
-        return None  # histories have only commands for one key; sim_keys.py checks the others, on keys of their own
+        return None  # histories have only commands for one key; nodes/keys.py checks the others, on keys of their own
     kind: Any = command.__struct_config__.tag
     more = {} if isinstance(command, Delete) else {"value": text_of(command.value)}
     return DurableWrite(
