@@ -41,7 +41,7 @@ def test_oracle_checks_its_rules() -> None:
 
 
 def test_recovery_checks_its_rules() -> None:
-    assert claimed("ending") - UNDER_ANOTHER_NAME == raised(("nodes/run.py", "missed_rejoin.py"))
+    assert claimed("ending") - UNDER_ANOTHER_NAME == raised(("nodes/run.py", "nodes/lasting.py", "missed_rejoin.py"))
 
 
 def test_a_violation_says_what_its_rule_means() -> None:

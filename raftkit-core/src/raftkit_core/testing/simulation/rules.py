@@ -142,6 +142,8 @@ _ALL = (
     _rule("V15", "the level rises when every member runs a newer release", "ending"),
     _rule("V16", "after the faults, with all nodes back, a client gets every lock", "ending"),
     _rule("V17", "a majority elects a leader and commits, even if one of it missed the rejoin of the others", "ending"),
+    _rule("V18", "despite a lasting fault of one voter, the others serve and keep their term", "ending", "ring"),
+    _rule("V19", "narrow links, slow followers and uniformly slow nodes depose no leader", "ending", "ring"),
     _rule("V20", "every member names a node whose state differs within five seconds", "ending"),
     _rule("V30", "after the faults every timer fires", "oracle"),
     _rule("V31", "a cluster without timers and clients writes nothing", "oracle"),

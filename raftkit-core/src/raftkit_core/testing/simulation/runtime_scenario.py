@@ -72,6 +72,7 @@ PROFILES = (
     "leases",
     "autopilot",
     "soundness",
+    "lasting",
 )
 """The names of the fault mixes from which a scenario can be generated.
 
@@ -83,8 +84,20 @@ leadership is transferred. In ``rejoins`` a voter is down while two others rejoi
 must elect a leader (missed_rejoin.py). In ``timers`` clients schedule and cancel timers. In
 ``leases`` they hold leases, run conditional transactions, and read and watch ranges. In ``autopilot``
 no operator helps, while nodes die, flap, leave and lose their disks, and the policy changes. In
-``soundness`` they also get wrong states, full disks and hanging state machines.
+``soundness`` they also get wrong states, full disks and hanging state machines. In ``lasting`` every seed ends with a
+fault that is never healed, as some seeds of ``mixed`` do.
 """
+
+LASTING_IN_ANY_VOTER = (
+    "dead", "mute", "deaf", "cannot_dial", "sends_no_large_frames", "very_lossy", "crash_loop", "wrong_clock",
+    "full_disk", "hung_disk", "stalling_disk", "slow_disk", "hung_machine", "slow_machine",
+)  # fmt: skip
+LASTING_IN_FOLLOWERS = ("cannot_be_dialled", "receives_no_large_frames", "lossy", "cut_from_the_leader")
+"""A leader keeps its office with these faults, which the manual states as a limit."""
+LASTING_IN_AN_ELECTION = ("election_on_slow_disks", "election_with_a_slow_disk")
+LASTING_BURDENS = ("narrow_links", "slow_followers", "slow_disks", "slow_machines")
+"""Another leader would do no better with these."""
+LASTING_FAULTS = LASTING_IN_ANY_VOTER + LASTING_IN_FOLLOWERS + LASTING_IN_AN_ELECTION + LASTING_BURDENS
 
 _ROTATION = ("swarm", "staged", "network", "staged", "disk", "staged", "swarm", "staged", "members")
 _BURST_ROTATION = ("swarm", "network", "staged", "swarm", "members", "disk")
@@ -105,6 +118,7 @@ _RATES: dict[str, dict[str, float]] = {
     "disk": {**_DISK, **_PROCESS, "crash": 0.4, "snapshot": 0.2, "cut": 0.05},
     "members": {**_MEMBERS, "add": 0.3, "remove": 0.2, "swap": 0.3, "crash": 0.1, "cut": 0.1, "transfer": 0.2},
     "calm": {},
+    "lasting": {"crash": 0.1, "cut": 0.1, "transfer": 0.1, "snapshot": 0.1},
     "stores": {"copy": 0.15, "damage": 0.15, "crash": 0.1, "snapshot": 0.15, "purge": 0.1, "transfer": 0.1, "cut": 0.1},
     "upgrades": {**_MEMBERS, "crash": 0.1, "pause": 0.05, "isolate": 0.1, "cut": 0.1, "snapshot": 0.2, "purge": 0.1},
     "locks": {**_NETWORK, **_PROCESS, "transfer": 0.5, "snapshot": 0.2, "purge": 0.1},
@@ -136,7 +150,15 @@ def plan(seed: int, profile: str = "mixed", *, seconds: float = 10.0) -> Runtime
         return _plan_autopilot(draw, seed, kind, seconds)
     if kind == "autopilot":
         return _with_quiet_periods(_plan_autopilot(draw, seed, kind, seconds), kind)
-    return _with_quiet_periods(_plan(draw, seed, profile, kind, seconds), kind)
+    scenario = _plan(draw, seed, profile, kind, seconds)
+    if kind == "lasting":
+        config = scenario.config | {"pre_vote": True}
+        lasting = LASTING_FAULTS[seed % len(LASTING_FAULTS)]
+        return msgspec.structs.replace(scenario, config=config, ending="all", lasting=lasting)
+    # Without pre-votes, a voter that hears no leader begins one term after another.
+    if profile == "mixed" and scenario.ending == "all" and scenario.config["pre_vote"]:
+        scenario = msgspec.structs.replace(scenario, lasting=draw.choice(LASTING_FAULTS))
+    return _with_quiet_periods(scenario, kind)
 
 
 def _with_quiet_periods(scenario: RuntimeScenario, kind: str) -> RuntimeScenario:

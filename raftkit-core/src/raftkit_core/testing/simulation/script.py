@@ -42,6 +42,8 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True):
     ending: Ending = "all"
     ends_early: bool = False
     """If true, the simulation ends after the actions, without checking that the cluster recovers."""
+    lasting: str = ""
+    """A fault that begins after the recovery and never ends; empty for none."""
 
     @property
     def node_ids(self) -> list[str]:

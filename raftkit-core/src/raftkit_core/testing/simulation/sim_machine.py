@@ -46,6 +46,8 @@ class WatchedMachine:
         """The last index that this observer saw the state machine apply."""
         self.hangs_until = 0.0
         """The time of the event loop until which the state machine applies nothing, like one whose database hangs."""
+        self.apply_seconds = 0.0
+        """How long each batch takes."""
         self.has_crashed = False
         self._under_way = False
         self._observer = observer
@@ -61,6 +63,8 @@ class WatchedMachine:
         watched.snapshot = self.snapshot
 
     def apply(self, batch: ApplyBatch) -> Sequence[Any] | Awaitable[Sequence[Any]]:
+        if self.apply_seconds:
+            self.hangs_until = asyncio.get_running_loop().time() + self.apply_seconds
         is_hanging = self.hangs_until and asyncio.get_running_loop().time() < self.hangs_until
         results = self._apply_after_the_hang(batch) if is_hanging else self._apply(batch)
         if isinstance(results, Sequence):

@@ -13,6 +13,7 @@ import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 from contextvars import Context
+from math import inf
 from random import Random
 from typing import Any, Protocol
 from zlib import crc32
@@ -76,6 +77,23 @@ class Weather:
         self.__init__()  # type: ignore[misc]
 
 
+class LastingFaults:
+    """Faults of single links, each named by its source and its destination. Healing the network does not end them."""
+
+    def __init__(self) -> None:
+        self.frame_limits: dict[tuple[NodeId, NodeId], int] = {}
+        """A larger frame never arrives, and holds up all later ones of its connection, as with a wrong MTU."""
+        self.closed: set[tuple[NodeId, NodeId]] = set()
+        """These links lose requests but carry responses, as a firewall does."""
+        self.losses: dict[tuple[NodeId, NodeId], float] = {}
+        """Share of the frames that are lost."""
+
+    def loses(self, link: tuple[NodeId, NodeId], random: Random, *, answer: bool) -> bool:
+        if link in self.closed and not answer:
+            return True
+        return link in self.losses and random.random() < self.losses[link]
+
+
 class SimHub(MemoryHub):
     """The network of one simulation. ``contexts`` returns the ``contextvars`` context for a node's callbacks."""
 
@@ -88,6 +106,7 @@ class SimHub(MemoryHub):
         self.observer = observer
         self.contexts = contexts
         self.weather = Weather()
+        self.lasting = LastingFaults()
         self._held: dict[tuple[NodeId, NodeId], list[Callable[[], None]]] = {}
 
     def hold(self, src: NodeId, dst: NodeId) -> None:
@@ -110,6 +129,8 @@ class SimHub(MemoryHub):
         """
         if (self._cuts or self._isolated) and self.fault(src, dst) is not None:
             self.trace.seen("net.answer_cut" if answer else "net.cut")
+            return ()
+        if self.lasting.loses((src, dst), self.random, answer=answer):
             return ()
         weather, draw = self.weather, self.random.random
         loss = weather.loss if not answer else max(weather.loss, weather.answer_loss)
@@ -149,11 +170,15 @@ class _Direction:
         self._last = self._free_at = 0.0
         self._together: list[bytes] = []
         """Frames that have arrived but are held back briefly, so that they are delivered in one burst."""
+        self._is_blocked = False
         self.closed = False
 
     def push(self, frame: bytes, *, twice: bool) -> None:
         hub = self._hub
         loop = asyncio.get_running_loop()
+        self._is_blocked |= len(frame) > hub.lasting.frame_limits.get((self._src, self._dst), inf)
+        if self._is_blocked:
+            return
         held = hub.holding(self._src, self._dst)
         if held is not None:
             hub.trace.seen("net.answer_held" if self._answer else "net.held")
@@ -359,6 +384,8 @@ class SimNetwork(MemoryNetwork):
         """Delay the next chunk of a snapshot as the network would. Raises: NetworkError if the connection breaks."""
         hub, src, dst = self._factory.hub, self._factory.node_id, self._address
         weather = hub.weather
+        if (src, dst) in hub.lasting.frame_limits:
+            await asyncio.Event().wait()  # the transfer's timeout ends this
         if hub.holding(src, dst) is not None or hub.holding(dst, src) is not None:
             await asyncio.sleep(0.5)
         await asyncio.sleep(hub.random.uniform(*weather.latency))

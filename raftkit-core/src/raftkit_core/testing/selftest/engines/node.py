@@ -55,6 +55,11 @@ class HarnessNode:
         self.rate = 1.0
         self.offset = 0.0
         self.paused_until = 0.0
+        self.sends_entries = True
+        """If false, its requests with entries or a snapshot are lost."""
+        self.write_seconds = 0.0
+        """If not 0, every write of the disk takes this long, and covers all commands that were queued before it."""
+        self.slowest_write = 0.0
         self.engine: Engine | None = None
         self.forget()
 
