@@ -138,7 +138,7 @@ async def _read(content: aiohttp.StreamReader) -> bytes:
 
 class SeedResolver:
     """Resolves seeds anew each time, but with at most one lookup at a time for each. A lookup occupies a thread and
-    cannot be cancelled, so a name server that does not answer would otherwise use up the threads that storage needs."""
+    cannot be cancelled, so a name server that does not answer would otherwise start ever more threads."""
 
     def __init__(self, resolver: Callable[[], AbstractResolver]) -> None:
         self._resolver = resolver

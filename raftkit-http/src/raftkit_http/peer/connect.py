@@ -157,7 +157,7 @@ async def dial_frames(
         hint = "one CA must have signed both certificates" if reason == NOT_TRUSTED else HINTS.get(reason)
         raise Unreachable(f"no TLS with {name} at {url}: {reason}", hint=hint) from error
     except (aiohttp.ClientError, OSError) as error:
-        # For a DNS error, show the error itself: the message of ``_PeerResolver`` is more specific than ``reason_of``.
+        # For a DNS error, show the error itself: the message of ``AllowedAddresses`` says more than ``reason_of``.
         is_name = isinstance(error, aiohttp.ClientConnectorDNSError)
         raise Unreachable(f"cannot connect to {name} at {url}: {error if is_name else reason_of(error)}") from error
     held = response.connection

@@ -4,9 +4,7 @@ and one for data, and sends each snapshot in a PUT request."""
 from __future__ import annotations
 
 import asyncio
-import errno
 import logging
-import socket
 import ssl
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, nullcontext
@@ -15,8 +13,7 @@ from urllib.parse import quote
 from weakref import WeakValueDictionary
 
 import aiohttp
-from aiohttp.abc import AbstractResolver, ResolveResult
-from aiohttp.resolver import ThreadedResolver
+from aiohttp.abc import AbstractResolver
 
 from raftkit_core.errors import AddressInUse, ConfigError
 from raftkit_core.network.calls import CallLane, Connection, Link
@@ -41,9 +38,10 @@ from raftkit_http.peer.accept import LANES, PeerEndpoint
 from raftkit_http.peer.announce import CertifiedResponse, SeedResolver, send_announcement
 from raftkit_http.peer.connect import DialGate, dial_frames
 from raftkit_http.peer.heartbeats import HeartbeatCombiner
+from raftkit_http.peer.resolver import REFRESH_SECONDS, AllowedAddresses, LastKnownAddresses
 from raftkit_http.peer.snapshots import RateLimiter, send_snapshot
 from raftkit_http.protocol.certificates import near_expiry
-from raftkit_http.protocol.settings import Address, HttpSettings, IpNetwork, parse_peer_address, why_refused, with_port
+from raftkit_http.protocol.settings import Address, HttpSettings, is_ip, parse_peer_address, with_port
 from raftkit_http.protocol.tls import TlsContexts
 from raftkit_http.server.access import Access, audit_log
 from raftkit_http.server.app import HttpServer
@@ -67,6 +65,7 @@ class HttpNetwork(LaneNetwork):
 
     def __init__(self, factory: HttpNetworkFactory, target: NodeId, address: Address, service: RaftService) -> None:
         self._factory = factory
+        self.address = address
         self._base = f"{address.url}/raft/v1/{quote(service.group, safe='')}"
         self._peer = f"{target} at {address.url}"
         self._gate = factory.gates.setdefault(self._peer, DialGate(self._peer))
@@ -165,7 +164,9 @@ class HttpNetworkFactory(RaftNetworkFactory):
         self.gates: WeakValueDictionary[str, DialGate] = WeakValueDictionary()
         self.limiter = RateLimiter(settings.snapshot_rate)
         self._endpoint = PeerEndpoint(certified=peers_tls)
-        self._seeds = SeedResolver(lambda: _PeerResolver(settings.peer_networks))
+        self._seeds = SeedResolver(lambda: AllowedAddresses(settings.peer_networks))
+        self._names = LastKnownAddresses(AllowedAddresses(settings.peer_networks))
+        self._refreshing: asyncio.TimerHandle | None = None
         self.networks: dict[HttpNetwork, None] = {}
         self._session: aiohttp.ClientSession | None = None
         self._apis: GroupApis | None = None
@@ -197,7 +198,7 @@ class HttpNetworkFactory(RaftNetworkFactory):
         if self._closed:
             raise ConfigError("the HTTP transport is closed")
         if self._session is None:
-            self._session = _peer_session(self.settings.peer_networks)
+            self._session = _peer_session(self._names)
         return self._session
 
     def answer_probes(self, node_id: NodeId) -> AbstractAsyncContextManager[None]:
@@ -301,7 +302,16 @@ class HttpNetworkFactory(RaftNetworkFactory):
     def connect(self, target: NodeId, node: Node, service: RaftService) -> HttpNetwork:
         network = HttpNetwork(self, target, self._peer_address(node.peer), service)
         self.networks[network] = None
+        if not is_ip(network.address.host) and self.server.started and not self._closed:
+            self._names.learn(network.address.host, network.address.port)
+            if self._refreshing is None:
+                self._refresh_names()
         return network
+
+    def _refresh_names(self) -> None:
+        addresses = {(each.address.host, each.address.port) for each in self.networks}
+        self._names.keep({(host, port) for host, port in addresses if not is_ip(host)})
+        self._refreshing = asyncio.get_running_loop().call_later(REFRESH_SECONDS, self._refresh_names)
 
     def advertised(self) -> Node:
         """Return the addresses at which peers and clients should reach this node. Raises: ConfigError if the port is 0
@@ -336,6 +346,8 @@ class HttpNetworkFactory(RaftNetworkFactory):
     async def close(self) -> None:
         async with self._starting:  # a serve that is under way would listen after the close
             self._closed = True
+        if self._refreshing is not None:
+            self._refreshing.cancel()
         for network in list(self.networks):
             await network.close()
         await self._seeds.close()
@@ -348,6 +360,7 @@ class HttpNetworkFactory(RaftNetworkFactory):
         session, self._session = self._session, None
         if session is not None:
             await session.close()
+        await self._names.close()
         if self.clients is not self.server:
             await self.clients.close()
         await self.server.close()
@@ -379,33 +392,12 @@ def _own_names(settings: HttpSettings) -> frozenset[str]:
     return frozenset(address.host for address in addresses if address is not None)
 
 
-class _PeerResolver(AbstractResolver):
-    """Resolves host names, but drops the IP addresses that are not allowed for a member, such as the link-local address
-    of a cloud's metadata service."""
-
-    def __init__(self, networks: tuple[IpNetwork, ...]) -> None:
-        self._networks = networks
-        self._resolver = ThreadedResolver()
-
-    async def resolve(
-        self, host: str, port: int = 0, family: socket.AddressFamily = socket.AF_INET
-    ) -> list[ResolveResult]:
-        found = await self._resolver.resolve(host, port, family)
-        allowed = [address for address in found if why_refused(address["host"], self._networks) is None]
-        if not allowed:
-            raise OSError(errno.EACCES, f"{host} has no address that a member may have")
-        return allowed
-
-    async def close(self) -> None:
-        await self._resolver.close()
-
-
-def _peer_session(networks: tuple[IpNetwork, ...]) -> aiohttp.ClientSession:
+def _peer_session(resolver: AbstractResolver) -> aiohttp.ClientSession:
     """An HTTP session without redirects, proxies, cookies, connection pool and decompression."""
     return aiohttp.ClientSession(
         # A new connection per request: aiohttp would silently send a PUT again if a pooled connection was stale.
-        connector=aiohttp.TCPConnector(limit=0, force_close=True, ttl_dns_cache=10, resolver=_PeerResolver(networks)),
-        timeout=aiohttp.ClientTimeout(total=None, sock_connect=DIAL_TIMEOUT),
+        connector=aiohttp.TCPConnector(limit=0, force_close=True, use_dns_cache=False, resolver=resolver),
+        timeout=aiohttp.ClientTimeout(total=None),  # every caller has its own
         cookie_jar=aiohttp.DummyCookieJar(),
         trust_env=False,
         auto_decompress=False,

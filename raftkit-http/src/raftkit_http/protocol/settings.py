@@ -7,6 +7,7 @@ plugins is fast.
 from __future__ import annotations
 
 import ipaddress
+from functools import lru_cache
 from typing import Literal
 from urllib.parse import parse_qsl, urlsplit
 
@@ -227,6 +228,15 @@ def with_port(address: str) -> str:
         return _read_address(address, what="address").url
     except BadAdapterUrl:
         return address
+
+
+@lru_cache(maxsize=64)
+def is_ip(host: str) -> bool:
+    try:
+        ipaddress.ip_address(host)
+    except ValueError:
+        return False
+    return True
 
 
 def why_refused(host: str, networks: tuple[IpNetwork, ...]) -> str | None:

@@ -8,7 +8,6 @@ includes that of the route. :mod:`raftkit_http.routes.rights` has the further ru
 from __future__ import annotations
 
 import asyncio
-import ipaddress
 import logging
 import time
 from collections import OrderedDict
@@ -25,6 +24,7 @@ from raftkit_core.errors import AccessDenied, ConfigError
 from raftkit_core.types.security import Security
 from raftkit_http.protocol.expiry import date_of
 from raftkit_http.protocol.printable import clean, quoted
+from raftkit_http.protocol.settings import is_ip
 from raftkit_http.protocol.tls import file_stamp, warn_if_readable
 
 logger = logging.getLogger("raftkit_http.access")
@@ -248,7 +248,7 @@ class Access:
     def _check_host(self, request: web.Request) -> None:
         """Refuse a ``Host`` that is no name of this node: a sign of DNS rebinding. Raises: AccessDenied."""
         given = request.headers.get(hdrs.HOST)
-        if given is None or host_of(given) in self._names or _is_ip(host_of(given)):
+        if given is None or host_of(given) in self._names or is_ip(host_of(given)):
             return
         raise AccessDenied(
             f"Host {quoted(given)} is not a name of this node", hint=f"{_to_allow(host_of(given))}, or use a token"
@@ -296,15 +296,6 @@ def host_of(header: str) -> str:
         return (urlsplit("//" + header).hostname or "").rstrip(".")
     except ValueError:
         return ""
-
-
-@lru_cache(maxsize=64)
-def _is_ip(host: str) -> bool:
-    try:
-        ipaddress.ip_address(host)
-    except ValueError:
-        return False
-    return True
 
 
 class FailureLimit:
