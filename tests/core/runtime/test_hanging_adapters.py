@@ -156,7 +156,7 @@ async def test_after_a_storage_stall_only_the_latest_campaign_requests_votes(
         cluster.hub.isolate("n3")
         gate.clear()
         raft = cluster.raft("n3")
-        await asyncio.sleep(30)
+        await asyncio.sleep(90)
         assert raft.metrics().value.current_term > 20
         assert Inside(raft).parked_commands <= 10
         asked: list[Any] = []

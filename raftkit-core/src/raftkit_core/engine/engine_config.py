@@ -37,6 +37,7 @@ class EngineConfig:
         "snapshot_policy",
         "storage_stall_timeout",
         "store_id",
+        "timeout_factor",
     )
 
     def __init__(self, node_id: NodeId, store_id: str, config: Config, *, machine_is_durable: bool = False) -> None:
@@ -50,6 +51,8 @@ class EngineConfig:
         self.heartbeat_interval = config.heartbeat_interval_ms / 1000
         self.election_timeout_min = config.election_timeout_min_ms / 1000
         self.election_timeout_max = config.election_timeout_max_ms / 1000
+        self.timeout_factor = max(1.0, self.election_timeout_max)
+        """The factor on the fixed timeouts of calls to peers. They suit the default election timeout of 1 s."""
         self.leader_lease_ms = config.leader_lease_ms
         self.leader_lease = config.leader_lease_ms / 1000
         self.max_clock_drift = config.max_clock_drift

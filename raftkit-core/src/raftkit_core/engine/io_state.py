@@ -22,7 +22,15 @@ class IoState:
     """Tracks the log writes that are not yet durable. ``flushed_log_id`` is the last durable entry that has not been
     truncated since."""
 
-    __slots__ = ("_pending", "finished_at", "flushed_io", "flushed_log_id", "last_io", "unflushed_bytes")
+    __slots__ = (
+        "_pending",
+        "finished_at",
+        "flushed_io",
+        "flushed_log_id",
+        "last_io",
+        "unflushed_bytes",
+        "write_seconds",
+    )
 
     def __init__(self, flushed_log_id: LogId | None = None) -> None:
         self.last_io = 0
@@ -31,6 +39,8 @@ class IoState:
         self.unflushed_bytes = 0
         self.finished_at = 0.0
         """When the storage last finished a write."""
+        self.write_seconds = 0.0
+        """How long that write took."""
         self._pending: deque[_Write] = deque()
 
     def submit(self, now: float) -> int:
@@ -80,6 +90,8 @@ class IoState:
     def flush(self, io_id: int, now: float) -> None:
         """Record that all writes up to ``io_id`` are durable. Calls may come out of order; the greatest io_id counts.
         The same io_id may be reported again to show that the storage has finished part of a large write."""
+        if (since := self.idle_since()) is not None and now > since:
+            self.write_seconds = now - since
         self.finished_at = now
         if io_id <= self.flushed_io:
             return

@@ -18,6 +18,12 @@ from raftkit_core.types.membership import Membership, StoredMembership
 from raftkit_core.types.snapshot import SnapshotMeta
 from raftkit_core.types.vote import Vote, vote_ge
 
+PATIENCE = (1, 1, 1, 2, 4)
+"""The least factor on the timeouts of an election, by the number of terms since the last commit. A failover takes one
+term, or two after a split vote. Greater factors would delay the recovery from network faults."""
+PATIENT_WRITES = 3
+"""A step of an election waits for two durable writes, and may find a third in progress."""
+
 
 class View:
     """Facts derived from the latest membership, such as whether this node is a voter. They are computed once per
@@ -41,6 +47,7 @@ class EngineParts:
     """The engine's shared objects, passed to every handler."""
 
     __slots__ = (
+        "_first_term",
         "_least_timeout",
         "_random",
         "_timeout_spread",
@@ -53,10 +60,12 @@ class EngineParts:
         "leader",
         "output",
         "periods",
+        "resignation",
         "seen_greater_log",
         "snapshot_wanted",
         "state",
         "term_hint",
+        "vote_timeout",
     )
 
     def __init__(self, config: EngineConfig, state: RaftState, entropy: Entropy) -> None:
@@ -64,6 +73,7 @@ class EngineParts:
         self.state = state
         self.entropy = entropy
         self._random = entropy.random
+        self._first_term = state.vote.term
         self._least_timeout = config.election_timeout_min
         self._timeout_spread = config.election_timeout_max - config.election_timeout_min
         self.output = EngineOutput()
@@ -71,6 +81,10 @@ class EngineParts:
         self.leader: Leader | None = None
         self.candidate: Candidate | None = None
         self.periods = 0
+        self.resignation = (0, "")
+        """The last period of leadership that this node gave up because it could not serve, and the reason."""
+        self.vote_timeout = 0.0
+        """The length of the election timer if it began with this node's vote, so that ``patience`` stretches it."""
         self.seen_greater_log = False
         """Whether the last campaign found a node with a longer log. If so, this node waits longer before its next
         campaign."""
@@ -137,6 +151,28 @@ class EngineParts:
         """Restart the election timer with a new random timeout. This is done at each campaign and each message from the
         leader, so that split votes do not repeat."""
         self.state.election_deadline = now + (self._least_timeout + self._timeout_spread * self._random())
+        self.vote_timeout = 0.0
+
+    def await_election(self, now: float) -> None:
+        """Restart the election timer, because this node has just voted for itself or another."""
+        self.redraw_election_timeout(now)
+        self.vote_timeout = self.state.election_deadline - now
+
+    @property
+    def patience(self) -> int:
+        """The factor on the timeouts of this term's election; 1 from the term's first commit on. This node knows the
+        speed of its own disk. A slow disk elsewhere shows only in terms that have ended in vain."""
+        state = self.state
+        fruitful_term = self._first_term
+        for log_id in (state.committed, state.leader_committed):
+            if log_id is not None and log_id.leader_id.term > fruitful_term:
+                fruitful_term = log_id.leader_id.term
+        terms = state.vote.term - fruitful_term
+        if terms <= 0:
+            return 1
+        write_seconds = min(state.io.write_seconds, self.config.storage_stall_timeout)
+        for_own_disk = 1 + int(PATIENT_WRITES * write_seconds / self._least_timeout)
+        return max(PATIENCE[min(terms, len(PATIENCE) - 1)], for_own_disk)
 
     def known_leader(self) -> NodeId | None:
         """The leader as far as this node knows: itself if it leads, otherwise the other node that its saved vote

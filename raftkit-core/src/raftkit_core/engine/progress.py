@@ -42,6 +42,7 @@ class ProgressEntry:
 
     __slots__ = (
         "epoch",
+        "failures",
         "inflight",
         "leaving_from",
         "leaving_until",
@@ -66,6 +67,8 @@ class ProgressEntry:
         self.next_index = self.searching_end
         self.inflight: deque[Inflight] = deque()
         self.epoch = epoch
+        self.failures: tuple[float, float] | None = None
+        """When appends began to fail in a row although the peer answered heartbeats, and when the last one failed."""
         self.probed = False
         """Whether the peer has reported a conflict in the current search for the point where the logs match. If so,
         further probes carry no entries."""

@@ -95,7 +95,7 @@ class EstablishHandler:
         last = self._vote.compared_log_id()
         vote_io = self._vote.save(vote, now)
         parts.candidate = Candidate(vote, last, parts.effective, now, vote_io=vote_io, transfer_of=transfer_of)
-        parts.redraw_election_timeout(now)
+        parts.await_election(now)
         self._server_state.refresh()
         others = self._others()
         if others:

@@ -36,6 +36,11 @@ class ServerStateHandler:
                 parts.output.push(Respond(0, transfer.request_id, transfer.target if transfer.sent else lost))
         self.refresh()
 
+    def resign(self, reason: str, now: float) -> None:
+        """Step down as leader because of a fault of this node."""
+        self._parts.resignation = (self._parts.periods, reason)
+        self.step_down(reason, now)
+
     def refresh(self) -> None:
         """Recompute ``state.server_state`` after a change of role or of the effective membership."""
         parts = self._parts

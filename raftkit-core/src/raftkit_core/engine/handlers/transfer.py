@@ -119,8 +119,8 @@ class TransferHandler:
 
     def _best_voter(self, leader: Leader, now: float, tried: Collection[NodeId] = ()) -> NodeId | None:
         """Choose the target of a leadership transfer among the voters that responded within the last lease period: by
-        priority, then by replicated entries, then by the latest response. A new leader also considers voters that have
-        not responded yet."""
+        soundness, then by priority, by replicated entries, and by the latest response. A new leader also considers
+        voters that have not responded yet."""
         parts = self._parts
         ranked = []
         for voter in parts.effective.voter_ids:
@@ -128,5 +128,6 @@ class TransferHandler:
             if voter in leader.progress and voter not in tried and acked_at > now - parts.config.leader_lease:
                 held = index_of(leader.progress[voter].matching)
                 is_near = held >= 0 and parts.state.log.last_index - held <= NEAR_ENTRIES
-                ranked.append((parts.effective.nodes[voter].priority if is_near else 0, held, acked_at, voter))
+                priority = parts.effective.nodes[voter].priority if is_near else 0
+                ranked.append((voter not in leader.unfit_peers, priority, held, acked_at, voter))
         return max(ranked)[-1] if ranked else None

@@ -70,12 +70,13 @@ class VoteHandler:
 
     def quits_at(self, now: float) -> float:
         """The time at which a leader without a quorum steps down: one election timeout after its quorum lease ends.
-        After a membership change, the leader gets a full lease period to hear from the new quorum."""
+        After a membership change, the leader gets a full lease period to hear from the new quorum. Until its first
+        commit, it waits as patiently as it did for its votes; its lease is not longer for that."""
         parts = self._parts
         leader = parts.leader
         assert leader is not None, "only a leader needs a quorum"
         needed_since = leader.membership_since + parts.config.leader_lease
-        return max(self.quorum_lease_until(now), needed_since) + parts.config.election_timeout_max
+        return max(self.quorum_lease_until(now), needed_since) + parts.config.election_timeout_max * parts.patience
 
     def last_quorum_acked(self, now: float) -> float:
         """The latest *send* time of messages that a quorum has answered; -inf if there is none."""
@@ -104,7 +105,7 @@ class VoteHandler:
             parts.output.push(Respond(0, request_id, response))
             return
         state.last_contact = now
-        parts.redraw_election_timeout(now)
+        parts.await_election(now)
         # A grant promises that this node keeps the vote and the log that it compared, so both must be durable before
         # the grant is sent.
         when = max(state.vote_io, 0 if mine is None else state.io.io_of(index_of(mine)))
