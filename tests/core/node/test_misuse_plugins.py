@@ -15,6 +15,7 @@ import msgspec
 import pytest
 from cluster_steps import ALL, ON_REQUEST
 from misuse import Stalls, block, ends
+from waiting import eventually
 
 from raftkit_core.errors import OutcomeUnknown, PluginError, RaftError, RPCTimeout, StorageError, WaitTimeout
 from raftkit_core.kv.memory import KvStateMachine
@@ -77,14 +78,15 @@ async def test_invalid_results_stop_the_node_and_name_the_state_machine(results:
 
 @pytest.mark.claim("fault-G2")
 @pytest.mark.parametrize("chunks", [None, [b"list"], b"bytes"], ids=repr)
-async def test_an_invalid_snapshot_stream_stops_the_node_and_names_the_state_machine(chunks: Any) -> None:
+async def test_an_invalid_snapshot_stream_is_reported_with_the_state_machine(chunks: Any, caplog) -> None:
     class Wrong(KvStateMachine):
         def snapshot(self) -> Any:
             return chunks
 
     async with memory_cluster(1, machine=Wrong) as cluster:
         cluster.raft("n1").trigger().snapshot()
-        assert "kv/1" in await died(cluster.raft("n1"))
+        await eventually(lambda: "a snapshot of kv/1 cannot be built" in caplog.text)
+        await cluster.raft("n1").kv_put("key", b"")
 
 
 # --- observers --------------------------------------------------------------------------------------------------------

@@ -6,7 +6,6 @@ import asyncio
 from typing import Any
 
 import pytest
-from cluster_steps import ON_REQUEST
 
 from raftkit_core.engine.engine import Engine
 from raftkit_core.errors import Fatal, OutcomeUnknown, Overloaded, RaftError, StorageError
@@ -14,8 +13,6 @@ from raftkit_core.instrument import Instrument
 from raftkit_core.kv.memory import KvStateMachine
 from raftkit_core.node.raft import Raft
 from raftkit_core.state_machine.interface import ApplyBatch
-from raftkit_core.storage.interface import SnapshotSink
-from raftkit_core.storage.memory import MemorySnapshotStorage
 from raftkit_core.testing.cluster import memory_cluster, outcome
 from raftkit_core.testing.inside import Inside
 from raftkit_core.types.identity import PeerIdentity
@@ -297,38 +294,3 @@ async def test_instruments_are_told_why_the_node_stopped() -> None:
 
 
 # --- snapshots --------------------------------------------------------------------------------------------------------
-
-
-async def test_a_snapshot_that_cannot_be_built_stops_the_node() -> None:
-    class Broken(KvStateMachine):
-        def snapshot(self) -> Any:
-            return self._broken()
-
-        async def _broken(self) -> Any:
-            yield b""
-            raise OSError("disk error")
-
-    async with memory_cluster(1, machine=Broken) as cluster:
-        raft = cluster.raft("n1")
-        await raft.client_write(Put("a", b"1"))
-        raft.trigger().snapshot()
-        assert "disk error" in str(await died(raft))
-
-
-async def test_a_snapshot_receiver_whose_disk_fails_stops_and_the_leader_keeps_serving() -> None:
-    class Full(MemorySnapshotStorage):
-        async def sink(self, snapshot_id: str, *, resume: bool = False) -> SnapshotSink:
-            if self.disk.name == "n2":
-                raise StorageError("no space left for snapshots", subject="snapshot")
-            return await super().sink(snapshot_id, resume=resume)
-
-    async with memory_cluster(1, config=ON_REQUEST, snapshots=Full) as cluster:
-        leader = cluster.raft("n1")
-        await leader.client_write(Put("a", b"1"))
-        leader.trigger().snapshot()
-        await leader.wait(5).metrics(lambda m: m.purged == m.last_log_id, "an empty log")
-        await cluster.start("n2")
-        await outcome(leader.add_learner("n2", cluster.address("n2"), timeout=2))
-        assert "no space left for snapshots" in str(await died(cluster.raft("n2")))
-        await leader.client_write(Put("b", b"1"))
-        assert leader.fatal is None

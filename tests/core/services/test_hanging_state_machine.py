@@ -29,7 +29,8 @@ class Hanging(KvStateMachine):
 
 
 @pytest.mark.parametrize("timeout", [0.2, 30], ids=["many short keep-alives", "one that waits"])
-async def test_leases_and_sessions_outlast_the_leaders_hanging_state_machine(timeout: float) -> None:
+@pytest.mark.parametrize("hangs_alone", [False, True])
+async def test_leases_and_sessions_outlast_the_leaders_hanging_state_machine(timeout: float, hangs_alone: bool) -> None:
     async with memory_cluster(3, machine=Hanging) as cluster:
         leader = await cluster.leader()
         follower = next(raft for raft in cluster.rafts.values() if raft is not leader)
@@ -37,12 +38,13 @@ async def test_leases_and_sessions_outlast_the_leaders_hanging_state_machine(tim
         session = await opened(follower, ttl_ms=1000)
 
         async def keep(call) -> None:
-            for _ in range(40):
+            while not writing.done():
                 with suppress(RaftError):
-                    return await call()
+                    await call()
                 await asyncio.sleep(0.3)
 
-        leader.machine.seconds = 12
+        for raft in [leader] if hangs_alone else cluster.rafts.values():
+            raft.machine.seconds = 12
         writing = asyncio.create_task(leader.kv_put("other", b"", timeout=30))
         await asyncio.sleep(0.1)
         await asyncio.gather(
@@ -52,6 +54,7 @@ async def test_leases_and_sessions_outlast_the_leaders_hanging_state_machine(tim
         )
         assert [lease.id for lease in await follower.lease_list()] == [kept.id] != [abandoned.id]
         assert session.id in sessions_of(follower)
+        assert leader.is_leader != hangs_alone
         await asyncio.sleep(1.5)
         assert await follower.lease_list() == []
         assert session.id not in sessions_of(follower)

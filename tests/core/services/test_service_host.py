@@ -193,15 +193,23 @@ async def test_a_leader_is_steady_only_since_its_quorum_came_back():
         assert cut_until <= leadership.steady_since() < cut_until + 1
 
 
-async def test_a_job_of_the_leader_starts_again_after_a_raft_error_and_stops_the_node_after_another(caplog):
+async def test_a_job_of_the_leader_starts_again_after_any_error_and_a_bug_is_reported(caplog):
     errors = [ZeroDivisionError(), NotFound("twice"), NotFound("once")]
 
     async def job(host, leadership):
         await asyncio.sleep(1)
-        raise errors.pop()
+        if errors:
+            raise errors.pop()
+        await leadership.write(Put("ran", b""))
 
     async with memory_cluster(1, services=[leading(job)]) as cluster:
-        assert isinstance(await cluster.raft("n1").stopped(), ZeroDivisionError)
+        raft = cluster.raft("n1")
+        await asyncio.sleep(10)
+        assert await raft.kv_get("ran") is not None
+        assert (await raft.status()).failing_jobs == ["test"]
+        await asyncio.sleep(60)
+        assert (await raft.status()).failing_jobs == []
+    assert "ZeroDivisionError" in caplog.text
     (warning,) = [each.getMessage() for each in caplog.records if each.levelno == logging.WARNING]
     assert "starts its job test again" in warning
 

@@ -9,6 +9,7 @@ from raftkit_core.runtime.stats import NodeStats
 from raftkit_core.types.autopilot import AutopilotPolicy, AutopilotStatus
 from raftkit_core.types.membership import Node
 from raftkit_core.types.metrics import MethodStats, NodeCounters
+from raftkit_core.types.soundness import Vitals
 from raftkit_http.api.metrics import ApiMetrics, Measured
 
 
@@ -36,6 +37,7 @@ def served() -> list[tuple[str, str, str, str]]:
         storage=StorageStatus(adapter="sqlite"),
         members=[MemberStatus(id="n2", node=Node("http://n2:7401"), voter=True)],
         replication={"n2": PeerStatus(matching=9, last_contact_ms=4)},
+        vitals=Vitals(leader_fault="closed", faulty_leader="n2"),
         methods=[MethodStats(name="add", kind="command")],
         autopilot=AutopilotStatus(leader="n1", policy=AutopilotPolicy()),
     )

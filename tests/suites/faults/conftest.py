@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from pathlib import Path
 
+import namespaces
 import pytest
 from fuse_disk import FuseDisk, why_not
 
@@ -16,3 +17,12 @@ def disk(tmp_path: Path) -> Iterator[FuseDisk]:
         pytest.skip(reason)
     with FuseDisk(tmp_path / "below", tmp_path / "disk") as mounted:
         yield mounted
+
+
+@pytest.fixture
+def network() -> Iterator[namespaces.Namespaces]:
+    """A network namespace for each of three nodes."""
+    if (reason := namespaces.why_not()) is not None:
+        pytest.skip(reason)
+    with namespaces.Namespaces(["n1", "n2", "n3"]) as made:
+        yield made

@@ -125,6 +125,7 @@ class FuseDisk:
         ``fail fsync N`` and ``fail write N`` make the next N such calls fail with EIO. ``full`` makes the disk full,
         and ``free`` undoes that. ``syncs`` returns the number of syncs so far. ``kill PID before fsync`` (or
         ``fsyncdir``) kills that process in place of the next such call, so that it leaves unsynced work behind.
+        ``slow SECONDS`` makes each sync of a file take that long.
         """
         assert self._process is not None
         assert self._process.stdin is not None
@@ -199,6 +200,7 @@ def serve(below: str, mount: str) -> None:
             self.failing = {"fsync": 0, "write": 0}
             self.is_full = False
             self.syncs = 0
+            self.sync_seconds = 0.0
             self.names = SyncedNames(Path(below))
             self.doomed: dict[str, int] = {}
 
@@ -274,6 +276,7 @@ def serve(below: str, mount: str) -> None:
 
         def fsync(self, path: str, datasync: int, fh: int) -> int:
             self._kill_doomed("fsync")
+            time.sleep(self.sync_seconds)
             self.syncs += 1
             file = self.handles[fh]
             if self._fails("fsync"):
@@ -348,6 +351,8 @@ def serve(below: str, mount: str) -> None:
                     disk.is_full, answer = True, "ok"
                 case ["free"]:
                     disk.is_full, answer = False, "ok"
+                case ["slow", seconds]:
+                    disk.sync_seconds = float(seconds)
                 case ["syncs"]:
                     answer = str(disk.syncs)
                 case _:

@@ -142,6 +142,21 @@ class Namespaces:
             if other != name:
                 self._nft(name, f"add rule inet raftkit in ip saddr {self.address(other)} meta length > 300 drop")
 
+    def prepare_for_wrong_mtu(self) -> None:
+        """Let the nodes send single packets, which a bridge checks against its MTU, and the clients only small ones."""
+        subnet = f"{self.hub.rpartition('.')[0]}.0/24"
+        _run("ip", "-n", self._prefix + HUB, "route", "replace", subnet, "dev", "bridge0", "mtu", "1200")
+        for name in self.names:
+            _run("ip", "-n", self._prefix + name, "link", "set", "eth0", "gso_max_segs", "1")
+
+    def lower_mtu(self, name: str) -> None:
+        """The bridge drops the full-sized packets of ``name`` without a word."""
+        _run("ip", "-n", self._prefix + HUB, "link", "set", f"to-{name}", "mtu", "1400")
+
+    def silence_name_server(self, name: str) -> None:
+        """Queries to the name server at the loopback address of ``name`` get no response."""
+        self._nft(name, "add rule inet raftkit in udp dport 53 drop")
+
     def heal(self) -> None:
         for name in self.names:
             self._nft(name, "flush chain inet raftkit in")

@@ -15,21 +15,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from namespaces import Namespaces, why_not
+from namespaces import Namespaces
 from nodes import RealCluster
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(300)]
 
 NODES = ["n1", "n2", "n3"]
 DURATION_S = 14
-
-
-@pytest.fixture
-def network() -> Iterator[Namespaces]:
-    if (reason := why_not()) is not None:
-        pytest.skip(reason)
-    with Namespaces(NODES) as made:
-        yield made
 
 
 @pytest.fixture

@@ -214,7 +214,7 @@ def _node_data(cluster: ClusterStatus, node_id: str) -> dict[str, Any]:
         "voter": None if member is None else member.voter,
         "role": "unknown" if answer is None else answer.role,
         "reachable": answer is not None,
-        "flaws": [flaw.kind for flaw in cluster.flaws(node_id)],
+        "flaws": [flaw.kind for flaw in cluster.flaws(node_id, as_leader=True)],
         "error": cluster.errors.get(node_id),
         "term": answer and answer.term,
         "leader": answer and answer.leader,

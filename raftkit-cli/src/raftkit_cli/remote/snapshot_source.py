@@ -48,10 +48,14 @@ class Source:
         if goal is None:
             raise CliError("NOT_FOUND", f"{self.status.id} has applied nothing yet", hint="raftkit status")
         deadline, asked_at = now() + wait_s, None
+        failures = self.status.snapshot_failures
         while self.status.snapshot is None or self.status.snapshot < goal:
             space = self.status.space
             if space.needed_bytes and space.free_bytes is not None and space.free_bytes < (space.state_bytes or 0):
                 raise CliError("NO_SPACE", f"{self.status.id} {space.describe_disk()}", hint="name another: --node ID")
+            if self.status.snapshot_failures > failures and self.status.snapshot_error is not None:
+                message = f"{self.status.id} cannot build a snapshot: {self.status.snapshot_error}"
+                raise CliError("STORAGE", message, hint="the node goes on, and its log has all data; mend the cause")
             if now() >= deadline:
                 message = f"{self.status.id} wrote no snapshot within {wait_s:.3g} s"
                 raise CliError("TIMEOUT", message, hint="raftkit status")

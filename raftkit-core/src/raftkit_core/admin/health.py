@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from raftkit_core.admin.status import MemberStatus, NodeStatus, OtherCluster
 from raftkit_core.types.autopilot import AutopilotStatus
 from raftkit_core.types.divergence import DIGEST, REPLAY, Divergence, one_for_each_node
-from raftkit_core.types.soundness import Flaw, Vitals, flaws
+from raftkit_core.types.soundness import HANGING, Flaw, Vitals, flaws
 from raftkit_core.util.groups import advice_for
 
 CONTACT_MS = 1000
@@ -122,9 +122,10 @@ class ClusterStatus:
             return True
         return is_working(self.answers.get(node_id)) and node_id not in self.strangers
 
-    def flaws(self, node_id: str) -> list[Flaw]:
+    def flaws(self, node_id: str, *, as_leader: bool = False) -> list[Flaw]:
         """The verdict on a member: what keeps it from being sound. This adds to the member's own vitals what the other
-        nodes know, which is all that there is for a node of an older release."""
+        nodes know, which is all that there is for a node of an older release. ``as_leader`` adds the flaws that
+        concern only leadership."""
         node, leader = self.answers.get(node_id), self.leader_status
         vitals = Vitals() if node is None else replace(node.vitals, space=node.space)
         peer = None if leader is None else (leader.replication or {}).get(node_id)
@@ -136,7 +137,8 @@ class ClusterStatus:
                 is_behind=vitals.is_behind or (peer is not None and peer.state == "snapshot"),
                 divergence=alarms[0] if alarms else None,
                 is_cluster_full=vitals.is_cluster_full if leader is None else leader.refuses_writes is not None,
-            )
+            ),
+            as_leader=as_leader,
         )
 
     @property
@@ -316,7 +318,17 @@ def _availability(cluster: ClusterStatus) -> tuple[str, str]:
     tolerates = f"{working} of {voters} voters answer, tolerates {spare} more {'failure' if spare == 1 else 'failures'}"
     unseen = [f"{m.id} works, but refuses to say more" for m in cluster.members if cluster.works_unseen(m.id)]
     absent = [f"absent standbys: {_listed(cluster.absent_standbys)}"] if cluster.absent_standbys else []
-    return "degraded" if troubles else "healthy", "; ".join([tolerates, *troubles, *unseen, *absent])
+    past = _flaws_of_kind(cluster, "gave_way")
+    return "degraded" if troubles else "healthy", "; ".join([tolerates, *troubles, *unseen, *absent, *past])
+
+
+def _flaws_of_kind(cluster: ClusterStatus, kind: str) -> list[str]:
+    return [
+        f"{member.id} {flaw.text}"
+        for member in cluster.members
+        for flaw in cluster.flaws(member.id, as_leader=True)
+        if flaw.kind == kind
+    ]
 
 
 def why_not_stop(cluster: ClusterStatus, node_id: str, applied: int = 0) -> str | None:
@@ -348,7 +360,7 @@ def _is_outdated(cluster: ClusterStatus) -> bool:
 
 
 def _troubles(cluster: ClusterStatus) -> list[str]:
-    troubles = []
+    troubles = _flaws_of_kind(cluster, "leader")
     for member in cluster.members:
         node = cluster.answers.get(member.id)
         if cluster.works_unseen(member.id) or member.id in cluster.absent_standbys:
@@ -375,6 +387,9 @@ def _troubles(cluster: ClusterStatus) -> list[str]:
             troubles.append(f"{member.id} {warning}")
     for node in cluster.reachable:
         troubles += [f"the {each.kind} {each.name}() is stuck on {node.id}" for each in node.methods if each.stuck]
+        troubles += [f"the job {job} fails on {node.id}" for job in node.failing_jobs]
+        if node.snapshot_error is not None:
+            troubles.append(f"{node.id} cannot build a snapshot: {node.snapshot_error}")
     if cluster.leader_status is not None and cluster.leader_status.refuses_writes:
         troubles.append("writes are refused for lack of space")
     policy = None if cluster.autopilot is None else cluster.autopilot.policy
@@ -441,6 +456,9 @@ def next_step(cluster: ClusterStatus) -> str | None:
         return f"raftkit member rejoin {by_hand[0]}"
     if unbound := [m.id for m in cluster.members if m.id in gone and not m.voter and m.node.store_id is None]:
         return f"start {unbound[0]} with an empty data folder, then: raftkit member rejoin {unbound[0]}"
+    has_leader_fault = any(status.vitals.leader_fault not in (None, HANGING) for status in cluster.reachable)
+    if has_leader_fault and set(gone) <= {cluster.leader}:
+        return 'mend the cause, or stop the node that has it; see "Nodes that half work" in the manual'
     if gone:
         return f"start {_listed(gone, 'and')}"
     if any(status.space.is_disk_low or status.refused_snapshot for status in cluster.reachable):
@@ -453,6 +471,8 @@ def next_step(cluster: ClusterStatus) -> str | None:
         return f"check the disk and the state machine of {_listed(hanging, 'and')}"
     if stuck := [status.id for status in cluster.reachable if any(each.stuck for each in status.methods)]:
         return f"read in the log of {stuck[0]} where the method is stuck; if it does not end, restart that node"
+    if failing := [status.id for status in cluster.reachable if status.snapshot_error or status.failing_jobs]:
+        return f"read the error in the log of {failing[0]}; the node tries again by itself"
     if any(status.space.is_quota_low for status in cluster.reachable):
         return "delete data or raise max_state_bytes"
     if len(cluster.token_groups) > 1:

@@ -139,6 +139,12 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The node's setting of this name. Its log goes back to the index ``purged``."""
     group: str = "default"
     """Nodes before 0.1.16 always report ``default``."""
+    snapshot_error: str | None = None
+    """Why the last attempt to build a snapshot failed; None if it succeeded."""
+    snapshot_failures: int = 0
+    """The number of such failures since the node's start."""
+    failing_jobs: list[str] = []
+    """The application's jobs for the leader that have failed here within the last minute."""
 
 
 class GroupsStatus(msgspec.Struct, frozen=True, kw_only=True):

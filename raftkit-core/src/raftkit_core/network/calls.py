@@ -186,7 +186,8 @@ class _Call(Reply[Any]):
 
 
 class CallLane:
-    """A channel of ordered calls to one peer. ``name`` appears in error messages; ``dial_timeout`` is in seconds."""
+    """A channel of ordered calls to one peer. ``name`` appears in error messages; ``dial_timeout`` is in seconds. It
+    grows in proportion if the node's ``election_timeout_max_ms`` is above the default."""
 
     def __init__(
         self,
@@ -202,7 +203,7 @@ class CallLane:
         self.target = target
         self._service = service
         self._dial = dial
-        self._dial_timeout = dial_timeout
+        self._dial_timeout = dial_timeout * getattr(service, "timeout_factor", 1.0)
         self._body_bytes_max = max_frame_bytes - FRAME_OVERHEAD_BYTES
         self._calls: dict[int, _Call] = {}
         self._call_bytes = 0

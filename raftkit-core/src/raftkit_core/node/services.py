@@ -29,6 +29,7 @@ from raftkit_core.services.edits import EditService
 from raftkit_core.services.forwarding import Forwarder
 from raftkit_core.services.host import PluginHost, Service, ServiceHost
 from raftkit_core.services.jobs import Jobs, checked
+from raftkit_core.services.leader_faults import LeaderFaults
 from raftkit_core.services.leader_runs.timer_guard import TimerGuard
 from raftkit_core.services.leader_runs.type_recording import TypeRecording
 from raftkit_core.services.leadership import LeadershipTerm, hold_leadership
@@ -98,7 +99,8 @@ def build_services(
     peer.on_read_index = reads.serve_read_index
     host.run(peer.skips.run, "skips")
     space = SpaceMonitor(host, core, jobs, (adapters.storage, adapters.snapshots, machine), events)
-    member = Member(host, core, jobs, events, identity, space)
+    faults = LeaderFaults(host, core, events, core.runner.reading_since)
+    member = Member(host, core, jobs, events, identity, space, faults)
     core.use_alarms(member.found_wrong, member.act_on_alarms)
     raising = LevelRaising(host, core, levels, identity, events)
     locks = LockService(host, core, reads, sessions, levels, raising, identity)
@@ -117,7 +119,7 @@ def build_services(
     autopilot = Autopilot(host, core, identity, network, events, peer, reads, raising, members, health, announcer)
     Priorities(host, core, members, join.tags)
     LeaderPreference(host, core, members, health, levels, autopilot.leaving, events)
-    status = StatusService(host, core, view, levels, adapters.storage, events, peer, member, autopilot)
+    status = StatusService(host, core, view, levels, adapters.storage, events, peer, member, autopilot, jobs)
     held_sessions = HeldSessions(core, forwarder, writes)
     lock_calls = LocalLockCalls(locks, forwarder, held_sessions, WRITE_TIMEOUT)
     held_locks = LockKeeper(lock_calls, timeout=WRITE_TIMEOUT, ttl=lock_ttl)

@@ -26,12 +26,15 @@ class CatchUp:
         """All that was committed at this time is applied."""
         self._applied_index = -1
         self._progress_at = now
+        self._slow_until = float("-inf")
 
     def observe(self, now: float) -> None:
         state, awaited = self._engine.state, self._awaited
         applied_index, committed_index = index_of(state.applied), index_of(state.committed)
         if applied_index != self._applied_index or applied_index >= committed_index:
             self._applied_index, self._progress_at = applied_index, now
+        elif (waited := now - self._progress_at) > self.limit / 2:
+            self._slow_until = max(self._slow_until, now + 2 * waited)
         if (noop := self._engine.noop_log_id) is not None:
             # A new leader learns what is committed only with its first entry, which is no reason to call it behind.
             is_known = committed_index >= noop.index or self._current_at > float("-inf")
@@ -52,6 +55,10 @@ class CatchUp:
     def was_behind(self, now: float) -> bool:
         """As :meth:`is_behind`, judging by the last tick. Any thread may call this."""
         return now - self._current_at > self.limit or self._engine.is_installing
+
+    def applies_slowly(self, now: float) -> bool:
+        """Whether a batch has taken over half of ``limit`` lately, that is within twice the time that it took."""
+        return now < self._slow_until
 
     def is_stalled(self, now: float) -> bool:
         """Whether the storage or the state machine has finished nothing for ``storage_stall_timeout_ms``."""

@@ -7,6 +7,7 @@ check. Nothing here changes the engine's state.
 
 from __future__ import annotations
 
+import asyncio
 from contextvars import ContextVar
 
 from raftkit_core.clock import Clock
@@ -31,6 +32,8 @@ class LeaderContact:
         self._heard_at = self._woken_at = clock.monotonic()
         self.catch_up = CatchUp(engine, self._heard_at)
         self._has_heard = False
+        self.doubt = asyncio.Event()
+        """Set when a call to the leader has got no response."""
 
     def tick(self, now: float) -> bool:
         """Record whether this node is in contact with a leader, and return whether to wake the waiting callers.

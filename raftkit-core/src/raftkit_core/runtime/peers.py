@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any, get_args
 
 from raftkit_core.errors import NetworkError, RaftError, RPCTimeout
@@ -235,9 +236,15 @@ class PeerTable:
     async def hello(self, target: NodeId, node: Node, timeout: float) -> HelloResponse:
         """Open a new connection to the address in ``node``, and ask the process there to identify itself. Raises:
         RPCError, IdentityError, ConfigError, TimeoutError."""
+        with self.separate(target, node) as client:
+            return await within(client.hello(timeout), timeout + OVERDUE_SECONDS, f"a hello to {target}")
+
+    @contextmanager
+    def separate(self, target: NodeId, node: Node) -> Iterator[RaftNetwork]:
+        """Give a client with new connections, which are closed after the block. Raises: ConfigError."""
         client = self._factory.connect(target, node, self._service)
         try:
-            return await within(client.hello(timeout), timeout + OVERDUE_SECONDS, f"a hello to {target}")
+            yield client
         finally:
             self._close(client)
 

@@ -23,6 +23,7 @@ from raftkit_core.network.reply import Reply, failed_reply
 from raftkit_core.runtime.log_writer import LogWriter
 from raftkit_core.runtime.peers import PeerCalls, PeerMethod, PeerTable
 from raftkit_core.runtime.stalls import StallDetector
+from raftkit_core.storage.guard import lacks_files
 from raftkit_core.types.entry import Entries
 from raftkit_core.types.ids import NodeId
 from raftkit_core.types.log_id import LogId, index_of
@@ -139,6 +140,8 @@ class ReplicationStream:
         self._append = PeerMethod(network, "append_entries", stalls)
         self._inflight = 0
         self._reading: asyncio.Task[None] | None = None
+        self.reading_since: float | None = None
+        self._now = stalls.now
         self._timers: dict[asyncio.TimerHandle, None] = {}
         self._failed_epoch = -1
         self._backoff: Iterator[float] | None = None
@@ -173,6 +176,7 @@ class ReplicationStream:
             if outgoing is None:
                 entries = self._writer.tail.read(start, stop, self._max_payload_bytes) if start < stop else None
                 if entries is None and start < stop:
+                    self.reading_since = self._now()
                     self._reading = asyncio.ensure_future(self._read(command, prev, start, stop))
                     self._reading.add_done_callback(partial(self._read_done, command, start))
                     return
@@ -189,6 +193,7 @@ class ReplicationStream:
 
     def _read_done(self, command: Replicate, start: int, task: asyncio.Task[None]) -> None:
         self._reading = None
+        self.reading_since = None
         if task.cancelled() or self._closed:
             return
         error = task.exception()
@@ -197,6 +202,9 @@ class ReplicationStream:
             # That is unnecessary if the command is no longer queued.
             if self._queue and self._queue[0][0] is command:
                 self._fail_epoch(command.epoch, RETRY_SECONDS)
+        elif error is not None and lacks_files(error):
+            self._peers.failed(self.target, error)
+            self._fail_epoch(command.epoch, self._next_delay())
         elif error is not None:
             self._failed(error)
             return

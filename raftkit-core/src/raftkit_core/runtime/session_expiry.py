@@ -70,12 +70,17 @@ class SessionKeeper:
         """The number of the last period as leader in which this node wrote its wall-clock time into the log."""
 
     def pass_on(self, leadership: int, request: TransferLeaderRequest, now: float) -> TransferLeaderRequest:
-        """Add the sessions' remaining times to live to a leadership transfer request."""
+        """Add the sessions' remaining times to live to a leadership transfer request. A session whose keep-alive
+        waits here is left out, so that it gets a full one."""
         if leadership != self._leadership or self._since is None:
             return request
         self._passed_on = leadership, index_of(request.last_log_id)
         sessions = self._system.sessions
-        left = {known: max(ceil((at - now) * 1000), 0) for known, at in self._deadlines.items() if known in sessions}
+        left = {
+            known: max(ceil((at - now) * 1000), 0)
+            for known, at in self._deadlines.items()
+            if known in sessions and known not in self.keep_alives
+        }
         silent = nsmallest(PASSED_ON_MAX, left, key=lambda known: left[known] / sessions.ttl_ms(known))
         return replace(request, sessions_left_ms={known: left[known] for known in silent})
 

@@ -8,16 +8,19 @@ same log id. It is published, that is, made the node's current snapshot, whole o
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from contextlib import aclosing, suppress
 
 from raftkit_core.config import MIB
 from raftkit_core.engine.commands import ReplicateSnapshot
-from raftkit_core.errors import Fatal, StorageCorrupt, StorageError
+from raftkit_core.errors import Fatal, StorageCorrupt, StorageError, StorageFull
 from raftkit_core.runtime.replication import ReplicationStream
 from raftkit_core.runtime.stalls import Busy, StallDetector, timed_chunks
 from raftkit_core.state_machine.effects import effect_machine
 from raftkit_core.state_machine.interface import RaftStateMachine
 from raftkit_core.state_machine.levels import Levels
+from raftkit_core.storage.guard import lacks_files
 from raftkit_core.storage.interface import RaftSnapshotStorage
 from raftkit_core.storage.snapshot_format import SnapshotHeader, encode_snapshot, read_snapshot
 from raftkit_core.system.machine import SYSTEM_MACHINE, SystemMachine
@@ -28,10 +31,22 @@ from raftkit_core.types.membership import StoredMembership
 from raftkit_core.types.messages import InstallSnapshotRequest, InstallSnapshotResponse
 from raftkit_core.types.snapshot import SnapshotMeta, SnapshotSource
 
+log = logging.getLogger("raftkit.runtime")
+
+RETRY_SECONDS = 1.0
+RETRY_SECONDS_MAX = 30.0
+RETRY_SHARE = 1 / 10
+"""At most this share of the time goes into builds that fail."""
+LOG_SPACE_BYTES = 4 * MIB
+"""A build leaves this much of the disk to the log, or an eighth of what was free if that is less."""
+
 
 class SnapshotBuilder:
-    """Builds one snapshot at a time. A build ends with a call of ``built(meta)`` or ``failed(error)``. ``meta`` is None
-    if there was nothing to build."""
+    """Builds one snapshot at a time. A build ends with a call of ``built(meta)``, with None if it gave no snapshot.
+
+    A build that fails loses nothing, because the log is purged only afterwards. So it is reported, and ``retry()`` is
+    called after a pause in which no other begins. Only damaged data ends with ``failed(error)``, which stops the node.
+    """
 
     def __init__(
         self,
@@ -43,6 +58,7 @@ class SnapshotBuilder:
         new_snapshot_id: Callable[[LogId], str],
         cluster_id: Callable[[], str | None],
         built: Callable[[SnapshotMeta | None], None],
+        retry: Callable[[], None],
         failed: Callable[[BaseException], None],
     ) -> None:
         self._machine = machine
@@ -59,22 +75,61 @@ class SnapshotBuilder:
         self.busy: Busy | None = None
         """The state machine call that the build is waiting for. Each chunk counts as a new call."""
         self._began = 0.0
+        self._retry = retry
+        self.error: str | None = None
+        """Why the last build failed. It quotes no exception of the state machine, whose text may contain data."""
+        self.failures = 0
+        self._pause: asyncio.TimerHandle | None = None
+        self._pause_seconds = RETRY_SECONDS
 
-    def begin(self, applied: LogId | None, membership: StoredMembership) -> None:
+    def begin(self, applied: LogId | None, membership: StoredMembership, has_space: Callable[[], bool]) -> None:
         """Capture the state machine's state at ``applied``, then write it as a snapshot in a background task. Call this
         only between two batches, so that the state is consistent."""
-        if applied is None or self.task is not None or applied == self.published:
-            # There is nothing to build: nothing was applied since the last snapshot, or a build is in progress.
+        if applied is None or applied == self.published or self.task is not None or self._pause is not None:
             self._built(None)
             return
+        self._began = self._stalls.now()
+        try:
+            if not has_space():
+                raise _no_space()
+            self._start(applied, membership)
+        except Exception as error:
+            self._build_failed(error)
+
+    def _start(self, applied: LogId, membership: StoredMembership) -> None:
         meta = SnapshotMeta(applied, membership, self._new_snapshot_id(applied), self._system.time_ms)
         header = SnapshotHeader.of(meta, cluster_id=self._cluster_id(), machine=self._machine.name)
         chunks = self._stalls.call(self._machine, "snapshot")
-        chunks = timed_chunks(chunks, self._stalls, self._machine, self._chunk_begins, self._chunks_ended)
         self._chunk_begins()
-        self._began = self._stalls.now()
-        self.task = asyncio.ensure_future(write_snapshot(self._snapshots, meta, header, self._system.encode(), chunks))
+        self.task = asyncio.ensure_future(self._write(meta, header, self._system.encode(), chunks))
         self.task.add_done_callback(self._build_done)
+
+    async def _write(
+        self, meta: SnapshotMeta, header: SnapshotHeader, system: bytes, chunks: AsyncIterator[bytes]
+    ) -> SnapshotMeta:
+        timed = timed_chunks(chunks, self._stalls, self._machine, self._chunk_begins, self._chunks_ended)
+        async with aclosing(timed), aclosing(self._while_space_lasts(timed)) as fitting:
+            return await write_snapshot(self._snapshots, meta, header, system, fitting)
+
+    async def _while_space_lasts(self, chunks: AsyncIterator[bytes]) -> AsyncGenerator[bytes, None]:
+        """Raise ``StorageFull`` before the disk is full, because a log write that failed then would stop the node."""
+        kept_bytes = min(LOG_SPACE_BYTES, await self._free_bytes() / 8)
+        allowed_bytes = 0.0
+        async for chunk in chunks:
+            if len(chunk) > allowed_bytes:
+                spare_bytes = await self._free_bytes() - kept_bytes
+                if len(chunk) > spare_bytes:
+                    raise _no_space()
+                allowed_bytes = spare_bytes / 2  # the log grows meanwhile
+            allowed_bytes -= len(chunk)
+            yield chunk
+
+    async def _free_bytes(self) -> float:
+        """What cannot be measured counts as unlimited."""
+        with suppress(Exception):
+            if (free_bytes := await self._snapshots.free_bytes()) is not None:
+                return free_bytes
+        return float("inf")
 
     def _chunk_begins(self) -> None:
         self.busy = Busy(self._machine, "snapshot", self._stalls.now())
@@ -87,11 +142,47 @@ class SnapshotBuilder:
         self.task = self.busy = None
         error = asyncio.CancelledError() if task.cancelled() else task.exception()
         if error is not None:
-            self._failed(error)
+            self._build_failed(error)
         else:
-            self.published = task.result().last_log_id
+            self.set_published(task.result().last_log_id)
             self._stalls.figures.snapshot.observe(self._stalls.now() - self._began)
             self._built(task.result())
+
+    def set_published(self, last_log_id: LogId | None) -> None:
+        if self.error is not None:
+            log.warning("the node has a current snapshot again")
+        self.published = last_log_id
+        self.error = None
+        self._pause_seconds = RETRY_SECONDS
+
+    def _build_failed(self, error: BaseException) -> None:
+        if isinstance(error, StorageCorrupt) or not isinstance(error, Exception):
+            self._failed(error)
+            return
+        is_of_storage = isinstance(error, StorageError)
+        if self.error is None:
+            text = "a snapshot of %s cannot be built, so the log grows until another attempt succeeds: %s"
+            log.error(text, self._machine.name, error, exc_info=None if is_of_storage else error)
+        self.error = str(error) if is_of_storage else f"{type(error).__name__}, whose traceback is in its log"
+        self.failures += 1
+        seconds = max(self._pause_seconds, (self._stalls.now() - self._began) / RETRY_SHARE)
+        self._pause_seconds = min(2 * self._pause_seconds, RETRY_SECONDS_MAX)
+        self._pause = asyncio.get_running_loop().call_later(seconds, self._pause_is_over)
+        self._built(None)
+
+    def _pause_is_over(self) -> None:
+        self._pause = None
+        self._retry()
+
+    def end_pause(self) -> None:
+        """Let the next build begin at once, and cancel the call of ``retry``."""
+        if self._pause is not None:
+            self._pause.cancel()
+            self._pause = None
+
+
+def _no_space() -> StorageFull:
+    return StorageFull("the disk has no space for it", subject="snapshot", verb="write")
 
 
 async def write_snapshot(
@@ -247,7 +338,7 @@ class SnapshotTransfers:
         if task.cancelled():
             return
         error = task.exception()
-        if isinstance(error, StorageError):
+        if isinstance(error, StorageError) and not lacks_files(error):
             self._failed(error)
         elif error is not None:
             stream.snapshot_failed(command, error)

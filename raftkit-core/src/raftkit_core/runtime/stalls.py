@@ -11,12 +11,11 @@ import asyncio
 import inspect
 import logging
 import types
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine, Generator
 from contextlib import aclosing
 from typing import Any, Protocol, TypeVar
 
 from raftkit_core.clock import Clock, SystemClock
-from raftkit_core.errors import Fatal
 from raftkit_core.instrument import Instruments
 from raftkit_core.network.reply import Reply
 from raftkit_core.runtime.stats import NodeStats
@@ -76,20 +75,13 @@ async def timed_chunks(
     machine: Any,
     waits_again: Callable[[], None],
     ended: Callable[[], None],
-) -> AsyncIterator[bytes]:
-    """Yield the chunks of a state machine's snapshot, and report if producing one blocks the event loop. Raises: Fatal
-    if the state machine fails."""
-    try:
-        async with aclosing(timed_items(chunks, stalls, machine, "snapshot")) as timed:  # type: ignore[type-var]
-            async for chunk in timed:
-                yield chunk
-                waits_again()
-        ended()  # the machine is done; any further time is spent in the storage
-    except Exception as error:
-        raise Fatal(
-            f"the state machine {machine.name} failed to write a snapshot: {type(error).__name__}: {error}",
-            hint="fix the state machine, then restart: the snapshot is tried again",
-        ) from error
+) -> AsyncGenerator[bytes, None]:
+    """Yield the chunks of a state machine's snapshot, and report if producing one blocks the event loop."""
+    async with aclosing(timed_items(chunks, stalls, machine, "snapshot")) as timed:  # type: ignore[type-var]
+        async for chunk in timed:
+            yield chunk
+            waits_again()
+    ended()  # the machine is done; any further time is spent in the storage
 
 
 async def _watch(awaitable: Awaitable[T], stalls: StepTimer, plugin: object, method: str) -> T:

@@ -23,6 +23,7 @@ from raftkit_core.runtime.peers import PeerTable
 from raftkit_core.runtime.pending import WaitingClients
 from raftkit_core.runtime.replay_check import ReplayCheck
 from raftkit_core.runtime.session_expiry import SessionKeeper
+from raftkit_core.runtime.snapshots import SnapshotBuilder
 from raftkit_core.runtime.stalls import StallDetector
 from raftkit_core.runtime.write_limit import WriteLimit
 from raftkit_core.state_machine.interface import RaftStateMachine
@@ -51,6 +52,7 @@ class WorkerView(Protocol):
     lock_waiters: LockWaiters
     replay_check: ReplayCheck | None
     is_prepared_for_edit: bool
+    builder: SnapshotBuilder
     has_snapshot_space: Callable[[], bool]
 
     async def wait_applied(self, index: int) -> None: ...

@@ -7,12 +7,13 @@ own. Features stand above the host, and those of one layer do not import each ot
 1. ``status``, ``preference``
 2. ``autopilot``, ``edits``, ``timers``, ``local_locks``
 3. ``divergence``, ``leader_runs``, ``locks``, ``priorities``
-4. ``membership``, ``level_raising``, ``space``, ``leases``, ``data``, ``client_address``
+4. ``leader_faults``
+5. ``membership``, ``level_raising``, ``space``, ``leases``, ``data``, ``client_address``, ``leader_link``
 
 The host and its parts follow. Here, the modules of one layer may import each other:
 
-5. ``host``, ``leadership``, ``jobs``
-6. ``writes``, ``reads``, ``sessions``, ``forwarding``, ``queries``, ``query_watch``, ``watched_queries``,
+6. ``host``, ``leadership``, ``jobs``
+7. ``writes``, ``reads``, ``sessions``, ``forwarding``, ``queries``, ``query_watch``, ``watched_queries``,
    ``watch_resume``, ``cluster_time``, ``operation_fields``
-7. ``peer_rpc``, ``skips``, ``store_identity``, ``moved_cluster``, ``controls``
+8. ``peer_rpc``, ``skips``, ``store_identity``, ``moved_cluster``, ``controls``
 """

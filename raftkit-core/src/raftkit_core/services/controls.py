@@ -38,6 +38,7 @@ class Trigger:
 
     def snapshot(self) -> None:
         self._core.call(self._core.event(lambda engine, now: engine.handle_trigger_snapshot()))
+        self._core.worker.builder.end_pause()
 
     def purge_log(self, upto: int) -> None:
         """Delete log entries up to index ``upto``. Only entries that the snapshot covers, or that a durable state

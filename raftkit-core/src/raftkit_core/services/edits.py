@@ -194,20 +194,33 @@ class EditService:
 
     async def _compact(self, index: int) -> None:
         """Build a snapshot that covers the entry ``index``, and begin to purge the log up to it."""
-        core, state, trigger = self._core, self._core.engine.state, Trigger(self._core)
+        core = self._core
+        state = core.engine.state
         await core.worker.wait_applied(index)
         self._check_no_alarm()
         if not core.worker.has_snapshot_space():
             raise NoSpace(f"the disk of {self._id} has no space for a snapshot", retryable=False)
         await self._raising.record()
-        trigger.snapshot()
-        await self._until(lambda: state.snapshot is not None and index_of(state.snapshot.last_log_id) >= index)
+        await self._build_snapshot(index)
         if (effects := effect_machine(core.worker.machine)) is not None:
             effects.keeps_values = bool(core.worker.system.stored_types)
             await self._raising.record()
         await core.external(lambda engine, now: engine.handle_trigger_purge(index, now))
         # A long log is purged in steps. After the first one, a new member gets the snapshot.
         await self._until(lambda: state.log.purged is not None)
+
+    async def _build_snapshot(self, index: int) -> None:
+        state = self._core.engine.state
+        builder = self._core.worker.builder
+        failures = builder.failures
+
+        def is_built() -> bool:
+            return state.snapshot is not None and index_of(state.snapshot.last_log_id) >= index
+
+        Trigger(self._core).snapshot()
+        await self._until(lambda: is_built() or builder.failures > failures)
+        if not is_built():
+            raise NotApplied(f"{self._id} cannot build a snapshot: {builder.error}", retryable=False)
 
     def _check_no_alarm(self) -> None:
         for alarm in self._member.alarms:

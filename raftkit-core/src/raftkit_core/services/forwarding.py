@@ -290,12 +290,13 @@ class Forwarder:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout
         attempt_timeout = ATTEMPT_SECONDS
+        factor = self._core.engine.config.timeout_factor
         pauses = Pauses(self._core, self._leaders, deadline)
         while True:
             left = deadline - loop.time()
             pauses.attempt()
             try:
-                return await self._once(make(), max(min(left, attempt_timeout), 0.001), run)
+                return await self._once(make(), max(min(left, attempt_timeout * factor), 0.001), run)
             except RaftError as error:
                 if attempts is not None:
                     final_error = attempts.failed(error)
@@ -319,7 +320,12 @@ class Forwarder:
         except ForwardToLeader as error:
             if error.leader is None or self._core.contact.should_fail_over:
                 raise
-            return await self._forward(error.leader, operation, timeout)
+            leader = error.leader
+        try:
+            return await self._forward(leader, operation, timeout)
+        except (OutcomeUnknown, Unreachable):
+            self._core.contact.doubt.set()
+            raise
 
     def _no_leader(self, error: RaftError) -> RaftError:
         if isinstance(error, QuorumNotEnough) or (isinstance(error, Unreachable) and error.hint is not None):
@@ -394,7 +400,7 @@ class Forwarder:
     async def serve(self, request: ForwardRequest) -> ForwardResponse:
         """Run an operation that another node forwarded; it is never forwarded again."""
         operation_type = self._kinds.get(request.operation)
-        if operation_type not in (CompareState, MeasureSpace):
+        if operation_type not in (None, CompareState, MeasureSpace):
             self._served_at = asyncio.get_running_loop().time()
         if operation_type is None:
             # parsed message: read in node/cluster_admin.py and raftkit_http/client/base.py

@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from raftkit_core.config import AnyReadPolicy, ReadPolicy, chosen_policy
+from raftkit_core.config import AnyReadPolicy, chosen_policy
 from raftkit_core.errors import (
     BadRequest,
     Fatal,
@@ -41,6 +41,9 @@ log = logging.getLogger("raftkit.runtime")
 Op = TypeVar("Op", bound=msgspec.Struct)
 T = TypeVar("T")
 LeaderJob = Callable[[LeadershipTerm], Awaitable[None]]
+
+RESTART_SECONDS = 1.0
+RESTART_SECONDS_MAX = 30.0
 
 
 class ServiceHost:
@@ -84,8 +87,8 @@ class ServiceHost:
         """Run ``job(leadership)`` whenever this node leads. An application's job runs as in a block of
         ``raft.leadership()``: it has a fencing token, and is cancelled before another node can lead.
 
-        If it raises a ``RaftError``, as any write may, it starts again after a heartbeat interval. Any other error
-        stops the node.
+        If it raises a ``RaftError``, as any write may, it starts again after a heartbeat interval. Any other error is
+        logged and shown by ``raftkit health``, and the job starts again after a pause of 1 to 30 s.
         """
         self._jobs.run(partial(self._follow_periods, checked(job), name), f"{name}-periods")
 
@@ -139,7 +142,7 @@ class ServiceHost:
         Raises: ForwardToLeader, QuorumNotEnough, WaitTimeout; Diverged if this node's state is not trusted.
         """
         period = self._core.engine.period
-        await self._reads.ensure(ReadPolicy.LEASE, timeout)
+        await self._reads.ensure_leading(timeout)
         self._core.check_readable()
         if period == 0 or self._core.engine.period != period:
             raise ForwardToLeader(f"{self.node_id} lost leadership meanwhile")
@@ -211,6 +214,7 @@ class PluginHost(ServiceHost):
         core = self._core
         logged = None
         finished_period = 0
+        pause = RESTART_SECONDS
         while core.fatal is None and not self._jobs.is_closed:
             core.leading.follow(self.now())
             if core.engine.period in (0, finished_period):
@@ -223,6 +227,10 @@ class PluginHost(ServiceHost):
             except RaftError as error:
                 logged = self._log_restart(name, error, logged)
                 await asyncio.sleep(core.engine.config.heartbeat_interval)
+            except Exception as error:  # stopping the node would only pass the error on to the next leader
+                pause = min(2 * pause, RESTART_SECONDS_MAX) if name in self._jobs.failing else RESTART_SECONDS
+                self._jobs.report_failure(name, error)
+                await asyncio.sleep(pause)
 
     def handle(
         self, kind: type[Op], handler: Callable[[Op, float], Awaitable[Any]], result: Any, *, idempotent: bool = False

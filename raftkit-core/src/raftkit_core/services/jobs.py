@@ -16,6 +16,9 @@ log = logging.getLogger("raftkit.runtime")
 Job = Callable[[], Awaitable[None]]
 F = TypeVar("F")
 
+FAILING_SECONDS = 60.0
+"""For how long a job counts as failing after an error."""
+
 
 class Jobs:
     """Runs jobs between the start and the shutdown of a node. A job that fails stops the node."""
@@ -27,6 +30,17 @@ class Jobs:
         self._tasks: dict[asyncio.Task[None], None] = {}
         self.closers: list[Callable[[], Awaitable[None]]] = []
         self.is_closed = False
+        self._failed_at: dict[str, float] = {}
+
+    def report_failure(self, name: str, error: Exception) -> None:
+        """Report the error of a job that will be started again."""
+        log.error("node %s: the job %s has failed, and starts again", self._core.engine.config.id, name, exc_info=error)
+        self._failed_at[name] = self._core.clock.monotonic()
+
+    @property
+    def failing(self) -> list[str]:
+        now = self._core.clock.monotonic()
+        return [name for name, at in self._failed_at.items() if now - at < FAILING_SECONDS]
 
     def run(self, job: Job, name: str) -> None:
         if self._waiting is None:

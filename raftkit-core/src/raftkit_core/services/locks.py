@@ -129,7 +129,7 @@ class LockService:
         # leader's code lacks it, because what it knows about the other followers may be outdated.
         if engine.is_leader or self._levels.lacks_system_level(engine.known_leader, level):
             self._levels.check_locks(level, must_be_reached=False)
-        await self._reads.ensure(ReadPolicy.LEASE, self._left(deadline))
+        await self._reads.ensure_leading(self._left(deadline))
         await self._raising.reach_system_level(level, self._left(deadline))
 
     async def evict(self, operation: Evict, timeout: float) -> Evicted:

@@ -201,7 +201,7 @@ class MembershipChanges:
         """Ask the node at ``node`` for its identity, over a new connection. Uses at most 2/3 of ``timeout``, so that
         time is left for the change itself. Raises: Unreachable, IdentityError."""
         client = self._network.connect(node_id, node, self._service)
-        limit = min(HELLO_TIMEOUT, timeout * 2 / 3)
+        limit = min(HELLO_TIMEOUT * self._core.engine.config.timeout_factor, timeout * 2 / 3)
         try:
             hello: HelloResponse = await within(client.hello(limit), limit + OVERDUE_SECONDS, f"a hello to {node_id}")
             return hello

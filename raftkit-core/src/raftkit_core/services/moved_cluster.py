@@ -85,7 +85,8 @@ class MovedCluster:
         """Send a handshake (hello) to each of ``nodes`` at its address, and return the responses of those that
         answer."""
         who_answers = self._core.peers.who_answers
-        hellos = await asyncio.gather(*(who_answers(node_id, node, ANSWER_SECONDS) for node_id, node in nodes.items()))
+        timeout = ANSWER_SECONDS * self._core.engine.config.timeout_factor
+        hellos = await asyncio.gather(*(who_answers(node_id, node, timeout) for node_id, node in nodes.items()))
         return {node_id: response for node_id, response in zip(nodes, hellos, strict=True) if response is not None}
 
     async def _move(self, addresses: StoredMembership) -> None:

@@ -95,6 +95,8 @@ class PeerService:
         self.levels = levels
         self._snapshots = snapshots
         self._core: RaftCore | None = None
+        self.timeout_factor = 1.0
+        """The factor on the timeout of opening a connection, which ``CallLane`` reads."""
         self.processes: MemberProcesses
         """Set by :meth:`attach`."""
         self.skips: Skips
@@ -102,7 +104,7 @@ class PeerService:
         self.other_clusters: OtherClusters
         """Set by :meth:`attach`."""
         self.refused_snapshot: str | None = None
-        """The reason why the last snapshot that a leader offered did not fit on the disk; None if it fitted."""
+        """The reason why the last snapshot that a leader offered could not be stored; None if it could."""
         # The services set these handlers before the transport serves this node.
         self.on_announcement: Callable[[Announcement], Awaitable[AnnounceResponse]]
         self.on_read_index: Callable[[ReadIndexRequest], Awaitable[ReadIndexResponse]]
@@ -116,6 +118,7 @@ class PeerService:
     def attach(self, core: RaftCore) -> None:
         """Attach the running node, which handles the peers' requests from now on."""
         self._core = core
+        self.timeout_factor = core.engine.config.timeout_factor
         self.processes = MemberProcesses(core, core.runner.reconnect)
         self.skips = Skips(core, self._identity)
         self.other_clusters = OtherClusters(lambda: self._identity.current, core.clock.monotonic)
@@ -421,20 +424,25 @@ class PeerService:
             await sink.abort(keep=True)
             free = await self._snapshots.free_bytes()
         except StorageError as error:
-            self.core.fail(error)
+            self._refuse_snapshot(peer, error)
             raise
         finally:
             self._is_finding_offset = False
         needed = request.meta.size_bytes - offset
         kept = 0 if free is None else min(SPACE_KEPT, self.core.config.disk_reserve_bytes, free // 4)
-        before, self.refused_snapshot = self.refused_snapshot, None
         if free is not None and needed > free - kept:
             why = f"no space for a snapshot of {needed} bytes: {free} are free, {kept} of them reserved for the log"
-            self.refused_snapshot = why
-            if before is None:
-                log.warning("a snapshot from %s is refused: %s", peer.node_id, why)
-            raise StorageFull(why, subject="snapshot", verb="write")
+            full = StorageFull(why, subject="snapshot", verb="write")
+            self._refuse_snapshot(peer, full)
+            raise full
+        self.refused_snapshot = None
         return offset
+
+    def _refuse_snapshot(self, peer: PeerIdentity, error: StorageError) -> None:
+        """An unfinished snapshot is no part of this node's data, so the node goes on, and the leader tries again."""
+        if self.refused_snapshot is None:
+            log.warning("a snapshot from %s is refused: %s", peer.node_id, error.message)
+        self.refused_snapshot = error.message
 
     def _check_receiving(self, request: InstallSnapshotRequest) -> None:
         if not is_snapshot_id(request.meta.snapshot_id):
@@ -466,7 +474,7 @@ class PeerService:
         except StorageCorrupt:
             raise  # The received bytes are damaged, not this node's storage, so the node keeps running.
         except StorageError as error:
-            core.fail(error)
+            self._refuse_snapshot(peer, error)
             raise
         finally:
             reception.end()
@@ -482,7 +490,7 @@ class PeerService:
     ) -> InstallSnapshotResponse:
         sink = await self._snapshots.sink(request.meta.snapshot_id, resume=offset > 0)
         request_id: RequestId | None = None
-        is_answered = False
+        may_resume = True
         try:
             if sink.offset != offset:
                 raise PeerBusy(f"the snapshot continues at {sink.offset}, not at {offset}")
@@ -500,12 +508,15 @@ class PeerService:
             core.runner.offer_snapshot(request_id, sink)
             core.call(core.engine.handle_install_snapshot, request, request_id)
             response: InstallSnapshotResponse | Busy = await reply
-            is_answered = True
+            may_resume = False
+        except StorageFull:
+            may_resume = False  # the log needs that space
+            raise
         finally:
             # Abort the sink unless the state machine worker has taken it for installation. The bytes of an unanswered
             # transfer are kept so that it can resume; those of a snapshot that the engine rejected are discarded.
             if request_id is None or core.runner.withdraw_snapshot(request_id):
-                await sink.abort(keep=not is_answered)
+                await sink.abort(keep=may_resume)
         if isinstance(response, Busy):
             raise PeerBusy("another snapshot is being installed")
         return response

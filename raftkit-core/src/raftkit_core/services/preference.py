@@ -81,6 +81,8 @@ class LeaderPreference:
         if not self._leading.is_ready or members.is_joint or not self._engine.state.membership.is_settled:
             return None
         for voter in sorted(members.preferred_to(me), key=lambda each: -members.nodes[each].priority):
+            if not observations[voter].may_lead:
+                continue
             healthy_ms = observations[voter].healthy_ms
             is_stable = healthy_ms is not None and healthy_ms >= 1000 * self._stable_after(voter)
             handed_at, pause = self._pauses.get(voter, (now, 0.0))

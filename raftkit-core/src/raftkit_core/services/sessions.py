@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 
-from raftkit_core.config import ReadPolicy
 from raftkit_core.errors import BadRequest, ForwardToLeader, OutcomeUnknown, SessionEvicted, SessionExpired
 from raftkit_core.runtime.views import SessionsView
 from raftkit_core.services.forwarding import Forwarder
@@ -118,7 +117,7 @@ class SessionService:
         # Wait until a new cluster's first entry is applied: it sets the feature version, which decides below which
         # command opens the session.
         if self._core.worker.applied is None:
-            await self._reads.ensure(ReadPolicy.LEASE, timeout)
+            await self._reads.ensure_leading(timeout)
         command = SystemOpenSession(operation.ttl_ms)
         if self._core.worker.system.level(SYSTEM_MACHINE) >= EVICTION_LEVEL:
             command = OpenOwnedSession(operation.ttl_ms, operation.owner, int(self._core.clock.wall() * 1000))
@@ -150,7 +149,7 @@ class SessionService:
         core, loop = self._core, asyncio.get_running_loop()
         deadline = loop.time() + timeout
         leadership = core.engine.period
-        await self._reads.ensure(ReadPolicy.LEASE, timeout)
+        await self._reads.ensure_leading(timeout)
         while True:
             now = core.clock.monotonic()
             core.check_running()

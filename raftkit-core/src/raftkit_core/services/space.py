@@ -157,7 +157,7 @@ class SpaceMonitor:
         return -1 if snapshot is None else index_of(snapshot.last_log_id)
 
     def _has_snapshot_space(self) -> bool:
-        """Whether a snapshot fits on the disk. If not, none is built, because a failed write would stop the node."""
+        """Whether a snapshot may fit on the disk. If the machine does not know its size, only the attempt can tell."""
         space = self.latest
         size_bytes = self._snapshot_bytes if space.state_bytes is None else space.state_bytes
         lacks = space.needed_bytes > 0 and space.free_bytes is not None and space.free_bytes < size_bytes
@@ -188,6 +188,8 @@ class SpaceMonitor:
         if (now >= self._compact_at or has_halved) and self._is_snapshot_outdated():
             self._compacted_bytes = state_bytes or 0
             self._compact_at = now + seconds_for_bytes(COMPACT_SECONDS, self._snapshot_bytes)
+            if state_bytes is not None:  # an attempt that does not fit then costs nothing
+                core.worker.builder.end_pause()
             core.notify(core.event(lambda engine, now: engine.handle_trigger_snapshot()))
         core.notify(core.event(Engine.handle_trigger_purge), core.worker.applied_index)
 
@@ -244,7 +246,8 @@ class SpaceMonitor:
 
     async def _limit_of(self, node: NodeId) -> Limit:
         try:
-            report: SpaceReport = await self._host.ask(node, MeasureSpace(), 2 * MEASURE_SECONDS)
+            timeout = 2 * MEASURE_SECONDS * self._core.engine.config.timeout_factor
+            report: SpaceReport = await self._host.ask(node, MeasureSpace(), timeout)
         except Exception as error:
             # A slow node keeps its last limit. A node of an earlier release refuses the call and counts as unlimited.
             return self._limits[node] if getattr(error, "outcome", None) == "unknown" else NO_LIMIT

@@ -28,6 +28,7 @@ from raftkit_core.services.autopilot.announcer import Announcer
 from raftkit_core.services.autopilot.driver import Autopilot
 from raftkit_core.services.divergence.member import Member, pause_for_digest
 from raftkit_core.services.host import ServiceHost
+from raftkit_core.services.jobs import Jobs
 from raftkit_core.services.peer_rpc import PeerService
 from raftkit_core.services.store_identity import Identity
 from raftkit_core.storage.interface import RaftLogStorage, StorageInfo
@@ -221,7 +222,9 @@ class StatusService:
         peer: PeerService,
         member: Member,
         autopilot: Autopilot,
+        jobs: Jobs,
     ) -> None:
+        self._jobs = jobs
         self._host, self._core, self._view, self._levels, self._storage = host, core, view, levels, storage
         self._events, self._peer, self._member, self._autopilot = events, peer, member, autopilot
         self._started_at = core.clock.monotonic()
@@ -322,6 +325,9 @@ class StatusService:
             digest=found,
             diverged=one_for_each_node(self._member.alarms),
             space=vitals.space,
+            snapshot_error=core.worker.builder.error,
+            snapshot_failures=core.worker.builder.failures,
+            failing_jobs=self._jobs.failing,
             refused_snapshot=self._peer.refused_snapshot,
             refuses_writes=core.write_limit.refusal if core.engine.is_leader else None,
             fatal=m.fatal,

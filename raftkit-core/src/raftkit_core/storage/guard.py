@@ -108,6 +108,11 @@ def damage_error(location: Path | str, *, subject: str, verb: str, what: str) ->
     )
 
 
+def lacks_files(error: BaseException) -> bool:
+    """Whether a storage has failed only because no more files can be opened. That puts no data in doubt."""
+    return isinstance(error.__cause__, OSError) and error.__cause__.errno in (errno.EMFILE, errno.ENFILE)
+
+
 def _is_from_sqlite(error: Exception) -> bool:
     """Does not import sqlite3, which some builds of Python lack."""
     return isinstance(error, getattr(sys.modules.get("sqlite3"), "Error", ()))

@@ -2,6 +2,8 @@
 
 A member is *sound* if :func:`flaws` finds nothing. Each node measures its own :class:`Vitals`. Whoever knows more, such
 as that the node does not answer, replaces those fields before asking for the verdict.
+
+Further flaws concern only leadership. A node that has them may still serve reads, vote, and give a backup.
 """
 
 from __future__ import annotations
@@ -12,6 +14,24 @@ import msgspec
 
 from raftkit_core.types.divergence import Divergence
 from raftkit_core.types.space import Space
+
+# Nodes send each other these causes, and the metrics have them as labels.
+NOT_REPLICATING = "not_replicating"
+NOT_COMMITTING = "not_committing"
+NOT_READING = "not_reading"
+HANGING = "hanging"
+CLOSED = "closed"
+SMALL_ONLY = "small_only"
+LOSSY = "lossy"
+_LEADER_FAULTS = {
+    NOT_REPLICATING: "leads, but its entries fail while its heartbeats pass: check its MTU, and the followers' disks",
+    NOT_COMMITTING: "leads, but commits nothing: check the bandwidth of its links, and the followers' disks",
+    NOT_READING: "leads, but cannot read its log for a member that lags: check its disk",
+    HANGING: "leads, but its disk or its state machine hangs",
+    CLOSED: "hears the leader {leader}, but cannot call it: check the firewall and the address of {leader}",
+    SMALL_ONLY: "reaches the leader {leader} only with small messages: check the MTU between them",
+    LOSSY: "loses calls to the leader {leader}: check the network between them",
+}
 
 
 class Vitals(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -30,17 +50,26 @@ class Vitals(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     is_cluster_full: bool = False
     """Whether the leader refuses writes for lack of space. A full disk then sets no member apart, and all must stay
     ready for reads and deletions."""
+    applies_slowly: bool = False
+    """Whether its state machine has lately needed over half of ``storage_stall_timeout_ms`` for a batch. That is no
+    flaw, but a leader that is slow too gains nothing by handing over to it."""
+    leader_fault: str | None = None
+    """What it has found that keeps ``faulty_leader`` from serving. That leader may be the member itself."""
+    faulty_leader: str | None = None
+    has_given_way: bool = False
+    """Whether it has lately given up its leadership because it could not serve."""
 
 
 class Flaw(NamedTuple):
     """One reason why a member is not sound. ``text`` follows the member's id in a sentence."""
 
-    kind: Literal["unreachable", "diverged", "stalled", "full", "behind"]
+    kind: Literal["unreachable", "diverged", "stalled", "full", "behind", "leader", "gave_way"]
     text: str
 
 
-def flaws(vitals: Vitals) -> list[Flaw]:
-    """Return what keeps a member from being sound, causes before their effects."""
+def flaws(vitals: Vitals, *, as_leader: bool = False) -> list[Flaw]:
+    """Return what keeps a member from being sound, causes before their effects. ``as_leader`` adds the flaws that
+    concern only leadership."""
     found = []
     if not vitals.is_reachable:
         found.append(Flaw("unreachable", "is not in contact with a leader"))
@@ -55,7 +84,16 @@ def flaws(vitals: Vitals) -> list[Flaw]:
         found.append(Flaw("full", vitals.space.describe_disk()))
     if vitals.is_behind:
         found.append(Flaw("behind", "has not caught up"))
+    if as_leader and vitals.leader_fault is not None:
+        found.append(Flaw("leader", describe_leader_fault(vitals.leader_fault, vitals.faulty_leader)))
+    if as_leader and vitals.has_given_way:
+        found.append(Flaw("gave_way", "has lately had to give up its leadership"))
     return found
+
+
+def describe_leader_fault(cause: str, leader: str | None) -> str:
+    """A later release may report a cause that this one does not know."""
+    return _LEADER_FAULTS.get(cause, "finds that the leader {leader} does not serve").format(leader=leader)
 
 
 __all__ = ["Flaw", "Vitals", "flaws"]

@@ -160,6 +160,13 @@ class NodeCollector(Collector):
         yield gauge("needs_rejoin", "1 if this node must rejoin.", status.needs_rejoin is not None)
         is_named = any(alarm.node == status.id for alarm in status.diverged)
         yield gauge("diverged", "1 if the state of this node differs from that of others, or from its past.", is_named)
+        about = "1 while this node finds that a leader cannot serve."
+        fault = GaugeMetricFamily("raftkit_leader_fault", about, labels=["leader", "cause"])
+        if status.vitals.leader_fault is not None:
+            fault.add_metric([status.vitals.faulty_leader or "", status.vitals.leader_fault], 1)
+        yield fault
+        yield gauge("snapshot_failing", "1 if the last snapshot could not be built.", status.snapshot_error is not None)
+        yield gauge("failing_jobs", "Jobs for the leader that have failed within a minute.", len(status.failing_jobs))
         yield gauge("joining", "1 while this node, started with join, is not ready.", status.joining is not None)
         if (autopilot := status.autopilot) is not None and autopilot.policy is not None:
             yield gauge("autopilot_goal_voters", "Leader: the wanted number of voters.", autopilot.policy.voters)

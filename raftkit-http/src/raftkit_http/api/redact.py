@@ -69,6 +69,8 @@ def status_for(caller: Caller, status: NodeStatus) -> NodeStatus:
         status,
         fatal=None if status.fatal is None else f"{STOPPED}: {ASK_AN_ADMIN}",
         needs_rejoin=None if status.needs_rejoin is None else without_paths(status.needs_rejoin),
+        snapshot_error=status.snapshot_error and without_paths(status.snapshot_error),
+        refused_snapshot=status.refused_snapshot and without_paths(status.refused_snapshot),
         methods=[] if caller.prefixes else status.methods,
         storage=msgspec.structs.replace(status.storage, location=""),
         replication=None if peers is None else {peer: _peer(view) for peer, view in peers.items()},

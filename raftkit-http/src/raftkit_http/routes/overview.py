@@ -39,7 +39,8 @@ route = Routes()
     answers={"cluster": ClusterAnswer},
 )
 async def get_cluster(call: Call) -> web.Response:
-    reports = await call.raft.survey(_events_after(call), timeout=min(1.5, call.remaining * SURVEY_SHARE))
+    seconds = 1.5 * max(1.0, call.raft.config.election_timeout_max_ms / 1000)
+    reports = await call.raft.survey(_events_after(call), timeout=min(seconds, call.remaining * SURVEY_SHARE))
     redacted = [report_for(call.caller, report) for report in reports]
     if call.caller.prefixes:  # events may name the methods of other programs
         redacted = [replace(report, events=[]) for report in redacted]

@@ -29,7 +29,7 @@ def node(node_id: str, store: str = "old", **tags: str) -> Node:
 
 def random_cluster(random: Random) -> tuple[Membership, dict[str, Observation], dict[str, Announced]]:
     ids = [f"n{number}" for number in range(random.randint(1, 10))]
-    nodes = {each: node(each, zone=random.choice("abc")) for each in ids}
+    nodes = {each: node(each, zone=random.choice("abc"), priority=random.choice("1125")) for each in ids}
     for each in random.sample(ids, random.randint(0, 1)):
         nodes[each] = random.choice((Node(each, store_id="old"), node(each, vote="never")))
     seen = {each: random.choice(STATES) for each in ids} | {"n0": STABLE}
@@ -54,7 +54,7 @@ def test_on_random_clusters_the_steps_are_safe_and_end() -> None:
             members = checked_step(policy, members, seen, step)
         else:
             raise AssertionError(f"the steps of seed {seed} do not end")
-    assert len(rules) == 9
+    assert len(rules) == 10
 
 
 def checked_step(policy: AutopilotPolicy, before: Membership, seen: dict[str, Observation], step: Step) -> Membership:
@@ -90,3 +90,12 @@ def test_a_full_cluster_forgets_a_dead_learner_early_for_a_new_node_and_otherwis
     )
     assert plan(AutopilotPolicy(), members, "n00", seen | {"n07": DEAD}, new).change == RemoveNodes(("n07",))
     assert plan(AutopilotPolicy(), members, "n00", seen | {"n07": DEAD}, {}) == Wait(None)
+
+
+def test_a_preferred_standby_gets_no_vote_while_it_should_not_lead() -> None:
+    nodes = {"n0": node("n0"), "n1": node("n1"), "n2": node("n2"), "n3": node("n3", priority="5")}
+    members = Membership.of([["n0", "n1", "n2"]], nodes)
+    seen = dict.fromkeys(nodes, STABLE)
+    assert plan(AutopilotPolicy(3), members, "n0", seen, {}).change == ReplaceAllVoters(("n0", "n1", "n3"))
+    seen["n3"] = STABLE._replace(may_lead=False)
+    assert plan(AutopilotPolicy(3), members, "n0", seen, {}) == Wait()

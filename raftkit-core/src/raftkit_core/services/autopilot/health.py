@@ -104,4 +104,5 @@ class HealthTracker:
         healthy_ms = None if history.healthy_since is None else int((now - history.healthy_since) * 1000)
         silent_ms, stuck_ms = int((now - history.contact_at) * 1000), int((now - history.progress_at) * 1000)
         lasting = flaw.text if flaw is not None and is_lasting else None
-        return Observation(answers, silent_ms, healthy_ms, stuck_ms, lasting, agrees, answers and holds_due)
+        may_lead = not flaws(vitals, as_leader=True)
+        return Observation(answers, silent_ms, healthy_ms, stuck_ms, lasting, agrees, answers and holds_due, may_lead)

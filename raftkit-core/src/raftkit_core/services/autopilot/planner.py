@@ -10,7 +10,8 @@ The first rule that applies wins:
 6. Admit: record a learner's new store, add an announced node as learner, or update a member's tags or address.
 7. Drop: demote a lost voter, leaving at least two.
 8. Spread: while all voters are stable, swap one if the zones become more even.
-9. Forget: remove a learner that was silent for too long.
+9. Prefer: while all voters are stable, swap one for a standby with a higher priority than theirs.
+10. Forget: remove a learner that was silent for too long.
 
 A voter that lost its disk rejoins by the rules 7, 6 and 1. No rule remembers a step, so any leader can resume.
 """
@@ -39,7 +40,8 @@ class Observation(NamedTuple):
     """What the leader has seen of one member. ``healthy_ms`` is None unless the member is healthy now.
     ``stuck_ms`` is the time for which it has been unhealthy without catching up, and ``flaw`` a reason that catching up
     would not mend. ``agrees`` says that its state was found equal to that of a trusted voter. ``is_storing`` says that
-    it helps to commit entries, which it may do although it is not healthy."""
+    it helps to commit entries, which it may do although it is not healthy. Unless it ``may_lead``, its priority does
+    not count."""
 
     answers: bool = False
     silent_ms: int = 0
@@ -48,6 +50,7 @@ class Observation(NamedTuple):
     flaw: str | None = None
     agrees: bool = True
     is_storing: bool = False
+    may_lead: bool = True
 
 
 class Announced(NamedTuple):
@@ -115,6 +118,7 @@ class Situation:
             or self.admit()
             or self.drop()
             or self.spread()
+            or self.prefer()
             or self.forget()
             or Wait(self._obstacle())
         )
@@ -202,6 +206,9 @@ class Situation:
         """The sum of the squared numbers of voters in each zone. Voters without a zone count as one zone."""
         return sum(count**2 for count in Counter(map(self.zone, voters)).values())
 
+    def _highest_priority(self, members: Iterable[NodeId]) -> int:
+        return max((self.nodes[each].priority for each in members if self.observations[each].may_lead), default=0)
+
     # --- choosing voters ----------------------------------------------------------------------------------------------
 
     def _best(self, choices: Iterable[Iterable[NodeId]]) -> tuple[NodeId, ...] | None:
@@ -211,7 +218,7 @@ class Situation:
         def rank(voters: tuple[NodeId, ...]) -> tuple[int, int, int, int, bool, tuple[NodeId, ...]]:
             healthy = [voter for voter in voters if self.is_healthy(voter)]
             going = sum(self.is_leaving(voter) or self.is_replica(voter) for voter in voters)
-            priority = max((self.nodes[voter].priority for voter in healthy), default=0)
+            priority = self._highest_priority(healthy)
             return -len(healthy), going, self._unevenness(healthy), -priority, self.leader not in voters, voters
 
         return min((tuple(sorted(choice)) for choice in choices), key=rank, default=None)
@@ -309,6 +316,15 @@ class Situation:
         now = self._unevenness(self.voters)
         better = (voters for voters in swaps if self._unevenness(voters) < now)
         return self._step("spread", better, "that spreads the voters more evenly over the zones")
+
+    def prefer(self) -> Step | None:
+        if not all(map(self.is_stable, self.voters)):
+            return None
+        highest = max(self.nodes[voter].priority for voter in self.voters)
+        preferred = [each for each in self._stable_standbys() if self._highest_priority([each]) > highest]
+        now = self._unevenness(self.voters)
+        swaps = (voters for voters in self._swaps(self.voters, preferred) if self._unevenness(voters) <= now)
+        return self._step("prefer", swaps, "the standby has a higher priority than all voters")
 
     def forget(self) -> Step | None:
         return self._forget(self.policy.forget_after_ms)

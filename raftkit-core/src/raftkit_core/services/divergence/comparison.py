@@ -13,6 +13,7 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
+from raftkit_core.engine.engine import Engine
 from raftkit_core.errors import RaftError
 from raftkit_core.runtime.views import WriteLimitView
 from raftkit_core.services.divergence.member import Member
@@ -62,6 +63,7 @@ class Comparison:
         """The record of wrong nodes that this node has proposed last, unless it has applied it."""
         self._findings: dict[tuple[NodeId, str | None], Finding] = {}
         """What this leadership has learned of each member, by its id and the id of its store."""
+        self._unfit_peers: frozenset[NodeId] = frozenset()
         host.while_leading(self._run, "comparison")
 
     def finding(self, node: NodeId) -> Finding:
@@ -78,7 +80,8 @@ class Comparison:
         stopped."""
         self._core.check_running()
         try:
-            report: StateReport = await self._host.ask(node, request, ASK_SECONDS)
+            timeout = ASK_SECONDS * self._core.engine.config.timeout_factor
+            report: StateReport = await self._host.ask(node, request, timeout)
         except Exception:  # whatever the transport raises, a check must not stop the node
             return None
         return report
@@ -99,7 +102,16 @@ class Comparison:
                     if self._must_not_lead():
                         await self._transfer_leadership()
         finally:
-            self._findings, self._agreed_index = {}, None
+            self._findings = {}
+            self._agreed_index = None
+            self._unfit_peers = frozenset()
+
+    def _name_unfit_peers(self) -> None:
+        """The engine chooses the target of a transfer, but does not know the peers' vitals."""
+        unfit = frozenset(node for (node, _), each in self._findings.items() if flaws(each.vitals, as_leader=True))
+        if unfit != self._unfit_peers:
+            self._unfit_peers = unfit
+            self._core.notify(self._core.event(Engine.handle_unfit_peers), unfit)
 
     def _must_not_lead(self) -> bool:
         return self._core.isolated is not None or self._member.found_wrong(self._id) is not None
@@ -135,6 +147,7 @@ class Comparison:
                 self._findings[node, store_id] = Finding(reports[node].vitals, agree.get(node, before.agrees))
             else:  # it may answer heartbeats all the same, and must not be promoted on an old report
                 self._findings[node, store_id] = Finding(before.vitals, agrees=False)
+        self._name_unfit_peers()
         is_quiet = not verdict and not any(flaws(each.vitals) for each in reports.values())
         self._agreed_index = index if is_quiet and len(_hashes_at(index, reports)) == len(nodes) else None
         if not engine.is_leader:

@@ -15,6 +15,7 @@ from raftkit_core.runtime.events import EventLog
 from raftkit_core.runtime.views import WriteLimitView
 from raftkit_core.services.host import ServiceHost
 from raftkit_core.services.jobs import Jobs
+from raftkit_core.services.leader_faults import LeaderFaults
 from raftkit_core.services.space import SpaceMonitor
 from raftkit_core.services.store_identity import Identity
 from raftkit_core.state_machine.interface import RaftStateMachine
@@ -62,11 +63,13 @@ class Member:
         events: EventLog,
         identity: Identity,
         space: SpaceMonitor,
+        faults: LeaderFaults,
     ) -> None:
         self._core = core
         self._jobs = jobs
         self._identity = identity
         self._space = space
+        self._faults = faults
         self._is_cluster_full = False
         self._events = events
         self._id = core.engine.config.id
@@ -128,6 +131,7 @@ class Member:
         core, engine, now = self._core, self._core.engine, self._core.clock.monotonic()
         heard_at = engine.last_quorum_acked(now) if engine.is_leader else engine.state.last_contact
         is_heard = heard_at is not None and now - heard_at <= engine.config.election_timeout_max
+        leader_fault = self._faults.fault
         return Vitals(
             is_reachable=is_heard and core.fatal is None,
             is_stalled=core.contact.catch_up.is_stalled(now),
@@ -136,6 +140,10 @@ class Member:
             divergence=self.found_wrong(self._id),
             space=self._space.latest,
             is_cluster_full=core.write_limit.refusal is not None if engine.is_leader else self._is_cluster_full,
+            applies_slowly=core.contact.catch_up.applies_slowly(now),
+            leader_fault=leader_fault,
+            faulty_leader=None if leader_fault is None else engine.known_leader,
+            has_given_way=self._faults.is_on_probation,
         )
 
     @property

@@ -1,0 +1,178 @@
+"""Finds out why a leader does not serve, reports that, and hands over if its own state machine hangs.
+
+The engine steps down by itself if the log hangs, or if no entries reach a quorum. After any of the three, the node is
+on probation: elections may still choose it, but priorities and autopilot do not.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from contextlib import suppress
+
+from raftkit_core.errors import ConfigError, RaftError
+from raftkit_core.runtime.events import EventLog
+from raftkit_core.runtime.views import PeersView
+from raftkit_core.services.host import ServiceHost
+from raftkit_core.services.leader_link import LeaderLink
+from raftkit_core.types.ids import NodeId
+from raftkit_core.types.log_id import index_of
+from raftkit_core.types.membership import Membership
+from raftkit_core.types.operations import CompareState, StateReport, TransferLeader
+from raftkit_core.types.soundness import (
+    HANGING,
+    NOT_COMMITTING,
+    NOT_READING,
+    NOT_REPLICATING,
+    describe_leader_fault,
+    flaws,
+)
+from raftkit_core.util.timeouts import in_step
+
+log = logging.getLogger("raftkit.runtime")
+
+PAUSE_SECONDS = 1.0
+ASK_SECONDS = 1.0
+PROBATION_SECONDS = 60.0
+PROBATION_GROWTH = 4
+PROBATION_SECONDS_MAX = 4 * 3600.0
+
+
+class LeaderFaults:
+    """``reading_since`` returns when the oldest unfinished read of the log for a peer began."""
+
+    def __init__(
+        self, host: ServiceHost, core: PeersView, events: EventLog, reading_since: Callable[[], float | None]
+    ) -> None:
+        self._host = host
+        self._core = core
+        self._engine = core.engine
+        self._catch_up = core.contact.catch_up
+        self._events = events
+        self._reading_since = reading_since
+        self._link = LeaderLink(host, core)
+        self._reported: str | None = None
+        self._awaited: tuple[int, int] | None = None
+        """The period of leadership and its commit index, while entries wait for a quorum."""
+        self._awaited_since = 0.0
+        self._known_members: Membership | None = None
+        self._resigned_period = 0
+        self._probation_until = float("-inf")
+        self._next_probation = PROBATION_SECONDS
+        host.run(self._run, "leader-faults")
+
+    @property
+    def fault(self) -> str | None:
+        """What keeps the leader from serving, as far as this node can tell."""
+        engine = self._engine
+        if not engine.is_leader:
+            return self._link.fault
+        now = self._host.now()
+        limit = self._catch_up.limit
+        reading_since = self._reading_since()
+        if reading_since is not None and now - reading_since > limit:
+            return NOT_READING
+        if self._catch_up.is_stalled(now) and self._core.worker.held_index is None:
+            return HANGING
+        # An entry may wait for two slow writes of a follower: the one in progress, and its own.
+        if self._awaited == self._position() and now - self._awaited_since > 2 * limit:
+            is_starving = any(each.failures is not None for each in (engine.progress or {}).values())
+            return NOT_REPLICATING if is_starving else NOT_COMMITTING
+        return None
+
+    @property
+    def is_on_probation(self) -> bool:
+        return self._host.now() < self._probation_until
+
+    def _position(self) -> tuple[int, int]:
+        return self._engine.period, index_of(self._engine.committed)
+
+    async def _run(self) -> None:
+        while True:
+            await asyncio.sleep(in_step(PAUSE_SECONDS * self._engine.config.timeout_factor))
+            self._follow_commits()
+            self._follow_resignations()
+            self._prepare_for_elections()
+            fault = self.fault
+            self._report(fault)
+            if fault == HANGING:
+                await self._give_way()
+
+    def _follow_commits(self) -> None:
+        engine = self._engine
+        if not engine.is_leader or engine.committed == engine.state.log.last:
+            self._awaited = None
+        elif self._awaited != self._position():
+            self._awaited = self._position()
+            self._awaited_since = self._host.now()
+
+    def _follow_resignations(self) -> None:
+        period, reason = self._engine.resignation
+        if period != self._resigned_period:
+            self._resigned_period = period
+            self._begin_probation(reason)
+        if self.is_on_probation and self._engine.known_leader not in (None, self._link.probed_leader):
+            self._core.contact.doubt.set()  # a wrong MTU shows in a follower's probes for as long as it lasts
+
+    def _prepare_for_elections(self) -> None:
+        """Name all voters to the transport, so that it can look up their addresses before a campaign needs them."""
+        members = self._engine.effective
+        if members is self._known_members or self._engine.is_leader:
+            return
+        self._known_members = members
+        for voter in members.voter_ids:
+            if voter != self._host.node_id:
+                with suppress(ConfigError):  # a campaign reports that
+                    self._core.peers.get(voter, members.nodes[voter])
+
+    def _report(self, fault: str | None) -> None:
+        if fault == self._reported:
+            return
+        self._reported = fault
+        if fault is None:
+            self._announce(logging.INFO, "sees no fault of a leader any more")
+        else:
+            self._announce(logging.WARNING, describe_leader_fault(fault, self._engine.known_leader))
+
+    def _begin_probation(self, reason: str) -> None:
+        self._probation_until = self._host.now() + self._next_probation
+        self._next_probation = min(PROBATION_GROWTH * self._next_probation, PROBATION_SECONDS_MAX)
+        self._announce(logging.WARNING, f"has given up its leadership: {reason}")
+
+    def _announce(self, level: int, message: str) -> None:
+        log.log(level, "node %s %s", self._host.node_id, message)
+        self._events.add("leader", message)
+
+    async def _give_way(self) -> None:
+        """Hand over to a sound voter that has promptly applied what this node is still applying. So a command that is
+        slow on all nodes moves nothing."""
+        period, index = self._position()
+        voters = [each for each in self._engine.effective.voter_ids if each != self._host.node_id]
+        reports = await asyncio.gather(*(self._report_of(each, index) for each in voters))
+        able = [
+            (bool(flaws(report.vitals, as_leader=True)), -self._priority(voter), voter)
+            for voter, report in zip(voters, reports, strict=True)
+            if report is not None and report.index >= index
+            if not flaws(report.vitals) and not report.vitals.applies_slowly
+        ]
+        await asyncio.sleep(self._catch_up.limit / 2)  # a short hang is not worth a handover
+        for _, _, voter in sorted(able):
+            if self._engine.period != period or self._core.worker.applied_index >= index:
+                return
+            with suppress(RaftError):
+                timeout = 2 * self._engine.config.election_timeout_max
+                await self._host.ask(self._host.node_id, TransferLeader(voter), timeout)
+                self._begin_probation("its state machine hangs")
+
+    def _priority(self, voter: NodeId) -> int:
+        node = self._engine.effective.nodes.get(voter)
+        return 0 if node is None else node.priority
+
+    async def _report_of(self, voter: NodeId, index: int) -> StateReport | None:
+        try:
+            timeout = ASK_SECONDS * self._engine.config.timeout_factor
+            report: StateReport = await self._host.ask(voter, CompareState(index), timeout)
+        except Exception:  # a network plugin may raise anything
+            return None
+        return report
