@@ -25,6 +25,29 @@ groups:
           summary: "{{ $labels.instance }} no longer takes part"
           description: Run raftkit status; it says why, and what to do.
 
+      - alert: RaftkitLeaderFault
+        expr: max_over_time(raftkit_leader_fault[1m]) == 1 # on a lossy link it comes and goes
+        for: 90s
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} finds that the leader {{ $labels.leader }} does not serve: {{ $labels.cause }}"
+          description: Run raftkit health; it names the likely cause.
+
+      - alert: RaftkitSnapshotFails
+        expr: raftkit_snapshot_failing == 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot build a snapshot"
+          description: Its log grows, and it gives no backup. The node's log has the error.
+
+      - alert: RaftkitJobFails
+        expr: raftkit_failing_jobs > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "A job for the leader fails on {{ $labels.instance }}"
+          description: Read the traceback in the node's log.
+
       - alert: RaftkitGoalUnmet
         expr: min by (job, group) (raftkit_autopilot_goal_met) == 0 # only the leader reports it, and the leader may change
         for: 5m
