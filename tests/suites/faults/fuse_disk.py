@@ -353,6 +353,7 @@ def serve(below: str, mount: str) -> None:
                     disk.is_full, answer = False, "ok"
                 case ["slow", seconds]:
                     disk.sync_seconds = float(seconds)
+                    answer = "ok"
                 case ["syncs"]:
                     answer = str(disk.syncs)
                 case _:

@@ -19,8 +19,8 @@ WITH_FILES = 'mount --bind "$0" /etc/hosts && mount --bind "$1" /etc/resolv.conf
 
 
 class Operator:
-    def __init__(self, prefix, cluster):
-        self._command = [*prefix, sys.executable, "-m", "raftkit_cli", "--json", "-e", ",".join(cluster.addresses)]
+    def __init__(self, prefix, addresses):
+        self._command = [*prefix, sys.executable, "-m", "raftkit_cli", "--json", "-e", ",".join(addresses)]
 
     def run(self, *words):
         return json.loads(subprocess.run([*self._command, *words], capture_output=True, timeout=60).stdout)
@@ -48,11 +48,12 @@ def test_a_leader_with_a_wrong_mtu_gives_way_and_is_named(network, tmp_path):
     with RealCluster(tmp_path, listen=listen, prefix=network.inside) as cluster:
         network.prepare_for_wrong_mtu()
         cluster.start()
-        operator = Operator(network.inside(), cluster)
+        operator = Operator(network.inside(), cluster.addresses)
         leader = operator.healthy_leader()
         with operator.checking(25):
             network.lower_mtu(leader)
-            until(lambda: operator.run("kv", "put", "large", "x" * 3000)["ok"], "a large write")
+            others = Operator(network.inside(), [url for name, url in listen.items() if name != leader])
+            until(lambda: others.run("kv", "put", "large", "x" * 3000)["ok"], "a large write", 60)
         assert "its heartbeats reach a quorum, but its entries do not" in cluster.nodes[leader].log.read_text()
         assert leader in operator.run("health")["error"]["message"]
         cluster.check_alive()
@@ -71,7 +72,7 @@ def test_followers_that_never_called_each_other_elect_while_the_name_server_is_s
     peer = {name: f"http://{name}.test:7401" for name in network.names}
     with RealCluster(tmp_path, listen=listen, peer=peer, prefix=inside) as cluster:
         cluster.start()
-        operator = Operator(inside(HUB), cluster)
+        operator = Operator(inside(HUB), cluster.addresses)
         leader = operator.healthy_leader()
         with operator.checking(10):
             for name in network.names:

@@ -120,6 +120,9 @@ class LeaderFaults:
         members = self._engine.effective
         if members is self._known_members or self._engine.is_leader:
             return
+        for former in () if self._known_members is None else self._known_members.nodes:
+            if former not in members.nodes:
+                self._core.peers.renew(former)  # this closes its client after the calls in progress
         self._known_members = members
         for voter in members.voter_ids:
             if voter != self._host.node_id:

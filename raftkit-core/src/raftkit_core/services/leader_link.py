@@ -9,8 +9,9 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from contextlib import suppress
+from itertools import islice
 
-from raftkit_core.errors import BadRequest, ConfigError
+from raftkit_core.errors import ConfigError, NetworkError, RaftError, RPCTimeout, Unreachable
 from raftkit_core.network.interface import RaftNetwork
 from raftkit_core.runtime.views import PeersView
 from raftkit_core.services.forwarding import OVERDUE_SECONDS
@@ -52,7 +53,8 @@ class LeaderLink:
         failures = [each for each in self._results if each is not None]
         if len(failures) < FAILURES_MIN or self.probed_leader != self._core.engine.known_leader:
             return None
-        return failures[0] if len(set(self._results)) == 1 else LOSSY
+        is_steady = set(islice(self._results, len(failures))) == {failures[0]}  # later ones pass once it is mended
+        return failures[0] if is_steady else LOSSY
 
     async def _run(self) -> None:
         doubt = self._core.contact.doubt
@@ -92,6 +94,8 @@ class LeaderLink:
         request = ForwardRequest(PROBE, bytes(size_bytes), int(timeout * 1000))
         try:
             await within(client.forward(request, timeout), timeout + OVERDUE_SECONDS, "a probe")
-        except Exception as error:  # a network plugin may raise anything
-            return isinstance(error, BadRequest)
+        except RaftError as error:
+            return not isinstance(error, Unreachable | NetworkError | RPCTimeout)
+        except Exception:  # a network plugin may raise anything
+            return False
         return True
