@@ -52,6 +52,7 @@ def test_a_leader_with_a_wrong_mtu_gives_way_and_is_named(network, tmp_path):
         leader = operator.healthy_leader()
         with operator.checking(25):
             network.lower_mtu(leader)
+            assert not Operator(network.inside(), [listen[leader]]).run("kv", "put", "stuck", "x" * 3000)["ok"]
             others = Operator(network.inside(), [url for name, url in listen.items() if name != leader])
             until(lambda: others.run("kv", "put", "large", "x" * 3000)["ok"], "a large write", 60)
         assert "its heartbeats reach a quorum, but its entries do not" in cluster.nodes[leader].log.read_text()

@@ -99,7 +99,7 @@ class SimDisk(MemoryDisk):
         self.rotten: dict[int | str, None] = {}
         """Records with a wrong checksum, which cannot be read: entries by index, other records by name."""
         self.failed: StorageError | None = None
-        """The first error of a write since the log was opened."""
+        """The first error of a write since the log was opened. A snapshot does not count: the log has its data."""
         self.failed_at = 0.0
         """Time of the error in ``failed``. The node learns of the error later."""
         self.memberships: list[tuple[LogId | None, Membership]] = []
@@ -160,7 +160,7 @@ class SimDisk(MemoryDisk):
             raise StorageError(f"the power of {self.node_id} is gone")
         if self.fail_writes is not None:
             refused, self.fail_writes = self.fail_writes, None
-            self._fails(refused)
+            self._fails(refused, parts)
             raise refused
         error = self._draw_error()
         if not self.hung and self.random.random() < self.at_once:
@@ -205,14 +205,15 @@ class SimDisk(MemoryDisk):
     def _tear(self, pending: Pending, error: StorageError | None) -> None:
         """End a write early: only a random prefix of its changes becomes durable, or all or none if it is atomic."""
         if error is not None:
-            self._fails(error)
+            self._fails(error, pending.parts)
         count = len(pending.parts)
         kept = self.random.choice((0, count)) if pending.atomic else self.random.randint(0, count)
         self.lost_parts += count - kept
         self._apply(pending.parts[:kept])
 
-    def _fails(self, error: StorageError) -> None:
-        if self.failed is None:
+    def _fails(self, error: StorageError, parts: list[Part]) -> None:
+        is_snapshot = any(kind == "snapshot" for kind, _ in parts)
+        if self.failed is None and not is_snapshot:
             self.failed = error
             self.failed_at = asyncio.get_running_loop().time()
 

@@ -43,6 +43,7 @@ class LastingFault:
         self._voters = sim.inside(leader).engine.effective.voter_ids
         self._followers = [voter for voter in self._voters if voter != leader]
         self._call_seconds = CALL_SECONDS
+        self._large_bytes = LARGE_BYTES
         self._failures: list[tuple[float, str]] = []
         """The time at which each failed call has begun, and its error."""
 
@@ -61,6 +62,8 @@ class LastingFault:
         else:
             victim = self._random.choice(self._followers)
             recovery = RECOVERY_SECONDS
+        if self._kind == "wrong_clock":
+            await self._end_sessions()
         sim.trace.event("fault", victim or "", ("lasting", self._kind))
         if victim is None:
             self._burden()
@@ -73,6 +76,12 @@ class LastingFault:
         if problem is not None:
             raise AssertionError(f"V18 with {self._kind} on {victim}, {problem}; {sim.describe()}")
         sim.trace.seen(f"lasting.{self._kind}")
+
+    async def _end_sessions(self) -> None:
+        """A session keeps its time to live only on clocks within ``max_clock_drift``."""
+        for session in self._sim.clients.opened:
+            await session.abandon()
+        await asyncio.sleep(1.2 * self._sim.session_ttl_ms / 1000 + 1)
 
     async def _watch(self, sound: list[NodeId], recovery: float) -> str | None:
         """Let a client call each of the ``sound`` voters, and return what has gone wrong after ``recovery`` seconds."""
@@ -97,7 +106,7 @@ class LastingFault:
             began = sim.now
             if began >= until:
                 return
-            value = f"{node}.{number}".ljust(LARGE_BYTES if number % 2 else 0)
+            value = f"{node}.{number}".ljust(self._large_bytes if number % 2 else 0)
             try:
                 await client.put("lasting", value, node=node, timeout=self._call_seconds)
                 await client.get("lasting", node=node, timeout=self._call_seconds)
@@ -159,7 +168,8 @@ class LastingFault:
         self._call_seconds = SLOW_CALL_SECONDS
         match self._kind:
             case "narrow_links":
-                sim.hub.weather.bandwidth = 4000
+                sim.hub.weather.bandwidth = 10_000
+                self._large_bytes = 25_000  # an entry then takes longer than the timeout of an append
             case "slow_followers":
                 self._slow_disks(self._followers, self._random.uniform(0.5, 3.0))
             case "slow_disks":
