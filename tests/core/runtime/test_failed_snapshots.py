@@ -139,9 +139,10 @@ async def test_a_node_outlasts_the_loss_of_its_folder_for_snapshots(machine, tmp
         await raft.initialize(["n1"])
         await raft.kv_put("key", b"")
         (tmp_path / "snapshots").rmdir()
+        (tmp_path / "snapshots").touch()
         for count in range(1, 4):
             raft.trigger().snapshot()
             await eventually(lambda count=count: has_failed(count))
-        (tmp_path / "snapshots").mkdir()
+        (tmp_path / "snapshots").unlink()
         raft.trigger().snapshot()
         await raft.wait(30).metrics(lambda metrics: metrics.snapshot is not None)

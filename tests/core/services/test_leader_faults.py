@@ -74,6 +74,8 @@ async def test_an_idle_cluster_notices_a_firewall_and_serves_once_the_leader_is_
         sim.hub.lasting.closed.update(INWARD)
         await asyncio.sleep(70)
         assert "n3 hears the leader n1, but cannot call it" in verdict(await seen(sim))[1]
+        with pytest.raises(RaftError, match="the leader is heard, but cannot be called"):
+            await sim.raft("n3").kv_put("key", b"")
         await sim.raft("n1").shutdown()
         await asyncio.sleep(3)
         await sim.raft("n2").kv_put("key", b"")

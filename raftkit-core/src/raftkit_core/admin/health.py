@@ -387,7 +387,7 @@ def _troubles(cluster: ClusterStatus) -> list[str]:
             troubles.append(f"{member.id} {warning}")
     for node in cluster.reachable:
         troubles += [f"the {each.kind} {each.name}() is stuck on {node.id}" for each in node.methods if each.stuck]
-        troubles += [f"the job {job} fails on {node.id}" for job in node.failing_jobs]
+        troubles += [f"the job {job} has failed on {node.id} within the last minute" for job in node.failing_jobs]
         if node.snapshot_error is not None:
             troubles.append(f"{node.id} cannot build a snapshot: {node.snapshot_error}")
     if cluster.leader_status is not None and cluster.leader_status.refuses_writes:
@@ -458,7 +458,7 @@ def next_step(cluster: ClusterStatus) -> str | None:
         return f"start {unbound[0]} with an empty data folder, then: raftkit member rejoin {unbound[0]}"
     has_leader_fault = any(status.vitals.leader_fault not in (None, HANGING) for status in cluster.reachable)
     if has_leader_fault and set(gone) <= {cluster.leader}:
-        return 'mend the cause, or stop the node that has it; see "Nodes that half work" in the manual'
+        return 'mend the cause; "Nodes that half work" in the manual says which node to stop meanwhile'
     if gone:
         return f"start {_listed(gone, 'and')}"
     if any(status.space.is_disk_low or status.refused_snapshot for status in cluster.reachable):

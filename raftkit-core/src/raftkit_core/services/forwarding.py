@@ -338,6 +338,11 @@ class Forwarder:
                 f"{self._core.engine.config.id} belongs to no cluster yet",
                 hint="see raftkit status; a new cluster is begun with raftkit cluster init, or initialize()",
             )
+        if isinstance(error, Unreachable) and self._core.engine.hears_leader(self._core.clock.monotonic()):
+            return QuorumNotEnough(
+                f"the leader is heard, but cannot be called; {error.message}; the request had no effect",
+                hint="check its firewall and its address, or look at: raftkit health",
+            )
         return QuorumNotEnough(
             f"no leader was found in time; {error.message}; the request had no effect",
             hint="start the missing nodes, or look at: raftkit status",

@@ -530,7 +530,9 @@ class MembershipChanges:
             def is_done(m: RaftMetrics) -> bool:
                 return m.current_leader == target if to is not None else m.current_leader not in (None, self._id)
 
-            latest = await self._wait(max(deadline - loop.time(), 0.001)).metrics(is_done, f"{target} to lead")
+            latest = await self._wait(max(round(deadline - loop.time(), 3), 0.001)).metrics(
+                is_done, f"{target} to lead"
+            )
         except (RPCTimeout, WaitTimeout) as error:
             raise TransferFailed(
                 f"leadership was not transferred in time: {error.message}",

@@ -144,6 +144,8 @@ class FileSnapshotStorage(RaftSnapshotStorage):
         path = self.folder / f"{snapshot_id}.tmp"
         part = self.folder / f"{snapshot_id}.part"
         with _translated("write", path):
+            if not self.folder.exists():  # it was deleted, and the running node may have the only copy of the state
+                make_durable_folder(self.folder)
             path.unlink(missing_ok=True)
             if resume:
                 for other in self.folder.glob("*.part"):
