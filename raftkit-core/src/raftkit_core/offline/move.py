@@ -203,7 +203,7 @@ async def fill(
     if state.committed is not None:
         await write_log(target.log, LogBatch(committed=state.committed))
     written = await target.log.read_state()
-    if written != state:
+    if msgspec.structs.replace(written, committed=state.committed) != state:  # the commit index may lag (L10)
         raise StorageError(f"{target.location} has {written} after the copy, not {state}", subject="log")
 
 

@@ -23,6 +23,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 
 from raftkit_core.engine.log_id_list import LogIdList
 from raftkit_core.engine.log_sizes import PRECISION, LogSizes
@@ -202,15 +203,17 @@ async def count_applied(
 ) -> LogSizes:
     """Measure the size of the applied entries in the log, which decides when the next snapshot is due. With an
     in-memory state machine only the entries after the snapshot count for that. A history is measured in parts, so
-    that its oldest part can be purged alone."""
+    that its oldest part can be purged alone, and exactly, because an estimate would purge too much."""
     if not worker.machine.durable and not keeps_history:
         return LogSizes(worker.applied_index)
     log_sizes = LogSizes(index_of(log.last_purged))
     first, stop = next_index(log.last_purged), worker.applied_index + 1
     step = (stop - first) // (PRECISION if keeps_history else 1) + 1
+    may_ask = storage.exact_payload_bytes or not keeps_history
+    measure = storage.payload_bytes if may_ask else partial(RaftLogStorage.payload_bytes, storage)
     for start in range(first, stop, step):
         end = min(start + step, stop)
-        log_sizes.append(end - 1, await storage.payload_bytes(start, end))
+        log_sizes.append(end - 1, await measure(start, end))
     return log_sizes
 
 

@@ -106,6 +106,9 @@ class RaftLogStorage(UsesDisk, ABC):
     """Whether ``write`` accepts an :class:`Entries` object, which keeps many entries in columns. That is faster than a
     list, but other code shares the object, so the storage must not change it. If False, ``LogBatch.entries`` is a list
     that belongs to the storage."""
+    exact_payload_bytes: ClassVar[bool] = False
+    """Whether :meth:`payload_bytes` never estimates. If False, a node with ``history_bytes`` reads its history at each
+    start to measure it."""
 
     @abstractmethod
     async def open(self, context: AdapterContext) -> StoreIdentity | None:

@@ -243,6 +243,9 @@ class LogShapeCases(LogStorageCase):
             await write(storage, LogBatch(purge_upto=log_id(1, 39)))
         async with opened(opener) as storage:
             assert 90_000 <= await storage.payload_bytes(40, 50) <= 180_000
+            if storage.exact_payload_bytes:
+                await write(storage, LogBatch(truncate_since=45, entries=entries(2, 45, 50, b"new")))
+                assert await storage.payload_bytes(43, 47) == 18_006, "exact_payload_bytes is set, but it estimates"
 
     # --- L10: the commit index ----------------------------------------------------------------------------------------
 
