@@ -18,6 +18,9 @@ With ``durability=strict`` Redis loses entries only through an operator or a bro
 
 **What it cannot detect**: a loss while ``data_dir`` is lost too, and an old copy of both restored together.
 
+**After a migration** within one folder, the old and the new store each have a file. The new store's meta hash has the
+suffix of its file's name, because the address of a server may change.
+
 The file has two fixed-size areas ("slots") for its record, written alternately, each with a checksum, so an interrupted
 write damages only one of them.
 """
@@ -26,6 +29,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import secrets
 import zlib
 from pathlib import Path
 
@@ -65,6 +69,8 @@ class HighWaterMark:
 
     def __init__(self, path: Path, *, sync: bool) -> None:
         self.path = path
+        self.suffix = ""
+        self._first_path = path
         self.record: Record | None = None
         self._sync_each = sync
         self._file = -1
@@ -73,6 +79,34 @@ class HighWaterMark:
         self._later: asyncio.Task[None] | None = None
         self._failure: StorageError | None = None
         self._thread: LastingExecutor | None = None
+
+    def choose_file(self, suffix: str) -> None:
+        """Use the file with ``suffix``. Call it before :meth:`load` and :meth:`open`."""
+        self.suffix = suffix
+        first = self._first_path
+        self.path = first.with_stem(f"{first.stem}+{safe_name(suffix)}") if suffix else first
+
+    def choose_new_file(self) -> None:
+        """Use a file that no other store has used."""
+        self.choose_file(secrets.token_hex(4) if self._all_paths() else "")
+
+    def _all_paths(self) -> list[Path]:
+        first = self._first_path
+        return [*first.parent.glob(first.name), *first.parent.glob(f"{first.stem}+*{first.suffix}")]
+
+    def check_folder(self, seen: Record | None, location: str) -> None:
+        """Load the store's file and :meth:`check` it. A store that is empty or has no file is also compared with the
+        other files of the group, because it may have lost its suffix with its data."""
+        self.load()
+        self.check(seen, location)
+        store_id = "" if seen is None else seen.store_id
+        if store_id and self.record is not None:
+            return
+        for path in self._all_paths():
+            other = HighWaterMark(path, sync=False)
+            other.load()
+            if other.record is not None and other.record.store_id != store_id:
+                other.check(seen, location)
 
     def load(self) -> None:
         """Read the file; ``record`` stays None if there is none.

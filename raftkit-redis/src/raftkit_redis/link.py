@@ -51,6 +51,17 @@ class RedisLink:
     async def connect(self) -> None:
         """Connect, authenticate, select the database. Raises the driver's exceptions, TimeoutError, OSError."""
         await self.disconnect()
+        try:
+            await self._connect()
+        except BaseException as error:
+            # Error trackers report the local variables of every frame, and the frames below this one have the password.
+            error.__traceback__ = None
+            error.__cause__ = None
+            error.__context__ = None
+            await self.disconnect()
+            raise
+
+    async def _connect(self) -> None:
         options = self._options
         arguments: dict[str, Any] = {
             "host": options.host,
@@ -80,8 +91,9 @@ class RedisLink:
         try:
             async with asyncio.timeout(options.timeout_s):
                 await connection.connect()
-        except BaseException:
-            await self.disconnect()
+        except driver.ResponseError as error:
+            # A server or proxy that does not know HELLO quotes its arguments.
+            error.args = (str(error).partition(", with args")[0],)
             raise
 
     async def disconnect(self) -> None:

@@ -76,8 +76,6 @@ class RedisLogStorage(RaftLogStorage):
             return identity
 
     async def _open_locked(self, connection: FencedSession) -> StoreIdentity | None:
-        if self._high_water_mark is not None:
-            self._high_water_mark.load()
         identity = await connection.open()
         self._store_id = identity.store_id if identity is not None else ""
         state = await self.read_state()

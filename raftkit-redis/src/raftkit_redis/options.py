@@ -30,7 +30,7 @@ class UrlOptions(msgspec.Struct, frozen=True):
     - ``durability``: ``strict`` refuses a server that may lose a confirmed write; ``relaxed`` accepts it, reports that
       in ``info()``, and still refuses replicas, Sentinel, Cluster and eviction.
     - ``takeover``: open the store although the process that has it open may still run. That process can then no
-      longer write.
+      longer write. A command that only inspects reads the store without taking it over.
     - ``witness``: whether the local file that detects lost Redis writes is synced with every write (``sync``) or
       shortly after it (``async``); see ``high_water_mark``.
     - ``timeout_ms``: how long to wait for a response. If a write gets none, the same time is allowed again to find

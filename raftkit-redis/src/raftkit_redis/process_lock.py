@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 import sys
 
-from raftkit_core.errors import StorageError
+from raftkit_core.errors import StorageError, StorageLocked
 from raftkit_core.storage.lock import StoreLock
 from raftkit_core.types.ids import NodeId
 
@@ -19,6 +19,9 @@ class ProcessLock(StoreLock):
     """Taking this lock proves that its previous holder has ended. It serves only as that proof: failing to take it does
     not by itself keep a process from opening the store."""
 
+    is_busy = False
+    """Whether :meth:`take` has found the file locked, which proves that its holder still runs."""
+
     def take(self, node_id: NodeId) -> str:
         """Lock the file, and return an id that identifies it on this machine. Returns "" if the file cannot be locked,
         for example because another process has locked it."""
@@ -26,7 +29,8 @@ class ProcessLock(StoreLock):
             return ""
         try:
             self.acquire(node_id)
-        except StorageError:
+        except StorageError as error:
+            self.is_busy = isinstance(error, StorageLocked)
             return ""
         assert self.descriptor is not None, "the lock is held"
         found = os.fstat(self.descriptor)

@@ -8,13 +8,13 @@ from typing import Any
 
 from redis import exceptions as driver
 
-from raftkit_core.errors import StorageError
+from raftkit_core.errors import StorageError, StorageLocked
 from raftkit_redis.high_water_mark import lost_writes
 from raftkit_redis.link import Argument, RedisLink
 from raftkit_redis.options import RedisOptions
 from raftkit_redis.scripts import Script
-from raftkit_redis.session import FencedSession, check_status
-from raftkit_redis.translate import DRIVER_ERRORS, translate
+from raftkit_redis.session import RECONNECT_PAUSE_S, FencedSession, check_status
+from raftkit_redis.translate import CONNECTION_ERRORS, DRIVER_ERRORS, translate
 
 
 class FencedReader:
@@ -41,11 +41,18 @@ class FencedReader:
         Raises: StorageError or a subclass; StoreLostWrites if Redis has lost changes that it had confirmed.
         """
         confirmed = connection.seq
-        tail: list[Argument] = [len(keys), *keys, connection.owner, *arguments]
+        tail: list[Argument] = [len(keys), *keys, connection.reads_as or connection.owner, *arguments]
         (response,) = await self.exchange([["EVAL", script.source, *tail]], subject=subject)
         try:
             if isinstance(response, Exception):
                 raise response
+            if connection.reads_as and response[0] in (b"OK", b"ABSENT") and int(response[1]) > confirmed:
+                raise StorageLocked(
+                    f"{self._options.location} has changed while it was read, so its node still runs",
+                    subject=subject,
+                    verb="read",
+                    hint="stop the node",
+                )
             check_status(response, self._options, subject=subject, verb="read")
         except driver.RedisError as error:
             raise translate(error, location=self._options.location, subject=subject, verb="read") from error
@@ -56,22 +63,23 @@ class FencedReader:
         return list(response)
 
     async def exchange(self, commands: list[list[Argument]], *, subject: str) -> list[Any]:
-        """Raises: StorageError or a subclass."""
+        """Wait up to the timeout for a server that is away or loads its data. Raises: StorageError or a subclass."""
+        now = asyncio.get_running_loop().time
+        deadline = now() + self._options.timeout_s
         async with self._lock:
-            if self._is_closed:
-                raise StorageError(f"{self._options.location} is closed", subject=subject, verb="read")
-            try:
-                if not await self._link.is_clean():
-                    await self._link.connect()
+            while not self._is_closed:
                 try:
+                    if not await self._link.is_clean():
+                        await self._link.connect()
                     return await self._link.exchange(commands, self._options.timeout_s)
-                except driver.ConnectionError:
-                    await self._link.connect()
-                    return await self._link.exchange(commands, self._options.timeout_s)
-            except DRIVER_ERRORS as error:
-                raise translate(error, location=self._options.location, subject=subject, verb="read") from error
+                except DRIVER_ERRORS as error:
+                    is_away = isinstance(error, CONNECTION_ERRORS) and not isinstance(error, driver.AuthenticationError)
+                    if not is_away or now() >= deadline:
+                        raise translate(error, location=self._options.location, subject=subject, verb="read") from error
+                await asyncio.sleep(RECONNECT_PAUSE_S)
+        raise StorageError(f"{self._options.location} is closed", subject=subject, verb="read")
 
     async def close(self) -> None:
+        self._is_closed = True
         async with self._lock:
-            self._is_closed = True
             await self._link.disconnect()

@@ -12,6 +12,7 @@ identity vote committed purged
            values of ``codec``; ``""`` is "none yet", an absent field is damage
 term       of the vote, as text, so that a lower one is refused
 commit_at  index of ``committed`` as text, -1 for none
+witness    suffix of the name of the store's high-water mark file; may be absent
 first next index of the list's first element, and of the one that would come after its last
 ========== =====================================================================================================
 
@@ -81,6 +82,7 @@ local answer = redis.call('HMGET', KEYS[1], 'format', 'owner', 'holder', 'seq', 
 for i = 1, 8 do if not answer[i] then return {'FOREIGN', kinds[1], kinds[2]} end end
 table.insert(answer, 1, 'OK')
 answer[10] = redis.call('LINDEX', KEYS[2], -1) or ''
+answer[11] = redis.call('HGET', KEYS[1], 'witness') or ''
 return answer
 """,
 )
@@ -201,15 +203,17 @@ READ = Script(
 local start, stop, budget = tonumber(ARGV[2]), tonumber(ARGV[3]), tonumber(ARGV[4])
 if start < first or start >= next then return {'ABSENT', held[4], held[5], held[6]} end
 if stop > next then stop = next end
-local answer, size, at = {'OK', held[4]}, 0, start
-while at < stop do
-  local upto = math.min(at + 64, stop) - 1
+local answer, size, at, count = {'OK', held[4]}, 0, start, 1
+while at < stop and count > 0 do
+  local upto = math.min(at + count, stop) - 1
   for _, entry in ipairs(redis.call('LRANGE', KEYS[2], at - first, upto - first)) do
     size = size + #entry
     if size > budget and #answer > 2 then return answer end
     answer[#answer + 1] = entry
   end
   at = upto + 1
+  -- A size is known only after the entry is copied. So take few at first, and only as many as will probably fit.
+  count = math.min(2 * count, 64, math.floor((budget - size) * (at - start) / math.max(size, 1)))
 end
 return answer
 """,

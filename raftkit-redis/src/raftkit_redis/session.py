@@ -42,7 +42,7 @@ from raftkit_redis.translate import CONNECTION_ERRORS, DRIVER_ERRORS, STORAGE_ER
 
 logger = logging.getLogger("raftkit.redis")
 
-_RECONNECT_PAUSE_S = 0.05
+RECONNECT_PAUSE_S = 0.05
 
 _live_owners: set[str] = set()
 """The random owner ids of the stores that this process has open. They reveal a claim that a failed close left in Redis:
@@ -57,6 +57,7 @@ class Seen(NamedTuple):
     identity_blob: bytes = b""
     identity: StoreIdentity | None = None
     record: Record | None = None
+    witness_suffix: str = ""
 
 
 class FencedSession:
@@ -81,6 +82,8 @@ class FencedSession:
         self.epoch = 0
         self.seq = 0
         self.claimed = False
+        self.reads_as: str | None = None
+        """The owner id of another holder, if this handle only inspects the store and has left that claim in place."""
         self.facts: ServerFacts | None = None
         self._settings: Any = None
         self.reconnects = 0
@@ -120,7 +123,7 @@ class FencedSession:
                 raise StorageError("opening was cancelled", verb="open")
             if asyncio.get_running_loop().time() >= deadline:
                 raise driver.BusyLoadingError("LOADING")
-            await asyncio.sleep(_RECONNECT_PAUSE_S)
+            await asyncio.sleep(RECONNECT_PAUSE_S)
 
     async def _check_server(self) -> None:
         facts = await ask_server(self._link)
@@ -147,8 +150,7 @@ class FencedSession:
             self._context, "" if self._process_lock is None else self._process_lock.take(self._context.node_id)
         )
         seen = self._parse_peek(response, me)
-        if self._high_water_mark is not None:
-            self._high_water_mark.check(seen.record, self.options.location)
+        self._check_high_water_mark(seen)
         if seen.identity is None and (self._context.read_only or not self._context.creates):
             raise StorageError(
                 f"there is no store of {self._context.node_id} at {self.options.location}",
@@ -158,6 +160,10 @@ class FencedSession:
             ) from FileNotFoundError(self.options.location)
         assert self.facts is not None, "the server is checked first"
         check_pauses(self.facts, self.options, is_new_store=seen.identity is None)
+        if self._context.read_only and seen.owner:
+            self.reads_as = seen.owner
+            self.epoch, self.seq = map(int, await self._link.call("HMGET", self.keys[0], "epoch", "seq"))
+            return seen.identity
         if self._high_water_mark is not None and not self._context.read_only:
             self._high_water_mark.open()
         _live_owners.add(self.owner)
@@ -169,9 +175,21 @@ class FencedSession:
             self.claimed = False
             holder = decode_holder(response[1]) if response[0] == b"HELD" else None
             raise self._locked(holder, "another process was faster")
+        if self._high_water_mark is not None and self._high_water_mark.suffix != seen.witness_suffix:
+            await self._link.call("HSET", self.keys[0], "witness", self._high_water_mark.suffix)
         await self._wait_for_file(self.options.loading_timeout_s)
         self.epoch, self.seq = int(response[1]), int(response[2])
         return seen.identity
+
+    def _check_high_water_mark(self, seen: Seen) -> None:
+        """Raises: StoreLostWrites, IdentityError, StorageCorrupt, StorageError."""
+        if self._high_water_mark is None:
+            return
+        if seen.identity is None and self._context.receives_copy:
+            self._high_water_mark.choose_new_file()
+        else:
+            self._high_water_mark.choose_file(seen.witness_suffix)
+            self._high_water_mark.check_folder(seen.record, self.options.location)
 
     async def _wait_for_file(self, seconds: float) -> None:
         """Wait until all writes of this connection are in the server's append-only file. Raises: StorageError."""
@@ -189,18 +207,19 @@ class FencedSession:
                     "aof_rewrite_scheduled:0, or set a longer loading_timeout_ms in the storage URL; if both are 0 "
                     "already, look at the disk of the Redis server and its log",
                 )
-            await asyncio.sleep(_RECONNECT_PAUSE_S)
+            await asyncio.sleep(RECONNECT_PAUSE_S)
 
     def _parse_peek(self, response: list[Any], me: Holder) -> Seen:
         """Parse the response of the ``peek`` script, which reads the store before it is opened, and check that this
         process may open it. Raises: IdentityError, StorageCorrupt, StorageLocked, StorageError."""
         if response[0] == b"OK":
-            _, form, owner, holder_blob, seq, identity_blob, vote, purged, next_index, last = response
+            _, form, owner, holder_blob, seq, identity_blob, vote, purged, next_index, last, suffix = response
             seen = self._seen(form, owner, holder_blob, identity_blob, me)
             last_id = codec.decode_entry(last, int(next_index) - 1).log_id if last else None
             last_blob = codec.encode_log_id("last", last_id) if last_id else b""
             store_id = seen.identity.store_id if seen.identity else ""
-            return seen._replace(record=Record(store_id, int(seq), vote, last_blob, purged))
+            record = Record(store_id, int(seq), vote, last_blob, purged)
+            return seen._replace(record=record, witness_suffix=suffix.decode(errors="replace"))
         if response[0] == b"NONE" and response[1] == b"none":
             return Seen()
         if response[0] == b"NONE" or (response[0] == b"FOREIGN" and response[2] == b"list"):
@@ -224,6 +243,11 @@ class FencedSession:
             )
         identity = codec.decode_identity(identity_blob)
         check_store_identity(identity, self._context, self.options.location)
+        if owner and self._context.receives_copy and identity is not None and not identity.retired:
+            raise IdentityError(
+                f"{self.options.location} already has the store {identity.store_id}: nothing is overwritten",
+                hint="name an empty one: another server or ?prefix=",
+            )
         self._check_holder(owner.decode(), decode_holder(holder), me)
         return Seen(owner.decode(), identity_blob, identity)
 
@@ -232,10 +256,13 @@ class FencedSession:
             return
         if holder is not None and _is_same_process(holder, me) and owner not in _live_owners:
             return
-        if self.options.takeover:
+        is_tool = self._context.read_only or not self._context.creates
+        if is_tool and self._process_lock is not None and self._process_lock.is_busy:  # even with takeover=true
+            raise StorageLocked(f"{self.options.location} is held by {holder}", verb="open", hint="stop the node")
+        if not self.options.takeover:
+            raise self._locked(holder, "")
+        if not self._context.read_only:
             logger.warning("taking over %s from %s", self.options.location, holder or "an unknown holder")
-            return
-        raise self._locked(holder, "")
 
     def _locked(self, holder: Holder | None, note: str) -> StorageLocked:
         who = str(holder) if holder is not None else "an unknown holder"
@@ -358,7 +385,7 @@ class FencedSession:
             except CONNECTION_ERRORS:
                 if asyncio.get_running_loop().time() >= deadline:
                     raise
-                await asyncio.sleep(_RECONNECT_PAUSE_S)
+                await asyncio.sleep(RECONNECT_PAUSE_S)
         self.reconnects += 1
         check_status(response, self.options, subject="store", verb="write")
         if before is not None and self.facts is not None and before.run_id != self.facts.run_id:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 
@@ -70,9 +71,9 @@ def no_store(context: AdapterContext, location: str) -> StorageError:
 
 @asynccontextmanager
 async def open_store(
-    log: RaftLogStorage, snapshots: RaftSnapshotStorage, context: AdapterContext
+    log: RaftLogStorage, snapshots: RaftSnapshotStorage, context: AdapterContext, *, adds_snapshot: bool = False
 ) -> AsyncIterator[OfflineStore]:
-    """Open an existing store.
+    """Open an existing store. With ``adds_snapshot``, its snapshots are writable even if ``context`` is read-only.
 
     Raises: StorageLocked while a node runs on it; StorageError if there is none; IdentityError, StorageCorrupt.
     """
@@ -84,6 +85,9 @@ async def open_store(
         if identity is None:
             raise no_store(context, location)
         stack.push_async_callback(snapshots.close)
+        if adds_snapshot:
+            context = copy.copy(context)
+            context.read_only = False
         await snapshots.open(context)
         yield OfflineStore(identity, handle, snapshots, location)
 
@@ -110,6 +114,8 @@ async def open_target(
     or no store although ``is_begun`` is set.
     """
     assert identity.retired, "no node may start on an unfinished store"
+    context = copy.copy(context)
+    context.receives_copy = True
     async with AsyncExitStack() as stack:
         handle = CheckedHandle(log, context)
         stack.push_async_callback(handle.close)

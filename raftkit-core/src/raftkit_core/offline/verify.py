@@ -8,7 +8,7 @@ import re
 
 import msgspec
 
-from raftkit_core.errors import RaftError, StorageCorrupt, StorageError
+from raftkit_core.errors import RaftError, StorageCorrupt, StorageError, StorageLocked
 from raftkit_core.offline.store import READ_BYTES, Progress, ProgressListener, no_progress, no_store
 from raftkit_core.storage.interface import LogState, RaftLogStorage, RaftSnapshotStorage
 from raftkit_core.storage.snapshot_format import SnapshotDecoder, SnapshotHeader, check_fits
@@ -83,6 +83,8 @@ async def verify_store(
         _check_identity(report)
         try:
             report.state = await log.read_state()
+        except StorageLocked:
+            raise
         except StorageError as error:
             report.found("vote", "vote and bounds of the log", error.message)
         if report.state is not None:
@@ -124,6 +126,8 @@ async def _check_log(log: RaftLogStorage, state: LogState, report: StoreReport, 
             entries = await log.read(index, min(index + count, last + 1), READ_BYTES)
             if not entries:
                 raise StorageError(f"entry {index} is missing from the log", subject="log", verb="read")
+        except StorageLocked:
+            raise
         except StorageError as error:
             if count == 1:
                 end = await _last_unreadable(log, index, last, error.message)

@@ -21,6 +21,10 @@ class AdapterContext:
     writes, and ``open`` and ``close`` should repair and delete nothing.
     """
 
+    receives_copy: bool = False
+    """Whether a restore or a migration opens the store to fill it. ``data_dir`` may then hold the files of another
+    store of this node."""
+
     def __init__(
         self,
         node_id: NodeId,
