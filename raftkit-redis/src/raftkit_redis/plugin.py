@@ -5,10 +5,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftkit_core.plugins import hookimpl
+from raftkit_core.plugins import DoctorCheck, hookimpl
 
 if TYPE_CHECKING:
-    from raftkit_core.plugins import AdapterUrl, StateMachineRegistry, StorageRegistry
+    from raftkit_core.plugins import AdapterUrl, DoctorFinding, StateMachineRegistry, StorageRegistry
     from raftkit_core.state_machine.interface import RaftStateMachine
     from raftkit_core.storage.interface import RaftLogStorage
     from raftkit_core.types.adapter import AdapterContext
@@ -24,6 +24,19 @@ def raftkit_register_storage(registry: StorageRegistry) -> None:
 def raftkit_register_state_machine(registry: StateMachineRegistry) -> None:
     registry.add("redis-kv", make_kv_machine)
     registry.add("rediss-kv", make_kv_machine)
+
+
+@hookimpl
+def raftkit_doctor_checks() -> list[DoctorCheck]:
+    return [DoctorCheck("redis", lambda _: (), _examine)]
+
+
+def _examine(url: AdapterUrl, context: AdapterContext) -> list[DoctorFinding]:
+    if url.scheme.removesuffix("-kv") not in ("redis", "rediss"):
+        return []
+    from raftkit_redis.doctor import examine_server
+
+    return [examine_server(url, context)]
 
 
 def make_log_storage(url: AdapterUrl, context: AdapterContext) -> RaftLogStorage:

@@ -25,6 +25,8 @@ if TYPE_CHECKING:
         StateMachineRegistry,
         StorageRegistry,
     )
+    from raftkit_core.plugins.url import AdapterUrl
+    from raftkit_core.types.adapter import AdapterContext
     from raftkit_core.types.ids import NodeId
 
 PROJECT = "raftkit"
@@ -46,10 +48,15 @@ class DoctorFinding:
 @dataclass(frozen=True, slots=True)
 class DoctorCheck:
     """A named check that ``raftkit doctor`` runs. ``run`` receives the node's ``data_dir``, or None if no node was
-    given. It may do IO, but must not block forever."""
+    given. It may do IO, but must not block forever.
+
+    ``run_for_adapter`` is called with the URL of the node's storage and with that of its state machine, if they are
+    named. It must ignore the schemes of other plugins.
+    """
 
     name: str
     run: Callable[[Path | None], Iterable[DoctorFinding]]
+    run_for_adapter: Callable[[AdapterUrl, AdapterContext], Iterable[DoctorFinding]] | None = None
 
 
 @hookspec
