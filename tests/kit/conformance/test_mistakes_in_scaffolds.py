@@ -83,10 +83,37 @@ async def test_a_network_that_is_closed_during_serve_leaves_no_listener(scheme, 
 def test_a_released_scaffold_that_does_not_sync_at_open_is_told_so_without_failing(kit_of):
     mistake = MISTAKES["storage"]["open does not sync what it finds"]
     kit = kit_of(planted("storage", mistake.edits))
-    del kit.syncs_at_open
+    del kit.syncs_at_open, kit.strict
     [result] = run_kit(kit, only=lambda case: mistake.case in case)
     assert result.is_not_shown
     assert "data is lost" in result.text
+
+
+@pytest.mark.parametrize(
+    ("kind", "name", "hook"),
+    [
+        ("state-machine", "synchronous is OFF", "python_files"),
+        ("network", "attach is not passed on", "client_api_option"),
+    ],
+)
+def test_a_mistake_cannot_hide_behind_a_missing_hook_unless_that_is_waived(kind, name, hook, kit_of):
+    mistake = MISTAKES[kind][name]
+    kit = kit_of(planted(kind, mistake.edits))
+    delattr(kit, hook)
+    result = run_kit(kit, only=lambda case: mistake.case in case)[0]
+    assert result.outcome == "failed"
+    assert f'name "{hook}" in waived_hooks' in result.text
+    kit.waived_hooks = (hook,)
+    assert run_kit(kit, only=lambda case: mistake.case in case)[0].is_not_shown
+
+
+def test_a_strict_kit_needs_a_power_loss_even_without_python_files(kit_of):
+    kit = kit_of(render("state-machine", NAMES))
+    del kit.python_files
+    kit.waived_hooks = ("python_files",)
+    result = run_kit(kit, only=lambda case: "m5_what_was_confirmed" in case)[0]
+    assert result.outcome == "failed"
+    assert 'name "power" in waived_hooks' in result.text
 
 
 @pytest.mark.process

@@ -53,6 +53,13 @@ STORAGE = {
     "a rewrite drops the vote": found_by(
         "l2_a_purge_of_megabytes", "LogBatch(self._vote, None,", "LogBatch(None, None,"
     ),
+    "scrub rewrites nothing": found_by("l5_a_scrub", "await in_thread(self._scrub)", "pass"),
+    "an estimate is declared exact": found_by(
+        "l8_the_payload_bytes",
+        "    def local_folder(",
+        "    exact_payload_bytes = True\n\n    async def payload_bytes(self, start, stop):\n"
+        "        return self._entry_bytes\n\n    def local_folder(",
+    ),
     "entries are written before the vote": found_by(
         "l3_a_crash_during",
         APPEND,

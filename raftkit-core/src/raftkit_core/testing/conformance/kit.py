@@ -15,6 +15,7 @@ import textwrap
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, asynccontextmanager, contextmanager, suppress
+from contextvars import ContextVar
 from pathlib import Path
 from typing import Any, ClassVar, NoReturn, Protocol, TypeVar
 
@@ -40,6 +41,8 @@ JUMPED = 2 * 10**15 - 3
 
 _CLAUSE_OF_NAME = re.compile(r"test_([a-z]\d+)_")
 _CLAUSE_IN_DOC = re.compile(r"^\s*- \*\*([A-Z]\d+)\*\* (.+?)(?=^\s*- \*\*|^\s*$|\Z)", re.MULTILINE | re.DOTALL)
+
+_running_kit: ContextVar[ConformanceKit | None] = ContextVar("raftkit_running_kit", default=None)
 
 
 class PowerSwitch(Protocol):
@@ -79,6 +82,12 @@ class ConformanceKit:
     """Set it to True if ``open`` syncs what it finds. Otherwise data that is lost by a kill, a start and then a power
     loss does not fail its case, but is reported as not shown.
     """
+    strict: bool = False
+    """Set it to True to fail each case that applies to the adapter but lacks its hook. A case that this computer cannot
+    run is still reported as not shown.
+    """
+    waived_hooks: tuple[str, ...] = ()
+    """The names of hooks that the adapter cannot have. Their cases stay not shown in spite of ``strict``."""
 
     @pytest.fixture(autouse=True)
     def _raftkit_folder(self, tmp_path: Path) -> Iterator[None]:
@@ -89,7 +98,11 @@ class ConformanceKit:
     def in_folder(self, folder: Path) -> Iterator[None]:
         """Set ``folder`` for the duration of one case. Used by a pytest fixture and by ``raftkit plugins check``."""
         self.folder = folder
-        yield
+        token = _running_kit.set(self)
+        try:
+            yield
+        finally:
+            _running_kit.reset(token)
 
     def context(self, node_id: NodeId = "n1", group: str = DEFAULT_GROUP) -> AdapterContext:
         """Return the context for creating and opening an adapter."""
@@ -191,9 +204,9 @@ class ConformanceKit:
 
     def power(self) -> AbstractContextManager[PowerSwitch]:
         """Track syncs from now on, so that a power loss can be simulated. Skips the case if that is not possible."""
-        return self._watched_files()
+        return self._watched_files("power")
 
-    def _watched_files(self) -> UnsyncedFiles:
+    def _watched_files(self, hook: str = "python_files") -> UnsyncedFiles:
         if not self.python_files:
             not_shown(
                 "what a power loss or a faulty disk does",
@@ -201,6 +214,7 @@ class ConformanceKit:
                 python_files = True  # if all data is below self.folder, written through Python's os or sqlite3
                 # Otherwise power() can return a context manager for a PowerSwitch.
                 """,
+                hook,
             )
         return UnsyncedFiles(self.folder)
 
@@ -269,10 +283,18 @@ def _is_excused(replacement: Any) -> bool:
     return any(mark.name == "xfail" and mark.kwargs.get("reason") for mark in marks)
 
 
-def not_shown(what: str, lines: str = "") -> NoReturn:
-    """Skip the running case, although it applies. ``lines`` would enable it, in the body of the test class; there are
-    none if this computer lacks something."""
-    pytest.skip(f"{NOT_SHOWN}{what}\n{textwrap.indent(textwrap.dedent(lines).strip(), '    ')}")
+def not_shown(what: str, lines: str = "", hook: str = "") -> NoReturn:
+    """Skip the running case, although it applies; in a strict kit, fail it. ``lines`` would enable it, in the body of
+    the test class; there are none if this computer lacks something. ``hook`` defaults to the name that they define."""
+    __tracebackhide__ = True
+    reason = f"{NOT_SHOWN}{what}\n{textwrap.indent(textwrap.dedent(lines).strip(), '    ')}"
+    kit = _running_kit.get()
+    if lines and kit is not None and kit.strict:
+        hook = hook or re.findall(r"(\w+)(?: =|\()", lines)[0]
+        if hook not in kit.waived_hooks:
+            advice = f'The kit is strict: add these lines, or name "{hook}" in waived_hooks if it cannot apply.'
+            pytest.fail(f"{reason}\n{advice}", pytrace=False)
+    pytest.skip(reason)
 
 
 def not_shown_report(skipped: Iterable[tuple[str, str]]) -> list[str]:

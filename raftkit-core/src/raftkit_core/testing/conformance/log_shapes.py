@@ -25,6 +25,7 @@ from raftkit_core.testing.conformance.log_case import (
     vote,
     write,
 )
+from raftkit_core.testing.power import files_in
 from raftkit_core.types.log_id import index_of
 
 MIB = 1024 * 1024
@@ -234,6 +235,20 @@ class LogShapeCases(LogStorageCase):
             assert list(earlier) == entries(1, 0, len(earlier), b"old"), "a write changes what a read has returned"
         async with opened(opener) as storage:
             assert await read_all(storage, 4, 8) == entries(2, 4, 8, b"new")
+
+    async def test_l5_a_scrub_removes_purged_entries_from_the_files_and_keeps_the_rest(self) -> None:
+        opener = self.opener()
+        async with opened(opener) as storage:
+            await write(storage, LogBatch(vote=vote(1), entries=entries(1, 0, 5, b"forget me") + entries(1, 5, 9)))
+            await write(storage, LogBatch(purge_upto=log_id(1, 4)))
+            before = await storage.read_state()
+            if not await storage.scrub():
+                pytest.skip("this storage has no scrub")
+        left = [path for path, data in files_in(self.folder).items() if data and b"forget me" in data]
+        assert not left, "scrub has returned True, but a file still has purged entries"
+        async with opened(opener) as storage:
+            assert await storage.read_state() == before
+            assert await read_all(storage, 5, 9) == entries(1, 5, 9)
 
     async def test_l8_the_payload_bytes_of_a_range_are_counted_or_estimated_a_little_higher(self) -> None:
         opener = self.opener()
