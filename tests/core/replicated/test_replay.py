@@ -3,7 +3,10 @@
 import asyncio
 import importlib
 import re
+import runpy
+import shutil
 import sys
+import zipfile
 from contextlib import AsyncExitStack, asynccontextmanager, closing
 from dataclasses import dataclass
 from decimal import Decimal
@@ -17,6 +20,7 @@ from moody import Account, variant
 from raftkit_cli.main import cli
 from raftkit_core import Config, Node, command, open_raft
 from raftkit_core.errors import CommandRejected, Fatal, LevelMismatch, OutcomeUnknown, ReplayDiffers, Stopped
+from raftkit_core.replicated.editing import sources
 from raftkit_core.replicated.running.machine import ReplicatedMachine
 from raftkit_core.runtime.replay_check import ReplayCheck
 from raftkit_core.storage import receipts
@@ -139,6 +143,42 @@ async def test_an_edited_helper_module_is_changed_code(tmp_path, monkeypatch, im
     with pytest.raises(ReplayDiffers) as refused:
         await sell(tmp_path, monkeypatch, {"prices/today.py": "PRICE = 2"})
     assert "ids shift" not in refused.value.hint
+
+
+@pytest.mark.parametrize("form", ["zip", "bytecode", "frozen", "deleted"])
+def test_an_edit_is_noticed_without_source_files(tmp_path, monkeypatch, form):
+    monkeypatch.setattr(sys, "dont_write_bytecode", True)
+
+    def hashes(run, price):
+        (package := tmp_path / run / "corner_shop").mkdir(parents=True)
+        body = "from .rules import PRICE; self.income += PRICE"
+        (package / "__init__.py").write_text(SHOP.format(imports="", attribute="income: int", body=body))
+        (package / "rules.py").write_text(f"PRICE = {price}")
+        with zipfile.PyZipFile(archive := tmp_path / f"{run}.pyz", "w") as bundle:
+            if form == "bytecode":
+                bundle.writepy(package)
+            else:
+                for path in sorted(package.iterdir()):
+                    bundle.writestr(zipfile.ZipInfo(f"corner_shop/{path.name}"), path.read_bytes())
+        with monkeypatch.context() as patch:
+            patch.syspath_prepend(archive if form in ("zip", "bytecode") else package.parent)
+            if form == "frozen":
+                patch.setattr(sys, "_MEIPASS", str(package.parent), raising=False)
+                patch.setattr(sys, "executable", str(archive))
+            schema = importlib.import_module("corner_shop").Shop.__raftkit__
+            shutil.rmtree(package)
+            fresh = runpy.run_path(sources.__file__)  # as in a new process
+            try:
+                return fresh["code_of"](schema).hash, fresh["source_hash"](schema)
+            finally:
+                del sys.modules["corner_shop"]
+
+    first = hashes("first", 1)
+    assert hashes("edited", 2)[0] != first[0]
+    if form in ("zip", "frozen"):
+        assert hashes("again", 1) == (first[0], first[0])
+    else:
+        assert first[1] == 0
 
 
 async def test_the_hint_warns_that_accepting_may_shift_the_ids_of_jobs(tmp_path, monkeypatch):
