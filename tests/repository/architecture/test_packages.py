@@ -39,6 +39,12 @@ def test_there_are_five_packages_with_one_version() -> None:
     assert len({project(package)["version"] for package in PACKAGES}) == 1
 
 
+@pytest.mark.parametrize("package", PACKAGES, ids=lambda package: package.name)
+def test_each_package_ships_the_licence(package: Path) -> None:
+    assert project(package)["license-files"] == ["LICENSE"]
+    assert (package / "LICENSE").read_bytes() == (ROOT / "LICENSE").read_bytes()
+
+
 def test_everybody_requires_the_others_of_this_version_or_a_later_one() -> None:
     """An adapter may use what an earlier core lacks; a later core goes on serving it."""
     version = project(PACKAGES[0])["version"]
