@@ -14,6 +14,7 @@ from raftkit_core.client.calls import KeyCalls, WriteCalls
 from raftkit_core.errors import AccessDenied, CommandRejected, Compacted, ConfigError, LevelTooLow, TooManyKeys
 from raftkit_core.types.keys import MAX_KEYS_AT_ONCE, KeyRange, KeyRecord, Range, RangeResult
 from raftkit_core.types.kv import KeyList, KeyValue
+from raftkit_core.util.upgrade_hints import client_hint
 
 PAGE = 1000
 NO_RANGES = (LevelTooLow, CommandRejected, ConfigError)
@@ -27,7 +28,7 @@ class RecordCalls(WriteCalls, KeyCalls):
 def record_calls(client: ClusterClient) -> RecordCalls:
     """Return ``client`` with these methods. Raises: ConfigError if it comes from a plugin that lacks them."""
     if not (isinstance(client, WriteCalls) and isinstance(client, KeyCalls)):
-        raise ConfigError(f"{type(client).__name__} has no leases and ranges", hint="talk to the cluster over http")
+        raise ConfigError(f"{type(client).__name__} has no leases and ranges", hint=client_hint(client))
     return cast(RecordCalls, client)
 
 
@@ -65,7 +66,7 @@ async def read_range(
     if revision is None:
         return await kv_range(query, consistency=consistency)
     if "revision" not in signature(kv_range).parameters:  # the client of a plugin for an earlier release
-        raise ConfigError(f"{type(client).__name__} cannot read at a revision", hint="talk to the cluster over http")
+        raise ConfigError(f"{type(client).__name__} cannot read at a revision", hint=client_hint(client))
     return await kv_range(query, revision=revision, consistency=consistency)
 
 

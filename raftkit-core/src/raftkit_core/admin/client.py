@@ -23,6 +23,7 @@ from raftkit_core.types.kv import KeyList, KeyValue, KvCommand, KvEvent, WriteRe
 from raftkit_core.types.membership import Node
 from raftkit_core.types.methods import MethodList
 from raftkit_core.types.operations import EditPrepared
+from raftkit_core.util.upgrade_hints import client_hint, upgrade_hint
 
 Consistency = Literal["linearizable", "lease", "stale"]
 
@@ -107,30 +108,33 @@ class ClusterClient(LockClient, ABC):
 
         Raises: ConfigError if this client does not support it.
         """
-        raise ConfigError(f"{type(self).__name__} cannot move a member", hint="remove the member and add it again")
+        raise ConfigError(
+            f"{type(self).__name__} cannot move a member",
+            hint=f"{upgrade_hint(self)}; or remove the member and add it again",
+        )
 
     async def set_autopilot(self, policy: AutopilotPolicy | None, *, dry_run: bool = False) -> AutopilotStatus:
         """Set the policy of autopilot; None turns it off. A dry run changes nothing, and returns the status as it would
         be under ``policy``. Raises: BadRequest; LevelTooLow while a member does not support autopilot."""
-        raise ConfigError(f"{type(self).__name__} does not know autopilot", hint="talk to the cluster over http")
+        raise ConfigError(f"{type(self).__name__} does not know autopilot", hint=client_hint(self))
 
     async def autopilot_status(self) -> AutopilotStatus:
         """Return the policy, the health of the members, and autopilot's next step or what blocks it."""
-        raise ConfigError(f"{type(self).__name__} does not know autopilot", hint="talk to the cluster over http")
+        raise ConfigError(f"{type(self).__name__} does not know autopilot", hint=client_hint(self))
 
     async def discover(self, seed: str) -> list[DiscoveredNode]:
         """Let the first node that answers resolve the peer address ``seed``, and ask the node at each of its addresses
         who it is."""
-        raise ConfigError(f"{type(self).__name__} cannot discover nodes", hint="talk to the cluster over http")
+        raise ConfigError(f"{type(self).__name__} cannot discover nodes", hint=client_hint(self))
 
     async def set_priority(self, node_id: str, priority: int | None) -> MembershipResult:
         """Set the priority with which a member is preferred as leader; None returns to its tag ``priority``."""
-        raise ConfigError(f"{type(self).__name__} cannot set a priority", hint="talk to the cluster over http")
+        raise ConfigError(f"{type(self).__name__} cannot set a priority", hint=client_hint(self))
 
     async def prepare_edit(self, *, cancel: bool = False, timeout: float = 60.0) -> EditPrepared:
         """Prepare all members for a stop and an edit of their replicated class: each pauses commands and timers until
         its restart, and builds a snapshot. With ``cancel``, resume them instead."""
-        raise ConfigError(f"{type(self).__name__} cannot prepare an edit", hint="talk to the cluster over http")
+        raise ConfigError(f"{type(self).__name__} cannot prepare an edit", hint=client_hint(self))
 
     @abstractmethod
     async def transfer_leader(self, to: str | None = None) -> str:
@@ -145,20 +149,21 @@ class ClusterClient(LockClient, ABC):
         Raises: NotFound if there is none; StorageCorrupt if the bytes end early.
         """
         raise ConfigError(
-            f"{type(self).__name__} cannot read snapshots", hint="take one offline: raftkit storage backup"
+            f"{type(self).__name__} cannot read snapshots",
+            hint=f"{upgrade_hint(self)}; or take one offline: raftkit storage backup",
         )
 
     async def state_sizes(self) -> StateSizes:
         """List the attributes of the replicated class. Needs the role backup."""
-        raise ConfigError(f"{type(self).__name__} cannot reach a class's data", hint="talk to the cluster over http")
+        raise ConfigError(f"{type(self).__name__} cannot reach a class's data", hint=client_hint(self))
 
     async def state_get(self, path: Sequence[str]) -> StateValue:
         """Look up an attribute, followed by keys and fields. Needs the role backup. Raises: RequestTooLarge."""
-        raise ConfigError(f"{type(self).__name__} cannot reach a class's data", hint="talk to the cluster over http")
+        raise ConfigError(f"{type(self).__name__} cannot reach a class's data", hint=client_hint(self))
 
     async def state_correct(self, correction: CorrectState) -> int:
         """Set or delete a value, and return the log index. Needs the role admin. Raises: PreconditionFailed."""
-        raise ConfigError(f"{type(self).__name__} cannot reach a class's data", hint="talk to the cluster over http")
+        raise ConfigError(f"{type(self).__name__} cannot reach a class's data", hint=client_hint(self))
 
     def learned(self) -> list[str]:
         """Return the member addresses that this client has seen in responses. Pass them to ``remember`` of a later
@@ -175,12 +180,12 @@ class ClusterClient(LockClient, ABC):
 
     async def read(self, query: Any, consistency: Consistency = "linearizable") -> Any:
         """Run a query of the cluster's state machine, given as JSON-like data; returns its result in the same form."""
-        raise ConfigError(f"{type(self).__name__} cannot send queries", hint="talk to the cluster over http")
+        raise ConfigError(f"{type(self).__name__} cannot send queries", hint=client_hint(self))
 
     async def list_methods(self) -> MethodList:
         """Describe the commands and queries of the replicated class that the cluster runs. Any other state machine has
         none."""
-        raise ConfigError(f"{type(self).__name__} cannot list methods", hint="talk to the cluster over http")
+        raise ConfigError(f"{type(self).__name__} cannot list methods", hint=client_hint(self))
 
     async def call_command(self, name: str, arguments: Mapping[str, Any]) -> Any:
         """Call a command of the cluster's replicated class by name, without importing the class. The node converts the
@@ -188,17 +193,17 @@ class ClusterClient(LockClient, ABC):
 
         Raises: NotFound if there is no such command; BadCommand for wrong arguments; CommandRejected if it raises.
         """
-        raise ConfigError(f"{type(self).__name__} cannot call methods", hint="talk to the cluster over http")
+        raise ConfigError(f"{type(self).__name__} cannot call methods", hint=client_hint(self))
 
     async def check_command(self, name: str, arguments: Mapping[str, Any]) -> None:
         """Let a node check the arguments as :meth:`call_command` does, without running the command."""
-        raise ConfigError(f"{type(self).__name__} cannot check calls", hint="talk to the cluster over http")
+        raise ConfigError(f"{type(self).__name__} cannot check calls", hint=client_hint(self))
 
     async def call_query(
         self, name: str, arguments: Mapping[str, Any], *, consistency: Consistency = "linearizable"
     ) -> Any:
         """As :meth:`call_command`, for a query."""
-        raise ConfigError(f"{type(self).__name__} cannot call methods", hint="talk to the cluster over http")
+        raise ConfigError(f"{type(self).__name__} cannot call methods", hint=client_hint(self))
 
     @abstractmethod
     async def kv_get(self, key: str, *, consistency: Consistency = "linearizable") -> KeyValue | None: ...
@@ -222,7 +227,7 @@ class ClusterClient(LockClient, ABC):
 
         Raises: PreconditionFailed; LevelTooLow while a member does not support transactions.
         """
-        raise ConfigError(f"{type(self).__name__} has no transactions", hint="talk to the cluster over http")
+        raise ConfigError(f"{type(self).__name__} has no transactions", hint=client_hint(self))
 
     @abstractmethod
     async def kv_list(
@@ -238,21 +243,21 @@ class ClusterClient(LockClient, ABC):
     async def survey(self, events_after: dict[str, int] | None = None) -> list[NodeReport]:
         """Return the status and recent events of all members, as collected by the node that answers. ``events_after``
         maps a node id to an event number; only that node's later events are returned."""
-        raise ConfigError(f"{type(self).__name__} cannot survey a cluster", hint="talk to the cluster over http")
+        raise ConfigError(f"{type(self).__name__} cannot survey a cluster", hint=client_hint(self))
 
     async def list_places(
         self, prefix: str = "", *, limit: int = LINES_SHOWN, address: str | None = None
     ) -> PlacesStatus:
         """List the holders and waiters of at most ``limit`` (1 to 1,000) locks whose names start with ``prefix``, such
         as ``lock/``. For display only: the node at ``address`` (None: the first that answers) may lag."""
-        raise ConfigError(f"{type(self).__name__} cannot list locks", hint="talk to the cluster over http")
+        raise ConfigError(f"{type(self).__name__} cannot list locks", hint=client_hint(self))
 
     async def list_sessions(
         self, *, after: int = 0, limit: int = SESSIONS_SHOWN, address: str | None = None
     ) -> SessionsStatus:
         """At most ``limit`` (1 to 1,000) open sessions with an id above ``after``. For display only: the node at
         ``address`` (None: the first that answers) may lag."""
-        raise ConfigError(f"{type(self).__name__} cannot list sessions", hint="talk to the cluster over http")
+        raise ConfigError(f"{type(self).__name__} cannot list sessions", hint=client_hint(self))
 
     async def evict_session(self, session: int) -> float:
         """Make the cluster refuse all further keep-alives of a session, so that the session expires and its locks
@@ -260,14 +265,14 @@ class ClusterClient(LockClient, ABC):
 
         Raises: NotFound; LevelTooLow during an upgrade.
         """
-        raise ConfigError(f"{type(self).__name__} cannot evict sessions", hint="talk to the cluster over http")
+        raise ConfigError(f"{type(self).__name__} cannot evict sessions", hint=client_hint(self))
 
     async def list_and_watch(self, prefix: str = "") -> tuple[KeyList, AsyncGenerator[KvEvent, None]]:
         """Return all keys that start with ``prefix``, and a :meth:`watch` of every later change. The list may already
         reflect the first changes that the watch yields."""
         keys = await self.kv_list(prefix, limit=sys.maxsize)
         if not isinstance(keys, KeyList):
-            raise ConfigError(f"lists of {type(self).__name__} have no revision", hint="talk to the cluster over http")
+            raise ConfigError(f"lists of {type(self).__name__} have no revision", hint=client_hint(self))
         return keys, self._watch_after(keys, prefix)
 
     def _watch_after(self, keys: KeyList, prefix: str) -> AsyncGenerator[KvEvent, None]:
@@ -280,7 +285,7 @@ class ClusterClient(LockClient, ABC):
 
         Raises, also while iterating: Compacted (no reachable node keeps the revision any more), Unreachable.
         """
-        raise ConfigError(f"{type(self).__name__} cannot watch", hint="talk to the cluster over http")
+        raise ConfigError(f"{type(self).__name__} cannot watch", hint=client_hint(self))
 
 
 __all__ = ["LINES_SHOWN", "SESSIONS_SHOWN", "ClusterClient", "Consistency"]

@@ -27,6 +27,7 @@ from raftkit_core.types.locks import (
 from raftkit_core.util.cancel_scope import CancelScope
 from raftkit_core.util.lasting_watch import LastingWatch
 from raftkit_core.util.loop_thread import running_loop
+from raftkit_core.util.upgrade_hints import client_hint
 
 WATCH_SECONDS = 10.0
 """Long-poll timeout of ``watch_members``. It limits how long a watch waits on a node that is silent or partitioned
@@ -195,7 +196,7 @@ class LockClient:
 
     def _place_keeper(self) -> LockKeeper:
         """Raises: ConfigError."""
-        raise ConfigError(f"{type(self).__name__} has no locks", hint="talk to the cluster over http")
+        raise ConfigError(f"{type(self).__name__} has no locks", hint=client_hint(self))
 
     def lock(self, name: str, *, wait: float | None = None) -> Lock:
         """``async with client.lock("report", wait=60) as held``: a block that runs in one client at a time.

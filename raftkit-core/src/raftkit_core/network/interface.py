@@ -30,6 +30,7 @@ from raftkit_core.types.messages import (
     VoteResponse,
 )
 from raftkit_core.types.snapshot import SnapshotSource
+from raftkit_core.util.upgrade_hints import upgrade_hint
 
 
 class RaftService(Protocol):
@@ -247,7 +248,7 @@ class RaftNetworkFactory(ABC):
 
         Without this method, ``join`` is a configuration error. Raises: RPCError; the receiver's error.
         """
-        raise ConfigError(f"the transport {type(self).__name__} cannot announce a node")
+        raise ConfigError(f"the transport {type(self).__name__} cannot announce a node", hint=upgrade_hint(self))
 
     def reload(self) -> None:
         """Read certificates and similar files again. Connections stay open."""

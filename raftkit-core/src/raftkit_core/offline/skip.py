@@ -19,6 +19,7 @@ from raftkit_core.types.ids import NodeId
 from raftkit_core.types.log_id import LogId, index_of, next_index
 from raftkit_core.types.membership import Membership, Node
 from raftkit_core.types.skips import Skip
+from raftkit_core.util.upgrade_hints import upgrade_hint
 
 
 async def entry_to_skip(store: OfflineStore, machine: RaftStateMachine, context: AdapterContext, index: int) -> Entry:
@@ -126,7 +127,7 @@ async def request_skip(store: OfflineStore, skip: Skip) -> None:
     elif identity.skips is msgspec.UNSET:
         raise PluginError(
             f"the storage of {store.location} drops the field skips of the identity, so it cannot keep the request",
-            hint="update its plugin, or move the store: raftkit storage migrate",
+            hint=f"{upgrade_hint(store.log)}; or move the store: raftkit storage migrate",
         )
     else:
         await store.save_identity(identity.with_skips([*_without_own(store, skip.log_id), skip]))

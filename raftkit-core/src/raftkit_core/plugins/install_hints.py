@@ -7,14 +7,14 @@ so pip could otherwise install a stranger's package.
 from __future__ import annotations
 
 from raftkit_core.plugins.registry import PUBLISHED
+from raftkit_core.util.upgrade_hints import INSTALL_PREFIX
 
 _OURS = {"raftkit-cli", *(name for by_scheme in PUBLISHED.values() for name in by_scheme.values())}
-_PREFIX = "in raftkit's source folder: pip install "
 
 
 def install_hint(*distributions: str) -> str:
     """The command that installs these packages of raftkit, with the raftkit-core that they need."""
-    return _PREFIX + " ".join(f"./{name}" for name in dict.fromkeys(("raftkit-core", *distributions)))
+    return INSTALL_PREFIX + " ".join(f"./{name}" for name in dict.fromkeys(("raftkit-core", *distributions)))
 
 
 def reinstall_hint(distribution: str) -> str:
@@ -24,6 +24,8 @@ def reinstall_hint(distribution: str) -> str:
 
 def merged_install_hints(hints: list[str]) -> str | None:
     """Merge ``hints`` into one install command. Returns None if any of them did not come from :func:`install_hint`."""
-    if not all(hint.startswith(_PREFIX) and ";" not in hint for hint in hints):
+    if not all(hint.startswith(INSTALL_PREFIX) and ";" not in hint for hint in hints):
         return None
-    return install_hint(*(word.removeprefix("./") for hint in hints for word in hint.removeprefix(_PREFIX).split()))
+    return install_hint(
+        *(word.removeprefix("./") for hint in hints for word in hint.removeprefix(INSTALL_PREFIX).split())
+    )

@@ -17,7 +17,16 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 import pluggy
 
 from raftkit_core.admin.client import ClusterClient
-from raftkit_core.errors import BadAdapterUrl, BrokenPlugin, DuplicateScheme, PluginError, RaftError, UnknownScheme
+from raftkit_core.errors import (
+    BadAdapterUrl,
+    BrokenPlugin,
+    ConfigError,
+    DuplicateScheme,
+    PluginError,
+    RaftError,
+    UnknownOption,
+    UnknownScheme,
+)
 from raftkit_core.instrument import Instrument, Instruments
 from raftkit_core.network.interface import RaftNetworkFactory
 from raftkit_core.plugins import hookspecs as core_hookspecs
@@ -55,6 +64,7 @@ from raftkit_core.state_machine.interface import RaftStateMachine
 from raftkit_core.storage.interface import RaftLogStorage, RaftSnapshotStorage
 from raftkit_core.storage.read_back import set_maker
 from raftkit_core.types.adapter import set_plugin_version
+from raftkit_core.util.upgrade_hints import outdated_hint
 
 if TYPE_CHECKING:
     from importlib.metadata import EntryPoint
@@ -376,6 +386,8 @@ class LoadedPlugins:
         published = PUBLISHED[kind].get(scheme)
         if published and not any(canonical(plugin.distribution) == published for plugin in self._plugins):
             hints.append(install_hint(published))
+        elif published and not hints and (outdated := outdated_hint(published)):
+            hints.append(outdated)
         if not hints:
             hints += self._guesses(kind, scheme, known)
         broken = [f"{plugin}: {plugin.reason}" for plugin in self._plugins if plugin.state == "broken"]
@@ -459,7 +471,10 @@ def _make(found: Registration, interface: Callable[..., T], *arguments: object) 
     where = f"plugin {found.plugin} ({found.distribution})"
     try:
         made = found.factory(*arguments)
-    except RaftError:
+    except RaftError as error:
+        may_lack_option = isinstance(error, ConfigError if found.kind == "clients" else UnknownOption)
+        if may_lack_option and (outdated := outdated_hint(canonical(found.distribution))):
+            error.hint = "; or ".join(filter(None, (error.hint, outdated)))
         raise
     except Exception as error:
         raise BrokenPlugin(

@@ -15,6 +15,7 @@ from raftkit_core.errors import PluginError
 from raftkit_core.storage.interface import RaftLogStorage
 from raftkit_core.types.adapter import AdapterContext
 from raftkit_core.types.identity import StoreIdentity
+from raftkit_core.util.upgrade_hints import upgrade_hint
 
 logger = logging.getLogger("raftkit.runtime")
 
@@ -22,7 +23,6 @@ _OURS = ("raftkit_core", "raftkit_sqlite", "raftkit_redis")
 """In every release, the storages of these packages keep the identity as one encoded value."""
 _DISPENSABLE = ("settling", "skips")
 """A lost ``settling`` only delays a level, and a request to skip an entry checks for itself that ``skips`` is kept."""
-_HINT = "update its plugin, so that it stores the identity as one encoded value, or use another storage"
 
 
 def set_maker(storage: RaftLogStorage, make: Callable[[], RaftLogStorage] | None) -> None:
@@ -60,9 +60,8 @@ class CheckedHandle:
             elif set(lost) - set(optional):
                 raise self._refusal(lost)
             elif lost:
-                logger.warning(
-                    "%s, so restore, recover or skip will be refused: %s", self._refusal(lost).message, _HINT
-                )
+                refusal = self._refusal(lost)
+                logger.warning("%s, so restore, recover or skip will be refused: %s", refusal.message, refusal.hint)
         await self.storage.save_identity(identity)
 
     async def _lost_fields(self, identity: StoreIdentity) -> list[str]:
@@ -79,4 +78,5 @@ class CheckedHandle:
         return [name for name in identity.__struct_fields__ if getattr(found, name) != getattr(identity, name)]
 
     def _refusal(self, lost: list[str]) -> PluginError:
-        return PluginError(f"the storage {type(self.storage).__name__} does not keep {', '.join(lost)}", hint=_HINT)
+        hint = f"it must store the identity as one encoded value: {upgrade_hint(self.storage)}"
+        return PluginError(f"the storage {type(self.storage).__name__} does not keep {', '.join(lost)}", hint=hint)

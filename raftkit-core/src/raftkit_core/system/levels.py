@@ -36,6 +36,7 @@ from raftkit_core.types.ids import NodeId
 from raftkit_core.types.keys import KV_LEVELS, KV_LEVELS_4
 from raftkit_core.types.kv import KV_NEW_IN, CompareAndSet, Delete, Put
 from raftkit_core.types.levels import CodeLevels, StoredLevel
+from raftkit_core.util.upgrade_hints import upgrade_hint
 
 HEARD_KEPT = 16
 """Number of non-members whose feature versions are remembered; one of them may be about to join."""
@@ -290,7 +291,8 @@ class ClusterLevels:
                 f"{f' ({behind})' if behind else ''}; nothing was written",
                 hint=self._hint(levels.name, needed, "is up and runs the newer code")
                 if needed <= levels.newest
-                else f"{type(self._state_machine).__name__} must apply this command, and name it in new_in",
+                else f"{type(self._state_machine).__name__} must apply this command, and name it in new_in; "
+                + upgrade_hint(self._state_machine),
                 retryable=can_rise,
             )
 

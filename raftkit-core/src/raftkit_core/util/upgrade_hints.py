@@ -1,0 +1,38 @@
+"""Hints that name the package to upgrade when an adapter lacks a feature."""
+
+from __future__ import annotations
+
+INSTALL_PREFIX = "in raftkit's source folder: pip install "
+_OUR_ADAPTERS = ("raftkit-http", "raftkit-redis", "raftkit-sqlite")
+
+
+def upgrade_hint(adapter: object) -> str:
+    """Return advice for an ``adapter`` that lacks a feature."""
+    from importlib.metadata import packages_distributions
+
+    package = type(adapter).__module__.partition(".")[0]
+    if hint := outdated_hint(package.replace("_", "-")):
+        return hint
+    if package in ("__main__", "raftkit_core"):
+        return f"use an adapter that has this feature instead of {type(adapter).__name__}"
+    distribution = packages_distributions().get(package, [package])[0]
+    return f"upgrade {distribution}, if a later release of it has this feature"
+
+
+def outdated_hint(distribution: str) -> str | None:
+    """Return how to upgrade one of raftkit's own adapters; None unless it is older than raftkit-core."""
+    from importlib.metadata import PackageNotFoundError, version
+
+    try:
+        # An adapter requires at least its own version of the core, so another version is an older one.
+        if distribution not in _OUR_ADAPTERS or version(distribution) == version("raftkit-core"):
+            return None
+    except PackageNotFoundError:
+        return None
+    return f"upgrade {distribution} {version(distribution)}; {INSTALL_PREFIX}./raftkit-core ./{distribution}"
+
+
+def client_hint(client: object) -> str:
+    """Return advice for a cluster client that lacks a feature."""
+    is_http = type(client).__module__.startswith("raftkit_http.")
+    return upgrade_hint(client) + ("" if is_http else "; or talk to the cluster over http")
