@@ -1,4 +1,4 @@
-"""The commands for stopped nodes on real folders: after a kill, after damage, and after a deletion."""
+"""The commands for stopped nodes on real stores: the procedures on every adapter, and after a kill or damage."""
 
 import asyncio
 import shutil
@@ -6,14 +6,16 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 
 import pytest
+from adapter_matrix import STORAGES, Adapters, every_adapter, every_durable_machine, every_storage
 from segment_logs import files_in
 
 from raftkit_core import Config, Node, open_raft
+from raftkit_core.errors import IdentityError
 from raftkit_core.storage.segments.log_storage import SegmentLogStorage
 
 pytestmark = pytest.mark.slow
-SEGMENTS = ("segments:log", "kv")
-SQLITE = ("sqlite:raft.db", "sqlite-kv")
+SEGMENTS = Adapters("segments")
+SQLITE = Adapters("sqlite+sqlite-kv")
 both = pytest.mark.parametrize("adapters", [SEGMENTS, SQLITE], ids=["segments", "sqlite"])
 THREE = ("n1", "n2", "n3")
 CONFIG = Config(heartbeat_interval_ms=30, election_timeout_min_ms=200, election_timeout_max_ms=400, leader_lease_ms=200)
@@ -22,17 +24,19 @@ SECRET = b"forget-this-address"
 
 @asynccontextmanager
 async def cluster(adapters=SEGMENTS, names=("n1",), *, is_new=True):
-    options = {"storage": adapters[0], "state_machine": adapters[1], "network": "memory:folders", "config": CONFIG}
+    options = {"network": "memory:folders", "config": CONFIG}
     if is_new:
         options["initial_cluster"] = {name: Node(f"memory:folders/{name}") for name in names}
     async with AsyncExitStack() as stack:
-        nodes = [await stack.enter_async_context(open_raft(name, data_dir=Path(name), **options)) for name in names]
+        nodes = [
+            await stack.enter_async_context(open_raft(name, **adapters.options(name), **options)) for name in names
+        ]
         await nodes[0].wait(60).any_leader()
         yield nodes
 
 
 def flags(adapters=SEGMENTS, name="n1"):
-    return "--id", name, "--data-dir", name, "--storage", adapters[0], "--state-machine", adapters[1]
+    return "--id", name, "--data-dir", name, *adapters.flags(name)
 
 
 async def snapshot(raft):
@@ -92,7 +96,7 @@ def test_commands_that_inspect_change_no_file_and_report_a_torn_write(raftkit, a
         ("storage", "info", *flags(adapters)),
         ("storage", "verify", *flags(adapters)),
         ("storage", "backup", "file", "--dry-run", *flags(adapters)),
-        ("storage", "migrate", "--from", adapters[0], "--to", "sqlite:other.db", "--dry-run", *flags(adapters)),
+        ("storage", "migrate", "--from", adapters.storage(), "--to", "sqlite:other.db", "--dry-run", *flags(adapters)),
         ("recover", "n1", *flags(adapters)[4:]),
     ]
     for words in reporting:
@@ -146,20 +150,24 @@ def test_the_advice_for_the_last_damaged_folder_leads_to_its_own_snapshot(raftki
     assert asyncio.run(keys_of()) == [["before"]]
 
 
-def holders_of_the_secret(name):
-    return [path for path, content in files_in(Path(name)).items() if SECRET in content]
+def holders_of_the_secret(adapters, name):
+    files = files_in(Path(name)) | (files_in(adapters.servers[name].folder) if adapters.servers else {})
+    return [path for path, content in files.items() if SECRET in content]
 
 
-@both
+@every_adapter
 def test_the_procedure_removes_deleted_data_from_all_files_of_a_cluster(raftkit, adapters):
     index = asyncio.run(fill(adapters, THREE))
-    assert all(holders_of_the_secret(name) for name in THREE)
+    assert all(holders_of_the_secret(adapters, name) for name in THREE)
     Path("n2/snapshots/aa-01.part").write_bytes(SECRET)
     for name in THREE:
-        raftkit.json("storage", "scrub", str(index), *flags(adapters, name))
-        assert holders_of_the_secret(name) == []
+        done = raftkit.json("storage", "scrub", str(index), *flags(adapters, name), code=10 if adapters.servers else 0)
+        if adapters.servers:
+            assert "BGREWRITEAOF" in done["error"]["hint"]
+            adapters.rewrite_server_files(name)
+        assert holders_of_the_secret(adapters, name) == []
     assert asyncio.run(keys_of(adapters, THREE)) == [["after", "before"]] * 3
-    assert not any(holders_of_the_secret(name) for name in THREE)
+    assert not any(holders_of_the_secret(adapters, name) for name in THREE)
 
 
 def test_scrub_fails_if_the_snapshot_is_too_old_or_the_adapter_cannot_do_it(raftkit, monkeypatch):
@@ -169,3 +177,98 @@ def test_scrub_fails_if_the_snapshot_is_too_old_or_the_adapter_cannot_do_it(raft
     assert raftkit.json("storage", "info", *flags())["data"]["log"]["purged"] is None
     monkeypatch.delattr(SegmentLogStorage, "scrub")
     assert raftkit.json("storage", "scrub", str(index), *flags(), code=10)["data"]["unsupported"] == ["log"]
+
+
+@every_adapter
+async def test_no_command_for_stopped_nodes_disturbs_a_running_one(raftkit, adapters):
+    async def run(line, code=10):
+        return await asyncio.to_thread(raftkit.json, *line.split(), code=code)
+
+    store = " ".join(flags(adapters))
+    await fill(adapters)
+    await run(f"storage backup n1.backup {store}", 0)
+    migrate = f"migrate --from {adapters.storage()} --to sqlite:other.db"
+    verbs = ["info", "verify", "backup file", "scrub 1", "skip 3 --dry-run", f"{migrate} --dry-run", f"{migrate} --yes"]
+    async with cluster(adapters, is_new=False) as (node,):
+        for line in [*(f"storage {verb} {store}" for verb in verbs), f"recover n1 {' '.join(adapters.flags())}"]:
+            assert (await run(line))["error"]["code"] == "STORAGE_LOCKED", line
+        await run(f"storage restore n1.backup --yes {store}")
+        await node.kv_put("still", b"running")
+
+
+@every_storage
+@pytest.mark.parametrize("other", STORAGES)
+def test_a_log_moves_to_another_storage_and_back(raftkit, adapters, make_adapters, other):
+    def move(source, target):
+        before = raftkit.json("storage", "verify", *place, "--storage", source)["data"]
+        raftkit.json("storage", "migrate", *place, "--from", source, "--to", target, "--yes")
+        after = raftkit.json("storage", "verify", *place, "--storage", target)["data"]
+        assert after == before | {"location": after["location"]}
+        with pytest.raises(IdentityError, match="migrated to"):
+            asyncio.run(write(source, "refused"))
+
+    async def write(storage, key):
+        async with open_raft("n1", storage=storage, data_dir="n1", network="memory:folders", config=CONFIG) as raft:
+            await raft.kv_put(key, b"", timeout=60)
+            return [record.key for record in await raft.kv_list("")]
+
+    place = flags(adapters)[:4]
+    home = adapters.storage()
+    away = make_adapters(other).storage()
+    if away == home:
+        away += "2"
+    asyncio.run(fill(adapters))
+    move(home, away)
+    asyncio.run(write(away, "moved"))
+    if adapters.servers:
+        raftkit.json("storage", "erase", *flags(adapters), "--yes")
+    else:
+        Path("n1", home.partition(":")[2]).rename("retired")
+    move(away, home)
+    assert asyncio.run(write(home, "returned")) == ["after", "before", "moved", "returned"]
+
+
+async def purge_beyond_the_snapshot(adapters):
+    """With a durable machine, the key ``after`` is then only in the machine's own data."""
+    async with cluster(adapters, is_new=False) as (node,):
+        await node.kv_get("any")
+        now = node.metrics().value
+        index = now.snapshot.index if adapters.machine() == "kv" else now.last_applied.index
+        node.trigger().purge_log(index)
+        await node.wait(60).metrics(lambda now: now.purged and now.purged.index >= index, "a purge")
+
+
+@every_adapter
+@pytest.mark.parametrize("way", ["restore and recover", "migrate"])
+def test_a_node_goes_on_in_another_folder_with_other_servers(raftkit, adapters, make_adapters, request, way):
+    asyncio.run(fill(adapters))
+    asyncio.run(purge_beyond_the_snapshot(adapters))
+    Path("n1").rename("old")
+    old = ("--id", "n1", "--data-dir", "old", *adapters.flags())
+    new = make_adapters(request.node.callspec.params["adapters"])
+    if way == "migrate":
+        urls = ("--from", adapters.storage(), "--to", new.storage())
+        raftkit.json("storage", "migrate", *old, *urls, "--to-data-dir", "n1", "--yes")
+    else:
+        raftkit.json("storage", "backup", "n1.backup", *old)
+        raftkit.json("storage", "restore", "n1.backup", *flags(new), "--yes")
+        assert raftkit.json("recover", "n1", *new.flags(), "--yes")["data"]["applied"]
+    assert raftkit.json("storage", "verify", *flags(new))["data"]["findings"] == []
+    assert asyncio.run(keys_of(new)) == [["after", "before"]]
+
+
+@every_durable_machine
+def test_a_named_group_is_recovered_with_its_machine_beside_another_group(raftkit, adapters):
+    async def write(group, key):
+        options = adapters.options() | {"data_dir": group, "network": "memory:folders", "config": CONFIG}
+        async with open_raft("n1", group=group, **options) as raft:
+            if raft.is_pristine:
+                await raft.initialize(["n1"])
+            await raft.kv_put(key, b"", timeout=60)
+            return [record.key for record in await raft.kv_list("")]
+
+    for group in ("east", "west"):
+        asyncio.run(write(group, group))
+    assert raftkit.json("recover", "n1=east", "--group", "east", *adapters.flags(), "--yes")["data"]["applied"]
+    for group in ("east", "west", "east"):
+        assert asyncio.run(write(group, "again")) == ["again", group]

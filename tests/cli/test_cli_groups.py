@@ -7,6 +7,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
+from adapter_matrix import every_storage
 from grouped import opening
 from tills import Till
 
@@ -107,14 +108,15 @@ def test_a_backup_leaves_no_group_out_in_silence(serve, run):
     assert 'raftkit_backup_bytes{cluster="default",group="east"}' in Path("m.prom").read_text()
 
 
+@every_storage
 @pytest.mark.timeout(180)
-def test_a_named_group_goes_through_the_procedures_while_another_serves(stack, run):
+def test_a_named_group_goes_through_the_procedures_while_another_serves(adapters, stack, run):
     urls = free_urls(3)
     nodes = dict(zip(("n1", "n2", "n3"), urls, strict=True))
     for node, url in nodes.items():
         Path(f"{node}.toml").write_text(
             f'[node]\nid = "{node}"\ngroup = "east"\ndata_dir = "{node}/east"\n[network]\nurl = "{url}"\n'
-            '[storage]\nurl = "segments:log"\n[state_machine]\nname = "import:tills:Till"\n'
+            f'[storage]\nurl = "{adapters.storage(node)}"\n[state_machine]\nname = "import:tills:Till"\n'
         )
     others = [stack.enter_context(opening(Path(), urls, "default", node)) for node in nodes]
     east = {}
@@ -125,6 +127,7 @@ def test_a_named_group_goes_through_the_procedures_while_another_serves(stack, r
     def lose(*names):
         for node in names:
             east[node].shutdown()
+            run(f"storage erase -c {node}.toml --yes")
             shutil.rmtree(f"{node}/east")
 
     def check(tickets):
@@ -155,7 +158,6 @@ def test_a_named_group_goes_through_the_procedures_while_another_serves(stack, r
     east["n3"].shutdown()
     run("storage verify -c n3.toml")
     run("storage backup n3.backup -c n3.toml")
-    run("storage erase -c n3.toml --yes")
     lose("n3")
     run("storage restore n3.backup -c n3.toml --yes")
     start("n3")
@@ -180,7 +182,8 @@ def test_a_named_group_goes_through_the_procedures_while_another_serves(stack, r
     assert run("recover --choose --group east --timeout 2s").stdout == "n2\n"
     east["n2"].shutdown()
     run("recover n2.toml")
-    run("recover n2=n2/east --group east --storage segments:log --state-machine import:tills:Till --yes")
+    storage = adapters.storage("n2")
+    run(f"recover n2=n2/east --group east --storage {storage} --state-machine import:tills:Till --yes")
     start("n2", "n1", "n3")
     for node in ("n1", "n3"):
         run(f"member rejoin {node} --group east --yes", waits=True)

@@ -330,3 +330,27 @@ async def test_a_batch_that_is_sent_in_pieces_arrives_whole(store: Any) -> None:
     async with opened(store) as machine:
         await apply(machine, batch_of(1, [Put(f"k{number}", b"%d" % number * 700_000) for number in range(5)]))
         assert [each.value for each in await machine.query(ListKeys())] == [b"%d" % n * 700_000 for n in range(5)]
+
+
+async def test_a_batch_and_a_view_outlast_a_restart_of_the_server(start_redis: Any, store_at: Any) -> None:
+    server = start_redis()
+    async with opened(store_at(server)) as machine:
+        await apply(machine, batch_of(1, [Put("k", b"old")]))
+        before = await chunks_of(machine)
+        view = machine.snapshot()
+        server.kill()
+        applying = asyncio.create_task(apply(machine, batch_of(2, [Put("k", b"new")])))
+        await asyncio.wait([applying], timeout=0.1)
+        server.start()
+        await applying
+        assert (await machine.query(Get("k"))).value == b"new"
+        assert [chunk async for chunk in view] == before
+
+
+@pytest.mark.slow
+async def test_a_query_fails_if_the_server_stays_away(start_redis: Any, store_at: Any) -> None:
+    server = start_redis()
+    async with opened(store_at(server), "timeout_ms=1s") as machine:
+        server.kill()
+        with pytest.raises(StorageError, match="no connection"):
+            await machine.query(Get("k"))

@@ -1,7 +1,9 @@
-"""A node moves from SQLite to Redis and back, by the command line, and runs on what it finds there."""
+"""What the commands for stopped nodes must heed with Redis alone: claims, and the files that detect lost writes."""
 
 from __future__ import annotations
 
+import asyncio
+import itertools
 import json
 import uuid
 from pathlib import Path
@@ -12,7 +14,13 @@ from click.testing import CliRunner
 
 from raftkit_cli.main import cli
 from raftkit_core import Node, open_raft
+from raftkit_core.errors import StorageError, StorageLocked, StoreLostWrites
+from raftkit_core.offline.verify import verify_store
+from raftkit_core.storage.interface import LogBatch
+from raftkit_core.storage.memory import MemorySnapshotStorage
+from raftkit_core.testing.conformance.log_case import entries, identity, vote
 from raftkit_core.types.kv import Get, Put
+from raftkit_redis.session import FencedSession
 
 
 def raftkit(*words: str) -> dict[str, Any]:
@@ -34,46 +42,77 @@ async def write(storage: str, folder: Path, hub: str, *keys: str, machine: str =
         return raft.store_id
 
 
-@pytest.mark.parametrize("snapshot", [False, True], ids=["log", "log and snapshot"])
-def test_a_node_moves_to_redis_and_back(redis_server: Any, tmp_path: Path, snapshot: bool) -> None:
-    import asyncio
+@pytest.mark.slow
+@pytest.mark.parametrize("cut", [0, 1, 2])
+@pytest.mark.parametrize("is_saved", [False, True])
+def test_an_interrupted_move_ends_and_both_servers_stay_guarded(start_redis, tmp_path, monkeypatch, cut, is_saved):
+    """A move saves three identities. It is cut before one of them, or before the high-water mark records it."""
+    servers = start_redis(), start_redis()
+    old, new = (f"redis://127.0.0.1:{server.port}/0" for server in servers)
+    move = ["storage", "migrate", "--id", "n1", "--data-dir", str(tmp_path), "--from", old, "--to", new, "--yes"]
+    asyncio.run(write(old, tmp_path, "memory:move", "a"))
+    commit = FencedSession.commit
+    numbers = itertools.count()
 
-    prefix = f"t-{uuid.uuid4().hex[:12]}"
-    url = f"redis://127.0.0.1:{redis_server.port}/0?prefix={prefix}"
-    hub = f"memory:{prefix}"
-    folder = tmp_path / "n1"
-    place = ["--id", "n1", "--data-dir", str(folder)]
-    store_id = asyncio.run(write("sqlite:raft.db", folder, hub, "a"))
-    before = raftkit("storage", "verify", *place)
-    moved = ["storage", "migrate", *place, "--yes"]
-    if snapshot:  # the target is another folder, so the snapshot must be copied too
-        folder = tmp_path / "there"
-        moved += ["--to-data-dir", str(folder)]
-        place = ["--id", "n1", "--data-dir", str(folder)]
-    raftkit(*moved, "--from", "sqlite:raft.db", "--to", url)
-    after = raftkit("storage", "verify", *place, "--storage", url)
-    assert (after["log_sha256"], after["log"], after["findings"]) == (before["log_sha256"], before["log"], [])
-    assert asyncio.run(write(url, folder, hub, "a", "b")) == store_id
-    raftkit("storage", "migrate", *place, "--yes", "--from", url, "--to", "sqlite:back.db")
-    assert asyncio.run(write("sqlite:back.db", folder, hub, "a", "b", "c")) == store_id
+    async def interrupted(session, *arguments, subject):
+        if subject != "identity" or next(numbers) != cut:
+            return await commit(session, *arguments, subject=subject)
+        if is_saved:
+            await commit(session, *arguments, subject=subject)
+        raise StorageError("cut")
+
+    monkeypatch.setattr(FencedSession, "commit", interrupted)
+    assert CliRunner().invoke(cli, move).exit_code == 10
+    if (cut, is_saved) != (2, True):
+        raftkit(*move)
+    copy = {key: servers[1].command("DUMP", key) for key in servers[1].command("KEYS", "*")}
+    asyncio.run(write(new, tmp_path, "memory:move", "a", "b"))
+    for key, dump in copy.items():
+        servers[1].command("RESTORE", key, 0, dump, "REPLACE")
+    with pytest.raises(StoreLostWrites, match="is at change"):
+        asyncio.run(write(new, tmp_path, "memory:move", "c"))
+    servers[1].command("FLUSHALL")
+    assert CliRunner().invoke(cli, move).exit_code == 10, "the retired copy is outdated"
+    servers[0].command("FLUSHALL")
+    for url in (old, new):
+        with pytest.raises(StoreLostWrites):
+            asyncio.run(write(url, tmp_path, "memory:move", "c"))
 
 
-@pytest.mark.parametrize("machine", ["kv", "redis-kv"])
-def test_a_node_on_redis_is_recovered(redis_server: Any, tmp_path: Path, machine: str) -> None:
-    import asyncio
+@pytest.mark.slow
+async def test_commands_that_inspect_leave_the_claims_of_another_host(store, redis_server, tmp_path):
+    storage = store.url("takeover=true")
+    machine = storage.replace("redis:", "redis-kv:")
+    await write(storage, tmp_path, "memory:inspected", "a", machine=machine)
+    keys = f"{{{store.prefix}}}:meta", f"{{{store.prefix}}}:kv:meta"
+    for key in keys:
+        redis_server.command("HSET", key, "owner", "elsewhere")
+    before = [redis_server.command("HGETALL", key) for key in keys]
+    flags = "--id", "n1", "--data-dir", str(tmp_path), "--storage", storage, "--state-machine", machine
+    for words in (["info"], ["verify"], ["backup", str(tmp_path / "file")]):
+        await asyncio.to_thread(raftkit, "storage", *words, *flags)
+    assert [redis_server.command("HGETALL", key) for key in keys] == before
 
-    folder, hub = tmp_path / "n1", f"memory:{uuid.uuid4().hex}"
-    storage = f"redis://127.0.0.1:{redis_server.port}/0?prefix={uuid.uuid4().hex}"
-    machine = storage.replace("redis:", "redis-kv:") + "-kv" if machine == "redis-kv" else machine
-    asyncio.run(write(storage, folder, hub, "a", machine=machine))
-    assert raftkit("recover", str(folder), "--storage", storage, "--state-machine", machine, "--yes")["applied"]
-    asyncio.run(write(storage, folder, hub, "a", "b", machine=machine))
-    asyncio.run(write(storage, folder, hub, "a", "b", "c", machine=machine))
+
+async def test_a_store_that_changes_during_a_check_is_locked_and_not_damaged(store):
+    async with store.opened() as running:
+        await running.save_identity(identity())
+        await running.write(LogBatch(vote=vote(1), entries=entries(1, 0, 3)))
+        store.data_dir = None
+        inspected = store.make("takeover=true")
+        read = inspected.read
+
+        async def overtaken(*arguments):
+            await running.write(LogBatch(vote=vote(2)))
+            return await read(*arguments)
+
+        inspected.read = overtaken
+        with pytest.raises(StorageLocked, match="its node still runs"):
+            await verify_store(inspected, MemorySnapshotStorage(), store.context())
+        await running.write(LogBatch(vote=vote(3)))
 
 
 def test_the_plan_of_a_recovery_creates_no_state_and_leaves_the_witness(redis_server: Any, tmp_path: Path) -> None:
-    import asyncio
-
     folder = tmp_path / "n1"
     storage = f"redis://127.0.0.1:{redis_server.port}/0?prefix={uuid.uuid4().hex}"
     store = ("--storage", storage, "--state-machine", storage.replace("redis:", "redis-kv:") + "-kv")

@@ -9,6 +9,7 @@ from random import Random
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from raftkit_core.config import Config
 from raftkit_core.errors import IdentityError, NeedsRejoin, StorageError
@@ -19,6 +20,7 @@ from raftkit_core.offline.move import StoreLocation, back_up, migrate, restore
 from raftkit_core.offline.store import open_store, write_log
 from raftkit_core.offline.verify import verify_store
 from raftkit_core.storage.interface import LogBatch
+from raftkit_core.storage.memory import MemoryLogStorage
 from raftkit_core.storage.read_back import CheckedHandle
 from raftkit_core.types.entry import BLANK, Entry
 from raftkit_core.types.identity import StoreIdentity
@@ -276,3 +278,14 @@ async def test_a_restore_does_not_adopt_a_leftover_snapshot(stores: Any, other: 
     await other.publish(LogId(LeaderId(9, "n3"), 90), cluster_id="d" * 32)
     with pytest.raises(IdentityError, match="snapshot"):
         await restore(backup, other.log("sqlite:raft.db"), other.snapshots(), other.context(), new_store_id=NEW_STORE)
+
+
+async def test_a_storage_that_loses_the_commit_index_can_be_filled(stores: Any, other: Any, tmp_path: Path) -> None:
+    class Forgetful(MemoryLogStorage):
+        def write(self, batch: LogBatch) -> Any:
+            return super().write(replace(batch, committed=None))
+
+    written = await stores.make()
+    backup = await backup_of(stores, "sqlite:raft.db", tmp_path / "n1.backup")
+    done = await restore(backup, Forgetful(), other.snapshots(), other.context(), new_store_id=NEW_STORE)
+    assert (done.entries, done.identity.retired) == (len(written), "")

@@ -4,6 +4,7 @@ import asyncio
 from contextlib import asynccontextmanager
 
 import pytest
+from adapter_matrix import every_adapter, every_durable_machine, every_storage
 from click.testing import CliRunner
 
 from raftkit_cli.main import cli
@@ -34,8 +35,8 @@ def _folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
-def store(folder):
-    return "--id", "n1", "--data-dir", folder, "--storage", "segments:log"
+def store(adapters, folder):
+    return "--id", "n1", "--data-dir", folder, "--storage", adapters.storage(folder)
 
 
 def machine(kind):
@@ -43,13 +44,13 @@ def machine(kind):
 
 
 @asynccontextmanager
-async def running(folder, kind, url="memory:back", history_bytes=0):
+async def running(adapters, folder, kind, url="memory:back", history_bytes=0):
     policy = SnapshotPolicy.LogsSinceLast(10)
     config = Config(
         snapshot_policy=policy, max_in_snapshot_log_to_keep=0, purge_batch_size=1, history_bytes=history_bytes
     )
     async with open_raft(
-        "n1", state_machine=kind, data_dir=folder, storage="segments:log", network=url, config=config
+        "n1", state_machine=kind, data_dir=folder, storage=adapters.storage(folder), network=url, config=config
     ) as raft:
         if raft.is_pristine:
             await raft.initialize({"n1": Node(url)})
@@ -63,43 +64,50 @@ async def raftkit(*arguments, fails=False):
 
 
 @asynccontextmanager
-async def rewound(kind, index, *options):
+async def rewound(adapters, kind, index, *options):
     url = f"http://127.0.0.1:{free_ports(1)[0]}"
     await raftkit("snapshot", "rewind", "n1.backup", f"{index}.snapshot", "--until", index, *machine(kind), *options)
-    await raftkit("snapshot", "restore", f"{index}.snapshot", *store(f"copy{index}"), *machine(kind), "--network", url)
-    async with running(f"copy{index}", kind, url) as raft:
+    await raftkit(
+        "snapshot", "restore", f"{index}.snapshot", *store(adapters, f"copy{index}"), *machine(kind), "--network", url
+    )
+    async with running(adapters, f"copy{index}", kind, url) as raft:
         yield raft
 
 
+@every_storage
 @pytest.mark.parametrize("kind", [LeaderPrices, Prices])
-async def test_any_moment_of_the_history_can_be_restored(kind):
+async def test_any_moment_of_the_history_can_be_restored(adapters, kind):
     moments, url = [], f"http://127.0.0.1:{free_ports(1)[0]}"
-    async with running("n1", kind, url, history_bytes=2**20) as raft, raft.open_session() as session:
+    async with running(adapters, "n1", kind, url, history_bytes=2**20) as raft, raft.open_session() as session:
         for count in range(40):
             await kind(session).put(count % 7, count)
             moments.append(((await raft.status()).applied, await kind(raft).all()))
         assert "The log goes back to index 0 on n1." in await raftkit("-e", url, "status")
-    await raftkit("storage", "backup", "n1.backup", *store("n1"), *machine(kind))
-    for index, prices in moments[::13]:
-        async with rewound(kind, index) as copy:
+    async with running(adapters, "n1", kind, url, history_bytes=2**15) as raft:
+        for count in range(20):
+            await kind(raft).put(0, count)
+    await raftkit("storage", "backup", "n1.backup", *store(adapters, "n1"), *machine(kind))
+    for index, prices in moments[::19]:
+        async with rewound(adapters, kind, index) as copy:
             assert await kind(copy).all() == prices
 
 
-async def test_a_purged_log_needs_a_snapshot_that_it_reaches():
+@every_durable_machine
+async def test_a_purged_log_needs_a_snapshot_that_it_reaches(adapters):
     url, saved = f"http://127.0.0.1:{free_ports(1)[0]}", {5: "early", 70: "fitting", 90: "late"}
-    async with running("n1", "sqlite-kv:kv.db", url, history_bytes=50_000) as raft:
+    async with running(adapters, "n1", adapters.machine(), url, history_bytes=50_000) as raft:
         indexes = []
         for count in range(100):
             indexes.append((await raft.kv_put("key", bytes([count]) * 1000)).revision)
             if count in saved:
                 await raftkit("-e", url, "snapshot", "save", saved[count])
-    await raftkit("storage", "backup", "n1.backup", *store("n1"), *machine("sqlite-kv:kv.db"))
+    await raftkit("storage", "backup", "n1.backup", *store(adapters, "n1"), *machine(adapters.machine()))
     for index, options, problem in [
         (indexes[80], (), "name a saved snapshot with an index from"),
         (indexes[80], ("--snapshot", "early"), "early has the index"),
         (indexes[80], ("--snapshot", "late"), "late has the index"),
         (indexes[80], machine(Prices), "holds the state machine kv/1"),
-        (indexes[80], machine("sqlite-kv:kv.db"), "which a replay would overwrite"),
+        (indexes[80], machine(adapters.machine()), "which a replay would overwrite"),
         (indexes[80], machine("office:Office"), "for a class write import:MODULE:CLASS"),
         (indexes[10], ("--snapshot", "early"), "goes back only to index"),
         (1000, (), "committed only up to index"),
@@ -107,14 +115,14 @@ async def test_a_purged_log_needs_a_snapshot_that_it_reaches():
         assert problem in await raftkit(
             "snapshot", "rewind", "n1.backup", "out", "--until", index, *options, fails=True
         )
-    async with rewound("kv", indexes[80], "--snapshot", "fitting") as copy:
+    async with rewound(adapters, "kv", indexes[80], "--snapshot", "fitting") as copy:
         assert (await copy.kv_get("key")).value == bytes([80]) * 1000
 
 
-@pytest.mark.parametrize("kind", ["kv", "sqlite-kv:kv.db"])
-async def test_the_history_keeps_its_size_across_restarts(kind):
+@every_adapter
+async def test_the_history_keeps_its_size_across_restarts(adapters):
     for count in (150, 40, 40):
-        async with running("n1", kind, history_bytes=100_000) as raft:
+        async with running(adapters, "n1", adapters.machine(), history_bytes=100_000) as raft:
             for _ in range(count):
                 await raft.kv_put("key", bytes(1000))
             async with asyncio.timeout(10):
