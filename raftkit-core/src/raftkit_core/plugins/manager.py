@@ -20,7 +20,6 @@ from raftkit_core.admin.client import ClusterClient
 from raftkit_core.errors import (
     BadAdapterUrl,
     BrokenPlugin,
-    ConfigError,
     DuplicateScheme,
     PluginError,
     RaftError,
@@ -471,10 +470,11 @@ def _make(found: Registration, interface: Callable[..., T], *arguments: object) 
     where = f"plugin {found.plugin} ({found.distribution})"
     try:
         made = found.factory(*arguments)
-    except RaftError as error:
-        may_lack_option = isinstance(error, ConfigError if found.kind == "clients" else UnknownOption)
-        if may_lack_option and (outdated := outdated_hint(canonical(found.distribution))):
+    except UnknownOption as error:
+        if outdated := outdated_hint(canonical(found.distribution)):
             error.hint = "; or ".join(filter(None, (error.hint, outdated)))
+        raise
+    except RaftError:
         raise
     except Exception as error:
         raise BrokenPlugin(
