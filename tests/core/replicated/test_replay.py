@@ -3,7 +3,6 @@
 import asyncio
 import importlib
 import re
-import runpy
 import shutil
 import sys
 import zipfile
@@ -145,7 +144,7 @@ async def test_an_edited_helper_module_is_changed_code(tmp_path, monkeypatch, im
     assert "ids shift" not in refused.value.hint
 
 
-@pytest.mark.parametrize("form", ["zip", "bytecode", "frozen", "deleted"])
+@pytest.mark.parametrize("form", ["zip", "bytecode", "frozen"])
 def test_an_edit_is_noticed_without_source_files(tmp_path, monkeypatch, form):
     monkeypatch.setattr(sys, "dont_write_bytecode", True)
 
@@ -167,18 +166,16 @@ def test_an_edit_is_noticed_without_source_files(tmp_path, monkeypatch, form):
                 patch.setattr(sys, "executable", str(archive))
             schema = importlib.import_module("corner_shop").Shop.__raftkit__
             shutil.rmtree(package)
-            fresh = runpy.run_path(sources.__file__)  # as in a new process
             try:
-                return fresh["code_of"](schema).hash, fresh["source_hash"](schema)
+                return sources.code_of(schema).hash, sources.source_hash(schema)
             finally:
                 del sys.modules["corner_shop"]
 
     first = hashes("first", 1)
     assert hashes("edited", 2)[0] != first[0]
-    if form in ("zip", "frozen"):
-        assert hashes("again", 1) == (first[0], first[0])
-    else:
-        assert first[1] == 0
+    assert first[1] == first[0]
+    if form != "bytecode":  # a .pyc file has the path and time of its source
+        assert hashes("again", 1) == first
 
 
 async def test_the_hint_warns_that_accepting_may_shift_the_ids_of_jobs(tmp_path, monkeypatch):

@@ -4,8 +4,8 @@ These are the modules of the class, of its parts and of its bases, and all that 
 imports are read from the source, so constants and imports within functions count, and nothing is imported. Of an
 installed library only the imported files count, not what they import in turn.
 
-Source in a zip archive is read from there. A program from PyInstaller has no source, so its executable counts instead.
-Any other module that cannot be read counts as changed in every process.
+Source in a zip archive is read from there. If a bundle has no source of a module, the whole bundle counts instead: the
+archive, or the executable from PyInstaller.
 """
 
 from __future__ import annotations
@@ -13,7 +13,6 @@ from __future__ import annotations
 import hashlib
 import importlib.util
 import inspect
-import os
 import re
 import sys
 import zlib
@@ -31,16 +30,12 @@ _LEFT_OUT = sys.stdlib_module_names | {f"raftkit_{each}" for each in ("core", "h
 _IMPORT = re.compile(r"(?:^|[;:])[ \t]*(?:from +([\w.]+) +)?import\b *(\([^)]*\)|(?:\\\r?\n|[^\n#;])*)", re.MULTILINE)
 """An import statement: the module after ``from``, and what follows ``import``. Parsing a large project instead would
 delay each start by seconds."""
-_UNREADABLE = os.urandom(16).hex().encode()
-"""Stands for the source of a module that cannot be read."""
 
 
 def code_of(schema: Schema) -> Code:
     """Read the source files of a replicated class."""
-    return _code(schema, _sources(schema))
-
-
-def _code(schema: Schema, sources: Sequence[bytes]) -> Code:
+    classes = [base for each in schema.classes for base in each.__mro__]
+    sources = _sources(list(dict.fromkeys(each.__module__ for each in classes)))
     found = zlib.crc32(b"%d.%d" % sys.version_info[:2], schema.code_hash)
     for source in sorted(sources):
         found = zlib.crc32(source, found)
@@ -51,17 +46,14 @@ def _code(schema: Schema, sources: Sequence[bytes]) -> Code:
 @cache
 def source_hash(schema: Schema) -> int:
     """Return the hash of the source files if they tell which class this is, and otherwise 0. They do not for a class
-    that a function has made or that has no file, or if one of them cannot be read."""
+    that a function has made, or that has no file."""
     module = sys.modules.get(schema.owner.__module__)
     is_global = getattr(module, schema.owner.__qualname__, None) is schema.owner
-    if not is_global or _source_at(Path(getattr(module, "__file__", None) or "")) is None:
-        return 0
-    sources = _sources(schema)
-    return 0 if _UNREADABLE in sources else _code(schema, sources).hash
+    file = getattr(module, "__file__", None)
+    return code_of(schema).hash if is_global and file and (_read(Path(file)) or _bundle_checksum(Path(file))) else 0
 
 
-def _sources(schema: Schema) -> list[bytes]:
-    roots = list(dict.fromkeys(base.__module__ for each in schema.classes for base in each.__mro__))
+def _sources(roots: Sequence[str]) -> list[bytes]:
     own_packages = {name.partition(".")[0] for name in roots}
     names, seen, sources = list(roots), set[str](), []
     while names:
@@ -72,7 +64,9 @@ def _sources(schema: Schema) -> list[bytes]:
         seen.add(name)
         try:
             path = _path_of(name)
-            source = _source_at(path)
+            source = _read(path)
+            if (source is None or path.suffix == ".pyc") and (checksum := _bundle_checksum(path)):
+                sources.append(checksum)  # the module's imports are unknown, so all that is bundled counts
         except (ImportError, OSError, ValueError):
             source = None
         if source is None:
@@ -86,18 +80,6 @@ def _sources(schema: Schema) -> list[bytes]:
     return sources
 
 
-def _source_at(path: Path) -> bytes | None:
-    """Return the source of a module, or what stands for it. Returns None if ``path`` is a label such as ``<stdin>``."""
-    is_frozen = hasattr(sys, "_MEIPASS")  # PyInstaller sets it
-    content = _read(path)
-    if content is not None:
-        is_bundled = is_frozen or not path.is_file()
-        return _UNREADABLE if is_bundled and path.suffix == ".pyc" else content  # its imports are unknown
-    if is_frozen:
-        return _executable_checksum()
-    return _UNREADABLE if path.is_absolute() else None
-
-
 def _read(path: Path) -> bytes | None:
     """Return the content of a file, which may be in a zip archive; None if it cannot be read."""
     with suppress(OSError):
@@ -107,15 +89,26 @@ def _read(path: Path) -> bytes | None:
     return None
 
 
+def _bundle_checksum(path: Path) -> bytes:
+    """Return a checksum of the bundle that has the module at ``path``; empty if there is none."""
+    with suppress(ImportError):
+        return _checksum(Path(zipimporter(str(path.parent)).archive))
+    folder = getattr(sys, "_MEIPASS", None)  # PyInstaller sets it
+    return b"" if folder is None else _frozen_checksum(Path(sys.executable), Path(folder))
+
+
 @cache
-def _executable_checksum() -> bytes:
-    executable = Path(sys.executable)
-    archive = executable.with_suffix(".pkg")  # PyInstaller can keep the code beside the executable
-    try:
-        with (archive if archive.is_file() else executable).open("rb") as file:
-            return hashlib.file_digest(file, "sha256").hexdigest().encode()
-    except OSError:
-        return _UNREADABLE
+def _frozen_checksum(executable: Path, folder: Path) -> bytes:
+    """PyInstaller keeps the code in the executable, or on request beside it or in ``folder``."""
+    loose = [path for path in sorted(folder.rglob("*.pyc")) if path.parent.name != "__pycache__"]
+    return b"".join(_checksum(path) for path in (executable, executable.with_suffix(".pkg"), *loose))
+
+
+@cache
+def _checksum(path: Path) -> bytes:
+    with suppress(OSError), path.open("rb") as file:
+        return hashlib.file_digest(file, "sha256").hexdigest().encode()
+    return b""
 
 
 def _path_of(name: str) -> Path:
