@@ -11,6 +11,7 @@ from segment_logs import files_in
 
 from raftkit_core import Config, Node, open_raft
 from raftkit_core.errors import IdentityError
+from raftkit_core.storage.interface import RaftLogStorage
 from raftkit_core.storage.segments.log_storage import SegmentLogStorage
 
 pytestmark = pytest.mark.slow
@@ -175,7 +176,7 @@ def test_scrub_fails_if_the_snapshot_is_too_old_or_the_adapter_cannot_do_it(raft
     error = raftkit.json("storage", "scrub", str(index + 100), *flags(), code=10)["error"]
     assert "snapshot create --node n1" in error["hint"]
     assert raftkit.json("storage", "info", *flags())["data"]["log"]["purged"] is None
-    monkeypatch.delattr(SegmentLogStorage, "scrub")
+    monkeypatch.setattr(SegmentLogStorage, "scrub", RaftLogStorage.scrub)
     assert raftkit.json("storage", "scrub", str(index), *flags(), code=10)["data"]["unsupported"] == ["log"]
 
 

@@ -6,6 +6,8 @@ from pathlib import Path
 import pytest
 from adapter_matrix import SERVERS
 
+from raftkit_core.admin.client import ClusterClient
+from raftkit_core.storage.interface import RaftLogStorage
 from raftkit_http.client.base import HttpClusterClient
 from raftkit_redis.log_storage import RedisLogStorage
 from raftkit_sqlite import SqliteLogStorage
@@ -19,20 +21,20 @@ def older(monkeypatch):
 
 
 def test_a_client_without_a_method(raftkit, older, serving, monkeypatch):
-    monkeypatch.delattr(HttpClusterClient, "autopilot_status")
+    monkeypatch.setattr(HttpClusterClient, "autopilot_status", ClusterClient.autopilot_status)
     with serving() as url:
         assert "upgrade raftkit-http 0.1.13" in raftkit("autopilot", "show", endpoint=url).stderr
 
 
 def test_a_storage_without_scrub(raftkit, older, keeper, monkeypatch):
     keeper.make("n1", snapshot=Path("saved"))
-    monkeypatch.delattr(SqliteLogStorage, "scrub")
+    monkeypatch.setattr(SqliteLogStorage, "scrub", RaftLogStorage.scrub)
     hint = raftkit.json("storage", "scrub", "1", "--id", "n1", code=10)["error"]["hint"]
     assert "pip install ./raftkit-core ./raftkit-sqlite" in hint
 
 
 def test_a_storage_that_cannot_erase_is_not_reported_as_empty(raftkit, older, make_adapters, monkeypatch):
-    monkeypatch.delattr(RedisLogStorage, "erase_remote_data")
+    monkeypatch.setattr(RedisLogStorage, "erase_remote_data", RaftLogStorage.erase_remote_data)
     error = raftkit.json("storage", "erase", "--id", "n1", *make_adapters(SERVERS[0]).flags(), code=10)["error"]
     assert "upgrade raftkit-redis 0.1.13" in error["hint"]
 

@@ -8,15 +8,12 @@ _OUR_ADAPTERS = ("raftkit-http", "raftkit-redis", "raftkit-sqlite")
 
 def upgrade_hint(adapter: object) -> str:
     """Return advice for an ``adapter`` that lacks a feature."""
-    from importlib.metadata import packages_distributions
-
     package = type(adapter).__module__.partition(".")[0]
     if hint := outdated_hint(package.replace("_", "-")):
         return hint
     if package in ("__main__", "raftkit_core"):
         return f"use an adapter that has this feature instead of {type(adapter).__name__}"
-    distribution = packages_distributions().get(package, [package])[0]
-    return f"upgrade {distribution}, if a later release of it has this feature"
+    return f"upgrade the package {package}, if a later release of it has this feature"
 
 
 def outdated_hint(distribution: str) -> str | None:
