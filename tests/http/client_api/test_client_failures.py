@@ -7,6 +7,7 @@ import json
 import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from traceback import TracebackException
 from typing import Any
 
 import pytest
@@ -163,6 +164,18 @@ async def test_every_change_whose_response_is_lost_has_an_unknown_outcome(change
         }[changes]
         with pytest.raises(OutcomeUnknown):
             await call()
+
+
+TOKEN = "a-secret-of-the-client"
+
+
+async def test_the_local_variables_that_an_error_tracker_reports_show_no_token() -> None:
+    async with rogue(None) as broken, HttpClusterClient([broken.url], token=TOKEN) as client:
+        with pytest.raises(OutcomeUnknown) as unknown:
+            await client.kv_put("k", b"v")
+    report = "".join(TracebackException.from_exception(unknown.value, capture_locals=True).format())
+    assert "Authorization" in report
+    assert TOKEN not in report
 
 
 async def test_a_read_with_a_lost_response_is_retried_at_the_next_node(api_node: Any) -> None:

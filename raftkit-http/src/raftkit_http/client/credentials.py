@@ -26,6 +26,15 @@ logger = logging.getLogger("raftkit_http.client")
 TOKEN_CHARS_MAX = 4096
 
 
+class _Secret(str):
+    """Text that ``repr`` hides, because error trackers report the local variables of every frame."""
+
+    __slots__ = ()
+
+    def __repr__(self) -> str:
+        return "'***'"
+
+
 class Credentials:
     """The token, the group and the TLS context of one client. Thread-safe.
 
@@ -59,7 +68,7 @@ class Credentials:
 
     def headers(self) -> dict[str, str]:
         token = self.token()
-        return self._group | ({} if token is None else {"Authorization": f"Bearer {token}"})
+        return self._group | ({} if token is None else {"Authorization": _Secret(f"Bearer {token}")})
 
     def keep_to(self, group: str) -> bool:
         """Adopt the group in a response's header, unless the client has one. Returns whether it is the client's."""
@@ -114,4 +123,4 @@ def _checked(token: str, what: str) -> str:
         raise ConfigError(f"{what} must be text", hint="name a file as token_file")
     if not (token.isascii() and token.isprintable() and 0 < len(token) <= TOKEN_CHARS_MAX):
         raise ConfigError(f"{what} must be printable ASCII without line breaks")
-    return token
+    return _Secret(token)
