@@ -35,6 +35,7 @@ from raftkit_core.types.autopilot import (
 from raftkit_core.types.log_id import index_of
 from raftkit_core.types.membership import Node, with_set_priority
 from raftkit_core.util.timeouts import within
+from raftkit_core.util.upgrade_hints import upgrade_hint
 
 log = logging.getLogger("raftkit.runtime")
 
@@ -75,7 +76,7 @@ def _check_seed(seed: str, network: RaftNetworkFactory) -> None:
     if getattr(type(network), "announce", RaftNetworkFactory.announce) is RaftNetworkFactory.announce:
         raise ConfigError(
             f"the transport {type(network).__name__} cannot announce a node, which joining needs",
-            hint="use another transport, or name the members: initial_cluster, raftkit member add",
+            hint=f"{upgrade_hint(network)}; or name the members: initial_cluster, raftkit member add",
         )
     network.validate_address(seed)
 
