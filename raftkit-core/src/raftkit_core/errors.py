@@ -33,6 +33,8 @@ class ErrorInfo(msgspec.Struct, frozen=True, omit_defaults=True):
     for ``COMMAND_REJECTED``."""
     attributes: dict[str, Any] | None = None
     """The attributes of that exception that JSON can hold."""
+    is_unexpected: bool = False
+    """Whether a method of a replicated class has failed, and not refused the call."""
 
 
 class RaftError(Exception):
@@ -42,6 +44,9 @@ class RaftError(Exception):
     default_retryable: ClassVar[bool] = False
     default_outcome: ClassVar[Outcome] = "not_applied"
     default_hint: ClassVar[str | None] = None
+    is_unexpected: bool = False
+    """Whether a method of a replicated class has raised an unexpected exception or exceeded a limit, which is likely a
+    bug. False if it has refused the call."""
     _hint: str | None = None
 
     def __init__(
@@ -619,6 +624,7 @@ def to_info(error: BaseException) -> ErrorInfo:
             oldest=error.oldest if isinstance(error, Compacted) else None,
             raised=error.raised if isinstance(error, CommandRejected) else None,
             attributes=error.attributes if isinstance(error, CommandRejected) else None,
+            is_unexpected=error.is_unexpected,
         )
     return ErrorInfo(code="INTERNAL", message=f"internal error: {type(error).__name__}", outcome="unknown")
 
@@ -638,6 +644,7 @@ def from_info(info: ErrorInfo) -> RaftError:
     error.leader_node = info.leader_node
     error.retryable = info.retryable
     error.outcome = info.outcome
+    error.is_unexpected = info.is_unexpected
     if isinstance(error, StorageError):
         error.subject, error.verb = "store", "write"
     elif isinstance(error, Compacted):

@@ -95,6 +95,8 @@ class ErrorBody(msgspec.Struct, frozen=True, kw_only=True):
     method calls are the commands). It is the type of the exception that the method raised."""
     attributes: dict[str, Any] | msgspec.UnsetType = msgspec.UNSET
     """The attributes of that exception, if it has any that JSON can hold."""
+    is_unexpected: bool | msgspec.UnsetType = msgspec.UNSET
+    """Set only if a method of a replicated class has failed, and not refused the call."""
 
     @classmethod
     def of(cls, info: ErrorInfo) -> ErrorBody:
@@ -109,6 +111,7 @@ class ErrorBody(msgspec.Struct, frozen=True, kw_only=True):
             oldest=msgspec.UNSET if info.oldest is None else info.oldest,
             raised=msgspec.UNSET if info.raised is None else info.raised,
             attributes=info.attributes or msgspec.UNSET,
+            is_unexpected=info.is_unexpected or msgspec.UNSET,
         )
 
 
@@ -125,8 +128,16 @@ class Failure(msgspec.Struct, frozen=True):
 
 
 def status_of(error: BaseException) -> int:
-    """Return the HTTP status of an error. If a method of a replicated state machine class raised the exception, the
-    command counts as rejected and gets 409. Any other exception that is not a RaftError gets 500."""
+    """Return the HTTP status that a web application should give for an error. If a method of a replicated class raised
+    it, a refusal gets 409, and an unexpected exception 500. Any other exception that is not a RaftError gets 500."""
+    if any(isinstance(each, RaftError) and each.is_unexpected for each in (error, error.__cause__)):
+        return 500
+    return node_status_of(error)
+
+
+def node_status_of(error: BaseException) -> int:
+    """Return the status of an error on a node's own routes. A bug in a method is no failure of the node, so it gets the
+    status of a refusal."""
     if not isinstance(error, RaftError) and isinstance(error.__cause__, errors.CommandRejected):
         error = error.__cause__
     for cls in type(error).__mro__:
@@ -145,7 +156,7 @@ def failure(
 ) -> web.Response:
     """The response to a failed request, with the details that ``caller`` may see. If the exception is not a RaftError,
     only its type is shown, because its text may contain private data."""
-    status = status_of(error) if status is None else status
+    status = node_status_of(error) if status is None else status
     body = Failure(ERROR_SCHEMA, False, ErrorBody.of(info_for(caller, error)))
     response = _response(request, body, status)
     if status == 503:

@@ -36,7 +36,7 @@ from raftkit_http.api.decode import (
     require_type,
 )
 from raftkit_http.api.disconnects import release_frames
-from raftkit_http.api.envelope import failure, status_of
+from raftkit_http.api.envelope import failure, node_status_of
 from raftkit_http.api.metrics import ApiMetrics
 from raftkit_http.api.sending import DeferredResponse, refuse_body, send_in_pieces
 from raftkit_http.api.timeouts import Timeout, Timeouts
@@ -616,7 +616,7 @@ class ClientApi:
             return route.failure(request, self._timeout_error(call), caller=caller)
         except Exception as error:
             log.exception("%s %s failed", route.method, route.path)
-            return route.failure(request, error, caller=caller, status=status_of(error))
+            return route.failure(request, error, caller=caller, status=node_status_of(error))
         finally:
             if call is not None:
                 call.release()

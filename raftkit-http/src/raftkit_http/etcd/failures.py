@@ -13,7 +13,7 @@ import msgspec
 from aiohttp import web
 
 from raftkit_core import errors
-from raftkit_http.api.envelope import status_of
+from raftkit_http.api.envelope import node_status_of
 from raftkit_http.api.redact import info_for
 from raftkit_http.etcd.responses import json_response
 from raftkit_http.server.access import NOBODY, Caller, TooManyFailures, Unauthenticated
@@ -123,6 +123,6 @@ def _translate(error: BaseException, caller: Caller) -> tuple[Code, str]:
         if isinstance(error, kind):
             return code, message or own_words
     # Clients ask another node after UNAVAILABLE, and do not assume that the request had no effect.
-    if info.retryable or isinstance(error, errors.Fatal) or status_of(error) > 500:
+    if info.retryable or isinstance(error, errors.Fatal) or node_status_of(error) > 500:
         return Code.UNAVAILABLE, own_words
-    return Code.INTERNAL if status_of(error) == 500 else Code.FAILED_PRECONDITION, own_words
+    return Code.INTERNAL if node_status_of(error) == 500 else Code.FAILED_PRECONDITION, own_words

@@ -45,6 +45,13 @@ def refusal_of(error: BaseException) -> CommandRejected:
     return refusal
 
 
+def failure_of(error: BaseException) -> CommandRejected:
+    """As :func:`refusal_of`, for the exception of a method. The result says whether that was unexpected."""
+    failure = refusal_of(error)
+    failure.is_unexpected = is_unexpected(error)
+    return failure
+
+
 def attributes_of(error: BaseException) -> dict[str, Any] | None:
     """Return the attributes of ``error`` that JSON can hold, up to ``ATTRIBUTES_BYTES``. Under ``_CLASSES`` are the
     class names of those that it holds in another form."""

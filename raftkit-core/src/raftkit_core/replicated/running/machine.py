@@ -22,7 +22,13 @@ from raftkit_core.replicated.editing.sources import code_of
 from raftkit_core.replicated.encoding import stored_form
 from raftkit_core.replicated.encoding.datatypes import all_fields, to_builtins, with_sorted_sets
 from raftkit_core.replicated.encoding.records import POST_INIT
-from raftkit_core.replicated.encoding.refusals import attributes_of, may_be_local, may_be_signal, refusal_of
+from raftkit_core.replicated.encoding.refusals import (
+    attributes_of,
+    failure_of,
+    is_unexpected,
+    may_be_local,
+    may_be_signal,
+)
 from raftkit_core.replicated.encoding.round_trip import ENCODING_ERRORS, Losses
 from raftkit_core.replicated.encoding.rules import Rules
 from raftkit_core.replicated.encoding.snapshot_frames import chunks_of
@@ -214,6 +220,9 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine, EditableMachine):
         if isinstance(state, LegacyState):
             try:
                 return state.apply(method, command, self.monitor.raised), 0
+            except CommandRejected as rejected:
+                rejected.is_unexpected = bool(rejected.raised) and is_unexpected(rejected.__context__ or rejected)
+                raise
             finally:
                 self.monitor.ran(method.name, began)
         if is_wrapped := type(command) is method.exact_type:
@@ -260,7 +269,7 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine, EditableMachine):
         if isinstance(error, MemoryError) and not is_on_leader:
             raise error
         self.monitor.raised(method, error)
-        refusal = refusal_of(error)
+        refusal = failure_of(error)
         if may_be_local(error):
             refusal.hint = MAY_BE_LOCAL
         if state.rules >= Rules.EXACT and refusal.raised:
@@ -355,13 +364,14 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine, EditableMachine):
         if isinstance(result, RaftError):
             self.monitor.raised(method, result)
             result.message = escaped(str(result.message))
+            result.is_unexpected = is_unexpected(result)
             raise result
         if not isinstance(result, Exception) and type(in_new_thread(self._run_query, method, query)) is not type(
             result
         ):
             raise result  # a second run did not raise it, so it came from a signal handler
         self.monitor.raised(method, result)
-        refusal = refusal_of(result)
+        refusal = failure_of(result)
         refusal.attributes = attributes_of(result)
         raise refusal from None
 

@@ -58,6 +58,12 @@ def _method_of(command: Any, timer: Any) -> type | str:
     return type(command) if timer is None or command.key is not None else str(timer.method)
 
 
+def _over_limit(message: str, hint: str) -> CommandRejected:
+    error = CommandRejected(message, hint=hint)
+    error.is_unexpected = True
+    return error
+
+
 class LeaderRuns:
     """Turns calls into entries with effects while this node leads. It is the ``WriteStage`` of the loop, so
     unlike other services it may change the engine."""
@@ -353,7 +359,7 @@ class LeaderRuns:
             self._slow.note_too_slow(_method_of(command, copy.fired))
             error = self._too_slow(f"{self._name(command, copy.fired)} took {seconds * 1000:.0f} ms")
         elif len(effect) > MAX_EFFECT_BYTES and len(effect) > copy.max_effect_bytes():
-            error = CommandRejected(
+            error = _over_limit(
                 f"the changes and the result of {self._name(command, copy.fired)} take {len(effect)} bytes,"
                 f" MAX_EFFECT_BYTES is {MAX_EFFECT_BYTES}; nothing was changed",
                 hint="split it into smaller commands; a list is logged whole, so copy a large one into a deque"
@@ -394,7 +400,7 @@ class LeaderRuns:
         return copy.run(Fire(command.key, failure=error.message), *self._next_index_and_time(now))
 
     def _too_slow(self, what: str) -> CommandRejected:
-        return CommandRejected(
+        return _over_limit(
             f"{what}, and a command may take at most election_timeout_max_ms, which is"
             f" {self._core.config.election_timeout_max_ms}; nothing was changed",
             hint="split it into smaller commands, and do not wait in a command",
