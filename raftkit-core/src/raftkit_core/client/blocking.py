@@ -9,6 +9,7 @@ from contextlib import suppress
 from typing import Any, Concatenate, ParamSpec, Self, TypeVar
 
 from raftkit_core.client.calls import ClusterAdmin, KeyCalls, ReadCalls, WriteCalls
+from raftkit_core.config import AnyReadPolicy
 from raftkit_core.locks.blocking import SyncLockClient
 from raftkit_core.sessions.client import WRITE_TIMEOUT, ClientSession
 from raftkit_core.state_machine.change_sets import ChangeSet
@@ -156,6 +157,11 @@ class BlockingSession(SyncWriteCalls):
         return self._session.acknowledged_floor
 
     write = blocking(ClientSession.write)
+    read = blocking(ClientSession.read)
+
+    def watch_query(self, query: Any, consistency: AnyReadPolicy | None = None) -> Generator[Any, None, None]:
+        """See :meth:`ClientSession.watch_query`."""
+        return self._thread.iterated(lambda: self._session.watch_query(query, consistency))
 
     def close(self, *, timeout: float = WRITE_TIMEOUT) -> None:
         """Close the session. Idempotent. In a forked process it does nothing: the session belongs to the parent."""

@@ -12,6 +12,7 @@ from functools import partial
 from types import TracebackType
 from typing import Any, Literal, cast, overload
 
+from raftkit_core.config import AnyReadPolicy
 from raftkit_core.errors import LockHeld, WaitTimeout
 from raftkit_core.locks.api import LockClient, Registration, Requests, Use, use_of, wait_of
 from raftkit_core.locks.client import Held, LockKeeper
@@ -62,11 +63,23 @@ class SyncHeld:
             self._held.is_lost = True
         self._held.raise_if_lost()
 
-    def write(self, command: Any) -> Any:
+    def write(self, command: Any, *, timeout: float | None = None) -> Any:
         """See ``Held.write``."""
         if self._thread.is_stopped:
             raise self._held.not_written()
-        return self._thread.run(self._held.write(command))
+        return self._thread.run(self._held.write(command, timeout=timeout))
+
+    def read(self, query: Any, consistency: AnyReadPolicy | None = None, *, timeout: float | None = None) -> Any:
+        """See ``Held.read``."""
+        return self._thread.run(self._held.read(query, consistency, timeout=timeout))
+
+    def watch_query(self, query: Any, consistency: AnyReadPolicy | None = None) -> Generator[Any, None, None]:
+        """See ``Held.watch_query``."""
+        return self._thread.iterated(lambda: self._held.watch_query(query, consistency))
+
+    @property
+    def _machine_name(self) -> str | None:
+        return self._held._machine_name
 
 
 class _SyncUse(Use):

@@ -10,13 +10,14 @@ import asyncio
 import logging
 import os
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Coroutine
+from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import suppress
 from math import inf
 from typing import Any, TypeVar
 
 import msgspec
 
+from raftkit_core.config import AnyReadPolicy
 from raftkit_core.errors import (
     ConfigError,
     LevelTooLow,
@@ -134,15 +135,28 @@ class Held:
         why = f": its session {self.session.id} was evicted" if self.session.is_evicted else ""
         return LockLost(f"{self.name} {what}{why}")
 
-    async def write(self, command: Any) -> Any:
+    async def write(self, command: Any, *, timeout: float | None = None) -> Any:
         """Write to the state machine. The command never takes effect after the lock was lost or released.
 
         Raises: LockLost if nothing was written because of that; and what a write in a session raises.
         """
+        limit = {} if timeout is None else {"timeout": timeout}
         try:
-            return await self.session.write(command, on_serial=self._before_write)
+            return await self.session.write(command, on_serial=self._before_write, **limit)
         except SessionExpired as error:
             raise self.not_written() from error
+
+    async def read(self, query: Any, consistency: AnyReadPolicy | None = None, *, timeout: float | None = None) -> Any:
+        """As ``read`` of the lock's node or client. It does not check that the lock is still held."""
+        return await self.session.read(query, consistency, timeout=timeout)
+
+    def watch_query(self, query: Any, consistency: AnyReadPolicy | None = None) -> AsyncIterator[Any]:
+        """As ``watch_query`` of the lock's node or client. The watch outlasts the lock."""
+        return self.session.watch_query(query, consistency)
+
+    @property
+    def _machine_name(self) -> str | None:
+        return self.session._machine_name
 
     def _before_write(self, serial: int) -> None:
         if not self.is_valid:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Generator, Iterator, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, asynccontextmanager, contextmanager, suppress
 from typing import TYPE_CHECKING, Any, TypeVar, cast, overload
 
 from raftkit_core.client.blocking import Blocking, BlockingSession, SyncCalls, blocking
@@ -39,8 +39,11 @@ class SyncNodeSession(BlockingSession):
         return cast(T, call(self._session)) if self._thread.is_current else super()._run(call)
 
     @property
-    def _machine_name(self) -> str:
-        return cast(SyncRaft, self._owner)._machine_name
+    def _machine_name(self) -> str | None:
+        return self._session._machine_name
+
+    def _for_class(self) -> SyncNodeSession | ClientSession:
+        return self._session if self._thread.is_current else self
 
     def close(self, *, timeout: float = WRITE_TIMEOUT) -> Any:
         """Close the session. Idempotent."""
@@ -227,8 +230,16 @@ class SyncRaft(SyncCalls):
     def leadership(self, *, timeout: float = 365 * 86400.0) -> AbstractContextManager[LeadershipTerm]:
         """As :meth:`Raft.leadership`, but a thread cannot be cancelled: call ``term.raise_if_lost()`` in the block
         before each action that needs the leadership. If the leadership was lost, the end of the block also raises
-        ``LeadershipLost``."""
-        return self._thread.entered(lambda: self._raft.leadership(timeout=timeout))
+        ``LeadershipLost``. A replicated class blocks on the term: ``Inventory(term).add("bolt", 1).result()``. The
+        term's own ``write`` and ``read`` are async, for use in :meth:`run`."""
+
+        @asynccontextmanager
+        async def leading() -> AsyncIterator[LeadershipTerm]:
+            async with self._raft.leadership(timeout=timeout) as term:
+                term._thread = self._thread
+                yield term
+
+        return self._thread.entered(leading)
 
     def open_session(self, ttl: float = DEFAULT_TTL_MS / 1000, *, timeout: float = WRITE_TIMEOUT) -> SyncNodeSession:
         """``with raft.open_session() as session: session.write(command)``; see :meth:`Raft.open_session`."""

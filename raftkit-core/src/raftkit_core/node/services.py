@@ -120,10 +120,9 @@ def build_services(
     Priorities(host, core, members, join.tags)
     LeaderPreference(host, core, members, health, levels, autopilot.leaving, events)
     status = StatusService(host, core, view, levels, adapters.storage, events, peer, member, autopilot, jobs)
-    held_sessions = HeldSessions(core, forwarder, writes)
+    held_sessions = HeldSessions(core, forwarder, writes, reads)
     lock_calls = LocalLockCalls(locks, forwarder, held_sessions, WRITE_TIMEOUT)
     held_locks = LockKeeper(lock_calls, timeout=WRITE_TIMEOUT, ttl=lock_ttl)
-    watched = None if reads.queries is None else WatchedQueries(core, reads.queries, reads)
     if core.config.freeze_gc:
         host.run(lambda: _sweep_frozen_objects(core, members, network), "sweep")
 
@@ -153,7 +152,7 @@ def build_services(
         held_sessions=held_sessions,
         held_locks=held_locks,
         data=data,
-        watched_queries=watched,
+        watched_queries=reads.watched,
     )
 
 

@@ -28,6 +28,7 @@ from raftkit_core.runtime.write_limit import Quota
 from raftkit_core.services.forwarding import OVERDUE_SECONDS, Forwarder
 from raftkit_core.services.jobs import Job, Jobs, checked
 from raftkit_core.services.leadership import Leadership, LeadershipTerm
+from raftkit_core.services.query_watch import QueryWatch
 from raftkit_core.services.reads import LinearizableReads
 from raftkit_core.services.writes import Writes
 from raftkit_core.sessions.client import WRITE_TIMEOUT
@@ -147,6 +148,10 @@ class ServiceHost:
         if period == 0 or self._core.engine.period != period:
             raise ForwardToLeader(f"{self.node_id} lost leadership meanwhile")
         return Leadership(self._core, self._reads, self._writes)
+
+    def watch_query(self, query: Any, consistency: AnyReadPolicy | None = None) -> QueryWatch:
+        """As ``Raft.watch_query``."""
+        return self._reads.watch(query, chosen_policy(consistency, None))
 
     async def write(self, command: Any, *, timeout: float = WRITE_TIMEOUT) -> ClientWriteResponse:
         """As ``Raft.write``. With this and :meth:`read`, ``Room(host)`` calls a replicated class on any node."""

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Iterable
 from contextlib import asynccontextmanager
 from typing import Any, overload
 
+from raftkit_core.client.blocking import Blocking, blocking
 from raftkit_core.config import AnyReadPolicy, chosen_policy
 from raftkit_core.errors import (
     ConditionFailed,
@@ -19,6 +20,7 @@ from raftkit_core.errors import (
 )
 from raftkit_core.runtime.metrics import Wait
 from raftkit_core.runtime.views import LeaderView
+from raftkit_core.services.query_watch import QueryWatch
 from raftkit_core.services.reads import LinearizableReads
 from raftkit_core.services.writes import Writes
 from raftkit_core.sessions.client import WRITE_TIMEOUT
@@ -29,6 +31,7 @@ from raftkit_core.types.log_id import index_of
 from raftkit_core.types.metrics import RaftMetrics
 from raftkit_core.types.response import ClientWriteResponse
 from raftkit_core.util.cancel_scope import CancelScope
+from raftkit_core.util.loop_thread import LoopThread
 
 
 class Leadership:
@@ -110,16 +113,25 @@ class Leadership:
         """As ``Raft.read``."""
         return await self._reads.read(fn_or_query, chosen_policy(consistency, policy), timeout)
 
+    def watch_query(self, query: Any, consistency: AnyReadPolicy | None = None) -> QueryWatch:
+        """As ``Raft.watch_query``."""
+        return self._reads.watch(query, chosen_policy(consistency, None))
+
 
 class LeadershipTerm(Leadership):
     """A leadership with a fencing ``token``, which grows with every new leadership in the cluster. Send it with each
     request to other systems, and let them refuse smaller tokens."""
 
-    __slots__ = ("token",)
+    __slots__ = ("_thread", "token")
 
     def __init__(self, core: LeaderView, reads: LinearizableReads, writes: Writes) -> None:
         super().__init__(core, reads, writes)
         self.token = core.worker.system.tokens.base + index_of(core.engine.noop_log_id)
+        self._thread: LoopThread | None = None
+        """The thread of the node, if that is a ``SyncRaft``."""
+
+    def _for_class(self) -> LeadershipTerm | _BlockingTerm:
+        return self if self._thread is None or self._thread.is_current else _BlockingTerm(self, self._thread)
 
     @property
     def is_valid(self) -> bool:
@@ -140,6 +152,24 @@ class LeadershipTerm(Leadership):
             raise LeadershipLost(
                 f"{self.leader_id} no longer leads in term {self.term}", hint="another node may lead already"
             )
+
+
+class _BlockingTerm(Blocking):
+    """The connection of a replicated class that a thread calls through ``SyncRaft.leadership()``. Such a class may
+    also be awaited inside ``SyncRaft.run``, so there the methods return coroutines."""
+
+    def __init__(self, term: LeadershipTerm, thread: LoopThread) -> None:
+        self._term = term
+        self._thread = thread
+
+    def _run(self, call: Callable[[Any], Coroutine[Any, Any, Any]]) -> Any:
+        return call(self._term) if self._thread.is_current else self._thread.run(call(self._term))
+
+    write = blocking(Leadership.write)
+    read = blocking(Leadership.read)
+
+    def watch_query(self, query: Any, consistency: AnyReadPolicy | None = None) -> Generator[Any, None, None]:
+        return self._thread.iterated(lambda: self._term.watch_query(query, consistency))
 
 
 class _Watcher:

@@ -9,7 +9,7 @@ import asyncio
 from contextlib import suppress
 from contextvars import copy_context
 from math import inf
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -20,8 +20,10 @@ from raftkit_core.replicated.tracking.interrupter import Interrupted
 from raftkit_core.runtime.views import StateView
 from raftkit_core.services.cluster_time import TICK_SECONDS
 from raftkit_core.services.queries import Queries
-from raftkit_core.services.reads import LinearizableReads
 from raftkit_core.util.checkpoint import checkpoint
+
+if TYPE_CHECKING:
+    from raftkit_core.services.reads import LinearizableReads
 
 PAUSE_SECONDS = 0.05
 """Minimum pause between two runs of a watched query, in seconds."""

@@ -14,12 +14,14 @@ import os
 import socket
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Callable, Coroutine, Generator
+from collections.abc import AsyncIterator, Callable, Coroutine, Generator
 from types import TracebackType
 from typing import Any, Generic, Self, TypeVar
 
 from raftkit_core.clock import Clock
+from raftkit_core.config import AnyReadPolicy
 from raftkit_core.errors import (
+    ConfigError,
     Fatal,
     OutcomeUnknown,
     Overloaded,
@@ -83,6 +85,9 @@ class Serials:
 
 class ClientSession(ABC):
     """An open session. ``async with`` closes it; until then a background task keeps it alive."""
+
+    _machine_name: str | None = None
+    """The name of the cluster's state machine, if it is known without a request."""
 
     def __init__(self, ref: SessionRef, ttl_ms: int, *, sent_at: float, max_clock_drift: float, clock: Clock) -> None:
         self.ref = ref
@@ -219,6 +224,14 @@ class ClientSession(ABC):
             # cluster, which then refuses late copies of this write.
             self._serials.settle(serial)
             self._wake()
+
+    async def read(self, query: Any, consistency: AnyReadPolicy | None = None, *, timeout: float | None = None) -> Any:
+        """As ``read`` of the session's node or client. It works even after the session has ended."""
+        raise ConfigError(f"a {type(self).__name__} has no read()", hint="use a node or a client")
+
+    def watch_query(self, query: Any, consistency: AnyReadPolicy | None = None) -> AsyncIterator[Any]:
+        """As ``watch_query`` of the session's node or client. The watch outlasts the session."""
+        raise ConfigError(f"a {type(self).__name__} has no watch_query()", hint="use a node or a client")
 
     async def close(self, *, timeout: float = WRITE_TIMEOUT) -> None:
         """Close the session. Idempotent. Does not raise if the cluster cannot be reached; the session expires then."""
