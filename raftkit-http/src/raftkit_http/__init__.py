@@ -27,7 +27,8 @@ if TYPE_CHECKING:
     from raftkit_http.api.envelope import status_of
     from raftkit_http.client.base import HttpClusterClient
     from raftkit_http.client.blocking import SyncClient, SyncSession
-    from raftkit_http.client.pipelined import Client, HttpSession
+    from raftkit_http.client.pipelined import Client
+    from raftkit_http.client.session import HttpSession
 
 keep_importable(MOVED)
 
@@ -40,6 +41,7 @@ __getattr__, __dir__ = lazy_names(
         ".api.envelope": "status_of",
         ".client.base": "HttpClusterClient",
         ".client.blocking": "SyncClient SyncSession",
-        ".client.pipelined": "Client HttpSession",
+        ".client.pipelined": "Client",
+        ".client.session": "HttpSession",
     },
 )

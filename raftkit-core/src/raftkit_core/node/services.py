@@ -45,7 +45,6 @@ from raftkit_core.services.sessions import SessionService
 from raftkit_core.services.space import SpaceMonitor
 from raftkit_core.services.status import NodeView, StatusService
 from raftkit_core.services.timers import MAX_ROUND, TimerService
-from raftkit_core.services.watched_queries import WatchedQueries
 from raftkit_core.services.writes import Envelopes, HeldSessions, Writes
 from raftkit_core.sessions.client import WRITE_TIMEOUT
 from raftkit_core.types.log_id import index_of
@@ -74,7 +73,6 @@ class Services(NamedTuple):
     held_sessions: HeldSessions
     held_locks: LockKeeper
     data: DataService
-    watched_queries: WatchedQueries | None
 
 
 def build_services(
@@ -152,7 +150,6 @@ def build_services(
         held_sessions=held_sessions,
         held_locks=held_locks,
         data=data,
-        watched_queries=reads.watched,
     )
 
 

@@ -6,6 +6,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
+from math import inf
 from typing import Any, NamedTuple
 
 import msgspec
@@ -124,14 +126,30 @@ class Pauses:
         self._deadline = deadline
         self._seconds = RETRY_SECONDS
         self._asked: Vote | None = None
+        self._asked_at: float | None = None
+        """When the current attempt began; None during a pause."""
 
     def attempt(self) -> None:
         """Record which leader the attempt that begins now will ask."""
         self._asked = self._leaders.leader()
+        self._asked_at = asyncio.get_running_loop().time()
+
+    async def doubt(self) -> None:
+        """Return when the current attempt may never get a response, because another node leads now. A message may also
+        be lost, so return too when the attempt has taken half of its time, or ``ATTEMPT_SECONDS_MAX``."""
+        now = asyncio.get_running_loop().time
+        longest = ATTEMPT_SECONDS_MAX * self._core.engine.config.timeout_factor
+        while True:
+            if self._asked_at is not None and (leader := self._leaders.leader()) is not None:
+                patience = min((self._deadline - self._asked_at) / 2, longest)
+                if leader != self._asked or (now() - self._asked_at >= patience and not self._core.engine.is_leader):
+                    return
+            await self._leaders.changed(self._asked, PAUSE_SECONDS_MAX)
 
     async def wait(self) -> None:
         """Wait until a new leader is known, the back-off for the same leader has passed, or the deadline is near."""
         loop = asyncio.get_running_loop()
+        self._asked_at = None
         until, end = loop.time() + self._seconds, self._deadline - 2 * RETRY_SECONDS
         await asyncio.sleep(RETRY_SECONDS)
         while True:
@@ -277,21 +295,31 @@ class Forwarder:
         """As :meth:`call`, for operations that are safe to send again after a lost response. ``make`` builds the
         operation for each attempt; ``run`` runs it if this node leads. For a session write, ``attempts`` tracks the
         failures, so that the write is reported as not applied only if no attempt can have taken effect."""
+        now = asyncio.get_running_loop().time
+        deadline = now() + timeout
+        pauses = Pauses(self._core, self._leaders, deadline)
         with self._reserve_bytes(first := make()):
-            return await self._call_again(make, timeout, run or self._handler(first).run, attempts)
+            call = partial(self._call_again, make, deadline, run or self._handler(first).run, attempts)
+            if attempts is None or not isinstance(first, Write):
+                return await call(pauses, ATTEMPT_SECONDS)
+            return await attempts.hedged(
+                call(pauses, inf),
+                ATTEMPT_SECONDS,
+                pauses.doubt,
+                lambda: call(Pauses(self._core, self._leaders, deadline), ATTEMPT_SECONDS),
+            )
 
     async def _call_again(
         self,
         make: Callable[[], Operation],
-        timeout: float,
+        deadline: float,
         run: Callable[[Any, float], Awaitable[Any]],
         attempts: Attempts | None,
+        pauses: Pauses,
+        attempt_timeout: float,
     ) -> Any:
         loop = asyncio.get_running_loop()
-        deadline = loop.time() + timeout
-        attempt_timeout = ATTEMPT_SECONDS
         factor = self._core.engine.config.timeout_factor
-        pauses = Pauses(self._core, self._leaders, deadline)
         while True:
             left = deadline - loop.time()
             pauses.attempt()
@@ -310,7 +338,8 @@ class Forwarder:
                     if isinstance(error, ForwardToLeader | QuorumNotEnough | Unreachable):
                         error = self._no_leader(error)
                     raise error if attempts is None else attempts.given_up(error)  # noqa: B904 - it has its own cause
-                attempt_timeout = min(2 * attempt_timeout, ATTEMPT_SECONDS_MAX)
+                if attempt_timeout < ATTEMPT_SECONDS_MAX:
+                    attempt_timeout *= 2
             await pauses.wait()
 
     async def _once(self, operation: Operation, timeout: float, run: Callable[[Any, float], Awaitable[Any]]) -> Any:
@@ -382,13 +411,9 @@ class Forwarder:
                 sent = within(sent, timeout + OVERDUE_SECONDS, f"a call to {leader}")
             response = await sent
         except TimeoutError as error:
-            raise OutcomeUnknown(
-                f"{leader} did not answer in time", hint="check first: the change may have happened"
-            ) from error
+            raise OutcomeUnknown(f"{leader} did not answer in time") from error
         except (NetworkError, RPCTimeout) as error:
-            raise OutcomeUnknown(
-                f"{leader} did not answer: {error.message}", hint="check first: the change may have happened"
-            ) from error
+            raise OutcomeUnknown(f"{leader} did not answer: {error.message}") from error
         except RemoteError as error:
             if error.info is not None and error.info.outcome == "not_applied":
                 raise Unreachable(f"{leader} refused: {error.message}", outcome="not_applied") from error

@@ -9,7 +9,7 @@ from weakref import WeakKeyDictionary
 
 from raftkit_core.config import ReadPolicy
 from raftkit_core.errors import Overloaded
-from raftkit_core.runtime.state_machine_worker import StateMachineWorker
+from raftkit_core.runtime.views import WorkerView
 from raftkit_core.services.watched_queries import PAUSE_PER_SECOND, PAUSE_SECONDS, Watched, WatchedQueries, comparable
 from raftkit_core.types.response import QueryAnswer
 from raftkit_core.util.checkpoint import checkpoint
@@ -21,7 +21,7 @@ RUN_SECONDS = 300.0
 RUNS_PER_SECOND = 1000
 """How many queries a node runs for all watches that are not checked together. Any entry may change their results."""
 
-_next_turn: WeakKeyDictionary[StateMachineWorker, float] = WeakKeyDictionary()
+_next_turn: WeakKeyDictionary[WorkerView, float] = WeakKeyDictionary()
 
 
 class QueryWatch:
@@ -35,7 +35,7 @@ class QueryWatch:
     def __init__(
         self,
         ask: Callable[[ReadPolicy], Awaitable[Any]],
-        worker: StateMachineWorker,
+        worker: WorkerView,
         policy: ReadPolicy,
         from_revision: int = 0,
         check_contact: Callable[[], None] = lambda: None,

@@ -6,10 +6,11 @@ A watch whose result stays the same is not woken, so a waiting client costs one 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from contextvars import copy_context
 from math import inf
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 
@@ -21,9 +22,6 @@ from raftkit_core.runtime.views import StateView
 from raftkit_core.services.cluster_time import TICK_SECONDS
 from raftkit_core.services.queries import Queries
 from raftkit_core.util.checkpoint import checkpoint
-
-if TYPE_CHECKING:
-    from raftkit_core.services.reads import LinearizableReads
 
 PAUSE_SECONDS = 0.05
 """Minimum pause between two runs of a watched query, in seconds."""
@@ -53,11 +51,12 @@ class Watched:
 class WatchedQueries:
     """The watches on one node that wait for a new result."""
 
-    def __init__(self, core: StateView, queries: Queries, reads: LinearizableReads) -> None:
+    def __init__(self, core: StateView, queries: Queries, confirm: Callable[..., Awaitable[object]]) -> None:
+        """``confirm`` is ``LinearizableReads.confirm``."""
         self._core = core
         self._queries = queries
         self._machine = queries.machine
-        self._reads = reads
+        self._confirm = confirm
         self._waiting: dict[Watched, asyncio.Future[None]] = {}
         self._task: asyncio.Task[None] | None = None
         self._next_index = 0
@@ -120,7 +119,7 @@ class WatchedQueries:
 
     async def _ask_for_time(self) -> None:
         with suppress(RaftError):  # the watches find out by themselves that the node has lost its leader
-            await self._reads.confirm(ReadPolicy.READ_INDEX, TICK_SECONDS, with_time=True)
+            await self._confirm(ReadPolicy.READ_INDEX, TICK_SECONDS, with_time=True)
 
     async def _check_all(self) -> float:
         """Wake the watches whose result has changed. Returns the seconds that the queries took."""

@@ -276,11 +276,11 @@ class ClientSession(ABC):
     async def _wait_for_window(self, timeout: float) -> None:
         """Wait until the next write may start: its sequence number must be at most ``WINDOW`` above
         ``acknowledged_floor``. This keeps the session below the number of results that the cluster remembers for it."""
-        if self._serials.ahead < WINDOW:
+        if self._serials.ahead + self._woken < WINDOW:
             return
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout
-        while self._serials.ahead >= WINDOW and not self._is_closed and self._ended is None:
+        while self._serials.ahead + self._woken >= WINDOW and not self._is_closed and self._ended is None:
             left = deadline - loop.time()
             if left <= 0:
                 raise Overloaded(f"{self._serials.ahead} writes of the session {self.id} wait for the oldest of them")
@@ -308,17 +308,20 @@ class ClientSession(ABC):
                 self._woken += 1
 
     async def _end_tasks(self) -> None:
-        tasks = [self._keeping] if self._acknowledging is None else [self._keeping, self._acknowledging]
+        closer = asyncio.current_task()
+        tasks = [task for task in (self._keeping, self._acknowledging) if task is not None and task is not closer]
         for task in tasks:
             task.cancel()
-        await asyncio.wait(tasks)
+        if tasks:
+            await asyncio.wait(tasks)
 
     def _done(self, serial: int, command: Any, floor: int) -> None:
         """Record that the write ``serial`` got its result. That write told the cluster to forget the results up to the
         sequence number ``floor``. If more than ``RESULTS_LEFT`` results remain unacknowledged, start
         :meth:`_acknowledge`."""
         self._acknowledged = max(self._acknowledged, floor)
-        if serial - self._acknowledged <= RESULTS_LEFT:
+        newest = serial if self._last_done is None else max(serial, self._last_done[0])
+        if newest - self._acknowledged <= RESULTS_LEFT:
             self._last_done = None
         elif self._last_done is None or serial > self._last_done[0]:
             self._last_done = serial, command

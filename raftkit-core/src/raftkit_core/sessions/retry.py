@@ -8,12 +8,25 @@ attempt without a response may have been applied, or may still be.
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import TypeVar
+
 from raftkit_core.errors import CommandRejected, OutcomeUnknown, RaftError, ResultForgotten
+
+T = TypeVar("T")
+
+_HINT = "it may still happen, and a new call is a second write; choose a timeout that outlasts an outage"
 
 
 def is_result(error: RaftError) -> bool:
     """Whether ``error`` comes from applying the write: sent again, it would end the same way."""
     return error.outcome == "applied" or isinstance(error, CommandRejected)
+
+
+def _is_conclusive(error: BaseException | None) -> bool:
+    """Whether no other attempt can tell more than the one that has ended with ``error``, or with a result (None)."""
+    return not isinstance(error, RaftError) or (is_result(error) and not isinstance(error, ResultForgotten))
 
 
 class Attempts:
@@ -43,9 +56,64 @@ class Attempts:
         if self._lost is None:
             return error
         why = self._lost.message if error is self._lost else f"{self._lost.message}; then {error.message}"
-        unknown = OutcomeUnknown(f"{self._what} may or may not have been applied: {why}")
+        unknown = OutcomeUnknown(f"{self._what} may or may not have been applied: {why}", hint=_HINT)
         unknown.__cause__ = error
         return unknown
+
+    async def hedged(
+        self,
+        first: Awaitable[T],
+        seconds: float,
+        doubt: Callable[[], Awaitable[None]],
+        second: Callable[[], Awaitable[T]],
+    ) -> T:
+        """Await ``first``. After ``seconds``, wait for ``doubt`` to return, and then also run ``second``. Both must
+        send this write, record their failures here, and end by its deadline. Returns the earlier result.
+
+        A slow attempt is not given up for a retry, because only its response has a result that is too large to be
+        remembered.
+        """
+        loop = asyncio.get_running_loop()
+        copies: list[asyncio.Task[T]] = []
+        is_copied = False
+        is_waiting = True
+
+        async def copy() -> T:
+            nonlocal is_copied
+            await doubt()
+            is_copied = True
+            return await second()
+
+        def begin() -> None:
+            copies.append(loop.create_task(copy()))
+            copies[0].add_done_callback(overtake)
+
+        def overtake(task: asyncio.Task[T]) -> None:
+            if not task.cancelled() and _is_conclusive(task.exception()) and is_waiting:
+                waiting.reschedule(loop.time())
+
+        timer = loop.call_later(seconds, begin)
+        try:
+            async with asyncio.timeout(None) as waiting:
+                try:
+                    return await first
+                finally:
+                    is_waiting = False
+        except TimeoutError:
+            if not waiting.expired():
+                raise
+        except RaftError as error:
+            if not is_copied or _is_conclusive(error):
+                raise
+            await asyncio.wait(copies)  # the copy may still take effect
+            other = copies[0].exception()
+            if isinstance(other, RaftError) and not is_result(other):
+                raise self.given_up(error) if error.outcome == "not_applied" else error  # noqa: B904 - it has its own cause
+        finally:
+            timer.cancel()
+            if copies and copies[0].cancel():
+                await asyncio.wait(copies)
+        return copies[0].result()
 
 
 __all__ = ["Attempts"]

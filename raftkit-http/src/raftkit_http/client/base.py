@@ -77,7 +77,7 @@ from raftkit_core.types.kv import (
     Put,
 )
 from raftkit_core.types.membership import Node
-from raftkit_core.types.methods import MethodList
+from raftkit_core.types.methods import MethodList, NamedCall
 from raftkit_core.types.operations import EditPrepared
 from raftkit_core.util.lasting_watch import LastingWatch
 from raftkit_http.client.credentials import Credentials
@@ -412,6 +412,8 @@ class HttpClusterClient(WriteCalls, ReadCalls, KeyCalls, DataCalls, ClusterClien
             outgoing = Outgoing(method="POST", path="/v1/write", body=body, content_type=MSGPACK_TYPE)
         elif isinstance(command, Put | Delete | CompareAndSet):
             outgoing = _kv_write(command)
+        elif isinstance(command, NamedCall):
+            outgoing = post_of_call(command)
         else:
             outgoing = json_post("/v1/write", {"command": command})
         return await self._call(outgoing, WriteAnswer, changes=True, timeout=timeout)
@@ -653,9 +655,8 @@ class HttpClusterClient(WriteCalls, ReadCalls, KeyCalls, DataCalls, ClusterClien
             return await self._call(Outgoing(method="GET", path="/v1/methods"), MethodList)
 
     async def call_command(self, name: str, arguments: Mapping[str, Any], *, timeout: float | None = None) -> Any:
-        outgoing = json_post(f"/v1/commands/{quote(name, safe='')}", dict(arguments))
         with _older_node_errors("call methods by name"):
-            return exact_result(await self._call(outgoing, WriteAnswer, changes=True, timeout=timeout))
+            return await self._execute(NamedCall(name, dict(arguments)), timeout)
 
     async def check_command(self, name: str, arguments: Mapping[str, Any], *, timeout: float | None = None) -> None:
         outgoing = json_post(f"/v1/check-command/{quote(name, safe='')}", dict(arguments))
@@ -850,6 +851,10 @@ def json_post(path: str, body: Any) -> Outgoing:
         return Outgoing(method="POST", path=path, body=_encoder.encode(body))
     except (TypeError, ValueError, OverflowError, RecursionError) as error:
         raise BadCommand(f"this cannot be written as JSON: {error}") from error
+
+
+def post_of_call(call: NamedCall) -> Outgoing:
+    return json_post(f"/v1/commands/{quote(call.name, safe='')}", call.arguments)
 
 
 def _kv_write(command: Put | Delete | CompareAndSet) -> Outgoing:

@@ -1,0 +1,221 @@
+"""Client sessions over HTTP, and the part of a client that sends their requests."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from typing import Any, TypeVar
+from urllib.parse import quote
+
+from msgspec.structs import replace
+
+from raftkit_core.client.calls import WriteCalls
+from raftkit_core.clock import SystemClock
+from raftkit_core.config import AnyReadPolicy
+from raftkit_core.errors import BadRequest
+from raftkit_core.replicated.schema import MethodCall, encode_call
+from raftkit_core.sessions.client import WRITE_TIMEOUT, ClientSession, this_process
+from raftkit_core.sessions.retry import Attempts
+from raftkit_core.types.kv import (
+    KvCommand,
+)
+from raftkit_core.types.locks import Enter, Entered
+from raftkit_core.types.methods import NamedCall
+from raftkit_core.types.session import MAX_TTL_MS, SessionRef, SessionSerial
+from raftkit_http.client.base import (
+    KV_LEVEL_OF,
+    Bulky,
+    HttpClusterClient,
+    json_post,
+    kv_codec,
+    post_of_call,
+)
+from raftkit_http.client.exchange import Answer, Outgoing, Post, QueueTimeout, check_loop, exchange
+from raftkit_http.client.locks import Ask, enter_request, older_nodes_named
+from raftkit_http.client.queue import Kind
+from raftkit_http.client.retry import ATTEMPT_SECONDS, Attempt, Send, Tried, checked_timeout, crowded
+from raftkit_http.client.transport import DataPath
+from raftkit_http.protocol.lock_schema import EnteredAnswer
+from raftkit_http.protocol.results import exact_result
+from raftkit_http.protocol.schema import (
+    ONCE_HEADERS,
+    OWNER_HEADER,
+    SessionAnswer,
+    SessionClosedAnswer,
+    WriteAnswer,
+)
+
+T = TypeVar("T")
+
+
+class SessionClient(HttpClusterClient):
+    """The base of ``Client``, with all that its sessions need."""
+
+    _data_path: DataPath | None
+    _sessions: set[HttpSession]
+    """Open sessions, which this client keeps alive."""
+
+    def _data(self) -> DataPath:
+        """Return the transport for writes and reads. Raises: ConfigError if the client is not open."""
+        self._http()
+        assert self._data_path is not None, "it is made together with the HTTP session"
+        return self._data_path
+
+    async def _ask_for_session(self, ttl: float, timeout: float | None) -> tuple[SessionAnswer, float]:
+        """Open a session in the cluster. Also returns the time from which its life counts."""
+        owner, http, sent_at = this_process(), self._http(), 0.0
+        outgoing = json_post("/v1/sessions", {"ttl_ms": round(ttl * 1000), "nonce": secrets.token_hex(16)})
+        outgoing = replace(outgoing, headers={OWNER_HEADER: f"{owner.pid}@{quote(owner.host)}"})
+
+        def send(endpoint: str, timeout: float, attempt_timeout: float) -> Awaitable[Answer[SessionAnswer]]:
+            nonlocal sent_at
+            # Each attempt renews the session, so its lifetime counts from the last attempt.
+            sent_at = SystemClock().monotonic()
+            return exchange(http, endpoint, outgoing, SessionAnswer, timeout, attempt_timeout)
+
+        opened = await Attempt(self._endpoints, self._timeout if timeout is None else timeout).run(send)
+        return opened, sent_at
+
+    async def _enter(self, enter: Enter, once: Callable[[], SessionSerial], timeout: float) -> Entered:
+        """Send a lock request, and retry it until it is known whether the request took effect."""
+        data = self._data()
+        data.seek_leader()
+
+        def send(endpoint: str, timeout: float, attempt_timeout: float) -> Awaitable[Answer[EnteredAnswer]]:
+            return data.post(endpoint, enter_request(enter, once()), EnteredAnswer, timeout, attempt_timeout)
+
+        attempts = Attempts(f"the lock request for {enter.name}")
+        with older_nodes_named():
+            answer = await Attempt(self._endpoints, timeout, again=attempts).run(send)
+        return Entered(answer.token, answer.slot)
+
+    async def _write_once(
+        self, command: Any, once: Callable[[], SessionSerial], timeout: float, attempts: Attempts
+    ) -> WriteAnswer:
+        """Send a session's write, and retry it until it is known whether it took effect. A node gets all the time that
+        is left. If it is late, copies go to the other nodes meanwhile."""
+        if type(command) in KV_LEVEL_OF:
+            return await self._at_level(command, lambda encoded: self._write_once(encoded, once, timeout, attempts))
+        data = self._data()
+        encoded = encoded_command(command)
+
+        def send(endpoint: str, timeout: float, attempt_timeout: float) -> Awaitable[Answer[WriteAnswer]]:
+            if encoded is not None:
+                return data.write(endpoint, encoded, once(), timeout, attempt_timeout)
+            return data.post_once(endpoint, _post_once(command, once()), timeout, attempt_timeout)
+
+        first = Attempt(self._endpoints, timeout, again=attempts, divides_time=False)
+        return await attempts.hedged(
+            self._send_limited("writes", send, first),
+            ATTEMPT_SECONDS,
+            lambda: data.doubt(first, timeout),
+            lambda: Attempt(self._endpoints, first.remaining(), again=attempts).run(send),
+        )
+
+    async def _send_limited(self, kind: Kind, send: Send[T], attempt: Attempt, tried: Tried | None = None) -> T:
+        """Call ``send`` for one node after the other. If this client has too many calls of ``kind`` in flight, first
+        wait for one to end. Raises: Overloaded if that wait takes too long."""
+        if tried is not None:
+            attempt.continue_after(tried)
+        slots = self._data().slots[kind]
+        try:
+            await slots.acquire(attempt.remaining())
+        except QueueTimeout as error:
+            raise crowded(error) from None
+        try:
+            return await attempt.run(send)
+        finally:
+            slots.release()
+
+
+class HttpSession(WriteCalls, ClientSession):
+    """A session of a :class:`Client`. Each of its writes takes effect only once, even if it is sent more than once."""
+
+    def __init__(self, client: SessionClient, opened: SessionAnswer, sent_at: float) -> None:
+        try:
+            ref = SessionRef.parse(opened.session)
+        except ValueError as error:
+            raise BadRequest(f"a node answered with a session {opened.session[:80]!r}") from error
+        if not 0 < opened.valid_ms <= opened.ttl_ms <= MAX_TTL_MS:
+            raise BadRequest(f"a node answered with a session of {opened.ttl_ms} ms, valid for {opened.valid_ms} ms")
+        self._client = client
+        self._ask: Ask = client._call
+        super().__init__(
+            ref,
+            opened.ttl_ms,
+            sent_at=sent_at,
+            max_clock_drift=1 - opened.valid_ms / opened.ttl_ms,
+            clock=SystemClock(),
+        )
+        held = client._sessions
+        held.add(self)
+        self._keeping.add_done_callback(lambda _: held.discard(self))
+
+    async def write(
+        self, command: Any, *, timeout: float | None = None, on_serial: Callable[[int], None] | None = None
+    ) -> Any:
+        """As :meth:`ClientSession.write`. The default ``timeout`` is the client's, but at least 5 seconds."""
+        timeout = self._checked(timeout)
+        if self._client._is_unchecked(command):
+            timeout = await self._client._check_machine(command, timeout)
+        done = await super().write(command, timeout=timeout, on_serial=on_serial)
+        return self._client._untyped_result(command, done) if isinstance(done, WriteAnswer) else done
+
+    async def _execute(self, command: Any, timeout: float | None) -> Any:
+        return exact_result(await super().write(command, timeout=self._checked(timeout)))
+
+    async def read(self, query: Any, consistency: AnyReadPolicy | None = None, *, timeout: float | None = None) -> Any:
+        """As :meth:`Client.read`."""
+        return await self._client.read(query, consistency, timeout=timeout)
+
+    def watch_query(self, query: Any, consistency: AnyReadPolicy | None = None) -> AsyncGenerator[Any, None]:
+        """As :meth:`Client.watch_query`."""
+        return self._client.watch_query(query, consistency)
+
+    async def close(self, *, timeout: float = WRITE_TIMEOUT) -> None:
+        await super().close(timeout=self._checked(timeout))
+
+    def _checked(self, timeout: float | None) -> float:
+        """Check a call before it changes the session, and return its timeout. Raises: ConfigError, BadRequest."""
+        check_loop(self._client._own_loop)
+        return max(WRITE_TIMEOUT, self._client._timeout) if timeout is None else checked_timeout(timeout)
+
+    async def _send_keep_alive(self, timeout: float) -> None:
+        outgoing = Post.of("/v1/sessions/keep-alive", {"session": self.ref.token})
+        await self._ask(outgoing, SessionAnswer, timeout=timeout)
+
+    async def _send_write(self, command: Any, once: Callable[[], SessionSerial], timeout: float) -> Any:
+        if isinstance(command, Enter):
+            return await self._client._enter(command, once, timeout)
+        attempts = Attempts(f"write {once().serial} of the session {self.id}")
+        return await self._client._write_once(command, once, timeout, attempts)
+
+    async def _send_close(self, timeout: float) -> None:
+        outgoing = json_post("/v1/sessions/close", {"session": self.ref.token})
+        http = self._client._http()
+        # The end of a program does not wait for a cluster that is down.
+        await Attempt(self._client._endpoints, timeout, awaits_restart=False).run(
+            lambda endpoint, *timeouts: exchange(http, endpoint, outgoing, SessionClosedAnswer, *timeouts)
+        )
+
+
+def _post_once(command: Any, once: SessionSerial) -> Outgoing:
+    """The request for a session's write that only the node can encode."""
+    fields = {"session": once.session.token, "serial": once.serial, "acknowledged_floor": once.acknowledged_floor}
+    if isinstance(command, NamedCall):
+        outgoing = post_of_call(command)
+        return replace(outgoing, headers=dict(zip(ONCE_HEADERS, map(str, fields.values()), strict=True)))
+    body = {"command_b64": command.body} if isinstance(command, Bulky) else {"command": command}
+    return json_post("/v1/write", {**body, **fields})
+
+
+def encoded_command(command: Any) -> bytes | None:
+    """Encode ``command`` as the state machine's codec does. Returns None if only the node can encode it.
+
+    Raises: BadCommand.
+    """
+    if isinstance(command, bytes):
+        return command
+    if isinstance(command, MethodCall):
+        return encode_call(command)
+    return kv_codec.encode_command(command) if isinstance(command, KvCommand) else None
