@@ -1,6 +1,7 @@
 """The HTTP API. It keeps no data, so it may run with any number of workers. It has no login: add your own."""
 
 import asyncio
+import logging
 import os
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
@@ -18,6 +19,8 @@ from .tickets import send_tickets
 
 LOCAL_NODES = "http://127.0.0.1:7401,http://127.0.0.1:7402,http://127.0.0.1:7403"
 
+log = logging.getLogger("boxoffice")
+
 
 class Order(BaseModel):
     seat: str = Field(pattern=r"^[A-Z][1-9][0-9]?$")
@@ -27,7 +30,7 @@ class Order(BaseModel):
 @asynccontextmanager
 async def lifespan(app: FastAPI) -> AsyncGenerator[None]:
     nodes = os.environ.get("BOXOFFICE_NODES", LOCAL_NODES).split(",")
-    async with Client(nodes) as client, asyncio.TaskGroup() as tasks:
+    async with Client(nodes, timeout=10, retry_writes=True) as client, asyncio.TaskGroup() as tasks:
         app.state.office = Office(client)
         worker = tasks.create_task(send_tickets(app.state.office))
         yield
@@ -66,4 +69,7 @@ async def bookings_of(office: TheOffice, email: str) -> list[Booking]:
 @app.exception_handler(Refused)
 @app.exception_handler(RaftError)
 async def refused(request: Request, error: Exception) -> JSONResponse:
-    return JSONResponse({"detail": str(error)}, 404 if isinstance(error, NoSuchBooking) else status_of(error))
+    if (status := status_of(error)) >= 500:  # an outage or a bug, whose text may quote stored data
+        log.error("a request has failed", exc_info=error)
+        return JSONResponse({"detail": "server error"}, status)
+    return JSONResponse({"detail": str(error)}, 404 if isinstance(error, NoSuchBooking) else status)
