@@ -142,6 +142,8 @@ class Plan:
     has_segments = False
     balanced_share = 0.4
     """The share of users whose only endpoint is the balancer."""
+    retrying_share = 0.0
+    """The share of users whose client has ``retry_writes``. The command line raises it for fresh seeds."""
     pauses = (0, 1), (2, 8), (2, 8)
     """The shortest and the longest time before a scene."""
 
@@ -186,6 +188,7 @@ class LeaderPlan:
     """
 
     has_segments, balanced_share = True, Plan.balanced_share
+    retrying_share = Plan.retrying_share
     has_keys, gateway_workloads = False, ()
     pauses = (0, 1), (1, 3)
     ending = staticmethod(deploys.close_the_books)

@@ -135,6 +135,7 @@ def _start_user(world, kind, workload):
         if Random(f"{world.plan.seed}/{user.name}/route").random() < world.plan.balanced_share:
             urls, options["discover"] = [world.balancer.url], False
             world.history.balanced.add(user.name)
+        options["retry_writes"] = Random(f"{world.plan.seed}/{user.name}/retry").random() < world.plan.retrying_share
         world.history.options[user.name] = options
 
     async def work():

@@ -27,12 +27,12 @@ def kind(request, monkeypatch):
     return HttpClusterClient if request.param == "http" else Client
 
 
-def simulate(scene, members=1):
+def simulate(scene, members=1, machine=HangingKv):
     """Run ``scene(world, leader)`` on the host "user"."""
 
     async def play():
         OWNER.set("user")
-        plan = SimpleNamespace(seed=1, config=Config(), machines=[HangingKv] * 4, has_segments=False)
+        plan = SimpleNamespace(seed=1, config=Config(), machines=[machine] * 4, has_segments=False)
         world = World(plan, asyncio.get_running_loop(), History(), None)
         del world.cluster.members[members:]
         async with world.fault("founding"):

@@ -70,7 +70,7 @@ def test_a_web_server_forwards_requests_to_the_cluster_and_reports_their_outcome
             # A worker that has not noticed the failure sends one more request, whose outcome is unknown.
             refusals = iter(lambda: shop.ask(method, "/take/bolt"), None)
             status, refusal = next(answer for answer in refusals if answer[0] != 504)
-            assert (status, "no node answers" in refusal["detail"]) == (503, True)
+            assert (status, refusal) == (503, {"detail": "server error"})
         with shop.node():  # the server reconnects when the node is back
             assert shop.ask(method, "/take/bolt") == (200, left(5))
 

@@ -1,6 +1,17 @@
 """While a quorum lives, clients move on to another node by themselves (guides/clients.md, guides/locks.md)."""
 
-from raftkit_core.errors import Compacted, Fatal, LockLost, NeedsRejoin, SessionExpired
+from raftkit_core.errors import (
+    Compacted,
+    Fatal,
+    LockLost,
+    NeedsRejoin,
+    OutcomeUnknown,
+    ResultForgotten,
+    SerialReused,
+    SessionExpired,
+    SessionFull,
+    TooManySessions,
+)
 from raftkit_core.sessions.client import WRITE_TIMEOUT
 from suites.client_simulation.rules import Violation, rule
 from suites.client_simulation.workloads.keys import SESSION_TIMEOUT
@@ -27,6 +38,12 @@ def _calls_of_connected_clients(history):
                 connected.setdefault(call.user, call.returned)
 
 
+def _is_retried(history, call):
+    """Whether ``call`` is a write of a client with ``retry_writes``, outside the user's own sessions."""
+    has_session = hasattr(call, "hold") or (hasattr(call, "uses") and call.uses.what == "open_session")
+    return call.what in WRITES and history.options[call.user]["retry_writes"] and not has_session
+
+
 def _is_passing(error):
     """Whether another node, or a later try, could give another response."""
     if error is None or isinstance(error.__cause__, SessionExpired):
@@ -44,7 +61,7 @@ def safe_calls_are_repeated_until_the_deadline(history):
             timeout = WRITE_TIMEOUT
         elif call.what in WRITES and hasattr(call, "uses") and call.uses.what == "open_session":
             timeout = SESSION_TIMEOUT
-        elif call.what in WRITES:
+        elif call.what in WRITES and not _is_retried(history, call):
             if not (call.ok or call.is_not_applied):
                 continue
             timeout -= min(SLOW_REFUSAL_SECONDS, call.returned - call.called)
@@ -80,6 +97,21 @@ def calls_outlast_the_failure_of_one_node(history):
             if call.error is not None:
                 raise Violation("a call has failed although a quorum was well", call)
             yield "calls during the failure of one node" if faults else "calls without a fault"
+
+
+@rule
+def retried_writes_outlast_the_failure_of_one_node(history):
+    """With a short timeout, they get their results if there is no fault. They never fail because of their session."""
+    for call in _calls_of_connected_clients(history):
+        if not _is_retried(history, call):
+            continue
+        if isinstance(call.error, SessionExpired | SessionFull | SerialReused | ResultForgotten | TooManySessions):
+            raise Violation("a caller has got an error of the client's own session", call)
+        faults = history.faults_between(call.called - SETTLING_SECONDS, call.returned)
+        if faults <= (FAULTS_OF_ONE_NODE if history.options[call.user]["timeout"] >= 10 else set()):
+            if _is_passing(call.error) or isinstance(call.error, OutcomeUnknown):
+                raise Violation("a retried write has failed although a quorum was well", call)
+            yield "retried writes during the failure of one node" if faults else "retried writes without a fault"
 
 
 @rule

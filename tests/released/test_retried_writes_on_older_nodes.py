@@ -1,0 +1,45 @@
+"""``retry_writes`` needs nothing of the nodes that the first release lacks."""
+
+import asyncio
+from functools import partial
+
+import pytest
+from mixed_cluster import KEYS, TODAY, Release, lead, started
+from waiting import eventually
+from writers import Writers
+
+from raftkit_http import Client
+
+pytestmark = pytest.mark.timeout(300)
+
+VERSIONS = [
+    *(pytest.param(each, marks=pytest.mark.process) for each in ("0.1.0", "0.1.13", "0.1.15")),
+    pytest.param("0.1.16", marks=pytest.mark.released),
+]
+
+
+@pytest.mark.parametrize("version", VERSIONS)
+async def test_writes_outlast_old_and_new_leaders(old_python, tmp_path):
+    old = Release(old_python)
+    with started(tmp_path, old, old, Release(TODAY, holds_levels=True), founders=["n1", "n2"]) as cluster:
+        await cluster.serving()
+        async with Client(cluster.addresses, timeout=60, retry_writes=True) as client:
+            writers = Writers(partial(client.kv_put, value=b"", if_revision=0), at_least=1)
+
+            async def progress():
+                enough = len(writers.written) + 50
+                await eventually(lambda: len(writers.written) > enough)
+
+            async with asyncio.TaskGroup() as tasks:
+                for number in range(8):
+                    tasks.create_task(writers.run(number))
+                for leader in ("n1", "n3"):
+                    await lead(cluster, leader)
+                    await progress()
+                    cluster.kill(leader)
+                    await progress()
+                    cluster.start(leader)
+                    await cluster.serving()
+                writers.may_stop.set()
+            assert writers.errors == []
+            assert {each.key: each.revision for each in await client.kv_list("w", limit=KEYS)} == writers.written
