@@ -24,7 +24,7 @@ from raftkit_core.errors import (
     Stopped,
 )
 from raftkit_core.sessions.client import WINDOW, ClientSession, Serials
-from raftkit_core.sessions.retry import Attempts
+from raftkit_core.sessions.retry import LAST_WAIT_SECONDS, Attempts
 from raftkit_core.sessions.state import MAX_RESULTS
 from raftkit_core.testing.cluster import outcome
 from raftkit_core.testing.virtual_time import VirtualClock
@@ -242,3 +242,60 @@ async def test_a_session_with_sequential_writes_resends_nothing() -> None:
     await asyncio.sleep(10)
     assert [once.serial for once in session.sent] == list(range(1, 21))
     await session.close()
+
+
+@pytest.mark.virtual_time
+async def test_a_busy_writer_does_not_overtake_one_that_waits_for_the_window() -> None:
+    async with Fake() as session:
+
+        async def twice() -> None:
+            await session.write("slow")
+            await session.write("slow")
+
+        session.gate.clear()
+        writes = asyncio.gather(*(twice() for _ in range(WINDOW)), session.write("waiting"))
+        await asyncio.sleep(0.1)
+        session.gate.set()
+        assert (await writes)[-1] == WINDOW + 1
+
+
+@pytest.mark.virtual_time
+async def test_an_idle_session_acknowledges_a_burst_whose_first_write_ended_last() -> None:
+    async with Fake() as session:
+        session.gate.clear()
+        writes = asyncio.gather(session.write("slow"), *(session.write("fast") for _ in range(99)))
+        await asyncio.sleep(0.1)
+        session.gate.set()
+        await writes
+        await asyncio.sleep(3)
+        assert session.sent[-1].acknowledged_floor == 99
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize(
+    ("first", "copy", "expected"),
+    [
+        ((0.5, SessionExpired()), (0, "result"), (0.5, SessionExpired)),
+        ((100, "result"), (1, "result"), (2, str)),
+        ((100, "result"), (1, CommandRejected()), (2, CommandRejected)),
+        ((3, "result"), (1, ResultForgotten(outcome="applied")), (3, str)),
+        ((2, ResultForgotten(outcome="applied")), (2, "result"), (3, str)),
+        ((2, SessionExpired()), (2, "result"), (3, str)),
+        ((2, SessionExpired()), (2, OutcomeUnknown()), (3, OutcomeUnknown)),
+        ((2, SessionExpired()), (2, SessionExpired()), (3, SessionExpired)),
+        ((100, "result"), (1, SessionExpired()), (2 + LAST_WAIT_SECONDS, OutcomeUnknown)),
+    ],
+)
+async def test_a_write_and_its_copy_have_one_true_outcome(first, copy, expected) -> None:
+    attempts = Attempts("the write")
+    now = asyncio.get_running_loop().time
+    began = now()
+
+    async def send(seconds, response):
+        await asyncio.sleep(seconds)
+        if isinstance(response, RaftError):
+            raise attempts.failed(response) or attempts.given_up(response)
+        return response
+
+    told = await outcome(attempts.hedged(send(*first), 1, lambda: asyncio.sleep(0), lambda: send(*copy)))
+    assert (round(now() - began, 3), type(told)) == expected

@@ -12,10 +12,12 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
-from raftkit_core.errors import CommandRejected, OutcomeUnknown, RaftError, ResultForgotten
+from raftkit_core.errors import CommandRejected, OutcomeUnknown, RaftError, ResultForgotten, SessionExpired
 
 T = TypeVar("T")
 
+LAST_WAIT_SECONDS = 10.0
+"""How long a slow attempt is still awaited after its copy has failed for good."""
 _HINT = "it may still happen, and a new call is a second write; choose a timeout that outlasts an outage"
 
 
@@ -89,8 +91,10 @@ class Attempts:
             copies[0].add_done_callback(overtake)
 
         def overtake(task: asyncio.Task[T]) -> None:
-            if not task.cancelled() and _is_conclusive(task.exception()) and is_waiting:
-                waiting.reschedule(loop.time())
+            if not task.cancelled():
+                delay = 0 if _is_conclusive(task.exception()) else LAST_WAIT_SECONDS
+                if is_waiting:
+                    waiting.reschedule(loop.time() + delay)
 
         timer = loop.call_later(seconds, begin)
         try:
@@ -102,18 +106,29 @@ class Attempts:
         except TimeoutError:
             if not waiting.expired():
                 raise
+            failure: RaftError = OutcomeUnknown("an attempt got no response", hint=_HINT)
+            self.failed(failure)
         except RaftError as error:
             if not is_copied or _is_conclusive(error):
                 raise
+            failure = error
             await asyncio.wait(copies)  # the copy may still take effect
-            other = copies[0].exception()
-            if isinstance(other, RaftError) and not is_result(other):
-                raise self.given_up(error) if error.outcome == "not_applied" else error  # noqa: B904 - it has its own cause
         finally:
             timer.cancel()
             if copies and copies[0].cancel():
                 await asyncio.wait(copies)
+        other = copies[0].exception()
+        if isinstance(other, RaftError) and not is_result(other):
+            raise self._error_of_both(failure, other)
         return copies[0].result()
+
+    def _error_of_both(self, first: RaftError, second: RaftError) -> RaftError:
+        if is_result(first):
+            return first
+        causes = (first, first.__cause__, second, second.__cause__)
+        # The session must learn of its expiry, whichever attempt has met it.
+        error = next((each for each in causes if isinstance(each, SessionExpired)), first)
+        return self.given_up(error) if error.outcome == "not_applied" else error
 
 
 __all__ = ["Attempts"]
