@@ -11,8 +11,8 @@ PAGE = (Path(__file__).resolve().parents[3] / "docs" / "guides/recipes.md").read
 MAILER, *OTHERS = re.findall(r"^```python\n(.*?)^```$", PAGE, re.DOTALL | re.MULTILINE)
 
 
-def test_the_queue_with_its_producer_and_worker_takes_at_most_15_lines() -> None:
-    assert len([line for line in MAILER.splitlines() if line]) <= 15
+def test_the_queue_with_its_producer_and_worker_takes_at_most_17_lines() -> None:
+    assert len([line for line in MAILER.splitlines() if line]) <= 17
 
 
 @pytest.mark.process

@@ -195,8 +195,9 @@ async def test_an_effect_may_exceed_max_entry_bytes_and_a_larger_one_is_refused_
     async with running() as (cluster, leader), leader.open_session() as session:
         till, term = Till(session if in_session else leader), leader.metrics().value.current_term
         await till.store("fits", MAX_EFFECT_BYTES - 100)
-        with pytest.raises(CommandRejected, match=r"store\(\) take \d+ bytes, MAX_EFFECT_BYTES is 8388608"):
+        with pytest.raises(CommandRejected, match=r"store\(\) take \d+ bytes, MAX_EFFECT_BYTES is 8388608") as caught:
             await till.store("too large", MAX_EFFECT_BYTES)
+        assert caught.value.is_unexpected
         await till.sell()
         assert (await everywhere(cluster, "keys"), await everywhere(cluster, "sold")) == (["fits"], 2)
         assert leader.metrics().value.current_term == term
