@@ -123,4 +123,4 @@ async def test_no_request_fails_and_no_command_runs_twice(tmp_path, monkeypatch,
                 visitors.is_over = True
             print(f"{dict(visitors.statuses)}; the longest took {visitors.longest:.1f} s")
             assert set(visitors.statuses) == {("POST", 200), ("GET", 200)}
-            assert (await client.state_get(["runs"])).value == visitors.statuses["POST", 200]
+            assert int((await client.state_get(["runs"])).json) == visitors.statuses["POST", 200]
