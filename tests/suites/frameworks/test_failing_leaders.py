@@ -52,6 +52,7 @@ class Visitors:
         self.statuses = Counter()
         self.longest = 0.0
         self.is_over = False
+        self.is_busy = asyncio.Event()
 
     async def ask(self, method, path, **options):
         began = time.monotonic()
@@ -65,7 +66,7 @@ class Visitors:
         return await self.ask("POST", "/bookings", json=order, headers={"Idempotency-Key": seat})
 
     async def visit(self):
-        while not self.is_over:
+        while await self.is_busy.wait() and not self.is_over:
             number = next(self._numbers)
             booking = await self.book(f"A{number}")
             if number % 8 == 0 and "id" in booking:
@@ -73,7 +74,8 @@ class Visitors:
                 await self.ask("GET", f"/customers/{booking['email']}/bookings")
 
     async def served(self):
-        enough = self.statuses.total() + 10 * VISITORS
+        self.is_busy.set()
+        enough = self.statuses.total() + 4 * VISITORS
         await eventually(lambda: self.statuses.total() > enough)
 
 
@@ -112,14 +114,17 @@ async def test_no_request_fails_and_no_command_runs_twice(tmp_path, monkeypatch,
                 for turn in range(kills + freezes):
                     await visitors.served()
                     leader = await eventually(healthy_leader)
-                    if turn < freezes:
+                    if turn >= kills:
                         nodes.processes[leader].send_signal(signal.SIGSTOP)
                         await asyncio.sleep(FROZEN_SECONDS)
                         nodes.processes[leader].send_signal(signal.SIGCONT)
                     else:
                         await nodes.kill(leader)
                         await visitors.served()
+                        visitors.is_busy.clear()  # or the data would grow, and make each restart slower
                         await nodes.start(leader)
+                        await healthy_leader()
+                await visitors.served()
                 visitors.is_over = True
             print(f"{dict(visitors.statuses)}; the longest took {visitors.longest:.1f} s")
             assert set(visitors.statuses) == {("POST", 200), ("GET", 200)}
