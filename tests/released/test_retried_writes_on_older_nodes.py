@@ -4,7 +4,7 @@ import asyncio
 from functools import partial
 
 import pytest
-from mixed_cluster import KEYS, TODAY, Release, lead, started
+from mixed_cluster import KEYS, TODAY, Release, lead, start, started
 from waiting import eventually
 from writers import Writers
 
@@ -21,7 +21,7 @@ VERSIONS = [
 @pytest.mark.parametrize("version", VERSIONS)
 async def test_writes_outlast_old_and_new_leaders(old_python, tmp_path):
     old = Release(old_python)
-    with started(tmp_path, old, old, Release(TODAY, holds_levels=True), founders=["n1", "n2"]) as cluster:
+    with started(tmp_path, old, old, old) as cluster:
         await cluster.serving()
         async with Client(cluster.addresses, timeout=60, retry_writes=True) as client:
             writers = Writers(partial(client.kv_put, value=b"", if_revision=0), at_least=1)
@@ -33,12 +33,12 @@ async def test_writes_outlast_old_and_new_leaders(old_python, tmp_path):
             async with asyncio.TaskGroup() as tasks:
                 for number in range(8):
                     tasks.create_task(writers.run(number))
-                for leader in ("n1", "n3"):
-                    await lead(cluster, leader)
+                for _ in ("old", "new"):
+                    await lead(cluster, "n1")
                     await progress()
-                    cluster.kill(leader)
+                    cluster.kill("n1")
                     await progress()
-                    cluster.start(leader)
+                    start(cluster, "n1", Release(TODAY))
                     await cluster.serving()
                 writers.may_stop.set()
             assert writers.errors == []
