@@ -186,8 +186,7 @@ async def test_a_session_writes_once_however_often_it_is_sent() -> None:
         assert await adding == 1
         with pytest.raises(OutOfStock):
             await warehouse.take("bolt", 5)
-        with pytest.raises(ConfigError, match=r"a Session has no read\(\)"):
-            await warehouse.count("bolt")
+        assert await warehouse.count("bolt") == 1
 
 
 async def test_an_object_bound_to_a_leadership_writes_only_during_it() -> None:
