@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from raftkit_core.errors import BadCommand, Compacted, Diverged, LockLost, NotApplied, Unreachable
+from raftkit_core.errors import BadCommand, Compacted, Diverged, LockLost, NotApplied, SessionExpired, Unreachable
 from raftkit_http.client.links import DirectLink, WebSocketLink
 from suites.client_simulation import operations, planted, scenes
 from suites.client_simulation.etcd_client import StreamEnded
@@ -30,6 +30,7 @@ def short_run(seed):
 def shop_run():
     plan = LeaderPlan(1, only=[scenes.crash])
     plan.workloads.append(feed.mirror)
+    plan.retrying_share = 1.0
     return play(plan)
 
 
@@ -99,8 +100,10 @@ def falsifications_of_the_class(history):
 def falsifications_of_the_shop(history):
     order, books = done(history.of("place"))[-1], history.of("books")[-1]
     orders, money, _, most_runs = books.result
+    retried = [call for call in done(history.of("place")) if call.user == "user1"][-1]
     export = history.having("followed_by")[0]
     return {
+        "retried_writes_outlast_the_failure_of_one_node": (retried, {"ok": False, "error": SessionExpired()}),
         "orders_have_one_history": (order.result, {"code": "of another run"}),
         "books_are_balanced": (books, {"result": (orders, money + 1, [], most_runs)}),
         "only_damaged_nodes_diverge": (books, {"error": Diverged()}),
