@@ -154,7 +154,7 @@ def plan(seed: int, profile: str = "mixed", *, seconds: float = 10.0) -> Runtime
     if kind == "lasting":
         config = scenario.config | {"pre_vote": True}
         lasting = LASTING_FAULTS[seed % len(LASTING_FAULTS)]
-        return msgspec.structs.replace(scenario, config=config, ending="all", lasting=lasting)
+        scenario = msgspec.structs.replace(scenario, config=config, ending="all", lasting=lasting)
     # Without pre-votes, a voter that hears no leader begins one term after another.
     if profile == "mixed" and scenario.ending == "all" and scenario.config["pre_vote"]:
         scenario = msgspec.structs.replace(scenario, lasting=draw.choice(LASTING_FAULTS))
