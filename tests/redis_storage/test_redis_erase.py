@@ -79,3 +79,21 @@ def test_nothing_is_erased_by_mistake(redis_server: Any, store: Any) -> None:
     redis_server.command("SET", f"{{{node.prefix}}}:meta", "another program's")
     assert "another program" in node.erase("--yes")["error"]["message"]
     assert node.keys() == keys
+
+
+@pytest.mark.parametrize("target", ["segments", "redis"])
+def test_erasing_a_retired_log_keeps_the_state_that_the_node_uses(redis_server: Any, store: Any, target: str) -> None:
+    node = RedisNode(redis_server, store)
+    node.fill()
+    new = "segments:log" if target == "segments" else node.storage.replace(node.prefix, f"{node.prefix}-new")
+    place = ["--id=n1", f"--data-dir={node.folder}"]
+    moved = CliRunner().invoke(cli, ["storage", "migrate", *place, f"--from={node.storage}", f"--to={new}", "--yes"])
+    assert moved.exit_code == 0, moved.output
+    settings = node.folder / "raftkit.toml"
+    settings.write_text(f'[storage]\nurl = "{new}"\n')
+    state = sorted(redis_server.command("KEYS", f"{{{node.prefix}}}:kv:*"))
+    assert list(node.erase("--yes")["data"]["locations"]) == ["log"]
+    assert node.erase("--yes", "-c", str(settings))["data"]["locations"] == {}, "when it is repeated"
+    assert node.keys() == state != []
+    node.storage = new
+    assert "state_machine" in node.erase("--yes")["data"]["locations"]
