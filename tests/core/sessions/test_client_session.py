@@ -111,6 +111,13 @@ def test_after_a_lost_response_only_a_result_from_the_log_is_definite(error: Raf
     assert attempts.failed(refused) is refused
 
 
+def test_an_unknown_outcome_never_says_that_the_write_had_no_effect() -> None:
+    attempts = Attempts("the write")
+    attempts.failed(OutcomeUnknown("lost"))
+    told = attempts.given_up(QuorumNotEnough("no leader was found in time; the request had no effect"))
+    assert told.message == "the write may or may not have been applied: lost; then no leader was found in time"
+
+
 @pytest.mark.virtual_time
 async def test_each_write_takes_the_next_sequence_number_and_acknowledges_finished_writes() -> None:
     async with Fake() as session:

@@ -57,7 +57,8 @@ class Attempts:
         may have been applied, so the error is ``OutcomeUnknown``; otherwise it is ``error``."""
         if self._lost is None:
             return error
-        why = self._lost.message if error is self._lost else f"{self._lost.message}; then {error.message}"
+        last = error.message.removesuffix("; the request had no effect")  # true only of the last attempt
+        why = self._lost.message if error is self._lost else f"{self._lost.message}; then {last}"
         unknown = OutcomeUnknown(f"{self._what} may or may not have been applied: {why}", hint=_HINT)
         unknown.__cause__ = error
         return unknown
