@@ -12,6 +12,7 @@ import pytest
 from raftkit_core import Config
 from raftkit_core.node import services
 from raftkit_core.testing.cluster import memory_cluster
+from raftkit_core.util import collector
 from raftkit_core.util.collector import Collector
 
 pytestmark = pytest.mark.slow
@@ -38,6 +39,77 @@ async def main():
 
 asyncio.run(main())
 """
+REPORTS = """
+import asyncio, gc, itertools, sys, threading, weakref
+from raftkit_core import Config, Replicated, command, query
+from raftkit_core.testing.cluster import memory_cluster
+from raftkit_core.util import collector
+
+class Cycle: ...
+cycles, has_begun, may_end = weakref.WeakSet(), threading.Event(), threading.Event()
+
+class App(Replicated, run_on="leader"):
+    @command
+    def write(self) -> None: ...
+
+    @query
+    def report(self) -> None:
+        cycles.add(cycle := Cycle())
+        cycle.rows = [[cycle] for _ in range(150_000)]
+
+    @query
+    def other(self) -> None:
+        has_begun.set()
+        may_end.wait(50)
+
+def is_frozen(record):
+    gc.collect()
+    return all(each is not record for each in gc.get_objects())
+
+async def main(mode):
+    config = Config(freeze_gc=True, query_threads=mode != "loop")
+    async with memory_cluster(1, machine=App, config=config) as cluster:
+        app = App(await cluster.leader(), timeout=50)
+        collector.thread_time = itertools.count(step=0.3).__next__
+        gc.collect()
+        if mode == "overlapping":
+            other = asyncio.ensure_future(app.other())
+            await asyncio.to_thread(has_begun.wait)
+        for _ in range(6):
+            await app.report()
+            assert len(cycles) <= (mode == "overlapping"), len(cycles)
+        if mode == "overlapping":
+            assert not is_frozen([])
+            collector.COLLECTOR.note_stored(collector.UNFROZEN_BYTES + 1)
+        assert is_frozen([])
+        may_end.set()
+        if mode == "overlapping":
+            await other
+        print("left:", len(cycles))
+
+asyncio.run(main(sys.argv[1]))
+"""
+
+
+@pytest.mark.parametrize("mode", ["loop", "thread", "overlapping"])
+def test_the_cycles_of_a_finished_query_are_freed(mode, tmp_path):
+    assert "left: 0" in clean_commands.run(sys.executable, "-c", REPORTS, mode, cwd=tmp_path, seconds=60)
+
+
+@pytest.mark.parametrize("end", ["of the older query", "of the patience"])
+def test_a_collection_waits_for_older_queries_and_holds_back_newer_ones(end, monkeypatch):
+    collections = []
+    monkeypatch.setattr(collector.gc, "collect", lambda: collections.append(1))
+    monkeypatch.setattr(collector, "QUERY_OBJECTS", 0)
+    monkeypatch.setattr(collector, "HOLD_BACK_SECONDS", 0)
+    own = Collector()
+    own.begin_query("older")
+    own.end_query("finished")
+    own.begin_query("newer")
+    own.hold_back("older")
+    assert not collections
+    own.end_query("older") if end == "of the older query" else own.hold_back("newer")
+    assert collections == [1]
 
 
 def test_survivors_of_a_slow_collection_are_frozen_until_the_node_closes(tmp_path):

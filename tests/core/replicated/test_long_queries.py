@@ -187,7 +187,7 @@ async def test_a_method_has_a_thread_at_first_and_after_it_has_blocked_the_loop(
         return await ask(app, lambda app: (take(seconds * is_in_loop()), app.version, is_in_loop())[2]) == "True"
 
     async with books() as (app, _):
-        assert [await in_loop(each) for each in (0, 0, 0.1, 0.3, 0, 0.3)] == [False, True, True, True, False, True]
+        assert [await in_loop(each) for each in (0, 0, 0.1, 0.3)] == [False, True, True, True]
         assert [await in_loop(0) for _ in range(33)] == [False] * 32 + [True]
 
 
@@ -199,10 +199,10 @@ async def test_first_calls_that_come_together_all_stay_out_of_the_loop():
         assert await asyncio.gather(*calls) == ["None"] * 4
 
 
-async def test_one_token_leaves_room_for_others_and_quick_queries_need_no_slot():
+async def test_one_token_leaves_room_for_others_and_each_method_can_have_a_thread():
     async with books() as (app, _):
         calls = []
-        for token, more, threads in (("a", 33, 1), (None, 33, 2)):
+        for token, more, threads in (("a", 34, 2), (None, 34, 4)):
             calls += [await begin(app.audit(), token) for _ in range(more)]
             assert len(World.runs) == threads
             with pytest.raises(Overloaded, match="audit"):
@@ -262,3 +262,43 @@ async def test_a_setting_keeps_all_queries_in_the_loop():
         await app.audit()
         assert World.runs == ["loop"]
         assert await ask(app, lambda app: type(app.amounts.keys())) == repr(type({}.keys()))
+
+
+async def test_a_watch_does_not_pause_for_its_wait_for_a_thread():
+    async with books() as (app, _):
+        World.gate.set()
+        await anext(watch := app.audit().watch())
+        World.gate.clear()
+        reports = [await begin(app.audit()) for _ in range(4)]
+        await app.fill(1)
+        second = await begin(anext(watch))
+        await asyncio.sleep(6)
+        finish_threads()
+        await asyncio.gather(second, *reports)
+        await app.fill(1)
+        assert (await asyncio.wait_for(anext(watch), 1)).startswith("[3,")
+
+
+async def test_a_burst_of_first_calls_is_answered_and_returns_to_the_loop():
+    async with books() as (app, _):
+        World.work = lambda app: is_in_loop() or become_long(app)
+        calls = await begin(asyncio.gather(*(app.run() for _ in range(200))))
+        finish_threads()
+        assert (await calls).count("True") == 196
+
+
+async def test_first_calls_wait_beyond_the_limit_only_briefly():
+    async with books() as (app, _):
+        World.work = become_long
+        calls = asyncio.gather(*(app.run() for _ in range(70)), return_exceptions=True)
+        await asyncio.sleep(1.5)
+        finish_threads()
+        assert [type(each) for each in await calls] == [str] * 68 + [Overloaded] * 2
+
+
+async def test_a_query_stays_in_the_loop_while_the_state_lags_behind_the_level(monkeypatch):
+    async with books() as (app, raft):
+        with monkeypatch.context() as before_the_first_snapshot:
+            before_the_first_snapshot.setattr(raft.machine, "system_level", 1)
+            raft.machine.reset()
+        assert await ask(app, lambda app: (app.version, is_in_loop())) == "(0, True)"

@@ -87,7 +87,11 @@ CLASSES = [
     ("what a command on the leader changes and returns", size(MAX_EFFECT_BYTES), "`COMMAND_REJECTED`"),
     ("the time of such a command", setting("election_timeout_max_ms", duration), "`COMMAND_REJECTED`"),
     ("calls that wait on the leader", f"{MAX_HELD:,}, and {setting('max_uncommitted_bytes', size)}", "`OVERLOADED`"),
-    ("long queries that run on a node", f"{queries.SLOTS} in all, and one for each token", "the query waits"),
+    (
+        "threads for queries on a node",
+        f"{queries.THREADS} in all, and half for each token; but each method can always have one",
+        "the query waits",
+    ),
     ("long queries that wait", f"{queries.WAITING_MAX} in all, and half for each token", "`OVERLOADED`"),
     ("one run of a watched query", duration(query_watch.RUN_SECONDS * 1000), "`WAIT_TIMEOUT`"),
     ("exports from a node at a time", data.MAX_EXPORTS, "`OVERLOADED`"),

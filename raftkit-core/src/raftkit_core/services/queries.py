@@ -1,19 +1,22 @@
 """Runs the queries of a replicated class so that a long one does not block the event loop.
 
-A query begins in the loop. If it still reads the state after ``LOOP_SECONDS``, it is interrupted, waits for a slot, and
-begins again in a thread. Code that does not read the state cannot be interrupted. So the first call of a method is a
-*trial* in a thread, and so is the call after one that has blocked the loop. A trial needs no slot, because a look-up
-must not wait behind reports. A method that was slow in its trial begins in a thread until it is quick again.
+1. A query begins in the event loop, and begins again in a thread if it still reads the state after 20 ms.
+2. It begins in a thread while a command has one (unless its method has had to copy a large container), or until its
+   method has shown that it can be interrupted: in one run at first, and in 32 after 250 ms without a read.
+3. Each method can always have one thread; further calls wait while the node has four, or their token two.
+
+So a node has at most three more of these threads than its class has queries.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from enum import Enum, auto
 from functools import partial
 from math import inf
 from typing import Any, NamedTuple
@@ -24,18 +27,21 @@ from raftkit_core.replicated.running.machine import PreparedQuery, ReplicatedMac
 from raftkit_core.replicated.tracking.interrupter import Interrupted, LoopInterrupter
 from raftkit_core.runtime.stalls import STALL_SECONDS
 from raftkit_core.runtime.views import QueueView
-from raftkit_core.system.outcomes import OUTCOMES_LEVEL
+from raftkit_core.util.checkpoint import checkpoint
+from raftkit_core.util.collector import COLLECTOR
 from raftkit_core.util.method_threads import MethodThread, with_short_turns
 
 LOOP_SECONDS = 0.02
 PATIENCE_SECONDS = 0.005
 """How long the event loop waits for a query's thread."""
-QUICK_RUNS = 32
-FIRST_TRIAL_ITEMS = 50_000
-"""The first call of a method runs in the loop after all if its trial would copy more items."""
-SLOTS = 2
+PROVING_RUNS = 32
+GAP_SECONDS = 2 * LOOP_SECONDS
+"""A run shows that its method can be interrupted if it never computes this long without a read."""
+THREADS = 4
 WAITING_MAX = 64
-"""One token may have one of the slots, and half of the waiting queries."""
+"""One token may have half of the threads, and half of the waiting queries."""
+BURST_SECONDS = 1.0
+"""A call that may be quick can wait this long beyond ``WAITING_MAX``, because its method may return to the loop."""
 POLL_SECONDS = 0.1
 STUCK_SECONDS = 1.0
 """A query is stuck if it still runs this long after its caller has gone."""
@@ -56,21 +62,38 @@ query_caller: ContextVar[QueryCaller] = ContextVar("query_caller", default=Query
 
 
 @dataclass
+class ThreadUse:
+    """What a query has done in threads. Its waiting does not count."""
+
+    seconds: float = 0.0
+    has_read_time: bool = False
+
+
+thread_use: ContextVar[ThreadUse | None] = ContextVar("thread_use", default=None)
+"""A caller sets this to learn what its query has cost."""
+
+
+@dataclass
 class _History:
     """What this node knows of one method."""
 
-    trial_items: float = FIRST_TRIAL_ITEMS
-    """How much the next call may copy as a trial; 0 if it is none."""
-    trial_began: float | None = None
-    owed_runs: int = 0
-    """The number of quick runs in a thread before it begins in the loop again."""
-    has_blocked: bool = False
-    rest_until: float = -inf
-    """When it may use the loop again after an interruption. Many long calls would otherwise add up to a long step."""
+    owed_runs: int = 1
+    """The number of runs in which it must still show that it can be interrupted."""
+    was_long: bool = False
+    """Whether its last run in the event loop has used up ``LOOP_SECONDS``."""
+    copies_much: bool = False
     reads_time: bool | None = None
 
 
-@dataclass(eq=False)
+class _Place(Enum):
+    """Where a call is."""
+
+    LOOP = auto()
+    QUEUE = auto()
+    THREAD = auto()
+
+
+@dataclass(eq=False, slots=True)
 class _Call:
     query: PreparedQuery
     history: _History
@@ -78,22 +101,37 @@ class _Call:
     refresh_time: Callable[[], Awaitable[None]] | None
     """None once the time is current enough."""
     caller: QueryCaller
+    was_interrupted: bool = False
+    has_read_time: bool = False
+
+
+@dataclass(eq=False)
+class _Request:
+    """A call's request for a thread. It leaves the queue for a thread, or for the loop if it needs none any more."""
+
+    call: _Call
+    place: _Place = _Place.QUEUE
+    has_moved: asyncio.Event = field(default_factory=asyncio.Event)
+
+    def fits_beside(self, others: Collection[_Request], limit: int) -> bool:
+        """Whether ``others`` are fewer than ``limit``, and those of the same token fewer than half of it."""
+        if len(others) >= limit:
+            return False
+        token = self.call.caller.token
+        return token is None or sum(each.call.caller.token == token for each in others) < limit // 2
 
 
 class Queries:
     """Decides where each query of a node runs."""
 
     def __init__(self, core: QueueView, machine: ReplicatedMachine) -> None:
-        self._core, self.machine, self._now = core, machine, machine.monitor.now
+        self.machine = machine
+        self._core = core
+        self._now = machine.monitor.now
         self._loop = asyncio.get_running_loop()
         self._histories: defaultdict[str, _History] = defaultdict(_History)
-        self._waiting: list[_Call] = []
-        self._in_slots: set[_Call] = set()
-        self._thread_ended = asyncio.Event()
-
-    @property
-    def _has_threads(self) -> bool:
-        return self._core.config.query_threads and self.machine.system_level >= OUTCOMES_LEVEL
+        self._waiting: list[_Request] = []
+        self._running: list[_Request] = []
 
     def reads_time(self, query: PreparedQuery) -> bool | None:
         """Whether the method has read the time in its last run in a thread; None before the first."""
@@ -105,158 +143,204 @@ class Queries:
         Raises: BadCommand, Overloaded, WaitTimeout, Stopped; what the query raises.
         """
         prepared = await self.machine.prepare_one_query(query)
-        try:
-            result, has_read_time = self.in_loop(prepared), self.machine.has_read_time
-            is_answered = not (has_read_time and refresh_time)
-        except Interrupted:
-            is_answered = has_read_time = False
-        if not is_answered:
-            call = _Call(prepared, self._histories[prepared.method.name], deadline, refresh_time, query_caller.get())
-            if not has_read_time:
-                result, has_read_time = await self._run(call)
-            if has_read_time and await self._refresh_time(call):
-                result, _ = await self._run(call)
+        call = _Call(prepared, self._histories[prepared.method.name], deadline, refresh_time, query_caller.get())
+        result = await self._run(call)
+        if call.has_read_time and call.refresh_time is not None:
+            await self._refresh_time(call)
+            await self._until_readable()
+            result = await self._run(call)
         if isinstance(result, RaftError):
             raise result
         return result
 
     def in_loop(self, query: PreparedQuery) -> Any:
         """Return the result of ``query``, or its ``RaftError``. Raises: Interrupted if it cannot run here now."""
-        history, has_threads = self._histories[query.method.name], self._has_threads
-        interrupter = LoopInterrupter(self._now, LOOP_SECONDS)
-        if has_threads and (history.trial_items or history.owed_runs or interrupter.began < history.rest_until):
+        history = self._histories[query.method.name]
+        if self._needs_thread(history):
             raise Interrupted
+        return self._in_loop(query, history)
+
+    # --- the rule -----------------------------------------------------------------------------------------------------
+
+    @property
+    def _has_threads(self) -> bool:
+        return self._core.config.query_threads and self.machine.has_views
+
+    def _needs_thread(self, history: _History, was_interrupted: bool = False) -> bool:
+        """A command's thread may hold a lock of the application, for which the loop should not wait. But look-ups that
+        each copy a large table would take the interpreter from that command until it is refused."""
+        is_beside_command = self.machine.has_command_thread() and not history.copies_much
+        return (was_interrupted or history.owed_runs > 0 or is_beside_command) and self._has_threads
+
+    def _has_room(self, request: _Request) -> bool:
+        is_first = all(each.call.history is not request.call.history for each in self._running)
+        return is_first or request.fits_beside(self._running, THREADS)
+
+    def _judge(self, history: _History, run: FrozenRun) -> None:
+        history.reads_time = run.has_read_time
+        history.copies_much |= run.has_copied_much
+        if run.gaps.longest > STALL_SECONDS:
+            history.owed_runs = PROVING_RUNS
+        elif history.owed_runs and not run.is_over and run.gaps.longest_computing < GAP_SECONDS:
+            history.owed_runs -= 1
+
+    # --- running ------------------------------------------------------------------------------------------------------
+
+    async def _run(self, call: _Call) -> Any:
+        """Return the result or the ``RaftError``."""
+        while True:
+            if call.history.was_long and not call.was_interrupted:
+                await self._take_turn()
+            if self._needs_thread(call.history, call.was_interrupted):
+                if (request := await self._wait_for_thread(call)) is not None:
+                    return await self._in_thread(request)
+                continue
+            try:
+                result = self._in_loop(call.query, call.history)
+            except Interrupted:
+                call.was_interrupted = True
+                continue
+            call.has_read_time = self.machine.has_read_time
+            return result
+
+    def _in_loop(self, query: PreparedQuery, history: _History) -> Any:
+        interrupter = LoopInterrupter(self._now, LOOP_SECONDS)
+        COLLECTOR.begin_query(interrupter)
         try:
-            return self.machine.answer(query.call(), interrupter if has_threads else None)
+            return self.machine.answer(query.call(), interrupter if self._has_threads else None)
         except RaftError as error:
             return error
         finally:
-            query.is_long = interrupter.is_over
-            if interrupter.is_over:
-                history.rest_until = self._now() + LOOP_SECONDS
-            if (seconds := self._now() - interrupter.began) > STALL_SECONDS:
+            seconds = self._now() - interrupter.began
+            COLLECTOR.end_query(interrupter)
+            history.was_long = seconds > LOOP_SECONDS
+            if seconds > STALL_SECONDS:
                 self._core.stalls.ran(self.machine, query.method.name, self._core.stalls.now() - seconds)
-                if history.has_blocked:
-                    history.owed_runs = QUICK_RUNS
-                else:  # the whole process may have been paused
-                    history.trial_items, history.has_blocked = inf, True
+                history.owed_runs = PROVING_RUNS
 
-    async def _run(self, call: _Call) -> tuple[Any, bool]:
-        """Return the result or the ``RaftError``, and whether the query has read the time."""
-        history = call.history
-        while not (self._has_threads and (call.query.is_long or history.owed_runs)):
-            await self.machine.settled()
-            self._core.check_readable()
-            with suppress(Interrupted):
-                if history.trial_items and history.trial_began is None and self._has_threads:
-                    return await self._trial(call)
-                return self.in_loop(call.query), self.machine.has_read_time
-            if history.trial_began is not None and self._now() - history.trial_began > STALL_SECONDS:
-                break
-            if not call.query.is_long and (history.trial_items or self._now() < history.rest_until):
-                await self._wait(call, LOOP_SECONDS)
-        await self._take_slot(call)
-        return await self._in_thread(call, inf)
-
-    async def _trial(self, call: _Call) -> tuple[Any, bool]:
-        history = call.history
-        history.trial_began = self._now()
-        try:
-            return await self._in_thread(call, history.trial_items)
-        finally:
-            history.trial_began = None
-
-    async def _take_slot(self, call: _Call) -> None:
-        token = call.caller.token
-        own = sum(each.caller.token == token for each in self._waiting) if token else 0
-        if max(len(self._waiting), 2 * own) >= WAITING_MAX:
-            message = f"{call.query.method.name}() is a long query, and too many of those are waiting"
-            raise Overloaded(message, hint="ask again later, or ask another node")
-        self._waiting.append(call)
-        try:
-            while not self._is_next(call):
-                await self._wait(call)
-            self._in_slots.add(call)
-            if call.history.reads_time:  # before the run, or it would run twice
-                await self._refresh_time(call)
-            await self.machine.settled()
-            self._core.check_readable()
-        except BaseException:
-            self._release(call)
-            raise
-        finally:
-            self._waiting.remove(call)
-
-    def _is_next(self, call: _Call) -> bool:
-        busy = {each.caller.token for each in self._in_slots} - {None}
-        ready = (each for each in self._waiting if each.caller.token not in busy and each not in self._in_slots)
-        return len(self._in_slots) < SLOTS and next(ready, None) is call
-
-    async def _in_thread(self, call: _Call, items: float) -> tuple[Any, bool]:
-        """As :meth:`_run`. Raises: Interrupted if the query would copy more than ``items``."""
-        name, monitor, history = call.query.method.name, self.machine.monitor, call.history
-        run, began = FrozenRun(self.machine, call.query, items, call.refresh_time is None), monitor.now()
+    async def _in_thread(self, request: _Request) -> Any:
+        call = request.call
+        began = self._now()
+        run = FrozenRun(self.machine, call.query, may_read_time=call.refresh_time is None)
         thread = MethodThread(partial(with_short_turns, run.run), "raftkit-query")
         try:
-            thread.block(monitor.now, began + PATIENCE_SECONDS)
+            thread.block(self._now, began + PATIENCE_SECONDS)
             if not thread.done():
-                thread.add_done_callback(lambda _: self._call_in_loop(self._wake))
-            while not thread.done():
-                await self._wait(call)
+                has_ended = asyncio.Event()
+                thread.add_done_callback(lambda _: self._call_in_loop(has_ended.set))
+                while not thread.done():
+                    await self._wait(call, has_ended)
         except BaseException:
-            run.is_over = True
-            thread.add_done_callback(lambda _: self._call_in_loop(partial(self._release, call)))
-            self._loop.call_later(STUCK_SECONDS, monitor.abandoned, name, thread)
-            monitor.ran(name, began)
-            monitor.failed(name, "its caller has stopped waiting")
-            self._judge(history, inf, inf)
+            self._abandon(request, run, thread, began)
             raise
         finally:
-            history.reads_time = run.machine.has_read_time
-            if (seconds := monitor.now() - began) > STALL_SECONDS:
-                self._core.stalls.slow_query(name, seconds)
-        self._release(call)
-        if run.spare_items < 0 or not run.is_over:  # otherwise it has stopped early, for a current time
-            self._judge(history, run.seconds, run.cpu_seconds)
-        if run.spare_items < 0:
-            raise Interrupted
-        return thread.result(), run.machine.has_read_time
+            self._judge(call.history, run)
+            if (seconds := self._now() - began) > STALL_SECONDS:
+                self._core.stalls.slow_query(call.query.method.name, seconds)
+        self._release(request)
+        call.has_read_time = run.has_read_time
+        if (use := thread_use.get()) is not None:
+            use.seconds += seconds
+            use.has_read_time = run.has_read_time
+        return thread.result()
 
-    def _judge(self, history: _History, seconds: float, cpu_seconds: float) -> None:
-        """Decide where a method begins after a run in a thread. One that was interrupted keeps beginning in the loop,
-        because its next call may be quick, and need no copy."""
-        if history.trial_items or history.owed_runs:
-            least = 1 if min(seconds, cpu_seconds) > LOOP_SECONDS else 0
-            history.owed_runs = QUICK_RUNS if seconds > STALL_SECONDS else max(history.owed_runs - 1, least)
-            history.trial_items = 0
+    def _abandon(self, request: _Request, run: FrozenRun, thread: MethodThread[Any], began: float) -> None:
+        """Let ``run`` end at its next read. Its thread counts until then."""
+        name = request.call.query.method.name
+        monitor = self.machine.monitor
 
-    async def _refresh_time(self, call: _Call) -> bool:
-        refresh, call.refresh_time = call.refresh_time, None
-        if refresh is not None:
-            await refresh()
-        return refresh is not None
+        def report_if_stuck() -> None:
+            if not thread.done():
+                request.call.history.owed_runs = PROVING_RUNS
+                COLLECTOR.forget_query(run)
+                monitor.abandoned(name, thread)
 
-    async def _wait(self, call: _Call, seconds: float = POLL_SECONDS) -> None:
-        """Wait until a thread ends, at most for ``seconds``. Raises: whatever ends ``call``."""
+        run.is_over = True
+        thread.add_done_callback(lambda _: self._call_in_loop(partial(self._release, request)))
+        self._loop.call_later(STUCK_SECONDS, report_if_stuck)
+        monitor.ran(name, began)
+        monitor.failed(name, "its caller has stopped waiting")
+
+    # --- waiting ------------------------------------------------------------------------------------------------------
+
+    async def _wait_for_thread(self, call: _Call) -> _Request | None:
+        """Return when ``call`` can run: the request that has got a thread, or None if it needs none any more."""
+        request = _Request(call)
+        self._waiting.append(request)
+        bounded_from = self._loop.time() + (0 if call.was_interrupted else BURST_SECONDS)
+        try:
+            while self._advance(request) is _Place.QUEUE:
+                if self._loop.time() >= bounded_from:
+                    self._check_bound(request)
+                await self._wait(call, request.has_moved)
+            if request.place is _Place.LOOP:
+                await self._until_readable()
+                return None
+            if call.history.reads_time:  # before the run, or it would run twice
+                await self._refresh_time(call)
+            await self._take_turn()
+        except BaseException:
+            self._release(request)
+            raise
+        if self._needs_thread(call.history, call.was_interrupted):
+            return request
+        self._release(request)
+        return None
+
+    def _advance(self, request: _Request) -> _Place:
+        """Take ``request`` out of the queue if the rule allows that, and return its place."""
+        if request.place is not _Place.QUEUE:
+            return request.place
+        if not self._needs_thread(request.call.history, request.call.was_interrupted):
+            request.place = _Place.LOOP
+        elif self._has_room(request):
+            request.place = _Place.THREAD
+            self._running.append(request)
+        else:
+            return _Place.QUEUE
+        self._waiting.remove(request)
+        request.has_moved.set()
+        return request.place
+
+    def _check_bound(self, request: _Request) -> None:
+        if not request.fits_beside(self._waiting[: self._waiting.index(request)], WAITING_MAX):
+            message = f"{request.call.query.method.name}() is a long query, and too many of those are waiting"
+            raise Overloaded(message, hint="ask again later, or ask another node")
+
+    def _release(self, request: _Request) -> None:
+        if request.place is _Place.QUEUE:
+            self._waiting.remove(request)
+        elif request.place is _Place.THREAD:
+            self._running.remove(request)
+            for each in self._waiting[:]:
+                self._advance(each)
+
+    async def _take_turn(self) -> None:
+        """Keep many runs that each hold up the loop from adding up to one long step."""
+        await checkpoint(line="queries")
+        await self._until_readable()
+
+    async def _until_readable(self) -> None:
+        await self.machine.settled()
+        self._core.check_readable()
+
+    async def _refresh_time(self, call: _Call) -> None:
+        if call.refresh_time is not None:
+            await call.refresh_time()
+            call.refresh_time = None
+
+    async def _wait(self, call: _Call, event: asyncio.Event) -> None:
+        """Wait for ``event``, at most for ``POLL_SECONDS``. Raises: whatever ends ``call``."""
         self._core.check_running()
         if (left := call.deadline - self._loop.time()) <= 0:
             error = WaitTimeout(f"{call.query.method.name}() did not end in time", hint="raise the call's timeout")
             error.retryable = False  # it would only burden the next node
             raise error
-        ended = self._thread_ended
         if call.caller.on_wait is not None:
             await call.caller.on_wait()
         with suppress(TimeoutError):
-            async with asyncio.timeout(min(seconds, left)):
-                await ended.wait()
-
-    def _release(self, call: _Call) -> None:
-        self._in_slots.discard(call)
-        self._wake()
-
-    def _wake(self) -> None:
-        self._thread_ended.set()
-        self._thread_ended = asyncio.Event()
+            async with asyncio.timeout(min(POLL_SECONDS, left)):
+                await event.wait()
 
     def _call_in_loop(self, callback: Callable[[], None]) -> None:
         with suppress(RuntimeError):  # the event loop is closed

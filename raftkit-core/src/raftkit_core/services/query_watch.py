@@ -10,6 +10,7 @@ from weakref import WeakKeyDictionary
 from raftkit_core.config import ReadPolicy
 from raftkit_core.errors import Overloaded
 from raftkit_core.runtime.views import WorkerView
+from raftkit_core.services.queries import LOOP_SECONDS, ThreadUse, thread_use
 from raftkit_core.services.watched_queries import PAUSE_PER_SECOND, PAUSE_SECONDS, Watched, WatchedQueries, comparable
 from raftkit_core.types.response import QueryAnswer
 from raftkit_core.util.checkpoint import checkpoint
@@ -102,7 +103,8 @@ class QueryWatch:
             await checkpoint(line="watches")
             # Read the index first, so that an entry that is applied during the query causes another run.
             applied = self._worker.applied_index
-            began = loop.time()
+            use = ThreadUse()
+            thread_use.set(use)
             try:
                 result = await self._ask(self._policy)
             except Overloaded:
@@ -111,8 +113,11 @@ class QueryWatch:
                 self._pause_until = loop.time() + CHECK_SECONDS
                 watched.prepared = None
                 continue
-            # Only a stale read measures the query alone; the others also wait for the leader.
-            seconds = loop.time() - began if watched.is_long and self._policy is ReadPolicy.STALE else 0
+            finally:
+                thread_use.set(None)
+            seconds = use.seconds if watched.is_long else 0
+            watched.is_long = use.seconds > LOOP_SECONDS
+            watched.reads_time |= use.has_read_time
             self._policy = ReadPolicy.STALE
             watched.next_index = applied + 1
             watched.prepared = None

@@ -44,7 +44,7 @@ class Watched:
         self.reads_time = False
         self.prepared: PreparedQuery | None = None
         self.is_long = False
-        """Whether the last check could not run the query in the event loop."""
+        """Whether the query has needed a thread. The watch then runs it itself, and compares the results."""
         self.context = copy_context()
 
 
@@ -140,10 +140,12 @@ class WatchedQueries:
         core = self._core
         if core.fatal is not None or core.isolated is not None:
             return True
+        if watched.is_long:
+            return core.worker.applied_index >= watched.next_index
         try:
             if isinstance(result := self._result_of(watched), RaftError) or comparable(result) != watched.last:
                 return True
-        except Interrupted:  # the watch runs it in a thread, and compares the results itself
+        except Interrupted:
             return core.worker.applied_index >= watched.next_index
         except Exception:
             return True
@@ -157,7 +159,7 @@ class WatchedQueries:
             result = watched.context.run(self._queries.in_loop, prepared)
         except Interrupted:
             watched.is_long = True
-            watched.reads_time = bool(self._queries.reads_time(prepared))
+            watched.reads_time |= bool(self._queries.reads_time(prepared))
             raise
         watched.is_long = False
         watched.reads_time = self._machine.has_read_time

@@ -20,6 +20,8 @@ MAX_DRAINING_BYTES = MAX_ENTRY_BYTES - 1024
 """Size limit of an effect that shrinks or moves a large value. It leaves room for the entry's envelope."""
 LARGE_EFFECT_BYTES = 32 * 1024
 """A larger effect is a batch of its own, so that ``apply`` can prepare it in steps and then make it visible at once."""
+INTERRUPTED = b""
+"""What an interrupted command gives in place of an effect."""
 
 
 class WorkingCopy(Protocol):
@@ -40,8 +42,9 @@ class WorkingCopy(Protocol):
     def due_timer(self, fire: Any, time_ms: int) -> Any:
         """The timer that the command ``fire`` would take now; None if it is not due."""
 
-    def run(self, command: Any, log_index: int, time_ms: int) -> bytes:
-        """Run a decoded command, and return its effect, which is never empty. A refusal is an effect too.
+    def run(self, command: Any, log_index: int, time_ms: int, interrupter: Any = None) -> bytes:
+        """Run a decoded command, and return its effect, which is never empty. A refusal is an effect too. If
+        ``interrupter`` ends the command, return ``INTERRUPTED``; it must then be undone.
 
         This may be called in another thread. If it takes long, the event loop meanwhile applies entries, answers
         queries and builds snapshots, and the leader may drop the copy. None of that may harm the committed state or
@@ -60,6 +63,10 @@ class WorkingCopy(Protocol):
 
     def undo(self) -> None:
         """Return to the state before the last command."""
+
+    def restore_order(self) -> None:
+        """Sort the dicts from which an interrupted command had removed keys. That costs their size, and the next
+        command to iterate over them would otherwise pay it. This may be called in another thread."""
 
 
 class EffectMachine(ABC):

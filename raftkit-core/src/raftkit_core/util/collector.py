@@ -3,6 +3,11 @@
 A full collection visits every record of the state, and finds no garbage there. So with ``freeze_gc``, the survivors of
 a slow collection are frozen. They are still freed with their last reference, unless they are in a cycle. To bound that
 leak, a *sweep* collects the frozen objects too. One is due after the number of objects has grown by half.
+
+The objects of a query die soon, and often in cycles. So nothing is frozen while one runs, and a large one is followed
+by a collection. That would be slow beside the objects of other queries, so it waits for their end, and newer queries
+hold back their large scans meanwhile. Only if queries overlap until the unfrozen part of the state is large are their
+objects frozen with it.
 """
 
 from __future__ import annotations
@@ -10,14 +15,33 @@ from __future__ import annotations
 import gc
 import logging
 import sys
+from threading import Event
 from time import thread_time
+from typing import NamedTuple
 
 SLOW_SECONDS = 0.02
 """The survivors of a collection are frozen if it took more CPU time than this."""
 WARNING_SECONDS_MIN = 0.1
 SWEEP_GROWTH = 1.5
+QUERY_OBJECTS = 100_000
+"""Queries may leave this many objects behind before a collection is due."""
+QUERY_GROWTH = 1.25
+"""Without ``freeze_gc`` that collection is slow, so the number of all objects must also have grown by this factor."""
+HOLD_BACK_SECONDS = 2.0
+"""How long a scan waits for a postponed collection, before it runs that itself."""
+UNFROZEN_BYTES = 16 * 1024 * 1024
+"""After this much encoded data has been stored, a slow collection freezes its survivors even beside a query."""
 
 log = logging.getLogger("raftkit.runtime")
+
+
+class _Postponed(NamedTuple):
+    """A collection that waits for the end of some ``queries``."""
+
+    queries: set[object]
+    most_blocks: float
+    """With more allocated blocks, it waits no longer."""
+    is_done: Event
 
 
 class Collector:
@@ -28,6 +52,14 @@ class Collector:
         self._began = self._longest = 0.0
         self._swept_blocks = 0
         self._has_closed_node = self._has_warned = False
+        self._is_sweeping = False
+        self._postponed: _Postponed | None = None
+        self._queries: set[object] = set()
+        self._aged_objects = 0
+        """About how many objects have met a collection during queries. Python will not visit those again soon."""
+        self._collected_blocks = 0
+        """The allocated blocks after the last full collection that was not in the middle of a query."""
+        self._unfrozen_bytes = 0
 
     def attach(self, node: object, *, freeze: bool) -> None:
         """Call this before ``node`` loads its state."""
@@ -47,15 +79,75 @@ class Collector:
         self._freezing.discard(id(node))
         self._has_closed_node = True
 
+    def note_stored(self, size_bytes: int) -> None:
+        """Count encoded data that has become a part of a state."""
+        self._unfrozen_bytes += size_bytes
+
+    def begin_query(self, run: object) -> None:
+        self._queries.add(run)
+
+    def forget_query(self, run: object) -> None:
+        """Call this if ``run`` may never end."""
+        self._queries.discard(run)
+
+    def end_query(self, run: object) -> None:
+        """Call this when only cycles still hold the objects of ``run``."""
+        self._queries.discard(run)
+        postponed = self._postponed
+        if postponed is not None and postponed.queries.isdisjoint(self._queries):
+            self._collect_after_queries()
+        elif self._aged_objects >= QUERY_OBJECTS:
+            self._aged_objects = 0
+            self._collect_if_due(postponed)
+
+    def hold_back(self, run: object) -> None:
+        """Call this in the thread of ``run`` before it adds to more than ``QUERY_OBJECTS`` objects."""
+        postponed = self._postponed
+        if postponed is not None and run not in postponed.queries and not postponed.is_done.wait(HOLD_BACK_SECONDS):
+            self._collect_after_queries()
+
+    def _collect_if_due(self, postponed: _Postponed | None) -> None:
+        blocks = sys.getallocatedblocks()
+        if postponed is not None:
+            if blocks > postponed.most_blocks:
+                self._collect_after_queries()
+        elif not self._queries:
+            self._collect_after_queries()
+        elif self._has_grown(blocks):
+            self._postponed = _Postponed(self._queries.copy(), blocks * QUERY_GROWTH, Event())
+
+    def _has_grown(self, blocks: int) -> bool:
+        return blocks > self._collected_blocks * (1 if self._freezing else QUERY_GROWTH) + QUERY_OBJECTS
+
+    def _collect_after_queries(self) -> None:
+        postponed = self._postponed
+        self._postponed = None
+        if self._freezing or self._has_grown(sys.getallocatedblocks()):
+            gc.collect()
+            self._collected_blocks = sys.getallocatedblocks()
+        self._aged_objects = 0
+        if postponed is not None:
+            postponed.is_done.set()
+
     def _on_collection(self, phase: str, info: dict[str, int]) -> None:
+        if self._queries:
+            if phase == "start":
+                self._aged_objects += gc.get_count()[0]
+        elif phase == "stop" and info["generation"] == 2:
+            self._collected_blocks = sys.getallocatedblocks()
         if info["generation"] == 0:
             return
         if phase == "start":
             self._began = thread_time()
         elif not self._freezing:
             self._longest = max(self._longest, thread_time() - self._began)
-        elif thread_time() - self._began > SLOW_SECONDS:
+        elif thread_time() - self._began > SLOW_SECONDS and self._may_freeze:
             gc.freeze()
+            self._unfrozen_bytes = 0
+
+    @property
+    def _may_freeze(self) -> bool:
+        return not self._queries or self._unfrozen_bytes > UNFROZEN_BYTES or self._is_sweeping
 
     @property
     def is_sweep_due(self) -> bool:
@@ -69,7 +161,11 @@ class Collector:
         """A sweep pauses the process for as long as a full collection does without ``freeze_gc``."""
         if self._freezing:
             gc.unfreeze()
-        gc.collect()
+        self._is_sweeping = True
+        try:
+            gc.collect()
+        finally:
+            self._is_sweeping = False
         self._swept_blocks = sys.getallocatedblocks()
         self._has_closed_node = False
 

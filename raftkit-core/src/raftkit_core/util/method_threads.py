@@ -66,3 +66,10 @@ def without_variables(context: Context) -> Context:
     bare = Context()
     bare.run(decimal.setcontext, context.copy().run(decimal.getcontext))
     return bare
+
+
+def for_one_call(context: Context) -> Context:
+    """Return a copy of ``context`` with settings of ``decimal`` of its own. Programs change those in place."""
+    own = context.copy()
+    own.run(decimal.setcontext, own.run(decimal.getcontext).copy())
+    return own

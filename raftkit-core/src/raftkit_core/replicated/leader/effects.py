@@ -183,7 +183,7 @@ def make_assignment(state: State, assignment: Assignment) -> int:
     removed = 0 if old is ABSENT else crc32(encode((key, old)), seed)
     change = added * added - removed * removed
     if state.views:
-        state.keep_for_views(container)
+        state.keep_for_views(container, (key,))
     _set(container, key, value)
     state.hash += change
     return change
@@ -294,7 +294,8 @@ def make_changes(state: State, changes: list[Change]) -> int:
         for key in path:
             container = _get(container, key)
         if state.views:
-            state.keep_for_views(container)
+            for action, data in steps:
+                state.keep_for_views(container, data if action in (ADD, REPLACE) else None)
         if type(container) is StateDeque:
             _change_deque(container, steps)
             continue
@@ -305,8 +306,10 @@ def make_changes(state: State, changes: list[Change]) -> int:
             elif not is_dict:
                 (set.update if action == ADD else set.difference_update)(container, data)
             elif action == REMOVE:
+                container.may_have_gaps = True
                 deque(map(dict.pop, repeat(container), data, repeat(None)), 0)
             elif action == MOVE:
+                container.may_have_gaps = True
                 dict.update(container, [(key, dict.pop(container, key)) for key in data])
             else:
                 if not path and (names := state.unassigned.intersection(data)):

@@ -17,7 +17,7 @@ from raftkit_core.replicated.editing.sources import source_hash
 from raftkit_core.replicated.editing.stored_types import stored_types_of
 from raftkit_core.replicated.encoding import stored_form
 from raftkit_core.replicated.encoding.rules import Rules
-from raftkit_core.replicated.encoding.values import PLAIN, is_scalar
+from raftkit_core.replicated.encoding.values import is_scalar
 from raftkit_core.replicated.leader.effects import (
     HASHES_IN_A_STEP,
     Assignment,
@@ -42,6 +42,7 @@ from raftkit_core.state_machine.levels import SAME_VALUES
 from raftkit_core.system.outcomes import MASK, REFUSED
 from raftkit_core.types.snapshot import SnapshotMeta
 from raftkit_core.util.checkpoint import checkpoint
+from raftkit_core.util.collector import COLLECTOR
 
 log = logging.getLogger("raftkit")
 
@@ -144,14 +145,15 @@ class LeaderMachine(ReplicatedMachine, EffectMachine):
         other._unapplied = Unapplied(threading.Lock())
         return other
 
-    def _run_query(self, method: Method, query: Any) -> Any:
+    def _end_query(self) -> None:
         with self._unapplied.lock:
-            return super()._run_query(method, query)
+            super()._end_query()
 
-    def _plain(self, method: Method, result: Any, is_wrapped: bool) -> Any:
-        if type(result) not in PLAIN and self.runs_on_leader:
+    def _encodable(self, result: Any) -> Any:
+        result = super()._encodable(result)
+        if self.runs_on_leader:
             stored_types_of(self.schema).complete(result)
-        return super()._plain(method, result, is_wrapped)
+        return result
 
     def frees_space(self, command: Any) -> bool:
         return command.request.json is None if type(command) is Correction else super().frees_space(command)
@@ -216,6 +218,7 @@ class LeaderMachine(ReplicatedMachine, EffectMachine):
             outcomes.append(change & MASK if refusal is None else REFUSED)
         if effects:
             self.recent.add(indexes, effects)
+            COLLECTOR.note_stored(sum(map(len, effects)))
 
     def _applying_effect(self, state: State, effect: Effect) -> Generator[None, None, int]:
         """Apply ``effect`` in steps, and return by how much it has changed the hash that nodes compare."""

@@ -1,130 +1,219 @@
 """Runs a query in a thread, on the state of one moment, while the node applies further commands.
 
-The frozen state shares all values with the committed one. It copies the containers of an attribute at the first read.
+The frozen state shares all values with the committed one. It gets its containers from a ``SharedView``.
 """
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from itertools import islice
 from time import thread_time
 from typing import Any
 from weakref import ref
 
 from raftkit_core.errors import RaftError
+from raftkit_core.replicated.encoding.copying import Shape
 from raftkit_core.replicated.encoding.values import Tracked
 from raftkit_core.replicated.running.machine import PreparedQuery, ReplicatedMachine
 from raftkit_core.replicated.running.state import State
 from raftkit_core.replicated.tracking.containers import StateDict
-from raftkit_core.replicated.tracking.deques import StateDeque
 from raftkit_core.replicated.tracking.interrupter import Interrupted, Interrupter
+from raftkit_core.replicated.tracking.shared_view import STEP_ITEMS, SharedView
 from raftkit_core.replicated.tracking.timers import FrozenTimers
-from raftkit_core.replicated.tracking.view import SharedView
+from raftkit_core.util.collector import COLLECTOR, QUERY_OBJECTS
 
-STEP_ITEMS = 4096
-CONTAINER_ITEMS = 50
-"""Copying a container costs as much as copying this many items."""
+LARGE_ITEMS = 10_000
+"""The copy of a container with more items costs more than a thread."""
+SHORTEST_GAP_SECONDS = 0.001
+
+
+class Gaps:
+    """Measures the times in which a run does not read the state, and so could not be interrupted."""
+
+    def __init__(self, now: Callable[[], float]) -> None:
+        self._now = now
+        self.longest = 0.0
+        self.longest_computing = 0.0
+        """As ``longest``, without the time in which the thread has waited."""
+        self.begin()
+
+    def begin(self) -> None:
+        self.began = self._now()
+        self._cpu_began = thread_time()
+
+    def end(self) -> None:
+        seconds = self._now() - self.began
+        self.longest = max(self.longest, seconds)
+        self.longest_computing = max(self.longest_computing, min(seconds, thread_time() - self._cpu_began))
+        self.begin()
+
+    @contextmanager
+    def left_out(self) -> Iterator[None]:
+        """Mark work that a run in the event loop would not have."""
+        self.end()
+        try:
+            yield
+        finally:
+            self.begin()
 
 
 class FrozenRun(Interrupter):
     """One run of ``query``. Make it in the event loop, which takes constant time, and call :meth:`run` in a thread.
 
-    It is interrupted if it would copy more than ``spare_items``, or has read the time although it may not.
+    It interrupts itself if it has read the time although it may not.
     """
 
-    def __init__(self, live: ReplicatedMachine, query: PreparedQuery, spare_items: float, may_read_time: bool) -> None:
+    def __init__(self, live: ReplicatedMachine, query: PreparedQuery, *, may_read_time: bool) -> None:
         assert isinstance(live._state, State)
-        self._query, self.spare_items, self._may_read_time = query, spare_items, may_read_time
-        self.machine = machine = live.for_another_thread()
-        self._state = machine._state = _FrozenState(live._state, self)
-        machine.timers, machine.has_read_time = FrozenTimers(live.timers), False
-        self.seconds = self.cpu_seconds = 0.0
-        """The duration of the run, without that of copying containers."""
+        self._query = query
+        self._may_read_time = may_read_time
+        self._now = live.monitor.now
+        self.gaps = Gaps(self._now)
+        self._machine = live.for_another_thread()
+        self._state = _FrozenState(live._state, self._machine, self.gaps)
+        self._machine._state = self._state
+        self._machine.timers = FrozenTimers(live.timers)
+        self._machine.has_read_time = False
+
+    @property
+    def has_read_time(self) -> bool:
+        return self._machine.has_read_time
+
+    @property
+    def has_copied_much(self) -> bool:
+        return self._state.has_copied_much
 
     def check(self) -> None:
-        if self.is_over or self.spare_items < 0 or (self.machine.has_read_time and not self._may_read_time):
+        if self._now() - self.gaps.began > SHORTEST_GAP_SECONDS:
+            self.gaps.end()
+        if self.is_over or (self._machine.has_read_time and not self._may_read_time):
             self.is_over = True
             raise Interrupted
 
-    def stopwatch(self, *, is_running: bool) -> None:
-        sign = -1 if is_running else 1
-        self.seconds += sign * self.machine.monitor.now()
-        self.cpu_seconds += sign * thread_time()
-
     def run(self) -> Any:
         """Return the result or the ``RaftError``; None if the run is over."""
-        _ = self._query.method.reads_directly  # computed at the first use, which must not count
-        self.stopwatch(is_running=True)
+        COLLECTOR.begin_query(self)
         try:
-            return self.machine.answer(self._query.call(), self)
+            self._state.copies_deeply = self._query.method.encodes_directly
+            _ = self._query.method.reads_directly  # computed at the first use, which is no gap
+            self.gaps.begin()
+            return self._machine.answer(self._query.call(), self)
         except RaftError as error:
             return error
         except Interrupted:
             return None
         finally:
-            self.stopwatch(is_running=False)
             self._state.close()
-            del self.machine.timers
+            del self._machine.timers
+            COLLECTOR.end_query(self)
 
 
 class _FrozenState(State):
-    def __init__(self, live: State, run: FrozenRun) -> None:
-        super().__init__(run.machine.schema, run.machine, live.newer, live.rules)
-        self._run, self._constants, self._warned = run, live._constants, live._warned
-        self._uncopied = dict(dict.items(live.root))
-        self._copies: deque[Any] = deque()
-        self._source = SharedView(live.root, live.encode)
-        live.views.append(ref(self._source, live.views.remove))
+    own_references = 1
+
+    def __init__(self, live: State, machine: ReplicatedMachine, gaps: Gaps) -> None:
+        super().__init__(machine.schema, machine, live.newer, live.rules)
+        self._constants = live._constants
+        self._warned = live._warned
+        self._has_unsorted = live._has_unsorted
+        self._gaps = gaps
+        self._scanned = 0
+        self._unreached = set(self.shapes)
+        self.copies_deeply = False
+        """Whether an attribute is copied with all containers in it. An encoder that bypasses a dict's methods may let
+        the event loop run while it is within a live container."""
+        self.has_copied_much = False
+        source = SharedView(live.root, self.root)
+        live.views.append(ref(source, live.views.remove))
+        self._source: SharedView | None = source
+        """None after the end of the run."""
 
     def get(self, name: str) -> Any:
-        if name in self._uncopied:
-            self._run.stopwatch(is_running=False)
-            try:
-                dict.__setitem__(self.root, name, self._copied(self._uncopied[name]))
-            finally:
-                self._run.stopwatch(is_running=True)
-            del self._uncopied[name]
+        if name in self._unreached and self._source is not None:
+            with self._gaps.left_out():
+                self._reach(self._source, name)
+            self._unreached.discard(name)
         return super().get(name)
 
-    def set(self, name: str, value: Any) -> None:
-        self.get(name)
-        super().set(name, value)
+    def _reach(self, source: SharedView, name: str) -> None:
+        value = dict.get(self.root, name)
+        if isinstance(value, Tracked):
+            value = self.own(self.root, name, value)
+        if isinstance(value, StateDict) and value.entries.value.tracked:
+            source.reach(name)
+            self._has_unsorted = True  # so that in_order() copies the live containers in a result
+            if self.copies_deeply:
+                self.in_order(value)
 
-    def _copied(self, value: Any) -> Any:
-        if not isinstance(value, Tracked):
-            return value
-        shared: Any = value
-        self._run.spare_items -= len(shared) + CONTAINER_ITEMS
-        self._run.check()
-        keys, values = self._source.take(shared)
-        bound = (shared.maxlen,) if isinstance(value, StateDeque) else ()
-        own = type(shared).empty(self, shared.entries, shared.path, shared.seed, *bound)
-        self._copies.append(own)
-        add: Any = StateDeque.load if bound else set.update
-        items: Iterator[Any] = iter(keys)
-        if values is not None:
-            add = dict.update
-            items = zip(keys, map(self._copied, values) if shared.entries.value.tracked else values, strict=True)
-        for _ in range(0, len(keys), STEP_ITEMS):
-            add(own, islice(items, STEP_ITEMS))
-            self._run.check()
+    def own(self, parent: StateDict, key: Any, container: Any) -> Any:
+        if container.transaction is self or self._source is None:
+            return container
+        if len(container) <= LARGE_ITEMS:
+            own = self._source.copy_of(container)
+        else:
+            self.has_copied_much = True
+            self._put_off_collections()
+            with self._gaps.left_out():
+                own = self._source.copy_of(container)
+        dict.__setitem__(parent, key, own)
         return own
 
+    def own_values(self, parent: StateDict) -> None:
+        for key, value in dict.items(parent) if parent.entries.value.tracked else ():
+            if isinstance(value, Tracked):
+                self.own(parent, key, value)
+
+    def _values_in(self, container: StateDict) -> list[Any]:
+        if container.transaction is not self:  # the query has bypassed the methods of its parent
+            return []
+        if self.interrupter is not None:
+            self.interrupter.check()
+        self.own_values(container.in_order())
+        may_hold_dicts = container.entries.value.tracked or container.before or self._schema.has_ordered_dicts
+        return list(dict.values(container)) if may_hold_dicts else []
+
+    def note_scanned(self, count: int) -> None:
+        super().note_scanned(count)
+        self._scanned += count
+        if self._scanned > QUERY_OBJECTS:
+            with self._gaps.left_out():
+                COLLECTOR.hold_back(self.interrupter)
+
+    def lend_outside(self, shape: Shape, value: Any) -> Any:
+        """A thread that the query has started must not get a live container either."""
+        source = self._source
+        if source is not None and isinstance(value, Tracked) and value.transaction is not self:  # type: ignore[attr-defined]
+            value = source.copy_of(value)
+        return super().lend_outside(shape, value)
+
     def roll_back(self) -> None:
-        """Free the copies of records in steps, because the event loop would have to wait for all at once."""
-        for container in self._touched:
-            if isinstance(container, StateDict):
-                committed = iter(container.before.items())
-                for _ in range(0, len(container.before), STEP_ITEMS):
-                    dict.update(container, islice(committed, STEP_ITEMS))
-                container.before = {}
-        super().roll_back()
+        """Leave the containers as they are, for :meth:`close`."""
+        self._gaps.end()
+        self.interrupter = None
+        self._reader = None
+        self._restore_constants()
 
     def close(self) -> None:
-        """Free the containers one by one, and now; the state is in a cycle of references."""
-        del self._source
-        dict.clear(self.root)
-        self._uncopied.clear()
-        while self._copies:
-            self._copies.popleft()
+        """Free all copies now, because the state is in a cycle of references. Do so in steps, because the event loop
+        would have to wait for all at once."""
+        source = self._source
+        assert source is not None
+        self._source = None
+        for container in self._touched:
+            if len(container) > STEP_ITEMS:
+                _free_lent_values(container)
+        self._touched.clear()
+        self._drop_caches()  # they may hold copies
+        source.close()
+        super().roll_back()
+
+
+def _free_lent_values(container: Any) -> None:
+    if not isinstance(container, StateDict):
+        container.roll_back()
+        return
+    committed = iter(container.before.items())
+    for _ in range(0, len(container.before), STEP_ITEMS):
+        dict.update(container, islice(committed, STEP_ITEMS))
+    container.before = {}

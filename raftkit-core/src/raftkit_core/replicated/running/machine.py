@@ -40,7 +40,7 @@ from raftkit_core.replicated.running.snapshots import frames_of_snapshot, load_s
 from raftkit_core.replicated.running.state import State, all_steps
 from raftkit_core.replicated.schema import Method, MethodCall, Schema, plain_call
 from raftkit_core.replicated.tracking.direct_reads import run_guarded
-from raftkit_core.replicated.tracking.interrupter import Interrupted, Interrupter
+from raftkit_core.replicated.tracking.interrupter import Interrupted, Interrupter, LoopInterrupter
 from raftkit_core.replicated.tracking.timers import Fire, Timer, Timers
 from raftkit_core.state_machine.interface import ApplyBatch, commands_of
 from raftkit_core.state_machine.levels import EditableMachine, Levels
@@ -51,9 +51,11 @@ from raftkit_core.system.outcomes import MASK, MAY_BE_LOCAL, OUTCOMES_LEVEL, REF
 from raftkit_core.types.log_id import index_of
 from raftkit_core.types.snapshot import SnapshotMeta
 from raftkit_core.util.checkpoint import checkpoint, with_checkpoints
+from raftkit_core.util.collector import COLLECTOR
 from raftkit_core.util.digest import digest_of
 from raftkit_core.util.escaping import escape_traceback, escaped
 from raftkit_core.util.loop_thread import running_loop, start_in_thread
+from raftkit_core.util.method_threads import for_one_call
 from raftkit_core.util.profiling import in_new_thread, profiled
 
 T = TypeVar("T")
@@ -75,9 +77,6 @@ class Fired(NamedTuple):
 
 class PreparedQuery:
     """A query that may run several times. Making it raises BadCommand if ``query`` is none of this class."""
-
-    is_long = False
-    """Whether its last run in the event loop was interrupted."""
 
     def __init__(self, machine: ReplicatedMachine, query: Any) -> None:
         self._codec = machine.codec
@@ -104,8 +103,10 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine, EditableMachine):
         self._state_class = state_class
         self._levels = Levels.of(self)
         self.monitor = MethodMonitor(self.schema)
-        self.context = copy_context()
-        """Commands run in a copy of this, so that they never see the context variables of a caller."""
+        self.context = for_one_call(copy_context())
+        """Each command runs in a copy of this, so that it never sees the context variables of another call."""
+        self.has_command_thread: Callable[[], bool] = lambda: False
+        """Whether the leader is running a command in a thread. ``LeaderRuns`` replaces this."""
         self._failed_timers: set[tuple[str, str | None, str]] = set()
         self._last_fired = "timer"
         """The method of the timer that fired last."""
@@ -127,6 +128,11 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine, EditableMachine):
     def state(self) -> Any:
         """The instance of the replicated class on which this node runs commands and queries."""
         return self._settled_state().instance
+
+    @property
+    def has_views(self) -> bool:
+        """Whether another thread can read the state. During a restore, this may lag behind the system level."""
+        return isinstance(self._state, State)
 
     def _settled_state(self) -> State | LegacyState:
         """Finish at once a batch that is between two steps, so that no reader sees changes before they are checked."""
@@ -170,8 +176,7 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine, EditableMachine):
     def _apply_batch(self, batch: ApplyBatch) -> Any:
         """Return the results, or an awaitable of them if a command of a node's batch takes several steps."""
         results: list[Any] = []
-        step = partial(self.context.copy().run, next, self._applying_commands(batch, results))
-        steps: Iterator[Any] = iter(step, StopIteration)
+        steps = self._applying_commands(batch, results)
         for _ in steps:
             if hasattr(batch, "timed_commands"):
                 self._unfinished = steps, asyncio.get_running_loop(), asyncio.Event()
@@ -197,18 +202,24 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine, EditableMachine):
     def _applying_commands(self, batch: ApplyBatch, results: list[Any]) -> Iterator[None]:
         outcomes = self.outcomes = []
         for self.log_index, self.time_ms, command in commands_of(batch):
-            try:
-                result, change = yield from self._applying_command(command)
-            except CommandRejected as refusal:
-                result = refusal.with_traceback(None)
-                change = REFUSED
-            results.append(result)
-            outcomes.append(change & MASK)
+            context = for_one_call(self.context)
+            steps = self._recording_outcome(command, results, outcomes)
+            while context.run(next, steps, True) is None:
+                yield
+
+    def _recording_outcome(self, command: Any, results: list[Any], outcomes: list[int]) -> Iterator[None]:
+        try:
+            result, change = yield from self._applying_command(command)
+        except CommandRejected as refusal:
+            result = refusal.with_traceback(None)
+            change = REFUSED
+        results.append(result)
+        outcomes.append(change & MASK)
 
     def _apply(self, command: Any) -> tuple[Any, int]:
         """Run a command. Return its result, and the amount by which it changed the state's hash, which is a sum over
         all values."""
-        return self.context.copy().run(all_steps, self._applying_command(command))
+        return for_one_call(self.context).run(all_steps, self._applying_command(command))
 
     def _applying_command(self, command: Any) -> Generator[None, None, tuple[Any, int]]:
         """:meth:`_apply`, which yields between the short steps before and after the method of a large call."""
@@ -233,6 +244,7 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine, EditableMachine):
         body = None if method.is_immutable else with_stack_headroom(state.encode, command)
         losses = None
         has_run = False
+        interrupter = state.interrupter
         if is_slow:
             yield
             with suppress(RecursionError):  # ``_run`` then meets it again
@@ -254,12 +266,16 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine, EditableMachine):
             self.timers.roll_back()
             if has_run and isinstance(raised, GeneratorExit):
                 raise
+            if interrupter is not None and interrupter.is_over:
+                raise Interrupted from None
             error = raised
         finally:
-            self.monitor.ran(method.name, began)
+            if not (type(interrupter) is LoopInterrupter and interrupter.is_over):  # otherwise it begins again
+                self.monitor.ran(method.name, began)
         is_on_leader = state.rules is Rules.ON_LEADER
         may_be_foreign = may_be_signal(error) if is_on_leader else not isinstance(error, Exception)
         if isinstance(error, RecursionError) or may_be_foreign or state.losses.is_unsure:
+            state.interrupter = interrupter
             again = in_new_thread(self._run_again, state, method, body or encode(command), is_wrapped)
             if may_be_foreign and type(again) is not type(error):
                 raise error  # the second run did not raise it, so it came from a signal handler
@@ -355,7 +371,7 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine, EditableMachine):
         method = self._methods[type(query)]
         self.has_read_time = False
         began = self.monitor.now()
-        result = self._run_query(method, query)
+        result = for_one_call(copy_context()).run(self._run_query, method, query)
         if interrupter is not None and interrupter.is_over:
             raise Interrupted
         self.monitor.ran(method.name, began)
@@ -388,14 +404,21 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine, EditableMachine):
         except BaseException as error:
             return error
         finally:
-            state.roll_back()
+            self._end_query()
+
+    def _end_query(self) -> None:
+        self._state.roll_back()
+
+    def _encodable(self, result: Any) -> Any:
+        """Prepare ``result`` for msgspec, which reads dicts and records directly."""
+        return self._state.in_order(result)
 
     def _plain(self, method: Method, result: Any, is_wrapped: bool) -> Any:
         """Convert ``result`` to builtin types that share no mutable object with the state. Sets are sorted if possible.
         The models in the result of an ``ExactCall`` have their marks."""
         if type(result) in PLAIN:
             return result
-        result = self._state.in_order(result)
+        result = self._encodable(result)
         if self.cluster_level < self._levels.newest:
             result = self._levels.as_read_at(self.cluster_level, result)
         data_of = stored_form.marked_data if is_wrapped else all_fields
@@ -549,6 +572,7 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine, EditableMachine):
     async def _load(self, chunks: AsyncIterator[bytes], edit: Edit | None = None) -> None:
         state = self._empty_state()
         timers = Timers(self._freeing)
+        chunks = _counted(chunks)
         self.has_other_hash = not await load_snapshot(self.schema, state, timers, chunks, edit, self.snapshot_types)
         self._state = state
         self.timers = timers
@@ -589,3 +613,9 @@ class ReplicatedMachine(SimpleStateMachine, HashingMachine, EditableMachine):
 
     def _digested(self) -> Iterator[bytes]:
         return chain(self._settled_state().digested(), [self.timers.digested()])
+
+
+async def _counted(chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+    async for chunk in chunks:
+        COLLECTOR.note_stored(len(chunk))
+        yield chunk

@@ -81,7 +81,7 @@ class MethodMonitor:
         if (frame := thread.frame()) is not None:
             self._stuck.append((name, thread))
             location = _location(list(walk_stack(frame))[::-1])
-            log.warning("%s: %s() is stuck%s, and cannot be stopped", self._machine, name, location)
+            log.warning("%s: %s() is stuck%s, and ends only when it next uses the state", self._machine, name, location)
 
     def stats(self) -> list[MethodStats]:
         stuck = [name for name, thread in self._stuck if not thread.done()]

@@ -11,10 +11,10 @@ import builtins
 import gc
 import logging
 from collections import deque
-from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Generator, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import chain, islice
-from threading import get_ident
+from threading import Lock, get_ident
 from typing import Any, TypeVar
 from weakref import ref
 from zlib import crc32
@@ -54,8 +54,10 @@ from raftkit_core.replicated.tracking.hashing import (
 from raftkit_core.replicated.tracking.interrupter import Interrupter
 from raftkit_core.replicated.tracking.loans import Loans, is_lent_whole
 from raftkit_core.replicated.tracking.mappings import STATE_MAPPINGS
-from raftkit_core.replicated.tracking.view import SharedView, View
+from raftkit_core.replicated.tracking.shared_view import SharedView
+from raftkit_core.replicated.tracking.view import View
 from raftkit_core.state_machine.nesting import with_stack_headroom
+from raftkit_core.util.collector import COLLECTOR
 
 T = TypeVar("T")
 _BARE = "<bare>"  # stored format
@@ -95,6 +97,7 @@ class State:
     """
 
     set_type = StateSet
+    own_references = 0
 
     def __init__(self, schema: Schema, machine: Machine, newer: NewerFields, rules: Rules) -> None:
         self.rules = rules
@@ -122,8 +125,10 @@ class State:
         self._caches["_raftkit"] = self
         self.root = LendingDict.empty(self, _Attributes(self.shapes), (), 0)
         dict.update(self.root, dict.fromkeys(schema.attributes))
-        self.views: list[ref[View]] = []
+        self.views: list[ref[View | SharedView]] = []
         """The snapshots, digests and long queries in progress."""
+        self.cloning = Lock()
+        """Held while a ``SharedView`` clones a table of this state. No call begins meanwhile."""
         self._constants: dict[str, Any] = {}
         """Values of the cached properties that do not read the state."""
         self._warned: set[str] = set()
@@ -162,6 +167,11 @@ class State:
     def is_command(self) -> bool:
         return self._writer == self._thread()
 
+    @property
+    def is_in_use(self) -> bool:
+        """Whether any thread is running a method, or checking its changes."""
+        return self._reader is not None or self._checker is not None
+
     # --- for the methods of the class -------------------------------------------------------------------------------
 
     def get(self, name: str) -> Any:
@@ -179,6 +189,8 @@ class State:
     def machine(self) -> Machine:
         """The state machine, from which methods read the log index, cluster time and feature level. Access counts as a
         read of the state, so a cached property that uses these values is recomputed in each call."""
+        if self.interrupter is not None:
+            self.interrupter.check()
         self._was_read = True
         return self._machine
 
@@ -236,19 +248,22 @@ class State:
     # --- for the containers -----------------------------------------------------------------------------------------
 
     def enlist(self, container: Container) -> None:
-        # A query puts its copies of records into the container, where only another thread could meet them.
-        if self.views and (self.is_command or any(isinstance(each(), SharedView) for each in self.views[:])):
-            self.keep_for_views(container)
         self._touched.append(container)
 
-    def keep_for_views(self, container: Container) -> None:
-        """Let the ``views`` save ``container``, which is about to change."""
+    def keep_for_views(self, container: Container, keys: Collection[Any] | None = None) -> None:
+        # A query puts its copies of records into the container, where only another thread could meet them.
+        is_query = self._reader is not None and self._writer is None
         for reference in self.views[:]:
-            if (view := reference()) is not None:
+            if isinstance(view := reference(), SharedView):
+                view.keep(container, keys)
+            elif view is not None and not is_query:
                 view.keep(container)
 
     def own(self, parent: StateDict, key: Any, container: Any) -> Any:
         return container
+
+    def own_values(self, parent: StateDict) -> None:
+        pass
 
     def container_at(self, path: Sequence[Any]) -> Any:
         """Return the container at ``path``; None if there is none."""
@@ -256,6 +271,12 @@ class State:
         for key in path:
             found = _get(found, key) if isinstance(found, StateDict) else None
         return found if isinstance(found, Tracked) else None
+
+    def check_change(self) -> None:
+        if self._writer != self._thread():
+            self.refuse_change()
+        if self.interrupter is not None:
+            self.interrupter.check()
 
     def refuse_change(self) -> None:
         hint = "mark the method that changes it with @command"
@@ -316,7 +337,12 @@ class State:
     def copier(self, shape: Shape) -> Copy | None:
         return shape.copier() if self.is_open and not (self.is_command or shape.tracked) else None
 
-    def put_off_collections(self) -> None:
+    def note_scanned(self, count: int) -> None:
+        self._put_off_collections()
+
+    def _put_off_collections(self) -> None:
+        """Make the garbage collector run rarely until this query ends. It would visit each copy of a scan several
+        times, which takes longer than making it."""
         if 0 < (threshold := gc.get_threshold()[0]) < SCAN_OBJECTS:
             self._usual_threshold = threshold
             gc.set_threshold(SCAN_OBJECTS)
@@ -325,6 +351,9 @@ class State:
 
     def begin(self, is_command: bool) -> None:
         self._reader = self._thread()
+        if self.views:
+            with self.cloning:
+                pass
         self._loans = None
         self._writer = self._reader if is_command else None
         if len(self._caches) > 1 or self._schema.cache_clearers:
@@ -338,6 +367,8 @@ class State:
         for container in self._touched:
             container.roll_back()
         self._touched.clear()
+        if len(self._caches) > 1 or self._schema.cache_clearers:
+            self._drop_caches()
         if self._usual_threshold:
             gc.set_threshold(self._usual_threshold)
             self._usual_threshold = 0
@@ -534,9 +565,13 @@ class State:
 
     def _restored(self, container: StateDict, key: Any, value: Any, old: Any) -> Any:
         """Return ``value`` in the form that ``container[key]`` would have after a restore from a snapshot."""
+        if self.interrupter is not None:
+            self.interrupter.check()
         before = None if old is ABSENT or isinstance(old, Tracked) else old
         value, size_bytes = container.entries.value_at(key).restored(self.in_order(value), before, self.losses)
         value = self._adopted(container, key, value)
+        if self.rules < Rules.ON_LEADER:  # otherwise its effect counts
+            COLLECTOR.note_stored(size_bytes)
         if (
             size_bytes > (LARGE_LOGGED_BYTES if self.rules is Rules.ON_LEADER else LARGE_BYTES)
             and type(value) not in _SHARED

@@ -6,10 +6,10 @@ gets one of these containers, an immutable value, or a copy that stands in for t
 
 from __future__ import annotations
 
-from collections.abc import Callable, ItemsView, Iterable, Iterator, KeysView, ValuesView
+from collections.abc import Callable, Collection, ItemsView, Iterable, Iterator, KeysView, ValuesView
 from contextlib import suppress
 from functools import cache, partial
-from itertools import chain, count, islice
+from itertools import chain, islice
 from typing import Any, Protocol, Self
 
 from raftkit_core.replicated.encoding.copier import INEXACT
@@ -17,6 +17,7 @@ from raftkit_core.replicated.encoding.copying import Entries, Shape
 from raftkit_core.replicated.encoding.records import Copy
 from raftkit_core.replicated.encoding.values import PLAIN, STEP_ITEMS, Backup, Tracked, keys_in
 from raftkit_core.replicated.tracking.interrupter import (
+    MOST_ITEMS,
     Interrupter,
     InterruptibleItems,
     InterruptibleKeys,
@@ -50,7 +51,11 @@ class Transaction(Protocol):
     """The interface through which containers report changes to the current method call."""
 
     interrupter: Interrupter | None
-    """Set during a query that can be interrupted."""
+    """Set during a call that can be interrupted."""
+    views: list[Any]
+    """Empty unless :meth:`keep_for_views` has something to do."""
+    own_references: int
+    """The number of references that this transaction has to each of its containers, touched or not."""
     unsorted: list[StateDict]
     """Dicts whose key order is wrong, because the current rollback re-inserted removed keys at the end."""
     savepoints: list[Backup]
@@ -71,14 +76,18 @@ class Transaction(Protocol):
         """Register ``container`` before the current call first touches it, so that its changes are committed or rolled
         back when the call ends."""
 
-    def keep_for_views(self, container: Container) -> None:
-        """Let snapshots and long queries save ``container``, which is about to change."""
+    def keep_for_views(self, container: Container, keys: Collection[Any] | None = None) -> None:
+        """Let snapshots and long queries save ``container``, which is about to change. ``keys`` says that only these
+        keys of a dict will be assigned."""
 
     def own(self, parent: StateDict, key: Any, container: Any) -> Any:
         """Return ``container``, which is ``parent[key]``, as one that this transaction may change."""
 
-    def refuse_change(self) -> None:
-        """Raises: ConfigError, because the state may change only in a command."""
+    def own_values(self, parent: StateDict) -> None:
+        """Replace the containers in ``parent`` that another thread may change, before C code reads them."""
+
+    def check_change(self) -> None:
+        """Raises: ConfigError outside a command; Interrupted."""
 
     def lend(self, shape: Shape, value: Any) -> Any:
         """Return a committed value that is safe to pass to a method: the value itself if it is immutable, else a
@@ -99,15 +108,14 @@ class Transaction(Protocol):
     def copier(self, shape: Shape) -> Copy | None:
         """Return ``shape.copier()`` if it may stand in for :meth:`lend` in this call."""
 
-    def put_off_collections(self) -> None:
-        """Make the garbage collector run rarely until this query ends. It would visit each copy of a scan several
-        times, which takes longer than making it."""
+    def note_scanned(self, count: int) -> None:
+        """Note that a long scan of a query is about to copy ``count`` more records."""
 
 
 class StateDict(dict[Any, Any], Tracked):
     """A dict of the state whose values are immutable."""
 
-    __slots__ = ("_is_unsorted", "_order", "added", "before", "entries", "path", "seed", "transaction")
+    __slots__ = ("_is_unsorted", "_order", "added", "before", "entries", "may_have_gaps", "path", "seed", "transaction")
 
     transaction: Transaction
     entries: Entries
@@ -123,6 +131,8 @@ class StateDict(dict[Any, Any], Tracked):
     """Committed keys in insertion order, used to restore the order after a rollback. Removed keys stay in the list, so
     a key's last occurrence gives its position. None until a key is removed."""
     _is_unsorted: bool
+    may_have_gaps: bool
+    """Whether a key has ever left the table."""
 
     def __new__(cls, *args: Any, **kwargs: Any) -> Any:
         """Return a plain dict, so that code that copies ``x`` with ``type(x)(…)``, such as ``dataclasses.asdict``, gets
@@ -132,16 +142,22 @@ class StateDict(dict[Any, Any], Tracked):
     @classmethod
     def empty(cls, transaction: Transaction, entries: Entries, path: tuple[Any, ...], seed: int) -> Self:
         self = dict.__new__(cls)
-        self.transaction, self.entries, self.path, self.seed = transaction, entries, path, seed
-        self.before, self.added, self._order, self._is_unsorted = {}, [], None, False
+        self.transaction = transaction
+        self.entries = entries
+        self.path = path
+        self.seed = seed
+        self.before = {}
+        self.added = []
+        self.may_have_gaps = False
+        self._order = None
+        self._is_unsorted = False
         return self
 
     # --- changes ----------------------------------------------------------------------------------------------------
 
     def __setitem__(self, key: Any, value: Any) -> None:
         transaction, old = self.transaction, _get(self, key, ABSENT)
-        if not transaction.is_command:
-            transaction.refuse_change()
+        transaction.check_change()
         if self.entries.has_mutable_keys:
             key = transaction.take_key(self, key) if old is ABSENT else stored_key(self, key)
         if key not in self.before:
@@ -156,19 +172,23 @@ class StateDict(dict[Any, Any], Tracked):
         transaction, old = self.transaction, _get(self, key, ABSENT)
         if old is ABSENT:
             raise KeyError(key)
-        if not transaction.is_command:
-            transaction.refuse_change()
+        transaction.check_change()
         if key not in self.before:
             self._touch(key, old)
+        if transaction.views:
+            transaction.keep_for_views(self)
         if self._order is None:
             self._order = list(islice(dict.keys(self), len(self) - len(self.added)))
         if transaction.savepoints:
             transaction.undo_steps.append(partial(self._put_back, stored_key(self, key), old, len(self.added)))
+        self.may_have_gaps = True
         _pop(self, key)
 
     def _touch(self, key: Any, old: Any) -> None:
         if type(key) not in self.entries.exact_keys:
             key = stored_key(self, key)
+        if self.transaction.views:
+            self.transaction.keep_for_views(self, (key,))
         if not self.before:
             self.transaction.enlist(self)
         self.before[key] = old
@@ -234,19 +254,23 @@ class StateDict(dict[Any, Any], Tracked):
         if self.entries.has_mutable_keys:
             return _Keys(self)
         view = dict.keys(self.in_order())
-        return view if self.transaction.interrupter is None else InterruptibleKeys(self, view)
+        return view if self._has_native_views() else InterruptibleKeys(self, view)
 
     def values(self) -> Any:
         view = dict.values(self.in_order())
-        return view if self.transaction.interrupter is None else InterruptibleValues(self, view)
+        return view if self._has_native_views() else InterruptibleValues(self, view)
 
     def items(self) -> Any:
         if self.entries.has_mutable_keys:
             return _Items(self)
         view = dict.items(self.in_order())
-        return view if self.transaction.interrupter is None else InterruptibleItems(self, view)
+        return view if self._has_native_views() else InterruptibleItems(self, view)
+
+    def _has_native_views(self) -> bool:
+        return self.transaction.interrupter is None or (self.transaction.is_command and len(self) <= MOST_ITEMS)
 
     def __repr__(self) -> str:
+        self.transaction.own_values(self)
         return dict.__repr__(self.in_order())
 
     def copy(self) -> dict[Any, Any]:
@@ -260,13 +284,26 @@ class StateDict(dict[Any, Any], Tracked):
         """Restore the insertion order if a rollback has re-inserted keys at the end."""
         if self._is_unsorted:
             self.transaction.keep_for_views(self)  # a query's thread must not find it half filled
-            positions = dict(zip(chain(self._order or (), self.added), count()))
-            keys = sorted(dict.keys(self), key=positions.__getitem__)
-            content = dict(zip(keys, map(partial(_get, self), keys), strict=True))
+            content: dict[Any, Any] = {}
+            has_gaps = False
+            for key in chain(self._order or (), self.added):  # unlike sorted(), a loop lets other threads run
+                if (value := _get(self, key, ABSENT)) is not ABSENT:
+                    has_gaps |= content.pop(key, ABSENT) is not ABSENT
+                    content[key] = value
+            if has_gaps:  # update() could not copy it as a block, and would take one long step
+                content = {key: content[key] for key in content}
             dict.clear(self)
             dict.update(self, content)
             self._is_unsorted = False
         return self
+
+    def order_to_restore(self) -> list[Any] | None:
+        """If a rollback has left the keys out of order, return what a copy of this dict needs to sort them."""
+        return list(self._order or ()) if self._is_unsorted else None
+
+    def restore_later(self, order: list[Any]) -> None:
+        self._order = order
+        self._is_unsorted = True
 
     # --- the end of a call ------------------------------------------------------------------------------------------
 
@@ -274,6 +311,7 @@ class StateDict(dict[Any, Any], Tracked):
         """Undo one change by restoring ``key`` to ``old``. ``added`` is the length of ``self.added`` before that
         change."""
         del self.added[added:]
+        self.may_have_gaps = True
         if old is ABSENT:
             _pop(self, key, None)
             return
@@ -294,6 +332,7 @@ class StateDict(dict[Any, Any], Tracked):
 
     def replace_added(self, keys: dict[Any, Any]) -> None:
         """Replace each newly inserted key by ``keys[key]``, the form that the key has after encoding and decoding."""
+        self.may_have_gaps = True
         values = [_pop(self, key) for key in keys]
         dict.update(self, zip(keys.values(), values, strict=True))
         self.added = list(keys.values())
@@ -310,10 +349,13 @@ class StateDict(dict[Any, Any], Tracked):
     def committed(self) -> tuple[list[Any], list[Any]]:
         """Return the committed keys and their values as two lists. The lists are in insertion order, unless the current
         call has touched this dict or :meth:`lost_order` returns something."""
-        if not self.before:
-            return list(dict.keys(self)), list(dict.values(self))
-        pairs = [pair for pair in dict.items(self) if pair[0] not in self.before]
-        pairs += [pair for pair in self.before.items() if pair[1] is not ABSENT]
+        keys = list(dict.keys(self))
+        values = list(dict.values(self))
+        if not self.before:  # only now, because a query may be lending values while a command's thread calls this
+            return keys, values
+        before = self.before.copy()
+        pairs = [pair for pair in zip(keys, values, strict=True) if pair[0] not in before]
+        pairs += [pair for pair in before.items() if pair[1] is not ABSENT]
         return [key for key, _ in pairs], [value for _, value in pairs]
 
     def lost_order(self) -> Iterator[Any] | None:
@@ -359,6 +401,10 @@ class LendingDict(StateDict):
     def __eq__(self, other: object) -> bool:
         if self.entries.value.is_compared_as_copy:
             return dict(self.items()) == (dict(other.items()) if isinstance(other, LendingDict) else other)
+        if isinstance(other, dict) and len(other) == len(self):
+            self.transaction.own_values(self)
+            if isinstance(other, StateDict):
+                other.transaction.own_values(other)
         return dict.__eq__(self, other)
 
     def __ne__(self, other: object) -> bool:
@@ -377,11 +423,12 @@ class LendingDict(StateDict):
             if self.before and self.before.keys().isdisjoint(batch):  # the first key enlists this dict
                 with suppress(*INEXACT):
                     lent = copy(stored)
+                    self.transaction.keep_for_views(self, batch)
                     self.before.update(zip(batch, stored, strict=True))
                     dict.update(self, zip(batch, lent, strict=True))
             yield lent or map(self.__getitem__, batch)
             if (size := min(2 * size, STEP_ITEMS)) == STEP_ITEMS:
-                self.transaction.put_off_collections()
+                self.transaction.note_scanned(size)
         yield map(self.__getitem__, keys)
 
     def _is_lending(self) -> bool:
@@ -449,11 +496,11 @@ class StateSet(set[Any], Tracked):
         """Remove those of ``items`` that the set has, and add the others."""
         transaction = self.transaction
         for item in list(items):
-            if not transaction.is_command:
-                transaction.refuse_change()
+            transaction.check_change()
             if is_there := item in self:
                 item = stored_key(self, item)
             if not self.before:
+                transaction.keep_for_views(self)
                 transaction.enlist(self)
             self.before.setdefault(item, is_there)
             if transaction.savepoints:
@@ -474,8 +521,8 @@ class StateSet(set[Any], Tracked):
         self.discard(item)
 
     def pop(self) -> Any:
-        if not self.transaction.is_command:
-            self.transaction.refuse_change()
+        self.transaction.check_change()
+        self.transaction.keep_for_views(self)
         item = set.pop(self)
         set.add(self, item)
         self._toggle([item])

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterable, Iterator
 from functools import partial
-from itertools import count, islice
+from itertools import count
 from operator import index as as_int
 from typing import Any, Self, SupportsIndex
 
@@ -59,14 +59,14 @@ class StateDeque(deque[Any], Tracked):
 
     def _touch(self, index: int, old: Any) -> None:
         if not self.before:
+            self.transaction.keep_for_views(self)
             self.transaction.enlist(self)
         self.before.setdefault(self.first + index, old)
 
     def _record(self, index: int, old: Any, undo: Any, *arguments: Any) -> None:
         """Record a change at ``index`` that is about to be made. ``undo(*arguments)`` takes it back."""
         transaction = self.transaction
-        if not transaction.is_command:
-            transaction.refuse_change()
+        transaction.check_change()
         self._touch(index, old)
         if transaction.savepoints:
             transaction.undo_steps.append(partial(undo, *arguments))
@@ -261,11 +261,12 @@ class StateDeque(deque[Any], Tracked):
 
     def committed(self) -> tuple[list[Any], None]:
         """Return the committed items, and None in place of the list of values that a dict returns."""
-        if not self.before:
-            return list(deque.__iter__(self)), None
-        items = [None] * max(self.first, 0) + list(islice(deque.__iter__(self), max(-self.first, 0), None))
+        items = list(deque.__iter__(self))
+        if not self.before:  # only now: see StateDict.committed
+            return items, None
+        items = [None] * max(self.first, 0) + items[max(-self.first, 0) :]
         items = (items + [None] * (self.committed_length - len(items)))[: self.committed_length]
-        for position, old in self.before.items():
+        for position, old in self.before.copy().items():
             if old is not ABSENT:
                 items[position] = old
         return items, None

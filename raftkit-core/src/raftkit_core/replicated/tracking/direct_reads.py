@@ -9,23 +9,55 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterable, Iterator
-from functools import cache, cached_property, partial
-from types import CodeType, FrameType, FunctionType, MethodType, ModuleType
+from functools import cached_property, partial
+from types import BuiltinFunctionType, CodeType, FrameType, FunctionType, MethodType, ModuleType
 from typing import Any
 
 import msgspec
 
 from raftkit_core.replicated.encoding import models
+from raftkit_core.replicated.tracking.cached_methods import CACHED_FUNCTION, CachedMethod
 from raftkit_core.replicated.tracking.containers import LendingDict
 from raftkit_core.replicated.tracking.deques import StateDeque
 from raftkit_core.util.profiling import beside_profilers, profiled
 
 _NOT_SEARCHED = frozenset(("raftkit_core", "msgspec", "pydantic", "pydantic_core", *sys.stdlib_module_names))
+_ENCODERS = (
+    msgspec.to_builtins,
+    msgspec.json.encode,
+    msgspec.json.Encoder,
+    msgspec.msgpack.encode,
+    msgspec.msgpack.Encoder,
+)
 
 
 def may_read_directly(function: Callable[..., Any], classes: Iterable[type]) -> bool:
-    """Whether the names in ``function`` lead to such C code. An attribute may be one of any class or module that was
-    named on the way, or of one of the ``classes``."""
+    """Whether the names in ``function`` lead to such C code."""
+    return _leads_to(_is_converter, {"convert"}, function, classes)
+
+
+def may_encode_directly(function: Callable[..., Any], classes: Iterable[type]) -> bool:
+    """Whether they lead to an encoder that bypasses a dict's methods. It passes on no committed value."""
+    return _leads_to(_is_encoder, {"to_builtins", "orjson", "ujson", "dump_json", "dump_python"}, function, classes)
+
+
+def _is_converter(thing: Any) -> bool:
+    return thing is msgspec.convert or models.reads_dicts_directly(thing)
+
+
+def _is_encoder(thing: Any) -> bool:
+    if any(thing is each or type(thing) is each for each in _ENCODERS):
+        return True
+    if type(thing) is not BuiltinFunctionType:
+        return False
+    return str(thing.__module__).partition(".")[0] in ("orjson", "ujson") or _is_encoder(thing.__self__)
+
+
+def _leads_to(
+    is_wanted: Callable[[Any], bool], wanted_names: set[str], function: Callable[..., Any], classes: Iterable[type]
+) -> bool:
+    """Follow the names in ``function``. An attribute may be one of any class or module that was named on the way, or
+    of one of the ``classes``."""
     names, owners = set[str](), list[Any](classes)
     pending, seen = list[Any]([function]), set[int]()
     while pending:
@@ -33,7 +65,7 @@ def may_read_directly(function: Callable[..., Any], classes: Iterable[type]) -> 
             if id(each) in seen:
                 continue
             seen.add(id(each))
-            if each is msgspec.convert or models.reads_dicts_directly(each):
+            if is_wanted(each):
                 return True
             if issubclass(type(each), type | ModuleType):
                 owners.append(each)
@@ -46,22 +78,21 @@ def may_read_directly(function: Callable[..., Any], classes: Iterable[type]) -> 
         spaces = [vars(base) for owner in owners for base in getattr(owner, "__mro__", (owner,))]
         found = (space[name] for space in spaces for name in names.union(_IMPLICIT).intersection(space))
         pending = [each for each in found if id(_unwrapped(each)) not in seen]
-    return "convert" in names  # it may be imported within a function
+    return not names.isdisjoint(wanted_names)  # it may be imported within a function
 
 
 _IMPLICIT = ("__init__", "__call__")
-_CACHED_FUNCTION = type(cache(len))
 
 
 def _unwrapped(thing: Any) -> Any:
     kind = type(thing)  # isinstance() would wake a lazy object
     if issubclass(kind, property):
-        return thing.fget
+        return _unwrapped(thing.fget)
     if issubclass(kind, cached_property | partial):
         return thing.func
     if issubclass(kind, staticmethod | classmethod | MethodType):
         return thing.__func__
-    if kind is _CACHED_FUNCTION:
+    if kind is CACHED_FUNCTION or kind is CachedMethod:
         return thing.__wrapped__
     return thing.function if kind.__module__ == "raftkit_core.replicated.methods" else thing
 
@@ -102,7 +133,10 @@ def _run_guarded(function: Callable[..., Any], *args: Any) -> Any:
                 # The profiler does not see the arguments. But a dict that the method no longer holds is not among
                 # them, and copying it would cost its size. Beyond the references of a local variable, it has those
                 # from its parent, from handed_out and, once it is touched, from the transaction.
-                if sys.getrefcount(each) > sys.getrefcount(local) + 2 + bool(each.before):
+                if (
+                    sys.getrefcount(each)
+                    > sys.getrefcount(local) + 2 + bool(each.before) + each.transaction.own_references
+                ):
                     _lend_all(each)
         if outer is not None:
             outer(frame, event, subject)

@@ -1,9 +1,9 @@
-"""Interrupts a query at its next access to the state. Nothing is raised anywhere else, so no lock stays held."""
+"""Interrupts a method at its next access to the state. Nothing is raised anywhere else, so no lock stays held."""
 
 from __future__ import annotations
 
 import operator
-from collections.abc import Callable, ItemsView, Iterator, KeysView, ValuesView
+from collections.abc import Callable, ItemsView, Iterator, KeysView, Set, ValuesView
 from itertools import chain, islice
 from threading import get_ident
 from types import MappingProxyType
@@ -15,11 +15,11 @@ MOST_ITEMS = 256
 
 
 class Interrupted(BaseException):
-    """It is no ``Exception``, so that the query's own handlers let it pass."""
+    """It is no ``Exception``, so that the method's own handlers let it pass."""
 
 
 class Interrupter:
-    """Decides whether one run of a query may go on."""
+    """Decides whether one run of a method may go on."""
 
     is_over = False
     """The run has no result then, even if the method catches ``Interrupted``."""
@@ -36,10 +36,11 @@ class Interrupter:
             count -= size
             if size < MOST_ITEMS:
                 size *= 4
+        yield items  # it raises if a command has changed the container's size
 
 
 class LoopInterrupter(Interrupter):
-    """Ends a run after ``seconds``. They count in two halves, so that one pause of the process ends no quick query."""
+    """Ends a run after ``seconds``. They count in two halves, so that one pause of the process ends no quick run."""
 
     def __init__(self, now: Callable[[], float], seconds: float) -> None:
         self._now = now
@@ -51,7 +52,8 @@ class LoopInterrupter(Interrupter):
 
     def check(self) -> None:
         if self._now() > self._until and self._thread == get_ident():  # a command's thread shares containers
-            self.is_over, self._is_second_half = self._is_second_half, True
+            self.is_over = self._is_second_half
+            self._is_second_half = True
             super().check()
             self._until = self._now() + self._half
 
@@ -65,7 +67,7 @@ def interruptible(container: Any, items: Iterator[Any]) -> Iterator[Any]:
 
 
 class _InterruptibleView:
-    """Stands in for a view of a dict in a query, whatever its size."""
+    """Stands in for a view of a dict in a method that can be interrupted."""
 
     def __init__(self, source: Any, native: Any) -> None:
         self._mapping = source
@@ -94,11 +96,26 @@ def _on_natives(operation: Callable[[Any, Any], Any]) -> Any:
     )
 
 
+def _native_in_commands(name: str) -> Any:
+    """An operator of ``collections.abc`` can be interrupted, but is too slow for a call that has a time limit."""
+    native = _on_natives(lambda view, other: getattr(view, name)(other))
+
+    def operation(view: Any, other: Any) -> Any:
+        result = native(view, other) if view._mapping.transaction.is_command else NotImplemented
+        return getattr(Set, name)(view, other) if result is NotImplemented else result
+
+    return operation
+
+
 class _InterruptibleSetView(_InterruptibleView):
     """Unlike those of ``collections.abc``, these operations visit only the smaller operand."""
 
     __and__ = __rand__ = _on_natives(operator.and_)
     isdisjoint = _on_natives(lambda view, other: view.isdisjoint(other))
+
+
+for _name in ("sub", "rsub", "or", "ror", "xor", "rxor", "eq", "le", "lt", "ge", "gt"):
+    setattr(_InterruptibleSetView, f"__{_name}__", _native_in_commands(f"__{_name}__"))
 
 
 class InterruptibleKeys(_InterruptibleSetView, KeysView[Any]): ...

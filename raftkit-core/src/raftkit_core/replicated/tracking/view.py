@@ -5,7 +5,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import groupby, islice
-from threading import Lock
 from typing import Any
 
 import msgspec
@@ -40,7 +39,7 @@ class View:
         if id(container) not in self._kept:
             if isinstance(container, StateDict):
                 self._lost_orders[id(container)] = container.lost_order()
-            self._kept[id(container)] = container, container.committed()  # last, for a reader in another thread
+            self._kept[id(container)] = container, container.committed()
 
     def _sort(self, container: StateDict) -> Iterator[None]:
         """Put the view's copy of ``container`` in insertion order if a rollback has disturbed that, in short steps."""
@@ -133,26 +132,3 @@ class View:
     def _encode_items(self, items: list[tuple[Any, Any]]) -> bytes:
         part = dict(items)
         return self._encode(part if are_plain(part.values()) else {key: self.plain(value) for key, value in items})
-
-
-class SharedView(View):
-    """A view that another thread reads."""
-
-    def __init__(self, root: StateDict, encode: Callable[[Any], bytes]) -> None:
-        super().__init__(root, encode)
-        self._lock = Lock()
-
-    def keep(self, container: Container) -> None:
-        if id(container) not in self._kept:
-            with self._lock:
-                super().keep(container)
-
-    def take(self, container: Container) -> tuple[list[Any], list[Any] | None]:
-        """Return the content of ``container`` in order, and forget it."""
-        self.keep(container)
-        if isinstance(container, StateDict):
-            for _ in self._sort(container):
-                pass
-        content = self.content(container)
-        self._kept[id(container)] = (container, ([], None))
-        return content

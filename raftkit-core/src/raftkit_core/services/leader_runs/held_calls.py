@@ -33,6 +33,8 @@ class HeldCall(msgspec.Struct, gc=False):
     has_begun: bool = False
     """Whether its method has been started in a thread. It then gets an entry even if its caller gives up, so that a
     retry finds the outcome."""
+    was_interrupted: bool = False
+    """Whether its method has taken too long in the event loop, so that it needs a thread."""
     verdict: CommandRejected | None = None
     """The refusal that its entry will carry, because its run was abandoned."""
     decoding: ThreadResult[Any] | None = None

@@ -11,12 +11,13 @@ import asyncio
 from collections.abc import Callable, Sequence
 from functools import partial
 from math import inf
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Protocol
 
 from raftkit_core.engine.engine import Engine
 from raftkit_core.errors import BadCommand, CommandRejected, Overloaded, RaftError
 from raftkit_core.replicated.encoding.refusals import may_be_signal, refusal_of
 from raftkit_core.replicated.running.machine import ReplicatedMachine
+from raftkit_core.replicated.tracking.interrupter import Interrupter, LoopInterrupter
 from raftkit_core.replicated.tracking.timers import Fire
 from raftkit_core.runtime.batches import check_of
 from raftkit_core.runtime.inbox import ClientWrite, definite, refuse
@@ -25,8 +26,8 @@ from raftkit_core.runtime.views import QueueView, SessionsView, WriteLimitView
 from raftkit_core.services.leader_runs.copy_keeper import CopyKeeper
 from raftkit_core.services.leader_runs.held_calls import HeldCall, HeldCalls
 from raftkit_core.services.leader_runs.session_forecast import SessionForecast
-from raftkit_core.services.leader_runs.slow_methods import SlowMethods
-from raftkit_core.state_machine.effects import MAX_EFFECT_BYTES, EffectMachine, WorkingCopy
+from raftkit_core.services.leader_runs.slow_methods import PATIENCE_SECONDS, SlowMethods
+from raftkit_core.state_machine.effects import INTERRUPTED, MAX_EFFECT_BYTES, EffectMachine, WorkingCopy
 from raftkit_core.system.levels import ClusterLevels
 from raftkit_core.types.entry import EFFECTS, ENVELOPE_VERSION, EffectEnvelope, Envelope, encode_envelope
 from raftkit_core.types.log_id import LogId
@@ -35,6 +36,9 @@ from raftkit_core.util.profiling import in_new_thread
 
 STUCK_TIMERS_MAX = 8
 """While this many threads still run timers that were too slow, all timers are put off."""
+RESTART_FACTOR = 2
+"""An interrupted command gets this many times the usual limit, because its thread shares the interpreter with the loop.
+It must not be refused if it would have been in time there."""
 STEP_SECONDS = 0.01
 STEP_BYTES = 1024 * 1024
 """Other asyncio tasks run after commands that took this time, or whose effects have this size."""
@@ -43,13 +47,23 @@ STEP_BYTES = 1024 * 1024
 class _Core(QueueView, SessionsView, WriteLimitView, Protocol): ...
 
 
-class _Run(NamedTuple):
+class _Run(Interrupter):
     """The run of the first held call, in a thread."""
 
-    copy: WorkingCopy
-    command: Any
-    began: float
     thread: MethodThread[bytes]
+
+    def __init__(self, copy: WorkingCopy, command: Any, began: float, *, is_restart: bool) -> None:
+        self.copy = copy
+        self.command = command
+        self.began = began
+        self.is_restoring_order = is_restart
+        """Whether the thread is still repairing the copy after the interruption. That time does not count."""
+
+    def work(self, index: int, time_ms: int) -> bytes:
+        if self.is_restoring_order:
+            self.copy.restore_order()
+            self.is_restoring_order = False
+        return self.copy.run(self.command, index, time_ms, self)
 
 
 def _method_of(command: Any, timer: Any) -> type | str:
@@ -84,6 +98,7 @@ class LeaderRuns:
         self._leadership: LogId | None = None
         self._is_pausing = False
         self._run: _Run | None = None
+        effects.has_command_thread = self._has_thread
         self._kept: list[HeldCall] = []
         self._entries: list[bytes] = []
         """The entries of the ``_kept`` calls, which this loop step will append."""
@@ -118,7 +133,7 @@ class LeaderRuns:
         self._forecast.forget(self._core.worker.applied_index)
         self._keeper.follow()
         if self._run is not None and self._run.copy is not self._keeper.copy:
-            self._run = None
+            self._stop(self._run)
         if not self._held.calls:
             return
         if (refusal := self._engine.write_refusal(now)) is not None:
@@ -153,9 +168,17 @@ class LeaderRuns:
 
     def _refuse_held(self, make_error: Callable[[], RaftError]) -> None:
         if self._run is not None:
-            self._run = None
+            self._stop(self._run)
             self._keeper.drop()
         self._held.refuse_all(make_error)
+
+    def _has_thread(self) -> bool:
+        return self._run is not None and not self._run.thread.done()
+
+    def _stop(self, run: _Run) -> None:
+        """End ``run`` at its next use of the state. Its copy must not be used again."""
+        run.is_over = True
+        self._run = None
 
     # --- running calls ------------------------------------------------------------------------------------------------
 
@@ -168,7 +191,7 @@ class LeaderRuns:
         while held:
             if self._run is not None:
                 outcome = self._resume(copy, held[0], self._run, now)
-            elif (outcome := self._run_plain(copy, now, until)) is None and copy is self._keeper.copy:
+            elif (outcome := self._run_plain(copy, now, until)) is None and self._is_free(copy):
                 outcome = self._begin(copy, held[0], now)
             if outcome is None:
                 break
@@ -178,6 +201,9 @@ class LeaderRuns:
                 asyncio.get_running_loop().call_soon(self._continue)
                 break
         self._append(now)
+
+    def _is_free(self, copy: WorkingCopy) -> bool:
+        return copy is self._keeper.copy and self._run is None
 
     def _settle(self, call: HeldCall, outcome: bytes | RaftError) -> None:
         if isinstance(outcome, bytes):
@@ -204,6 +230,7 @@ class LeaderRuns:
         decode = self._decode
         quick = self._slow.quick
         index, time_ms = self._next_index_and_time(now)
+        interrupter = LoopInterrupter(self._monitor.now, PATIENCE_SECONDS)  # for all, because a step is much shorter
         began = clock()
         while not ((call := held[0]).envelope.session or call.condition or call.has_begun or call.future.done()):
             if len(call.payload) > self._large_bytes:
@@ -214,11 +241,12 @@ class LeaderRuns:
                 break
             if type(command) not in quick:
                 break
-            effect = copy.run(command, index, time_ms)
+            effect = copy.run(command, index, time_ms, interrupter)
             ended = clock()
             # Without a session, its id, serial, acknowledged floor and checksum are all 0.
             entry = encode_envelope(EffectEnvelope(ENVELOPE_VERSION, EFFECTS, 0, 0, 0, effect, self._keeper.base, 0))
-            if ended > until or len(held) == 1 or (size_bytes := self._entry_bytes + len(entry)) > STEP_BYTES:
+            size_bytes = self._entry_bytes + len(entry)
+            if ended > until or len(held) == 1 or size_bytes > STEP_BYTES or effect == INTERRUPTED:
                 return self._finish(copy, call, command, effect, ended - began, now)
             copy.keep()
             kept.append(self._held.pop())
@@ -237,7 +265,7 @@ class LeaderRuns:
         self.wake()
 
     def _begin(self, copy: WorkingCopy, call: HeldCall, now: float) -> bytes | RaftError | None:
-        """Return the entry for ``call``, or its refusal; None if it goes on running, or needs a new copy."""
+        """Return the entry for ``call``, or its refusal; None if it goes on running, or must wait."""
         if (refusal := self._refusal_before(call, now)) is not None:
             return refusal
         envelope = call.envelope
@@ -254,16 +282,23 @@ class LeaderRuns:
         began = self._now()
         index, time_ms = self._next_index_and_time(now)
         is_quick = self._is_quick_timer(copy, command, time_ms) if method is Fire else self._is_quick_call(method, call)
-        if is_quick:
-            effect = copy.run(command, index, time_ms)
+        if is_quick and not call.was_interrupted:
+            effect = copy.run(command, index, time_ms, LoopInterrupter(self._monitor.now, PATIENCE_SECONDS))
             return self._finish(copy, call, command, effect, self._now() - began, now)
         if self._slow.stuck_runs(method) >= (STUCK_TIMERS_MAX if method is Fire else 1):
+            if self._slow.is_stopping(method):
+                return None
             self._count_failure(command, None, "an earlier call is stuck")
             stuck = self._too_slow(f"{self._name(command, None)} is still running an earlier call")
             return self._keep(copy, call, self._refusing(command, stuck, copy, now), now)
         call.has_begun = True
-        self._run = _Run(copy, command, began, self._slow.in_thread(partial(copy.run, command, index, time_ms)))
+        self._run = self._start_thread(copy, call, command, now)
         return self._resume(copy, call, self._run, now)
+
+    def _start_thread(self, copy: WorkingCopy, call: HeldCall, command: Any, now: float) -> _Run:
+        run = _Run(copy, command, self._now(), is_restart=call.was_interrupted)
+        run.thread = self._slow.in_thread(partial(run.work, *self._next_index_and_time(now)))
+        return run
 
     def _refusal_before(self, call: HeldCall, now: float) -> RaftError | None:
         if call.future.done() and not call.has_begun:
@@ -314,12 +349,14 @@ class LeaderRuns:
     def _resume(self, copy: WorkingCopy, call: HeldCall, run: _Run, now: float) -> bytes | RaftError | None:
         """As :meth:`_begin`, for a call that has begun in a thread. Other entries may have been appended since."""
         if self._is_too_slow(stalled := self._slow.idle_seconds()):  # the event loop did not run either
-            self._run = run = run._replace(began=run.began + stalled)
+            run.began += stalled
+        if run.is_restoring_order:
+            run.began = self._now()
         seconds = self._now() - run.began
         if not run.thread.done():
-            if self._is_too_slow(seconds):
+            if self._is_over_limit(call, seconds):
                 self._slow.note_stuck(type(run.command), run.thread)
-                self._abandon(call, run.thread, run.command, copy.fired, "has not finished in time")
+                self._abandon(call, run, copy.fired, "has not finished in time")
             return None
         effect = run.thread.result()
         refusal = self._refusal_before(call, now)
@@ -332,16 +369,18 @@ class LeaderRuns:
     def _is_too_slow(self, seconds: float) -> bool:
         return seconds > self._engine.config.election_timeout_max
 
-    def _abandon(
-        self, call: HeldCall, thread: MethodThread[bytes], command: Any, timer: Any, fault: str
-    ) -> CommandRejected:
-        """Leave the copy to the thread, which cannot be stopped. The next copy refuses the call."""
+    def _is_over_limit(self, call: HeldCall, seconds: float) -> bool:
+        return self._is_too_slow(seconds / RESTART_FACTOR if call.was_interrupted else seconds)
+
+    def _abandon(self, call: HeldCall, run: _Run, timer: Any, fault: str) -> CommandRejected:
+        """Leave the copy to the thread, which ends when it next uses the state. The next copy refuses the call."""
+        command = run.command
         self._slow.note_too_slow(_method_of(command, timer))
         self._report_slow(command, timer, fault)
         self._count_failure(command, timer, "too slow")
-        self._monitor.abandoned(self._name(command, timer).removesuffix("()"), thread)
+        self._monitor.abandoned(self._name(command, timer).removesuffix("()"), run.thread)
         call.verdict = self._too_slow(f"{self._name(command, timer)} {fault}")
-        self._run = None
+        self._stop(run)
         self._keeper.drop()
         return call.verdict
 
@@ -350,7 +389,12 @@ class LeaderRuns:
     ) -> bytes | RaftError | None:
         """Judge the run of ``command``, which can still be undone. The result is as that of :meth:`_begin`."""
         self._slow.note(_method_of(command, copy.fired), seconds)
-        is_too_slow = self._is_too_slow(seconds)
+        is_too_slow = self._is_over_limit(call, seconds)
+        if effect == INTERRUPTED and not is_too_slow:
+            copy.undo()
+            call.was_interrupted = True
+            call.has_begun = True
+            return self._begin(copy, call, now)
         if is_too_slow and self._is_too_slow(self._slow.idle_seconds()):
             return self._run_again(copy, call, command, seconds, now)
         if seconds > STALL_SECONDS:
@@ -379,16 +423,15 @@ class LeaderRuns:
         """The event loop has stood still in ``command``. Either the process was stopped, or the method waits for
         something. A second run, in a thread, is quick only in the first case."""
         fired = copy.fired
-        began = self._now()
         copy.undo()
         try:
             command = self._decode(call.envelope.body)  # the first run may have changed the arguments
         except BadCommand as invalid:  # a validator may read the clock
             return invalid
-        thread = self._slow.in_thread(partial(copy.run, command, *self._next_index_and_time(now)))
-        if thread.done():
-            return self._finish(copy, call, command, thread.result(), self._now() - began, now)
-        error = self._abandon(call, thread, command, fired, f"took {seconds * 1000:.0f} ms")
+        run = self._start_thread(copy, call, command, now)
+        if run.thread.done():
+            return self._finish(copy, call, command, run.thread.result(), self._now() - run.began, now)
+        error = self._abandon(call, run, fired, f"took {seconds * 1000:.0f} ms")
         if type(command) is not Fire and not call.envelope.session:
             refuse([call.future], lambda: error)  # now, because this leader may have been deposed
         return None

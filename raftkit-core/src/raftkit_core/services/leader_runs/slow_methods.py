@@ -1,8 +1,9 @@
 """Keeps a slow command from blocking the leader's event loop, and so from causing an election.
 
 A command runs in a thread, for which the loop waits only briefly. A thread costs more than most commands, so a method
-that has often been quick runs in the loop. If it is slow after all, it may depose that leader, but no second one: calls
-that may be retries from before the election always get a thread, and so do the timers that ``TimerGuard`` has marked.
+that has often been quick begins in the loop, and begins again in a thread if it still uses the state after 50 ms. If it
+is slow without using the state, it may depose that leader, but no second one: calls that may be retries from before the
+election always get a thread, and so do the timers that ``TimerGuard`` has marked.
 """
 
 from __future__ import annotations
@@ -10,9 +11,8 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable
 from concurrent.futures import Future
-from math import inf
 from time import process_time
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 from raftkit_core.sessions.state import MAX_RESULTS
 from raftkit_core.types.entry import Envelope
@@ -24,7 +24,14 @@ QUICK_SECONDS = 0.005
 QUICK_RUNS = 32
 """A method runs in the event loop after this many runs within ``QUICK_SECONDS``."""
 PATIENCE_SECONDS = 0.05
-"""How long the event loop waits for a command's thread. A method that took longer must prove itself quick again."""
+"""How long the event loop runs a command, or waits for its thread. A slower method must prove itself quick again."""
+STOPPING_SECONDS = 0.25
+"""For this time after a run was abandoned, further calls of its method wait for its end. Later ones are refused."""
+
+
+class _Abandoned(NamedTuple):
+    thread: Future[bytes]
+    since: float
 
 
 class SlowMethods:
@@ -34,16 +41,20 @@ class SlowMethods:
     def __init__(self, now: Callable[[], float]) -> None:
         self._now = now
         self.quick: set[type | str] = set()
-        """The methods that run in the event loop."""
-        self._quick_runs: defaultdict[type | str, float] = defaultdict(int)
-        self._abandoned: dict[type, list[Future[bytes]]] = {}
+        """The methods that begin in the event loop."""
+        self._quick_runs: defaultdict[type | str, int] = defaultdict(int)
+        self._barred: set[type | str] = set()
+        """The methods that have been too slow, and always get a thread."""
+        self._abandoned: dict[type, list[_Abandoned]] = {}
         self._first_index = 0
         self._first_floors: dict[int, int] = {}
         """For each session that is older than this leadership, the first floor that it acknowledged here."""
-        self._looked_at = now(), process_time()
+        self._looked_at = now()
+        self._cpu_looked_at = process_time()
 
     def begin_leadership(self, first_index: int) -> None:
-        self._first_index, self._first_floors = first_index, {}
+        self._first_index = first_index
+        self._first_floors = {}
 
     def may_be_carried_over(self, call: Envelope) -> bool:
         """Whether a session may have sent ``call`` to an earlier leader."""
@@ -54,32 +65,38 @@ class SlowMethods:
     def note(self, method: type | str, seconds: float) -> None:
         if seconds <= QUICK_SECONDS:
             self._quick_runs[method] += 1
-            if self._quick_runs[method] >= QUICK_RUNS:
+            if self._quick_runs[method] >= QUICK_RUNS and method not in self._barred:
                 self.quick.add(method)
         elif seconds > PATIENCE_SECONDS:
-            self._quick_runs[method] = min(self._quick_runs[method], 0)
+            self._quick_runs[method] = 0
             self.quick.discard(method)
 
     def note_too_slow(self, method: type | str) -> None:
         """Never again run ``method`` in the event loop."""
-        self._quick_runs[method] = -inf
+        self._barred.add(method)
         self.quick.discard(method)
 
     def note_stuck(self, command_type: type, thread: Future[bytes]) -> None:
-        """Record a run that was too slow, and cannot be stopped."""
-        self._abandoned.setdefault(command_type, []).append(thread)
+        """Record a run that was too slow. It goes on until it next uses the state."""
+        self._abandoned.setdefault(command_type, []).append(_Abandoned(thread, self._now()))
 
     def stuck_runs(self, command_type: type) -> int:
         """The number of runs that were too slow, and have not ended yet."""
-        threads = self._abandoned.get(command_type, [])
-        threads[:] = [each for each in threads if not each.done()]
-        return len(threads)
+        runs = self._abandoned.get(command_type, [])
+        runs[:] = [each for each in runs if not each.thread.done()]
+        return len(runs)
+
+    def is_stopping(self, command_type: type) -> bool:
+        """Whether one of those runs was abandoned only just now."""
+        return any(self._now() - each.since < STOPPING_SECONDS for each in self._abandoned.get(command_type, []))
 
     def idle_seconds(self) -> float:
         """Return the time since the last call if the process has spent most of it without the CPU, and otherwise 0."""
-        (began, cpu_began), self._looked_at = self._looked_at, (self._now(), process_time())
-        seconds = self._looked_at[0] - began
-        return seconds if self._looked_at[1] - cpu_began < seconds / 2 else 0.0
+        seconds = self._now() - self._looked_at
+        cpu_seconds = process_time() - self._cpu_looked_at
+        self._looked_at += seconds
+        self._cpu_looked_at += cpu_seconds
+        return seconds if cpu_seconds < seconds / 2 else 0.0
 
     def in_thread(self, run: Callable[[], T]) -> MethodThread[T]:
         """Start ``run`` in a thread, and wait for it up to ``PATIENCE_SECONDS``."""

@@ -1,0 +1,210 @@
+"""The state of one moment, for a query in another thread. It consists of real dicts, sets and deques.
+
+The query's thread (the *reader*) copies a live container when it reaches it. The copy of a dict still holds the live
+containers below it. The event loop (the *writer*) announces each change before it makes it:
+
+- For an assignment in a dict, it saves only the key's former value. Before a removal, it saves the keys and values
+  as two lists, which is quick. It copies a set or deque.
+- C code can read a dict without calling its methods. So the writer also *detaches* a nested container: it puts copies
+  of that and of its parents in their places. If the reader has not reached that attribute yet, the reader does so.
+
+Both may copy a container at the same time. The first finished copy counts, and the change has not begun by then.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable
+from contextlib import suppress
+from functools import cache
+from itertools import islice
+from math import inf
+from typing import Any, NamedTuple
+
+from raftkit_core.replicated.encoding.values import Tracked
+from raftkit_core.replicated.tracking.containers import ABSENT, Container, StateDict
+from raftkit_core.replicated.tracking.deques import StateDeque
+
+STEP_ITEMS = 4096
+"""Other threads can run after this many items."""
+CLONED_ITEMS = 64
+"""The table of a dict with more items is cloned if possible."""
+REHASHED_ITEMS = 250_000
+"""A table with gaps cannot be copied as a block. If it has more items, one step would hold up the event loop."""
+
+
+class _Former(NamedTuple):
+    """What a dict was like before the assignments since the view's moment."""
+
+    length: int
+    values: dict[Any, Any]
+
+
+class _Content(NamedTuple):
+    keys: list[Any]
+    values: list[Any]
+    order: list[Any] | None
+    """See ``StateDict.order_to_restore``."""
+
+
+class SharedView:
+    """Fills ``root`` with the attributes of ``live_root``. All copies belong to the transaction of ``root``.
+
+    Live containers are known by their ids. Those that the reader can reach stay alive, so no other gets their id.
+    """
+
+    def __init__(self, live_root: StateDict, root: StateDict) -> None:
+        dict.update(root, dict.items(live_root))
+        self._root = root
+        self._owner = root.transaction
+        self._copies: dict[int, Any] = {id(live_root): root}
+        self._formers: dict[int, _Former] = {}
+        self._before_removals: dict[int, _Content] = {}
+        self._changed: dict[str, dict[int, tuple[Any, ...]]] = {name: {} for name in dict.keys(root)}
+        """For each attribute, the paths of the nested containers that have changed."""
+        self._reached: set[str] = set()
+
+    # --- for the writer -----------------------------------------------------------------------------------------------
+
+    def keep(self, live: Container, keys: Iterable[Any] | None = None) -> None:
+        """Save what ``live`` is about to lose. If it is a dict, ``keys`` says that only these will be assigned."""
+        path = live.path
+        if len(path) > 1 and id(live) not in self._changed[path[0]]:
+            self._changed[path[0]][id(live)] = path
+            if path[0] in self._reached:
+                self._detach(path, REHASHED_ITEMS)
+        if id(live) in self._copies or id(live) in self._before_removals:
+            return
+        if not isinstance(live, StateDict):
+            self.copy_of(live)
+        elif keys is None:
+            self._before_removals[id(live)] = _content_of(live)
+        else:
+            former = self._formers.setdefault(id(live), _Former(len(live), {}))
+            for key in keys:
+                former.values.setdefault(key, dict.get(live, key, ABSENT))
+
+    # --- for the reader -----------------------------------------------------------------------------------------------
+
+    def reach(self, name: str) -> None:
+        """Call this when the attribute ``name`` has its copy, and before the query gets that."""
+        self._reached.add(name)
+        for path in self._changed[name].copy().values():
+            self._detach(path)
+
+    def close(self) -> None:
+        """Free the copies one by one, because the event loop would have to wait for all at once."""
+        dict.clear(self._root)
+        copies = deque(self._copies.copy().values())
+        self._copies.clear()
+        while copies:
+            copies.popleft()
+
+    # --- for both -----------------------------------------------------------------------------------------------------
+
+    def _detach(self, path: tuple[Any, ...], most_items: float = inf) -> None:
+        parent: Any = self._root
+        for key in path:
+            child: Any = dict.get(parent, key) if isinstance(parent, StateDict) else None
+            if not isinstance(child, Tracked):
+                return
+            if child.transaction is not self._owner:  # type: ignore[attr-defined]
+                if isinstance(child, dict) and len(child) > most_items:
+                    return
+                child = self.copy_of(child)
+                dict.__setitem__(parent, key, child)
+            parent = child
+
+    def copy_of(self, live: Any) -> Any:
+        """Return the container ``live`` as it was at the view's moment."""
+        number = id(live)
+        if (own := self._copies.get(number)) is not None:
+            return own
+        if isinstance(live, StateDict):
+            own = live.empty(self._owner, live.entries, live.path, live.seed)
+            self._fill_dict(own, live)
+        elif isinstance(live, StateDeque):
+            own = live.empty(self._owner, live.entries, live.path, live.seed, live.maxlen)
+            with suppress(RuntimeError):  # it has changed, so the writer's copy counts
+                own.load(deque.__iter__(live))
+        else:
+            own = live.empty(self._owner, live.entries, live.path, live.seed)
+            set.update(own, live)
+        return self._copies.setdefault(number, own)
+
+    def _fill_dict(self, own: StateDict, live: StateDict) -> None:
+        """Read ``live`` first, and then what the writer has saved, because changes go on meanwhile."""
+        number = id(live)
+        order = live.order_to_restore()
+        if number not in self._before_removals and (len(live) <= CLONED_ITEMS or not _clone_table(live, own)):
+            keys = [*dict.keys(live)]
+            values = [*dict.values(live)]
+            saved = self._before_removals.get(number)
+            if saved is None:
+                _add_items(own, keys, values)
+        else:
+            saved = self._before_removals.get(number)
+        if saved is not None:
+            dict.clear(own)
+            _add_items(own, saved.keys, saved.values)
+            order = saved.order
+        if number in self._formers:
+            _take_back(own, self._formers[number])
+        if order is not None:
+            own.restore_later(order)
+            if own.entries.value.tracked:  # sorting it later could undo what the writer detaches
+                own.in_order()
+
+
+def _take_back(own: StateDict, former: _Former) -> None:
+    while len(own) > former.length:
+        dict.popitem(own)
+    for key, value in former.values.copy().items():
+        if key in own:
+            dict.__setitem__(own, key, value)
+
+
+def _content_of(live: StateDict) -> _Content:
+    return _Content([*dict.keys(live)], [*dict.values(live)], live.order_to_restore())
+
+
+def _add_items(own: StateDict, keys: list[Any], values: list[Any]) -> None:
+    items = zip(keys, values)  # noqa: B905 - new keys at the end may have come or gone between the two lists
+    if len(keys) > STEP_ITEMS:
+        for _ in range(len(keys) // STEP_ITEMS):
+            dict.update(own, islice(items, STEP_ITEMS))
+    dict.update(own, items)
+
+
+def _clone_table(live: Any, own: Any) -> bool:
+    """Fill ``own`` five to ten times as fast as item by item. Returns False if it is not possible now.
+
+    CPython copies a table as a block only from a dict that has the built-in ``__iter__``. So ``live`` has such a class
+    for a moment, in which no method may use it. The statements of that moment make no call, after which CPython would
+    switch threads; so readers outside a method do not meet that class either.
+    """
+    if live.may_have_gaps and len(live) > REHASHED_ITEMS:
+        return False
+    kind: Any = type(own)
+    native = _with_native_iteration(kind)
+    with live.transaction.cloning:
+        if live.transaction.is_in_use:
+            return False
+        if live.may_have_gaps and str in live.entries.exact_keys:
+            dict.__setitem__(own, ABSENT, None)  # a table that has not only text stores hashes, and fills twice as fast
+        try:
+            live.__class__ = own.__class__ = native
+            own |= live
+        except RuntimeError:  # the __eq__ of a key has let the writer in
+            dict.clear(own)
+            return False
+        finally:
+            live.__class__ = own.__class__ = kind
+    dict.pop(own, ABSENT, None)
+    return True
+
+
+@cache
+def _with_native_iteration(kind: Any) -> type:
+    members = {"__slots__": (), "__iter__": dict.__iter__, "__ior__": dict.__ior__, "empty": kind.empty}
+    return type(kind.__name__, (kind,), members)
