@@ -93,6 +93,24 @@ async def test_a_quick_command_that_turns_slow_moves_to_a_thread_and_takes_effec
         assert [each.calls for each in World.raft.machine.monitor.stats() if each.name == "run"] == [count]
 
 
+def retry_after_any_exception(app):
+    for _ in range(1000):
+        with suppress(BaseException):
+            for _ in range(20):
+                take_in_loop(0.01 * app.amounts[0])
+            return is_in_loop()
+        take_in_loop(0.01)
+    return "gave up"
+
+
+async def test_a_command_that_retries_after_any_exception_ends_and_takes_effect_once():
+    async with depot(retry_after_any_exception, QUICK_RUNS) as app:
+        began = World.loop.time()
+        assert await app.run() == "False"
+        assert World.loop.time() - began < 0.5
+        assert (await app.content())[0] == QUICK_RUNS + 1
+
+
 async def test_a_scan_in_a_command_is_interrupted_and_its_views_work_as_usual():
     def scan(app):
         keys = app.amounts.keys()

@@ -66,9 +66,9 @@ class FrozenRun(Interrupter):
 
     def __init__(self, live: ReplicatedMachine, query: PreparedQuery, *, may_read_time: bool) -> None:
         assert isinstance(live._state, State)
+        super().__init__(live.monitor.now)
         self._query = query
         self._may_read_time = may_read_time
-        self._now = live.monitor.now
         self.gaps = Gaps(self._now)
         self._machine = live.for_another_thread()
         self._state = _FrozenState(live._state, self._machine, self.gaps)
@@ -89,7 +89,7 @@ class FrozenRun(Interrupter):
             self.gaps.end()
         if self.is_over or (self._machine.has_read_time and not self._may_read_time):
             self.is_over = True
-            raise Interrupted
+            super().check()
 
     def run(self) -> Any:
         """Return the result or the ``RaftError``; None if the run is over."""

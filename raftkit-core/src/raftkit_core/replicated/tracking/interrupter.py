@@ -12,6 +12,9 @@ from typing import Any
 FIRST_ITEMS = 16
 MOST_ITEMS = 256
 """The numbers of items between two checks, at the beginning of an iteration and later."""
+CAUGHT_TIMES = 3
+CAUGHT_SECONDS = 0.1
+"""A method that catches ``Interrupted`` this often and for this long may finish. It might otherwise retry for ever."""
 
 
 class Interrupted(BaseException):
@@ -23,9 +26,19 @@ class Interrupter:
 
     is_over = False
     """The run has no result then, even if the method catches ``Interrupted``."""
+    _raised_times = 0
+    _first_raised_at = 0.0
+
+    def __init__(self, now: Callable[[], float]) -> None:
+        self._now = now
 
     def check(self) -> None:
-        if self.is_over:
+        if not self.is_over:
+            return
+        if not self._raised_times:
+            self._first_raised_at = self._now()
+        if self._raised_times < CAUGHT_TIMES or self._now() - self._first_raised_at < CAUGHT_SECONDS:
+            self._raised_times += 1
             raise Interrupted
 
     def batches(self, items: Iterator[Any], count: int) -> Iterator[Iterator[Any]]:
@@ -43,7 +56,7 @@ class LoopInterrupter(Interrupter):
     """Ends a run after ``seconds``. They count in two halves, so that one pause of the process ends no quick run."""
 
     def __init__(self, now: Callable[[], float], seconds: float) -> None:
-        self._now = now
+        super().__init__(now)
         self._half = seconds / 2
         self._thread = get_ident()
         self.began = now()

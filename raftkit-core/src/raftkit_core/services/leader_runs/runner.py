@@ -52,10 +52,11 @@ class _Run(Interrupter):
 
     thread: MethodThread[bytes]
 
-    def __init__(self, copy: WorkingCopy, command: Any, began: float, *, is_restart: bool) -> None:
+    def __init__(self, copy: WorkingCopy, command: Any, now: Callable[[], float], *, is_restart: bool) -> None:
+        super().__init__(now)
         self.copy = copy
         self.command = command
-        self.began = began
+        self.began = now()
         self.is_restoring_order = is_restart
         """Whether the thread is still repairing the copy after the interruption. That time does not count."""
 
@@ -296,7 +297,7 @@ class LeaderRuns:
         return self._resume(copy, call, self._run, now)
 
     def _start_thread(self, copy: WorkingCopy, call: HeldCall, command: Any, now: float) -> _Run:
-        run = _Run(copy, command, self._now(), is_restart=call.was_interrupted)
+        run = _Run(copy, command, self._now, is_restart=call.was_interrupted)
         run.thread = self._slow.in_thread(partial(run.work, *self._next_index_and_time(now)))
         return run
 
