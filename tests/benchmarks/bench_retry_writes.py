@@ -3,6 +3,7 @@
 uv run --directory tests python -m benchmarks.bench_retry_writes
 """
 
+import argparse
 import asyncio
 import importlib
 import itertools
@@ -16,7 +17,6 @@ from pathlib import Path
 from raftkit_http import Client, SyncClient
 
 ROOT = Path(__file__).parents[2]
-ROUNDS = 7
 CALLERS = 64
 SETTINGS = '[state_machine]\nname = "import:boxoffice.office:Office"\n[raft]\nsnapshot_policy = "logs:1000000"\n'
 numbers = itertools.count()
@@ -44,10 +44,10 @@ async def one_thread(office, calls):
     await asyncio.to_thread(lambda: [hold(office).result() for _ in range(calls)])
 
 
-async def compare(nodes, load, calls, *offices):
+async def compare(nodes, rounds, load, calls, *offices):
     """Run ``load`` on the two ``offices`` in turns. The first round only warms up."""
     costs = [[], []]
-    for _ in range(ROUNDS + 1):
+    for _ in range(rounds + 1):
         for office, found in zip(offices, costs, strict=True):
             before = cpu_seconds(nodes)
             await load(office, calls)
@@ -56,7 +56,7 @@ async def compare(nodes, load, calls, *offices):
     print(f"{load.__name__}: {plain:.0f} µs without the option, {retried:.0f} µs with it, {retried / plain - 1:+.0%}")
 
 
-async def main(folder):
+async def main(folder, rounds):
     os.environ["PYTHONPATH"] = str(ROOT / "docs/examples")
     sys.path += [os.environ["PYTHONPATH"], str(ROOT / "tests/http")]
     office = importlib.import_module("boxoffice.office").Office
@@ -65,11 +65,13 @@ async def main(folder):
         async with Client(urls, timeout=30) as plain, Client(urls, timeout=30, retry_writes=True) as retried:
             for name in nodes.urls:
                 await nodes.caught_up(plain, name)
-            await compare(nodes, many_tasks, 15 * CALLERS, office(plain), office(retried))
+            await compare(nodes, rounds, many_tasks, 15 * CALLERS, office(plain), office(retried))
         with SyncClient(urls, timeout=30) as plain, SyncClient(urls, timeout=30, retry_writes=True) as retried:
-            await compare(nodes, one_thread, 200, office(plain), office(retried))
+            await compare(nodes, rounds, one_thread, 200, office(plain), office(retried))
 
 
 if __name__ == "__main__":
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--rounds", type=int, default=7)
     with tempfile.TemporaryDirectory() as name:
-        asyncio.run(main(Path(name)))
+        asyncio.run(main(Path(name), parser.parse_args().rounds))

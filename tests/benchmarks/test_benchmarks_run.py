@@ -23,6 +23,7 @@ TOOLS = {
     "bench_peer_transport --mib 1 --appends 10": r"snapshot of 1 MiB .* ratio \d",
     "bench_query_costs --smoke": r"after a removal +\d",
     "bench_redis_log --writes 10": r"256 +\d",
+    "bench_retry_writes --rounds 1": r"one_thread: \d+ µs",
     "bench_run_on_leader rates --smoke": r"1 callers: \d",
     "bench_run_on_leader large texts --smoke": r"keys: longest step \d",
     "bench_snapshot_memory --mib 4": r"sent and restored +n2 +\d",
