@@ -73,7 +73,7 @@ _ALL = (
         "tests/core/network/test_wire.py",
         "tests/core/network/test_memory_hub.py",
     ),
-    _rule("S28", "a node sends nothing after a failed write, unless that was a snapshot", "oracle"),
+    _rule("S28", "a node sends nothing after a failed write, except that of a snapshot it builds", "oracle"),
     _rule(
         "S29",
         "queues are bounded, and a stopped node leaves no task",

@@ -99,7 +99,8 @@ class SimDisk(MemoryDisk):
         self.rotten: dict[int | str, None] = {}
         """Records with a wrong checksum, which cannot be read: entries by index, other records by name."""
         self.failed: StorageError | None = None
-        """The first error of a write since the log was opened. A snapshot does not count: the log has its data."""
+        """The first error of a write since the log was opened. A snapshot that the node builds does not count."""
+        self._built: SnapshotMeta | None = None
         self.failed_at = 0.0
         """Time of the error in ``failed``. The node learns of the error later."""
         self.memberships: list[tuple[LogId | None, Membership]] = []
@@ -212,8 +213,8 @@ class SimDisk(MemoryDisk):
         self._apply(pending.parts[:kept])
 
     def _fails(self, error: StorageError, parts: list[Part]) -> None:
-        is_snapshot = any(kind == "snapshot" for kind, _ in parts)
-        if self.failed is None and not is_snapshot:
+        is_build = any(kind == "snapshot" and value[0] is self._built for kind, value in parts)
+        if self.failed is None and not is_build:
             self.failed = error
             self.failed_at = asyncio.get_running_loop().time()
 
@@ -430,6 +431,7 @@ class SimSink(_MemorySink):
     def __init__(self, disk: SimDisk, snapshot_id: str, data: bytes, life: int) -> None:
         super().__init__(disk, snapshot_id, data)
         self._life = life
+        self._opener = asyncio.current_task()
 
     async def publish(self, meta: SnapshotMeta) -> SnapshotMeta:
         self._check_not_done("publish")
@@ -440,6 +442,8 @@ class SimSink(_MemorySink):
                 f"snapshot {self._snapshot_id} was published as {meta.snapshot_id}", subject="snapshot", verb="publish"
             )
         published = _check_container(meta, data)
+        if asyncio.current_task() is self._opener:  # a received snapshot is handed to another task
+            self._disk._built = published
         pending = self._disk.begin([("snapshot", (published, data))], self._life)
         if pending is not None:
             await asyncio.shield(pending)
