@@ -6,6 +6,7 @@ import threading
 from collections import deque
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
+from functools import partial
 
 import pytest
 from class_forms import both_forms, on_the_leader
@@ -13,6 +14,9 @@ from tills import followers, running
 
 from raftkit_core import Config, Replicated, command, query
 from raftkit_core.errors import Overloaded, Stopped, WaitTimeout
+from raftkit_core.replicated.running import frozen
+from raftkit_core.replicated.tracking.shared_view import SharedView
+from raftkit_core.services import queries
 from raftkit_core.services.queries import QueryCaller, query_caller
 
 pytestmark = pytest.mark.virtual_time
@@ -180,6 +184,26 @@ async def test_the_views_of_a_dict_behave_as_in_plain_python(size):
     async with books(size=size) as (app, _):
         for _ in ("in a thread", "in the loop"):
             assert await ask(app, lambda app: use(app.amounts)) == repr(use(dict.fromkeys(range(size), 1)))
+
+
+@pytest.mark.parametrize(("copy_seconds", "places"), [(0.009, "TLTT"), (0.011, "TLLT")])
+async def test_a_method_with_expensive_copies_stays_longer_in_the_loop(copy_seconds, places, monkeypatch):
+    def copy_of(view, live, copy=SharedView.copy_of):
+        take(copy_seconds)
+        return copy(view, live)
+
+    def work(ms, app):
+        for _ in range(ms):
+            take(0.001 * is_in_loop())
+            _ = app.amounts
+        return is_in_loop()
+
+    async with books() as (app, _):
+        monkeypatch.setattr(SharedView, "copy_of", copy_of)
+        monkeypatch.setattr(frozen, "thread_time", World.loop.time)
+        monkeypatch.setattr(queries, "PATIENCE_SECONDS", 1)
+        found = [await ask(app, partial(work, ms)) for ms in (1, 18, 45, 55)]
+        assert found == [repr(place == "L") for place in places]
 
 
 async def test_a_method_has_a_thread_at_first_and_after_it_has_blocked_the_loop():

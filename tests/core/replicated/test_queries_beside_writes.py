@@ -289,6 +289,33 @@ def test_only_the_containers_that_a_query_reaches_are_copied():
     assert node.freeze(work).run() == [(), ("groups",), ("groups", 7)]
 
 
+def test_a_scan_of_small_dicts_takes_back_a_change_that_the_writer_has_not_detached(monkeypatch):
+    monkeypatch.setattr(shared_view, "REHASHED_ITEMS", 10)
+    node = Node(LeaderStore)
+    node.write(lambda app: app.tree.update({0: {key: {1: key} for key in range(100)}}))
+
+    def work(app):
+        tree = app.tree
+        in_another_thread(node.write, lambda app: app.tree[0][50].update({1: -1}))
+        return list(tree[0].values())
+
+    assert node.freeze(work).run() == [{1: key} for key in range(100)]
+
+
+def test_the_small_dicts_of_a_scan_behave_as_in_plain_python_and_refuse_changes():
+    node = Node(LeaderStore)
+    node.write(lambda app: app.tree.update({0: {0: {2: 3, 1: 4}}}))
+
+    def use(app):
+        (leaf,) = app.tree[0].values()
+        found = [each(leaf, 1, {1: 4, 2: 3}) for each in USES]
+        return repr([found, leaf | {0: 0}, leaf.copy(), type(leaf)(leaf), leaf is app.tree[0][0]])
+
+    assert node.freeze(use).run() == use(node.plain)
+    refusal = node.freeze(lambda app: [leaf.clear() for leaf in app.tree[0].values()]).run()
+    assert "the state changes in a command only" in str(refusal)
+
+
 def ignore(*_, **__):
     pass
 

@@ -1,6 +1,7 @@
 """Runs the queries of a replicated class so that a long one does not block the event loop.
 
-1. A query begins in the event loop, and begins again in a thread if it still reads the state after 20 ms.
+1. A query begins in the event loop, and begins again in a thread if it still reads the state after 20 ms (or
+   50 ms, if copying the state has made its last run there expensive).
 2. It begins in a thread while a command has one (unless its method has had to copy a large container), or until its
    method has shown that it can be interrupted: in one run at first, and in 32 after 250 ms without a read.
 3. Each method can always have one thread; further calls wait while the node has four, or their token two.
@@ -32,6 +33,9 @@ from raftkit_core.util.collector import COLLECTOR
 from raftkit_core.util.method_threads import MethodThread, with_short_turns
 
 LOOP_SECONDS = 0.02
+LOOP_SECONDS_MAX = 0.05
+"""For a method whose copies took over half as long as its work, and as ``LOOP_SECONDS``. A call that only just needs a
+thread would otherwise cost over three times its work."""
 PATIENCE_SECONDS = 0.005
 """How long the event loop waits for a query's thread."""
 PROVING_RUNS = 32
@@ -81,6 +85,7 @@ class _History:
     """The number of runs in which it must still show that it can be interrupted."""
     was_long: bool = False
     """Whether its last run in the event loop has used up ``LOOP_SECONDS``."""
+    loop_seconds: float = LOOP_SECONDS
     copies_much: bool = False
     reads_time: bool | None = None
 
@@ -179,6 +184,8 @@ class Queries:
     def _judge(self, history: _History, run: FrozenRun) -> None:
         history.reads_time = run.has_read_time
         history.copies_much |= run.has_copied_much
+        is_expensive = run.gaps.left_out_computing > max(run.gaps.computing, LOOP_SECONDS) / 2
+        history.loop_seconds = LOOP_SECONDS_MAX if is_expensive else LOOP_SECONDS
         if run.gaps.longest > STALL_SECONDS:
             history.owed_runs = PROVING_RUNS
         elif history.owed_runs and not run.is_over and run.gaps.longest_computing < GAP_SECONDS:
@@ -204,7 +211,7 @@ class Queries:
             return result
 
     def _in_loop(self, query: PreparedQuery, history: _History) -> Any:
-        interrupter = LoopInterrupter(self._now, LOOP_SECONDS)
+        interrupter = LoopInterrupter(self._now, history.loop_seconds)
         COLLECTOR.begin_query(interrupter)
         try:
             return self.machine.answer(query.call(), interrupter if self._has_threads else None)

@@ -19,6 +19,7 @@ from contextlib import suppress
 from functools import cache
 from itertools import islice
 from math import inf
+from types import MappingProxyType
 from typing import Any, NamedTuple
 
 from raftkit_core.replicated.encoding.values import Tracked
@@ -45,6 +46,19 @@ class _Content(NamedTuple):
     values: list[Any]
     order: list[Any] | None
     """See ``StateDict.order_to_restore``."""
+
+
+class _Leaf(StateDict):
+    """The copy of a small dict of immutable things. A query cannot change it, so it has nothing to track or lend."""
+
+    __slots__ = ()
+
+    before: Any = MappingProxyType({})
+    _is_unsorted = False
+    __iter__ = dict.__iter__
+    keys = dict.keys
+    values = dict.values
+    items = dict.items
 
 
 class SharedView:
@@ -91,6 +105,29 @@ class SharedView:
         self._reached.add(name)
         for path in self._changed[name].copy().values():
             self._detach(path)
+
+    def copies_of_leaves(self, values: list[Any]) -> list[Any] | None:
+        """Copy some ``values`` of one dict, several times as fast as with :meth:`copy_of`. Returns None unless all are
+        small dicts of immutable things, and none has changed."""
+        copies = []
+        for live in values:
+            if type(live) is not StateDict or len(live) > CLONED_ITEMS or live.transaction is self._owner:
+                return None
+            if live._is_unsorted or live.entries.has_record_keys:
+                return None
+            own = dict.__new__(_Leaf)
+            own.transaction = self._owner
+            own.entries = live.entries
+            own.path = live.path
+            try:
+                dict.update(own, dict.items(live))
+            except RuntimeError:  # the __hash__ of a key has let the writer in
+                return None
+            copies.append(own)
+        numbers = list(map(id, values))
+        if not self._changed[values[0].path[0]].keys().isdisjoint(numbers):
+            return None
+        return list(map(self._copies.setdefault, numbers, copies))
 
     def close(self) -> None:
         """Free the copies one by one, because the event loop would have to wait for all at once."""
