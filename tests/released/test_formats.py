@@ -41,10 +41,10 @@ def without_added_fields(entry):
     return text(msgspec.msgpack.encode(msgspec.msgpack.decode(encoded, type=list[msgspec.Raw])[: -len(added)]))
 
 
-def without_places(chunk):
-    """Release 0.1.15 ignores this key of a snapshot's header, which only ``check deploy`` reads."""
+def without_key(chunk, key):
+    """A release ignores the keys of a snapshot's header that were added later."""
     name, header = msgspec.msgpack.decode(unquote_to_bytes(chunk)[4:], type=tuple[str, dict[str, msgspec.Raw]])
-    del header["places"]
+    del header[key]
     return text(frame(name, msgspec.msgpack.encode(header)))
 
 
@@ -64,7 +64,9 @@ async def test_calls_give_the_released_entries_hashes_and_snapshot(release, rule
         for step in today["log"].values():
             step["entry"] = without_added_fields(step["entry"])
     if release == "0.1.15" and rules == "level-5":
-        today["snapshot"][0] = without_places(today["snapshot"][0])
+        today["snapshot"][0] = without_key(today["snapshot"][0], "places")
+    if release in ("0.1.15", "0.1.16") and rules == "on-leader":
+        today["snapshot"][0] = without_key(today["snapshot"][0], "last_change")
     for name, step in released["log"].items():
         assert today["log"][name] == step, name
     assert today == released

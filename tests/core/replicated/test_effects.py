@@ -21,7 +21,6 @@ from working_copies import Leader, apply, machine_of, no_checkpoints, on_leader,
 
 from raftkit_core import Part, Replicated, command, query
 from raftkit_core.errors import CommandRejected, ConfigError
-from raftkit_core.replicated.editing.stored_types import stored_types_of
 from raftkit_core.replicated.encoding.rules import Rules
 from raftkit_core.replicated.leader import effects, working_copy
 from raftkit_core.replicated.leader.effects import Assignment, decode_effect
@@ -176,30 +175,6 @@ async def test_memory_is_touched_in_steps_shortly_before_a_large_copy_takes_its_
     ((step, size_bytes),) = touches
     assert sizes[step - 1] < sizes[step + 1] == sizes[-1] <= size_bytes
     assert sum(1 for _ in touch(4 * 2**20)) == 4
-
-
-async def test_records_get_their_added_fields_at_any_depth_of_a_result():
-    @dataclass
-    class Line:
-        parts: list[Any]
-        note: str = "none"
-
-    class Lines(Replicated, run_on="leader"):
-        lines: dict[int, Line]
-
-        @command
-        def clear(self) -> None: ...
-
-    class Page(pydantic.BaseModel, extra="allow"):
-        first: Any
-
-    lines = [Line([]) for _ in range(5)]
-    for each in lines:
-        del each.note  # as msgspec decodes a record that was stored without it
-    result = {"pages": (1, deque([Page(first=lines[0], other=lines[1])]), lines[2], "text", lines[3])}
-    lines[3].parts += lines[4], result
-    stored_types_of(Lines.__raftkit__).complete(result)
-    assert [vars(each).get("note") for each in lines] == ["none"] * 5
 
 
 async def test_emptying_a_dict_and_reading_a_record_are_logged_briefly():

@@ -66,6 +66,8 @@ def call_from_json(
             wanted = _annotation(parameters[each].type)
             raise BadCommand(f"{name}(): {each} must be {wanted}: {error}", hint=hint) from error
     call: MethodCall = method.sent_type(**converted)
+    if not machine.runs_on_leader:  # the call enters the log, so all nodes get the same fields
+        method.shape.whole(method.with_defaults(call))
     return call
 
 

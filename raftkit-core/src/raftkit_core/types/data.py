@@ -33,5 +33,9 @@ class CorrectState(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag=
     json: str | None
     check: str
 
+    @property
+    def is_deletion(self) -> bool:
+        return self.json is None
+
 
 __all__ = ["AppliedEffect", "CorrectState", "StateSizes", "StateValue"]

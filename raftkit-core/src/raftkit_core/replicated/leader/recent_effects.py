@@ -14,7 +14,7 @@ OVERHEAD_BYTES = 180
 
 
 class RecentEffects:
-    """A ring buffer that has every applied effect behind the index ``floor``."""
+    """A ring buffer that has every applied effect behind the index ``floor`` that the feed shows."""
 
     def __init__(self) -> None:
         self.limit_bytes = 0
@@ -26,6 +26,11 @@ class RecentEffects:
         self._batches: deque[tuple[int, bytes, bytes]] = deque()
         """Of each batch: the last index, an encoded table of indexes and lengths, and the joined effects. Keeping an
         object for each effect would slow down the writes."""
+
+    @property
+    def last(self) -> int:
+        """A reader that has reached this index has had every change."""
+        return self._batches[-1][0] if self._batches else self.floor
 
     def add(self, indexes: list[int], effects: list[bytes]) -> None:
         table = encode((indexes, [*map(len, effects)]))

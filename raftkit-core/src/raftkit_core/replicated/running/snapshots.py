@@ -41,6 +41,8 @@ class Header(msgspec.Struct, omit_defaults=True):  # stored format
     misfits: list[str]
     places: dict[str, str] = {}
     """For ``check deploy``, the schema of the level if every node runs the commands. Release 0.1.15 leaves it out."""
+    last_change: int | None = None
+    """See ``State``. Releases up to 0.1.16 leave it out."""
 
 
 def frames_of_snapshot(
@@ -57,6 +59,7 @@ def frames_of_snapshot(
         sorted(state.unassigned),
         sorted(state.misfits),
         places,
+        state.last_change,
     )
     return chain([frame(HEADER_FRAME, msgspec.msgpack.encode(header))], frames)
 
@@ -101,6 +104,7 @@ async def load_snapshot(
         return True
     header = loader.header
     state.is_converted = loader.edit is not None
+    state.last_change = None if header is None else header.last_change
     state.misfits = {name for name, misfit in loader.loaded.items() if misfit}
     state.unassigned = state.at_first_values() - (set() if header is None else loader.loaded.keys())
     hashes = state.hashes()
