@@ -19,7 +19,7 @@ from time import process_time, thread_time
 from raftkit_core import Config, Replicated, command, query
 from raftkit_core.testing.cluster import memory_cluster
 
-WORK_MS = 1, 10, 18, 22, 30, 45, 55, 100, 300, 1000
+WORK_MS = 1, 10, 18, 22, 30, 50, 90, 110, 300, 1000
 
 
 @dataclass

@@ -186,7 +186,7 @@ async def test_the_views_of_a_dict_behave_as_in_plain_python(size):
             assert await ask(app, lambda app: use(app.amounts)) == repr(use(dict.fromkeys(range(size), 1)))
 
 
-@pytest.mark.parametrize(("copy_seconds", "places"), [(0.009, "TLTT"), (0.011, "TLLT")])
+@pytest.mark.parametrize(("copy_seconds", "places"), [(0.009, "TLTTT"), (0.025, "TLLTT"), (0.2, "TLLLT")])
 async def test_a_method_with_expensive_copies_stays_longer_in_the_loop(copy_seconds, places, monkeypatch):
     def copy_of(view, live, copy=SharedView.copy_of):
         take(copy_seconds)
@@ -202,7 +202,7 @@ async def test_a_method_with_expensive_copies_stays_longer_in_the_loop(copy_seco
         monkeypatch.setattr(SharedView, "copy_of", copy_of)
         monkeypatch.setattr(frozen, "thread_time", World.loop.time)
         monkeypatch.setattr(queries, "PATIENCE_SECONDS", 1)
-        found = [await ask(app, partial(work, ms)) for ms in (1, 18, 45, 55)]
+        found = [await ask(app, partial(work, ms)) for ms in (1, 18, 45, 95, 105)]
         assert found == [repr(place == "L") for place in places]
 
 

@@ -1,7 +1,7 @@
 """Runs the queries of a replicated class so that a long one does not block the event loop.
 
-1. A query begins in the event loop, and begins again in a thread if it still reads the state after 20 ms (or
-   50 ms, if copying the state has made its last run there expensive).
+1. A query begins in the event loop, and begins again in a thread if it still reads the state after 20 ms (up
+   to 100 ms, if copying the state has made its last run there expensive).
 2. It begins in a thread while a command has one (unless its method has had to copy a large container), or until its
    method has shown that it can be interrupted: in one run at first, and in 32 after 250 ms without a read.
 3. Each method can always have one thread; further calls wait while the node has four, or their token two.
@@ -33,9 +33,7 @@ from raftkit_core.util.collector import COLLECTOR
 from raftkit_core.util.method_threads import MethodThread, with_short_turns
 
 LOOP_SECONDS = 0.02
-LOOP_SECONDS_MAX = 0.05
-"""For a method whose copies took over half as long as its work, and as ``LOOP_SECONDS``. A call that only just needs a
-thread would otherwise cost over three times its work."""
+LOOP_SECONDS_MAX = 0.1
 PATIENCE_SECONDS = 0.005
 """How long the event loop waits for a query's thread."""
 PROVING_RUNS = 32
@@ -126,6 +124,13 @@ class _Request:
         return token is None or sum(each.call.caller.token == token for each in others) < limit // 2
 
 
+def _loop_seconds(work_seconds: float, copy_seconds: float) -> float:
+    """Let a method stay in the loop for twice the time of its copies, if that would have spared it the thread. A table
+    is copied in one step, which holds up the loop too."""
+    seconds = min(2 * copy_seconds, LOOP_SECONDS_MAX)
+    return max(seconds, LOOP_SECONDS) if work_seconds < seconds else LOOP_SECONDS
+
+
 class Queries:
     """Decides where each query of a node runs."""
 
@@ -184,8 +189,7 @@ class Queries:
     def _judge(self, history: _History, run: FrozenRun) -> None:
         history.reads_time = run.has_read_time
         history.copies_much |= run.has_copied_much
-        is_expensive = run.gaps.left_out_computing > max(run.gaps.computing, LOOP_SECONDS) / 2
-        history.loop_seconds = LOOP_SECONDS_MAX if is_expensive else LOOP_SECONDS
+        history.loop_seconds = _loop_seconds(run.gaps.computing, run.gaps.left_out_computing)
         if run.gaps.longest > STALL_SECONDS:
             history.owed_runs = PROVING_RUNS
         elif history.owed_runs and not run.is_over and run.gaps.longest_computing < GAP_SECONDS:

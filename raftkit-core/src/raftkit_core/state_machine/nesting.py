@@ -24,8 +24,9 @@ MAX_COMMAND_DEPTH: Final = 500
 _STACK_LEVELS: Final = 100_000
 _STACK_BYTES: Final = 64 * 1024 * 1024
 """Stack size for 100,000 nesting levels; msgspec needs less than 500 bytes per level."""
-_ONE_AT_A_TIME = threading.Lock()
-"""Guards the recursion limit and the thread stack size, which are both process-wide."""
+_changing_limits = threading.Lock()
+_former_limits: list[tuple[int, int]] = []
+"""The recursion limit and the thread stack size are process-wide, so the last deep call to end restores them."""
 
 
 def with_stack_headroom(function: Callable[[Any], T], argument: Any) -> T:
@@ -38,14 +39,16 @@ def with_stack_headroom(function: Callable[[Any], T], argument: Any) -> T:
         return function(argument)
     except RecursionError:
         pass
-    with _ONE_AT_A_TIME:
+    with _changing_limits:
         levels = sys.getrecursionlimit()
         sys.setrecursionlimit(max(levels, _STACK_LEVELS))
-        size_bytes = threading.stack_size(_STACK_BYTES)
-        try:
-            with LastingExecutor(1) as thread:
-                return thread.submit(function, argument).result()
-        finally:
+        _former_limits.append((levels, threading.stack_size(_STACK_BYTES)))
+    try:
+        with LastingExecutor(1) as thread:
+            return thread.submit(function, argument).result()
+    finally:
+        with _changing_limits:
+            levels, size_bytes = _former_limits.pop()
             threading.stack_size(size_bytes)
             sys.setrecursionlimit(levels)
 

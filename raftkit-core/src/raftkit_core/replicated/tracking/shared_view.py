@@ -72,6 +72,7 @@ class SharedView:
         self._root = root
         self._owner = root.transaction
         self._copies: dict[int, Any] = {id(live_root): root}
+        self._leaves: list[list[Any]] = []
         self._formers: dict[int, _Former] = {}
         self._before_removals: dict[int, _Content] = {}
         self._changed: dict[str, dict[int, tuple[Any, ...]]] = {name: {} for name in dict.keys(root)}
@@ -109,31 +110,37 @@ class SharedView:
     def copies_of_leaves(self, values: list[Any]) -> list[Any] | None:
         """Copy some ``values`` of one dict, several times as fast as with :meth:`copy_of`. Returns None unless all are
         small dicts of immutable things, and none has changed."""
+        owner = self._owner
+        new = dict.__new__
+        update = dict.update
+        items = dict.items
         copies = []
         for live in values:
-            if type(live) is not StateDict or len(live) > CLONED_ITEMS or live.transaction is self._owner:
+            if type(live) is not StateDict or len(live) > CLONED_ITEMS or live.transaction is owner:
                 return None
             if live._is_unsorted or live.entries.has_record_keys:
                 return None
-            own = dict.__new__(_Leaf)
-            own.transaction = self._owner
+            own = new(_Leaf)
+            own.transaction = owner
             own.entries = live.entries
             own.path = live.path
             try:
-                dict.update(own, dict.items(live))
+                update(own, items(live))
             except RuntimeError:  # the __hash__ of a key has let the writer in
                 return None
             copies.append(own)
-        numbers = list(map(id, values))
-        if not self._changed[values[0].path[0]].keys().isdisjoint(numbers):
+        if not self._changed[values[0].path[0]].keys().isdisjoint(map(id, values)):
             return None
-        return list(map(self._copies.setdefault, numbers, copies))
+        self._leaves.append(copies)
+        return copies
 
     def close(self) -> None:
         """Free the copies one by one, because the event loop would have to wait for all at once."""
         dict.clear(self._root)
         copies = deque(self._copies.copy().values())
+        copies.extend(self._leaves)
         self._copies.clear()
+        self._leaves.clear()
         while copies:
             copies.popleft()
 
