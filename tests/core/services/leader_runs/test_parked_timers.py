@@ -7,6 +7,7 @@ from tills import everywhere, followers, lead, running
 
 from raftkit_core import Replicated, command, query
 from raftkit_core.replicated.leader import machine, working_copy
+from raftkit_core.replicated.tracking import timers
 
 pytestmark = pytest.mark.virtual_time
 
@@ -124,3 +125,30 @@ async def test_kept_timers_and_retries_are_bounded(monkeypatch, caplog):
         assert [await seats.retry_timers() for _ in range(3)] == [3, 2, 0]
         await asyncio.sleep(1)
         assert await seats.gone() == [0, 1, 2, 3, 4]
+
+
+class Chain(Replicated, run_on="leader"):
+    @command
+    def begin(self, size: int, seconds: float, count: int) -> None:
+        self.after(ms=1).step(size, seconds, count)
+
+    @command
+    def step(self, size: int, seconds: float, count: int) -> None:
+        for _ in range(count):
+            self.after(seconds=seconds).end("x" * size)
+
+    @command
+    def end(self, rest: str) -> None: ...
+
+
+@pytest.mark.parametrize(
+    ("limit", "arguments"),
+    [("MAX_TIMER_BYTES", (70_000, 1, 1)), ("MAX_DELAY_MS", (1, 1e12, 1)), ("MAX_TIMERS", (1, 1, 4))],
+)
+async def test_a_timer_that_schedules_one_beyond_a_limit_is_kept(monkeypatch, limit, arguments):
+    monkeypatch.setattr(timers, "MAX_TIMERS", 3)
+    async with running(1, machine=Chain) as (_, leader):
+        await Chain(leader).begin(*arguments)
+        (failed,) = await Chain(leader).failed_timers().until(timeout=5)
+        assert (failed.method, limit in failed.failure) == ("step", True)
+        assert [each.name for each in (await leader.status()).methods if each.failures] == ["step"]

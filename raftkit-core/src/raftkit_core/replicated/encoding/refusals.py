@@ -52,6 +52,13 @@ def failure_of(error: BaseException) -> CommandRejected:
     return failure
 
 
+def over_limit(message: str, hint: str | None = None) -> CommandRejected:
+    """Make the error of a method that has exceeded a limit of raftkit. It is no refusal by the class itself."""
+    error = CommandRejected(message, hint=hint)
+    error.is_unexpected = True
+    return error
+
+
 def attributes_of(error: BaseException) -> dict[str, Any] | None:
     """Return the attributes of ``error`` that JSON can hold, up to ``ATTRIBUTES_BYTES``. Under ``_CLASSES`` are the
     class names of those that it holds in another form."""
@@ -102,10 +109,10 @@ def _text(thing: object) -> str:
 
 
 def is_unexpected(error: BaseException) -> bool:
-    """Whether a method's exception is likely a bug, and not the class's own refusal of a call. A refusal is a
-    ``CommandRejected``, or comes from a ``raise`` statement of the application or of a recipe."""
+    """Whether a method's exception is likely a bug, and not the class's own refusal of a call. A refusal comes from
+    a ``raise`` statement of the application or of a recipe, or is a ``CommandRejected`` but not :func:`over_limit`."""
     if isinstance(error, CommandRejected):
-        return False
+        return error.is_unexpected
     if (last := error.__traceback__) is None or isinstance(error, _MISTAKES) or not isinstance(error, Exception):
         return True
     own = [frame for frame, _ in application_frames(list(walk_tb(last)))]

@@ -15,7 +15,7 @@ from typing import Any, Protocol
 
 from raftkit_core.engine.engine import Engine
 from raftkit_core.errors import BadCommand, CommandRejected, Overloaded, RaftError
-from raftkit_core.replicated.encoding.refusals import may_be_signal, refusal_of
+from raftkit_core.replicated.encoding.refusals import may_be_signal, over_limit, refusal_of
 from raftkit_core.replicated.running.machine import ReplicatedMachine
 from raftkit_core.replicated.tracking.interrupter import Interrupter, LoopInterrupter
 from raftkit_core.replicated.tracking.timers import Fire
@@ -71,12 +71,6 @@ def _method_of(command: Any, timer: Any) -> type | str:
     """The key under which ``SlowMethods`` knows the method that ``command`` has run. A ``Fire`` with a key may
     only have marked its timer."""
     return type(command) if timer is None or command.key is not None else str(timer.method)
-
-
-def _over_limit(message: str, hint: str) -> CommandRejected:
-    error = CommandRejected(message, hint=hint)
-    error.is_unexpected = True
-    return error
 
 
 class LeaderRuns:
@@ -355,7 +349,7 @@ class LeaderRuns:
             run.began = self._now()
         seconds = self._now() - run.began
         if not run.thread.done():
-            if self._is_over_limit(call, seconds):
+            if self._isover_limit(call, seconds):
                 self._slow.note_stuck(type(run.command), run.thread)
                 self._abandon(call, run, copy.fired, "has not finished in time")
             return None
@@ -370,7 +364,7 @@ class LeaderRuns:
     def _is_too_slow(self, seconds: float) -> bool:
         return seconds > self._engine.config.election_timeout_max
 
-    def _is_over_limit(self, call: HeldCall, seconds: float) -> bool:
+    def _isover_limit(self, call: HeldCall, seconds: float) -> bool:
         return self._is_too_slow(seconds / RESTART_FACTOR if call.was_interrupted else seconds)
 
     def _abandon(self, call: HeldCall, run: _Run, timer: Any, fault: str) -> CommandRejected:
@@ -390,7 +384,7 @@ class LeaderRuns:
     ) -> bytes | RaftError | None:
         """Judge the run of ``command``, which can still be undone. The result is as that of :meth:`_begin`."""
         self._slow.note(_method_of(command, copy.fired), seconds)
-        is_too_slow = self._is_over_limit(call, seconds)
+        is_too_slow = self._isover_limit(call, seconds)
         if effect == INTERRUPTED and not is_too_slow:
             copy.undo()
             call.was_interrupted = True
@@ -404,7 +398,7 @@ class LeaderRuns:
             self._slow.note_too_slow(_method_of(command, copy.fired))
             error = self._too_slow(f"{self._name(command, copy.fired)} took {seconds * 1000:.0f} ms")
         elif len(effect) > MAX_EFFECT_BYTES and len(effect) > copy.max_effect_bytes():
-            error = _over_limit(
+            error = over_limit(
                 f"the changes and the result of {self._name(command, copy.fired)} take {len(effect)} bytes,"
                 f" MAX_EFFECT_BYTES is {MAX_EFFECT_BYTES}; nothing was changed",
                 hint="split it into smaller commands; a list is logged whole, so copy a large one into a deque"
@@ -444,7 +438,7 @@ class LeaderRuns:
         return copy.run(Fire(command.key, failure=error.message), *self._next_index_and_time(now))
 
     def _too_slow(self, what: str) -> CommandRejected:
-        return _over_limit(
+        return over_limit(
             f"{what}, and a command may take at most election_timeout_max_ms, which is"
             f" {self._core.config.election_timeout_max_ms}; nothing was changed",
             hint="split it into smaller commands, and do not wait in a command",
