@@ -113,6 +113,9 @@ class KvStateMachine(KvMachineBase):
         decoder.finish()
         self._contents, self._last_index = state, max(last_index, 0)
 
+    def _discard_state(self) -> None:
+        self._contents = MemoryState()
+
     def digest(self) -> str:
         """sha256 over the snapshot stream."""
         digest = hashlib.sha256()

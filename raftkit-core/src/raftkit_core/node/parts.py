@@ -16,9 +16,11 @@ from raftkit_core.engine.engine import Engine
 from raftkit_core.engine.engine_config import EngineConfig
 from raftkit_core.errors import IdentityError, NeedsRejoin, PluginError, rejoin_hint
 from raftkit_core.instrument import Instruments
+from raftkit_core.kv.memory import KvStateMachine
 from raftkit_core.network.interface import RaftNetworkFactory
 from raftkit_core.network.shared import shared_networks
 from raftkit_core.replicated.leader.machine import LeaderMachine
+from raftkit_core.replicated.running.machine import ReplicatedMachine
 from raftkit_core.runtime.events import EventLog
 from raftkit_core.runtime.index_jump import may_jump, publish_ahead
 from raftkit_core.runtime.log_writer import LogWriter
@@ -47,6 +49,7 @@ from raftkit_core.types.identity import STORE_FORMAT, StoreIdentity
 from raftkit_core.types.ids import NodeId
 from raftkit_core.types.log_id import index_of
 from raftkit_core.types.membership import StoredMembership
+from raftkit_core.util.collector import COLLECTOR
 from raftkit_core.util.timeouts import CLOSE_SECONDS, bounded, within
 
 T = TypeVar("T")
@@ -172,6 +175,15 @@ def _retired_hint(retired: str, node_id: str) -> str:
     return rejoin_hint(node_id)
 
 
+def _discard_state(machine: RaftStateMachine) -> None:
+    """Free a state that is about to be restored again. A restore keeps the former state until it has succeeded."""
+    if isinstance(machine, KvStateMachine):
+        machine._discard_state()
+    elif isinstance(machine, ReplicatedMachine):
+        machine.reset()
+        COLLECTOR.sweep()  # its state is a cycle of references, and may be frozen
+
+
 class NodeParts(NamedTuple):
     """The internal components of a node, from which a ``Raft`` object is built."""
 
@@ -236,6 +248,7 @@ async def assemble(
         if identity.needs_index_jump:
             if may_jump(identity, state):
                 await publish_ahead(worker, snapshots, identity, clock.wall())
+                _discard_state(machine)
                 state = await recover(storage, snapshots, worker, identity)
             await live_identity.index_has_jumped()
     finally:
