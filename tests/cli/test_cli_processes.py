@@ -512,3 +512,32 @@ def test_the_folders_of_node_init_make_a_cluster_whose_nodes_systemd_can_follow(
         nodes[0].terminate()
         hear("STOPPING=1")
         assert nodes[0].wait(10) == 0
+
+
+SLOW_SNAPSHOT = """
+import asyncio
+from raftkit_core import Replicated, command
+from raftkit_core.storage.memory import MemorySnapshotStorage
+
+class Blog(Replicated, run_on="leader"):
+    @command
+    def post(self) -> None: ...
+
+class Snapshots(MemorySnapshotStorage):
+    async def sink(self, *args, **kwargs):
+        await asyncio.sleep(3600)
+"""
+
+
+@pytest.mark.short
+def test_a_lone_node_exits_with_0_although_its_last_snapshot_takes_too_long(shell: Shell) -> None:
+    (shell.folder / "blog.py").write_text(SLOW_SNAPSHOT)
+    (shell.folder / "node.toml").write_text('[storage]\nurl = "memory:"\nsnapshots = "import:blog:Snapshots"')
+    url = f"http://127.0.0.1:{free_ports(1)[0]}"
+    flags = f"-c node.toml --id n1 --network {url} --initial-cluster n1={url} --state-machine import:blog:Blog"
+    with shell.running("node", "run", *flags.split()) as node:
+        until_ready(node)
+        shell.json("-e", url, "--timeout", "30s", "call", "post")
+        node.terminate()
+        log = node.communicate(timeout=60)[0]
+    assert (node.returncode, "stops without a snapshot" in log) == (0, True), log
