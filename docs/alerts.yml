@@ -10,6 +10,15 @@ groups:
           summary: "{{ $labels.instance }} does not answer"
           description: The cluster tolerates one failure less. The node's log says why it ended.
 
+      - alert: RaftkitAllNodesDown
+        # With service discovery, nodes that are gone are no targets either.
+        expr: max by (job) (avg_over_time(up{job="raftkit"}[1m])) < 0.5 or absent(up{job="raftkit"})
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: No node answers
+          description: The cluster is down, or Prometheus cannot reach it. Run raftkit status.
+
       - alert: RaftkitNoLeader
         expr: raftkit_has_leader == 0
         for: 30s
@@ -47,6 +56,24 @@ groups:
         annotations:
           summary: "A job for the leader fails on {{ $labels.instance }}"
           description: Read the traceback in the node's log.
+
+      - alert: RaftkitTimerFailed
+        expr: max by (job, group) (raftkit_failed_timers) > 0
+        for: 2m # a timer that is put off gets its second attempt after a minute
+        labels: {severity: warning}
+        annotations:
+          summary: "Failed timers: {{ $value }}"
+          description: Their work has stopped. raftkit call failed_timers says why.
+
+      - alert: RaftkitCodeDiffers
+        expr: >
+          count by (job, group, name) (count by (job, group, name, code)
+          (raftkit_code_info * on (job, instance, group) group_left (name) raftkit_cluster_info)) > 1
+        for: 15m # set this above the time that a deploy takes
+        labels: {severity: warning}
+        annotations:
+          summary: "The nodes of {{ $labels.name }} run different code"
+          description: What a call does depends on the node that runs it. raftkit status shows the code of each.
 
       - alert: RaftkitGoalUnmet
         expr: min by (job, group) (raftkit_autopilot_goal_met) == 0 # only the leader reports it, and the leader may change

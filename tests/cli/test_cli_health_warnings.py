@@ -43,3 +43,31 @@ def test_tokens_that_differ_are_a_warning(raftkit, cluster):
     done = raftkit("health", "--quiet")
     assert done.exit_code == 0
     assert done.stderr.startswith("Warning: the access tokens differ between n1+n2 and n3")
+
+
+@pytest.mark.parametrize(("group", "option"), [("default", ""), ("east", " --group east")])
+def test_a_failed_timer_is_a_warning(raftkit, cluster, group, option):
+    plain = cluster.status
+    cluster.status = lambda node: replace(plain(node), failed_timers=1, group=group)
+    done = raftkit("health", "--quiet")
+    assert (done.exit_code, done.stderr) == (0, f"Warning: 1 timer has failed: raftkit{option} call failed_timers\n")
+
+
+@pytest.mark.parametrize(
+    ("codes", "minutes", "listed", "warns"),
+    [
+        (("new", "new", "old"), (16, 1, 900), "new on n1 n2, old on n3", True),
+        (("new", "new", "old"), (14, 1, 900), "new on n1 n2, old on n3", False),
+        (("newest", "new", "old"), (1, 16, 900), "newest on n1, new on n2, old on n3", True),
+        (("new", "new", "new"), (16, 16, 900), "new on n1 n2 n3", False),
+        (("new", "new", ""), (16, 16, 900), "new on n1 n2", False),
+    ],
+)
+def test_code_that_differs_for_longer_than_a_deploy_is_a_warning(raftkit, cluster, codes, minutes, listed, warns):
+    cluster.status = {
+        node: replace(cluster.status(node), code=code, uptime_ms=60_000 * age)
+        for node, code, age in zip(cluster.members, codes, minutes, strict=True)
+    }.get
+    assert f"code {listed}" in raftkit("status").stdout.splitlines()
+    assert tuple(node["code"] for node in raftkit.json("status")["data"]["nodes"]) == codes
+    assert [each.rpartition(": ")[2] for each in raftkit.json("health")["data"]["warnings"]] == [listed] * warns

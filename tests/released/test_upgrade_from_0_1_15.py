@@ -11,6 +11,7 @@ from every_type import CALLS, OnLeader, Refused
 from mixed_cluster import RELEASES_ON_SEGMENTS, SEGMENTS, TODAY, Release, lead, start, started
 from waiting import eventually
 
+from raftkit_core.admin.health import ClusterStatus, class_warnings, listed_code
 from raftkit_http import Client
 
 pytestmark = pytest.mark.timeout(300)
@@ -37,7 +38,8 @@ with SyncClient(sys.argv[1:], timeout=60) as client, client.open_session() as se
 
 
 @pytest.mark.parametrize("version", RELEASES_ON_SEGMENTS)
-async def test_each_release_follows_the_other_and_serves_its_clients(old_python, tmp_path):
+async def test_each_release_follows_the_other_and_serves_its_clients(old_python, tmp_path, monkeypatch):
+    monkeypatch.setattr("raftkit_core.admin.health.DEPLOY_MS", 0)
     old, new = Release(old_python, MACHINE), Release(TODAY, MACHINE)
 
     async def write_under(leader):
@@ -65,6 +67,9 @@ async def test_each_release_follows_the_other_and_serves_its_clients(old_python,
             await write_under("n1")
             await replace("n2", new)
             await write_under("n3")
+            statuses = await cluster.statuses()
+            seen = ClusterStatus(statuses["n1"], statuses, {})
+            assert (listed_code(seen)[8:], class_warnings(seen)) == (" on n1 n2", [])
             await lead(cluster, "n1")
             await replace("n2", old)
         words = (old_python, "-c", OLD_CLIENT, cluster.nodes["n1"].listen)

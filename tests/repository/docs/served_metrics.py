@@ -27,6 +27,7 @@ def served() -> list[tuple[str, str, str, str]]:
         id="n1",
         cluster="demo",
         cluster_id="c" * 32,
+        code="3fa9c2d1",
         last_log_index=9,
         committed=9,
         applied=9,

@@ -15,6 +15,10 @@ needs_promtool = pytest.mark.skipif(PROMTOOL is None, reason="promtool is not in
 
 HEALTHY = {
     'up{job="raftkit"}': "1",
+    'up{job="raftkit", instance="n2"}': "1",
+    'raftkit_code_info{job="raftkit", instance="n1", code="new"}': "1",
+    'raftkit_code_info{job="raftkit", instance="n3", code="old"}': "1",
+    "raftkit_failed_timers": "0",
     'process_resident_memory_bytes{job="raftkit"}': "1e8",
     'raftkit_cluster_info{job="raftkit", instance="n1", name="prod", cluster_id="a"}': "1",
     'raftkit_cluster_info{job="raftkit", instance="n2", name="prod", cluster_id="a"}': "1",
@@ -49,9 +53,15 @@ HEALTHY = {
 }
 """The value of each series; ``a+b`` begins at ``a`` and grows by ``b`` a minute. The time begins at 0."""
 BEHIND = {"raftkit_peer_lag_entries": "9000"}
+TARGETS = [name for name in HEALTHY if name.startswith("up")]
 CASES = [
     (None, {}),
     ("NodeDown", {'up{job="raftkit"}': "0"}),
+    ("NodeDown AllNodesDown", dict.fromkeys(TARGETS, "0")),
+    ("AllNodesDown", dict.fromkeys(TARGETS)),
+    ("TimerFailed", {"raftkit_failed_timers": "1"}),
+    ("CodeDiffers", {'raftkit_code_info{job="raftkit", instance="n2", code="old"}': "1"}),
+    (None, {'raftkit_code_info{job="raftkit", instance="n2", code="new"}': "1"}),
     ("NoLeader", {"raftkit_has_leader": "0"}),
     ("NodeStopped", {"raftkit_fatal": "1"}),
     ("NodeStopped", {"raftkit_needs_rejoin": "1"}),
@@ -87,19 +97,20 @@ CASES = [
 
 def test_every_rule_has_a_case_here_and_advice_in_the_manual():
     rules = set(re.findall(r"alert: Raftkit(\w+)", RULES.read_text()))
-    assert rules == {alert for alert, _ in CASES if alert}
+    assert rules == {alert for alerts, _ in CASES for alert in (alerts or "").split()}
     assert rules == set(re.findall(r"`Raftkit(\w+)`", (DOCS / "operate/monitoring.md").read_text()))
 
 
 @needs_promtool
 def test_each_fault_fires_its_alert_and_no_other(tmp_path):
-    def case(alert, changes):
+    def case(alerts, changes):
         series = [
             {"series": name, "values": f"{value}x20" if "+" in value else f"{value}+0x20"}
             for name, value in (HEALTHY | changes).items()
+            if value is not None
         ]
-        firing = [{"labels": f'{{alertname="Raftkit{alert}"}}', "value": 1}] if alert else []
-        query = {"expr": 'count by (alertname) (ALERTS{alertstate="firing"})', "eval_time": "15m"}
+        firing = [{"labels": f'{{alertname="Raftkit{alert}"}}', "value": 1} for alert in (alerts or "").split()]
+        query = {"expr": 'max by (alertname) (ALERTS{alertstate="firing"})', "eval_time": "15m"}
         return {"interval": "1m", "input_series": series, "promql_expr_test": [query | {"exp_samples": firing}]}
 
     file = tmp_path / "cases.json"  # JSON is also YAML

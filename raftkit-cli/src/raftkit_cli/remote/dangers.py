@@ -5,19 +5,21 @@ from __future__ import annotations
 import asyncio
 
 from raftkit_core.admin.client import ClusterClient
-from raftkit_core.admin.health import ClusterStatus
+from raftkit_core.admin.health import ClusterStatus, class_warnings
 from raftkit_core.errors import RaftError
+from raftkit_core.util.groups import advice_for
 
 
 async def find_dangers(client: ClusterClient, cluster: ClusterStatus, timeout_s: float) -> list[str]:
     """Return a sentence for each certificate and token that expires soon or has expired, for tokens that differ
-    between nodes, and for each refused node that may be a missing voter."""
+    between nodes, for the troubles of a replicated class, and for each refused node that may be a missing voter."""
     found = [f"{node.id}'s {each}: renew it" for node in cluster.reachable for each in node.expiring_certificates]
     tokens = {each for node in cluster.reachable for each in node.expiring_tokens}
     found += [f"the token {each}: rotate or revoke it" for each in sorted(tokens)]
     if len(cluster.token_groups) > 1:
         groups = " and ".join("+".join(group) for group in cluster.token_groups)
         found.append(f"the access tokens differ between {groups}: copy the tokens file to every node")
+    found += [advice_for(cluster.asked.group, each) for each in class_warnings(cluster)]
     return found + await _missing_voters(client, cluster, timeout_s)
 
 

@@ -20,6 +20,8 @@ CONTACT_MS = 1000
 """A node counts as running if another node had contact with it within this time."""
 OTHER_CLUSTER_MS = 10_000
 """How long a node keeps reporting another cluster of the same name after the last contact with it."""
+DEPLOY_MS = 15 * 60_000
+"""How long members may run different code without a warning."""
 
 
 class ClusterStatus:
@@ -283,9 +285,7 @@ def verdict(cluster: ClusterStatus) -> tuple[str, str]:
     state, sentence = _availability(cluster)
     if len(groups := cluster.token_groups) > 1:
         sentence += f"; the access tokens differ between {' and '.join('+'.join(group) for group in groups)}"
-    if failed := (cluster.leader_status or cluster.asked).failed_timers:
-        sentence += f"; {failed} {'timer has' if failed == 1 else 'timers have'} failed: raftkit call failed_timers"
-    sentence = advice_for(cluster.asked.group, sentence)
+    sentence = advice_for(cluster.asked.group, "; ".join([sentence, *class_warnings(cluster)]))
     if (leader := cluster.leader_status) is not None and leader.other_values:
         state = "degraded" if state == "healthy" and leader.has_computed_values else state
         sentence += f"; {leader.other_values}"
@@ -295,6 +295,35 @@ def verdict(cluster: ClusterStatus) -> tuple[str, str]:
     if others := cluster.other_clusters:
         return "split", f"{split_sentence(cluster.asked, others)}; in that of {cluster.asked.id}, {sentence}"
     return state, sentence
+
+
+def class_warnings(cluster: ClusterStatus) -> list[str]:
+    """Return a sentence for each trouble of the replicated class that leaves the cluster healthy."""
+    found = []
+    if failed := (cluster.leader_status or cluster.asked).failed_timers:
+        found.append(f"{failed} {'timer has' if failed == 1 else 'timers have'} failed: raftkit call failed_timers")
+    # Two releases have run side by side at least since the later of their first starts.
+    ages_ms = sorted(max(node.uptime_ms for node in nodes) for nodes in _members_by_code(cluster).values())
+    if len(ages_ms) > 1 and ages_ms[-2] > DEPLOY_MS:
+        found.append(
+            f"the code of {cluster.asked.state_machine} has differed for over {DEPLOY_MS // 60_000} minutes, so finish"
+            f" or undo the deploy: {listed_code(cluster)}"
+        )
+    return found
+
+
+def listed_code(cluster: ClusterStatus) -> str:
+    """Say which members run which code of the replicated class; empty if none reports it."""
+    groups = _members_by_code(cluster)
+    return ", ".join(f"{code} on {' '.join(node.id for node in nodes)}" for code, nodes in groups.items())
+
+
+def _members_by_code(cluster: ClusterStatus) -> dict[str, list[NodeStatus]]:
+    groups: dict[str, list[NodeStatus]] = {}
+    for member in cluster.members:
+        if (node := cluster.answers.get(member.id)) is not None and node.code:
+            groups.setdefault(node.code, []).append(node)
+    return groups
 
 
 def _availability(cluster: ClusterStatus) -> tuple[str, str]:

@@ -145,6 +145,9 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The number of such failures since the node's start."""
     failing_jobs: list[str] = []
     """The application's jobs for the leader that have failed here within the last minute."""
+    code: str = ""
+    """The code of the replicated class at the node's start: a hash of its source, and its package if it was installed
+    from one, as in ``3fa9c2d1 (shop 1.4)``. Empty for other state machines, and before 0.1.17."""
 
 
 class GroupsStatus(msgspec.Struct, frozen=True, kw_only=True):

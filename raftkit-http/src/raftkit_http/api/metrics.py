@@ -147,6 +147,10 @@ class NodeCollector(Collector):
         plugins.add_metric(["storage", status.storage.adapter, status.storage.version], 1)
         plugins.add_metric(["state_machine", status.state_machine, status.state_machine_version], 1)
         yield plugins
+        code = GaugeMetricFamily("raftkit_code_info", "The code of this node's replicated class.", labels=["code"])
+        if status.code:
+            code.add_metric([status.code], 1)
+        yield code
         cluster = GaugeMetricFamily("raftkit_cluster_info", "This node's cluster.", labels=["name", "cluster_id"])
         if status.cluster_id is not None:
             cluster.add_metric([status.cluster, status.cluster_id], 1)
@@ -167,6 +171,7 @@ class NodeCollector(Collector):
         yield fault
         yield gauge("snapshot_failing", "1 if the last snapshot could not be built.", status.snapshot_error is not None)
         yield gauge("failing_jobs", "Jobs for the leader that have failed within a minute.", len(status.failing_jobs))
+        yield gauge("failed_timers", "Timers that have failed or are put off, and wait.", status.failed_timers)
         yield gauge("joining", "1 while this node, started with join, is not ready.", status.joining is not None)
         if (autopilot := status.autopilot) is not None and autopilot.policy is not None:
             yield gauge("autopilot_goal_voters", "Leader: the wanted number of voters.", autopilot.policy.voters)

@@ -16,9 +16,10 @@ import inspect
 import re
 import sys
 import zlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator
 from contextlib import suppress
 from functools import cache
+from importlib.metadata import distributions
 from pathlib import Path
 from zipimport import zipimporter
 
@@ -27,6 +28,7 @@ from raftkit_core.system.outcomes import Code
 
 _LIBRARY_FOLDERS = frozenset(("site-packages", "dist-packages"))
 _LEFT_OUT = sys.stdlib_module_names | {f"raftkit_{each}" for each in ("core", "http", "sqlite", "redis", "cli")}
+_RECORD_LIBRARIES = frozenset(("attr", "attrs", "msgspec", "pydantic", "pydantic_core", "typing_extensions"))
 _IMPORT = re.compile(r"(?:^|[;:])[ \t]*(?:from +([\w.]+) +)?import\b *(\([^)]*\)|(?:\\\r?\n|[^\n#;])*)", re.MULTILINE)
 """An import statement: the module after ``from``, and what follows ``import``. Parsing a large project instead would
 delay each start by seconds."""
@@ -34,8 +36,7 @@ delay each start by seconds."""
 
 def code_of(schema: Schema) -> Code:
     """Read the source files of a replicated class."""
-    classes = [base for each in schema.classes for base in each.__mro__]
-    sources = _sources(list(dict.fromkeys(each.__module__ for each in classes)))
+    sources = _sources(schema, _LEFT_OUT)
     found = zlib.crc32(b"%d.%d" % sys.version_info[:2], schema.code_hash)
     for source in sorted(sources):
         found = zlib.crc32(source, found)
@@ -53,13 +54,38 @@ def source_hash(schema: Schema) -> int:
     return code_of(schema).hash if is_global and file and (_read(Path(file)) or _bundle_checksum(Path(file))) else 0
 
 
-def _sources(roots: Sequence[str]) -> list[bytes]:
+@cache
+def release_of(schema: Schema) -> str:
+    """Name the code of a class for operators, as in ``3fa9c2d1 (shop 1.4)``. Unlike :func:`code_of`, the hash is the
+    same under each version of Python and of the libraries for records, and with either kind of line ending."""
+    sources = [each.replace(b"\r\n", b"\n") for each in _sources(schema, _LEFT_OUT | _RECORD_LIBRARIES)]
+    if not sources:
+        return ""
+    digest = hashlib.sha256(b"\0".join(sorted(sources))).hexdigest()[:8]
+    package = _distribution_of(schema.owner.__module__)
+    return f"{digest} ({package})" if package else digest
+
+
+def _distribution_of(module: str) -> str:
+    """Return the name and version of the installed package that has the file of ``module``; empty if none has."""
+    with suppress(ImportError, OSError, ValueError, LookupError):
+        path = _path_of(module)
+        folder = path.parents[module.count(".") + (path.stem == "__init__")]
+        line = f"\n{path.relative_to(folder).as_posix()},"
+        for each in distributions(path=[str(folder)]):
+            if line in f"\n{each.read_text('RECORD')}":
+                return f"{each.name} {each.version}"
+    return ""
+
+
+def _sources(schema: Schema, left_out: Collection[str]) -> list[bytes]:
+    roots = list(dict.fromkeys(base.__module__ for each in schema.classes for base in each.__mro__))
     own_packages = {name.partition(".")[0] for name in roots}
     names, seen, sources = list(roots), set[str](), []
     while names:
         name = names.pop()
         package = name.partition(".")[0]
-        if name in seen or package in _LEFT_OUT:
+        if name in seen or package in left_out:
             continue
         seen.add(name)
         try:
