@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib.util
+import json
 import os
 import struct
 import sys
@@ -336,3 +337,44 @@ async def test_the_page_shows_data_as_text_and_only_with_the_role_backup(tmp_pat
             await page.run("document.querySelector('#data button').click()")
             await page.until(f"return {shown}.includes('{seen}')", seen)
         await picture(page, "data", {})
+
+
+ORDER = {"total": 2**60 + 1, "note": 'a "{b}", [c]: \\', "tags": [], "lines": {"9": [1, 2], "3": {}}}
+
+
+class Orders(Replicated, run_on="leader"):
+    by_customer: dict[str, dict[int, dict[str, Any]]]
+
+    @command
+    def fill(self) -> None:
+        self.by_customer["a b"] = {7: ORDER, 8: {"note": "x" * 70_000}}
+
+
+@pytest.mark.slow
+async def test_the_page_shows_the_code_reaches_nested_keys_and_indents_records() -> None:
+    (url,) = free_urls(1)
+    node = open_raft("n1", storage="memory:", network=url, state_machine=Orders, initial_cluster={"n1": Node(url)})
+    shown = "return document.getElementById('data-value').textContent"
+    async with ui.browser() as page, node as raft:
+
+        async def enter(keys: str, seen: str) -> None:
+            for key in f"{keys}\ue007":
+                await page.press(key)
+            await page.until(f"{shown}.startsWith('{seen}')", seen)
+
+        await Orders(raft, timeout=30).fill()
+        await page.size(1200, 900)
+        await page.open(f"{url}/ui")
+        await page.until("return !document.getElementById('data').hidden", "the section")
+        assert await page.text(".member .code") == f"code {(await raft.status()).code}"
+        await page.run("document.querySelector('#data summary').click()")
+        await page.until("return !document.getElementById('data-form').hidden", "the form")
+        await page.run("document.getElementById('data-key').focus()")
+        await enter("a b", "this value takes more than")
+        await enter("\ue0047", "{")
+        assert await page.run(shown) == json.dumps(ORDER, indent=2)
+        await picture(page, "nested.png", {})
+        await enter("\ue004total", str(ORDER["total"]))
+        await page.size(360, 800)
+        await page.until(FITS, "a page that fits the window")
+        await picture(page, "nested-narrow.png", {})

@@ -266,9 +266,10 @@ function card(id) {
     facts.append(make("div", {}, make("dt", {text: label}), parts.facts[key]));
   }
   parts.kind = make("span");
+  parts.code = make("span", {class: "code"});
   parts.link = make("a", {rel: "noreferrer", text: "its own page"});
   item.append(make("div", {class: "member-head"}, parts.name, parts.role, parts.voter, parts.zone, parts.reach), parts.bar, facts, parts.trouble,
-    make("p", {class: "more"}, parts.kind, parts.link));
+    make("p", {class: "more"}, parts.code, parts.kind, parts.link));
   return parts;
 }
 
@@ -315,6 +316,7 @@ function fill(parts, node, cluster, span) {
   parts.trouble.hidden = !said;
   say(parts.trouble, said || "");
   say(parts.kind, status ? `${status.storage.adapter || "?"} · ${status.state_machine} · ${status.version}` : "");
+  say(parts.code, status?.code ? `code ${status.code}` : "");
   const page = node.id === cluster.asked ? null : pageOf(node);
   parts.link.hidden = !page;
   if (page && parts.link.getAttribute("href") !== page) parts.link.setAttribute("href", page);
@@ -539,13 +541,39 @@ async function showAttributes() {
   $("data-attribute").replaceChildren(...sizes.map(([text]) => make("option", {text})));
   $("data-form").hidden = !sizes.length;
 }
+
+function typedKeys() { return [...$("data-keys").querySelectorAll("input")].map((input) => input.value); }
+
+// Keeps one empty field after the last key, for a key or field within that value.
+function offerNextKey() {
+  const wanted = typedKeys().findLastIndex(Boolean) + 2;
+  const fields = $("data-keys");
+  while (fields.children.length > wanted && !fields.lastChild.contains(document.activeElement)) fields.lastChild.remove();
+  if (fields.children.length < wanted) {
+    fields.append(make("label", {class: "filter"}, "Inner key ", make("input", {autocomplete: "off", spellcheck: "false"})));
+  }
+}
+
+// Works on the text, because parsing would round large integers and reorder keys that are numbers.
+function indented(json) {
+  let depth = 0;
+  const newLine = (step) => `\n${"  ".repeat(depth += step)}`;
+  return json.replace(/"(?:[^"\\]|\\.)*"|\{\}|\[\]|[{}[\],:]/g, (token) => {
+    if (token === "{" || token === "[") return token + newLine(1);
+    if (token === "}" || token === "]") return newLine(-1) + token;
+    if (token === ",") return token + newLine(0);
+    return token === ":" ? ": " : token;
+  });
+}
+
+$("data-keys").addEventListener("input", offerNextKey);
 $("data").addEventListener("toggle", showAttributes);
 $("token-dialog").addEventListener("close", showAttributes);
 $("data-form").addEventListener("submit", async (event) => {
   event.preventDefault();
-  const path = [$("data-attribute").value, $("data-key").value].filter(Boolean);
+  const path = [$("data-attribute").value, ...typedKeys()].filter(Boolean);
   const found = await askData("v1/state/get", {method: "POST", body: JSON.stringify({path})});
-  if (found) say($("data-value"), found.json ?? "There is no such key.");  // parsing it would round large integers
+  if (found) say($("data-value"), found.json ? indented(found.json) : "There is no such key.");
 });
 
 // --- user input -----------------------------------------------------------------------------------------------------
