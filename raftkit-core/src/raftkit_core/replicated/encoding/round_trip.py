@@ -16,8 +16,8 @@ from raftkit_core.replicated.encoding.readers import Reading, constant_defaults
 from raftkit_core.replicated.encoding.records import RecordType, record_type
 from raftkit_core.replicated.encoding.rules import Rules
 from raftkit_core.replicated.encoding.stored_form import MARK, Mark
-from raftkit_core.replicated.encoding.values import ENCODING_ERRORS as ENCODING_ERRORS
 from raftkit_core.replicated.encoding.values import (
+    ATOMS,
     PLAIN,
     STEP_ITEMS,
     Tracked,
@@ -28,6 +28,7 @@ from raftkit_core.replicated.encoding.values import (
     keys_in,
     objects_in,
 )
+from raftkit_core.replicated.encoding.values import ENCODING_ERRORS as ENCODING_ERRORS
 
 
 class Losses(Reading):
@@ -46,6 +47,8 @@ class Losses(Reading):
     def __init__(self, rules: Rules = Rules.TRANSACTIONAL) -> None:
         self._rules = rules
         self._later: list[Callable[[], Any]] = []
+        self._loans: list[tuple[list[Any], Callable[[], Any]]] = []
+        """The objects in each value of :meth:`remember_loan`, and the function that makes it again."""
         self._given: set[tuple[Any, ...]] = set()
         """The class and the field values of each remembered record, and the class, name and value of each field."""
         self._made: dict[int, tuple[Any, dict[str, bytes | None]]] = {}
@@ -76,20 +79,36 @@ class Losses(Reading):
 
     def remembering(self, value: Any) -> Iterator[None]:
         """:meth:`remember` in short steps."""
+        self._remember_loans()
         for count, each in enumerate(objects_in(value, {}, with_keys=self.keeps_fields), 1):
             if not count % STEP_ITEMS:
                 yield
-            record = record_type(type(each))
-            if record is None or id(each) in self._made:
-                continue
-            if record.has_post_init or (self._rules >= Rules.EXACT and record.has_code):
-                made = {name: comparable(held) for name, held in record.attributes(each).items()}
-                self._made[id(each)] = each, made
-                self._given.add((type(each), *(made.get(name) for name in record.child_names)))
-                self._given.update((type(each), *field) for field in made.items())
-                if self.keeps_fields:
-                    with suppress(*ENCODING_ERRORS):
-                        self._originals[id(each)] = stored_form.encode(each)
+            self._remember_as(each, each)
+
+    def _remember_as(self, value: Any, original: Any) -> None:
+        """Remember that ``value`` had the fields of ``original``."""
+        record = record_type(type(value))
+        if record is None or id(value) in self._made:
+            return
+        if record.has_post_init or (self._rules >= Rules.EXACT and record.has_code):
+            made = {name: comparable(held) for name, held in record.attributes(original).items()}
+            self._made[id(value)] = value, made
+            self._given.add((type(value), *(made.get(name) for name in record.child_names)))
+            self._given.update((type(value), *field) for field in made.items())
+            if self.keeps_fields:
+                with suppress(*ENCODING_ERRORS):
+                    self._originals[id(value)] = stored_form.encode(original)
+
+    def remember_loan(self, lent: Any, make: Callable[[], Any]) -> None:
+        """As :meth:`remember`, but cheap unless a record has to be compared with it. ``make`` must return another copy
+        that is as ``lent`` is now."""
+        self._loans.append((_objects_of_copy(lent), make))
+
+    def _remember_loans(self) -> None:
+        while self._loans:
+            objects, make = self._loans.pop()
+            for each, original in zip(objects, _objects_of_copy(make()), strict=True):
+                self._remember_as(each, original)
 
     def remember_later(self, make: Callable[[], Any]) -> None:
         """Remember what ``make`` returns, but only if a record has to be compared with it."""
@@ -123,6 +142,7 @@ class Losses(Reading):
         return self._originals_in_value.get((kind, encoded))
 
     def is_new(self, record: Any) -> bool:
+        self._remember_loans()
         while self._later:
             self.remember(self._later.pop()())
         described = record_type(type(record))
@@ -138,6 +158,7 @@ class Losses(Reading):
     def remember_copy(self, original: Any, copied: Any) -> None:
         """Remember for ``copied`` the same field values as for ``original``, because copying does not run
         ``__post_init__``."""
+        self._remember_loans()
         if id(original) in self._made:
             self._made.setdefault(id(copied), (copied, self._made[id(original)][1]))
         if id(original) in self._originals:
@@ -193,6 +214,7 @@ class Losses(Reading):
                 continue
             if not record.has_post_init:
                 return f"{kind}.{name}: {loss}"
+            self._remember_loans()
             _, made = self._made.get(id(given), (None, {}))
             self.is_unsure |= not made
             if name not in made or made[name] != comparable(value) or made[name] == comparable(kept.get(name)):
@@ -236,6 +258,17 @@ def _all_in(value: Any) -> Iterator[Any]:
             yield each
             if isinstance(each, Tracked):
                 stack.append([*keys_in(each), *children(each)])
+
+
+def _objects_of_copy(value: Any) -> list[Any]:
+    """List the records and collections in a new copy, which has no cycles. Equal copies give the same order."""
+    found = [value]
+    for each in found:
+        record = record_type(type(each))
+        for inner in (*keys_in(each), *children(each)) if record is None else record.values_of(each):
+            if type(inner) not in ATOMS:
+                found.append(inner)
+    return found
 
 
 def _holds_set(value: Any) -> bool:
