@@ -43,7 +43,7 @@ class OrderedKeys(Generic[K]):
             self._firsts.append(key)
             self._is_shared.append(False)
             return
-        at = max(bisect_right(self._firsts, key) - 1, 0)
+        at = bisect_right(self._firsts, key, 1) - 1
         part = self._own(at)
         insort(part, key)
         if key < self._firsts[at]:
