@@ -39,6 +39,7 @@ from raftkit_http.api.disconnects import release_frames
 from raftkit_http.api.envelope import failure, node_status_of
 from raftkit_http.api.metrics import ApiMetrics
 from raftkit_http.api.sending import DeferredResponse, refuse_body, send_in_pieces
+from raftkit_http.api.shared_watches import SharedWatches
 from raftkit_http.api.timeouts import Timeout, Timeouts
 from raftkit_http.protocol.frames import abort
 from raftkit_http.protocol.schema import FAILOVER_HEADER, GROUP_HEADER, JSON_TYPE, REQUEST_ID_HEADER
@@ -459,6 +460,7 @@ class ClientApi:
         self.long_queries: set[str] = set()
         """The ids that clients have given the long queries that wait or run."""
         self.watches: set[asyncio.Task[None]] = set()
+        self.shared_watches = SharedWatches()
         self.received = ByteBudget(self.limits.max_received_bytes, "being received")
         self.writing = ByteBudget(self.limits.max_writing_bytes, "being written")
         self.unsent = ByteBudget(self.limits.max_unsent_bytes, "waiting to be read")
