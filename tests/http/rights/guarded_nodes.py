@@ -106,7 +106,7 @@ class Guarded:
                 await socket.send_bytes(request)
                 response = await socket.receive_bytes()
         _, is_ok, data = msgspec.msgpack.decode(response)
-        is_ok = is_ok and (op != "writes" or all(each[0] for each in data))
+        is_ok = is_ok and (op not in ("writes", "reads") or all(each[0] for each in data if type(each) is list))
         return Reply(200 if is_ok else 403 if "ACCESS_DENIED" in str(data) else 400, str(data))
 
 

@@ -199,6 +199,7 @@ ROWS: dict[str, list[Row]] = {
     "frame reads": [
         Row("read", OWN, lambda it, my: ["stale", [my.key, it.key]]),
         Row("read", OWN, lambda it, my: ["linearizable", [my.key, it.key]]),
+        Row("read", OWN, lambda it, my: ["linearizable", [encoded({"type": f"{it.name}_get"})]], needs_class=True),
     ],
     # the etcd gateway
     "POST /v3/kv/range": [Row("read", OWN, lambda it, my: it.etcd_range)],

@@ -73,6 +73,7 @@ USERS_OF_THE_CLASS = [
     recipes.jobs,
     recipes.jobs,
     limits.timer_limits,
+    ledger.lengths,
 ]
 USERS_OF_THE_SHOP = [orders.orders, orders.orders_in_sessions, orders.books_of_each_node]
 OCCASIONAL_USERS_OF_THE_SHOP = [timers.alarms, timers.deadlines, recipes.claims, recipes.jobs, locks.locks]

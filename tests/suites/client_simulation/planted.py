@@ -20,10 +20,12 @@ from raftkit_core.services.watched_queries import WatchedQueries
 from raftkit_core.system.machine import SystemMachine
 from raftkit_core.types.keys import LeaseStatus
 from raftkit_http.client.retry import Attempt
+from raftkit_http.routes.frames import FrameServer, ManyQueries
 from suites.client_simulation import deploys, operations, scenes
 from suites.client_simulation import planted_on_the_leader as leader
 from suites.client_simulation.plan import LeaderPlan, Plan
 from suites.client_simulation.run import run
+from suites.client_simulation.workloads import ledger
 
 SEEDS_FILE = Path(__file__).with_name("planted_seeds.json")
 SEARCHED_SEEDS = 8
@@ -64,6 +66,18 @@ async def _ends_after_one_pass(original, self, send):
     return answered
 
 
+@leader.around(FrameServer, "_queries")
+def _confirms_no_query(original, self, call, request):
+    return original(self, call, ManyQueries("stale", request.queries))
+
+
+def _class_among_partitions(seed):
+    plan = Plan(2 * seed + 1)
+    plan.workloads = [ledger.ledger, ledger.lengths] * 3
+    plan.scenes = [scenes.partition] * 3
+    return plan
+
+
 def _crashes_behind_the_balancer(seed):
     plan = LeaderPlan(seed, only=[scenes.crash] * 3)
     plan.balanced_share = 1
@@ -71,6 +85,9 @@ def _crashes_behind_the_balancer(seed):
 
 
 PLANTED = {
+    "frame_of_queries_is_not_confirmed": PlantedFault(
+        [_confirms_no_query], "order_follows_real_time", make_plan=_class_among_partitions
+    ),
     "unsent_write_ends_after_one_pass": PlantedFault(
         [_ends_after_one_pass],
         "safe_calls_are_repeated_until_the_deadline",

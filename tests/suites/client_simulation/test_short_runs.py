@@ -131,6 +131,8 @@ def test_short_runs(monkeypatch):
     assert keys.forgotten_connections + workshop.forgotten_connections
     for operation in b"writes", b"reads", b"/v1/places":
         assert sum(operation in frame[:30] for frame in frames) > 20, "clients use the direct connection"
+    for query in b"length", b"books":
+        assert any(b"reads" in frame[:30] and query in frame for frame in frames), "queries travel in frames"
 
     rules = {rule.__name__: rule for rule in all_rules()}
     for history, falsifications in (

@@ -286,6 +286,7 @@ def writes(commands):
 
 
 ALL_LARGE = If(then=[Range(KeyRange.of_prefix("large"))])
+SHORT_QUERY = pack({"type": "count", "rows": ROWS[:20]})
 
 FRAMES = {
     "write": [
@@ -308,6 +309,8 @@ FRAMES = {
         Case(["stale", [f"many/{number:05}" for number in range(MAX_IN_FRAME)]], needs=(data.many_keys,)),
         Case(["stale", [f"large/{number}" for number in range(8)]], needs=LARGE, at_once=20),
         Case(["stale", ["large/0"] * MAX_IN_FRAME], needs=LARGE, outcomes=("REQUEST_TOO_LARGE",)),
+        Case(["stale", [SHORT_QUERY] * MAX_IN_FRAME], needs=(data.quick_query,), is_call=True),
+        Case(["stale", [SHORT_QUERY] * 5], needs=(data.quick_query,), is_call=True, at_once=200),
     ],
     "/v1/sessions/keep-alive": [OF_SESSION],
     "/v1/places": [LOCK_REQUEST],

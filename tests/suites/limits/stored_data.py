@@ -82,6 +82,12 @@ async def sessions(url):
     return {}
 
 
+async def quick_query(url):
+    """A method's first run needs a thread, so a frame would decline it."""
+    await post(url, "/v1/queries/count", {"rows": []})
+    return {}
+
+
 async def snapshot(url):
     await post(url, "/v1/snapshot", {})
     return {}

@@ -147,6 +147,10 @@ class Queries:
         """Whether the method has read the time in its last run in a thread; None before the first."""
         return self._histories[query.method.name].reads_time
 
+    def was_long(self, query: PreparedQuery) -> bool:
+        """Whether the method's last run in the event loop has used up ``LOOP_SECONDS``."""
+        return self._histories[query.method.name].was_long
+
     async def answer(self, query: Any, deadline: float, refresh_time: Callable[[], Awaitable[None]] | None) -> Any:
         """Run ``query``. If it reads the time, await ``refresh_time`` and run it again.
 

@@ -94,7 +94,7 @@ from raftkit_http.client.exchange import (
     retire_connections,
 )
 from raftkit_http.client.long_queries import PatientQuery
-from raftkit_http.client.retry import Attempt, checked_timeout, hedged, send_change, share_of, unreachable
+from raftkit_http.client.retry import Attempt, Tried, checked_timeout, hedged, send_change, share_of, unreachable
 from raftkit_http.client.watch import Follower
 from raftkit_http.protocol.autopilot_schema import DiscoveredAnswer
 from raftkit_http.protocol.record_schema import PACKED_HEADER, LeasesAnswer, RangeAnswer, range_body
@@ -616,14 +616,19 @@ class HttpClusterClient(WriteCalls, ReadCalls, KeyCalls, DataCalls, ClusterClien
             return await self.lease_list(after=query.after, limit=query.limit, consistency=consistency, timeout=timeout)
         if isinstance(query, If | GetLease):
             query = checked(query)
+        if self._is_unchecked(query):
+            timeout = await self._check_machine(query, timeout, BadRequest)
+        decode = exact_result if is_typed else _decoder_for(query)
+        return decode(await self._post_query(query, consistency, timeout))
+
+    async def _post_query(
+        self, query: Any, consistency: ReadPolicy, timeout: float | None, tried: Tried | None = None
+    ) -> QueryResult:
         # Imported here because the module is slow to import, and kv queries do not need it.
         from raftkit_core.replicated.schema import query_as_json
 
-        if self._is_unchecked(query):
-            timeout = await self._check_machine(query, timeout, BadRequest)
         outgoing = json_post("/v1/read", {"query": query_as_json(query), "consistency": consistency})
-        decode = exact_result if is_typed else _decoder_for(query)
-        return decode(await self._call(outgoing, QueryResult, timeout=timeout))
+        return await self._call(outgoing, QueryResult, timeout=timeout, tried=tried)
 
     def watch_query(
         self, query: Any, consistency: AnyReadPolicy | None = None, *, policy: AnyReadPolicy | None = None
@@ -750,9 +755,10 @@ class HttpClusterClient(WriteCalls, ReadCalls, KeyCalls, DataCalls, ClusterClien
         changes: bool = False,
         only: str | None = None,
         timeout: float | None = None,
+        tried: Tried | None = None,
     ) -> T:
         """Ask one node after the other until one returns a result or an error that must not be retried, or the time is
-        up."""
+        up. ``tried`` is a first try that the caller has made."""
         session, endpoints = self._http(), self._endpoints
         seconds = self._timeout if timeout is None else timeout
         query = PatientQuery(session) if into is QueryResult else None
@@ -764,10 +770,13 @@ class HttpClusterClient(WriteCalls, ReadCalls, KeyCalls, DataCalls, ClusterClien
                 return query.exchange(endpoint, outgoing, into, timeout, attempt_timeout)
             return exchange(session, endpoint, outgoing, into, timeout, attempt_timeout)
 
-        if changes or only is not None or len(endpoints.order()) > 1:
-            return await Attempt(endpoints, seconds, changes=changes, only=only).run(send)
+        is_hedged = not changes and only is None and len(endpoints.order()) == 1
+        first = Attempt(endpoints, seconds, changes=changes, only=only, divides_time=not is_hedged)
+        if tried is not None:
+            first.continue_after(tried)
+        if not is_hedged:
+            return await first.run(send)
         # Silence may mean a slow query or a dead connection. So the request goes on, beside one on a new connection.
-        first = Attempt(endpoints, seconds, divides_time=False)
         share = share_of(first.remaining(), 3)
 
         async def second() -> T:

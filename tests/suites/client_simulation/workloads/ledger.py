@@ -1,5 +1,7 @@
 """Each entry of the ledger is written by one call. An audit reads how often each of a user's entries was written."""
 
+import asyncio
+
 from raftkit_core.errors import SessionExpired
 from raftkit_core.types.keys import KeyRange, Range
 from raftkit_core.types.kv import Put
@@ -25,6 +27,14 @@ async def ledger_in_sessions(user):
         while not isinstance((await _append(user, session, uses=opening)).error, SessionExpired):
             pass
         await session.abandon()
+
+
+async def lengths(user):
+    """Concurrent queries share a frame. A client that never writes stays with a follower."""
+    while True:
+        await user.think(2)
+        calls = [user.call("length", Workshop(user.client).length()) for _ in range(user.random.randint(1, 3))]
+        await asyncio.gather(*calls)
 
 
 async def _append(user, session, **details):

@@ -1,0 +1,63 @@
+"""Queries of a class that a server has received together. They share one confirmation, and run in the event loop."""
+
+from __future__ import annotations
+
+from base64 import b64encode
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+from raftkit_core.errors import BadCommand, RaftError
+from raftkit_core.replicated.running.machine import PreparedQuery
+from raftkit_core.replicated.tracking.interrupter import Interrupted
+from raftkit_core.services.queries import Queries
+
+
+class NeedsRead(Exception):
+    """The query needs ``Raft.read``: it is long, must run in a thread for now, or cannot be decoded."""
+
+
+class ShortQueries:
+    """Made by ``Raft.short_queries``."""
+
+    def __init__(
+        self, queries: Queries, check_readable: Callable[[], None], refresh_time: Callable[[], Awaitable[None]] | None
+    ) -> None:
+        self._queries = queries
+        self._machine = queries.machine
+        self._check_readable = check_readable
+        self._refresh_time = refresh_time
+        """None once the cluster time is current enough."""
+        self.now: Callable[[], float] = queries.machine.monitor.now
+        """The clock for timing the queries. That of uvloop stands still within an iteration."""
+
+    async def answer(self, body: bytes, check_method: Callable[[str], None]) -> Any:
+        """Run the encoded call ``body``, unless ``check_method`` raises for its name.
+
+        Raises: NeedsRead; as ``Raft.read``.
+        """
+        try:
+            query = PreparedQuery(self._machine, b64encode(body).decode())
+        except BadCommand:
+            raise NeedsRead from None
+        check_method(query.method.name)
+        result = await self._run(query)
+        if self._machine.has_read_time and self._refresh_time is not None:
+            await self._refresh_time()
+            self._refresh_time = None
+            result = await self._run(query)
+        if isinstance(result, RaftError):
+            raise result
+        return result
+
+    async def _run(self, query: PreparedQuery) -> Any:
+        await self._machine.settled()
+        self._check_readable()
+        if self._queries.was_long(query):
+            raise NeedsRead
+        try:
+            return self._queries.in_loop(query)
+        except Interrupted:
+            raise NeedsRead from None
+
+
+__all__ = ["NeedsRead", "ShortQueries"]
