@@ -19,9 +19,10 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from . import results
-from .baselines import etcd
+from .baselines import etcd, postgres
 from .cases import (
     beside_etcd,
+    beside_postgres,
     classes,
     containers,
     groups,
@@ -31,6 +32,7 @@ from .cases import (
     narrow_link,
     operating,
     previous_release,
+    previous_release_headlines,
     previous_release_sizes,
     records,
     watches_and_ranges,
@@ -39,6 +41,7 @@ from .measure import FULL, ON_SQLITE, SMOKE, SQLITE, Pace, Row, tell
 
 CASES: dict[str, Callable[[Pace], Awaitable[list[Row]]]] = {
     "records": records.commands,
+    "postgres": beside_postgres.sales,
     "scans": records.scans,
     "growth": records.growth,
     "sizing": records.sizing,
@@ -51,6 +54,7 @@ CASES: dict[str, Callable[[Pace], Awaitable[list[Row]]]] = {
     "classes": classes.beside_pysyncobj,
     "previous-release": previous_release.with_defaults,
     "previous-release-choices": previous_release.with_choices,
+    "previous-release-headlines": previous_release_headlines.headlines,
     "previous-release-sizes": previous_release_sizes.sizes,
     "containers": containers.containers,
     "choices": operating.choices,
@@ -74,6 +78,8 @@ def main() -> None:
     arguments = parser.parse_args()
     if not all(map(shutil.which, ("etcd", "h2load"))) or not all(map(find_spec, ("aetcd", "pysyncobj", "uvloop"))):
         parser.error("needs `apt-get install etcd-server nghttp2-client`, and `uv run --group bench`")
+    if "postgres" in (arguments.case or CASES) and not (postgres.programs() and find_spec("asyncpg")):
+        parser.error("the case postgres needs `apt-get install postgresql`, and `uv run --group bench`")
     _, most_files = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))  # for 1,000 clients or groups
 
@@ -95,11 +101,14 @@ def main() -> None:
 
 
 def _measure(name: str, pace: Pace) -> list[Row]:
+    import uvloop
+
+    run = uvloop.run if name == "postgres" else asyncio.run  # a slow loop would hold back PostgreSQL's callers most
     try:
-        return asyncio.run(CASES[name](pace))
+        return run(CASES[name](pace))
     except Exception as error:  # a stall of the machine must not cost the whole run
         tell(f"--- {name} failed, and runs once more: {error!r}")
-        return asyncio.run(CASES[name](pace))
+        return run(CASES[name](pace))
 
 
 def _conditions(pace: Pace) -> str:

@@ -9,6 +9,7 @@ import clean_commands
 import pytest
 
 from benchmarks.__main__ import CASES
+from benchmarks.baselines import postgres
 
 pytestmark = pytest.mark.benchmarks
 
@@ -46,6 +47,8 @@ def with_its_suite(case):
 
 @pytest.mark.parametrize("case", [with_its_suite(case) for case in CASES])
 def test_a_published_case_gives_figures(case):
+    if case == "postgres" and postgres.programs() is None:
+        pytest.skip("needs `apt-get install postgresql`")
     table = output_of("benchmarks", "--smoke", "--case", case).partition(f"## {case}")[2]
     assert re.search(r"\| [\d.,]*[1-9][\d.,]* \|", table), table
 

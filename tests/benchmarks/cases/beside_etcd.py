@@ -33,6 +33,12 @@ MANY_CALLERS = Load("one client, 256 outstanding", 256, clients=1, etcd_clients=
 MANY_CLIENTS = Load("64 clients, one outstanding each", 64, clients=64, etcd_clients=64)
 ALONE = Load("one at a time", 1, clients=1, etcd_clients=1)
 LOADS = (MANY_CALLERS, MANY_CLIENTS, ALONE)
+HEADLINES = (
+    f"durable writes: {MANY_CALLERS.name}",
+    f"durable writes: {ALONE.name}",
+    f"linearizable reads: {MANY_CALLERS.name}",
+)
+"""The rows of the README."""
 POSTS = "durable writes: 64 connections, JSON by POST"
 PUT = {"put": {"key": "k", "value": VALUE.decode()}}
 

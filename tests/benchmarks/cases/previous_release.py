@@ -84,7 +84,7 @@ def ratios(turns: list[dict[str, float]]) -> list[Row]:
 async def with_defaults(pace: Pace) -> list[Row]:
     with tempfile.TemporaryDirectory(prefix="raftkit-bench-") as folder:
         previous = previous_release(Path(folder))
-        turns = [await _turn(_defaults, previous, pace) for _ in range(pace.runs)]
+        turns = [await compare(_defaults, previous, pace) for _ in range(pace.runs)]
         for callers, found in itertools.product(WRITES, turns):
             ours, theirs = turn([ROOT, Path(folder)], callers, [], slices=pace.runs)
             what = "one at a time" if callers == 1 else f"{callers} outstanding"
@@ -95,10 +95,10 @@ async def with_defaults(pace: Pace) -> list[Row]:
 async def with_choices(pace: Pace) -> list[Row]:
     with tempfile.TemporaryDirectory(prefix="raftkit-bench-") as folder:
         previous = previous_release(Path(folder))
-        return ratios([await _turn(_choices, previous, pace) for _ in range(pace.runs)])
+        return ratios([await compare(_choices, previous, pace) for _ in range(pace.runs)])
 
 
-async def _turn(start: Side, previous: dict[str, str], pace: Pace) -> dict[str, float]:
+async def compare(start: Side, previous: dict[str, str], pace: Pace) -> dict[str, float]:
     """Each turn has new processes, because their speed depends a little on their hash seed and addresses."""
     async with AsyncExitStack() as stack:
         ours, theirs = await asyncio.gather(start(stack, {}), start(stack, previous))
@@ -120,7 +120,7 @@ async def _defaults(stack: AsyncExitStack, environment: dict[str, str]) -> Costs
     (callers,) = await stack.enter_async_context(running(Program("cases.previous_release", environment)))
     embedded = {name: await stack.enter_async_context(embedded_nodes(SEGMENTS, name, environment)) for name in CLASSES}
     servers = await stack.enter_async_context(raftkit_servers("--storage", SEGMENTS, environment=environment))
-    costs = {what: partial(_request, callers, servers, what) for what in RUNS}
+    costs = {what: partial(request, callers, servers, what) for what in RUNS}
     costs |= _calls("a replicated class", embedded["Table"])
     costs |= _calls("a class that runs on the leader", embedded["LeaderTable"])
     costs |= {f"{name}: {operation}": partial(_use, callers, name) for name, operation, *_ in SUBJECTS}
@@ -135,11 +135,11 @@ async def _choices(stack: AsyncExitStack, environment: dict[str, str]) -> Costs:
         costs |= _calls(f"a replicated class {choice}", programs)
     for choice, start in CHOICES.items():
         servers = await stack.enter_async_context(start(environment=environment))
-        costs |= {f"{what}, {choice}": partial(_request, callers, servers, what) for what in PUTS}
+        costs |= {f"{what}, {choice}": partial(request, callers, servers, what) for what in PUTS}
     return costs
 
 
-async def _request(callers: Program, servers: Servers, what: str, seconds: float) -> float:
+async def request(callers: Program, servers: Servers, what: str, seconds: float) -> float:
     target = {"url": await servers.leader(), "credentials": servers.credentials(), "pids": servers.pids}
     return await callers.ask("request", what=what, seconds=seconds, **target)
 

@@ -50,7 +50,7 @@ class Watchers:
 
 
 @asynccontextmanager
-async def _watching(cluster: Servers | Etcd, prefixes: list[str]) -> AsyncIterator[Watchers]:
+async def watching(cluster: Servers | Etcd, prefixes: list[str]) -> AsyncIterator[Watchers]:
     """Open a watch for each prefix at the leader, and wait until each has had an event."""
     count = len(prefixes) // WATCHES_PER_CLIENT + 1
     async with AsyncExitStack() as stack:
@@ -86,8 +86,8 @@ async def watchers(pace: Pace) -> list[Row]:
         for what, (run, prefixes) in loads.items():
             async with (
                 raftkit_servers("--storage", pace.storage) as servers,
-                _watching(servers, prefixes) as ours,
-                _watching(etcd, prefixes) as theirs,
+                watching(servers, prefixes) as ours,
+                watching(etcd, prefixes) as theirs,
             ):
                 contenders = {RAFTKIT: partial(run, ours, prefixes), PYTHON: partial(run, theirs, prefixes)}
                 rows += await with_checkpoints(what, contenders, pace)

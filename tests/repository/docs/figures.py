@@ -11,16 +11,10 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
-from benchmarks.cases.beside_etcd import ALONE, BLOCKING, MANY_CALLERS, NATIVE, PYTHON, RAFTKIT
+from benchmarks.cases.beside_etcd import BLOCKING, HEADLINES, NATIVE, PYTHON, RAFTKIT
 from benchmarks.cases.operating import FAILOVER, IDLE
 from benchmarks.measure import ON_SQLITE
 from benchmarks.results import Line, read, table
-
-HEADLINES = (
-    f"durable writes: {MANY_CALLERS.name}",
-    f"durable writes: {ALONE.name}",
-    f"linearizable reads: {MANY_CALLERS.name}",
-)
 
 
 def _lines(*cases: str) -> list[Line]:
