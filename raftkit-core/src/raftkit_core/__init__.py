@@ -15,6 +15,7 @@ from raftkit_core.util.moved import keep_importable
 if TYPE_CHECKING:
     from raftkit_core import errors, recipes, testing
     from raftkit_core.config import Config, ReadPolicy, SnapshotPolicy
+    from raftkit_core.errors import NotUnique
     from raftkit_core.node.blocking import SyncRaft
     from raftkit_core.node.open import open_raft
     from raftkit_core.node.opening import OpeningRaft
@@ -23,6 +24,7 @@ if TYPE_CHECKING:
     from raftkit_core.plugins.hookspecs import hookimpl
     from raftkit_core.plugins.manager import load_plugins
     from raftkit_core.replicated.base import Replicated
+    from raftkit_core.replicated.indexes import Rows, index
     from raftkit_core.replicated.methods import command, query
     from raftkit_core.replicated.parts import Part
     from raftkit_core.replicated.procedures import procedure
@@ -64,6 +66,7 @@ __all__ = [
     "LogId",
     "Membership",
     "Node",
+    "NotUnique",
     "OpeningRaft",
     "Part",
     "Raft",
@@ -73,6 +76,7 @@ __all__ = [
     "ReplaceAllNodes",
     "ReplaceAllVoters",
     "Replicated",
+    "Rows",
     "ServerState",
     "ServiceHost",
     "SetNodes",
@@ -84,6 +88,7 @@ __all__ = [
     "command",
     "errors",
     "hookimpl",
+    "index",
     "load_plugins",
     "open_raft",
     "procedure",
@@ -99,6 +104,7 @@ _find, __dir__ = lazy_names(
     {
         "": "errors recipes testing",
         ".config": "Config ReadPolicy SnapshotPolicy",
+        ".errors": "NotUnique",
         ".node.blocking": "SyncRaft",
         ".node.open": "open_raft",
         ".node.opening": "OpeningRaft",
@@ -107,6 +113,7 @@ _find, __dir__ = lazy_names(
         ".plugins.hookspecs": "hookimpl",
         ".plugins.manager": "load_plugins",
         ".replicated.base": "Replicated",
+        ".replicated.indexes": "Rows index",
         ".replicated.methods": "command query",
         ".replicated.parts": "Part",
         ".replicated.procedures": "procedure",

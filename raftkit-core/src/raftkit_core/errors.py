@@ -235,6 +235,36 @@ class TooManyKeys(CommandRejected):
     code = "TOO_MANY_KEYS"
 
 
+class IndexRefusal(CommandRejected):
+    """A declared index has refused a call.
+
+    These errors have no codes of their own, and ``raised`` tells them apart. Sessions store a refusal, and an older
+    node would store one with an unknown code differently.
+    """
+
+    def __init__(self, message: str = "", *, index: str = "", hint: str | None = None) -> None:
+        super().__init__(message, hint=hint)
+        self.attributes = {"index": index}
+
+    @property
+    def index(self) -> str:
+        """The name of the index. That of a part has the part's name before it, as in ``staff.by_name``."""
+        return str((self.attributes or {}).get("index", ""))
+
+
+class NotUnique(IndexRefusal):
+    """The command would give a record a value that another one has in a unique index. Nothing was changed. ``index`` is
+    the name of that index."""
+
+    raised = "raftkit.NotUnique"  # stored format
+
+
+class BadCursor(IndexRefusal):
+    """The cursor of a page is damaged or belongs to another index, or its limit is below 1. Nothing was changed."""
+
+    raised = "raftkit.BadCursor"  # stored format
+
+
 class Compacted(RaftError):
     """The requested changes are no longer kept on this node; a watch can start from ``oldest``."""
 
@@ -603,13 +633,14 @@ class RequestTooLarge(BadRequest):
 
 
 def _all_errors(base: type[RaftError]) -> dict[str, type[RaftError]]:
-    found = {base.code: base}
+    found = {base.code: base} if "code" in vars(base) else {}
     for child in base.__subclasses__():
         found |= _all_errors(child)
     return found
 
 
 ERRORS_BY_CODE: dict[str, type[RaftError]] = _all_errors(RaftError)
+_ERRORS_BY_RAISED: dict[str | None, type[RaftError]] = {each.raised: each for each in (NotUnique, BadCursor)}
 
 
 def to_info(error: BaseException) -> ErrorInfo:
@@ -634,7 +665,7 @@ def to_info(error: BaseException) -> ErrorInfo:
 
 def from_info(info: ErrorInfo) -> RaftError:
     """Restore the typed error from an :class:`ErrorInfo`; :class:`RemoteError` for an unknown code."""
-    cls = ERRORS_BY_CODE.get(info.code)
+    cls = _ERRORS_BY_RAISED.get(info.raised) or ERRORS_BY_CODE.get(info.code)
     if cls is None:
         unknown = RemoteError(info.message, info=info)
         unknown.hint, unknown.outcome, unknown.retryable = info.hint, info.outcome, info.retryable
@@ -669,6 +700,7 @@ __all__ = [
     "AddressInUse",
     "BadAdapterUrl",
     "BadCommand",
+    "BadCursor",
     "BadRequest",
     "BrokenPlugin",
     "ChangeMembershipError",
@@ -701,6 +733,7 @@ __all__ = [
     "NotApplied",
     "NotFound",
     "NotInMembers",
+    "NotUnique",
     "OutcomeUnknown",
     "Overloaded",
     "PayloadTooLarge",

@@ -1,4 +1,4 @@
-"""A sorted set of strings or numbers, so that listing keys by prefix needs no sort of all keys.
+"""A sorted set of strings, bytes or numbers, so that listing keys by prefix needs no sort of all keys.
 
 Keys are stored in short sorted lists, found by bisection over their first keys. Python orders strings as their UTF-8
 bytes.
@@ -14,7 +14,7 @@ from typing import Generic, TypeVar
 
 _SPLIT_COUNT = 2048
 
-K = TypeVar("K", str, int)
+K = TypeVar("K", str, int, bytes)
 
 
 class OrderedKeys(Generic[K]):
@@ -82,6 +82,28 @@ class OrderedKeys(Generic[K]):
         for index in range(at, len(self._lists)):
             part = self._lists[index]
             yield from part[bisect(part, start) :] if index == at else part
+
+    def between(self, low: K, high: K, *, reverse: bool = False) -> Iterator[K]:
+        """The keys from ``low`` on that are less than ``high``. The set must not change meanwhile."""
+        first, start = _locate(self._lists, low)
+        last, end = _locate(self._lists, high)
+        step = -1 if reverse else 1
+        for at in range(first, min(last + 1, len(self._lists)))[::step]:
+            part = self._lists[at]
+            positions = range(start if at == first else 0, end if at == last else len(part))
+            yield from map(part.__getitem__, positions[::step])
+
+    def reaches(self, key: K) -> bool:
+        """Whether the greatest key is at least ``key``."""
+        return bool(self._lists) and self._lists[-1][-1] >= key
+
+    def fork(self) -> OrderedKeys[K]:
+        """Return a copy. The two share each list until one of them changes it."""
+        other: OrderedKeys[K] = OrderedKeys()
+        other._lists = self.parts()
+        other._firsts = self._firsts.copy()
+        other._is_shared = self._is_shared.copy()
+        return other
 
     def count_between(self, low: K, high: K) -> int:
         """Return the number of keys from ``low`` on that are less than ``high``."""

@@ -145,8 +145,23 @@ class MethodStats(msgspec.Struct, kw_only=True):
     """The calls that still run although nobody waits for them."""
 
 
+class IndexStats(msgspec.Struct, frozen=True, kw_only=True):
+    """One declared index of a replicated class on one node."""
+
+    name: str
+    attribute: str
+    """The dict whose records it sorts."""
+    is_unique: bool = False
+    entries: int = 0
+    duplicates: int = 0
+    """The entries of a unique index that repeat the value of another one."""
+    left_out: int = 0
+    """The records that the index lacks because one of its lambdas raises for them."""
+
+
 __all__ = [
     "METHOD_BOUNDS",
+    "IndexStats",
     "MethodStats",
     "NodeCounters",
     "NodeEvent",

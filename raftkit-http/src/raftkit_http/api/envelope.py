@@ -48,6 +48,7 @@ _STATUS: dict[type[RaftError], int] = {
     errors.RPCError: 502,
     errors.BadRequest: 400,
     errors.BadCommand: 400,
+    errors.BadCursor: 400,
     errors.ConfigError: 400,
     errors.EmptyMembership: 400,
     errors.NotInMembers: 400,

@@ -15,7 +15,7 @@ from typing import Any
 
 import msgspec
 
-from raftkit_core.errors import CommandRejected
+from raftkit_core.errors import CommandRejected, IndexRefusal
 from raftkit_core.replicated.encoding.datatypes import SCALARS, convert, with_sorted_sets
 from raftkit_core.replicated.encoding.values import ENCODING_ERRORS, Tracked
 from raftkit_core.util.escaping import escaped
@@ -39,6 +39,8 @@ def refusal_of(error: BaseException) -> CommandRejected:
     if isinstance(error, CommandRejected) and type(error).__module__ == CommandRejected.__module__:
         refusal = type(error)(_text(error.message), hint=None if error.hint is None else _text(error.hint))
         refusal.retryable = error.retryable is True
+        if isinstance(error, IndexRefusal):
+            refusal.attributes = attributes_of(error)
     else:
         refusal = CommandRejected(f"{name}: {_text(error)}")
         refusal.raised = name
@@ -62,6 +64,8 @@ def over_limit(message: str, hint: str | None = None) -> CommandRejected:
 def attributes_of(error: BaseException) -> dict[str, Any] | None:
     """Return the attributes of ``error`` that JSON can hold, up to ``ATTRIBUTES_BYTES``. Under ``_CLASSES`` are the
     class names of those that it holds in another form."""
+    if isinstance(error, IndexRefusal) and type(error).__module__ == IndexRefusal.__module__:
+        return {"index": _text(error.index)}
     found, classes, room = dict[str, Any](), dict[str, str](), ATTRIBUTES_BYTES
     for name, value in vars(error).items():
         if name.startswith("__"):

@@ -111,6 +111,8 @@ async def load_snapshot(
     while step := list(islice(hashes, HASHES_IN_A_STEP)):
         state.hash += sum(step)
         await checkpoint()
+    for _ in state.build_indexes():
+        await checkpoint()
     if header is None or loader.edit is not None or header.newer != state.newer_names:
         return True
     if state.hash & MASK != header.hash:

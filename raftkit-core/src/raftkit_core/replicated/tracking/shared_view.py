@@ -67,7 +67,7 @@ class SharedView:
     Live containers are known by their ids. Those that the reader can reach stay alive, so no other gets their id.
     """
 
-    def __init__(self, live_root: StateDict, root: StateDict) -> None:
+    def __init__(self, live_root: StateDict, root: StateDict, indexed: Iterable[str] = ()) -> None:
         dict.update(root, dict.items(live_root))
         self._root = root
         self._owner = root.transaction
@@ -78,11 +78,16 @@ class SharedView:
         self._changed: dict[str, dict[int, tuple[Any, ...]]] = {name: {} for name in dict.keys(root)}
         """For each attribute, the paths of the nested containers that have changed."""
         self._reached: set[str] = set()
+        self._former_records: dict[int, dict[Any, Any]] = {id(dict.get(root, name)): {} for name in indexed}
+        """For each ``indexed`` attribute, the value that each key had when its first change was announced."""
 
     # --- for the writer -----------------------------------------------------------------------------------------------
 
     def keep(self, live: Container, keys: Iterable[Any] | None = None) -> None:
         """Save what ``live`` is about to lose. If it is a dict, ``keys`` says that only these will be assigned."""
+        if self._former_records and isinstance(live, StateDict) and id(live) in self._former_records:
+            for key in keys or ():
+                self._former_records[id(live)].setdefault(key, dict.get(live, key, ABSENT))
         path = live.path
         if len(path) > 1 and id(live) not in self._changed[path[0]]:
             self._changed[path[0]][id(live)] = path
@@ -133,6 +138,12 @@ class SharedView:
             return None
         self._leaves.append(copies)
         return copies
+
+    def record_in(self, live: StateDict, key: Any) -> Any:
+        """Read an indexed attribute without copying it. It must have had ``key`` at the view's moment. Returns ABSENT
+        if the key has been removed without being announced, so that only :meth:`copy_of` has its value."""
+        value = dict.get(live, key, ABSENT)  # first, because changes go on meanwhile
+        return self._former_records[id(live)].get(key, value)
 
     def close(self) -> None:
         """Free the copies one by one, because the event loop would have to wait for all at once."""

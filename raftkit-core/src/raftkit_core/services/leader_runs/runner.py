@@ -43,6 +43,8 @@ STEP_SECONDS = 0.01
 STEP_BYTES = 1024 * 1024
 """Other asyncio tasks run after commands that took this time, or whose effects have this size."""
 
+_SPLIT_IT = 'split it into smaller commands (see "Work through many records" under "Indexes" in the manual)'
+
 
 class _Core(QueueView, SessionsView, WriteLimitView, Protocol): ...
 
@@ -401,7 +403,7 @@ class LeaderRuns:
             error = over_limit(
                 f"the changes and the result of {self._name(command, copy.fired)} take {len(effect)} bytes,"
                 f" MAX_EFFECT_BYTES is {MAX_EFFECT_BYTES}; nothing was changed",
-                hint="split it into smaller commands; a list is logged whole, so copy a large one into a deque"
+                hint=f"{_SPLIT_IT}; a list is logged whole, so copy a large one into a deque"
                 " piece by piece, and then clear it",
             )
         else:
@@ -441,7 +443,7 @@ class LeaderRuns:
         return over_limit(
             f"{what}, and a command may take at most election_timeout_max_ms, which is"
             f" {self._core.config.election_timeout_max_ms}; nothing was changed",
-            hint="split it into smaller commands, and do not wait in a command",
+            hint=f"{_SPLIT_IT}, and do not wait in a command",
         )
 
     def _report_slow(self, command: Any, timer: Any, fault: str) -> None:

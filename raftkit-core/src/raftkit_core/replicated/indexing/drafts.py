@@ -1,0 +1,74 @@
+"""An index as one command sees it, with the changes that it has made so far."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from contextvars import Context
+from itertools import chain
+from threading import Lock
+from typing import Any
+
+from raftkit_core.kv.ordered_keys import OrderedKeys
+from raftkit_core.replicated.indexing.definition import Definition, key_json, row_of
+from raftkit_core.replicated.tracking.containers import ABSENT
+from raftkit_core.replicated.tracking.interrupter import Interrupter
+
+_get = dict.get
+
+
+class Draft:
+    """``kept`` has the entries before the command. It is None if the command has assigned another dict."""
+
+    def __init__(self, definition: Definition, kept: OrderedKeys[bytes] | None) -> None:
+        self._definition = definition
+        self.kept = kept
+        self.entries = OrderedKeys[bytes]() if kept is None else kept
+        self._values: dict[Any, Any] = {}
+        self._entries_by_key: dict[Any, set[bytes]] = {}
+        """These two have what the last look has found for each key."""
+        self._keys: dict[bytes, Any] = {}
+        """The keys by their JSON. A new key gets its declared type only at the end of the command."""
+        self._lock = Lock()
+        """The command may read in threads of its own."""
+
+    def key_of(self, entry: bytes) -> Any:
+        key = self._keys.get(key_json(entry), ABSENT)
+        return self._definition.key_of(entry) if key is ABSENT else key
+
+    def follow(self, table: Any, interrupter: Interrupter | None) -> None:
+        """Nothing reports a change in place, so this looks at each record that the command has read or written."""
+        with self._lock:
+            Context().run(self._follow, table, interrupter)
+
+    def _follow(self, table: Any, interrupter: Interrupter | None) -> None:
+        seen = self._values
+        values_of = self._definition.values_of
+        before = dict.fromkeys(chain(seen, table), ABSENT) if self.kept is None else table.before
+        for key in before:
+            record = _get(table, key, ABSENT)
+            try:
+                values = () if record is ABSENT else values_of(key, record)
+                if values == seen.get(key):
+                    continue
+                hash(values)  # a mutable value could change unnoticed
+            except Exception:
+                values = None
+            if interrupter is not None:
+                interrupter.check()
+            self._move(key, before[key], record)
+            seen[key] = values
+
+    def _move(self, key: Any, committed: Any, record: Any) -> None:
+        old = self._entries_by_key[key] if key in self._entries_by_key else self._entries_of(key, committed)
+        new = self._entries_by_key[key] = self._entries_of(key, record)
+        if old != new and self.entries is self.kept:
+            self.entries = self.entries.fork()
+        for entry in old - new:
+            with suppress(KeyError):  # as in ``Content.change``
+                self.entries.remove(entry)
+        for entry in new - old:
+            self.entries.add(entry)
+            self._keys[key_json(entry)] = key
+
+    def _entries_of(self, key: Any, record: Any) -> set[bytes]:
+        return set() if record is ABSENT else set(self._definition.entries_of([row_of(key, record)]))

@@ -1,0 +1,72 @@
+"""Runs a formula on a stand-in for a record, to find at the import that it returns a field that has no order.
+
+The stand-in supports only the reading of fields. A formula that computes more is judged when a record is written.
+"""
+
+from __future__ import annotations
+
+from typing import Any, NoReturn
+
+from msgspec import inspect
+
+from raftkit_core.errors import ConfigError
+from raftkit_core.replicated.encoding.datatypes import SCALARS, ParsedType, members_of
+from raftkit_core.replicated.indexing.formulas import Formula, fields_of
+
+_SINGLE: Any = (*SCALARS, inspect.EnumType, inspect.LiteralType)
+_TUPLES = (inspect.TupleType, inspect.VarTupleType, inspect.NamedTupleType)
+
+
+class _Value:
+    """Stands for any value of one type, other than None."""
+
+    def __init__(self, info: Any) -> None:
+        members = [each for each in members_of(info) if not isinstance(each, inspect.NoneType)]
+        self._raftkit_type = members[0] if len(members) == 1 else None
+
+    def __getattr__(self, name: str) -> _Value:
+        if name not in (fields := fields_of(self._raftkit_type)):
+            raise AttributeError(name)
+        return _Value(fields[name])
+
+    def __getitem__(self, key: Any) -> _Value:
+        if not isinstance(self._raftkit_type, inspect.TypedDictType) or not isinstance(key, str):
+            raise NotImplementedError
+        fields = {field.name: field.type for field in self._raftkit_type.fields}
+        if key not in fields:
+            raise ConfigError(f"uses [{key!r}], which is no field", hint=f"the fields are {', '.join(fields)}")
+        return _Value(fields[key])
+
+    def __bool__(self) -> NoReturn:
+        raise NotImplementedError
+
+
+def check_results(info: Any, by: Formula | None, each: Formula | None, where: Formula | None) -> None:
+    """``info`` is the type of the records. Raises: ConfigError, whose message lacks its subject."""
+    _result(where, info)
+    _check_order(_result(by, info))
+    several = _result(each, info)
+    if isinstance(several, _Value) and isinstance(several._raftkit_type, _SINGLE):
+        raise ConfigError("has each= on a single value", hint="leave out each=, as in index(users, lambda u: u.name)")
+    if isinstance(several, _Value) and isinstance(several._raftkit_type, inspect.CollectionType):
+        _check_order(_Value(several._raftkit_type.item_type))
+
+
+def _result(formula: Formula | None, info: Any) -> Any:
+    try:
+        return None if formula is None else formula(_Value(info))
+    except ConfigError:
+        raise
+    except Exception:
+        return None
+
+
+def _check_order(value: Any) -> None:
+    for item in value if isinstance(value, tuple) else ():
+        _check_order(item)
+    info = value._raftkit_type if isinstance(value, _Value) else None
+    if isinstance(info, ParsedType):
+        raise ConfigError("sorts by an object that has no order", hint="sort by its text, as in str(page.url)")
+    if isinstance(value, list | set | dict) or not (info is None or isinstance(info, (*_SINGLE, *_TUPLES))):
+        hint = "return a field or a tuple of fields; for each item of a list, write each=lambda post: post.tags"
+        raise ConfigError("sorts by a collection or a record, which has no order", hint=hint)
