@@ -5,6 +5,7 @@ The model never encodes anything. ``--seeds FIRST:COUNT`` runs other seeds than 
 """
 
 import copy
+from functools import cache
 from random import Random
 from types import SimpleNamespace
 
@@ -151,15 +152,25 @@ async def test_programs_of_regression_seeds_agree_with_plain_python():
     await check_seeds([42000077, 42001072])
 
 
+def wrong_marks(change):
+    plan = stored_form._mark_plan
+    return cache(lambda *arguments: plan(*change(*arguments)))
+
+
 BUGS = {
     "all fields count as set": (
         1,
         stored_form,
-        "Mark",
-        lambda name, unset, classes, mark=stored_form.Mark: mark(name, [], classes),
+        "_mark_plan",
+        wrong_marks(lambda model, given, names, *kinds: (model, names, names, *kinds)),
     ),
     "unions have no tags": (4, readers, "_marked_name", lambda encoded: None),
-    "scalars in unions have no tags": (16, stored_form, "classes_in", lambda value: {}),
+    "scalars in unions have no tags": (
+        16,
+        stored_form,
+        "_mark_plan",
+        wrong_marks(lambda model, given, names, *_: (model, given, names, *map(type, names))),
+    ),
     "stored values are validated": (
         3,
         readers._Model,
