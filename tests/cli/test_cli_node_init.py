@@ -179,3 +179,24 @@ def test_a_joining_node_needs_the_folder_of_the_first_nodes(raftkit: Any) -> Non
     assert not list(Path().iterdir())
     done = raftkit(*words)
     assert (done.exit_code, "a new CA was made" in done.stderr) == (0, True)
+
+
+def test_an_added_node_gets_the_class_and_the_shared_settings_of_its_cluster(raftkit: Any) -> None:
+    raftkit.json("node", "init", "n1=10.0.0.1", "--autopilot", "--state-machine", "import:shop:Shop")
+    first = Path("n1/raftkit.toml")
+    node = '[node]\ngroup = "größe"\nservices = ["import:shop:Mailer"]\ntags = { zone = "a" }'
+    more = '[raft]\nsnapshot_policy = "logs:100"\npre_vote = false\nhold_levels = true\n[plugins]\ndisable = ["redis"]'
+    first.write_text(first.read_text().replace("[node]", node) + more, encoding="utf-8")
+    done = raftkit("node", "init", "n4=10.0.0.4", "--join", "--autopilot")
+    assert ("The state machine is import:shop:Shop." in done.stderr, "Warning" in done.stderr) == (True, False)
+    added = load_node_file("n4/raftkit.toml")
+    assert (added.state_machine, added.group, added.services) == ("import:shop:Shop", "größe", ["import:shop:Mailer"])
+    assert added.raft == {key: load_node_file(first).raft[key] for key in ("snapshot_policy", "pre_vote")}
+    assert (added.plugins_disable, added.tags) == (["redis"], {})
+
+
+def test_an_added_node_gets_a_class_that_only_some_folders_name_with_a_warning(raftkit: Any) -> None:
+    raftkit.json("node", "init", "n1=10.0.0.1")
+    raftkit.json("node", "init", "n2=10.0.0.2", "--join", "--state-machine", "import:shop:Shop")
+    assert "it differs from n1\n" in raftkit("node", "init", "n3=10.0.0.3", "--join").stderr
+    assert load_node_file("n3/raftkit.toml").state_machine == "import:shop:Shop"
