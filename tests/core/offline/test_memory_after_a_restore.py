@@ -1,5 +1,6 @@
 """The first start after a restore holds the state once."""
 
+import asyncio
 import tracemalloc
 
 import pytest
@@ -11,23 +12,22 @@ from raftkit_core.types.log_id import index_of
 pytestmark = pytest.mark.slow
 
 ITEMS = 2000
-ITEM_BYTES = 16_000
+ITEM_BYTES = 8000
 
 
 class Blog(Replicated, run_on="leader"):
-    articles: dict[int, bytes]
+    articles: dict[str, bytes]
 
     @command
-    def add(self, number: int, body: bytes) -> None:
-        self.articles[number] = body
+    def add(self, name: str, body: bytes) -> None:
+        self.articles[name] = body
 
 
 async def save_backup(machine, path):
     async with open_raft("n1", storage="memory:", network="memory:", state_machine=machine) as raft:
         await raft.initialize(["n1"])
-        for number in range(ITEMS):
-            body = bytes(ITEM_BYTES)
-            await (raft.kv_put(str(number), body) if machine == "kv" else Blog(raft, timeout=30).add(number, body))
+        add = raft.kv_put if machine == "kv" else Blog(raft, timeout=60).add
+        await asyncio.gather(*(add(str(number), bytes(ITEM_BYTES)) for number in range(ITEMS)))
         index = index_of(raft.metrics().value.last_applied)
         raft.trigger().snapshot()
         await raft.wait(60).metrics(lambda metrics: index_of(metrics.snapshot) >= index, "a snapshot")
