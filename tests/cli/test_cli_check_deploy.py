@@ -2,6 +2,7 @@
 
 import sys
 from importlib import import_module
+from pathlib import Path
 
 import pytest
 
@@ -71,6 +72,7 @@ def test_each_verdict_has_its_exit_status_and_its_reason(raftkit, serving, kiosk
     assert (retyped.exit_code, "put back `stock: dict[str, int]`" in retyped.stderr) == (5, True)
     salted = str(raftkit.json("check", "deploy", "kiosk:Salted", "--from", "saved", code=5))
     assert ("'computed': ['salts']" in salted, "hush" in salted) == (True, False)
+    assert f"'file': {kiosk.__file__!r}" in salted
     assert "is no replicated class" in raftkit("check", "deploy", "kiosk:token_hex").stderr
 
 
@@ -85,6 +87,8 @@ def test_the_hint_fits_the_state_of_the_cluster(raftkit, serving, kiosk):
         kiosk.Running(client).add().result()
         assert "opened would depend on where and when" in refusal("kiosk:Dated")
         assert 'give it name="kiosk/1"' in refusal("kiosk:Renamed")
+        same = raftkit("--timeout", "30s", "check", "deploy", "kiosk:Running", endpoint=url)
+        assert (same.exit_code, "n1 runs this code already" in same.stderr) == (0, True)
         client.admin.prepare_edit()
         assert "the data fits, so restart all nodes together" in refusal("kiosk:Grown")
     with serving("kv") as url:
@@ -118,3 +122,29 @@ def test_a_backup_is_restored_although_the_import_computes_another_value(raftkit
     with open_raft("n1", data_dir="copy", storage="segments:log", network=url, state_machine=again) as raft:
         assert again(raft).add().result() == 2
         assert raft.read(lambda machine: machine.get_state().salts) == kiosk.Salted.salts.initial
+
+
+@pytest.mark.parametrize(
+    ("file", "place"), [("stand.py", "."), ("wares.py", "."), ("src/stand/__init__.py", "."), ("src/stand.py", "docs")]
+)
+def test_an_installed_release_is_not_checked_in_place_of_the_project(raftkit, tmp_path, monkeypatch, file, place):
+    def check():
+        done = raftkit("check", "deploy", "stand:Running", "--from", "saved")
+        del sys.modules["stand"], sys.modules["wares"]
+        return done
+
+    source = f"import wares{SOURCE}"
+    own = Path(file).resolve()
+    own.parent.mkdir(parents=True, exist_ok=True)
+    for path in (tmp_path / "stand.py", tmp_path / "wares.py", own):
+        path.write_text(source)
+    Path("pyproject.toml").touch()
+    Path(place).mkdir(exist_ok=True)
+    monkeypatch.chdir(place)
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr("raftkit_cli.subcommands.check_deploy.BETWEEN_IMPORTS_S", 0)
+    monkeypatch.setattr("raftkit_cli.node.class_import.values_in_another_process", lambda *_: {})
+    assert f"Comparing {tmp_path / 'stand.py'}" in check().stderr
+    own.write_text(source.replace("dict[str, int]", "dict[str, str]"))
+    done = check()
+    assert (done.exit_code, f"differs from {own}" in done.stderr) == (2, True)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import shlex
 import subprocess
 import sys
 from contextlib import redirect_stdout
@@ -27,6 +28,7 @@ def machine_of(name: str) -> ReplicatedMachine:
         raise CliError("USAGE", f"{name} is not MODULE:CLASS", hint="for Shop in app/shop.py, write app.shop:Shop")
     if (folder := str(Path.cwd())) not in sys.path:
         sys.path.append(folder)
+    earlier = set(sys.modules)
     try:
         with redirect_stdout(sys.stderr):
             found = imported(AdapterUrl.parse(f"import:{name.removeprefix('import:')}"))
@@ -35,7 +37,34 @@ def machine_of(name: str) -> ReplicatedMachine:
         raise
     if Replicated not in getattr(found, "__mro__", ())[1:]:
         raise BrokenPlugin(f"{name} is no replicated class", hint="name a subclass of raftkit_core.Replicated")
+    _refuse_hidden_files({found.__module__, *(sys.modules.keys() - earlier)})
     return machine_type(found)()
+
+
+def _refuse_hidden_files(modules: set[str]) -> None:
+    """Raises: CliError if one of the imported ``modules`` differs from its namesake in the user's project."""
+    here = Path.cwd()
+    project = next((each for each in (here, *here.parents) if (each / "pyproject.toml").is_file()), here)
+    folders = dict.fromkeys((here, here / "src", project, project / "src"))
+    for name in sorted(modules):
+        file = getattr(sys.modules.get(name), "__file__", None)
+        if not isinstance(file, str) or name.partition(".")[0] in sys.stdlib_module_names:
+            continue
+        stem = name.replace(".", "/")
+        paths = [(folder, folder / f"{stem}{end}") for folder in folders for end in (".py", "/__init__.py")]
+        namesakes = [(folder, path) for folder, path in paths if path.is_file()]
+        if namesakes and not any(_have_same_lines(path, Path(file)) for _, path in namesakes):
+            folder, path = namesakes[0]
+            raise CliError(
+                "USAGE",
+                f"Python imports {file}, which differs from {path}; nothing was checked",
+                hint=f"to check this project's code, write PYTHONPATH={shlex.quote(str(folder))} before the command;"
+                " to check the other, run it outside the project",
+            )
+
+
+def _have_same_lines(one: Path, other: Path) -> bool:
+    return other.is_file() and one.read_bytes().splitlines() == other.read_bytes().splitlines()
 
 
 def _import_hint(error: BaseException) -> str:
