@@ -10,6 +10,7 @@ import argparse
 import asyncio
 import gc
 import heapq
+import json
 import tempfile
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import AsyncExitStack, suppress
@@ -24,8 +25,8 @@ from statistics import median
 from time import monotonic, process_time
 from types import SimpleNamespace
 
-from benchmarks.cluster import LIMIT_SECONDS, TESTS, Servers, raftkit_servers, until
-from raftkit_core import Replicated, command, index, query
+from benchmarks.cluster import LIMIT_SECONDS, TESTS, Servers, get, raftkit_servers, until
+from raftkit_core import Config, Replicated, command, index, query
 from raftkit_core.errors import RaftError
 from raftkit_core.replicated.machine import machine_type
 from raftkit_core.replicated.running.frozen import FrozenRun
@@ -273,17 +274,28 @@ async def write_steadily(app, size, is_over):
     return [each.result() for each in writes]
 
 
+async def has_new_leader(url, former):
+    node = json.loads(await get(f"{url}/v1/leader"))["data"]["node"]
+    return node is not None and node["peer"] != former
+
+
 async def restart_all(servers, client, rest_seconds):
-    """Always restart the leader if it has the old release, which is the hardest order. Return the handovers."""
+    """Always restart the leader if it has the old release, which is the hardest order. Return the number of
+    handovers, which are the changes of the leader that come sooner than an election timeout."""
     servers.release = "FourIndexes"
     old = list(servers.urls)
     handovers = 0
     while old:
         leader = (await client.status()).leader
         old.remove(node_id := leader if leader in old else old[0])
-        handovers += node_id == leader
         began = monotonic()
         servers.processes[node_id].terminate()
+        if node_id == leader:
+            other = next(url for name, url in servers.urls.items() if name != node_id)
+            await until(partial(has_new_leader, other, servers.urls[node_id]))
+            waited_ms = (monotonic() - began) * 1000
+            handovers += waited_ms < Config().election_timeout_min_ms
+            print(f"another node leads {waited_ms:.0f} ms after the signal to {node_id}")
         await asyncio.wait_for(servers.processes[node_id].wait(), LIMIT_SECONDS)
         await servers.start(node_id)
         await servers.leader()

@@ -20,6 +20,8 @@ TOOLS = {
     "bench_cli_start --starts 1": r"\d ms",
     "bench_counts --smoke --cpu --load alone": r"leader: CPU µs +\d",
     "bench_engine --seconds 0.01": r"256 +\d",
+    "bench_indexes large --smoke": r"start: \d.* times NoIndex",
+    "bench_indexes inserts --smoke": r"FourIndexes: \d+ µs",
     "bench_overlapping_reports --smoke": r"\d+ elections; \d+ reports",
     "bench_peer_transport --mib 1 --appends 10": r"snapshot of 1 MiB .* ratio \d",
     "bench_query_costs --smoke": r"after a removal +\d",
@@ -58,6 +60,10 @@ def test_a_published_case_gives_figures(case):
 def test_a_tool_gives_figures(line):
     output = output_of(*f"benchmarks.{line}".split())
     assert re.search(TOOLS[line], output), output
+
+
+def test_the_deploy_of_indexes_gives_figures():
+    assert re.search(r"\d+ elections apart from", output_of("benchmarks.bench_indexes", "deploy", "--smoke"))
 
 
 @pytest.mark.short

@@ -192,6 +192,7 @@ def prepared_dice(seed, monkeypatch):
     monkeypatch.setattr(Report, "meanwhile", None)
     monkeypatch.setattr(ordered_keys, "_SPLIT_COUNT", dice.choice((2, 6, 2048)))
     monkeypatch.setattr(upkeep, "STEP_ITEMS", dice.choice((1, 3, 256)))
+    monkeypatch.setattr(upkeep, "MOVES_AT_ONCE", dice.choice((0, 5, 8192)))
     monkeypatch.setattr(content, "SORTED_AT_ONCE", dice.choice((2, 5, 8192)))
     monkeypatch.setattr(frozen, "LOOKED_UP_SHARE", dice.choice((0.3, 100, 100)))
     return dice
@@ -213,9 +214,10 @@ PLANTED = {
     "a draft misses an assigned dict": (upkeep.Indexes.draft, "None if is_assigned else", ""),
     "a loop follows its own changes": (Rows.keys, "draft.entries.fork()", "draft.entries"),
     "a fork changes shared lists": (ordered_keys.OrderedKeys.fork, "self.parts()", "self._lists.copy()"),
-    "a large edit is not undone": (upkeep.Indexes._prepare_many, ".fork()", ""),
-    "a large edit is not checked": (upkeep.Indexes._prepare_many, "if may_refuse:", "if False:"),
-    "old duplicates are refused": (upkeep.Indexes._check_changed, "if not kept.count(each)", ""),
+    "a large edit is not undone": (upkeep.Indexes._prepare_records, ".fork()", ""),
+    "an assigned dict is not checked": (upkeep.Indexes._prepare_whole, "may_refuse and", "False and"),
+    "a swap is refused": (upkeep._gains, "-= 1", "-= 0"),
+    "old duplicates are refused": (upkeep.Indexes._prepare_whole, "if not kept.count(each)", ""),
     "duplicates are not counted down": (content.Content.change, "self.duplicates -= 1", "pass"),
     "a cleared dict keeps its entries": (index_edits._edit_of, "Edit({})", "Edit()"),
     "a short effect is missed": (LeaderMachine._applying, "in_long_form(effect, state)", "effect"),

@@ -10,7 +10,7 @@ from bisect import bisect_left, bisect_right, insort
 from collections.abc import Iterable, Iterator
 from itertools import chain, islice
 from operator import itemgetter
-from typing import Generic, TypeVar
+from typing import Generic, TypeVar, cast
 
 _SPLIT_COUNT = 2048
 
@@ -29,13 +29,13 @@ class OrderedKeys(Generic[K]):
         """For each list, whether :meth:`parts` has handed it out. Such a list is copied before it is changed."""
         self.extend(list(ascending))
 
-    def extend(self, ascending: list[K]) -> None:
-        """Add sorted keys that are greater than all keys in the set."""
+    def extend(self, ascending: list[K] | tuple[K, ...]) -> None:
+        """Add sorted keys that are greater than all keys in the set. A slice of a tuple counts as a shared list."""
         half = _SPLIT_COUNT // 2
         for start in range(0, len(ascending), half):
-            self._lists.append(ascending[start : start + half])
+            self._lists.append(cast("list[K]", ascending[start : start + half]))
             self._firsts.append(ascending[start])
-            self._is_shared.append(False)
+            self._is_shared.append(isinstance(ascending, tuple))
 
     def add(self, key: K) -> None:
         if not self._lists:
@@ -71,7 +71,7 @@ class OrderedKeys(Generic[K]):
     def _own(self, at: int) -> list[K]:
         """Return the list at ``at`` for changes; copy it first if it is shared."""
         if self._is_shared[at]:
-            self._lists[at] = self._lists[at].copy()
+            self._lists[at] = list(self._lists[at])
             self._is_shared[at] = False
         return self._lists[at]
 
