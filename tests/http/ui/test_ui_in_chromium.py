@@ -10,6 +10,7 @@ import sys
 import zlib
 from collections import Counter
 from contextlib import AsyncExitStack
+from dataclasses import field
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +19,7 @@ from grouped import opening
 from held_places import fill_lines
 from office import Office
 
-from raftkit_core import AutopilotPolicy, Config, Node, Raft, Replicated, command, open_raft
+from raftkit_core import AutopilotPolicy, Config, Node, Raft, Replicated, command, index, open_raft
 from raftkit_core.admin.tokens import new_token
 from raftkit_core.errors import StorageFull
 from raftkit_core.testing.ports import free_urls
@@ -240,13 +241,16 @@ async def test_the_page_asks_for_a_token_and_keeps_it_in_the_tab(tmp_path: Path)
 
 
 class Shares(Replicated, run_on="leader"):
+    owners: dict[int, int] = field(default_factory=lambda: {1: 0, 2: 4, 3: 4, 4: 4})
+    by_share = index(owners, lambda among: 1 / among, unique=True)
+
     @command
     def divide(self, among: int) -> float:
         return 1 / among
 
 
 @pytest.mark.slow
-async def test_the_page_and_the_metrics_show_the_methods() -> None:
+async def test_the_page_and_the_metrics_show_the_methods_and_indexes() -> None:
     (url,) = free_urls(1)
     node = open_raft("n1", storage="memory:", network=url, state_machine=Shares, initial_cluster={"n1": Node(url)})
     async with ui.browser() as page, node as raft:
@@ -259,6 +263,8 @@ async def test_the_page_and_the_metrics_show_the_methods() -> None:
         cells = await page.run("return [...document.querySelectorAll('#method-rows tr > *')].map(e => e.textContent)")
         assert cells[:4] == ["divide command", "2", "0", "1"]
         assert cells[-1].startswith("ZeroDivisionError at test_ui_in_chromium.py:")
+        cells = await page.run("return [...document.querySelectorAll('#index-rows tr > *')].map(e => e.innerText)")
+        assert cells == ["by_share on owners", "3", "2", "1", "n1"]
         await picture(page, "methods", {})
         await page.size(360, 800)
         await page.until(FITS, "a page that fits the window")

@@ -309,7 +309,19 @@ def class_warnings(cluster: ClusterStatus) -> list[str]:
             f"the code of {cluster.asked.state_machine} has differed for over {DEPLOY_MS // 60_000} minutes, so finish"
             f" or undo the deploy: {listed_code(cluster)}"
         )
-    return found
+    return found + _index_warnings(cluster)
+
+
+def _index_warnings(cluster: ClusterStatus) -> list[str]:
+    """During a deploy, only some nodes have an index. So each number is the highest that a node reports."""
+    reported = [each for node in cluster.reachable for each in node.indexes]
+    found = []
+    for name in dict.fromkeys(each.name for each in reported):
+        if count := max(each.duplicates for each in reported if each.name == name):
+            found.append(f"the unique index {name} has {count} {'duplicate' if count == 1 else 'duplicates'}")
+        if count := max(each.left_out for each in reported if each.name == name):
+            found.append(f"the index {name} leaves out {count} {'record' if count == 1 else 'records'}")
+    return [f"{each}: raftkit state" for each in found]
 
 
 def listed_code(cluster: ClusterStatus) -> str:

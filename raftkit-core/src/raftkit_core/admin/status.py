@@ -7,7 +7,7 @@ import msgspec
 from raftkit_core.types.autopilot import MANAGED_TAG, VOTE_TAG, AutopilotStatus
 from raftkit_core.types.divergence import Divergence
 from raftkit_core.types.membership import Node
-from raftkit_core.types.metrics import MethodStats, NodeEvent
+from raftkit_core.types.metrics import IndexStats, MethodStats, NodeEvent
 from raftkit_core.types.soundness import Vitals
 from raftkit_core.types.space import Space
 
@@ -148,6 +148,8 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     code: str = ""
     """The code of the replicated class at the node's start: a hash of its source, and its package if it was installed
     from one, as in ``3fa9c2d1 (shop 1.4)``. Empty for other state machines, and before 0.1.17."""
+    indexes: list[IndexStats] = []
+    """The indexes that this node's replicated class declares. A restricted token gets none."""
 
 
 class GroupsStatus(msgspec.Struct, frozen=True, kw_only=True):

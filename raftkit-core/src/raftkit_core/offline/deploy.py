@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import AsyncIterator, Iterator, Mapping
 from pathlib import Path
 from typing import Any, Literal
@@ -22,15 +22,18 @@ from raftkit_core.replicated.encoding.records import records_in
 from raftkit_core.replicated.encoding.rules import Rules
 from raftkit_core.replicated.encoding.snapshot_frames import read_frames
 from raftkit_core.replicated.encoding.values import ENCODING_ERRORS
+from raftkit_core.replicated.indexing.upkeep import Indexes
 from raftkit_core.replicated.leader.machine import LeaderMachine
 from raftkit_core.replicated.running.machine import ReplicatedMachine
 from raftkit_core.replicated.running.snapshots import HEADER_FRAME, Header
+from raftkit_core.replicated.running.state import State
 from raftkit_core.runtime.snapshots import prepare_restore
 from raftkit_core.state_machine.levels import Levels
 from raftkit_core.state_machine.nesting import with_stack_headroom
 from raftkit_core.storage.snapshot_format import read_snapshot
 from raftkit_core.system.machine import SystemMachine
 from raftkit_core.types.kv import KV_MACHINE
+from raftkit_core.types.metrics import IndexStats
 from raftkit_core.types.snapshot import SnapshotMeta
 from raftkit_core.util.checkpoint import with_checkpoints
 
@@ -55,6 +58,11 @@ class Forecast(msgspec.Struct, kw_only=True):
     notes: list[str] = []
     stale: dict[str, int] = {}
     """The number of stored records for which this code derives another value, by field and attribute."""
+    indexes: list[IndexStats] = []
+    index_examples: list[str] = []
+    """As in ``StateSizes``."""
+    index_seconds: float = 0.0
+    """How long this process has taken to build the indexes."""
 
 
 async def check_deploy(path: Path, machine: ReplicatedMachine, other_import: Mapping[str, int]) -> Forecast:
@@ -169,6 +177,7 @@ class _Check:
                 hint = "keep the way in which records are built; if the running release fails too, see raftkit status"
                 raise LevelMismatch("this code restores another state than the backup has", hint=hint)
             await self._read_records()
+            self._note_indexes()
         except LevelMismatch as error:
             self._conclude("refused", error.message, error.hint)
             self.found.starts_after_full_stop = False
@@ -200,6 +209,17 @@ class _Check:
                 with_stack_headroom(reader.read, json_form.encoded(value))
             except ENCODING_ERRORS as error:
                 raise LevelMismatch(f"this code restores another state of {name}: {error}", hint=_SAME_KEYS) from error
+
+    def _note_indexes(self) -> None:
+        state = self._machine._state
+        if not isinstance(state, State) or not self._machine.schema.indexes:
+            return
+        if (indexes := state.indexes) is None:  # nodes will build them when the class switches to the leader
+            indexes = Indexes(self._machine.schema.indexes)
+            deque(indexes.build(state.root), 0)
+        self.found.indexes = indexes.stats()
+        self.found.index_examples = indexes.examples(state.root)
+        self.found.index_seconds = indexes.build_seconds
 
     async def _read_records(self) -> None:
         """Read the records with code as a method would. A restore does not, if the leader runs the commands."""

@@ -341,6 +341,7 @@ class StatusService:
             tokens_fingerprint=self.tokens_fingerprint(),
             failed_timers=len(machine.timers.failed) if isinstance(machine, ReplicatedMachine) else 0,
             methods=machine.monitor.stats() if isinstance(machine, ReplicatedMachine) else [],
+            indexes=machine.index_stats() if isinstance(machine, ReplicatedMachine) else [],
             code=machine.release if isinstance(machine, ReplicatedMachine) else "",
             joining=view.announcer.joining,
             autopilot=self._autopilot.status() if is_piloting else None,

@@ -72,6 +72,7 @@ def status_for(caller: Caller, status: NodeStatus) -> NodeStatus:
         snapshot_error=status.snapshot_error and without_paths(status.snapshot_error),
         refused_snapshot=status.refused_snapshot and without_paths(status.refused_snapshot),
         methods=[] if caller.prefixes else status.methods,
+        indexes=[] if caller.prefixes else status.indexes,
         storage=msgspec.structs.replace(status.storage, location=""),
         replication=None if peers is None else {peer: _peer(view) for peer, view in peers.items()},
     )

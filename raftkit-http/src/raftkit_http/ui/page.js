@@ -133,6 +133,7 @@ function heard(cluster) {
   autopilot(cluster);
   members(cluster);
   methods(cluster);
+  indexes(cluster);
   places(cluster.places);
   $("data").hidden = !cluster.nodes.some((node) => node.status && node.status.state_machine !== "kv/1");
   charts();
@@ -351,7 +352,7 @@ function bar(svg, node, {start, end}) {
   svg.replaceChildren(...pieces);
 }
 
-// --- methods ---------------------------------------------------------------------------------------------------------
+// --- methods and indexes ---------------------------------------------------------------------------------------------
 
 function methods(cluster) {
   const all = cluster.nodes.flatMap((node) => (node.status?.methods || []).map((each) => ({...each, node: node.id})));
@@ -366,9 +367,26 @@ function methods(cluster) {
     const title = make("th", {scope: "row"}, `${name} `, make("span", {class: "term", text: runs[0].kind}));
     return make("tr", {}, title, ...cells.map((text) => make("td", {text})));
   });
-  $("methods").hidden = !rows.length;
-  if ($("method-rows").textContent === rows.map((row) => row.textContent).join("")) return;  // keeps the reader's selection
-  $("method-rows").replaceChildren(...rows);
+  showRows($("methods"), $("method-rows"), rows);
+}
+
+function indexes(cluster) {
+  const all = cluster.nodes.flatMap((node) => (node.status?.indexes || []).map((each) => ({...each, node: node.id})));
+  const rows = [...new Set(all.map((each) => each.name))].map((name) => {
+    const copies = all.filter((each) => each.name === name);
+    const most = (field) => count(Math.max(...copies.map((each) => each[field])));
+    const duplicates = copies.some((each) => each.is_unique) ? most("duplicates") : "–";
+    const cells = [most("entries"), duplicates, most("left_out"), copies.map((each) => each.node).join(" ")];
+    const title = make("th", {scope: "row"}, `${name} `, make("span", {class: "term", text: `on ${copies[0].attribute}`}));
+    return make("tr", {}, title, ...cells.map((text) => make("td", {text})));
+  });
+  showRows($("indexes"), $("index-rows"), rows);
+}
+
+function showRows(panel, body, rows) {
+  panel.hidden = !rows.length;
+  if (body.textContent === rows.map((row) => row.textContent).join("")) return;  // keeps the reader's selection
+  body.replaceChildren(...rows);
 }
 
 // --- locks, elections, registrations ---------------------------------------------------------------------------------
