@@ -36,7 +36,7 @@ class Tokens(Replicated):
         self.after(seconds=1).revoke("token")  # type: ignore[arg-type]
         self.after(seconds=1).revoke()  # type: ignore[call-arg]
         self.after(seconds=1).revok(1)  # type: ignore[attr-defined]
-        self.after(1).revoke(1)  # type: ignore[misc]
+        self.after(1).revoke(1)  # type: ignore[arg-type]
         self.after(ms=1, key=[1]).revoke(1)  # type: ignore[arg-type]
 
 

@@ -197,6 +197,7 @@ async def test_an_effect_may_exceed_max_entry_bytes_and_a_larger_one_is_refused_
         await till.store("fits", MAX_EFFECT_BYTES - 100)
         with pytest.raises(CommandRejected, match=r"store\(\) take \d+ bytes, MAX_EFFECT_BYTES is 8388608") as caught:
             await till.store("too large", MAX_EFFECT_BYTES)
+        assert '"Work through many records" under "Indexes"' in caught.value.hint
         assert caught.value.is_unexpected
         await till.sell()
         assert (await everywhere(cluster, "keys"), await everywhere(cluster, "sold")) == (["fits"], 2)
