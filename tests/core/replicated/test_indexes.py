@@ -29,6 +29,8 @@ from raftkit_core.testing.cluster import memory_cluster
 from raftkit_core.testing.ports import free_ports
 from raftkit_http import Client, status_of
 from raftkit_http.api.envelope import node_status_of
+from raftkit_http.api.redact import status_for
+from raftkit_http.server.access import Caller
 
 NOON = datetime(2026, 1, 2, 12, tzinfo=UTC)
 EAST = timezone(timedelta(hours=2))
@@ -344,6 +346,14 @@ async def test_a_timer_that_an_index_refuses_can_be_retried():
         await app.remove(1)
         assert await app.retry_timers() == 1
         assert await app.below(2).until(timeout=5) == [Item(Decimal(1), "x")]
+
+
+@pytest.mark.virtual_time
+async def test_a_restricted_token_sees_no_indexes_in_the_status():
+    async with memory_cluster(1, machine=Sorted) as cluster:
+        status = await (await cluster.leader()).status()
+    assert len(status_for(Caller("all", "read"), status).indexes) == 3
+    assert status_for(Caller("some", "read", prefixes=("page",)), status).indexes == []
 
 
 # --- long queries -----------------------------------------------------------------------------------------------------
