@@ -12,6 +12,7 @@ from raftkit_http import SyncClient
 pytestmark = pytest.mark.slow
 
 SOURCE = """
+from dataclasses import dataclass
 from datetime import date
 from secrets import token_hex
 from raftkit_core import Replicated, command
@@ -42,6 +43,23 @@ class Dated(Running):
 
 class Renamed(Running, name="stall/1"):
     pass
+
+FREE_FROM = 50
+
+@dataclass
+class Order:
+    total: int
+    is_free: bool = False
+
+    def __post_init__(self):
+        self.is_free = self.total >= FREE_FROM
+
+class Shipping(Running):
+    orders: list[Order]
+
+    @command
+    def order(self, total: int) -> None:
+        self.orders.append(Order(total))
 
 class Salted(Running):
     salts: list[str] = ["hush" + token_hex()]
@@ -148,3 +166,12 @@ def test_an_installed_release_is_not_checked_in_place_of_the_project(raftkit, tm
     own.write_text(source.replace("dict[str, int]", "dict[str, str]"))
     done = check()
     assert (done.exit_code, f"differs from {own}" in done.stderr) == (2, True)
+
+
+def test_a_stale_field_is_a_warning(raftkit, serving, kiosk):
+    with serving(kiosk.Shipping) as url, SyncClient([url]) as client:
+        kiosk.Shipping(client).order(70).result()
+        kiosk.FREE_FROM = 100
+        done = raftkit("--timeout", "30s", "check", "deploy", "kiosk:Shipping", endpoint=url)
+    assert done.exit_code == 0
+    assert "Warning: this code derives another Order.is_free in orders for 1 stored record," in done.stderr

@@ -8,6 +8,9 @@ from pathlib import Path
 import pytest
 from served_metrics import served
 
+from raftkit_core.admin.status import NodeStatus
+from raftkit_http.api.metrics import NodeCollector
+
 DOCS = Path(__file__).resolve().parents[3] / "docs"
 
 
@@ -25,3 +28,11 @@ def test_alerts_and_dashboard_use_metrics_that_are_served(file: str) -> None:
     used = set(re.findall(r"\braftkit_\w+", (DOCS / file).read_text()))
     assert len(used) > 5
     assert used <= names | {"raftkit_backup_last_success_timestamp_seconds"}  # from snapshot save --metrics-file
+
+
+def test_the_code_and_the_failed_timers_are_served_as_the_alerts_read_them() -> None:
+    collector = NodeCollector()
+    collector.status = NodeStatus(id="n1", cluster="demo", code="3fa9c2d1", failed_timers=2)
+    samples = {each.name: (each.labels, each.value) for family in collector.collect() for each in family.samples}
+    assert samples["raftkit_code_info"] == ({"code": "3fa9c2d1"}, 1)
+    assert samples["raftkit_failed_timers"] == ({}, 2)

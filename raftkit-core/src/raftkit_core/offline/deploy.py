@@ -171,8 +171,8 @@ class _Check:
                 raise LevelMismatch(message, hint="first deploy a release that knows both")
             machine.check_edit(self._header.layout, self._level)
             prepare_restore(machine, self._system)
-            await machine.restore(meta, reader.machine_chunks())
             await self._require_distinct_keys(path)
+            await machine.restore(meta, reader.machine_chunks())
             if machine.has_other_hash:
                 hint = "keep the way in which records are built; if the running release fails too, see raftkit status"
                 raise LevelMismatch("this code restores another state than the backup has", hint=hint)
