@@ -78,6 +78,9 @@ async def test_a_bad_line_is_named_before_anything_is_written(tmp_path):
             assert "line 42: " in output
             assert "nothing was written" in output
         assert "would become 1.1234567890123457" in (await call(nodes, "load --each rows", ["1.123456789012345678"]))[1]
+        for other in ['[{"number": 1}]'], ['[{"number": 1},', '{"number": 2}]'], ["number", "1"]:
+            assert "with --format json, or CSV with --format csv" in (await call(nodes, "load --each rows", other))[1]
+        assert "row 2: " in (await call(nodes, "load --each rows --format json", ['[{"number": 1}, {}]']))[1]
         for words in ["all --each rows", "load --each row", "load rows=[] --each rows", "--each rows"]:
             assert (await call(nodes, words, lines(1)))[0] == 2
         for words in ["load --each rows.jsonl", "load --each rows rows.jsonl"]:

@@ -8,9 +8,11 @@ from __future__ import annotations
 import base64
 import json
 import math
+import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from decimal import Decimal
+from functools import cache
 from typing import Any, NoReturn
 
 from raftkit_cli.invocation.failures import CliError
@@ -68,7 +70,9 @@ def parse_arguments(method: MethodInfo, words: Sequence[str], definitions: Mappi
         if "str" in parameters[name].type.split(" | "):  # the word null is text here
             choices = [choice for choice in choices if choice.get("type") != "null"]
         try:
-            arguments[name] = parse_json(text) if left != name else _value(text, choices)
+            arguments[name] = with_numbers(
+                parse_json(text, Number) if left != name else _value(text, choices), choices, definitions, _finite
+            )
         except ValueError as error:
             detail = f": {error}" if str(error) else ""
             refuse(f"{name} must be {parameters[name].type}, not {text[:60]!r}{detail}")
@@ -96,7 +100,7 @@ def _value(text: str, choices: Sequence[Schema]) -> Any:
     Raises: ValueError."""
     if any("type" not in choice for choice in choices):
         with suppress(ValueError):
-            return parse_json(text)
+            return parse_json(text, Number)
         return _text(text, {})
     kinds = {choice["type"] for choice in choices}
     texts = [choice for choice in choices if choice["type"] == "string" and choice.get("const", text) == text]
@@ -110,7 +114,7 @@ def _value(text: str, choices: Sequence[Schema]) -> Any:
         if fits:
             return value
     if kinds & _EXAMPLES.keys() and text.lstrip().startswith(("[", "{")):
-        return parse_json(text)
+        return parse_json(text, Number)
     if texts:
         return _text(text, texts[0])
     if constants := [str(choice["const"]) for choice in choices if "const" in choice]:
@@ -162,10 +166,80 @@ def exact_float(text: str) -> float:
     raise ValueError(f"the number {text[:60]} would become {number}; write a decimal in double quotes")
 
 
-def parse_json(text: str, parse_float: Callable[[str], float] = _finite) -> Any:
+class Number(str):
+    """A number with a fraction or an exponent, as it was written."""
+
+
+def with_numbers(
+    data: Any,
+    choices: Sequence[Schema],
+    definitions: Mapping[str, Schema],
+    untyped: Callable[[str], float] = exact_float,
+) -> Any:
+    """Give each number in ``data`` the JSON form of its declared type: a decimal becomes text, which keeps its digits.
+    ``untyped`` reads a :class:`Number` whose type is in doubt. Raises: ValueError."""
+
+    def inner(key: str | int, each: Any) -> Any:
+        if type(each) not in (Number, dict, list) and not (
+            type(each) is int and (each in (0, 1) or abs(each) >= 2**63)
+        ):
+            return each
+        return with_numbers(each, choices_at(key, choices, definitions), definitions, untyped)
+
+    if type(data) is dict:
+        if len(choices) > 1:
+            choices = [each for each in choices if may_describe(each, data)]
+        return {name: inner(name, each) for name, each in data.items()}
+    if type(data) is list:
+        return [inner(at, each) for at, each in enumerate(data)]
+    if type(data) not in (Number, int):
+        return data
+    kinds = set(map(kind_of, choices)) & {"decimal", "number", "integer", "boolean", "any"}
+    if kinds == {"decimal"} or (kinds == {"decimal", "integer"} and type(data) is Number):
+        return str(data)
+    if type(data) is int:
+        return bool(data) if kinds == {"boolean"} and data in (0, 1) else data  # SQLite has no truth values
+    if kinds == {"integer"} and (whole := re.fullmatch(r"(-?\d+)\.0+", data)):
+        return int(whole[1])
+    return _finite(data) if "number" in kinds and "decimal" not in kinds else untyped(str(data))
+
+
+def kind_of(choice: Schema) -> str:
+    return "decimal" if choice.get("format") == "decimal" else str(choice.get("type", "any"))
+
+
+def may_describe(choice: Schema, record: Mapping[str, Any]) -> bool:
+    """Whether ``record`` has the required fields and the tag of this member of a union."""
+    for name, field in choice.get("properties", {}).items():
+        tags = [field["const"]] if "const" in field else field.get("enum", ())
+        if len(tags) == 1 and name in record and str(record[name]) != str(tags[0]):
+            return False
+    return all(name in record for name in choice.get("required", ()))
+
+
+def choices_at(key: str | int, choices: Sequence[Schema], definitions: Mapping[str, Schema]) -> list[Schema]:
+    """Return the alternatives that ``choices`` have for a field, key or position."""
+    found: list[Schema] = []
+    for choice in choices:
+        if isinstance(key, str):
+            inner = choice.get("properties", {}).get(key, choice.get("additionalProperties"))
+        else:
+            positions = choice.get("prefixItems", ())
+            inner = positions[key] if key < len(positions) else choice.get("items")
+        if isinstance(inner, dict):
+            found += choices_of(inner, definitions)
+    return found
+
+
+@cache
+def json_decoder(parse_float: Callable[[str], Any]) -> json.JSONDecoder:
+    return json.JSONDecoder(parse_constant=_finite, parse_float=parse_float, object_pairs_hook=_unique)
+
+
+def parse_json(text: str, parse_float: Callable[[str], Any] = _finite) -> Any:
     """Raises: ValueError, also for NaN and for a field that is named twice."""
     try:
-        return json.loads(_utf8(text), parse_constant=_finite, parse_float=parse_float, object_pairs_hook=_unique)
+        return json_decoder(parse_float).decode(_utf8(text))
     except (json.JSONDecodeError, RecursionError) as error:
         raise ValueError(f"it is not valid JSON ({error})") from None
 

@@ -1,4 +1,4 @@
-"""``raftkit call --each``: loads JSON Lines through a command of the application.
+"""``raftkit call --each``: loads rows through a command of the application.
 
 The input is copied to a temporary file, and a node checks all rows before the first is written. The writes belong to a
 session, so a batch that is sent again after a failover takes effect once.
@@ -9,9 +9,9 @@ from __future__ import annotations
 import sys
 import tempfile
 import time
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
-from typing import IO, Any, NamedTuple
+from typing import IO, Any
 
 import msgspec
 
@@ -19,23 +19,24 @@ from raftkit_cli.invocation.failures import CliError
 from raftkit_cli.invocation.options import Invocation
 from raftkit_cli.invocation.output import is_terminal
 from raftkit_cli.node.offline import Meter
-from raftkit_cli.remote.arguments import Schema, choices_of, exact_float, parse_arguments, parse_json, signature
+from raftkit_cli.remote.arguments import (
+    Schema,
+    choices_at,
+    choices_of,
+    parse_arguments,
+    signature,
+)
 from raftkit_cli.remote.client import FOREVER_S, with_client
+from raftkit_cli.remote.row_formats import FORMATS_HINT, Row, RowReader
 from raftkit_core.errors import BadCommand, BadRequest, CommandRejected, RaftError
 from raftkit_core.offline.store import Progress
 from raftkit_core.sessions.client import WRITE_TIMEOUT
 from raftkit_core.types.methods import MethodInfo, NamedCall
-from raftkit_core.util.text_files import lines_of
 
 BATCH_ROWS = 1024
 BATCH_BYTES = 256 * 1024
 BATCH_SECONDS = 0.2
 """Batches grow only while they are quicker than this, because other writes wait behind them."""
-
-
-class _Row(NamedTuple):
-    line: int
-    json: bytes
 
 
 class RowLoader:
@@ -51,6 +52,7 @@ class RowLoader:
         parameter: str,
         words: Sequence[str],
         definitions: Mapping[str, Schema],
+        row_format: str = "jsonl",
     ) -> None:
         if method.kind != "command":
             raise CliError("USAGE", f"--each needs a command, and {signature(method)} is a query")
@@ -62,22 +64,26 @@ class RowLoader:
         schema = next(each.schema for each in method.parameters if each.name == parameter)
         choices = [each for each in choices_of(schema, definitions) if each.get("type") != "null"]
         self._takes_batches = all(each.get("type") == "array" and "prefixItems" not in each for each in choices)
+        row_choices = choices_at(0, choices, definitions) if self._takes_batches else choices
+        self._reader = RowReader(row_format, row_choices, definitions)
         self._invocation = invocation
         self._method = method.name
         self._parameter = parameter
         self._count = 0
-        self._batch: list[_Row] = []
+        self._batch: list[Row] = []
         """The rows that are under way."""
 
     def load(self, first_line: int) -> int:
         """Load the rows from ``first_line`` on, and return their number."""
         invocation = self._invocation
+        if sys.stdin is None or is_terminal(sys.stdin):
+            raise CliError("USAGE", "--each reads its rows from standard input", hint="add: < rows.jsonl")
         with tempfile.TemporaryFile() as spool:
-            for row in _read_input(first_line):
+            for row in self._reader.rows(sys.stdin.buffer, first_line):
                 spool.write(b"%d %b\n" % row)
                 self._count += 1
             if not self._count:
-                invocation.out.warn(f"the input has no rows from line {first_line} on")
+                invocation.out.warn(f"the input has no rows from {self._reader.unit} {first_line} on")
             with_client(invocation, partial(self._check, spool), limit_s=FOREVER_S)
             try:
                 with_client(invocation, partial(self._write, spool), changes="the load", limit_s=FOREVER_S, locks=True)
@@ -94,9 +100,10 @@ class RowLoader:
 
     def _advice(self, is_unknown: bool) -> str:
         first, last = self._batch[0].line, self._batch[-1].line
-        loaded = f"the lines before {first} are loaded"
+        unit = self._reader.unit
+        loaded = f"the {unit}s before {first} are loaded"
         if is_unknown:
-            return f"{loaded}; if the data has line {first} too, go on with --from-line {last + 1}, else with {first}"
+            return f"{loaded}; if the data has {unit} {first} too, go on with --from-line {last + 1}, else with {first}"
         return f"{loaded}; go on with --from-line {first}"
 
     async def _check(self, spool: IO[bytes], client: Any) -> None:
@@ -104,6 +111,8 @@ class RowLoader:
             await self._send_all(spool, partial(client.check_command, self._method), "rows checked")
         except RaftError as error:
             error.message += "; nothing was written"
+            if self._count == 1 and self._reader.unit == "line" and self._batch[0].json.startswith(b"["):
+                error.hint = "; ".join(filter(None, (error.hint, FORMATS_HINT)))
             raise
 
     async def _write(self, spool: IO[bytes], client: Any) -> None:
@@ -130,7 +139,7 @@ class RowLoader:
                 await send(self._arguments | {self._parameter: rows if self._takes_batches else rows[0]})
             except (BadCommand, BadRequest, CommandRejected) as error:
                 if len(batch) == 1:
-                    error.message = f"line {batch[0].line}: {error.message}"
+                    error.message = f"{self._reader.unit} {batch[0].line}: {error.message}"
                     raise
                 size = most = len(batch) // 2
                 continue
@@ -142,25 +151,10 @@ class RowLoader:
         self._batch = []
 
 
-def _read_input(first_line: int) -> Iterator[_Row]:
-    hint = "nothing was written; give one JSON value on each line, as jq -c '.[]' prints them"
-    if sys.stdin is None or is_terminal(sys.stdin):
-        raise CliError("USAGE", "--each reads its rows from standard input", hint="add: < rows.jsonl")
-    try:
-        for number, line in lines_of(sys.stdin.buffer):
-            if number >= first_line:
-                try:
-                    yield _Row(number, msgspec.json.encode(parse_json(line.strip(), exact_float)))
-                except (ValueError, RecursionError) as error:
-                    raise CliError("USAGE", f"line {number}: {error}".replace(": line 1 ", ": "), hint=hint) from None
-    except ValueError as error:
-        raise CliError("USAGE", f"the input cannot be read: {error}", hint=hint) from None
-
-
-def _read_batch(spool: IO[bytes], position: int, size: int) -> list[_Row]:
+def _read_batch(spool: IO[bytes], position: int, size: int) -> list[Row]:
     spool.seek(position)
-    batch: list[_Row] = []
+    batch: list[Row] = []
     while len(batch) < size and spool.tell() - position < BATCH_BYTES and (line := spool.readline()):
         number, _, json = line.rstrip().partition(b" ")
-        batch.append(_Row(int(number), json))
+        batch.append(Row(int(number), json))
     return batch

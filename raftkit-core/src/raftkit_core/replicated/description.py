@@ -16,7 +16,14 @@ import msgspec
 from msgspec.structs import FieldInfo, fields
 
 from raftkit_core.errors import BadCommand, NotFound
-from raftkit_core.replicated.encoding.datatypes import convert, plain_annotation, schema_hook, to_builtins
+from raftkit_core.replicated.encoding.datatypes import (
+    convert,
+    members_of,
+    plain_annotation,
+    schema_hook,
+    to_builtins,
+    types_in,
+)
 from raftkit_core.replicated.encoding.models import is_model
 from raftkit_core.replicated.encoding.refusals import refusal_of
 from raftkit_core.replicated.encoding.round_trip import unknown_field
@@ -28,6 +35,7 @@ from raftkit_core.state_machine.interface import RaftStateMachine
 from raftkit_core.types.methods import DEFINITIONS, MethodInfo, MethodList, ParameterInfo
 
 _T = TypeVar("_T")
+_TIMES: dict[type, str] = {msgspec.inspect.DateTimeType: "date-time", msgspec.inspect.TimeType: "time"}
 _LIST_HINT = "raftkit call and GET /v1/methods list the methods"
 
 
@@ -175,10 +183,25 @@ def _json_schemas(types: list[Any]) -> tuple[Sequence[dict[str, Any]], dict[str,
             return Any
         return type_
 
+    types = [describable(_plain(each)) for each in types]
+    infos = (info for root in msgspec.inspect.multi_type_info(types) for info in types_in(root))
+    records = [info for info in infos if hasattr(info, "fields")]
     found, definitions = msgspec.json.schema_components(
-        [describable(_plain(each)) for each in types], schema_hook=other_schema, ref_template=DEFINITIONS + "{name}"
+        [*types, *(each.cls for each in records)], schema_hook=other_schema, ref_template=DEFINITIONS + "{name}"
     )
-    return found, definitions | models
+    for record, reference in zip(records, found[len(types) :], strict=True):
+        _mark_times(record, definitions[reference["$ref"].removeprefix(DEFINITIONS)].get("properties", {}))
+    return found[: len(types)], definitions | models
+
+
+def _mark_times(record: Any, properties: Mapping[str, Any]) -> None:
+    """Let a reader of CSV tell times from text. msgspec gives them no ``format``, because that demands an offset."""
+    for field in record.fields:
+        schema = properties.get(field.encode_name, {})
+        for kind in _TIMES.keys() & map(type, members_of(field.type)):
+            for each in schema.get("anyOf", [schema]):
+                if each.get("type") == "string":
+                    each["x-format"] = _TIMES[kind]
 
 
 def _plain(type_: Any) -> Any:

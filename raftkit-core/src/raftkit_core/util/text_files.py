@@ -70,10 +70,12 @@ def read_lines(path: Path) -> Iterator[tuple[int, str]]:
         yield from lines_of(file)
 
 
-def lines_of(stream: BinaryIO) -> Iterator[tuple[int, str]]:
-    """As :func:`read_lines`, for a stream, which it closes."""
+def lines_of(stream: BinaryIO, *, is_exact: bool = False) -> Iterator[tuple[int, str]]:
+    """As :func:`read_lines`, for a stream, which it closes. ``is_exact`` keeps blank lines and the line ends."""
     size = 0
     with text_stream(stream) as text:
+        if is_exact:
+            text.reconfigure(newline="")
         for number in count(1):
             try:
                 line = text.readline(LINE_BYTES_MAX + 1)
@@ -89,7 +91,7 @@ def lines_of(stream: BinaryIO) -> Iterator[tuple[int, str]]:
                 raise TooLarge(LINE_BYTES_MAX, f"line {number}")
             if size > LINES_BYTES_MAX:  # checked again while reading, because fstat gives no size for a pipe
                 raise TooLarge(LINES_BYTES_MAX)
-            if line.strip():
+            if is_exact or line.strip():
                 yield number, line
 
 
