@@ -42,12 +42,12 @@ def test_a_record_is_put_back_from_a_backup(run, tmp_path):
     run("snapshot", "save", file)
     *rows, end = lines(run("state", "export"))
     assert run("state", "delete", "bookings", "1").exit_code == 2
-    assert run("state", "set", "bookings", "1", "price", "0", "--dry-run").stdout.startswith('old: "2.50"\nnew: 0\n')
+    assert run("state", "set", "bookings", "1", "price", "0", "--dry-run").stdout.startswith('old: "2.50"\nnew: "0"\n')
     assert run("state", "delete", "bookings", "2", "--yes").exit_code == 0
     assert "has no value" in run("state", "get", "bookings", "2").stderr
     old = run("state", "get", "bookings", "2", "--from", file).stdout
     assert json.loads(old) == {"guest": TEXT, "price": "2.50", "at": "2030-01-02T00:00:00Z", "code": "/w=="}
-    assert run("state", "set", "bookings", "2", old, "--yes").exit_code == 0
+    assert run("state", "set", "bookings", "2", "--from", file, "--yes").exit_code == 0
     assert lines(run("state", "export"))[:-1] == rows == lines(run("state", "export", "--from", file))[:-1]
     deleted, _ = lines(run("state", "changes", "--after", end["cursor"], "--no-follow"))
     assert (deleted["method"], deleted["changes"]) == ("<correction>", [{"op": "delete", "path": ["bookings", 2]}])

@@ -95,6 +95,15 @@ async def test_the_feed_continues_at_every_released_cursor_since_the_snapshot(re
             assert without_defaults(await read_feed(raft, cursor)) == said["feed"][seen:]
 
 
+@each_release
+@each_store
+async def test_rows_of_a_released_store_have_the_omitted_fields(release, name, tmp_path):
+    unpack(release, name, tmp_path)
+    async with running(name, tmp_path) as raft:
+        paths = [row["path"] for row in (await read_export(raft))["changes"]]
+    assert [row["path"] for row in DEFAULT_ROWS if row["path"] not in paths] == []
+
+
 def test_the_comparison_ignores_only_default_fields():
     assert without_defaults([{"value": DEFAULTS | {"evenCount": 2}}, *DEFAULT_ROWS]) == [{"value": {"evenCount": 2}}]
     others = [

@@ -105,6 +105,7 @@ ROWS: dict[str, list[Row]] = {
     "GET /v1/snapshot": [Row("backup", DENIED)],
     **{f"GET /v1/state{path}": [Row("backup", DENIED, needs_class=True)] for path in ("", "/export", "/changes")},
     "POST /v1/state/get": [Row("backup", DENIED, {"path": ["count"]}, needs_class=True)],
+    "POST /v1/state/preview": ADMIN,
     "POST /v1/state/correct": ADMIN,
     **{f"POST /v1/members{path}": ADMIN for path in ("", "/change", "/promote", "/set", "/move", "/remove")},
     **{f"POST /v1/{path}": ADMIN for path in ("initialize", "autopilot", "discover", "leader/transfer")},

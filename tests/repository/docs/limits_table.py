@@ -95,7 +95,7 @@ CLASSES = [
     ("long queries that wait", f"{queries.WAITING_MAX} in all, and half for each token", "`OVERLOADED`"),
     ("one run of a watched query", duration(query_watch.RUN_SECONDS * 1000), "`WAIT_TIMEOUT`"),
     ("exports from a node at a time", data.MAX_EXPORTS, "`OVERLOADED`"),
-    ("a pause of an export's reader", duration(API.watch_write_seconds * 1000), "the export breaks off"),
+    ("a pause in the download of an export", duration(API.watch_write_seconds * 1000), "the export breaks off"),
     ("the changes that a node keeps for the feed", setting("feed_bytes", size), "`COMPACTED` for older ones"),
     ("a record that `raftkit state` corrects", size(paths.MAX_VALUE_BYTES), "use a command of your own"),
 ]

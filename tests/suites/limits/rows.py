@@ -224,6 +224,10 @@ ROUTES = {
         crowd(Case({"path": ["records"]}, outcomes=(200, 413), **OF_RECORDS), 50),
         Case({"path": ["models", "[" * 200_000]}, outcomes=(404,), **OF_RECORDS),
     ],
+    "POST /v1/state/preview": [
+        Case(correction, needs=(data.empty_attribute,), is_call=True, outcomes=(200, 400, 409)),
+        Case({"path": ["wide"], "json": str([{}] * 50_000), "check": ""}, outcomes=(413,), is_call=True),
+    ],
     "POST /v1/state/correct": [
         Case(correction, needs=(data.empty_attribute,), is_call=True, outcomes=(200, 400, 409)),
         Case({"path": ["numbers"], "json": "{}", "check": ""}, outcomes=(400, 409), **OF_RECORDS),

@@ -18,10 +18,10 @@ from raftkit_cli.invocation.output import is_terminal, printable
 from raftkit_cli.node.offline import Meter
 from raftkit_cli.remote.arguments import exact_float, parse_json
 from raftkit_cli.remote.client import FOREVER_S, run, with_client
-from raftkit_core.client.data import DataCalls
-from raftkit_core.errors import ConfigError, NotFound, RequestTooLarge
+from raftkit_core.client.data import DataCalls, stored_at
+from raftkit_core.errors import ConfigError, LevelTooLow, NotFound, RequestTooLarge
 from raftkit_core.offline.store import Progress
-from raftkit_core.types.data import CorrectState
+from raftkit_core.types.data import CorrectionPreview, CorrectState, PreviewCorrection, StateValue
 
 T = TypeVar("T")
 
@@ -88,7 +88,7 @@ def _with_data(invocation: Invocation, file: Path | None, work: Callable[[DataCa
 def get(invocation: Invocation, path: tuple[str, ...], file: Path | None) -> None:
     """Print a value as JSON.
 
-    Each KEY is a key of a dict or a field of a record. Write a key that is no text as JSON.
+    Each KEY is a key of a dict, a field of a record or a position in a list. Write a key that is no text as JSON.
 
     \b
     raftkit state get bookings 5
@@ -105,31 +105,15 @@ def _value(invocation: Invocation, path: Sequence[str], file: Path | None) -> An
         with suppress(RequestTooLarge):
             text = with_client(invocation, lambda client: client.state_get(path)).json
             return UNSET if text is None else json.loads(text)
-    return _with_data(invocation, file, lambda data: _searched(data, path))
+    from raftkit_core.replicated.encoding.json_form import shown
 
-
-async def _searched(data: DataCalls, path: Sequence[str]) -> Any:
-    """Find the value at ``path`` in an export of its attribute."""
-    from raftkit_core.replicated.encoding.json_form import key_text, value_at
-
-    spellings = [[word] for word in path[1:]]
-    for words in spellings:
-        with suppress(ValueError):  # as a node does, also read each key as JSON
-            words.append(key_text(parse_json(words[0])))
-    found: Any = UNSET
-    async for piece in data.export(attributes=path[:1]):
-        for row in piece.changes:
-            if len(row.path) == 1:
-                found = row.value
-            elif not spellings or key_text(row.path[1]) in spellings[0]:
-                found[key_text(row.path[1])] = row.value
-    for words in spellings:
-        found = next((value for word in words if (value := value_at(found, [word])) is not UNSET), UNSET)
-    return found
+    return shown(_with_data(invocation, file, lambda data: stored_at(data, path))[0])
 
 
 def _no_value(path: Sequence[str]) -> NotFound:
-    hint = f"a path has only keys of dicts and fields of records; see them: raftkit state export {path[0]}"
+    hint = (
+        f"a path has keys of dicts, fields of records and positions in lists; see them: raftkit state export {path[0]}"
+    )
     return NotFound(f"{printable(' '.join(path))} has no value", hint=hint)
 
 
@@ -203,26 +187,33 @@ def changes(invocation: Invocation, after: str | None, no_follow: bool, file: Pa
 
 
 @state.command("set")
-@_path_argument
-@click.argument("value", metavar="JSON")
+@click.argument("path", metavar="ATTR [KEY]...", nargs=-1)
+@click.argument("value", metavar="[JSON]")  # with --from, it is the last word of the path
+@click.option("--from", "file", type=_FILE, help="In place of JSON, put back the value in this backup, as it was.")
 @_dry_run_option
 @pass_invocation
-def set_value(invocation: Invocation, path: tuple[str, ...], value: str, dry_run: bool) -> None:
-    """Correct or add one value.
+def set_value(invocation: Invocation, path: tuple[str, ...], value: str, file: Path | None, dry_run: bool) -> None:
+    """Correct or add one value, or put it back from a backup.
 
-    It shows the old value, and refuses if that changes meanwhile. The leader checks the type, but runs no method of
-    the class, so correct your own indexes too.
+    It shows the old value and the one that it will store, and refuses if the record changes meanwhile. JSON is new
+    input, so validators run on it. No method of the class runs, so correct your own indexes too.
 
     \b
     raftkit state set bookings 5 price '"2.25"'
+    raftkit state set bookings 5 --from monday.snapshot
     """
+    if file is not None:
+        _correct(invocation, "set", (*path, value), None, file, dry_run)
+        return
+    if not path:
+        raise click.UsageError("give the new value as JSON after the path, or --from FILE")
     try:
         text = json.dumps(parse_json(value, exact_float), ensure_ascii=False)
     except ValueError as error:
         raise click.UsageError(
             f"""the last argument, {value!r:.60}, must be the new value, such as 5 or '"text"': {error}"""
         ) from error
-    _correct(invocation, "set", path, text, dry_run)
+    _correct(invocation, "set", path, text, None, dry_run)
 
 
 @state.command("delete")
@@ -237,25 +228,65 @@ def delete(invocation: Invocation, path: tuple[str, ...], dry_run: bool) -> None
     \b
     raftkit state delete bookings 5
     """
-    _correct(invocation, "delete", path, None, dry_run)
+    _correct(invocation, "delete", path, None, None, dry_run)
 
 
-def _correct(invocation: Invocation, verb: str, path: Sequence[str], new: str | None, dry_run: bool) -> None:
+def _correct(
+    invocation: Invocation, verb: str, path: Sequence[str], given: str | None, file: Path | None, dry_run: bool
+) -> None:
     out = invocation.out
     index = None
     old = with_client(invocation, lambda client: client.state_get(path))
-    if old.json is None and new is None:
+    if old.json is None and verb == "delete":
         raise _no_value(path)
+    new = _preview(invocation, path, old, given) if file is None else _preview_saved(invocation, path, old, file)
     if not out.as_json:
-        out.line(f"old: {old.json or '-'}\nnew: {new or '-'}")
+        out.line(f"old: {old.json or '-'}\nnew: {new.json or '-'}")
+        if new.refreshed is not None:
+            out.line(f"with its derived fields, the record becomes: {new.refreshed}")
+    if given is not None and new.json is not None and _has_other_text(json.loads(given), json.loads(new.json)):
+        out.warn("validation has changed your input; to put back a value from a backup as it was, use --from FILE")
     if not dry_run:
         invocation.confirm(f"{verb.capitalize()} {printable(' '.join(path))}?")
         index = with_client(
             invocation,
-            lambda client: client.state_correct(CorrectState(list(path), new, old.check)),
+            lambda client: client.state_correct(CorrectState(list(path), new.json, old.check, new.record)),
             changes="the correction",
             hint="see: raftkit state get ATTR KEY",
         )
-    values = {name: json.loads(text) for name, text in (("old", old.json), ("new", new)) if text is not None}
-    outcome = "dry run: nothing was checked or changed" if dry_run else f"written at index {index}"
+    texts = {"old": old.json, "new": new.json, "refreshed": new.refreshed}
+    values = {name: json.loads(text) for name, text in texts.items() if text is not None}
+    outcome = "dry run: nothing was changed" if dry_run else f"written at index {index}"
     out.result(f"state.{verb}", {"path": path, **values, "index": index, "dry_run": dry_run}, lambda: out.line(outcome))
+
+
+def _preview(invocation: Invocation, path: Sequence[str], old: StateValue, given: str | None) -> CorrectionPreview:
+    request = PreviewCorrection(list(path), given, old.check)
+    try:
+        return with_client(invocation, lambda client: client.state_preview(request))
+    except (LevelTooLow, ConfigError) as error:  # a node of 0.1.16, or a plugin's client for that release
+        invocation.out.warn(f"{error.message}, so nothing is checked yet, and validators may change the new value")
+        return CorrectionPreview(given, None, None)
+
+
+def _preview_saved(invocation: Invocation, path: Sequence[str], old: StateValue, file: Path) -> CorrectionPreview:
+    from raftkit_core.replicated.encoding.json_form import encoded, value_at
+
+    if not old.depth:
+        hint = "upgrade every node: raftkit status names their releases"
+        raise LevelTooLow("a node runs an older raftkit, which cannot put back a value from a backup", hint=hint)
+    record, layout = _with_data(invocation, file, lambda data: stored_at(data, path[: old.depth]))
+    if value_at(record, path[old.depth :]) is UNSET:
+        hint = f"with --from, give only the path; see the keys: raftkit state export {path[0]} --from {file}"
+        raise NotFound(f"{printable(' '.join(path))} has no value in {file}", hint=hint)
+    request = PreviewCorrection(list(path), None, old.check, encoded(record), layout)
+    return with_client(invocation, lambda client: client.state_preview(request))
+
+
+def _has_other_text(given: Any, stored: Any) -> bool:
+    """Whether a text in ``given`` has become another, as a password or a time stamp does."""
+    if isinstance(given, dict) and isinstance(stored, dict):
+        return any(_has_other_text(each, stored.get(name)) for name, each in given.items())
+    if isinstance(given, list) and isinstance(stored, list):  # a set has no order
+        return any(_has_other_text(one, other) and one not in stored for one, other in zip(given, stored, strict=False))
+    return isinstance(given, str) and isinstance(stored, str) and given != stored

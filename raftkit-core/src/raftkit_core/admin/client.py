@@ -18,7 +18,7 @@ from raftkit_core.admin.status import (
 from raftkit_core.errors import ConfigError, Fatal, NeedsRejoin, QuorumNotEnough
 from raftkit_core.locks.api import LockClient
 from raftkit_core.types.autopilot import AutopilotPolicy, AutopilotStatus, DiscoveredNode
-from raftkit_core.types.data import CorrectState, StateSizes, StateValue
+from raftkit_core.types.data import CorrectionPreview, CorrectState, PreviewCorrection, StateSizes, StateValue
 from raftkit_core.types.kv import KeyList, KeyValue, KvCommand, KvEvent, WriteResult
 from raftkit_core.types.membership import Node
 from raftkit_core.types.methods import MethodList
@@ -160,6 +160,10 @@ class ClusterClient(LockClient, ABC):
     async def state_get(self, path: Sequence[str]) -> StateValue:
         """Look up an attribute, followed by keys and fields. Needs the role backup. Raises: RequestTooLarge."""
         raise ConfigError(f"{type(self).__name__} cannot reach a class's data", hint=client_hint(self))
+
+    async def state_preview(self, request: PreviewCorrection) -> CorrectionPreview:
+        """Return what a correction would store. Needs the role admin. Raises: CommandRejected."""
+        raise ConfigError(f"{type(self).__name__} cannot preview a correction", hint=client_hint(self))
 
     async def state_correct(self, correction: CorrectState) -> int:
         """Set or delete a value, and return the log index. Needs the role admin. Raises: PreconditionFailed."""

@@ -44,13 +44,19 @@ class DataCalls:
         """
         from raftkit_core.replicated.rows import ExportRows  # slow to import
 
-        async with aclosing(self._frames(_name_of(kind), attributes)) as chunks:
-            rows = ExportRows(kind, attributes)
+        async with aclosing(self._pieces(_name_of(kind), attributes, ExportRows(kind, attributes).feed)) as pieces:
+            async for piece in pieces:
+                yield piece
+
+    async def _pieces(
+        self, machine: str, attributes: Sequence[str], rows_of: Callable[[bytes], ChangeSet]
+    ) -> AsyncGenerator[ChangeSet, None]:
+        async with aclosing(self._frames(machine, attributes)) as chunks:
             size_bytes = 0
             async for chunk in chunks:
                 size_bytes += len(chunk)  # of all chunks, because a small one may complete a large row
                 try:
-                    piece = await _converted(rows.feed, chunk, size_bytes)
+                    piece = await _converted(rows_of, chunk, size_bytes)
                 except msgspec.DecodeError as error:
                     raise BadRequest(f"this is not the data of a replicated class: {error}") from error
                 if piece.cursor or piece.changes:
@@ -84,6 +90,23 @@ class DataCalls:
                     yield found
 
         return LastingWatch(batches)
+
+
+async def stored_at(source: DataCalls, path: Sequence[str]) -> tuple[Any, bytes]:
+    """Search an export for the value at ``path``. Return it as ``json_form.decoded`` does, or UNSET, and the layout."""
+    from raftkit_core.replicated.encoding.json_form import key_text, spellings_of, value_at  # slow to import
+    from raftkit_core.replicated.rows import StoredRows
+
+    rows = StoredRows(None, path[:1])
+    texts = spellings_of(path[1]) if path[1:] else None
+    found: Any = msgspec.UNSET
+    async for piece in source._pieces("", path[:1], rows.feed):
+        for row in piece.changes:
+            if len(row.path) == 1:
+                found = row.value
+            elif texts is None or key_text(row.path[1]) in texts:
+                found[row.path[1]] = row.value
+    return value_at(found, path[1:]), rows.layout
 
 
 async def _converted(convert: Callable[[Any], T], data: Any, size_bytes: int) -> T:

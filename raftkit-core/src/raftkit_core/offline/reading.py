@@ -71,12 +71,13 @@ class SavedData(DataCalls):
         purged = index_of(backup.header.state.last_purged)
         if after is not None and (cluster != own or after < purged):
             raise Compacted(f"{self._path} has only the changes after {own}:{max(purged, 0)}", hint="give no cursor")
+        layout = max((each.layout for each in (backup.header.identity.levels or {}).values()), default=b"")
         sections = backup.entries()
 
         async def batches() -> AsyncGenerator[list[AppliedEffect], None]:
             for entries in sections:
                 yield [
-                    AppliedEffect(own, entry.index, envelope.body)
+                    AppliedEffect(own, entry.index, envelope.body, layout)
                     for entry in entries
                     if entry.kind == NORMAL and entry.index > (after or 0)
                     if (envelope := decode_envelope(entry.payload)).machine == EFFECTS and envelope.body

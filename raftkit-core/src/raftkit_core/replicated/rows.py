@@ -12,6 +12,7 @@ from typing import Any
 from msgspec import UNSET
 
 from raftkit_core.errors import ConfigError
+from raftkit_core.replicated.editing.omitted_fields import NO_RECORDS, Place, places_of
 from raftkit_core.replicated.encoding.copying import Entries, Shape
 from raftkit_core.replicated.encoding.json_form import decoded, encoded, joined, shown
 from raftkit_core.replicated.encoding.rules import Rules
@@ -20,6 +21,7 @@ from raftkit_core.replicated.encoding.stored_form import MARK
 from raftkit_core.replicated.encoding.values import ENCODING_ERRORS
 from raftkit_core.replicated.leader.effects import CLEAR, MOVE, REMOVE, WINDOW, Assignment, Step, decode_effect
 from raftkit_core.replicated.leader.paths import require_attributes
+from raftkit_core.replicated.running.snapshots import HEADER_FRAME
 from raftkit_core.state_machine.change_sets import Change, ChangeSet
 from raftkit_core.types.data import AppliedEffect
 
@@ -31,10 +33,21 @@ def end_frame(cluster: str, index: int) -> bytes:
     return frame(_END, encoded((cluster, index)))
 
 
+def layout_frame(layout: bytes) -> bytes:
+    """The frame that begins an export. It has the part of a snapshot's header that a reader needs."""
+    return frame(HEADER_FRAME, encoded({"layout": layout}))
+
+
 class _Rows:
     def __init__(self, kind: Any) -> None:
         attributes = {} if kind is None else kind.__raftkit__.attributes
         self._shapes: dict[str, Shape] = {name: each.shape_under(Rules.EXACT) for name, each in attributes.items()}
+        self.layout = b""
+        self._places: dict[str, Place] = {}
+
+    def _use_layout(self, layout: bytes) -> None:
+        self.layout = layout
+        self._places = {name: each for name, each in places_of(layout).items() if name not in self._shapes}
 
     def _row(self, op: str, path: tuple[Any, ...], value: Any = UNSET, last: type = dict) -> Change:
         """``last`` is the kind of the innermost container. Raises: ConfigError if the data does not fit the class."""
@@ -47,7 +60,8 @@ class _Rows:
                 keys += entries.decode_keys(encoded([key]))
                 shape = entries.value
             if op in ("set", "append", "appendleft"):
-                value = (shape if op == "set" else shape.tracked[deque].value).decode(encoded(value))[0]
+                shape = shape if op == "set" else shape.tracked[deque].value
+                value = shape.whole(shape.decode(encoded(value))[0], may_be_stored=False)
         except (*ENCODING_ERRORS, LookupError) as error:
             hint = "use the class that the nodes run, or none"
             raise ConfigError(f"the data in {path[0]} does not fit this class: {error}", hint=hint) from error
@@ -82,12 +96,14 @@ class ExportRows(_Rows):
                 self._add(rows, (), None)
                 cluster, index = decoded(part)
                 return ChangeSet(cursor=f"{cluster}:{index}", index=index, changes=rows)
+            if name == HEADER_FRAME:
+                self._use_layout(decoded(part)["layout"])
             if name.startswith("<"):
                 continue
             if is_first := name not in self._seen:
                 self._seen.append(name)
             if not self._names or name in self._names:
-                self._add_part(rows, name, decoded(part), is_first)
+                self._add_part(rows, name, self._places.get(name, NO_RECORDS).whole(decoded(part)), is_first)
         return ChangeSet(changes=rows)
 
     def _add_part(self, rows: list[Change], name: str, part: Any, is_first: bool) -> None:
@@ -112,12 +128,32 @@ class ExportRows(_Rows):
         self._value = value
 
 
+class StoredRows(ExportRows):
+    """Its rows have the results of ``json_form.decoded``, which can be encoded again without a loss."""
+
+    def _row(self, op: str, path: tuple[Any, ...], value: Any = UNSET, last: type = dict) -> Change:
+        return Change(op, path, value)
+
+
 class EffectRows(_Rows):
     def change_sets(self, effects: Sequence[AppliedEffect]) -> list[ChangeSet]:
         """Commands that have changed no attribute are left out. Raises: ConfigError."""
         return [found for each in effects if each.value and (found := self._change_set(each)).changes]
 
+    def _row(self, op: str, path: tuple[Any, ...], value: Any = UNSET, last: type = dict) -> Change:
+        if (place := self._places.get(path[0], NO_RECORDS)) is not NO_RECORDS:
+            keys = [path[0]]
+            for key in path[1:]:
+                keys.append(place.whole_key(key))
+                place = place.inner()
+            path = tuple(keys)
+            if op in ("set", "append", "appendleft"):
+                value = (place if op == "set" else place.inner()).whole(value)
+        return super()._row(op, path, value, last)
+
     def _change_set(self, applied: AppliedEffect) -> ChangeSet:
+        if applied.layout and applied.layout != self.layout:
+            self._use_layout(applied.layout)
         effect = decode_effect(applied.value)
         rows = []
         if isinstance(effect, Assignment):

@@ -7,14 +7,16 @@ import asyncio
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import suppress
+from itertools import chain
 
 from raftkit_core.client.data import EffectSource
 from raftkit_core.config import ReadPolicy
-from raftkit_core.errors import BadRequest, Compacted, LevelTooLow, Overloaded
+from raftkit_core.errors import BadRequest, Compacted, LevelTooLow, Overloaded, WaitTimeout
+from raftkit_core.replicated.editing.layouts import encoded_layout
 from raftkit_core.replicated.encoding.snapshot_frames import chunks_of
 from raftkit_core.replicated.leader.machine import LeaderMachine
-from raftkit_core.replicated.leader.paths import look_up, require_attributes
-from raftkit_core.replicated.rows import end_frame
+from raftkit_core.replicated.leader.paths import Target, look_up, require_attributes
+from raftkit_core.replicated.rows import end_frame, layout_frame
 from raftkit_core.replicated.running.codec import Correction
 from raftkit_core.replicated.running.machine import ReplicatedMachine
 from raftkit_core.replicated.running.state import State
@@ -22,8 +24,17 @@ from raftkit_core.runtime.views import LeaderView
 from raftkit_core.services.host import ServiceHost
 from raftkit_core.services.reads import LinearizableReads
 from raftkit_core.sessions.client import WRITE_TIMEOUT
-from raftkit_core.types.data import AppliedEffect, CorrectState, StateSizes, StateValue
+from raftkit_core.types.data import (
+    AppliedEffect,
+    CorrectionPreview,
+    CorrectState,
+    PreviewCorrection,
+    StateSizes,
+    StateValue,
+)
 from raftkit_core.util.checkpoint import checkpoint
+from raftkit_core.util.loop_thread import start_in_thread
+from raftkit_core.util.method_threads import for_one_call, without_variables
 
 MAX_EXPORTS = 2
 """Each export keeps a shallow copy of the containers that it reads, and the values that commands replace meanwhile."""
@@ -45,6 +56,7 @@ class DataService:
         self._cluster_id = cluster_id
         self._exports = 0
         host.handle(CorrectState, self._correct, int)
+        host.handle(PreviewCorrection, self._preview, CorrectionPreview, idempotent=True)
 
     async def _state(self, timeout: float, machine: str = "") -> State:
         own = self._host.machine
@@ -88,7 +100,8 @@ class DataService:
         self._exports += 1
         try:
             began = now()
-            for chunk in chunks_of(state.frames(attributes)):
+            header = layout_frame(encoded_layout(state.machine.schema))
+            for chunk in chunks_of(chain([header], state.frames(attributes))):
                 await asyncio.sleep(min(REST_FACTOR * (now() - began), 0.1))
                 yield chunk
                 began = now()
@@ -123,6 +136,17 @@ class DataService:
 
         return batches
 
+    async def _preview(self, request: PreviewCorrection, timeout: float) -> CorrectionPreview:
+        deadline = self._host.now() + timeout
+        await self._host.leadership(timeout)  # other nodes may have other validators
+        context = for_one_call(without_variables(self._leader_machine().context))
+        target = Target(await self._state(max(deadline - self._host.now(), 0.001)), request.path)
+        try:
+            async with asyncio.timeout(deadline - self._host.now()):
+                return await start_in_thread(context.run, target.preview, request)
+        except TimeoutError:
+            raise WaitTimeout("the record's validators have not finished in time; nothing was written") from None
+
     async def _correct(self, correction: CorrectState, timeout: float) -> int:
         deadline = self._host.now() + timeout
         leadership = await self._host.leadership(timeout)
@@ -142,6 +166,8 @@ class Feed:
         self._machine = machine
         self._cluster = cluster
         self._end = end
+        self._layout = encoded_layout(machine.schema)
+        """Empty once it has been sent."""
         self.position: int = after or 0
         self._has_begun = after is not None
         self._check()
@@ -168,7 +194,8 @@ class Feed:
         size_bytes = 0
         for index, effect in self._machine.recent.after(self.position):
             self.position = index
-            found.append(AppliedEffect(self._cluster, index, effect))
+            found.append(AppliedEffect(self._cluster, index, effect, self._layout))
+            self._layout = b""
             size_bytes += len(effect)
             if size_bytes > BATCH_BYTES or len(found) == limit:
                 return found

@@ -5,12 +5,14 @@ from __future__ import annotations
 import msgspec
 
 
-class AppliedEffect(msgspec.Struct, frozen=True):
+class AppliedEffect(msgspec.Struct, frozen=True, omit_defaults=True):
     """The changes of a command, as the log has them. An empty ``value`` ends a feed that does not follow."""
 
     cluster: str
     revision: int
     value: bytes
+    layout: bytes = b""
+    """In the first effect from a node, the stored types, which have the defaults of omitted fields."""
 
 
 class StateSizes(msgspec.Struct, frozen=True):
@@ -24,18 +26,45 @@ class StateValue(msgspec.Struct, frozen=True):
 
     json: str | None
     check: str
+    depth: int = 0
+    """The number of words of the path that lead to the record."""
 
 
-class CorrectState(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag="correct_state"):
+class CorrectState(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True, tag="correct_state"):
     """Sets the value at ``path``, or deletes it if ``json`` is None. ``check`` is that of its :class:`StateValue`."""
 
     path: list[str]
     json: str | None
     check: str
+    record: bytes | None = None
+    """That of a :class:`CorrectionPreview`. It is stored as it is; ``json`` then only tells a deletion."""
 
     @property
     def is_deletion(self) -> bool:
         return self.json is None
 
 
-__all__ = ["AppliedEffect", "CorrectState", "StateSizes", "StateValue"]
+class PreviewCorrection(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag="preview_correction"):
+    """Asks the leader what a :class:`CorrectState` would store. It writes nothing."""
+
+    path: list[str]
+    json: str | None
+    check: str
+    saved: bytes | None = None
+    """In place of ``json``, the stored form of the record in a backup, from which the value is taken."""
+    layout: bytes = b""
+    """The stored types of that backup."""
+
+
+class CorrectionPreview(msgspec.Struct, frozen=True):
+    """What a correction would store, after its validators have run."""
+
+    json: str | None
+    """The value at the path."""
+    refreshed: str | None
+    """The whole record as JSON, if its code has derived other fields anew."""
+    record: bytes | None
+    """The whole record in its stored form; None if it is deleted."""
+
+
+__all__ = ["AppliedEffect", "CorrectState", "CorrectionPreview", "PreviewCorrection", "StateSizes", "StateValue"]

@@ -50,7 +50,14 @@ from raftkit_core.errors import (
 from raftkit_core.kv.arguments import checked, checked_lease, checked_range
 from raftkit_core.kv.codec import KvCodec
 from raftkit_core.types.autopilot import AutopilotPolicy, AutopilotStatus, DiscoveredNode
-from raftkit_core.types.data import AppliedEffect, CorrectState, StateSizes, StateValue
+from raftkit_core.types.data import (
+    AppliedEffect,
+    CorrectionPreview,
+    CorrectState,
+    PreviewCorrection,
+    StateSizes,
+    StateValue,
+)
 from raftkit_core.types.keys import (
     ALL_KEYS,
     KV_LEVELS,
@@ -81,7 +88,7 @@ from raftkit_core.types.methods import MethodList, NamedCall
 from raftkit_core.types.operations import EditPrepared
 from raftkit_core.util.lasting_watch import LastingWatch
 from raftkit_http.client.credentials import Credentials
-from raftkit_http.client.download import download
+from raftkit_http.client.download import download, spooled
 from raftkit_http.client.endpoints import Endpoints
 from raftkit_http.client.exchange import (
     Answer,
@@ -688,14 +695,21 @@ class HttpClusterClient(WriteCalls, ReadCalls, KeyCalls, DataCalls, ClusterClien
         with _older_node_errors(_SHOW_DATA):
             return await self._call(json_post("/v1/state/get", {"path": path}), StateValue)
 
+    async def state_preview(self, request: PreviewCorrection) -> CorrectionPreview:
+        with _older_node_errors("preview a correction"):
+            return await self._call(json_post("/v1/state/preview", msgspec.structs.asdict(request)), CorrectionPreview)
+
     async def state_correct(self, correction: CorrectState) -> int:
-        outgoing = json_post("/v1/state/correct", msgspec.structs.asdict(correction))
+        body = msgspec.structs.asdict(correction)
+        if correction.record is None:  # release 0.1.16 does not know it
+            del body["record"]
+        outgoing = json_post("/v1/state/correct", body)
         with _older_node_errors("correct a class's data"):
             return (await self._call(outgoing, dict[str, int], changes=True))["index"]
 
     async def _frames(self, machine: str, attributes: Sequence[str]) -> AsyncGenerator[bytes, None]:
         query = urlencode({"machine": machine, "attributes": ",".join(attributes)}, errors="replace")
-        chunks = download(self._http, self._endpoints, None, self._timeout, f"/v1/state/export?{query}")
+        chunks = spooled(download(self._http, self._endpoints, None, self._timeout, f"/v1/state/export?{query}"))
         with _older_node_errors(_SHOW_DATA):
             async with aclosing(chunks):
                 async for chunk in chunks:
@@ -824,7 +838,7 @@ def _older_node_errors(what: str) -> Iterator[None]:
         if not (
             error.message.startswith(("there is no ", "unknown operation"))
             or error.message.endswith("is not offered here")
-            or any(f"unknown field `{name}`" in error.message for name in ("if_membership", "revision"))
+            or any(f"unknown field `{name}`" in error.message for name in ("if_membership", "revision", "record"))
         ):
             raise
         raise LevelTooLow(

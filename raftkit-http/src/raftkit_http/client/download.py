@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import hashlib
 from collections.abc import AsyncGenerator, Callable
+from contextlib import ExitStack, aclosing, suppress
+from tempfile import TemporaryFile
 
 import aiohttp
 import msgspec
@@ -26,6 +28,7 @@ from raftkit_http.client.retry import Attempt
 
 SNAPSHOT = "/v1/snapshot"
 CHUNK_BYTES = 256 * 1024
+SPOOLED_BYTES = 64 * 1024
 STALL_SECONDS = 60.0
 
 
@@ -53,6 +56,29 @@ async def download(
 
     async with await Attempt(endpoints, timeout, only=only).run(send) as response:
         async for chunk in _checked(response, str(response.url.origin()), "snapshot" if path == SNAPSHOT else "export"):
+            yield chunk
+
+
+async def spooled(chunks: AsyncGenerator[bytes, None]) -> AsyncGenerator[bytes, None]:
+    """Read ``chunks`` into a nameless temporary file, and then yield them. A node cannot tell a slow reader from one
+    that has stopped, because the sockets' buffers hide its progress. What finds no room is passed on as it arrives."""
+    async with aclosing(chunks):
+        unwritten = b""
+        with ExitStack() as stack:
+            spool = None
+            with suppress(OSError):
+                spool = stack.enter_context(TemporaryFile(buffering=0))
+            if spool is not None:
+                async for unwritten in chunks:
+                    with suppress(OSError):
+                        unwritten = unwritten[spool.write(unwritten) :]
+                    if unwritten:
+                        break
+                spool.seek(0)
+                while chunk := spool.read(SPOOLED_BYTES):
+                    yield chunk
+        yield unwritten
+        async for chunk in chunks:
             yield chunk
 
 

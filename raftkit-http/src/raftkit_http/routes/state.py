@@ -11,7 +11,7 @@ import msgspec
 from aiohttp import web
 
 from raftkit_core.errors import RaftError
-from raftkit_core.types.data import CorrectState, StateSizes, StateValue
+from raftkit_core.types.data import CorrectionPreview, CorrectState, PreviewCorrection, StateSizes, StateValue
 from raftkit_http.api.decode import decode_json, one_header
 from raftkit_http.api.envelope import success
 from raftkit_http.api.middleware import Call
@@ -19,6 +19,7 @@ from raftkit_http.api.streams import STREAM_HEADERS, Stream, require_watch_slot
 from raftkit_http.protocol.schema import CLUSTER_HEADER
 from raftkit_http.routes.declare import Routes
 from raftkit_http.routes.watch import EVENT_STREAM, WatchStream, event_frame, start_of, stream_for
+from raftkit_http.server.access import AUDIT_DETAIL
 
 BYTES_TYPE = "application/octet-stream"
 
@@ -32,6 +33,14 @@ class StatePath(msgspec.Struct, forbid_unknown_fields=True):
 class StateCorrection(StatePath):
     json: str | None
     check: str
+    record: bytes | None = None
+
+
+class StatePreview(StatePath):
+    json: str | None
+    check: str
+    saved: bytes | None = None
+    layout: bytes = b""
 
 
 class Corrected(msgspec.Struct):
@@ -60,6 +69,30 @@ async def post_get(call: Call) -> web.Response:
 
 @route(
     "POST",
+    "/v1/state/preview",
+    "admin",
+    "Show what a correction would store",
+    body=StatePreview,
+    example={"path": ["stock", "rivet"], "json": "3", "check": ""},
+    answers={"correction_preview": CorrectionPreview},
+    about="The leader runs the validators, and writes nothing. Add the `record` of the response to the body of"
+    " /v1/state/correct to store exactly that. `saved` and `layout` are for `raftkit state set --from`.",
+)
+async def post_preview(call: Call) -> web.Response:
+    body = await call.json(StatePreview)
+    _check_limits(call, body.json)
+    found = await call.raft.call(PreviewCorrection(**msgspec.structs.asdict(body)), timeout=call.remaining)
+    await call.admit_value(sum(len(each or "") for each in msgspec.structs.astuple(found)))
+    return success(call.request, "correction_preview", found)
+
+
+def _check_limits(call: Call, text: str | None) -> None:
+    if text is not None:
+        decode_json(text.encode(), Any, call.raft.config)
+
+
+@route(
+    "POST",
     "/v1/state/correct",
     "admin",
     "Set or delete a value of the class",
@@ -71,10 +104,12 @@ async def post_get(call: Call) -> web.Response:
 )
 async def post_correct(call: Call) -> web.Response:
     body = await call.json(StateCorrection)
-    if body.json is not None:
-        decode_json(body.json.encode(), Any, call.raft.config)  # applies the limits of a request
-    correction = CorrectState(body.path, body.json, body.check)
+    correction = CorrectState(**msgspec.structs.asdict(body))
+    path = [word[:200] for word in body.path[:20]]
+    call.request[AUDIT_DETAIL] = f": {'delete' if correction.is_deletion else 'set'} {path!r}"
+    _check_limits(call, body.json if body.record is None else None)
     index = await call.change(call.raft.call(correction, timeout=call.remaining))
+    call.request[AUDIT_DETAIL] += f" at index {index}"
     return success(call.request, "corrected", Corrected(index))
 
 

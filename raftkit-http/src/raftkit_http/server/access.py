@@ -29,6 +29,8 @@ from raftkit_http.protocol.tls import file_stamp, warn_if_readable
 
 logger = logging.getLogger("raftkit_http.access")
 audit_log = logging.getLogger("raftkit.audit")
+AUDIT_DETAIL = web.RequestKey("raftkit_audit_detail", str)
+"""Printable text that a handler adds to the audit line of its request."""
 
 RouteRole = Literal["open", "monitor", "backup", "read", "write", "admin"]
 """The role that a route requires; ``open`` requires none."""
@@ -326,4 +328,5 @@ def audit(caller: Caller, request: web.Request, status: int) -> None:
     """Log one line for a request that needs the role admin or backup, successful or not. It contains no body
     and no secret."""
     path = request.path if request.path.isprintable() else ascii(request.path)
-    audit_log.info("%s from %s: %s %s %d", caller.name, request.remote, request.method, path[:200], status)
+    detail = request.get(AUDIT_DETAIL, "")
+    audit_log.info("%s from %s: %s %s %d%s", caller.name, request.remote, request.method, path[:200], status, detail)

@@ -160,6 +160,32 @@ async def test_after_a_restore_only_a_reader_that_had_every_change_continues():
             await since(raft, behind.cursor)
 
 
+class Restless(Office, name="office/1"):
+    @command
+    def touch(self, item: str) -> None:
+        self.stock[item] = self.stock.pop(item)
+        self.new_id()
+
+
+@pytest.mark.parametrize("voters", [1, 3])
+async def test_commands_without_an_event_do_not_outdate_a_cursor(voters):
+    async with running(voters, Restless, config=Config(feed_bytes=2000)) as (cluster, raft):
+        await Restless(raft).add("bolt")
+        await Restless(raft).add("nut")
+        _, current = await since(raft, None)
+        for _ in range(2):
+            for _ in range(10):
+                await Restless(raft).touch("bolt")
+                with pytest.raises(KeyError):
+                    await Restless(raft).touch("missing")
+            assert await since(raft, current.cursor) == []
+            raft.trigger().snapshot()
+            await asyncio.sleep(1)
+            raft = await install(cluster, raft.id, Restless)
+        await Restless(raft).add("pin")
+        assert [each.changes for each in await since(raft, current.cursor)] == [[Change("set", ("stock", "pin"), 1)]]
+
+
 async def test_the_feed_begins_at_the_switch_to_the_leader():
     class Before(Replicated, name="office/1"):
         total: int = 0
@@ -243,10 +269,9 @@ async def test_a_wrong_correction_changes_nothing():
             ("total x", "1", "no dict or record"),
             ("bookings 1 price", '"-1"', "greater than"),
             ("bookings 1 prize", '"1"', "prize"),
-            ("bookings 1 guest", None, "required"),
+            ("bookings 1 guest", None, "cannot be deleted"),
             ("bookings 1 price", None, "cannot be deleted"),
             ("bookings 2 guest", '"bob"', "no dict or record"),
-            ("note text", '"a"', "cannot express"),
             ("note", (await raft.data.get(["note"], 5)).json, "cannot express"),
         ]:
             with pytest.raises(CommandRejected, match=why):
@@ -302,23 +327,24 @@ class Offers(Replicated, run_on="leader"):
 async def test_a_correction_does_not_turn_a_model_into_one_that_looks_alike():
     async with running(1, Offers) as (_, raft):
         await Offers(raft).fill(0)
-        for path in ["sales"], ["sales", "2"], ["sales", "2", "guest"]:
+        for path in ["sales"], ["sales", "2"]:
             with pytest.raises(CommandRejected, match="cannot express"):
                 await correct(raft, path, (await raft.data.get(path, 5)).json)
-        await correct(raft, ["sales", "1", "guest"], '"eve"')
-        await correct(raft, ["sales", "2"], None)
-        assert raft.machine.state.sales == {1: Booking(guest="eve", code=b"")}
+        await correct(raft, ["sales", "2", "guest"], '"eve"')
+        await correct(raft, ["sales", "1"], None)
+        assert raft.machine.state.sales == {2: Refund(guest="eve", code=b"")}
 
 
-async def test_a_stricter_validator_blames_the_old_record_and_not_the_new_field(monkeypatch):
+async def test_a_correction_can_satisfy_a_stricter_validator(monkeypatch):
     async with running(1, Offers) as (_, raft):
         await Offers(raft).fill(0)
         await correct(raft, ["offers", "1", "extras", "a"], None)
         assert (await raft.data.get(["offers", "1", "extras"], 5)).json == '{"b":2}'
         monkeypatch.setattr(Offer, "least_price", 1)
-        with pytest.raises(CommandRejected, match="the old record is not valid: too cheap"):
-            await correct(raft, ["offers", "1", "price"], "5")
-        await correct(raft, ["offers", "1"], '{"price":5,"extras":{}}')
+        with pytest.raises(CommandRejected, match="too cheap"):
+            await correct(raft, ["offers", "1", "price"], "-5")
+        await correct(raft, ["offers", "1", "price"], "5")
+        assert (await raft.data.get(["offers", "1"], 5)).json == '{"price":5,"extras":{"b":2}}'
 
 
 async def test_a_look_up_refuses_a_long_list_without_encoding_all_of_it(monkeypatch):

@@ -61,7 +61,7 @@ class _Fillers:
         get: Any = dict.get if record is None else getattr
         defaults = {} if record is None else self._defaults(info, record)
         optional = defaults.keys()
-        names = list(getattr(kind, "__dataclass_fields__", ()))
+        names = [] if record is None else record.names_in_dict
         inner: list[tuple[str, Fill]] = []
 
         def fill(value: Any) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Sequence, Sized
 from math import isfinite
 from typing import Any
 
@@ -11,12 +11,14 @@ from msgspec import UNSET, Raw
 
 from raftkit_core.replicated.encoding.stored_form import MARK
 
+MAX_KEY_JSON = 4096
+"""A longer key is only tried as text."""
 _MAP_HEADER_BYTES = {**dict.fromkeys(range(0x80, 0x90), 1), 0xDE: 3, 0xDF: 5}
 _JSON_SCALARS = frozenset((str, int, bool, type(None), type(UNSET)))
 _split = msgspec.msgpack.Decoder(list[Raw]).decode
 
 
-class _RecordKey(bytes):
+class RecordKey(bytes):
     """An encoded key that Python cannot hash without its class."""
 
 
@@ -33,7 +35,7 @@ def decoded(part: Raw | bytes) -> Any:
         return list(map(decoded, _split(data)))
     count = int.from_bytes(data[1:size]) if size > 1 else data[0] & 15
     items = _split(b"\xdd" + (2 * count).to_bytes(4) + data[size:])
-    keys = (_RecordKey(raw) if type(key := decoded(raw)) in (dict, list) else key for raw in items[::2])
+    keys = (RecordKey(raw) if type(key := decoded(raw)) in (dict, list) else key for raw in items[::2])
     return dict(zip(keys, map(decoded, items[1::2]), strict=True))
 
 
@@ -58,7 +60,7 @@ def shown(value: Any) -> Any:
         return value if isfinite(value) else str(value)
     if kind is msgspec.msgpack.Ext:
         return shown([value.code, value.data])
-    return shown(decoded(value)) if kind is _RecordKey else msgspec.to_builtins(value)
+    return shown(decoded(value)) if kind is RecordKey else msgspec.to_builtins(value)
 
 
 def key_text(key: Any) -> str:
@@ -67,8 +69,27 @@ def key_text(key: Any) -> str:
     return key if type(key) is str else msgspec.json.encode(key).decode()
 
 
-def value_at(data: Any, keys: Sequence[str]) -> Any:
-    """Follow ``keys`` through the objects in JSON-like data. Return UNSET if one is missing."""
-    for key in keys:
-        data = data.get(key, UNSET) if type(data) is dict else UNSET
+def value_at(data: Any, words: Sequence[str]) -> Any:
+    """Follow a path through decoded or JSON-like data. Return UNSET if it leads nowhere."""
+    for word in words:
+        if type(data) is dict:
+            texts = spellings_of(word)
+            found = [key for key in data if key != MARK and key_text(key) in texts]
+            data = data[min(found, key=lambda key: (key_text(key) != word, type(key) is str))] if found else UNSET
+        elif type(data) is list and (position := position_in(data, word)) is not None:
+            data = data[position]
+        else:
+            return UNSET
     return data
+
+
+def spellings_of(word: str) -> list[str]:
+    """Return the results of :func:`key_text` that ``word`` may stand for: as a node does, also read it as JSON."""
+    try:
+        return [word, key_text(msgspec.json.decode(word))] if len(word) <= MAX_KEY_JSON else [word]
+    except (msgspec.DecodeError, ValueError, RecursionError):
+        return [word]
+
+
+def position_in(items: Sized, word: str) -> int | None:
+    return int(word) if word.isdecimal() and len(word) < 20 and int(word) < len(items) else None

@@ -3,6 +3,7 @@
 - ``working_copy`` runs a command on the leader's copy of the state, and records its changes as an *effect*.
 - ``effects`` has the format of an effect in the log, and makes its changes on every node.
 - ``recent_effects`` keeps the latest effects for the feed, and ``paths`` looks up and corrects single values.
+- ``corrections`` computes the record that a correction leaves.
 - ``machine`` is the state machine that uses them.
 
 It may import ``running`` and all that ``running`` may import.

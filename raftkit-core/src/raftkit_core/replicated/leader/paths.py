@@ -2,63 +2,131 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from contextlib import AbstractContextManager, suppress
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
 import msgspec
 from msgspec import UNSET
 
 from raftkit_core.errors import CommandRejected, NotFound, PreconditionFailed, RaftError, RequestTooLarge
-from raftkit_core.replicated.encoding.datatypes import convert, python_type
-from raftkit_core.replicated.encoding.json_form import decoded, joined, shown, value_at
+from raftkit_core.replicated.editing.layouts import Conversion, encoded_layout
+from raftkit_core.replicated.editing.omitted_fields import places_of
+from raftkit_core.replicated.encoding.json_form import decoded, encoded, joined, shown, value_at
+from raftkit_core.replicated.encoding.readers import Reader
 from raftkit_core.replicated.encoding.refusals import refusal_of
-from raftkit_core.replicated.encoding.round_trip import unknown_field
+from raftkit_core.replicated.encoding.rules import Rules
 from raftkit_core.replicated.encoding.snapshot_frames import parts_of
+from raftkit_core.replicated.encoding.values import ENCODING_ERRORS
+from raftkit_core.replicated.leader.corrections import Draft, keys_of
 from raftkit_core.replicated.running.state import State, all_steps
+from raftkit_core.replicated.schema import Schema
 from raftkit_core.replicated.tracking.containers import StateDict
 from raftkit_core.replicated.tracking.hashing import entry_hash
 from raftkit_core.replicated.tracking.view import View
-from raftkit_core.types.data import CorrectState, StateValue
+from raftkit_core.types.data import CorrectionPreview, CorrectState, PreviewCorrection, StateValue
 
 MAX_VALUE_BYTES = 64 * 1024
 """The stored size of the largest record or collection that is converted to JSON in one step."""
-MAX_KEY_JSON = 4096
-"""A longer key is only tried as text."""
 
 
 def look_up(state: State, path: Sequence[str]) -> StateValue:
     """Raises: NotFound, RequestTooLarge."""
-    container, key, fields = _locate(state, path)
-    record, check = _read(state, container, key)
-    value = value_at(record, fields)
-    return StateValue(None if value is UNSET else msgspec.json.encode(value).decode(), check)
+    target = Target(state, path)
+    return StateValue(target.json_of(target.old, target.fields), target.check, len(path) - len(target.fields))
 
 
 def correct(state: State, correction: CorrectState, lock: AbstractContextManager[Any]) -> None:
     """Run ``correction`` as a command on a working copy. Raises: CommandRejected; the caller must then roll back."""
-    try:
+    with _as_refusal():
         state.begin(True)
-        container, key, fields = _locate(state, correction.path)
-        with lock:
-            record, check = _read(state, container, key)
-        if check != correction.check:
-            raise PreconditionFailed("the record has changed meanwhile; nothing was written", hint="look at it again")
-        data = UNSET if correction.json is None else msgspec.json.decode(correction.json)
-        if record is not UNSET and (fields or isinstance(data, dict | list)):
-            _require_exact_json(state, container, key, record, is_replaced=not fields)
-        if fields:
-            data = _with_field(record, fields, data)
-        if data is not UNSET:
-            container[key] = value = _typed(container, key, data)
-            state.losses.remember(value)
-            if correction.json is None and value_at(shown(decoded(state.encode(value))), fields) is not UNSET:
-                raise CommandRejected("a field of a record cannot be deleted", hint="set it to another value")
-        elif container.path:
-            del container[key]
+        target = Target(state, correction.path, lock)
+        target.require_correctable(correction.check)
+        if (value := target.corrected(correction)) is UNSET:
+            del target.container[target.key]
         else:
-            raise CommandRejected("an attribute cannot be deleted", hint="set it to an empty value")
+            state.losses.remember(value)  # so that its validators do not run again
+            target.container[target.key] = value
         all_steps(state.commit())
+
+
+class Target:
+    """The *record* on a path: the value in the innermost dict that tracks its keys. ``fields`` is the rest of the path.
+
+    Only the constructor reads the state. It raises NotFound or RequestTooLarge.
+    """
+
+    def __init__(self, state: State, path: Sequence[str], lock: AbstractContextManager[Any] | None = None) -> None:
+        self.container, self.key, self.fields = _locate(state, path)
+        with lock or nullcontext():
+            self.old, self.check = _read(state, self.container, self.key)
+        self._attribute = path[0]
+        self._schema = state.machine.schema
+        self._shape = self.container.entries.value_at(self.key)
+        self._place = places_of(encoded_layout(self._schema))[path[0]]
+        for _ in self.container.path:
+            self._place = self._place.inner()
+
+    def json_of(self, record: Any, fields: Sequence[str]) -> str | None:
+        value = value_at(self._place.whole(record), fields)
+        return None if value is UNSET else msgspec.json.encode(shown(value)).decode()
+
+    def require_correctable(self, check: str) -> None:
+        """Raises: CommandRejected."""
+        _refuse_recipes(self._schema, self._attribute)
+        if check != self.check:
+            raise PreconditionFailed("the record has changed meanwhile; nothing was written", hint="look at it again")
+
+    def preview(self, request: PreviewCorrection) -> CorrectionPreview:
+        """Raises: CommandRejected."""
+        with _as_refusal():
+            self.require_correctable(request.check)
+            draft = self._draft(self.fields)
+            if request.saved is not None:
+                value = draft.with_saved(self._converted(request.saved, request.layout))
+            elif (value := self._with_json(draft, request.json)) is UNSET:
+                return CorrectionPreview(None, None, None)
+            record = self._shape.encode(value)
+            data = decoded(record)
+            refreshed = self.json_of(data, ()) if draft.has_refreshed else None
+            return CorrectionPreview(self.json_of(data, self.fields), refreshed, record)
+
+    def corrected(self, correction: CorrectState) -> Any:
+        """Return the new record as a command would assign it; UNSET to remove it."""
+        if correction.record is None:
+            value = self._with_json(self._draft(self.fields), correction.json)
+        else:
+            value = self._draft(()).with_saved(self._shape.decode(correction.record)[0])
+        return value if value is UNSET else self._shape.copy(value, is_for_query=False)
+
+    def _draft(self, fields: Sequence[str]) -> Draft:
+        return Draft(self._shape, UNSET if self.old is UNSET else self._shape.decode(encoded(self.old))[0], fields)
+
+    def _with_json(self, draft: Draft, text: str | None) -> Any:
+        if text is not None or self.fields:
+            return draft.with_input(UNSET if text is None else msgspec.json.decode(text))
+        if not self.container.path:
+            raise CommandRejected("an attribute cannot be deleted", hint="set it to an empty value")
+        return UNSET
+
+    def _converted(self, saved: bytes, layout: bytes) -> Any:
+        """Read a record of a backup as a restore would."""
+        own = encoded_layout(self._schema)
+        try:
+            if layout != own:
+                conversion = Conversion(self._schema, layout or own, Rules.ON_LEADER, {})
+                reader = Reader(self._shape.info, is_thorough=True, rules=Rules.ON_LEADER)
+                saved = self._shape.encode(reader.read(saved, conversion))
+            return self._shape.decode(saved)[0]
+        except ENCODING_ERRORS as error:
+            hint = "give the value as JSON"
+            raise CommandRejected(f"the backup's record does not fit today's class: {error}", hint=hint) from None
+
+
+@contextmanager
+def _as_refusal() -> Iterator[None]:
+    try:
+        yield
     except (CommandRejected, MemoryError):
         raise
     except RaftError as error:
@@ -67,34 +135,20 @@ def correct(state: State, correction: CorrectState, lock: AbstractContextManager
         raise refusal_of(error) from None
 
 
-def _with_field(record: Any, fields: Sequence[str], data: Any) -> Any:
-    """Return the JSON-like ``record`` with ``data`` in one field."""
-    if type(holder := value_at(record, fields[:-1])) is not dict:
-        raise NotFound("the path leads to no dict or record", hint="check its keys, or set the whole value")
-    if data is UNSET:
-        del holder[fields[-1]]
-    else:
-        holder[fields[-1]] = data
-    return record
-
-
-def _require_exact_json(state: State, container: StateDict, key: Any, record: Any, *, is_replaced: bool) -> None:
-    """Refuse if the old value does not come back from its JSON, ``record``, because an edited copy would not either."""
-    try:
-        again = _typed(container, key, record)
-    except Exception as error:  # a validator may raise anything
-        if is_replaced:
-            return
-        raise CommandRejected(f"the old record is not valid: {error}", hint="set the whole record") from None
-    if again != container[key] and state.encode(again) != state.encode(container[key]):
-        raise CommandRejected("JSON cannot express the old value exactly", hint="change it in a command of your own")
-
-
-def _typed(container: StateDict, key: Any, data: Any) -> Any:
-    value = convert(data, python_type(container.entries.value_at(key).info))
-    if (unknown := unknown_field(data, value)) is not None:
-        raise CommandRejected(f"the record has no field {unknown!r}")
-    return value
+def _refuse_recipes(schema: Schema, attribute: str) -> None:
+    """The private attributes of raftkit's recipes must agree with each other and with their timers."""
+    *parts, name = attribute.split(".")
+    kind: Any = schema.owner
+    for part in parts:
+        kind = getattr(kind, part).kind
+    for base in kind.__mro__ if name.startswith("_") else ():
+        if base.__module__.startswith("raftkit_core.recipes.") and name in base.__annotations__:
+            methods = (attribute.removesuffix(name) + each for each in vars(base) if not each.startswith("_"))
+            commands = ", ".join(each for each in methods if each in schema.commands)
+            raise CommandRejected(
+                f"{attribute} belongs to the recipe {base.__name__}, which a correction could break",
+                hint=f"use raftkit call with one of its methods: {commands}",
+            )
 
 
 def _locate(state: State, path: Sequence[str]) -> tuple[StateDict, Any, Sequence[str]]:
@@ -116,12 +170,7 @@ def require_attributes(names: Sequence[str], known: Sequence[str]) -> None:
 
 def _key(container: StateDict, word: str) -> Any:
     """Read ``word`` as text and as JSON. A key that exists is preferred, and then one that is no text."""
-    kind: Any = python_type(msgspec.inspect.FrozenSetType(container.entries.key_type))
-    keys: list[Any] = []
-    with suppress(Exception):
-        keys += convert([word], kind)
-    with suppress(Exception):
-        keys += convert([msgspec.json.decode(word)], kind) if len(word) <= MAX_KEY_JSON else ()
+    keys = keys_of(word, container.entries.key_type)
     if not keys:
         hint = f"see the keys: raftkit state export {container.path[0]}"
         raise NotFound(f"{word!r:.80} does not have the type of the keys in {container.path[0]}", hint=hint)
@@ -129,7 +178,7 @@ def _key(container: StateDict, word: str) -> Any:
 
 
 def _read(state: State, container: StateDict, key: Any) -> tuple[Any, str]:
-    """Return a committed value as JSON-like data, and a checksum that is the same on all nodes."""
+    """Return a committed value as untyped data, and a checksum that is the same on all nodes."""
     if (value := dict.get(container, key, UNSET)) is UNSET:
         return UNSET, ""
     found = dict[int, Any]()
@@ -143,4 +192,4 @@ def _read(state: State, container: StateDict, key: Any) -> tuple[Any, str]:
             hint = "name a key if it is a dict; otherwise read it with raftkit state export, and change it in a command"
             raise RequestTooLarge(f"this value takes more than {MAX_VALUE_BYTES} bytes", hint=hint)
         joined(found, decoded(part))
-    return shown(found[0]), f"{entry_hash(0, None, value, state.newer):x}"
+    return found[0], f"{entry_hash(0, None, value, state.newer):x}"
