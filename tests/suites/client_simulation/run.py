@@ -151,7 +151,8 @@ def _logging_to(failures, is_verbose):
 
     class Handler(logging.Handler):
         def emit(self, record):
-            if record.exc_info or record.name == "asyncio":
+            is_provoked = record.exc_info and "MAX_TIMER_BYTES" in str(record.exc_info[1])  # by workloads/limits.py
+            if (record.exc_info and not is_provoked) or record.name == "asyncio":
                 failures.append(self.format(record))
             if is_verbose:
                 print(f"{record.created % 100_000:.3f} {OWNER.get()} {self.format(record)}")
