@@ -47,8 +47,8 @@ class Losses(Reading):
     def __init__(self, rules: Rules = Rules.TRANSACTIONAL) -> None:
         self._rules = rules
         self._later: list[Callable[[], Any]] = []
-        self._loans: list[tuple[list[Any], Callable[[], Any]]] = []
-        """The objects in each value of :meth:`remember_loan`, and the function that makes it again."""
+        self._loans: list[tuple[list[Any], Any]] = []
+        """The objects in each value of :meth:`remember_loan`, and its committed original."""
         self._given: set[tuple[Any, ...]] = set()
         """The class and the field values of each remembered record, and the class, name and value of each field."""
         self._made: dict[int, tuple[Any, dict[str, bytes | None]]] = {}
@@ -99,15 +99,14 @@ class Losses(Reading):
                 with suppress(*ENCODING_ERRORS):
                     self._originals[id(value)] = stored_form.encode(original)
 
-    def remember_loan(self, lent: Any, make: Callable[[], Any]) -> None:
-        """As :meth:`remember`, but cheap unless a record has to be compared with it. ``make`` must return another copy
-        that is as ``lent`` is now."""
-        self._loans.append((_objects_of_copy(lent), make))
+    def remember_loan(self, lent: Any, committed: Any) -> None:
+        """As :meth:`remember`, for a copier's copy of ``committed``. It is cheap until a record has to be compared."""
+        self._loans.append((_objects_of_copy(lent), committed))
 
     def _remember_loans(self) -> None:
         while self._loans:
-            objects, make = self._loans.pop()
-            for each, original in zip(objects, _objects_of_copy(make()), strict=True):
+            objects, committed = self._loans.pop()
+            for each, original in zip(objects, _objects_of_copy(committed), strict=True):
                 self._remember_as(each, original)
 
     def remember_later(self, make: Callable[[], Any]) -> None:
@@ -261,11 +260,11 @@ def _all_in(value: Any) -> Iterator[Any]:
 
 
 def _objects_of_copy(value: Any) -> list[Any]:
-    """List the records and collections in a new copy, which has no cycles. Equal copies give the same order."""
+    """List the records and collections in a committed value or in a new copy of it, in the same order for both."""
     found = [value]
     for each in found:
         record = record_type(type(each))
-        for inner in (*keys_in(each), *children(each)) if record is None else record.values_of(each):
+        for inner in children(each) if record is None else record.values_of(each):
             if type(inner) not in ATOMS:
                 found.append(inner)
     return found
