@@ -18,10 +18,11 @@ from raftkit_cli.invocation.output import is_terminal, printable
 from raftkit_cli.node.offline import Meter
 from raftkit_cli.remote.arguments import exact_float, parse_json
 from raftkit_cli.remote.client import FOREVER_S, run, with_client
+from raftkit_cli.remote.index_table import show_indexes
 from raftkit_core.client.data import DataCalls, stored_at
 from raftkit_core.errors import ConfigError, LevelTooLow, NotFound, RequestTooLarge
 from raftkit_core.offline.store import Progress
-from raftkit_core.types.data import CorrectionPreview, CorrectState, PreviewCorrection, StateValue
+from raftkit_core.types.data import CorrectionPreview, CorrectState, PreviewCorrection, StateSizes, StateValue
 
 T = TypeVar("T")
 
@@ -38,7 +39,8 @@ _path_argument = click.argument("path", metavar="ATTR [KEY]...", nargs=-1, requi
 def state(invocation: Invocation, file: Path | None) -> None:
     """See, export, follow and correct the data of a class.
 
-    Without a command, it lists the attributes with their sizes. Reading needs the role backup, and correcting admin.
+    Without a command, it lists the attributes with their sizes, and the indexes of a running cluster. Reading needs
+    the role backup, and correcting admin.
 
     \b
     raftkit state
@@ -49,11 +51,16 @@ def state(invocation: Invocation, file: Path | None) -> None:
             raise click.UsageError(f"give --from after {command}, not before it")
         return
     if file is None:
-        sizes = with_client(invocation, lambda client: client.state_sizes()).attributes
+        sizes = with_client(invocation, lambda client: client.state_sizes())
     else:
-        sizes = _with_data(invocation, file, _counted)
-    rows = [(printable(name), "-" if size is None else str(size)) for name, size in sizes.items()]
-    invocation.out.result("state", {"attributes": sizes}, lambda: invocation.out.table(("ATTRIBUTE", "ITEMS"), rows))
+        sizes = StateSizes(_with_data(invocation, file, _counted))
+    rows = [(printable(name), "-" if size is None else str(size)) for name, size in sizes.attributes.items()]
+
+    def show() -> None:
+        invocation.out.table(("ATTRIBUTE", "ITEMS"), rows)
+        show_indexes(invocation.out, sizes.indexes, sizes.index_examples)
+
+    invocation.out.result("state", msgspec.to_builtins(sizes), show)
 
 
 async def _counted(data: DataCalls) -> dict[str, int | None]:
@@ -196,7 +203,7 @@ def set_value(invocation: Invocation, path: tuple[str, ...], value: str, file: P
     """Correct or add one value, or put it back from a backup.
 
     It shows the old value and the one that it will store, and refuses if the record changes meanwhile. JSON is new
-    input, so validators run on it. No method of the class runs, so correct your own indexes too.
+    input, so validators run on it. No method of the class runs, so correct your own totals too.
 
     \b
     raftkit state set bookings 5 price '"2.25"'

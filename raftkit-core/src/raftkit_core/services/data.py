@@ -81,9 +81,12 @@ class DataService:
         return machine
 
     async def sizes(self, timeout: float) -> StateSizes:
-        values = dict.items((await self._state(timeout)).root)
+        state = await self._state(timeout)
         collections = dict, list, set, frozenset, deque, tuple
-        return StateSizes({name: len(each) if isinstance(each, collections) else None for name, each in values})
+        sizes = {name: len(each) if isinstance(each, collections) else None for name, each in dict.items(state.root)}
+        if state.indexes is None:
+            return StateSizes(sizes)
+        return StateSizes(sizes, state.indexes.stats(), state.indexes.examples(state.root))
 
     async def get(self, path: Sequence[str], timeout: float) -> StateValue:
         """Raises: NotFound for an unknown attribute; RequestTooLarge."""

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
+from raftkit_core.types.metrics import IndexStats
+
 
 class AppliedEffect(msgspec.Struct, frozen=True, omit_defaults=True):
     """The changes of a command, as the log has them. An empty ``value`` ends a feed that does not follow."""
@@ -19,6 +21,10 @@ class StateSizes(msgspec.Struct, frozen=True):
     """The number of items in each attribute; None for one that is no collection."""
 
     attributes: dict[str, int | None]
+    indexes: list[IndexStats] = []
+    """Those that the class declares on the node that has answered."""
+    index_examples: list[str] = []
+    """For each index, a sentence with the keys of one duplicate, and one on a left-out record."""
 
 
 class StateValue(msgspec.Struct, frozen=True):

@@ -4,6 +4,7 @@
 - ``effects`` has the format of an effect in the log, and makes its changes on every node.
 - ``recent_effects`` keeps the latest effects for the feed, and ``paths`` looks up and corrects single values.
 - ``corrections`` computes the record that a correction leaves.
+- ``index_edits`` finds what an effect does to the dicts that have indexes.
 - ``machine`` is the state machine that uses them.
 
 It may import ``running`` and all that ``running`` may import.
