@@ -66,6 +66,12 @@ def doctor(*words):
     return f"{found['level']}: {found['message']}"
 
 
+def test_doctor_names_a_server_once_that_has_the_log_and_the_keys(start_redis):
+    address = f"127.0.0.1:{start_redis().port}"
+    for keys in (f"redis-kv://{address}/0", f"redis-kv://{address}/1?prefix=keys"):
+        assert f"at redis://{address}: " in doctor("--storage", f"redis://{address}/0", "--state-machine", keys)
+
+
 def test_doctor_checks_the_server_and_writes_nothing(start_redis, tmp_path):
     server = start_redis()
     url = f"redis://127.0.0.1:{server.port}/0"

@@ -29,7 +29,7 @@ async def _examine(options: RedisOptions) -> DoctorFinding:
         await link.connect()
         facts = await ask_server(link)
     except STORAGE_ERRORS as error:
-        failure = translate(error, location=options.location, subject="store", verb="open")
+        failure = translate(error, location=options.server, subject="store", verb="open")
         return DoctorFinding("warning", failure.message, failure.hint)
     finally:
         await link.disconnect()
@@ -39,7 +39,7 @@ async def _examine(options: RedisOptions) -> DoctorFinding:
 def judge(facts: ServerFacts, options: RedisOptions) -> DoctorFinding:
     """Say what the server's settings cost. Raises: StorageError if a node would refuse them."""
     check_server(facts, options)
-    where = f"{facts.product} {facts.version} at {options.location}"
+    where = f"{facts.product} {facts.version} at {options.server}"
     if facts.fsync_always:
         return DoctorFinding("ok", f"{where}: {facts.durability}")
     if options.durability == "relaxed":

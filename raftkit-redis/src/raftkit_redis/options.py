@@ -125,10 +125,15 @@ class RedisOptions:
         )
 
     @property
-    def location(self) -> str:
-        """A URL for messages, without user name, password and options."""
+    def server(self) -> str:
+        """The server's URL for messages, without user name and password."""
         host = f"[{self.host}]" if ":" in self.host else self.host
-        return f"{'rediss' if self.tls else 'redis'}://{host}:{self.port}/{self.database}?prefix={self.prefix}"
+        return f"{'rediss' if self.tls else 'redis'}://{host}:{self.port}"
+
+    @property
+    def location(self) -> str:
+        """The store's URL for messages, without user name, password and options."""
+        return f"{self.server}/{self.database}?prefix={self.prefix}"
 
     @property
     def meta_key(self) -> str:

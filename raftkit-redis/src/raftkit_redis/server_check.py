@@ -136,7 +136,7 @@ async def has_complete_file(link: RedisLink, facts: ServerFacts) -> bool:
 
 def check_server(facts: ServerFacts, options: RedisOptions) -> None:
     """Raises: StorageError with the wrong setting and the command that corrects it."""
-    where = f"{facts.product} {facts.version} at {options.location}"
+    where = f"{facts.product} {facts.version} at {options.server}"
     if facts.mode == "cluster":
         raise _refused(
             f"{where} is a Redis Cluster node, and a failover there can forget a vote that was confirmed",
@@ -182,7 +182,7 @@ def check_pauses(facts: ServerFacts, options: RedisOptions, *, is_new_store: boo
     if options.durability != "strict" or not facts.pauses_fsync:
         return
     problem = (
-        f"{facts.product} {facts.version} at {options.location} does not write to disk during a background save, so a "
+        f"{facts.product} {facts.version} at {options.server} does not write to disk during a background save, so a "
         f"save of more than {options.timeout_s:g} s stops the node: no-appendfsync-on-rewrite is yes"
     )
     remedy = change_setting("no-appendfsync-on-rewrite", "no")
