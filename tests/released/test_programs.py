@@ -14,6 +14,7 @@ import clean_commands
 import pytest
 from archives import extract
 from page_programs import run_as_described
+from write_programs import export_docs, write_programs
 
 from raftkit_core.testing.ports import free_ports
 
@@ -93,6 +94,15 @@ def test_a_program_of_a_later_release_runs(release: str, name: str, tmp_path: Pa
 def test_the_application_of_the_tutorial_passes_its_tests(release: str, tmp_path: Path) -> None:
     folder = unpack(release, tmp_path)
     python(folder, *PYTEST, "boxoffice", cwd=folder / "programs")
+
+
+@released
+def test_the_programs_of_the_next_release_can_be_recorded(tmp_path: Path) -> None:
+    written = tmp_path / "programs"
+    write_programs(export_docs("HEAD", tmp_path), written)
+    names = {path.name for path in written.iterdir()}
+    assert {"guides_locks_1.py", "reference_locks_1.py", "test_guides_indexes_2.py", "library.py", "boxoffice"} <= names
+    assert "fastapi_app.py" not in names
 
 
 def test_the_tested_examples_pass(folder: Path) -> None:

@@ -1,6 +1,6 @@
 """Writes ``VERSION/programs.tar.gz``: the files of a user who followed that release's documentation.
 
-``programs`` holds the Python programs of ``PAGES``, and the examples; ``raftkit-…`` are packages as ``raftkit
+``programs`` holds the Python programs of the pages, and the examples; ``raftkit-…`` are packages as ``raftkit
 plugins new`` wrote them; ``tutorial`` is one of them as the tutorial changes it.
 
 Run it from ``tests/released``: ``uv run python write_programs.py VERSION``.
@@ -8,31 +8,23 @@ Run it from ``tests/released``: ``uv run python write_programs.py VERSION``.
 
 from __future__ import annotations
 
+import io
 import re
 import shutil
 import subprocess
 import sys
+import tarfile
 import tempfile
 from pathlib import Path
 
 HERE = Path(__file__).parent
 sys.path.insert(0, str(HERE.parent / "support"))
 import clean_commands  # noqa: E402
-from archives import pack  # noqa: E402
+from archives import extract, pack  # noqa: E402
 from old_version import RELEASES, ROOT, install  # noqa: E402 (it needs the folder above on the path)
 
-VERSION = sys.argv[1]
-COMMIT = RELEASES[VERSION]
-PAGES = (
-    *("quickstart", "clients", "embedding", "hooks", "locks", "state-machines", "testing"),
-    *("autopilot", "keys", "recipes", "space", "timers", "types"),  # since 0.1.14
-    *("errors", "every-node", "plugin-state-machine", "services"),  # since 0.1.15
-    *("changing-a-class", "data", "groups", "lock-details", "type-details"),  # since 0.1.16
-)
-EXAMPLES = (
-    *("bank", "test_bank", "sql_machine", "sql_rules", "test_sql_machine"),
-    *(f"boxoffice/{name}" for name in ("__init__", "__main__", "office", "test_office", "tickets", "web")),
-)
+NEEDS_SERVERS = "web-frameworks.md"
+"""The only page whose programs cannot run by themselves."""
 PACKAGES = {"shelf": "storage", "wire": "network", "ledger": "state-machine"}
 BLOCK = re.compile(r"^```python\n(.*?)^```$", re.DOTALL | re.MULTILINE)
 SAVED = re.compile(r"[Ss]ave\s+this\s+as\s+`(\w+\.py)`:\s*" + BLOCK.pattern, BLOCK.flags)
@@ -41,35 +33,41 @@ DIFF = re.compile(r"^```diff\n(.*?)^```$", re.DOTALL | re.MULTILINE)
 HUNK = re.compile(r"((?:^-.*\n)+)((?:^\+.*\n)*)", re.MULTILINE)
 
 
-def released(path: str) -> str:
-    shown = subprocess.run(["git", "show", f"{COMMIT}:{path}"], cwd=ROOT, capture_output=True, check=True)
-    return shown.stdout.decode()
+def export_docs(commit: str, folder: Path) -> Path:
+    """Write the commit's ``docs`` into ``folder``, and return their path."""
+    exported = subprocess.run(["git", "archive", commit, "docs"], cwd=ROOT, capture_output=True, check=True)
+    with tarfile.open(fileobj=io.BytesIO(exported.stdout)) as files:
+        extract(files, folder)
+    return folder / "docs"
 
 
-def write_all(folder: Path) -> None:
-    programs = folder / "programs"
-    programs.mkdir()
-    for page in PAGES:
-        for name, text in SAVED.findall(released(f"docs/{page}.md")):
+def write_programs(docs: Path, programs: Path) -> None:
+    """A program is named after its page's whole path, because pages in two folders may have the same name."""
+    shutil.copytree(docs / "examples", programs)
+    for page in sorted(docs.rglob("*.md")):
+        if page.name == NEEDS_SERVERS:
+            continue
+        for name, text in SAVED.findall(page.read_text()):
             (programs / name).write_text(text)
-        for number, text in enumerate(BLOCK.findall(released(f"docs/{page}.md")), start=1):
-            name = f"{page.replace('-', '_')}_{number}.py"
+        stem = "_".join(page.relative_to(docs).with_suffix("").parts).replace("-", "_")
+        for number, text in enumerate(BLOCK.findall(page.read_text()), start=1):
+            name = f"{stem}_{number}.py"
             (programs / (f"test_{name}" if "def test_" in text else name)).write_text(text)
-    for name in EXAMPLES:
-        example = programs / f"{name}.py"
-        example.parent.mkdir(exist_ok=True)
-        example.write_text(released(f"docs/examples/{name}.py"))
+
+
+def write_all(commit: str, docs: Path, folder: Path) -> None:
+    write_programs(docs, folder / "programs")
     with tempfile.TemporaryDirectory() as scratch:
-        python = install(Path(scratch), COMMIT)
+        python = install(Path(scratch), commit)
         for name, kind in PACKAGES.items():
             words = ("plugins", "new", kind, name, "--dir", folder)
             clean_commands.run(python, "-m", "raftkit_cli", *words, cwd=folder, seconds=60)
-    follow_tutorial(Path(shutil.copytree(folder / "raftkit-shelf", folder / "tutorial")))
+    follow_tutorial(docs, Path(shutil.copytree(folder / "raftkit-shelf", folder / "tutorial")))
 
 
-def follow_tutorial(package: Path) -> None:
+def follow_tutorial(docs: Path, package: Path) -> None:
     """Give the storage an option, a check for ``raftkit doctor``, and tests of their own."""
-    page = released("docs/plugin-storage.md")
+    page = next(docs.rglob("plugin-storage.md")).read_text()
     for path, text in FILE.findall(page):
         (package / path).write_text(text)
     storage = package / "src" / "raftkit_shelf" / "log_storage.py"
@@ -81,7 +79,12 @@ def follow_tutorial(package: Path) -> None:
     storage.write_text(text)
 
 
+def record(version: str) -> None:
+    commit = RELEASES[version]
+    with tempfile.TemporaryDirectory() as source, tempfile.TemporaryDirectory() as written:
+        write_all(commit, export_docs(commit, Path(source)), Path(written))
+        pack(Path(written), HERE / version / "programs.tar.gz")
+
+
 if __name__ == "__main__":
-    with tempfile.TemporaryDirectory() as temporary:
-        write_all(Path(temporary))
-        pack(Path(temporary), HERE / VERSION / "programs.tar.gz")
+    record(sys.argv[1])
