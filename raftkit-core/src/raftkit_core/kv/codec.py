@@ -63,6 +63,22 @@ BATCH_COMMANDS = 2048
 batch blocks the event loop."""
 
 
+def no_keys(machine_name: str) -> BadCommand:
+    """Return the error for a command of ``kv/1`` that the codec of another state machine has refused."""
+    return BadCommand(
+        f"this cluster runs the state machine {machine_name}, which has no keys",
+        hint="use its own commands, which raftkit call lists for a class; keys and leases need a cluster that runs kv",
+    )
+
+
+def is_kv_command(body: bytes) -> bool:
+    try:
+        KvCodec().decode_command(body)
+    except BadCommand:
+        return False
+    return True
+
+
 class KvCodec(MsgspecCodec):
     """Codec of all implementations of the key-value state machine ``kv/1``. A rejected command reaches its client as an
     error, so this codec never encodes a rejection as a result.

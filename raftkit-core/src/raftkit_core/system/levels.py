@@ -16,7 +16,7 @@ from zlib import crc32
 import msgspec
 
 from raftkit_core.errors import BadCommand, LevelMismatch, LevelTooLow
-from raftkit_core.kv.codec import KvCodec
+from raftkit_core.kv.codec import KvCodec, is_kv_command, no_keys
 from raftkit_core.state_machine.effects import effect_machine
 from raftkit_core.state_machine.interface import MsgspecCodec, RaftStateMachine
 from raftkit_core.state_machine.levels import RUNS_ON_LEADER, SAME_VALUES, EditableMachine, Levels
@@ -34,7 +34,7 @@ from raftkit_core.system.outcomes import OUTCOMES_LEVEL
 from raftkit_core.types.identity import StoreIdentity
 from raftkit_core.types.ids import NodeId
 from raftkit_core.types.keys import KV_LEVELS, KV_LEVELS_4
-from raftkit_core.types.kv import KV_NEW_IN, CompareAndSet, Delete, Put
+from raftkit_core.types.kv import KV_MACHINE, KV_NEW_IN, CompareAndSet, Delete, Put
 from raftkit_core.types.levels import CodeLevels, StoredLevel
 from raftkit_core.util.upgrade_hints import upgrade_hint
 
@@ -254,6 +254,8 @@ class ClusterLevels:
         try:
             return getattr(codec, "decode_request", codec.decode_command)(body)
         except BadCommand as error:
+            if self.is_typed and self._machine.name != KV_MACHINE and is_kv_command(body):
+                raise no_keys(self._machine.name) from error
             newest = self._newest_elsewhere(self._machine.name)
             if error.hint is not None or newest <= self._machine.newest:
                 raise
