@@ -11,6 +11,8 @@ from misuse import block
 
 from raftkit_core import Replicated, command
 from raftkit_core.kv.memory import KvStateMachine
+from raftkit_core.replicated.machine import machine_type
+from raftkit_core.runtime.stalls import StallDetector
 from raftkit_core.runtime.state_machine_worker import APPLY_ENTRIES, APPLY_SECONDS
 from raftkit_core.state_machine.simple import SimpleStateMachine
 from raftkit_core.testing.cluster import memory_cluster
@@ -139,5 +141,20 @@ async def test_a_slow_command_or_timer_is_named_in_the_log_and_counted(caplog) -
             await asyncio.gather(orders.schedule([]), orders.place(0.3), orders.schedule([0.4]))
             await asyncio.sleep(5)
         (warning,) = [text for text in caplog.messages if "blocked" in text]
-        assert "Orders.apply blocked the event loop for 300 ms with the command place of entry " in warning
+        assert "entries to Orders blocked the event loop for 300 ms with the command place of entry " in warning
         assert raft._core.worker._stalls.figures.slow_commands == {"place": 2}
+
+
+def test_the_log_names_only_methods_that_a_class_has(caplog) -> None:
+    machine = machine_type(Orders)()
+    stalls = StallDetector("n1")
+    stalls.now = lambda: 0.4
+    stalls.ran(machine, "restore_all", 0.0)
+    stalls.unfinished(machine, "digest", 2.0)
+    stalls.blocking_query(machine, "snapshot", 0.4)  # a query of the user's with that name
+    assert [text.split(": ")[1] for text in caplog.messages] == [
+        "loading the state of Orders blocked the event loop for 400 ms",
+        "hashing the state of Orders has not finished for 2.0 s",
+        "Orders.snapshot blocked the event loop for 400 ms",
+    ]
+    assert "freeze_gc" in caplog.messages[0]

@@ -19,6 +19,7 @@ from raftkit_core.clock import Clock, SystemClock
 from raftkit_core.instrument import Instruments
 from raftkit_core.network.reply import Reply
 from raftkit_core.runtime.stats import NodeStats
+from raftkit_core.state_machine.levels import EditableMachine
 from raftkit_core.util.thread_future import ThreadFuture
 
 T = TypeVar("T")
@@ -121,6 +122,16 @@ STALL_SECONDS = 0.25
 """Plugin code that runs longer than this without a break delays heartbeats and is reported."""
 QUIET_SECONDS = 10.0
 """Minimum interval between warnings about one plugin method. Each warning says how many were skipped since the last."""
+_WORK_ON_A_CLASS = {
+    "apply": "applying entries to",
+    "digest": "hashing the state of",
+    "query": "a query of",
+    "restore_all": "loading the state of",
+    "snapshot": "saving the state of",
+}
+"""The log's words for the methods of a replicated class's state machine, which the class itself does not have."""
+_ADVICE = "it must not block"
+_ADVICE_FOR_A_CLASS = "look for a very large list or record, a busy machine, or many records without freeze_gc"
 
 
 class StallDetector:
@@ -174,17 +185,27 @@ class StallDetector:
         """Report ``plugin.method`` if it has blocked the event loop for too long, from ``started`` until now."""
         seconds = self.now() - started
         if seconds > STALL_SECONDS:
-            name = _name(plugin, method)
-            self._has_reported = True
-            self._report(name, seconds, f"{name} blocked the event loop for {seconds * 1000:.0f} ms: it must not block")
+            advice = _ADVICE_FOR_A_CLASS if _is_work_on_a_class(plugin, method) else _ADVICE
+            self._blocked(_name(plugin, method), _subject(plugin, method), seconds, advice)
+
+    def blocking_query(self, machine: object, query: str, seconds: float) -> None:
+        """Report that the method ``query`` of a replicated class has blocked the event loop for ``seconds``."""
+        name = _name(machine, query)
+        self._blocked(name, name, seconds, _ADVICE)
+
+    def _blocked(self, name: str, subject: str, seconds: float, advice: str) -> None:
+        self._has_reported = True
+        self._report(name, seconds, f"{subject} blocked the event loop for {seconds * 1000:.0f} ms: {advice}")
 
     def slow_command(self, machine: object, command: str, index: int, seconds: float) -> None:
         """Report that the command of the entry ``index`` alone has blocked the event loop for ``seconds``."""
         name = _name(machine, "apply")
         self._has_reported = True
         self.figures.slow_commands[command] += 1
-        text = f"{name} blocked the event loop for {seconds * 1000:.0f} ms with the command {command} of entry {index}"
-        self._log(f"{name} {command}", f"{text}: split it into smaller commands")
+        text = f"{_subject(machine, 'apply')} blocked the event loop for {seconds * 1000:.0f} ms"
+        self._log(
+            f"{name} {command}", f"{text} with the command {command} of entry {index}: split it into smaller commands"
+        )
         self._instruments.on_plugin_stall(name, seconds)
 
     def slow_run(self, command: str, fault: str) -> None:
@@ -199,7 +220,7 @@ class StallDetector:
         """Report that ``plugin.method`` has not finished after ``seconds``. The caller must report each call only
         once."""
         name = _name(plugin, method)
-        self._report(name, seconds, f"{name} has not finished for {seconds:.1f} s")
+        self._report(name, seconds, f"{_subject(plugin, method)} has not finished for {seconds:.1f} s")
 
     def loop_was_late(self, seconds: float) -> None:
         """A timer fired ``seconds`` late; warn unless the method that blocked the loop was reported already."""
@@ -232,6 +253,17 @@ _UNWRAPPED_TYPES = frozenset((type(None), list, tuple, asyncio.Future, ThreadFut
 def _must_be_awaited(result: object) -> bool:
     """Whether awaiting ``result`` runs plugin code; a future runs none."""
     return inspect.isawaitable(result) and not asyncio.isfuture(result) and not isinstance(result, Reply)
+
+
+def _is_work_on_a_class(plugin: object, method: str) -> bool:
+    return isinstance(plugin, EditableMachine) and method in _WORK_ON_A_CLASS
+
+
+def _subject(plugin: object, method: str) -> str:
+    """Return how the log names ``plugin.method``. Metrics and instruments use :func:`_name`."""
+    if _is_work_on_a_class(plugin, method):
+        return f"{_WORK_ON_A_CLASS[method]} {type(plugin).__name__}"
+    return _name(plugin, method)
 
 
 def _name(plugin: object, method: str) -> str:

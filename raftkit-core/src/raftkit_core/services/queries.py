@@ -230,7 +230,7 @@ class Queries:
             COLLECTOR.end_query(interrupter)
             history.was_long = seconds > LOOP_SECONDS
             if seconds > STALL_SECONDS:
-                self._core.stalls.ran(self.machine, query.method.name, self._core.stalls.now() - seconds)
+                self._core.stalls.blocking_query(self.machine, query.method.name, seconds)
                 history.owed_runs = PROVING_RUNS
 
     async def _in_thread(self, request: _Request) -> Any:
