@@ -205,6 +205,7 @@ def no_command_at_all() -> None:
         (any_number_of_arguments, "Bank.pay takes *amounts"),
         (a_type_that_cannot_be_encoded, "Bank.pay: locks cannot be replicated: msgspec does not know Thread"),
         (types_that_cannot_be_told_apart, "Bank.pay: amount cannot be replicated: Type unions may not contain more"),
+        (types_that_cannot_be_told_apart, "make each a msgspec.Struct with tag=True"),
         (state_that_cannot_be_encoded, "Bank.thread cannot be replicated: msgspec does not know Thread"),
         (state_without_a_first_value, "Bank.either has no value to begin with"),
         (a_first_value_of_another_type, "Bank: total cannot be 'none'"),
