@@ -129,6 +129,11 @@ def test_an_unreachable_cluster_and_a_refused_token_have_their_usual_errors(raft
     assert raftkit.json(*CHECK, code=7)["error"]["code"] == "ACCESS_DENIED"
 
 
+def test_an_empty_history_does_not_pass(raftkit: Any) -> None:
+    History().save(Path("h.jsonl"))
+    assert "nothing was checked" in raftkit.json("check", "history", "h.jsonl", code=5)["error"]["message"]
+
+
 def test_an_invalid_history_is_a_usage_error_that_names_the_line(raftkit: Any) -> None:
     Path("h.jsonl").write_text("nonsense\n")
     document = raftkit.json("check", "history", "h.jsonl", code=2)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from raftkit_core import Replicated, command
 from raftkit_core.errors import QuorumNotEnough, RaftError
 from raftkit_core.testing import InvariantBroken, Simulation
 from raftkit_core.testing.linearizability import judging
@@ -31,6 +32,27 @@ async def test_a_cluster_keeps_its_data_when_leaders_are_isolated_and_crash() ->
         await sim.run_for(2)
         sim.check()
         assert len(sim.history.operations) == 3
+        assert sim.checked["linearizability"] == 3
+
+
+class Tally(Replicated, run_on="leader"):
+    count: int
+
+    @command
+    def add(self) -> None:
+        self.count += 1
+
+
+@pytest.mark.parametrize(("nodes", "compared"), [(1, {}), (3, {"results": 5, "states": 3})])
+async def test_only_the_checks_that_had_something_to_judge_are_reported(nodes: int, compared: dict[str, int]) -> None:
+    async with Simulation(nodes=nodes, machine=Tally) as sim:
+        for _ in range(5):
+            await Tally(sim).add()
+        leader = await sim.settle()
+        sim.check()
+        sim.check()  # a second look at the same state is no comparison
+        assert sim.checked == {"log": sim.inside(leader).applied.index + 1, **compared}
+        assert str(sim.judged()).startswith("nothing was checked")
 
 
 async def test_a_crash_before_the_start_says_how_to_start() -> None:

@@ -80,6 +80,27 @@ def test_async_tests_of_the_project_are_run_only_if_it_says_so(pytester: pytest.
     result.stdout.fnmatch_lines(["*it ran*"])
 
 
+CLUSTERS = """
+async def test_idle(raftkit_cluster):
+    await raftkit_cluster.settle()
+
+async def test_keys(raftkit_cluster):
+    await raftkit_cluster.leader()
+    await raftkit_cluster.client().put("a", "1")
+    await raftkit_cluster.client().get("a")
+
+def test_plain():
+    pass
+"""
+
+
+def test_the_summary_says_which_checks_the_clusters_have_made(pytester: pytest.Pytester) -> None:
+    pytester.makepyfile(CLUSTERS)
+    _run(pytester).stdout.fnmatch_lines(["log: * in 2 of 2 tests", "linearizability: 2 operations * in 1 of 2 tests"])
+    _run(pytester, "-k", "idle").stdout.fnmatch_lines(["results: not checked*", "linearizability: not checked*"])
+    assert "simulated clusters" not in _run(pytester, "-k", "plain").stdout.str()
+
+
 def test_the_plugin_imports_nothing_until_a_kit_is_found() -> None:
     program = (
         "import pytest, sys; before = set(sys.modules); import raftkit_core.testing.pytest_plugin;"

@@ -1,6 +1,6 @@
 """The pytest plugin ``raftkit`` (entry point ``pytest11``). It runs ``async def`` tests, adds the violated contract
 clause to the failure report of a conformance kit, lists what a kit has not shown, and offers a simulated cluster as the
-fixture ``raftkit_cluster``.
+fixture ``raftkit_cluster``. The summary of a run says what was checked in those clusters.
 
 It runs the ``async def`` tests that belong to a kit or use the fixture. With ``raftkit_async = true`` in a project's
 pytest settings, it runs all of them. ``raftkit_not_shown = false`` leaves out the list of what was not shown. Turn the
@@ -58,6 +58,13 @@ def raftkit_cluster(request: pytest.FixtureRequest) -> Any:
 
 
 CLUSTER_FIXTURE = "raftkit_cluster"
+_CHECKS = {
+    "log": ("committed entries kept Raft's rules", "nothing was committed"),
+    "results": ("commands had the same result wherever they were applied", "no command was applied on two nodes"),
+    "states": ("states equalled that of another node", "no two nodes had a digest of the same entry"),
+    "linearizability": ("operations on keys were linearizable", "it judges only the calls of client(name), for keys"),
+}
+"""For each key of ``Simulation.checked``: what its number counts, and why it may be missing."""
 
 
 @pytest.hookimpl(wrapper=True)
@@ -102,8 +109,11 @@ def run_in_a_loop(pyfuncitem: pytest.Function, **how: Any) -> Iterator[None]:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) -> Any:
-    """Add the text of the contract's clause to the report of a failed kit case."""
+    """Add the contract's clause to the report of a failed kit case, and the checks to that of a simulated cluster."""
     report = yield
+    cluster = (getattr(item, "funcargs", None) or {}).get(CLUSTER_FIXTURE)
+    if call.when == "call" and (checked := getattr(cluster, "checked", None)):
+        report.raftkit_checked = checked  # pytest-xdist passes a report's attributes on
     kit = getattr(item, "cls", None)
     if report.failed and getattr(kit, "raftkit_kit", False):
         from raftkit_core.testing.conformance.kit import expectation, quote
@@ -115,6 +125,26 @@ def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) ->
 
 
 def pytest_terminal_summary(terminalreporter: Any) -> None:
+    _list_checks(terminalreporter)
+    _list_not_shown(terminalreporter)
+
+
+def _list_checks(terminalreporter: Any) -> None:
+    """Say how much each check has judged in the simulated clusters of the tests that have passed."""
+    passed = terminalreporter.stats.get("passed", ())
+    clusters = [report.raftkit_checked for report in passed if hasattr(report, "raftkit_checked")]
+    if not clusters:
+        return
+    terminalreporter.section("checks of raftkit's simulated clusters")
+    for name, (counted, why_not) in _CHECKS.items():
+        amounts = [checked[name] for checked in clusters if name in checked]
+        if amounts:
+            terminalreporter.line(f"{name}: {sum(amounts)} {counted}, in {len(amounts)} of {len(clusters)} tests")
+        else:
+            terminalreporter.line(f"{name}: not checked, because {why_not}")
+
+
+def _list_not_shown(terminalreporter: Any) -> None:
     """List the cases of kits that were skipped although they apply, with the lines that would enable them."""
     skipped = [
         (report.nodeid.partition("[")[0].rpartition("::")[2], report.longrepr[2].removeprefix("Skipped: "))

@@ -45,7 +45,14 @@ class Report(msgspec.Struct, kw_only=True):
     def is_pass(self) -> bool:
         return self.verdict == "linearizable"
 
+    @property
+    def answered(self) -> int:
+        """The number of operations that were applied and answered. A pass without any shows nothing."""
+        return self.outcomes.get("ok", 0) + self.outcomes.get("refused", 0)
+
     def __str__(self) -> str:
+        if self.is_pass and not self.answered:
+            return f"nothing was checked: none of {self.operations} operations was answered"
         counts = ", ".join(f"{count} {name}" for name, count in sorted(self.outcomes.items()))
         lines = [f"{self.verdict}: {self.operations} operations on {self.keys} keys ({counts})"]
         lines += [str(finding) for finding in self.findings]

@@ -74,7 +74,11 @@ class OracleRecords:
         """
         self.committed_index = -1
         self.digests: dict[int, int] = {}
+        self.compared_results: set[int] = set()
+        """The indexes of the commands whose result was compared with that of another node, or of a replay."""
         self.states: dict[int, str] = {}
+        self.nodes_with_state: dict[int, set[NodeId]] = {}
+        """For each index, the nodes whose state at that index was compared with ``states``."""
         self.system_states: dict[int, int] = {}
         self.acks: dict[NodeId, dict[LeaderId, int]] = {}
         """For each process and leader, the last index that the process acknowledged and has not truncated since."""
@@ -309,6 +313,8 @@ class CommitRules(OracleRecords):
                 result = results[index]
                 shown = str(result) if isinstance(result, Exception) else repr(result)
                 digest = crc32(shown.encode(), crc32(entry.payload, digest))
+                if index in self.digests:
+                    self.compared_results.add(index)
             first = self.digests.setdefault(index, digest)
             if first != digest:
                 self.breach("S12", node, f"its results up to {at} differ from those of another node")
@@ -331,6 +337,7 @@ class CommitRules(OracleRecords):
         """The state machine of ``node`` has applied ``at``. S12: its digest ``state`` equals that of other nodes."""
         if state is None:
             return
+        self.nodes_with_state.setdefault(at.index, set()).add(node)
         first = self.states.setdefault(at.index, state)
         if first != state:
             self.breach("S12", node, f"its state at {at} differs from that of another node")

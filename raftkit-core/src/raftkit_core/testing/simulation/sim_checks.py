@@ -28,8 +28,10 @@ SEARCH_BUDGET = 400_000
 """Limit of search steps for the linearizability of one key."""
 
 
-def check(sim: SimCluster, history: History) -> None:
+def check(sim: SimCluster, history: History) -> dict[str, int]:
     """Run :func:`check_states`, and check that the client operations in ``history`` are linearizable.
+
+    Returns how much each check has judged, without the checks that had nothing to judge.
 
     Raises: InvariantBroken, also if the history is too long for the linearizability search to finish.
     """
@@ -40,6 +42,13 @@ def check(sim: SimCluster, history: History) -> None:
     if report.undecided:
         keys = ", ".join(report.undecided)
         raise InvariantBroken(f"S21 undecided: the history of {keys} is too long to judge (seed {sim.seed})")
+    oracle = sim.oracle
+    amounts = {"log": len(oracle.committed)}
+    if oracle.diverged is None:
+        amounts["results"] = len(oracle.compared_results)
+        amounts["states"] = sum(len(nodes) for nodes in oracle.nodes_with_state.values() if len(nodes) > 1)
+    amounts["linearizability"] = report.answered
+    return {name: amount for name, amount in amounts.items() if amount}
 
 
 def check_states(sim: SimCluster) -> None:

@@ -74,7 +74,10 @@ class Simulation(SimCluster):
         self.processes.services = services
         self.clients = SimClients(self)
         self.history = self.clients.history
-        """All client operations with their results."""
+        """The operations of each :meth:`client`, with their results. The calls of a class are not recorded."""
+        self.checked: dict[str, int] = {}
+        """How much the last :meth:`check` has judged: committed entries (``log``), compared ``results`` and ``states``,
+        and answered operations (``linearizability``). A check that had nothing to judge is left out."""
         self._faults = faults
         self._initialize = initialize
         self._starting: asyncio.Task[None] | None = None
@@ -259,10 +262,12 @@ class Simulation(SimCluster):
 
     def check(self) -> None:
         """Run :meth:`check_states`, and check that the recorded client operations are linearizable.
+        Afterwards, :attr:`checked` says which checks were made.
 
         Raises: InvariantBroken, also if the history is too long for the linearizability search to finish.
         """
-        sim_checks.check(self, self.history)
+        self.checked = {}  # stays empty if a check fails
+        self.checked = sim_checks.check(self, self.history)
 
     def judged(self, *, first_only: bool = False) -> Report:
         """Check the recorded client operations for linearizability and against the committed log.
