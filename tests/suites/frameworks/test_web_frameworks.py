@@ -38,6 +38,13 @@ def test_a_node_in_fastapi_transfers_leadership_when_uvicorn_stops(shop: Shop) -
         assert shop.ask("POST", "/take/bolt") == (200, 0)
 
 
+def test_the_routes_are_tested_without_a_node(shop: Shop) -> None:
+    pytest.importorskip("fastapi")
+    with shop.running("python -m pytest -q test_routes.py") as tests:
+        assert tests.wait(120) == 0
+    assert not (shop.folder / "raftkit-data").exists()
+
+
 def test_a_browser_follows_a_query_and_does_not_keep_the_server_from_stopping(shop: Shop) -> None:
     pytest.importorskip("fastapi")
     with shop.running(typed("fastapi_app") + " --timeout-graceful-shutdown 3") as server:
