@@ -14,7 +14,7 @@ from typing import Generic, TypeVar, cast
 
 _SPLIT_COUNT = 2048
 
-K = TypeVar("K", str, bytes, int, bytes)
+K = TypeVar("K", str, int, bytes)
 
 
 class OrderedKeys(Generic[K]):
