@@ -65,8 +65,8 @@ class ApiMetrics:
         """Export the expiry times of tokens. ``expiry`` returns them as Unix times, by name."""
         self._tokens.expiry = expiry
 
-    def request(self, route: str, status: int) -> None:
-        self._requests_of(route, status).inc()
+    def request(self, route: str, status: int, count: int = 1) -> None:
+        self._requests_of(route, status).inc(count)
 
     def proposal(self, seconds: float, count: int = 1) -> None:
         """Count ``count`` writes that succeeded after ``seconds`` each."""
