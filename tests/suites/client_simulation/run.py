@@ -3,6 +3,7 @@
 import asyncio
 import gc
 import logging
+import re
 import traceback
 from collections import Counter
 from contextlib import contextmanager, suppress
@@ -22,6 +23,8 @@ from suites.client_simulation.segment_disk import segment_folder
 from suites.client_simulation.workloads.ledger import audit
 from suites.client_simulation.world import User, World
 
+PROVOKED = re.compile("MAX_TIMER_BYTES|MAX_DELAY_MS")
+"""``workloads/limits.py`` exceeds these limits, and a node logs that with a traceback."""
 RUN_SECONDS_MAX = 3600
 
 
@@ -151,7 +154,7 @@ def _logging_to(failures, is_verbose):
 
     class Handler(logging.Handler):
         def emit(self, record):
-            is_provoked = record.exc_info and "MAX_TIMER_BYTES" in str(record.exc_info[1])  # by workloads/limits.py
+            is_provoked = record.exc_info and PROVOKED.search(str(record.exc_info[1]))
             if (record.exc_info and not is_provoked) or record.name == "asyncio":
                 failures.append(self.format(record))
             if is_verbose:
