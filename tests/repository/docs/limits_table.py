@@ -23,7 +23,7 @@ from raftkit_http.api.middleware import SMALL_BODY_BYTES, ApiLimits
 from raftkit_http.client.exchange import MAX_ANSWER_BYTES
 from raftkit_http.client.retry import TIMEOUT_SECONDS_MAX
 from raftkit_http.etcd.keys import MAX_RANGE_KEYS
-from raftkit_http.protocol.schema import MAX_LIST_BYTES, MAX_LIST_KEYS
+from raftkit_http.protocol.schema import FRAMED_QUERY_BYTES, FRAMED_RESULT_BYTES, MAX_LIST_BYTES, MAX_LIST_KEYS
 from raftkit_http.routes.frames import MAX_IN_FRAME
 from raftkit_http.server import listener
 
@@ -72,6 +72,11 @@ REQUESTS = [
     ("records, lists and dicts among those values", setting("max_request_objects"), "413"),
     ("nesting", f"{MAX_DEPTH} levels of JSON, {MAX_COMMAND_DEPTH} in an encoded command", "400"),
     ("writes or reads in a frame", MAX_IN_FRAME, "`BAD_REQUEST`"),
+    (
+        "the query of a class in a frame",
+        f"{size(FRAMED_QUERY_BYTES)}, and {size(FRAMED_RESULT_BYTES)} for its result",
+        "the client sends it by POST",
+    ),
     (
         f"values that the writes of a frame ask for; a key counts as `max_entry_bytes`, a range as"
         f" {size(keys.MAX_BYTES_AT_ONCE)}",
