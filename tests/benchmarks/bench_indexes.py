@@ -221,12 +221,12 @@ def large(size):
 
 
 async def inserts(size):
-    """The classes take turns, so that all meet the same disturbances."""
+    """The classes take turns at random, so that all meet the same disturbances. Followers apply within the turn."""
     times = {kind: [] for kind in KINDS}
     async with AsyncExitStack() as stack:
         clusters = {kind: await stack.enter_async_context(memory_cluster(3, machine=kind)) for kind in KINDS}
         for first in range(0, size, 64):
-            for kind, cluster in clusters.items():
+            for kind, cluster in Random(first).sample(list(clusters.items()), len(KINDS)):
                 app = kind(await cluster.leader())
                 began = process_time()
                 await asyncio.gather(*(app.hold(id, size) for id in range(first, first + 64)))

@@ -214,7 +214,7 @@ PLANTED = {
     "a draft misses an assigned dict": (upkeep.Indexes.draft, "None if is_assigned else", ""),
     "a loop follows its own changes": (Rows.keys, "draft.entries.fork()", "draft.entries"),
     "a fork changes shared lists": (ordered_keys.OrderedKeys.fork, "self.parts()", "self._lists.copy()"),
-    "a large edit is not undone": (upkeep.Indexes._prepare_records, ".fork()", ""),
+    "a large edit is not undone": (upkeep.Indexes._prepare_many, ".fork()", ""),
     "an assigned dict is not checked": (upkeep.Indexes._prepare_whole, "may_refuse and", "False and"),
     "a swap is refused": (upkeep._gains, "-= 1", "-= 0"),
     "old duplicates are refused": (upkeep.Indexes._prepare_whole, "if not kept.count(each)", ""),
