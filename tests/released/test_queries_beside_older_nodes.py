@@ -4,7 +4,8 @@ import asyncio
 
 import pytest
 from lending import Lending
-from mixed_cluster import TODAY, Release, start, started
+from mixed_cluster import TODAY, Release, lead, start, started
+from waiting import eventually
 
 from raftkit_http import Client, SyncClient
 
@@ -24,10 +25,10 @@ async def test_old_and_new_nodes_answer_the_queries_of_both_clients(old_python, 
 
     old, new = (Release(python, "import:lending:Lending") for python in (old_python, TODAY))
     with started(tmp_path, old, old, old) as cluster:
-        await cluster.serving()
+        await eventually(cluster.leader)
         await cluster.nodes["n1"].stop()
         start(cluster, "n1", new)
-        await cluster.serving()
+        await lead(cluster, "n1")
         for address in cluster.addresses[:2]:
             async with Client([address], timeout=60, discover=False, retry_writes=True) as client:
                 await Lending(client).buy(address)
