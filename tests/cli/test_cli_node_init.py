@@ -9,10 +9,12 @@ import shlex
 import shutil
 import signal
 import subprocess
+import zipfile
 from pathlib import Path
 from typing import Any
 
 import pytest
+from machines import write_own_wheels
 
 from raftkit_cli.node.settings import SHUTDOWN_LIMIT_S
 from raftkit_core.admin.tokens import read_tokens
@@ -200,3 +202,48 @@ def test_an_added_node_gets_a_class_that_only_some_folders_name_with_a_warning(r
     raftkit.json("node", "init", "n2=10.0.0.2", "--join", "--state-machine", "import:shop:Shop")
     assert "it differs from n1\n" in raftkit("node", "init", "n3=10.0.0.3", "--join").stderr
     assert load_node_file("n3/raftkit.toml").state_machine == "import:shop:Shop"
+
+
+@pytest.fixture
+def with_wheels(raftkit: Any) -> tuple[str, ...]:
+    write_own_wheels(Path("dist"))
+    for version in ("1.0", "1.1"):
+        with zipfile.ZipFile(f"shop-{version}-py3-none-any.whl", "w") as wheel:
+            wheel.writestr("shop/rules.py", "")
+    shutil.move("shop-1.0-py3-none-any.whl", "dist")
+    return ("node", "init", "n1=10.0.0.1", "n2=10.0.0.2", "--wheels")
+
+
+@pytest.mark.parametrize(("module", "warns"), [("shop.rules", False), ("shop", False), ("shop.rule", True)])
+def test_each_folder_gets_the_wheels(raftkit: Any, with_wheels: tuple[str, ...], module: str, warns: bool) -> None:
+    expected = {path.name: path.read_bytes() for path in Path("dist").iterdir()}
+    own = shutil.move("dist/shop-1.0-py3-none-any.whl", ".")
+    done = raftkit(*with_wheels, "dist", "--wheels", own, "--state-machine", f"import:{module}:Shop")
+    assert ("no wheel has the module" in done.stderr) is warns
+    for node_id in ("n1", "n2"):
+        assert {path.name: path.read_bytes() for path in Path(node_id, "dist").iterdir()} == expected
+
+
+@pytest.mark.parametrize(
+    ("words", "reason"),
+    [
+        ("shop-1.1-py3-none-any.whl", "no wheel of raftkit-core"),
+        ("dist --wheels shop-1.1-py3-none-any.whl", "shop has two wheels"),
+        ("dist --wheels empty.whl", "cannot be read"),
+        ("dist --wheels shop.py", "is no wheel"),
+    ],
+)
+def test_unusable_wheels_create_no_files(raftkit: Any, with_wheels: tuple[str, ...], words: str, reason: str) -> None:
+    Path("empty.whl").touch()
+    Path("shop.py").touch()
+    before = set(Path().iterdir())
+    assert reason in raftkit.json(*with_wheels, *words.split(), code=9)["error"]["message"]
+    assert set(Path().iterdir()) == before
+
+
+@pytest.mark.parametrize(("role", "names"), [("write", ["web", "ops"]), ("admin", ["web"])])
+def test_tokens_made_in_advance_reach_the_nodes_with_one_admin(raftkit: Any, role: str, names: list[str]) -> None:
+    raftkit.json("token", "new", "web", "--role", role)
+    raftkit.json("node", "init", "n1=10.0.0.1")
+    table = read_tokens(Path("n1/tokens"))
+    assert [table.find(Path(f"{name}.token").read_text().strip()) for name in names] == list(table.tokens)

@@ -1,21 +1,23 @@
 """Runs the console blocks of a page. A folder stands in for each machine, and real nodes run on local ports.
 
 The paragraph before a block says where it is typed: "on each machine", "on n2"; else it is where ``raftkit node init``
-ran. ``systemctl``, ``install.sh`` and ``scp`` are stand-ins; what a page does to install software is left out.
+ran. ``install.sh`` and the programs of ``stand_ins.py`` are stand-ins, which install only an application's wheel.
 """
 
 from __future__ import annotations
 
 import os
 import re
-import shlex
+import signal
 import subprocess
 import sys
 import textwrap
-import time
+import zipfile
 from collections.abc import Iterator
 from pathlib import Path
 from types import TracebackType
+
+import stand_ins
 
 from raftkit_core.testing.ports import free_ports
 
@@ -23,15 +25,14 @@ DOCS = Path(__file__).resolve().parents[3] / "docs"
 BLOCK = re.compile(r"^(?P<indent> *)```console\n(?P<body>.*?)^(?P=indent)```$", re.DOTALL | re.MULTILINE)
 PLACE = re.compile(r"\bon (each machine|n\d)\b", re.IGNORECASE)
 INSTALLS = ("umask 022 && /opt/raftkit/bin/pip ", "chown ")
-HOME = "/var/lib/raftkit"
 PROGRAM = Path(sys.executable).with_name("raftkit")
-PATIENT = '\n[raft]\nelection_timeout_min_ms = "2s"\nelection_timeout_max_ms = "3s"\n'
-"""Added to each node's settings, so that a loaded machine causes no elections."""
-SCP = """#!/bin/bash
-source=${@: -2:1} target=${@: -1}
-host=${target%%:*}
-exec cp -r "$source" "MACHINES/machine-${host##*.}${target#*:/var/lib/raftkit}"
-"""
+
+
+def write_own_wheels(folder: Path) -> None:
+    """Write empty wheels with raftkit's names. The machines run this checkout instead."""
+    folder.mkdir(parents=True, exist_ok=True)
+    for name in ("core", "sqlite", "redis", "http", "cli"):
+        zipfile.ZipFile(folder / f"raftkit_{name}-1-py3-none-any.whl", "w").close()
 
 
 def section(page: str, title: str | None = None) -> str:
@@ -53,102 +54,65 @@ def commands(text: str) -> Iterator[tuple[str, str]]:
 
 
 class Machines:
-    """Simulated machines. ``root`` is the administrator's working folder. Each machine has a subfolder that stands in
-    for its /var/lib/raftkit."""
+    """Simulated machines below ``root``. ``admin`` is the administrator's working folder, and ``homes`` has the folder
+    that stands in for /var/lib/raftkit of each machine."""
 
     def __init__(self, root: Path) -> None:
+        self._root = root
         self.admin = root / "admin"
-        (self.admin / "dist").mkdir(parents=True)
-        programs = root / "bin"
-        programs.mkdir()
-        (programs / "scp").write_text(SCP.replace("MACHINES", str(root)))
-        (programs / "scp").chmod(0o755)
-        self.homes = {f"n{number}": root / f"machine-{number}" for number in range(1, 6)}
-        self._ports = dict(zip(self.homes, free_ports(len(self.homes)), strict=True))
-        self._nodes: dict[str, subprocess.Popen[bytes]] = {}
-        self._environment = {name: value for name, value in os.environ.items() if not name.startswith("RAFTKIT_")}
-        self._environment |= {
+        write_own_wheels(self.admin / "dist")
+        stand_ins.write_programs(root / "bin")
+        self.homes = {f"n{number}": root / f"10.0.0.{number}/var/lib/raftkit" for number in range(1, 6)}
+        for home in self.homes.values():
+            home.parent.mkdir(parents=True)
+            (home.parents[2] / stand_ins.UNITS).mkdir(parents=True)
+        self.web_port, *ports = free_ports(1 + len(self.homes))
+        self._ports = dict(zip(self.homes, ports, strict=True))
+        self.environment = {name: value for name, value in os.environ.items() if not name.startswith("RAFTKIT_")}
+        self.environment |= {
+            "MACHINES": str(root),
             "RAFTKIT_CONFIG_DIR": str(root / "config"),
-            "PATH": f"{programs}:{PROGRAM.parent}:{os.environ['PATH']}",
+            "PATH": f"{root / 'bin'}:{PROGRAM.parent}:{os.environ['PATH']}",
+            "UVICORN_PORT": str(self.web_port),
         }
 
     def __enter__(self) -> Machines:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, tb: TracebackType | None) -> None:
-        for node in list(self._nodes):
-            self._stop(node)
+        for log in self._root.glob("10.*/*.log"):
+            stand_ins.stop(log, signal.SIGKILL)
 
     def read(self, text: str) -> None:
         """Type every command of the console blocks in ``text``, in order. Raises: AssertionError for one that fails."""
         for line, place in commands(text):
-            if not line.startswith(INSTALLS):
-                self._type(line, place)
+            if line.startswith(INSTALLS):
+                continue
+            nodes = [node for node in self.homes if self.homes[node].exists()] if place == "each machine" else [place]
+            for node in nodes:
+                done = self.run(line, node)
+                assert done.returncode == 0, f"{node} $ {line}\n{done.stdout}\n{self.logs()}"
 
-    def _type(self, line: str, place: str) -> None:
-        nodes = [node for node in self.homes if self.homes[node].exists()] if place == "each machine" else [place]
-        for node in nodes:
-            if line.startswith("systemctl "):
-                self._systemctl(shlex.split(line)[1], node)
-            elif line.startswith(f"sh {HOME}/install.sh"):
-                assert (self.homes[node] / "install.sh").exists()
-                with (self.homes[node] / "raftkit.toml").open("a") as settings:
-                    settings.write(PATIENT)
-                self._start(node)
-            else:
-                self._run(line, node)
-
-    def _run(self, line: str, node: str) -> None:
-        home = self.homes.get(node, self.admin)
-        typed = line if "scp " in line else self._here(line.replace(HOME, str(home)))
-        done = subprocess.run(
-            ["bash", "-c", typed],
-            cwd=home,
-            env=self._environment,
-            capture_output=True,
+    def run(self, line: str, node: str = "") -> subprocess.CompletedProcess[str]:
+        shell = ["ssh", f"root@10.0.0.{node[1:]}", "cd /var/lib/raftkit;"] if node else ["bash", "-ec"]
+        return subprocess.run(
+            [*shell, line if "deploy.sh" in line else self.here(line)],
+            cwd=self.admin,
+            env=self.environment,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
             text=True,
-            timeout=180,
+            timeout=300,
             check=False,
         )
-        assert done.returncode == 0, f"{node} $ {line}\n{done.stdout}\n{done.stderr}\n{self.logs()}"
 
-    def _here(self, line: str) -> str:
-        """Return ``line`` with the page's addresses replaced by the nodes' real loopback addresses."""
-        line = re.sub(r"--host 10\.0\.0\.\d", "--host 127.0.0.1", line)
+    def here(self, text: str) -> str:
+        """Return ``text`` with the page's addresses replaced by loopback addresses, except those of ssh and scp."""
+        text = text.replace(":8000", f":{self.web_port}")
+        text = re.sub(r"--host 10\.0\.0\.\d", "--host 127.0.0.1", text)
         for name, port in self._ports.items():
-            line = re.sub(rf"10\.0\.0\.{name[1:]}(:7401)?", f"127.0.0.1:{port}", line)
-        return line
-
-    def _systemctl(self, verb: str, node: str) -> None:
-        if verb in ("stop", "restart", "disable"):
-            self._stop(node)
-        if verb in ("start", "restart", "enable"):
-            self._start(node)
-
-    def _start(self, node: str) -> None:
-        """Start ``node`` and wait until it listens, as systemd does for a service with ``Type=notify``."""
-        with self._log(node).open("wb") as log:
-            self._nodes[node] = subprocess.Popen(
-                [PROGRAM, "node", "run", "-c", "raftkit.toml"],
-                cwd=self.homes[node],
-                env=self._environment,
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=subprocess.STDOUT,
-            )
-        end = time.monotonic() + 60
-        while f"{node} ready: " not in self._log(node).read_text():
-            assert self._nodes[node].poll() is None, self.logs()
-            assert time.monotonic() < end, self.logs()
-            time.sleep(0.1)
-
-    def _stop(self, node: str) -> None:
-        process = self._nodes.pop(node)
-        process.terminate()
-        process.wait(30)
-
-    def _log(self, node: str) -> Path:
-        return self.homes[node].with_suffix(".log")
+            text = re.sub(rf"(?<!@)10\.0\.0\.{name[1:]}(:7401)?", f"127.0.0.1:{port}", text)
+        return text
 
     def logs(self) -> str:
-        return "\n".join(log.read_text() for log in sorted(self.admin.parent.glob("*.log")))
+        return "\n".join(log.read_text() for log in sorted(self._root.glob("10.*/*.log")))

@@ -59,7 +59,8 @@ def test_with_redis_a_nodes_data_is_replaced_and_a_lost_majority_recovered(tmp_p
             machines.read(section("operate/members.md", "Replace a node's data"))
             assert server.command("HGET", "{raftkit:default/default/n3}:meta", "identity") not in (store, None)
 
-            stop, report = "systemctl stop raftkit", "raftkit recover raftkit.toml --json > ../admin/n1.json"
+            stop = "systemctl stop raftkit"
+            report = f"raftkit recover raftkit.toml --json > {machines.admin}/n1.json"
             machines.read(typed("n1", stop, report) + typed("", "raftkit kv put newest 1") + typed("n2", stop))
             machines.read(typed("", 'test "$(raftkit recover --choose n1.json)" = n3'))
             machines.read(section("operate/members.md", "A lost majority").replace("on n4", "on n3"))
