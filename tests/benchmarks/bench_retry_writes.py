@@ -57,7 +57,7 @@ async def compare(nodes, rounds, load, calls, *offices):
 
 
 async def main(folder, rounds):
-    os.environ["PYTHONPATH"] = str(ROOT / "docs/examples")
+    os.environ["PYTHONPATH"] = str(ROOT / "docs/examples/boxoffice/src")
     sys.path += [os.environ["PYTHONPATH"], str(ROOT / "tests/http")]
     office = importlib.import_module("boxoffice.office").Office
     async with importlib.import_module("node_processes").cluster(folder, SETTINGS) as nodes:

@@ -12,7 +12,7 @@ from types import ModuleType
 from .cluster import TESTS, Servers, raftkit_servers
 from .measure import SEGMENTS
 
-EXAMPLES = str(TESTS.parent / "docs/examples")
+EXAMPLES = str(TESTS.parent / "docs/examples/boxoffice/src")
 
 
 def _load_tutorial() -> ModuleType:

@@ -41,7 +41,7 @@ async def picture(kind, folder):
 
 
 if __name__ == "__main__":
-    sys.path.append(str(DOCS / "examples"))
+    sys.path.append(str(DOCS / "examples/boxoffice/src"))
     from boxoffice.office import Office
 
     with tempfile.TemporaryDirectory() as scratch:

@@ -1,7 +1,8 @@
-"""The tutorial is followed as it is written, apart from its ports and its installation."""
+"""Both parts of the tutorial are followed as they are written, apart from addresses and the installation."""
 
 import os
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -11,16 +12,19 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 import pytest
+import stand_ins
+from machines import Machines, commands, section
 from test_docs_console import FENCE, ROOT, free_ports
 
 PAGE = (ROOT / "docs/start/tutorial.md").read_text()
-SOURCES = {path.name: path.read_text() for path in (ROOT / "docs/examples/boxoffice").glob("*.py")}
+EXAMPLE = ROOT / "docs/examples/boxoffice"
 PORTS = ("7401", "7402", "7403", "7501", "8000")
 KEEP_RUNNING = ("python -m boxoffice", "copy node run")
+POLLED = ("raftkit status", "raftkit health")
 
 
 def test_the_excerpts_are_from_the_application():
-    source = "".join(SOURCES.values())
+    source = "".join(path.read_text() for path in EXAMPLE.rglob("*.py"))
     excerpts = [block for language, block in FENCE.findall(PAGE) if language == "py"]
     assert excerpts
     for excerpt in excerpts:
@@ -29,6 +33,18 @@ def test_the_excerpts_are_from_the_application():
 
 def shows(output, expected):
     return re.search(".*".join(map(re.escape, expected.strip().split("…"))), output)
+
+
+def steps(block):
+    """The commands of a console block, each with the output that the page shows."""
+    return [step.partition("\n")[::2] for step in re.split(r"(?m)^\$ ", block.replace("\\\n", ""))[1:]]
+
+
+def edit(project, diff):
+    old, new = (line[1:] for line in diff.splitlines())
+    files = (project / "src/boxoffice/office.py", project / "pyproject.toml")
+    (file,) = (file for file in files if old in file.read_text())
+    file.write_text(file.read_text().replace(old, new))
 
 
 @contextmanager
@@ -66,19 +82,17 @@ def test_every_step_gives_what_the_page_shows(tmp_path):
     def with_free_ports(text):
         return re.sub("|".join(PORTS), lambda port: str(first + PORTS.index(port[0])), text)
 
-    (package := tmp_path / "boxoffice").mkdir()
-    for name, source in SOURCES.items():
-        (package / name).write_text(with_free_ports(source))
+    shutil.copytree(EXAMPLE, tmp_path, dirs_exist_ok=True)
+    for file in tmp_path.rglob("*.py"):
+        file.write_text(with_free_ports(file.read_text()))
     options = {"cwd": tmp_path, "env": {"HOME": str(tmp_path), "PATH": f"{Path(sys.executable).parent}:/usr/bin:/bin"}}
-    definitions = ""
+    definitions = f"export PYTHONPATH={tmp_path}/src\n"
     with ExitStack() as terminals:
         for language, block in FENCE.findall(with_free_ports(PAGE))[1:]:
             if language == "diff":
-                old, new = (line[1:] for line in block.splitlines())
-                (package / "office.py").write_text(SOURCES["office.py"].replace(old, new))
-            for step in re.split(r"(?m)^\$ ", block)[1:]:
-                line, _, expected = step.partition("\n")
-                if "() {" in line or line.startswith("export "):
+                edit(tmp_path, block)
+            for line, expected in steps(block):
+                if "() {" in line:
                     definitions += line + "\n"
                 elif line in KEEP_RUNNING:
                     log = tmp_path / f"{line.split()[0]}.log"
@@ -91,3 +105,42 @@ def test_every_step_gives_what_the_page_shows(tmp_path):
                     assert shows(done.stdout, expected), (line, done.stdout)
     assert "ticket for seat 'A1'" in (tmp_path / "python.log").read_text()
     assert subprocess.run(["raftkit", "status"], capture_output=True, **options).returncode, "the nodes have stopped"
+
+
+def test_the_first_booking_in_production_takes_at_most_ten_commands():
+    lines = [line for line, _ in commands(section("start/production.md"))]
+    assert any(line.startswith("curl ") for line in lines[:10])
+
+
+@pytest.mark.frameworks
+@pytest.mark.timeout(900)
+@pytest.mark.skipif(not (shutil.which("uv") and shutil.which("promtool")), reason="needs uv and promtool")
+def test_every_step_to_production_gives_what_the_page_shows(tmp_path):
+    pytest.importorskip("fastapi")
+    project = shutil.copytree(EXAMPLE, tmp_path / "tutorial")
+    with Machines(tmp_path) as machines, ExitStack() as terminals:
+        machines.environment["PYTHONPATH"] = str(project / "src")
+        machines.environment["PATH"] += f":{tmp_path}/site/bin"
+        (tmp_path / "production").symlink_to(machines.admin)
+        (machines.admin / "docs").symlink_to(ROOT / "docs")
+        unit = project / "boxoffice-web.service"
+        unit.write_text(machines.here(unit.read_text()))
+        (machines.admin / "prometheus.yml").write_text(dict(FENCE.findall(section("operate/monitoring.md")))["yaml"])
+        for language, block in FENCE.findall(section("start/production.md").replace("~/", f"{tmp_path}/")):
+            if language == "diff":
+                edit(project, block)
+            for line, expected in steps(block):
+                if line.startswith("BOXOFFICE_NODES="):
+                    stand_ins.unpack(next(machines.admin.glob("dist/boxoffice-*")), tmp_path)
+                    options = {"cwd": machines.admin, "env": machines.environment}
+                    terminal = in_a_terminal(machines.here(line), machines.here(expected), tmp_path / "web", **options)
+                    terminals.enter_context(terminal)
+                    continue
+                done = machines.run(line)
+                deadline = time.monotonic() + 60
+                while line in POLLED and not shows(done.stdout, expected) and time.monotonic() < deadline:
+                    done = machines.run(line)
+                assert shows(done.stdout, expected), (line, done.stdout, machines.logs())
+                assert done.returncode == (5 if "degraded" in expected else 0), (line, done.stdout, machines.logs())
+        for folder in (machines.admin, *(machines.homes[f"n{number}"] for number in range(1, 5))):
+            assert [wheel.name for wheel in folder.glob("dist/boxoffice-*")] == ["boxoffice-1.1-py3-none-any.whl"]

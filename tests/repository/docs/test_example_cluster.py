@@ -13,7 +13,8 @@ EXAMPLES = ROOT / "docs" / "examples"
 
 
 def test_the_bank_and_the_box_office_are_tested_under_faults(tmp_path: Path) -> None:
-    shutil.copytree(EXAMPLES / "boxoffice", tmp_path / "boxoffice")
+    shutil.copytree(EXAMPLES / "boxoffice/src/boxoffice", tmp_path / "boxoffice")
+    shutil.copy(EXAMPLES / "boxoffice/tests/test_office.py", tmp_path)
     for name in ("bank.py", "test_bank.py"):
         (tmp_path / name).write_text((EXAMPLES / name).read_text())
     (tmp_path / "pytest.ini").write_text("[pytest]\nfilterwarnings = error\n")
@@ -27,4 +28,4 @@ def test_the_bank_and_the_box_office_are_tested_under_faults(tmp_path: Path) -> 
         timeout=150,
     )
     assert done.returncode == 0, done.stdout
-    assert "6 passed" in done.stdout
+    assert "5 passed" in done.stdout

@@ -83,7 +83,7 @@ class Visitors:
 async def test_no_request_fails_and_no_command_runs_twice(tmp_path, monkeypatch, kills, freezes):
     pytest.importorskip("fastapi")
     shop = Shop(tmp_path)
-    package = shutil.copytree(PAGE.parents[1] / "examples/boxoffice", tmp_path / "boxoffice")
+    package = shutil.copytree(PAGE.parents[1] / "examples/boxoffice/src/boxoffice", tmp_path / "boxoffice")
     for name, old, new in EDITS:
         before, after = (package / name).read_text().split(old)
         (package / name).write_text(before + new + after)

@@ -1,5 +1,6 @@
 """The worker that sends the tickets. Any number of them may run."""
 
+import asyncio
 import logging
 
 from raftkit_core.errors import RaftError
@@ -18,3 +19,4 @@ async def send_tickets(office: Office) -> None:
             await office.tickets.ack(job.receipt)
         except (RaftError, Refused) as error:  # a job without an ack is delivered again
             log.warning("tickets are delayed: %s", error)
+            await asyncio.sleep(1)

@@ -3,10 +3,12 @@
 import asyncio
 import logging
 import os
+import sys
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 from typing import Annotated
 
+import uvicorn
 from fastapi import Depends, FastAPI, Header, Query, Request
 from fastapi.responses import JSONResponse
 from pydantic import BaseModel, Field
@@ -29,8 +31,12 @@ class Order(BaseModel):
 
 @asynccontextmanager
 async def lifespan(app: FastAPI) -> AsyncGenerator[None]:
+    logging.basicConfig(level=logging.INFO)
     nodes = os.environ.get("BOXOFFICE_NODES", LOCAL_NODES).split(",")
-    async with Client(nodes, timeout=10, retry_writes=True) as client, asyncio.TaskGroup() as tasks:
+    ca = os.environ.get("BOXOFFICE_CA")
+    token_file = os.environ.get("BOXOFFICE_TOKEN_FILE")
+    client = Client(nodes, ca=ca, token_file=token_file, timeout=10, retry_writes=True)
+    async with client, asyncio.TaskGroup() as tasks:
         app.state.office = Office(client)
         worker = tasks.create_task(send_tickets(app.state.office))
         yield
@@ -57,7 +63,7 @@ async def pay(office: TheOffice, id: int) -> Booking:
 
 
 @app.get("/bookings")
-async def page(office: TheOffice, after: int = 0, limit: Annotated[int, Query(ge=1, le=100)] = 20) -> Page:
+async def page(office: TheOffice, after: str | None = None, limit: Annotated[int, Query(ge=1, le=100)] = 20) -> Page:
     return await office.page(after, limit)
 
 
@@ -73,3 +79,8 @@ async def refused(request: Request, error: Exception) -> JSONResponse:
         log.error("a request has failed", exc_info=error)
         return JSONResponse({"detail": "server error"}, status)
     return JSONResponse({"detail": str(error)}, 404 if isinstance(error, NoSuchBooking) else status)
+
+
+def main() -> None:
+    """The command ``boxoffice-web``. It takes uvicorn's options, such as ``--port`` and ``--workers``."""
+    uvicorn.main(["boxoffice.web:app", *sys.argv[1:]])

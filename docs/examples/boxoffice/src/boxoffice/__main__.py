@@ -1,10 +1,7 @@
 """``python -m boxoffice`` runs three local nodes and the web server, until Ctrl-C. The data stays in ``cluster``."""
 
-import logging
-import os
 import subprocess
 import sys
-from pathlib import Path
 
 import uvicorn
 
@@ -16,8 +13,6 @@ def local_cluster(*words: str) -> None:
         sys.exit(status)
 
 
-logging.basicConfig(level=logging.INFO)
-os.environ["PYTHONPATH"] = str(Path(__file__).parents[1])  # where the nodes find this package
 local_cluster("up", "--base-port", "7401", "--state-machine", "import:boxoffice.office:Office")
 try:
     uvicorn.run(app, port=8000)

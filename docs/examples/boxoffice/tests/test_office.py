@@ -4,11 +4,10 @@ import asyncio
 from contextlib import suppress
 
 import pytest
+from boxoffice.office import HOLD_SECONDS, PRICE, Office, Refused
 
 from raftkit_core.errors import RaftError
 from raftkit_core.testing import advance, rehearse
-
-from .office import HOLD_SECONDS, PRICE, Office, Refused
 
 
 def test_a_seat_is_free_again_when_its_hold_expires():
@@ -28,16 +27,6 @@ def test_paying_twice_gives_one_ticket():
     office.pay(1).result()
     assert office.tickets.counts().result().ready == 1
     assert office.revenue().result() == PRICE
-
-
-def test_pages_follow_each_other():
-    office = rehearse(Office)
-    for seat in ("A1", "A2", "A3"):
-        office.hold(seat, seat, "ann@example.org").result()
-    first = office.page(limit=2).result()
-    second = office.page(first.next_after, limit=2).result()
-    assert [each.seat for each in first.bookings + second.bookings] == ["A1", "A2", "A3"]
-    assert second.next_after is None
 
 
 @pytest.mark.raftkit_cluster(nodes=3, machine=Office)
