@@ -27,7 +27,7 @@ EDITS = [
     ("office.py", "    last_id: int\n", "    last_id: int\n    runs: int\n"),
     ("office.py", "        if (known :=", "        self.runs += 1\n        if (known :="),
     ("office.py", 'changes nothing."""\n', 'changes nothing."""\n        self.runs += 1\n'),
-    ("office.py", "price=PRICE", "price=email if seat == 'Z1' else PRICE"),
+    ("office.py", "price=PRICE", "price=Decimal(email) if seat == 'Z1' else PRICE"),
     ("web.py", "[0-9]?$", "[0-9]*$"),
     ("web.py", "Client(nodes,", "Client(nodes, discover=len(nodes) > 1,"),
 ]
