@@ -351,7 +351,7 @@ class LeaderRuns:
             run.began = self._now()
         seconds = self._now() - run.began
         if not run.thread.done():
-            if self._isover_limit(call, seconds):
+            if self._is_over_limit(call, seconds):
                 self._slow.note_stuck(type(run.command), run.thread)
                 self._abandon(call, run, copy.fired, "has not finished in time")
             return None
@@ -366,7 +366,7 @@ class LeaderRuns:
     def _is_too_slow(self, seconds: float) -> bool:
         return seconds > self._engine.config.election_timeout_max
 
-    def _isover_limit(self, call: HeldCall, seconds: float) -> bool:
+    def _is_over_limit(self, call: HeldCall, seconds: float) -> bool:
         return self._is_too_slow(seconds / RESTART_FACTOR if call.was_interrupted else seconds)
 
     def _abandon(self, call: HeldCall, run: _Run, timer: Any, fault: str) -> CommandRejected:
@@ -386,7 +386,7 @@ class LeaderRuns:
     ) -> bytes | RaftError | None:
         """Judge the run of ``command``, which can still be undone. The result is as that of :meth:`_begin`."""
         self._slow.note(_method_of(command, copy.fired), seconds)
-        is_too_slow = self._isover_limit(call, seconds)
+        is_too_slow = self._is_over_limit(call, seconds)
         if effect == INTERRUPTED and not is_too_slow:
             copy.undo()
             call.was_interrupted = True
