@@ -15,12 +15,12 @@ async def test_one_node_gets_a_unique_index_and_loses_it(old_python, tmp_path):
     async def restart(release):
         await cluster.nodes["n1"].stop()
         start(cluster, "n1", release)
-        await cluster.serving()
+        await cluster.started()
         await lead(cluster, "n1")
 
     old, new = (Release(python, "import:guest_list:Guests") for python in (old_python, TODAY))
     with started(tmp_path, old, old, old, storage=SEGMENTS) as cluster:
-        await cluster.serving()
+        await cluster.started()
         async with Client(cluster.addresses[1:], timeout=60, discover=False, retry_writes=True) as client:
             guests = Guests(client)
             await guests.add(1, "ann")
