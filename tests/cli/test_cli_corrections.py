@@ -13,7 +13,7 @@ from uuid import uuid4
 import pytest
 from pydantic import AfterValidator, BaseModel, FutureDatetime, model_validator
 
-from raftkit_core import Replicated, command, query
+from raftkit_core import Replicated, command, index, query
 from raftkit_core.admin.client import ClusterClient
 from raftkit_core.recipes import ExpiringDict, WorkQueue
 from raftkit_http.client.base import HttpClusterClient
@@ -64,6 +64,9 @@ class Site(Replicated, run_on="leader"):
     visits: deque[Address]
     jobs: WorkQueue[str]
     cache: ExpiringDict[str, int]
+    offices: dict[int, Address] = {}  # noqa: RUF012
+
+    by_city = index(offices, lambda office: office.city, unique=True)
 
     @command
     def fill(self) -> None:
@@ -145,6 +148,21 @@ def test_the_other_fields_stay_unless_they_follow_from_the_change(run):
     assert state(run, "get visits")["value"] == {"maxlen": 3, "items": [{"city": "Oslo"}]}
 
 
+def test_a_dry_run_refuses_a_duplicate_and_leaves_the_index_alone(run):
+    state(run, 'set offices {"1":{"city":"Rome"},"2":{"city":"Oslo"}}')
+    for words in '2 city "Rome"', "3 {}", '{"1":{},"2":{}}':
+        assert "unique index by_city" in refusal(run, f"set --dry-run offices {words}")
+    for words in '1 city "Rome"', '1 city "Bern"', '3 {"city":"Bern"}', '{"1":{"city":"Oslo"},"2":{}}':
+        state(run, f"set --dry-run offices {words}")
+
+
+def test_a_wrong_path_is_refused_with_the_cause(run):
+    assert "key before 'credit' does not exist" in refusal(run, "set users bob credit 1")
+    assert "it has address, issued, lines, odd, total" in refusal(run, "set invoices 5 totl 1")
+    assert "length 2 has no position '2'" in refusal(run, 'set invoices 5 lines 2 ["pin",1]')
+    assert "whole list without the item" in refusal(run, "delete invoices 5 lines 0")
+
+
 def test_a_recipe_is_changed_only_through_its_methods(run):
     job = run("call", "jobs.put", "item=wanted").stdout
     assert "jobs.cancel" in refusal(run, f"delete jobs._jobs {job}")
@@ -156,8 +174,8 @@ def test_a_recipe_is_changed_only_through_its_methods(run):
 
 def test_the_audit_line_has_the_path_and_the_index(run, caplog):
     with caplog.at_level(logging.INFO, "raftkit.audit"):
-        index = state(run, "set users ann", "a\nb", '"secret"')["index"]
-    assert f"/v1/state/correct 200: set ['users', 'ann', 'a\\nb'] at index {index}\n" in caplog.text
+        written = state(run, "set users ann", "a\nb", '"secret"')["index"]
+    assert f"/v1/state/correct 200: set ['users', 'ann', 'a\\nb'] at index {written}\n" in caplog.text
     assert "secret" not in caplog.text
 
 

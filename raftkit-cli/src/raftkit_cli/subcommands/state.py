@@ -218,7 +218,7 @@ def set_value(invocation: Invocation, path: tuple[str, ...], value: str, file: P
         text = json.dumps(parse_json(value, exact_float), ensure_ascii=False)
     except ValueError as error:
         raise click.UsageError(
-            f"""the last argument, {value!r:.60}, must be the new value, such as 5 or '"text"': {error}"""
+            f"""the last argument, {value!r:.60}, must be the new value, such as 5, false or '"text"': {error}"""
         ) from error
     _correct(invocation, "set", path, text, None, dry_run)
 

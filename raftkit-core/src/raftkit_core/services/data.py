@@ -15,7 +15,7 @@ from raftkit_core.errors import BadRequest, Compacted, LevelTooLow, Overloaded, 
 from raftkit_core.replicated.editing.layouts import encoded_layout
 from raftkit_core.replicated.encoding.snapshot_frames import chunks_of
 from raftkit_core.replicated.leader.machine import LeaderMachine
-from raftkit_core.replicated.leader.paths import Target, look_up, require_attributes
+from raftkit_core.replicated.leader.paths import look_up, prepare_preview, require_attributes
 from raftkit_core.replicated.rows import end_frame, layout_frame
 from raftkit_core.replicated.running.codec import Correction
 from raftkit_core.replicated.running.machine import ReplicatedMachine
@@ -143,10 +143,10 @@ class DataService:
         deadline = self._host.now() + timeout
         await self._host.leadership(timeout)  # other nodes may have other validators
         context = for_one_call(without_variables(self._leader_machine().context))
-        target = Target(await self._state(max(deadline - self._host.now(), 0.001)), request.path)
+        preview = prepare_preview(await self._state(max(deadline - self._host.now(), 0.001)), request)
         try:
             async with asyncio.timeout(deadline - self._host.now()):
-                return await start_in_thread(context.run, target.preview, request)
+                return await start_in_thread(context.run, preview)
         except TimeoutError:
             raise WaitTimeout("the record's validators have not finished in time; nothing was written") from None
 

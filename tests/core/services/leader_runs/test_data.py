@@ -271,7 +271,7 @@ async def test_a_wrong_correction_changes_nothing():
             ("bookings 1 prize", '"1"', "prize"),
             ("bookings 1 guest", None, "cannot be deleted"),
             ("bookings 1 price", None, "cannot be deleted"),
-            ("bookings 2 guest", '"bob"', "no dict or record"),
+            ("bookings 2 guest", '"bob"', "the key before 'guest' does not exist"),
             ("note", (await raft.data.get(["note"], 5)).json, "cannot express"),
         ]:
             with pytest.raises(CommandRejected, match=why):

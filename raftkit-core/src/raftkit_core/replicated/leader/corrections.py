@@ -61,7 +61,8 @@ class Draft:
         if data is not UNSET:
             return self._with(slots, slots[-1].read(data))
         if not slots[-1].may_be_deleted:
-            raise CommandRejected("a field of a record or an item of a list cannot be deleted", hint="set a value")
+            hint = "set the field to another value, or set the whole list without the item"
+            raise CommandRejected("a field of a record or an item of a list cannot be deleted", hint=hint)
         return self._with(slots, UNSET)
 
     def with_saved(self, record: Any) -> Any:
@@ -99,7 +100,7 @@ class Draft:
                     raise CommandRejected(f"{record.kind.__name__} is stored as an array", hint="give the position")
             if record.extra == "allow":
                 return _Field(holder, word, _ANY, record)
-            raise CommandRejected(f"the record has no field {word!r:.80}")
+            raise CommandRejected(f"the record has no field {word!r:.80}", hint=f"it has {', '.join(record.fields)}")
         if isinstance(holder, dict):
             info = next((each for each in members if isinstance(each, inspect.DictType | inspect.TypedDictType)), _ANY)
             keys = [key for key in holder if key_text(_as_json(key)) == word]
@@ -112,6 +113,12 @@ class Draft:
             types = [each.item_type for each in members if hasattr(each, "item_type")]
             types += [each.item_types[position] for each in members if hasattr(each, "item_types")]
             return _Slot(holder, position, inspect.UnionType(tuple(types)) if types else _ANY)
+        if isinstance(holder, _SEQUENCES):
+            hint = "positions count from 0; to add an item, set the whole list"
+            raise CommandRejected(f"a list of length {len(holder)} has no position {word!r:.80}", hint=hint)
+        if holder is UNSET:
+            hint = "check that key; to add a record or to put it back, end the path there"
+            raise CommandRejected(f"the key before {word!r:.80} does not exist", hint=hint)
         raise CommandRejected("the path leads to no dict or record", hint="check its keys, or set the whole value")
 
     def _with(self, slots: list[_Slot], value: Any, *, is_given: bool = True) -> Any:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -18,10 +19,11 @@ from raftkit_core.replicated.encoding.refusals import refusal_of
 from raftkit_core.replicated.encoding.rules import Rules
 from raftkit_core.replicated.encoding.snapshot_frames import parts_of
 from raftkit_core.replicated.encoding.values import ENCODING_ERRORS
+from raftkit_core.replicated.indexing.upkeep import Indexes
 from raftkit_core.replicated.leader.corrections import Draft, keys_of
 from raftkit_core.replicated.running.state import State, all_steps
 from raftkit_core.replicated.schema import Schema
-from raftkit_core.replicated.tracking.containers import StateDict
+from raftkit_core.replicated.tracking.containers import ABSENT, StateDict
 from raftkit_core.replicated.tracking.hashing import entry_hash
 from raftkit_core.replicated.tracking.view import View
 from raftkit_core.types.data import CorrectionPreview, CorrectState, PreviewCorrection, StateValue
@@ -34,6 +36,15 @@ def look_up(state: State, path: Sequence[str]) -> StateValue:
     """Raises: NotFound, RequestTooLarge."""
     target = Target(state, path)
     return StateValue(target.json_of(target.old, target.fields), target.check, len(path) - len(target.fields))
+
+
+def prepare_preview(state: State, request: PreviewCorrection) -> Callable[[], CorrectionPreview]:
+    """Read the state, and return a function that may run in any thread. Raises: NotFound, RequestTooLarge."""
+    indexes = None
+    if state.indexes is not None:
+        indexes = Indexes(state.machine.schema.indexes)
+        indexes.share(state.indexes)
+    return partial(Target(state, request.path).preview, request, indexes)
 
 
 def correct(state: State, correction: CorrectState, lock: AbstractContextManager[Any]) -> None:
@@ -77,8 +88,8 @@ class Target:
         if check != self.check:
             raise PreconditionFailed("the record has changed meanwhile; nothing was written", hint="look at it again")
 
-    def preview(self, request: PreviewCorrection) -> CorrectionPreview:
-        """Raises: CommandRejected."""
+    def preview(self, request: PreviewCorrection, indexes: Indexes | None) -> CorrectionPreview:
+        """``indexes`` is a fork of the state's indexes. Raises: CommandRejected."""
         with _as_refusal():
             self.require_correctable(request.check)
             draft = self._draft(self.fields)
@@ -86,6 +97,9 @@ class Target:
                 value = draft.with_saved(self._converted(request.saved, request.layout))
             elif (value := self._with_json(draft, request.json)) is UNSET:
                 return CorrectionPreview(None, None, None)
+            if indexes is not None:
+                indexes.note(self.container.path, self.key, self._old_record(ABSENT), value)
+                all_steps(indexes.prepare(indexes.noted, [], may_refuse=True))
             record = self._shape.encode(value)
             data = decoded(record)
             refreshed = self.json_of(data, ()) if draft.has_refreshed else None
@@ -100,7 +114,10 @@ class Target:
         return value if value is UNSET else self._shape.copy(value, is_for_query=False)
 
     def _draft(self, fields: Sequence[str]) -> Draft:
-        return Draft(self._shape, UNSET if self.old is UNSET else self._shape.decode(encoded(self.old))[0], fields)
+        return Draft(self._shape, self._old_record(UNSET), fields)
+
+    def _old_record(self, default: Any) -> Any:
+        return default if self.old is UNSET else self._shape.decode(encoded(self.old))[0]
 
     def _with_json(self, draft: Draft, text: str | None) -> Any:
         if text is not None or self.fields:
