@@ -3,7 +3,7 @@
 import io
 import json
 from dataclasses import dataclass
-from datetime import UTC, datetime
+from datetime import UTC, datetime, time
 from decimal import Decimal
 
 import pytest
@@ -24,6 +24,7 @@ class Fields:
     note: str | None = "none"
     paid: bool = False
     at: datetime | None = None
+    opens_at: time | None = None
     code: bytes = b""
     parts: tuple[Decimal, ...] = ()
 
@@ -79,8 +80,12 @@ READ = [
     ("csv", "id,at\n1,2030-01-02 09:30:00+00\n2,\n", "at", [datetime(2030, 1, 2, 9, 30, tzinfo=UTC), None]),
     ("csv", "id,code\n1,\\xff00\n2,/w==\n", "code", [b"\xff\0", b"\xff"]),
     ("csv", 'id,parts\n1,"[0.10,2]"\n', "parts", [(Decimal("0.10"), Decimal(2))]),
+    ("csv", "id,at\n1,2030-01-02 9:30\n2,2030-01-02T09:30\n", "at", [datetime(2030, 1, 2, 9, 30)] * 2),
+    ("csv", "id,at\n1,2030-01-02 09:30+00:00\n", "at", [datetime(2030, 1, 2, 9, 30, tzinfo=UTC)]),
+    ("csv", "ID,Opens At\n1,9:30\n2,09:30\n3,9:30:00\n", "opens_at", [time(9, 30)] * 3),
 ]
 REFUSED = [
+    ("csv", 'id,parts\n1,"{1,2}"\n', r"select to_json\(parts\) as parts"),
     ("json", '[{"id":1},]', "row 2: it is not valid JSON"),
     ("json", '[{"id":1}', "row 1 is followed by neither"),
     ("json", '[{"id":1}]\n[{"id":2}]', "after the end of the array"),
@@ -88,7 +93,7 @@ REFUSED = [
     ("csv", "1,2\n", "line 1: the header has '1', which is none of the fields id, price"),
     ("csv", "id,ID\n", "'id' twice"),
     ("csv", "id,note\n1,a\nid,note\n", "line 3: it repeats the header"),
-    ("csv", 'id,note\n1,"a\nb"\n2\n', "line 4: it has 1 cells"),
+    ("csv", 'id,note\n1,"a\nb"\n2\n', "line 4: it has only the cell '2'"),
     ("csv", 'id,note\n1,"a\n2,b\n', "line 2: it is not valid CSV"),
     ("csv", "id,note\n,a\n", "id is empty"),
     ("csv", "id,\n1,a\n", "column without a name"),

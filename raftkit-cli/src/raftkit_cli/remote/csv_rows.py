@@ -16,7 +16,7 @@ _DELIMITERS = ",;\t|"
 _TRUTH = dict.fromkeys(("true", "t", "yes", "1"), True) | dict.fromkeys(("false", "f", "no", "0"), False)
 _NUMBER = re.compile(r"[-+]?(\d+\.?\d*|\.\d+)([eE][-+]?\d+)?", re.ASCII)
 _THOUSANDS = re.compile(r"[-+]?[1-9]\d{0,2}[.,]\d{3}")
-_TIMES = {"date": r"\d{4}-\d\d-\d\d", "date-time": r"\d{4}-\d\d-\d\d", "time": r"\d\d:\d\d"}
+_TIMES = {"date": r"\d{4}-\d\d-\d\d", "date-time": r"\d{4}-\d\d-\d\d", "time": r"\d?\d:\d\d"}
 """How such a value must begin. pydantic would read a spreadsheet's serial number as seconds since 1970."""
 _WANTED = {
     "integer": "a whole number such as 1234",
@@ -87,8 +87,8 @@ class CsvRows:
     def _names(self, header: list[str]) -> list[str]:
         """Return the field of each column; "" for a column without a name."""
         fields = list(dict.fromkeys(name for each in self._records for name in each["properties"]))
-        by_case = {name.casefold(): name for name in fields}
-        names = [text if text in fields else by_case.get(text.casefold(), text) for text in header]
+        by_case = {_folded(name): name for name in fields}
+        names = [text if text in fields else by_case.get(_folded(text), text) for text in header]
         takes_others = any(each.get("additionalProperties") for each in self._records) and set(names) & set(fields)
         for name in filter(None, names):
             if name not in fields and not takes_others:
@@ -99,7 +99,8 @@ class CsvRows:
 
     def _row(self, names: list[str], cells: list[_Cell]) -> dict[str, Any]:
         if len(cells) != len(names):
-            raise ValueError(f"it has {len(cells)} cells, and the header has {len(names)}")
+            found = f"only the cell {cells[0].text[:60]!r}" if len(cells) == 1 else f"{len(cells)} cells"
+            raise ValueError(f"it has {found}, and the header has {len(names)}")
         records = self._records
         if len(records) > 1:
             texts = {name: cell.text for name, cell in zip(names, cells, strict=True)}
@@ -148,9 +149,14 @@ class CsvRows:
                 is_hex = choice.get("contentEncoding") == "base64" and word.startswith("\\x")  # PostgreSQL's bytea
                 return base64.b64encode(bytes.fromhex(word[2:])).decode() if is_hex else text
             if re.match(start, word):
-                return re.sub(r"(:[\d.]+[-+]\d\d)$", r"\1:00", word)  # PostgreSQL's offsets lack the minutes
+                return _with_full_time(word)
         wanted = dict.fromkeys(_WANTED.get(_format_of(each)) or _WANTED[kind_of(each)] for each in choices)
-        raise ValueError(f"{name} must be {' or '.join(wanted)}, not {text[:60]!r}")
+        advice = f"; in PostgreSQL, select to_json({name}) as {name}" if "array" in kinds and word[:1] == "{" else ""
+        raise ValueError(f"{name} must be {' or '.join(wanted)}, not {text[:60]!r}{advice}")
+
+
+def _folded(name: str) -> str:
+    return name.casefold().replace(" ", "_")
 
 
 def _cells(row: list[str], source: str) -> Iterator[_Cell]:
@@ -160,6 +166,13 @@ def _cells(row: list[str], source: str) -> Iterator[_Cell]:
         is_quoted = source.startswith('"', position)
         yield _Cell(text, is_quoted)
         position += len(text) + 1 + (2 + text.count('"') if is_quoted else 0)
+
+
+def _with_full_time(word: str) -> str:
+    """Add what spreadsheets omit in ``9:30``, and PostgreSQL in the offset ``+01``."""
+    word = re.sub(r"(^| )(?=\d:)", r"\g<1>0", word)
+    word = re.sub(r"(^|[ T])\d\d:\d\d(?=$|[-+Z])", r"\g<0>:00", word)
+    return re.sub(r"(:[\d.]+[-+]\d\d)$", r"\1:00", word)
 
 
 def _format_of(choice: Schema) -> str:

@@ -15,6 +15,7 @@ from raftkit_cli.remote.csv_rows import CsvRows
 from raftkit_core.util.text_files import LINES_BYTES_MAX, decode_text, lines_of, read_stream
 
 FORMATS_HINT = "give one JSON value on each line, or a JSON array with --format json, or CSV with --format csv"
+_CSV_HINT = "correct the file, which must be UTF-8 and begin with the names of the fields"
 _NEXT_CHARACTER = re.compile(r"\S|\Z")
 
 
@@ -46,7 +47,7 @@ class RowReader:
                 except (ValueError, RecursionError) as error:
                     raise ValueError(f"{self.unit} {number}: {error}") from None
         except ValueError as error:
-            hint = "nothing was written" if self._format == "csv" else f"nothing was written; {FORMATS_HINT}"
+            hint = f"nothing was written; {_CSV_HINT if self._format == 'csv' else FORMATS_HINT}"
             raise CliError("USAGE", f"the input cannot be read: {error}", hint=hint) from None
 
 
