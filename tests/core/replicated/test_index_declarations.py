@@ -133,6 +133,8 @@ def test_a_formula_is_accepted_and_finds_its_record(by):
         (lambda o: o.counts["x"], ".counts, whose type has defaultdict", "exact type"),
         (lambda o: o.main.note, ".note, whose type has Any", "exact type"),
         (lambda o: o.tags, "has no order", "each="),
+        (lambda o: [(tag, o.made) for tag in o.tags], "has no order", "each="),
+        (lambda o: (o.email, -o.made), "negates", "descending"),
         (lambda o: (o.email, o.main), "has no order", "a tuple of fields"),
         (lambda o: [o.email, o.made], "has no order", "a tuple of fields"),
         (lambda key, o: key, "a lambda with one parameter", "lambda user"),

@@ -289,6 +289,25 @@ def test_no_cursor_leaves_the_range():
         assert app.walk(indexes["by_price"].cursor_at(position)).result()[0] in ([13, 12, 11], [11, 10], [])
 
 
+def test_a_bound_of_another_kind_and_returned_rows_are_named():
+    class Careless(Sorted):
+        @query
+        def before(self, text: str) -> int:
+            return len(self.by_price.range(below=text)) + len(self.by_code.range(below=text))
+
+        @query
+        def rows(self) -> list[Item]:
+            return self.by_price
+
+    app = rehearse(Careless)
+    assert app.before("5").result() == 0
+    app.fill(2).result()
+    with pytest.raises(TypeError, match="the bound '5' cannot be compared with the values of by_price"):
+        app.before("5").result()
+    with pytest.raises(Exception, match=r"Rows: put list\(…\) around it"):
+        app.rows().result()
+
+
 def test_a_cursor_outlives_its_record():
     app = filled()
     cursor = app.page(5).result()[1]

@@ -1,10 +1,12 @@
 """Runs a formula on a stand-in for a record, to find at the import that it returns a field that has no order.
 
-The stand-in supports only the reading of fields. A formula that computes more is judged when a record is written.
+The stand-in supports only the reading of fields and their items. A formula that computes more is judged when a record
+is written.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Any, NoReturn
 
 from msgspec import inspect
@@ -14,6 +16,7 @@ from raftkit_core.replicated.encoding.datatypes import SCALARS, ParsedType, memb
 from raftkit_core.replicated.indexing.formulas import Formula, fields_of
 
 _SINGLE: Any = (*SCALARS, inspect.EnumType, inspect.LiteralType)
+_WITHOUT_SIGN = (inspect.StrType, inspect.DateTimeType, inspect.DateType, inspect.TimeType, inspect.UUIDType)
 _TUPLES = (inspect.TupleType, inspect.VarTupleType, inspect.NamedTupleType)
 
 
@@ -36,6 +39,16 @@ class _Value:
         if key not in fields:
             raise ConfigError(f"uses [{key!r}], which is no field", hint=f"the fields are {', '.join(fields)}")
         return _Value(fields[key])
+
+    def __iter__(self) -> Iterator[_Value]:
+        if not isinstance(self._raftkit_type, inspect.CollectionType):
+            raise NotImplementedError
+        return iter([_Value(self._raftkit_type.item_type)])
+
+    def __neg__(self) -> _Value:
+        if isinstance(self._raftkit_type, _WITHOUT_SIGN):
+            raise ConfigError("negates a value that is no number", hint="leave out the minus, and read it descending()")
+        raise NotImplementedError
 
     def __bool__(self) -> NoReturn:
         raise NotImplementedError
