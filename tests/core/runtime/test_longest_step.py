@@ -217,7 +217,7 @@ async def steps_of(operation: Callable[[Raft], Awaitable[Any]], raft: Raft) -> N
 
 def test_every_public_raft_method_is_measured_or_listed_as_constant_cost() -> None:
     methods = {name for name in {*dir(Raft)} - {*dir(LockClient)} if not name.startswith("_")}
-    measured_by_callers = {"list_places_where", "list_sessions_of", "write_at_once", "lock_at_once"}
+    measured_by_callers = {"list_places_where", "list_sessions_of", "write_at_once", "lock_at_once", "short_queries"}
     assert methods == OPERATIONS.keys() | CONSTANT | measured_by_callers | {"data", "export", "changes"}
     assert not OPERATIONS.keys() & CONSTANT
 

@@ -23,6 +23,10 @@ MAY = {
     "replicated/encoding/models.py": {"datetime"},
     "replicated/running/monitor.py": {"time"},  # the default clock, which a node in virtual time replaces
     "replicated/running/frozen.py": {"time"},  # CPU time; it counts only if virtual time passes in a query
+    "replicated/indexing/content.py": {"random"},  # a fixed seed, for the samples that divide a sort into steps
+    "replicated/indexing/formulas.py": {"datetime", "uuid"},  # types of the state
+    "replicated/indexing/ordering.py": {"datetime", "uuid"},
+    "replicated/indexing/upkeep.py": {"time"},  # how long the building took, for people
     "replicated/rows.py": {"datetime"},  # converts the date that an effect has recorded
     "state_machine/change_sets.py": {"datetime"},
     "kv/checks.py": {"datetime"},  # recognises a timedelta that was passed for seconds
