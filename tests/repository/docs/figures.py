@@ -39,6 +39,16 @@ def beside_etcd(*, brief: bool = False) -> str:
     return table(header, rows)
 
 
+def beside_postgres() -> str:
+    """A row for each step and load, and a column for each side."""
+    steps = [list(lines) for _, lines in groupby(_lines("postgres"), lambda line: line.what)]
+    rows = []
+    for ours, *others in steps:
+        cpu = " / ".join(each.cpu for each in (ours, *others))
+        rows.append((ours.what, ours.median, *(_rate(each, ours) for each in others), cpu))
+    return table(("per second", *(each.who for each in steps[0]), "server CPU of the three, µs"), rows)
+
+
 def headlines() -> str:
     found = {line.what: line.median for line in _lines("operating") if line.who == RAFTKIT}
     conditions = re.sub(r", PySyncObj [\d.]*\d", "", read()[0])
@@ -117,6 +127,7 @@ PARTS: dict[str, Callable[[], str]] = {
     "conditions": lambda: read()[0],
     "etcd_rates": beside_etcd,
     "records": partial(rates, "records"),
+    "postgres": beside_postgres,
     "scans": partial(values, "scans"),
     "sizing": sizing,
     "growth": partial(values, "growth"),
