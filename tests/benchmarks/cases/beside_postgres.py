@@ -118,7 +118,7 @@ def _for_seconds(seconds: float) -> Iterator[None]:
 
 async def _on_raftkit(stack: AsyncExitStack) -> Side:
     servers = await stack.enter_async_context(office_servers())
-    client = await stack.enter_async_context(Client([await servers.leader()], timeout=30))
+    client = await stack.enter_async_context(Client([await servers.leader()], timeout=30, retry_writes=True))
     replicas = []
     for url in servers.urls.values():
         alone = await stack.enter_async_context(Client([url], discover=False, timeout=30))
