@@ -49,6 +49,17 @@ def beside_postgres() -> str:
     return table(("per second", *(each.who for each in steps[0]), "server CPU of the three, µs"), rows)
 
 
+def sales() -> str:
+    """The rows of :func:`beside_postgres` for a whole sale and for a look-up, without CPU times."""
+    steps = [list(lines) for _, lines in groupby(_lines("postgres"), lambda line: line.what)]
+    rows = [
+        (ours.what, ours.median, *(_rate(each, ours) for each in others))
+        for ours, *others in steps
+        if ours.what.startswith(("a sale", "a look-up"))
+    ]
+    return table(("per second", *(each.who for each in steps[0])), rows)
+
+
 def headlines() -> str:
     found = {line.what: line.median for line in _lines("operating") if line.who == RAFTKIT}
     conditions = re.sub(r", PySyncObj [\d.]*\d", "", read()[0])
@@ -128,6 +139,7 @@ PARTS: dict[str, Callable[[], str]] = {
     "etcd_rates": beside_etcd,
     "records": partial(rates, "records"),
     "postgres": beside_postgres,
+    "sales": sales,
     "scans": partial(values, "scans"),
     "sizing": sizing,
     "growth": partial(values, "growth"),
