@@ -64,7 +64,7 @@ def test_the_help_of_every_command_is_whole_narrow_and_has_right_examples(
             summary = inspect.cleandoc(COMMANDS[f"{path} {name}"].help).partition("\n\n")[0]
             assert re.search(rf"^  {name} +{re.escape(summary)}$", listed, re.MULTILINE), summary
 
-    for name in ("history.jsonl", "keys.jsonl"):
+    for name in ("history.jsonl", "keys.jsonl", "dist"):
         Path(name).touch()
     shown = [_parse(words) for words in _examples(command)]
     assert any(f"{each} ".startswith(f"{path} ") for each in shown), "there is no example of this command"
