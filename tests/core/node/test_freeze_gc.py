@@ -101,14 +101,14 @@ def test_a_collection_waits_for_older_queries_and_holds_back_newer_ones(end, mon
     collections = []
     monkeypatch.setattr(collector.gc, "collect", lambda: collections.append(1))
     monkeypatch.setattr(collector, "QUERY_OBJECTS", 0)
-    monkeypatch.setattr(collector, "HOLD_BACK_SECONDS", 0)
     own = Collector()
     own.begin_query("older")
     own.end_query("finished")
     own.begin_query("newer")
-    own.hold_back("older")
+    own.hold_back("older", 0, bool)
+    own.hold_back("cancelled", 60, lambda: True)
     assert not collections
-    own.end_query("older") if end == "of the older query" else own.hold_back("newer")
+    own.end_query("older") if end == "of the older query" else own.hold_back("newer", 0, bool)
     assert collections == [1]
 
 

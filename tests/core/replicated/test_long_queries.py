@@ -206,6 +206,16 @@ async def test_a_method_with_expensive_copies_stays_longer_in_the_loop(copy_seco
         assert found == [repr(place == "L") for place in places]
 
 
+async def test_a_large_scan_spares_a_third_of_its_timeout_for_a_postponed_collection(monkeypatch):
+    spared = []
+    monkeypatch.setattr(frozen, "QUERY_OBJECTS", 0)
+    monkeypatch.setattr(frozen.COLLECTOR, "hold_back", lambda run, seconds, is_over: spared.append(round(seconds)))
+    async with books(size=300) as (app, _):
+        spared.clear()
+        assert await ask(app, lambda app: len([*app.rows.values()])) == "300"
+        assert set(spared) == {20}
+
+
 async def test_a_method_has_a_thread_at_first_and_after_it_has_blocked_the_loop():
     async def in_loop(seconds):
         return await ask(app, lambda app: (take(seconds * is_in_loop()), app.version, is_in_loop())[2]) == "True"

@@ -236,7 +236,8 @@ class Queries:
     async def _in_thread(self, request: _Request) -> Any:
         call = request.call
         began = self._now()
-        run = FrozenRun(self.machine, call.query, may_read_time=call.refresh_time is None)
+        timeout = call.deadline - self._loop.time()
+        run = FrozenRun(self.machine, call.query, may_read_time=call.refresh_time is None, timeout=timeout)
         thread = MethodThread(partial(with_short_turns, run.run), "raftkit-query")
         try:
             thread.block(self._now, began + PATIENCE_SECONDS)

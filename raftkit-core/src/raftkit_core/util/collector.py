@@ -15,6 +15,7 @@ from __future__ import annotations
 import gc
 import logging
 import sys
+from collections.abc import Callable
 from threading import Event
 from time import thread_time
 from typing import NamedTuple
@@ -27,8 +28,10 @@ QUERY_OBJECTS = 100_000
 """Queries may leave this many objects behind before a collection is due."""
 QUERY_GROWTH = 1.25
 """Without ``freeze_gc`` that collection is slow, so the number of all objects must also have grown by this factor."""
-HOLD_BACK_SECONDS = 2.0
-"""How long a scan waits for a postponed collection, before it runs that itself."""
+HOLD_BACK_SECONDS = 15.0
+"""The longest wait of a scan for a postponed collection. Then it runs that itself, although the older queries have the
+most objects by then, so that the pause is about twice as long."""
+POLL_SECONDS = 0.1
 UNFROZEN_BYTES = 16 * 1024 * 1024
 """After this much encoded data has been stored, a slow collection freezes its survivors even beside a query."""
 
@@ -100,10 +103,16 @@ class Collector:
             self._aged_objects = 0
             self._collect_if_due(postponed)
 
-    def hold_back(self, run: object) -> None:
-        """Call this in the thread of ``run`` before it adds to more than ``QUERY_OBJECTS`` objects."""
+    def hold_back(self, run: object, seconds: float, is_over: Callable[[], bool]) -> None:
+        """Call this in the thread of ``run`` before it adds to more than ``QUERY_OBJECTS`` objects. ``seconds`` is the
+        time that it can spare."""
         postponed = self._postponed
-        if postponed is not None and run not in postponed.queries and not postponed.is_done.wait(HOLD_BACK_SECONDS):
+        if postponed is None or run in postponed.queries:
+            return
+        for _ in range(round(min(seconds, HOLD_BACK_SECONDS) / POLL_SECONDS)):
+            if postponed.is_done.wait(POLL_SECONDS) or is_over():
+                return
+        if postponed is self._postponed:
             self._collect_after_queries()
 
     def _collect_if_due(self, postponed: _Postponed | None) -> None:
