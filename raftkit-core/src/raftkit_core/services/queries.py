@@ -256,7 +256,7 @@ class Queries:
         self._release(request)
         call.has_read_time = run.has_read_time
         if (use := thread_use.get()) is not None:
-            use.seconds += seconds
+            use.seconds += seconds - run.held_back_seconds
             use.has_read_time = run.has_read_time
         return thread.result()
 
