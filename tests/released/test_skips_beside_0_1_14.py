@@ -89,7 +89,9 @@ async def test_a_skip_waits_is_withdrawn_and_takes_effect_once_a_member_is_decla
 
         assert "confirmed the request of n2" in storage(n1, "skip", index, "--withdraw")[1]
         assert storage(n2, "skip", index, "--withdraw")[0] == 0
-        cluster.start("n1", "n2")
+        cluster.start("n2")
+        await eventually(cluster.statuses)  # so that n1 can ask it before an election commits the entry
+        cluster.start("n1")
 
         async def has_learned_of_the_withdrawal():
             if n2.exit_code is not None:  # nothing holds the entry back on n2, so it may crash before n1 has asked it
