@@ -24,7 +24,7 @@ FOLDERS, TWO_PACKAGES, WHEELS, PIP_FROM_GIT, UV_FROM_GIT = CONSOLE.findall(READM
 MAKE_ENVIRONMENT = FOLDERS.splitlines(keepends=True)[0]
 STEP_S = 500
 
-pytestmark = [pytest.mark.released, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.timeout(900)
 
 
 @pytest.fixture
@@ -61,11 +61,13 @@ def type_in(folder: Path, block: str, **variables: str) -> str:
     )
 
 
+@pytest.mark.released
 def test_the_first_commands_run_the_demo(source: Path) -> None:
     install_uv, demo, _ = CONSOLE.findall(README)[0].splitlines()
     assert "PASS" in type_in(source, f"{install_uv}\n{demo} --deadline 180s")
 
 
+@pytest.mark.released
 def test_two_packages_are_enough_for_the_first_example(source: Path) -> None:
     example = README.partition("```python\n")[2].partition("```")[0]
     (source / "shop.py").write_text(example.replace("7401", str(free_ports(1)[0])))
@@ -74,8 +76,12 @@ def test_two_packages_are_enough_for_the_first_example(source: Path) -> None:
 
 @pytest.mark.parametrize(
     "block",
-    [FOLDERS, MAKE_ENVIRONMENT + WHEELS, MAKE_ENVIRONMENT + PIP_FROM_GIT, UV_FROM_GIT],
-    ids=["folders", "wheels", "pip from git", "uv from git"],
+    [
+        pytest.param(FOLDERS, id="folders", marks=pytest.mark.released),
+        pytest.param(MAKE_ENVIRONMENT + WHEELS, id="wheels", marks=pytest.mark.process),
+        pytest.param(MAKE_ENVIRONMENT + PIP_FROM_GIT, id="pip from git", marks=pytest.mark.process),
+        pytest.param(UV_FROM_GIT, id="uv from git", marks=pytest.mark.released),
+    ],
 )
 def test_the_demo_runs_after_installation_with_the_source_deleted(block: str, source: Path, tmp_path: Path) -> None:
     if "$URL" in block:  # a repository of its own, because this checkout may be shallow

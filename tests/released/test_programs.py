@@ -1,7 +1,7 @@
 """What people wrote for a released version works, unchanged: the programs of its pages, and packages with plugins.
 
 ``VERSION/programs.tar.gz`` holds them, written by ``write_programs.py``. Run with ``-m released``, and with
-``-m process`` for the packages of 0.1.15 and later, whose tests take long.
+``-m process`` for the packages of 0.1.14 and later, whose tests take long.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ def unpack(release: str, place: Path) -> Path:
     scope="module",
     params=[
         pytest.param("0.1.0", marks=released),
-        pytest.param("0.1.14", marks=released),
+        pytest.param("0.1.14", marks=pytest.mark.process),
         pytest.param("0.1.15", marks=pytest.mark.process),
         pytest.param("0.1.16", marks=pytest.mark.process),
     ],
