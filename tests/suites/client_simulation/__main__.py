@@ -40,7 +40,9 @@ def main():
     mode.add_argument("--plant", choices=PLANTED, help="run the seeds with this fault")
     mode.add_argument("--record", choices=PLANTED, nargs="+", help="only choose new seeds that find these faults")
     options = parser.parse_args()
-    with multiprocessing.get_context("fork").Pool(options.jobs) as pool:
+    # A class's readers keep the methods that they were made with. In a used process, a planted fault could therefore
+    # have no effect, or outlast its run.
+    with multiprocessing.get_context("fork").Pool(options.jobs, maxtasksperchild=1) as pool:
         if options.record:
             return int(not all([record(pool, name, options.first) for name in options.record]))  # noqa: C419
         planted = pool.imap(check_planted, PLANTED if options.ci else ())
