@@ -1,4 +1,5 @@
-"""A cluster of 0.1.13 or later with much data and busy clients is upgraded node by node. Run with ``-m soak``."""
+"""A cluster of 0.1.13 or later with much data and busy clients is upgraded node by node, and rolled back where the
+changelog promises that. Run with ``-m soak``."""
 
 from __future__ import annotations
 
@@ -15,7 +16,9 @@ from raftkit_http import Client
 
 pytestmark = [pytest.mark.timeout(900), pytest.mark.soak]
 
-KEYS, STEP = 200_000, 125
+KEYS = 200_000
+STEP = 125
+WITH_A_WAY_BACK = ("0.1.15", "0.1.16")
 
 
 def value_of(key: str) -> bytes:
@@ -60,6 +63,11 @@ async def test_all_data_and_a_lock_outlast_the_upgrade(
 
             await eventually(has_expired)
             assert await stored(client) == written
+            if version in WITH_A_WAY_BACK:
+                written = await fill(client)  # so that the older release must read data that this one has written
+                async with session_writers(cluster), client.lock("report"):
+                    await replace(cluster, Release(old_python, machine))
+                assert await stored(client) == written
 
     with RealCluster(tmp_path, 3, storage=storage_of(version), settings="") as cluster:
         for node in cluster.nodes.values():
