@@ -1,9 +1,11 @@
 """The setting ``freeze_gc``. It affects the whole process, so a test that freezes objects starts one."""
 
 import asyncio
+import gc
 import json
 import os
 import sys
+import weakref
 from pathlib import Path
 
 import clean_commands
@@ -12,7 +14,7 @@ import pytest
 from raftkit_core import Config
 from raftkit_core.node import services
 from raftkit_core.testing.cluster import memory_cluster
-from raftkit_core.util import collector
+from raftkit_core.util import collector, scan_collections
 from raftkit_core.util.collector import Collector
 
 pytestmark = pytest.mark.slow
@@ -110,6 +112,55 @@ def test_a_collection_waits_for_older_queries_and_holds_back_newer_ones(end, mon
     assert not collections
     own.end_query("older") if end == "of the older query" else own.hold_back("newer", 0, bool)
     assert collections == [1]
+
+
+def test_dead_containers_are_emptied_outside_a_collection_and_living_ones_are_kept(monkeypatch):
+    phases = []
+    revived = []
+    freed_in = []
+
+    class Reviver:
+        def __del__(self):
+            revived.append(self.rows)
+
+    def note_phase(phase, _):
+        phases.append(phase)
+
+    dead = [compile("", "", "exec")]  # the collector does not track code, so this dies only with its list
+    dead.append(dead)
+    weakref.finalize(dead[0], lambda: freed_in.append(phases[-1]))
+    reviver = Reviver()
+    reviver.rows = [reviver, "kept"]
+    own = Collector()
+    own._freezing.add(1)
+    monkeypatch.setattr(collector, "QUERY_OBJECTS", 0)
+    gc.collect()
+    gc.callbacks.append(note_phase)
+    try:
+        del dead, reviver
+        own.end_query("report")
+    finally:
+        gc.callbacks.remove(note_phase)
+    assert freed_in == ["stop"]
+    assert revived[0][1] == "kept"
+    assert not gc.get_debug()
+    assert not gc.garbage
+
+
+def test_beside_a_large_table_collections_are_short_until_the_last_query_ends():
+    usual = gc.get_threshold()
+    own = Collector()
+    thresholds = []
+    for query, more in ("small", 0), ("large", 1), ("late", 0):
+        own.begin_query(query)
+        own.begin_scan(query, scan_collections.LARGE_RECORDS + more)
+        thresholds.append(gc.get_threshold()[0])
+    for query in "small", "large", "late":
+        own.end_scan(query)
+        thresholds.append(gc.get_threshold()[0])
+        own.end_query(query)
+    assert thresholds == [500_000] + [10_000] * 5
+    assert gc.get_threshold() == usual
 
 
 def test_survivors_of_a_slow_collection_are_frozen_until_the_node_closes(tmp_path):

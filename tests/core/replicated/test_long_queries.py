@@ -216,6 +216,19 @@ async def test_a_large_scan_spares_a_third_of_its_timeout_for_a_postponed_collec
         assert set(spared) == {20}
 
 
+async def test_after_a_large_scan_the_next_run_waits_for_a_collection_before_it_has_objects(monkeypatch):
+    events = []
+    monkeypatch.setattr(frozen, "QUERY_OBJECTS", 0)
+    async with books(size=300) as (app, _):
+        await ask(app, lambda app: len([*app.rows.values()]))
+        monkeypatch.setattr(frozen.COLLECTOR, "hold_back", lambda *_: events.append("waits"))
+        monkeypatch.setattr(frozen.COLLECTOR, "begin_query", lambda _: is_in_loop() or events.append("begins"))
+        World.gate.set()
+        await ask(app, become_long)
+        await ask(app, become_long)
+        assert events == ["waits", "begins", "begins"]
+
+
 async def test_a_method_has_a_thread_at_first_and_after_it_has_blocked_the_loop():
     async def in_loop(seconds):
         return await ask(app, lambda app: (take(seconds * is_in_loop()), app.version, is_in_loop())[2]) == "True"

@@ -85,6 +85,8 @@ class _History:
     """Whether its last run in the event loop has used up ``LOOP_SECONDS``."""
     loop_seconds: float = LOOP_SECONDS
     copies_much: bool = False
+    scans_much: bool = False
+    """Whether its last run in a thread has scanned so many records that they would slow down a garbage collection."""
     reads_time: bool | None = None
 
 
@@ -193,6 +195,7 @@ class Queries:
     def _judge(self, history: _History, run: FrozenRun) -> None:
         history.reads_time = run.has_read_time
         history.copies_much |= run.has_copied_much
+        history.scans_much = run.has_scanned_much
         history.loop_seconds = _loop_seconds(run.gaps.computing, run.gaps.left_out_computing)
         if run.gaps.longest > STALL_SECONDS:
             history.owed_runs = PROVING_RUNS
@@ -238,7 +241,8 @@ class Queries:
         began = self._now()
         timeout = call.deadline - self._loop.time()
         run = FrozenRun(self.machine, call.query, may_read_time=call.refresh_time is None, timeout=timeout)
-        thread = MethodThread(partial(with_short_turns, run.run), "raftkit-query")
+        work = partial(run.run, will_scan_much=call.history.scans_much)
+        thread = MethodThread(partial(with_short_turns, work), "raftkit-query")
         try:
             thread.block(self._now, began + PATIENCE_SECONDS)
             if not thread.done():

@@ -15,10 +15,13 @@ from __future__ import annotations
 import gc
 import logging
 import sys
+from collections import defaultdict, deque
 from collections.abc import Callable
-from threading import Event
+from threading import Event, Lock
 from time import thread_time
-from typing import NamedTuple
+from typing import Any, NamedTuple
+
+from raftkit_core.util.scan_collections import ScanCollections
 
 SLOW_SECONDS = 0.02
 """The survivors of a collection are frozen if it took more CPU time than this."""
@@ -34,6 +37,7 @@ most objects by then, so that the pause is about twice as long."""
 POLL_SECONDS = 0.1
 UNFROZEN_BYTES = 16 * 1024 * 1024
 """After this much encoded data has been stored, a slow collection freezes its survivors even beside a query."""
+EMPTIED_TYPES = (list, dict, set, deque, defaultdict)
 
 log = logging.getLogger("raftkit.runtime")
 
@@ -47,6 +51,19 @@ class _Postponed(NamedTuple):
     is_done: Event
 
 
+def _find_garbage() -> list[Any]:
+    """Run a collection that finalizes the unreachable objects, but returns them instead of freeing them."""
+    first = len(gc.garbage)
+    gc.set_debug(gc.DEBUG_SAVEALL)
+    try:
+        gc.collect()
+    finally:
+        gc.set_debug(0)
+    garbage = gc.garbage[first:]
+    del gc.garbage[first:]
+    return garbage
+
+
 class Collector:
     """Times the collections of this process, and freezes their survivors while any node asks for that."""
 
@@ -56,6 +73,9 @@ class Collector:
         self._swept_blocks = 0
         self._has_closed_node = self._has_warned = False
         self._is_sweeping = False
+        self._holds_garbage = Lock()
+        """Locked while garbage is kept alive, which must not be frozen. Nobody waits for it."""
+        self._scans = ScanCollections()
         self._postponed: _Postponed | None = None
         self._queries: set[object] = set()
         self._aged_objects = 0
@@ -102,6 +122,20 @@ class Collector:
         elif self._aged_objects >= QUERY_OBJECTS:
             self._aged_objects = 0
             self._collect_if_due(postponed)
+        self._restore_thresholds()
+
+    def begin_scan(self, scan: object, records: int) -> None:
+        """``records`` is the size of the table that ``scan`` has reached, or 0 if that is unknown."""
+        self._scans.begin(scan, records)
+
+    def end_scan(self, scan: object) -> None:
+        self._scans.end(scan)
+        self._restore_thresholds()
+
+    def _restore_thresholds(self) -> None:
+        """Wait for the collection after the queries, or Python would free all their garbage in one pause."""
+        if not self._queries and not self._holds_garbage.locked():
+            self._scans.restore_if_idle()
 
     def hold_back(self, run: object, seconds: float, is_over: Callable[[], bool]) -> None:
         """Call this in the thread of ``run`` before it adds to more than ``QUERY_OBJECTS`` objects. ``seconds`` is the
@@ -131,6 +165,8 @@ class Collector:
     def _collect_after_queries(self) -> None:
         postponed = self._postponed
         self._postponed = None
+        if self._freezing:  # otherwise a second collection would be slow
+            self._empty_dead_containers()
         if self._freezing or self._has_grown(sys.getallocatedblocks()):
             gc.collect()
             self._collected_blocks = sys.getallocatedblocks()
@@ -138,10 +174,24 @@ class Collector:
         if postponed is not None:
             postponed.is_done.set()
 
+    def _empty_dead_containers(self) -> None:
+        """Free most of the garbage in steps, between which other threads run. A collection frees all at once, which
+        takes as long as finding it."""
+        if gc.get_debug() or not self._holds_garbage.acquire(blocking=False):
+            return
+        try:
+            garbage = _find_garbage()
+            while garbage:
+                each = garbage.pop()
+                if type(each) in EMPTIED_TYPES:
+                    each.clear()
+        finally:
+            self._holds_garbage.release()
+
     def _on_collection(self, phase: str, info: dict[str, int]) -> None:
         if self._queries:
             if phase == "start":
-                self._aged_objects += gc.get_count()[0]
+                self._aged_objects += self._scans.aged_by(gc.get_count()[0])
         elif phase == "stop" and info["generation"] == 2:
             self._collected_blocks = sys.getallocatedblocks()
         if info["generation"] == 0:
@@ -156,6 +206,8 @@ class Collector:
 
     @property
     def _may_freeze(self) -> bool:
+        if self._holds_garbage.locked():
+            return False
         return not self._queries or self._unfrozen_bytes > UNFROZEN_BYTES or self._is_sweeping
 
     @property

@@ -185,7 +185,9 @@ class SharedView:
         else:
             own = live.empty(self._owner, live.entries, live.path, live.seed)
             set.update(own, live)
-        return self._copies.setdefault(number, own)
+        own = self._copies.setdefault(number, own)
+        self._before_removals.pop(number, None)  # or each garbage collection would visit its lists
+        return own
 
     def _fill_dict(self, own: StateDict, live: StateDict) -> None:
         """Read ``live`` first, and then what the writer has saved, because changes go on meanwhile."""

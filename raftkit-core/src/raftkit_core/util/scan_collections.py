@@ -1,0 +1,54 @@
+"""Keeps the garbage collector from visiting the copies of a scan several times, or all of them in one pause."""
+
+from __future__ import annotations
+
+import gc
+from threading import RLock
+
+SCAN_OBJECTS = 500_000
+"""The number of new objects after which the collector runs, so that most scans meet no collection."""
+LARGE_RECORDS = SCAN_OBJECTS // 2
+STEP_OBJECTS = 10_000
+"""The same number for a larger table. Its scan meets collections anyway, and many short ones cost no more."""
+YOUNG_COLLECTIONS = 1000
+"""The number of those collections after which one visits their survivors again."""
+
+
+class ScanCollections:
+    """Sets the thresholds of the process while any query scans."""
+
+    def __init__(self) -> None:
+        self._scans: set[object] = set()
+        self._usual: tuple[int, int] | None = None
+        self._visited_objects = 0
+        self._changing = RLock()
+
+    def begin(self, scan: object, records: int) -> None:
+        with self._changing:
+            self._scans.add(scan)
+            young, older, _ = gc.get_threshold()
+            if self._usual is None and 0 < young < SCAN_OBJECTS:
+                self._usual = young, older
+                gc.set_threshold(SCAN_OBJECTS)
+            if self._usual is not None and records > LARGE_RECORDS:
+                gc.set_threshold(STEP_OBJECTS, YOUNG_COLLECTIONS)
+
+    def end(self, scan: object) -> None:
+        self._scans.discard(scan)
+
+    def restore_if_idle(self) -> None:
+        if self._usual is None:
+            return
+        with self._changing:
+            if self._usual is not None and not self._scans:
+                gc.set_threshold(*self._usual)
+                self._usual = None
+                self._visited_objects = 0
+
+    def aged_by(self, visited_objects: int) -> int:
+        """Return how many more objects count as aged, now that a collection visits so many. A scan's objects count
+        only in whole ``SCAN_OBJECTS``, because Python soon collects fewer by itself, in a short pause."""
+        if self._usual is None:
+            return visited_objects
+        large_scans, self._visited_objects = divmod(self._visited_objects + visited_objects, SCAN_OBJECTS)
+        return large_scans * SCAN_OBJECTS
