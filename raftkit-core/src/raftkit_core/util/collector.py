@@ -33,7 +33,7 @@ QUERY_GROWTH = 1.25
 """Without ``freeze_gc`` that collection is slow, so the number of all objects must also have grown by this factor."""
 HOLD_BACK_SECONDS = 15.0
 """The longest wait of a scan for a postponed collection. Then it runs that itself, although the older queries have the
-most objects by then, so that the pause is about twice as long."""
+most objects by then, so that the pause is several times as long."""
 POLL_SECONDS = 0.1
 UNFROZEN_BYTES = 16 * 1024 * 1024
 """After this much encoded data has been stored, a slow collection freezes its survivors even beside a query."""
