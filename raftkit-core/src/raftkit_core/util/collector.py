@@ -134,7 +134,7 @@ class Collector:
 
     def _restore_thresholds(self) -> None:
         """Wait for the collection after the queries, or Python would free all their garbage in one pause."""
-        if not self._queries and not self._holds_garbage.locked():
+        if self._scans.is_active and not self._queries and not self._holds_garbage.locked():
             self._scans.restore_if_idle()
 
     def hold_back(self, run: object, seconds: float, is_over: Callable[[], bool]) -> None:

@@ -36,9 +36,11 @@ class ScanCollections:
     def end(self, scan: object) -> None:
         self._scans.discard(scan)
 
+    @property
+    def is_active(self) -> bool:
+        return self._usual is not None
+
     def restore_if_idle(self) -> None:
-        if self._usual is None:
-            return
         with self._changing:
             if self._usual is not None and not self._scans:
                 gc.set_threshold(*self._usual)
@@ -48,7 +50,7 @@ class ScanCollections:
     def aged_by(self, visited_objects: int) -> int:
         """Return how many more objects count as aged, now that a collection visits so many. A scan's objects count
         only in whole ``SCAN_OBJECTS``, because Python soon collects fewer by itself, in a short pause."""
-        if self._usual is None:
+        if not self.is_active:
             return visited_objects
         large_scans, self._visited_objects = divmod(self._visited_objects + visited_objects, SCAN_OBJECTS)
         return large_scans * SCAN_OBJECTS
