@@ -55,6 +55,9 @@ async def test_all_data_and_a_lock_outlast_the_upgrade(
             written = await fill(client)
             async with session_writers(cluster) as writers, client.lock("report"):
                 await replace(cluster, Release(TODAY, machine))
+                if version in WITH_A_WAY_BACK:
+                    assert await stored(client) == written
+                    await replace(cluster, Release(old_python, machine))
             print(f"{len(writers.written)} writes under a session")
             await client.kv_put("brief", b"", ttl=1)  # needs a level that 0.1.13 lacks
 
@@ -63,11 +66,6 @@ async def test_all_data_and_a_lock_outlast_the_upgrade(
 
             await eventually(has_expired)
             assert await stored(client) == written
-            if version in WITH_A_WAY_BACK:
-                written = await fill(client)  # so that the older release must read data that this one has written
-                async with session_writers(cluster), client.lock("report"):
-                    await replace(cluster, Release(old_python, machine))
-                assert await stored(client) == written
 
     with RealCluster(tmp_path, 3, storage=storage_of(version), settings="") as cluster:
         for node in cluster.nodes.values():
