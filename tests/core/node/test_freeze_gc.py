@@ -156,10 +156,10 @@ def test_beside_a_large_table_collections_are_short_until_the_last_query_ends(re
     thresholds = []
     for query, more in ("small", 0), ("large", 1), ("late", 0):
         own.begin_query(query)
-        own.begin_scan(query, scan_collections.LARGE_RECORDS + more)
+        own.begin_scan(scan_collections.LARGE_RECORDS + more)
         thresholds.append(gc.get_threshold()[0])
     for query in "small", "large", "late":
-        own.end_scan(query)
+        own.restore_thresholds()
         thresholds.append(gc.get_threshold()[0])
         own.end_query(query)
     assert thresholds == [500_000] + [10_000] * 5

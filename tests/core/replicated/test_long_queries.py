@@ -1,12 +1,14 @@
 """A long query moves to a thread, sees one state there, and ends with its caller."""
 
 import asyncio
+import gc
 import sys
 import threading
 from collections import deque
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
+from itertools import islice
 
 import pytest
 from class_forms import both_forms, on_the_leader
@@ -276,6 +278,33 @@ async def test_a_query_ends_at_its_next_read_when_nobody_waits_and_is_stuck_unti
         finish_threads()
         assert World.ended == 0
         assert error is Stopped or await app.audit()
+
+
+async def test_a_stuck_scan_does_not_put_off_collections_for_ever():
+    usual = gc.get_threshold()
+    async with books(size=1000) as (app, _):
+        stuck = await begin(ask(app, lambda app: (list(app.rows.values()), become_long(app))))
+        assert gc.get_threshold() != usual
+        stuck.cancel()
+        await asyncio.sleep(1.1)
+        assert gc.get_threshold() == usual
+
+
+@pytest.mark.parametrize("in_thread", [False, True])
+async def test_an_iterator_that_outlives_its_query_does_not_put_off_collections(in_thread):
+    def read_half(app):
+        if in_thread:
+            become_long(app)
+        World.rest = iter(app.rows.values())
+        return len(list(islice(World.rest, 500)))
+
+    usual = gc.get_threshold()
+    async with books(size=1000) as (app, _):
+        World.gate.set()
+        assert await ask(app, read_half) == "500"
+        with suppress(RuntimeError):  # the copy of a thread is emptied at its end
+            list(World.rest)
+        assert gc.get_threshold() == usual
 
 
 async def test_a_long_query_gets_a_current_time_without_running_twice():

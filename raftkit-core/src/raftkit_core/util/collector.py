@@ -112,6 +112,7 @@ class Collector:
     def forget_query(self, run: object) -> None:
         """Call this if ``run`` may never end."""
         self._queries.discard(run)
+        self.restore_thresholds()
 
     def end_query(self, run: object) -> None:
         """Call this when only cycles still hold the objects of ``run``."""
@@ -122,20 +123,17 @@ class Collector:
         elif self._aged_objects >= QUERY_OBJECTS:
             self._aged_objects = 0
             self._collect_if_due(postponed)
-        self._restore_thresholds()
+        self.restore_thresholds()
 
-    def begin_scan(self, scan: object, records: int) -> None:
-        """``records`` is the size of the table that ``scan`` has reached, or 0 if that is unknown."""
-        self._scans.begin(scan, records)
+    def begin_scan(self, records: int) -> None:
+        """``records`` is the size of the table that a query has reached, or 0 if that is unknown."""
+        self._scans.begin(records)
 
-    def end_scan(self, scan: object) -> None:
-        self._scans.end(scan)
-        self._restore_thresholds()
-
-    def _restore_thresholds(self) -> None:
-        """Wait for the collection after the queries, or Python would free all their garbage in one pause."""
+    def restore_thresholds(self) -> None:
+        """Undo :meth:`begin_scan`, unless a query or the collection after it still runs. Python would otherwise free
+        all their garbage in one pause."""
         if self._scans.is_active and not self._queries and not self._holds_garbage.locked():
-            self._scans.restore_if_idle()
+            self._scans.restore()
 
     def hold_back(self, run: object, seconds: float, is_over: Callable[[], bool]) -> None:
         """Call this in the thread of ``run`` before it adds to more than ``QUERY_OBJECTS`` objects. ``seconds`` is the

@@ -15,17 +15,15 @@ YOUNG_COLLECTIONS = 1000
 
 
 class ScanCollections:
-    """Sets the thresholds of the process while any query scans."""
+    """Sets the thresholds of the process from the first scan until no query runs."""
 
     def __init__(self) -> None:
-        self._scans: set[object] = set()
         self._usual: tuple[int, int] | None = None
         self._visited_objects = 0
         self._changing = RLock()
 
-    def begin(self, scan: object, records: int) -> None:
+    def begin(self, records: int) -> None:
         with self._changing:
-            self._scans.add(scan)
             young, older, _ = gc.get_threshold()
             if self._usual is None and 0 < young < SCAN_OBJECTS:
                 self._usual = young, older
@@ -33,16 +31,13 @@ class ScanCollections:
             if self._usual is not None and records > LARGE_RECORDS:
                 gc.set_threshold(STEP_OBJECTS, YOUNG_COLLECTIONS)
 
-    def end(self, scan: object) -> None:
-        self._scans.discard(scan)
-
     @property
     def is_active(self) -> bool:
         return self._usual is not None
 
-    def restore_if_idle(self) -> None:
+    def restore(self) -> None:
         with self._changing:
-            if self._usual is not None and not self._scans:
+            if self._usual is not None:
                 gc.set_threshold(*self._usual)
                 self._usual = None
                 self._visited_objects = 0
