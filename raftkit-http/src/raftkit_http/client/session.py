@@ -63,7 +63,9 @@ class SessionClient(HttpClusterClient):
 
     async def _ask_for_session(self, ttl: float, timeout: float | None) -> tuple[SessionAnswer, float]:
         """Open a session in the cluster. Also returns the time from which its life counts."""
-        owner, http, sent_at = this_process(), self._http(), 0.0
+        owner = this_process()
+        http = self._http()
+        sent_at = 0.0
         outgoing = json_post("/v1/sessions", {"ttl_ms": round(ttl * 1000), "nonce": secrets.token_hex(16)})
         outgoing = replace(outgoing, headers={OWNER_HEADER: f"{owner.pid}@{quote(owner.host)}"})
 

@@ -268,6 +268,7 @@ def _(original: Original[None], self: HarnessMachines, each: HarnessNode, comman
 @around(HarnessMachines, "build")
 def _(original: Original[None], self: HarnessMachines, each: HarnessNode) -> None:
     """A snapshot contains a newer state than its log id says."""
-    digest, each.digest = each.digest, crc32(b"later", each.digest)
+    digest = each.digest
+    each.digest = crc32(b"later", each.digest)
     original(self, each)
     each.digest = digest

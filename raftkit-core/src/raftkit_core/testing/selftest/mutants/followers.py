@@ -91,7 +91,8 @@ def _(self: RaftState, leader_id: LeaderId, log_id: LogId | None) -> None:
 def _(original: Original[None], self: ReplicationHandler) -> None:
     """An entry is applied before it is on this node's disk."""
     io = self._parts.state.io
-    flushed, io.flushed_log_id = io.flushed_log_id, self._parts.state.log.last
+    flushed = io.flushed_log_id
+    io.flushed_log_id = self._parts.state.log.last
     try:
         original(self)
     finally:

@@ -88,7 +88,8 @@ def _(patch: Patch) -> None:
 @mutant("nested-if-sees-changes", "safety", "runtime", profile="leases")
 def _(patch: Patch) -> None:
     """A nested If compares after the operations before it, not with the state before."""
-    decide, operate = apply._Entry._decide, apply._Entry._operate
+    decide = apply._Entry._decide
+    operate = apply._Entry._operate
 
     async def decide_outermost(self: apply._Entry, command: If) -> apply._Branch:
         holds = (await decide(self, If(command.compares))).succeeded

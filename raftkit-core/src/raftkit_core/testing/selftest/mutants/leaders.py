@@ -94,7 +94,8 @@ def _(patch: Patch) -> None:
 def _(original: Original[None], self: ReplicationHandler, leader: Leader, now: float) -> None:
     """A leader counts its own copy before it is on the disk."""
     io = self._parts.state.io
-    flushed, io.flushed_log_id = io.flushed_log_id, self._parts.state.log.last
+    flushed = io.flushed_log_id
+    io.flushed_log_id = self._parts.state.log.last
     try:
         original(self, leader, now)
     finally:

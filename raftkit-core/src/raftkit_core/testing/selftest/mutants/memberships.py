@@ -43,7 +43,8 @@ def _(original: Original[Any], self: Engine, change: Any, **options: Any) -> Any
     leader = self._parts.leader
     if leader is None:
         return original(self, change, **options)
-    noop, leader.noop_log_id = leader.noop_log_id, self._parts.state.committed or leader.noop_log_id
+    noop = leader.noop_log_id
+    leader.noop_log_id = self._parts.state.committed or leader.noop_log_id
     try:
         return original(self, change, **options)
     finally:
@@ -76,7 +77,8 @@ def _(original: Original[bool], self: MembershipState, since: int) -> bool:
 def _(patch: Patch) -> None:
     """A truncation also reverts the committed membership."""
     first: dict[int, StoredMembership] = {}
-    append, original = MembershipState.append, MembershipState.truncate
+    append = MembershipState.append
+    original = MembershipState.truncate
 
     def remember(self: MembershipState, membership: StoredMembership) -> None:
         append(self, membership)

@@ -58,7 +58,8 @@ def _(original: Original[None], self: Engine, request_ids: Sequence[int], by_lea
     if leader is None or self._parts.state.committed is None:
         original(self, request_ids, by_lease, now)
         return
-    noop, leader.noop_log_id = leader.noop_log_id, LogId(self._parts.state.committed.leader_id, 0)
+    noop = leader.noop_log_id
+    leader.noop_log_id = LogId(self._parts.state.committed.leader_id, 0)
     try:
         original(self, request_ids, by_lease, now)
     finally:
@@ -126,7 +127,8 @@ def _(original: Original[None], self: TransferHandler, leader: Any) -> None:
     entry = None if transfer is None else leader.progress.get(transfer.target)
     if entry is None:
         return
-    matching, entry.matching = entry.matching, self._parts.state.log.last
+    matching = entry.matching
+    entry.matching = self._parts.state.log.last
     try:
         original(self, leader)
     finally:
