@@ -21,8 +21,9 @@ from ..cluster import Program, addresses, answer_requests, running
 from ..measure import VALUE, Meter
 from ..shop import FILL_BATCH, Order, plain_shop
 
-FOR_MANY = {"appendEntriesUseBatch": True, "appendEntriesPeriod": 0.005, "autoTickPeriod": 0.001}
-"""Its best rate with many calls outstanding: a batch every 5 ms."""
+FOR_MANY = {"appendEntriesUseBatch": True, "appendEntriesPeriod": 0.0005, "autoTickPeriod": 0.001}
+"""Its best steady rate with many calls outstanding. A longer period limits the rate, because each caller gets one call
+into a batch. With a shorter one, some turns are faster, but others collapse or lose calls."""
 FOR_ONE = {"appendEntriesUseBatch": False}
 """Its best rate with one call at a time."""
 LOST_AFTER_SECONDS = 5
