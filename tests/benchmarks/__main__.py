@@ -66,6 +66,8 @@ CASES: dict[str, Callable[[Pace], Awaitable[list[Row]]]] = {
 }
 ONE_LOG_AT_A_TIME = ("choices", "operating", "lock-queue", "large-state", "many-keys", "groups")
 """These cases use the segment log. The others do not depend on the log, or let both logs take turns."""
+RUNS_MAX = {"previous-release": 3, "previous-release-choices": 3, "previous-release-sizes": 3}
+"""One run of these takes minutes, and no page quotes them."""
 
 
 def main() -> None:
@@ -103,6 +105,7 @@ def main() -> None:
 def _measure(name: str, pace: Pace) -> list[Row]:
     import uvloop
 
+    pace = replace(pace, runs=min(pace.runs, RUNS_MAX.get(name, pace.runs)))
     run = uvloop.run if name == "postgres" else asyncio.run  # a slow loop would hold back PostgreSQL's callers most
     try:
         return run(CASES[name](pace))
