@@ -49,7 +49,7 @@ async def test_calling_a_cluster_that_runs_another_machine_fails_with_a_hint() -
         for call in (Warehouse(client).add("bolt"), Warehouse(client).count("bolt")):
             with pytest.raises((BadCommand, BadRequest)) as refused:
                 await call
-            assert str(refused.value.hint).endswith("the nodes run another class or release: warehouse/1")
+            assert str(refused.value.hint).endswith("start the nodes with this class as their state machine")
 
 
 async def test_a_blocking_client_can_call_and_watch_a_replicated_class() -> None:
