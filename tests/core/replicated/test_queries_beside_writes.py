@@ -263,6 +263,17 @@ def test_a_query_reads_the_state_of_its_first_moment(seed, monkeypatch):
         assert found == expected
 
 
+@pytest.mark.parametrize("seed", seeds(6))
+def test_a_query_sees_nothing_of_an_update_in_batches(seed, monkeypatch):
+    monkeypatch.setattr(containers, "STEP_ITEMS", 4)
+    node = Node(Store)
+    node.write(lambda app: app.amounts.update(dict.fromkeys(range(10), 1)))
+    run = node.freeze(lambda app: [f"{key}={amount}" for key, amount in app.amounts.items()])
+    update = partial(node.write, lambda app: app.amounts.update(dict.fromkeys(range(5, 20), 2)))
+    found, _ = Turns(Random(seed)).run(run.run, update)
+    assert found == [f"{key}=1" for key in range(10)]
+
+
 def test_an_encoder_that_lets_writes_in_meets_no_live_container(monkeypatch):
     node = Node(LeaderStore)
     node.write(lambda app: app.groups[0].add(1))
