@@ -1,6 +1,7 @@
 """``raftkit state`` against a real node and its backups, and the blocking ways to the same data."""
 
 import asyncio
+import gc
 import json
 import signal
 from decimal import Decimal
@@ -73,7 +74,9 @@ def test_a_cluster_and_its_backup_show_the_same(run, tmp_path):
         with pytest.raises(ConfigError):
             await office.book("bob")
 
+    thresholds = gc.get_threshold()
     asyncio.run(report())
+    assert gc.get_threshold() == thresholds
     file.write_bytes(file.read_bytes()[:-50])
     damaged = run("state", "export", "--from", str(file))
     assert (damaged.stdout, "STORAGE_CORRUPT" in damaged.stderr) == ("", True)

@@ -159,7 +159,6 @@ def test_beside_a_large_table_collections_are_short_until_the_last_query_ends(re
         own.begin_scan(scan_collections.LARGE_RECORDS + more)
         thresholds.append(gc.get_threshold()[0])
     for query in "small", "large", "late":
-        own.restore_thresholds()
         thresholds.append(gc.get_threshold()[0])
         own.end_query(query)
     assert thresholds == [500_000] + [10_000] * 5

@@ -280,6 +280,16 @@ async def test_a_query_ends_at_its_next_read_when_nobody_waits_and_is_stuck_unti
         assert error is Stopped or await app.audit()
 
 
+async def test_a_scan_puts_off_collections_only_until_it_ends():
+    usual = gc.get_threshold()
+    async with books(size=1000) as (app, _):
+        assert await ask(app, lambda app: list(app.rows.values()) and gc.get_threshold()[0]) == "500000"
+        assert gc.get_threshold() == usual
+        with pytest.raises(ZeroDivisionError):
+            await ask(app, lambda app: len(list(app.rows.values())) / 0)
+        assert gc.get_threshold() == usual
+
+
 async def test_a_stuck_scan_does_not_put_off_collections_for_ever():
     usual = gc.get_threshold()
     async with books(size=1000) as (app, _):

@@ -112,7 +112,7 @@ class Collector:
     def forget_query(self, run: object) -> None:
         """Call this if ``run`` may never end."""
         self._queries.discard(run)
-        self.restore_thresholds()
+        self._restore_thresholds()
 
     def end_query(self, run: object) -> None:
         """Call this when only cycles still hold the objects of ``run``."""
@@ -123,13 +123,14 @@ class Collector:
         elif self._aged_objects >= QUERY_OBJECTS:
             self._aged_objects = 0
             self._collect_if_due(postponed)
-        self.restore_thresholds()
+        self._restore_thresholds()
 
     def begin_scan(self, records: int) -> None:
         """``records`` is the size of the table that a query has reached, or 0 if that is unknown."""
-        self._scans.begin(records)
+        if self._queries:  # only their end restores the thresholds, and a backup is read without one
+            self._scans.begin(records)
 
-    def restore_thresholds(self) -> None:
+    def _restore_thresholds(self) -> None:
         """Undo :meth:`begin_scan`, unless a query or the collection after it still runs. Python would otherwise free
         all their garbage in one pause."""
         if self._scans.is_active and not self._queries and not self._holds_garbage.locked():
