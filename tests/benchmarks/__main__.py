@@ -67,7 +67,7 @@ CASES: dict[str, Callable[[Pace], Awaitable[list[Row]]]] = {
 ONE_LOG_AT_A_TIME = ("choices", "operating", "lock-queue", "large-state", "many-keys", "groups")
 """These cases use the segment log. The others do not depend on the log, or let both logs take turns."""
 RUNS_MAX = {"previous-release": 3, "previous-release-choices": 3, "previous-release-sizes": 3}
-"""One run of these takes minutes, and no page quotes them."""
+"""One run of these takes minutes, and no page has their figures."""
 
 
 def main() -> None:

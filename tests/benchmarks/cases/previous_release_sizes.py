@@ -25,7 +25,7 @@ async def sizes(pace: Pace) -> list[Row]:
 
 
 async def _idle(releases: Releases, pace: Pace) -> dict[str, float]:
-    count = pace.many // 10
+    count = pace.many // 20  # both releases together have as many groups as the case groups
     async with AsyncExitStack() as stack:
         starts = [raftkit_servers("--storage", pace.storage, environment=each) for each in releases]
         servers = [await stack.enter_async_context(start) for start in starts]
