@@ -88,6 +88,12 @@ def choices() -> str:
     return table(("what", "how", "rate", "server CPU per operation"), rows)
 
 
+def beside_previous_release() -> str:
+    lines = _lines("previous-release-headlines")
+    header = ("what", lines[0].unit, "lowest to highest")
+    return table(header, [(line.what, line.median, line.spread) for line in lines])
+
+
 def sizing() -> str:
     """A column for each state."""
     cells = {tuple(line.what.split(": ")): f"{line.median} {line.unit}" for line in _lines("sizing")}
@@ -140,6 +146,7 @@ PARTS: dict[str, Callable[[], str]] = {
     "records": partial(rates, "records"),
     "postgres": beside_postgres,
     "sales": sales,
+    "previous_release": beside_previous_release,
     "scans": partial(values, "scans"),
     "sizing": sizing,
     "growth": partial(values, "growth"),
