@@ -53,7 +53,7 @@ async def _keys(releases: Releases, pace: Pace) -> dict[str, float]:
         return cpu_seconds([follower.process.pid])
 
     async def expire(programs: Programs) -> None:
-        await _ask(programs, "fill", first=0, count=leases, ttl=4)
+        await _ask(programs, "fill", first=0, count=leases, ttl=4 + leases / 2000)  # longer than the granting
         await _ask(programs, "await_expiry", count=leases)
 
     found = {}
