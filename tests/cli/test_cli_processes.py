@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import random
 import shutil
 import signal
 import socket
@@ -19,6 +18,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from neighbouring_ports import base_port
 
 from raftkit_core.testing.ports import free_ports
 
@@ -84,16 +84,6 @@ def shell(tmp_path: Path) -> Iterator[Shell]:
     yield shell
     if (shell.dir / "cluster.json").exists():
         shell("local", "down", "--dir", str(shell.dir))
-
-
-def base_port(count: int) -> int:
-    """A free port that is followed by ``count - 1`` more free ports."""
-    from raftkit_cli.cluster.layout import is_port_free
-
-    while True:
-        first = random.SystemRandom().randrange(20_000, 31_000)
-        if all(is_port_free(first + offset) for offset in range(count)):
-            return first
 
 
 def up(shell: Shell, *flags: str, nodes: int = 3) -> dict[str, Any]:

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import click
 import pytest
+from neighbouring_ports import base_port
 
 from raftkit_cli.main import cli
 
@@ -95,25 +96,9 @@ def test_the_session_runs(page: str, tmp_path: Path) -> None:
         for line in SESSIONS[page]:
             words = shlex.split(line)
             if words == ["local", "up"]:
-                words += ["--base-port", str(free_ports(3))]
+                words += ["--base-port", str(base_port(3))]
             done = raftkit(*words)
             assert done.returncode == 0, f"{line}\n{done.stdout}\n{done.stderr}"
         assert json.loads(raftkit("local", "ps", "--json").stdout)["ok"]
     finally:
         raftkit("local", "down")
-
-
-def free_ports(count: int) -> int:
-    """The first of ``count`` neighbouring ports that are free now."""
-    import socket
-    from contextlib import ExitStack
-
-    for first in range(21000, 60000, 97):
-        with ExitStack() as stack:
-            try:
-                for port in range(first, first + count):
-                    stack.enter_context(socket.socket()).bind(("127.0.0.1", port))
-            except OSError:
-                continue
-            return first
-    raise AssertionError("no free ports")

@@ -14,7 +14,8 @@ from pathlib import Path
 import pytest
 import stand_ins
 from machines import Machines, commands, section
-from test_docs_console import FENCE, ROOT, free_ports
+from neighbouring_ports import base_port
+from test_docs_console import FENCE, ROOT
 
 PAGE = (ROOT / "docs/start/tutorial.md").read_text()
 EXAMPLE = ROOT / "docs/examples/boxoffice"
@@ -77,7 +78,7 @@ def in_a_terminal(script, expected, log, **options):
 @pytest.mark.timeout(300)
 def test_every_step_gives_what_the_page_shows(tmp_path):
     pytest.importorskip("fastapi")
-    first = free_ports(len(PORTS))
+    first = base_port(len(PORTS))
 
     def with_free_ports(text):
         return re.sub("|".join(PORTS), lambda port: str(first + PORTS.index(port[0])), text)

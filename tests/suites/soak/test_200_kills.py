@@ -26,6 +26,7 @@ from typing import Any
 
 import pytest
 from ledger import Ledger, percentile, say
+from neighbouring_ports import base_port
 
 from raftkit_core.errors import RaftError
 from raftkit_http import Client
@@ -56,12 +57,13 @@ def raftkit(folder: Path, *arguments: str, timeout: float = 60.0) -> dict[str, A
 
 
 @contextmanager
-def local_cluster(folder: Path, base_port: int) -> Iterator[list[str]]:
+def local_cluster(folder: Path) -> Iterator[list[str]]:
     """A persistent cluster of three real processes on loopback; returns its addresses."""
     place = ("--dir", str(folder / "cluster"))
-    raftkit(folder, "local", "up", *place, "--nodes", "3", "--base-port", str(base_port))
+    first = base_port(3)
+    raftkit(folder, "local", "up", *place, "--nodes", "3", "--base-port", str(first))
     try:
-        yield [f"http://127.0.0.1:{base_port + number}" for number in range(3)]
+        yield [f"http://127.0.0.1:{first + number}" for number in range(3)]
     finally:
         subprocess.run(
             [sys.executable, "-m", "raftkit_cli", "local", "down", *place],
@@ -193,7 +195,7 @@ def test_two_kills_lose_no_acknowledged_write(tmp_path: Path) -> None:
 def run_kills(ledger: Ledger, kills: int, tmp_path: Path) -> float:
     """Return the 99th percentile of the seconds from a kill to the next served write."""
     if len(ledger.rounds) < kills:
-        with local_cluster(tmp_path, base_port=random.randrange(20000, 30000, 10)) as addresses:
+        with local_cluster(tmp_path) as addresses:
             while len(ledger.rounds) < kills:
                 first = len(ledger.rounds)
                 for entry in asyncio.run(kill_batch(tmp_path, addresses, first, min(BATCH, kills - first))):

@@ -189,7 +189,7 @@ def test_kills_lose_and_double_no_update_under_a_lock(
     monkeypatch.setenv("RAFTKIT_CONFIG_DIR", str(tmp_path / "config"))
     ledger = Ledger("lock-kills", SOAK_DIR if count == ROUNDS else tmp_path)
     if len(ledger.rounds) < count:
-        with local_cluster(tmp_path, base_port=random.randrange(20000, 30000, 10)) as urls:
+        with local_cluster(tmp_path) as urls:
             asyncio.run(rounds(tmp_path, urls, ledger, count))
     total = sum(map(Counter, ledger.rounds), Counter())
     say(f"locks: no update lost or doubled; {dict(sorted(total.items()))}\n")
