@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import socket
 
@@ -19,10 +20,14 @@ def test_ports_lie_below_those_of_outgoing_connections_and_are_not_given_twice()
     assert free_ports(0) == []
 
 
-def test_parallel_processes_get_different_ports(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("distance", [1, ports.RANGES, 2 * ports.RANGES])
+def test_parallel_processes_get_different_ports(monkeypatch: pytest.MonkeyPatch, distance: int) -> None:
+    monkeypatch.setattr(ports, "_is_free", lambda port: True)  # a probe could disturb the worker that owns the port
+    monkeypatch.setattr(ports, "_next", itertools.count())
     here = set(free_ports(50))
     pid = os.getpid()
-    monkeypatch.setattr(os, "getpid", lambda: pid + 1)
+    monkeypatch.setattr(os, "getpid", lambda: pid + distance)
+    monkeypatch.setattr(ports, "_next", itertools.count())
     assert not here & set(free_ports(50))
 
 

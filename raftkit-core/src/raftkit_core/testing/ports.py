@@ -1,7 +1,8 @@
 """Ports for nodes and servers of a test, on the loopback address.
 
-The ports lie below the ephemeral range, so that no outgoing connection takes one while its server is down. Parallel
-test processes use separate ranges, and a process reuses a port only after 500 others.
+The ports lie below the ephemeral range, so that no outgoing connection takes one while its server is down. The id of a
+process chooses its range and where in it the process begins, which keeps parallel test processes apart. A process
+reuses a port only after 500 others.
 """
 
 from __future__ import annotations
@@ -15,17 +16,19 @@ FIRST = 10_000
 RANGES = 20
 PORTS_PER_RANGE = 500
 
+_STRIDE = 191  # its multiples spread evenly over a range
 _next = counted()
 
 
 def free_ports(count: int) -> list[int]:
     """Return ``count`` different ports that are free now."""
-    first = FIRST + os.getpid() % RANGES * PORTS_PER_RANGE
+    turn, number = divmod(os.getpid(), RANGES)
+    first = FIRST + number * PORTS_PER_RANGE
     found: list[int] = []
     for _ in range(PORTS_PER_RANGE):
         if len(found) == count:
             break
-        port = first + next(_next) % PORTS_PER_RANGE
+        port = first + (turn * _STRIDE + next(_next)) % PORTS_PER_RANGE
         if _is_free(port):
             found.append(port)
     if len(found) < count:
