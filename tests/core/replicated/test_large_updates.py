@@ -1,12 +1,14 @@
 """``update()`` assigns many keys in batches. That must equal assigning them one by one, as earlier releases do."""
 
 from contextlib import suppress
+from dataclasses import dataclass, field
 
 import pytest
 from class_forms import both_forms
 from tills import running
+from working_copies import Leader, machine_of, no_checkpoints
 
-from raftkit_core import Config, Replicated, command, query
+from raftkit_core import Config, NotUnique, Replicated, command, index, query
 from raftkit_core.errors import BadCommand, ConfigError
 from raftkit_core.replicated.encoding.values import STEP_ITEMS
 from raftkit_core.testing import rehearse
@@ -58,6 +60,44 @@ def test_values_and_order_are_those_of_a_plain_dict(kind, count):
         table.change(keys).result()
         edit(plain, keys)
         assert table.pairs().result() == list(plain.items())
+
+
+@dataclass
+class Seat:
+    number: int
+
+
+class Hall(Replicated, run_on="leader"):
+    seats: dict[int, Seat] = field(default_factory=dict)
+    by_number = index(seats, lambda seat: seat.number, unique=True)
+
+    @command
+    def assign(self, batches: list[dict[int, int]]) -> list[list[int]]:
+        orders = []
+        for numbers in batches:
+            self.seats.update({guest: Seat(number) for guest, number in numbers.items()})
+            orders.append(self.guests().result())
+        return orders
+
+    @query
+    def guests(self) -> list[int]:
+        return list(self.by_number.keys())
+
+
+@sizes
+async def test_an_index_follows_each_update(count, monkeypatch):
+    no_checkpoints(monkeypatch)
+    leader = Leader(Hall, followers=[machine_of(Hall)])
+    guests = list(range(count))
+    rising = {guest: guest for guest in guests}
+    falling = {guest: -guest for guest in guests}
+    for hall in rehearse(Hall), leader.app:
+        assert hall.assign([falling, rising]).result() == [guests[::-1], guests]
+        assert hall.assign([rising, falling]).result() == [guests, guests[::-1]]
+        with pytest.raises(NotUnique):
+            hall.assign([rising | {0: 1}]).result()
+        assert hall.guests().result() == guests[::-1]
+    assert Leader(Hall, leader.followers[0]).app.guests().result() == guests[::-1]
 
 
 @sizes
