@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 from raftkit_core import Node, Replicated, command, open_raft, query
+from raftkit_core.admin.health import is_working
 from raftkit_core.errors import BrokenPlugin, ConfigError, Fatal, LeadershipLost, Stopped, StorageError
 from raftkit_core.kv.memory import KvStateMachine
 from raftkit_core.storage.memory import MemoryDisk, MemoryLogStorage
@@ -128,6 +129,22 @@ async def test_a_block_may_handle_the_failure_of_its_node_itself() -> None:
         with pytest.raises(Fatal):
             await raft.read(Get("a"))
         await asyncio.sleep(0.5)  # stands for the time that a program needs to report the failure
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("kind", [MemoryError, AssertionError, asyncio.CancelledError])
+async def test_a_node_that_an_error_without_text_has_stopped_counts_as_stopped(kind, caplog) -> None:
+    async with virtual("wordless", clock=CLOCK, initial_cluster={"n1": Node("memory:wordless/n1")}) as raft:
+        await raft.wait(5).any_leader()
+        waiting = asyncio.ensure_future(raft.client_write(Put("a", b"2")))
+        await asyncio.sleep(0)
+        raft.fail(kind())
+        status = await raft.status()
+        assert not is_working(status)
+        assert status.fatal == kind.__name__
+        with pytest.raises(Fatal, match=f"has stopped: {kind.__name__}"):
+            await waiting
+        assert f"node n1 stopped: {kind.__name__}" in caplog.text
 
 
 @pytest.mark.virtual_time

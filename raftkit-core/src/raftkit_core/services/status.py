@@ -113,7 +113,7 @@ class NodeView:
         now = core.clock.monotonic()
         running = core.fatal is None
         acked = engine.last_quorum_acked(now) if running else None
-        fatal = None if running or isinstance(core.fatal, Stopped) else str(core.fatal)
+        fatal = None if running or isinstance(core.fatal, Stopped) else core.stop_reason()
         rejoin = f"this store is not the one the membership names for {engine.config.id}"
         return RaftMetrics(
             id=engine.config.id,
