@@ -8,6 +8,7 @@ reaches. If there are fewer places, they print ``done`` first.
 from __future__ import annotations
 
 import asyncio
+import gc
 import os
 import signal
 import sys
@@ -75,6 +76,7 @@ class Killer:
 
 async def main(url: str, folder: str, step: str, number: str = "0") -> None:
     killer = Killer()
+    gc.disable()  # before Python 3.11.3, a collection beside a profiler can crash
     threading.setprofile(killer)
     context = AdapterContext("n1", clock=SystemClock(), data_dir=Path(folder))
     machine = load_plugins().state_machine(url, context)

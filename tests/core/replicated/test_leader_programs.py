@@ -5,7 +5,6 @@ behind its working copy, on a follower that applies only effects, and on one tha
 """
 
 import copy
-import sys
 from collections import deque
 from contextlib import contextmanager, suppress
 from random import Random
@@ -27,6 +26,7 @@ from raftkit_core.replicated.running import state
 from raftkit_core.replicated.tracking import view
 from raftkit_core.system.outcomes import MASK
 from raftkit_core.testing.conformance.machine_case import meta_at
+from raftkit_core.util.profiling import profiled
 
 SEEDS = seeds(6)
 COMMANDS = 40
@@ -107,11 +107,8 @@ def no_code_runs():
         if code.co_filename == random_models.__file__ and code.co_name in ("check", "derive", "post_init", "not_past"):
             ran.append(code.co_name)
 
-    sys.setprofile(on_event)
-    try:
+    with profiled(on_event):
         yield
-    finally:
-        sys.setprofile(None)
     assert not ran
 
 

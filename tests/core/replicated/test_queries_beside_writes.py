@@ -4,6 +4,7 @@ Only one of the two threads runs at a time, and the seed decides at which lines 
 """
 
 import copy
+import gc
 import json
 import sys
 import threading
@@ -180,8 +181,12 @@ class Turns:
         self._has_ended = False
 
     def run(self, *functions):
-        with ThreadPoolExecutor(2) as pool:
-            return list(pool.map(self._play, (0, 1), functions))
+        gc.disable()  # before Python 3.11.3, a collection beside a trace function can crash
+        try:
+            with ThreadPoolExecutor(2) as pool:
+                return list(pool.map(self._play, (0, 1), functions))
+        finally:
+            gc.enable()
 
     def _play(self, own, function):
         def on_line(frame, event, argument):

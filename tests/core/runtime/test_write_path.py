@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import sys
+from contextlib import ExitStack
 from pathlib import Path
 from types import FrameType
 from typing import Any
@@ -17,25 +17,23 @@ from raftkit_core.errors import Fatal
 from raftkit_core.instrument import Instrument
 from raftkit_core.testing.cluster import memory_cluster
 from raftkit_core.types.kv import Put
+from raftkit_core.util.profiling import profiled
 
 pytestmark = pytest.mark.virtual_time
 
 ROOT = Path(raftkit_core.__file__).parent
 
 
-class Calls:
+class Calls(ExitStack):
     """Records every function of the package that is called while it is active, in order."""
 
     def __init__(self) -> None:
+        super().__init__()
         self.seen: list[tuple[str, str]] = []
 
     def __enter__(self) -> Calls:
-        self._before = sys.getprofile()
-        sys.setprofile(self._note)
+        self.enter_context(profiled(self._note))
         return self
-
-    def __exit__(self, *exc_info: object) -> None:
-        sys.setprofile(self._before)
 
     def _note(self, frame: FrameType, event: str, _argument: Any) -> None:
         if event == "call":
