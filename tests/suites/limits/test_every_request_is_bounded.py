@@ -5,8 +5,10 @@ The default suite runs a sample. All of it: ``pytest -m process -n 0 tests/suite
 """
 
 import asyncio
+import json
 import re
 import sys
+import time
 from contextlib import ExitStack, contextmanager, suppress
 from functools import cache
 from itertools import product
@@ -28,6 +30,8 @@ from raftkit_http.routes.websocket import Frame
 from redis_storage.redis_servers import BINARIES, NO_SERVER, STRICT, RedisServer
 
 STEP_SECONDS = 0.1
+STEP_FIELDS = 800_000
+"""On a slow processor, a step may take as long as the standard library needs to parse this many fields of JSON."""
 REQUEST_MIB = 128
 CLASSES = ("import:loaded_class:Loaded", "import:loaded_class:OnEveryNode")
 KV_MACHINES = ("kv", "sqlite-kv", "redis-kv")
@@ -77,6 +81,16 @@ def node_with(tmp_path_factory):
         yield node_with
 
 
+def parse_fields(count):
+    """Return the CPU seconds that ``count`` fields of JSON take on this processor now."""
+    fields = 10_000
+    text = json.dumps({str(number): number for number in range(fields)})
+    began = time.thread_time()
+    for _ in range(count // fields):
+        json.loads(text)
+    return time.thread_time() - began
+
+
 async def judge(node, label, send, case):
     """Measure ``send(fields)``, which returns a set of outcomes. A long step gets two more tries, because a full
     garbage collection or a busy machine may have caused it."""
@@ -92,7 +106,7 @@ async def judge(node, label, send, case):
         print(f"{label}: {cost.step_seconds * 1000:.0f} ms, {cost.memory_mib:.0f} MiB, {outcomes}")
         assert outcomes <= set(case.outcomes), label
         assert cost.memory_mib < (REQUEST_MIB if case.at_once == 1 else BUDGET_MIB), label
-        if cost.step_seconds < STEP_SECONDS:
+        if cost.step_seconds < STEP_SECONDS or cost.step_seconds < parse_fields(STEP_FIELDS):
             return
     pytest.fail(f"{label}: a step took {cost.step_seconds * 1000:.0f} ms")
 
