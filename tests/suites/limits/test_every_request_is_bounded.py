@@ -30,7 +30,7 @@ from raftkit_http.routes.websocket import Frame
 from redis_storage.redis_servers import BINARIES, NO_SERVER, STRICT, RedisServer
 
 STEP_SECONDS = 0.1
-STEP_FIELDS = 800_000
+STEP_FIELDS = 500_000
 """On a slow processor, a step may take as long as the standard library needs to parse this many fields of JSON."""
 REQUEST_MIB = 128
 CLASSES = ("import:loaded_class:Loaded", "import:loaded_class:OnEveryNode")
