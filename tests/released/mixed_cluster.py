@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 
 import pytest
 from nodes import RealCluster, others, pick_leader_first
+from old_version import releases_since
 from waiting import eventually
 from writers import Writers
 
@@ -36,11 +37,7 @@ max_in_snapshot_log_to_keep = 20
 purge_batch_size = 1
 """
 """Thresholds so small that nodes of one version constantly receive snapshots from nodes of the other version."""
-RELEASES_ON_SEGMENTS = [
-    pytest.param("0.1.15", marks=pytest.mark.process),
-    pytest.param("0.1.16", marks=pytest.mark.released),
-]
-"""Parameters of a test. CI always runs the newest release, and only samples the others."""
+RELEASES_ON_SEGMENTS = releases_since("0.1.15")
 
 
 class Release(NamedTuple):
@@ -55,7 +52,7 @@ class Release(NamedTuple):
 
 def storage_of(version: str) -> str:
     """The log storage that the manual of a release recommends."""
-    return SQLITE if version in ("0.1.0", "0.1.9", "0.1.13", "0.1.14") else SEGMENTS
+    return SEGMENTS if version in RELEASES_ON_SEGMENTS else SQLITE
 
 
 def start(cluster: RealCluster, node_id: str, release: Release) -> None:

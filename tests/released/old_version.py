@@ -20,10 +20,19 @@ RELEASES = {
     "0.1.14": "4e93b7343bdafb70c0a1a99c2e2628196fb5f83f",
     "0.1.15": "32ccd28816352839b80b810ed20db4d7a41f8177",
     "0.1.16": "807b094b6c52ef050c8880fe198400298d644ec2",
+    "0.1.17": "53b838b8be5b74e441e1b27d21047f2809f3d97e",
 }
 """Today's nodes must open what these commits stored, and share a cluster with their nodes."""
+NEWEST = list(RELEASES)[-1]
+"""Every test with this version as a parameter runs in ``.ci/run``; see ``tests/support/selection.py``."""
 PACKAGES = ("raftkit-core", "raftkit-sqlite", "raftkit-redis", "raftkit-http", "raftkit-cli")
 STEP_S = 300
+
+
+def releases_since(version: str) -> list[str]:
+    """Return ``version`` and all later releases, so that a test covers a release as soon as it is recorded."""
+    versions = list(RELEASES)
+    return versions[versions.index(version) :]
 
 
 def why_not(commit: str) -> str | None:

@@ -1,4 +1,4 @@
-"""Autopilot and joining wait for the last node of 0.1.13. Run with ``-m released``."""
+"""Autopilot and joining wait for the last node of 0.1.13."""
 
 from __future__ import annotations
 

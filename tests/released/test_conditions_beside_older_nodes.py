@@ -1,4 +1,4 @@
-"""Conditional membership changes during an upgrade. Run with ``-m released``."""
+"""Conditional membership changes during an upgrade."""
 
 from __future__ import annotations
 

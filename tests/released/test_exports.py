@@ -9,6 +9,7 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 from every_type import OnLeader
+from old_version import releases_since
 from recorded_rows import read_export, read_feed
 from write_exports import KINDS
 from write_formats import GOLDEN
@@ -18,7 +19,7 @@ from yarl import URL
 
 from raftkit_http import Client
 
-each_release = pytest.mark.parametrize("release", ["0.1.16"])
+each_release = pytest.mark.parametrize("release", releases_since("0.1.16"))
 each_store = pytest.mark.parametrize("name", ["leader-stopped", "leader-killed"])
 
 DEFAULTS = {"evenCount": 0, "share": 0.5, "code": "a", "moment": None, "described": 0}
@@ -36,6 +37,11 @@ def without_defaults(data):
     if "evenCount" in data:
         return {name: value for name, value in data.items() if (name, value) not in DEFAULTS.items()}
     return {name: without_defaults(value) for name, value in data.items()}
+
+
+def as_in(release, rows):
+    """Return today's ``rows`` with the fields that ``release`` has shown."""
+    return without_defaults(rows) if release == "0.1.16" else rows
 
 
 def recorded(release, name):
@@ -62,7 +68,7 @@ async def replaying(*responses):
 async def test_a_released_export_gives_the_released_rows(release, form):
     export = recorded(release, "export")
     async with replaying(export["probe"], export) as client:
-        assert without_defaults(await read_export(client, KINDS[form])) == export[form]
+        assert as_in(release, await read_export(client, KINDS[form])) == export[form]
 
 
 @each_release
@@ -70,7 +76,7 @@ async def test_a_released_export_gives_the_released_rows(release, form):
 async def test_a_released_feed_gives_the_released_rows(release, form):
     feed = recorded(release, "feed")
     async with replaying(feed) as client:
-        assert without_defaults(await read_feed(client, feed["after"], KINDS[form])) == feed[form]
+        assert as_in(release, await read_feed(client, feed["after"], KINDS[form])) == feed[form]
 
 
 @each_release
@@ -78,7 +84,7 @@ async def test_a_released_feed_gives_the_released_rows(release, form):
 async def test_the_feed_continues_after_the_last_released_export(release, name, tmp_path):
     export = unpack(release, name, tmp_path)["export"]
     async with running(name, tmp_path) as raft:
-        assert without_defaults(await read_export(raft))["changes"] == export["changes"]
+        assert as_in(release, await read_export(raft))["changes"] == export["changes"]
         await OnLeader(raft).assign("upgraded", 7)
         (event,) = await read_feed(raft, export["cursor"])
     assert event["changes"] == [{"op": "set", "path": ["plain", "upgraded"], "value": 7}]
@@ -92,7 +98,7 @@ async def test_the_feed_continues_at_every_released_cursor_since_the_snapshot(re
     assert len(cursors) > 2
     async with running(name, tmp_path) as raft:
         for seen, cursor in enumerate(cursors):
-            assert without_defaults(await read_feed(raft, cursor)) == said["feed"][seen:]
+            assert as_in(release, await read_feed(raft, cursor)) == said["feed"][seen:]
 
 
 @each_release

@@ -6,7 +6,7 @@ import sys
 import pytest
 from mixed_cluster import RELEASES_ON_SEGMENTS
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.released, pytest.mark.timeout(600)]
 
 LIFE = """
 import asyncio, os, sys

@@ -11,6 +11,7 @@ from urllib.parse import unquote, unquote_to_bytes
 import msgspec
 import pytest
 from msgspec import inspect
+from old_version import NEWEST, releases_since
 from write_formats import GOLDEN, RULES, apply, descriptions, formats, new_machine, text, values
 
 import raftkit_core
@@ -20,11 +21,9 @@ from raftkit_core.replicated.leader import effects
 from raftkit_core.replicated.tracking.timers import Timer
 from raftkit_core.testing.conformance.machine_case import meta_at, stream
 
-RELEASES = ("0.1.15", "0.1.16")
-NEWEST = RELEASES[-1]
 MARK = "# stored format"
 each_rules = pytest.mark.parametrize("rules", RULES)
-each_release = pytest.mark.parametrize("release", RELEASES)
+each_release = pytest.mark.parametrize("release", releases_since("0.1.15"))
 
 
 def recorded(release, name):

@@ -8,6 +8,7 @@ from urllib.parse import unquote_to_bytes
 import pytest
 from direct_connections import direct_connection
 from msgspec.msgpack import decode
+from old_version import releases_since
 from write_formats import GOLDEN
 from write_frames import HEADERS, NAMES, serving
 
@@ -32,7 +33,7 @@ def assert_kept(released, today):
 
 
 @pytest.mark.parametrize("name", NAMES)
-@pytest.mark.parametrize("release", [pytest.param("0.1.15", marks=pytest.mark.slow), "0.1.16"])
+@pytest.mark.parametrize("release", releases_since("0.1.15"))
 async def test_released_requests_get_the_released_responses(release, name, tmp_path):
     exchanges = json.loads((GOLDEN / release / "direct-frames.json").read_text())[name]
     async with serving(release, name, tmp_path) as (url, _), direct_connection(url, HEADERS) as connection:

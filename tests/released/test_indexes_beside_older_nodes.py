@@ -7,7 +7,7 @@ from mixed_cluster import SEGMENTS, TODAY, Release, lead, start, started
 from raftkit_core import NotUnique
 from raftkit_http import Client
 
-pytestmark = [pytest.mark.timeout(300), pytest.mark.process]
+pytestmark = [pytest.mark.timeout(300), pytest.mark.released]
 
 
 @pytest.mark.parametrize("version", ["0.1.16"])

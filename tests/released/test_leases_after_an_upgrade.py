@@ -1,4 +1,4 @@
-"""The step to level 3 of ``kv/1``, with processes of the released versions. Run with ``-m released``."""
+"""The step to level 3 of ``kv/1``, with processes of the released versions."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Leases and ranges during an upgrade, with processes of the released version. Run with ``-m released``."""
+"""Leases and ranges during an upgrade, with processes of the released version."""
 
 from __future__ import annotations
 

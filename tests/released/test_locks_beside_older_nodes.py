@@ -1,4 +1,4 @@
-"""Locks of old and new clients while a cluster of 0.1.13 is upgraded. Run with ``-m released``."""
+"""Locks of old and new clients while a cluster of 0.1.13 is upgraded."""
 
 import asyncio
 import os

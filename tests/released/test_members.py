@@ -1,5 +1,5 @@
 """griffe compares the source of each release with today's: its modules, its public names, and their members and
-parameters. Run with ``-m released``. ``test_interface.py`` covers the signatures that exist only at run time."""
+parameters. ``test_interface.py`` covers the signatures that exist only at run time."""
 
 import importlib
 import inspect

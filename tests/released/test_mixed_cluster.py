@@ -1,7 +1,6 @@
 """A cluster is upgraded node by node: the released version and today's work run side by side, under writes.
 
-The nodes are real processes on the log storage that the release recommends. Run with ``-m released``, or with
-``-m soak`` for twenty upgrades under kills.
+The nodes are real processes on the log storage that the release recommends.
 """
 
 from __future__ import annotations
@@ -32,21 +31,17 @@ from raftkit_core.errors import LevelTooLow
 from raftkit_core.types.membership import Node
 from raftkit_http import Client
 
-pytestmark = pytest.mark.timeout(300)
-released = pytest.mark.released
+pytestmark = [pytest.mark.released, pytest.mark.timeout(300)]
 
 MANY = 200
 """More entries than these clusters keep in their log, so that a node that missed them needs a snapshot."""
 
 
 def last_releases_and(*versions: str) -> pytest.MarkDecorator:
-    """CI only samples the cases of the last releases, because ``test_upgrade_from_0_1_15.py`` covers much of them."""
-    earlier = [pytest.param(each, marks=released) for each in versions]
-    last = [pytest.param(each, marks=pytest.mark.process) for each in ("0.1.15", "0.1.16")]
-    return pytest.mark.parametrize("version", [*earlier, *last])
+    return pytest.mark.parametrize("version", [*versions, *RELEASES_ON_SEGMENTS])
 
 
-@pytest.mark.parametrize("version", [pytest.param("0.1.0", marks=released), *RELEASES_ON_SEGMENTS])
+@last_releases_and("0.1.0")
 async def test_nodes_are_replaced_one_by_one_forward_and_back(version: str, old_python: str, tmp_path: Path) -> None:
     """No acknowledged write is lost, none takes effect twice, the history is linearizable, the digests agree."""
 
@@ -78,9 +73,8 @@ async def test_a_lock_is_held_while_the_previous_release_is_replaced(
             assert int((await older.communicate())[0]) > held.token
 
 
-@pytest.mark.parametrize(
-    "seed", [pytest.param(seed, marks=released if seed <= 2 else pytest.mark.soak) for seed in range(1, 21)]
-)
+@pytest.mark.soak
+@pytest.mark.parametrize("seed", range(1, 21))
 async def test_an_upgrade_under_kills_loses_and_doubles_nothing(
     seed: int, released_python: str, tmp_path: Path
 ) -> None:
@@ -99,7 +93,6 @@ async def test_an_upgrade_under_kills_loses_and_doubles_nothing(
     print(f"upgrade {seed}: {said(result)}; {dict(cluster.counts)}")
 
 
-@released
 async def test_an_application_is_upgraded_together_with_raftkit(released_python: str, tmp_path: Path) -> None:
     """Both releases of the application serve until the last node is upgraded. After that, the older release refuses to
     start."""

@@ -4,11 +4,9 @@ end up with this combination."""
 import clean_commands
 import old_version
 import pytest
-from mixed_cluster import RELEASES_ON_SEGMENTS, storage_of
+from mixed_cluster import storage_of
 
-pytestmark = pytest.mark.timeout(600)
-
-RELEASES_ON_SQLITE = [pytest.param(each, marks=pytest.mark.released) for each in ("0.1.13", "0.1.14")]
+pytestmark = [pytest.mark.released, pytest.mark.timeout(600)]
 
 PROGRAM = """
 import asyncio
@@ -70,9 +68,10 @@ asyncio.run(main())
 """
 
 
-@pytest.fixture(scope="module", params=[*RELEASES_ON_SQLITE, *RELEASES_ON_SEGMENTS])
+@pytest.fixture(scope="module", params=old_version.releases_since("0.1.13"))
 def release(request):
-    request.getfixturevalue(f"python_{request.param.replace('.', '_')}")  # skips or fails if it cannot be installed
+    if reason := old_version.why_not(old_version.RELEASES[request.param]):
+        pytest.skip(reason)
     return request.param
 
 

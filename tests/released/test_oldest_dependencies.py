@@ -1,7 +1,4 @@
-"""The oldest dependencies that the packages admit are enough for a cluster and for the storage kit.
-
-Run with ``-m released``.
-"""
+"""The oldest dependencies that the packages admit are enough for a cluster and for the storage kit."""
 
 from __future__ import annotations
 

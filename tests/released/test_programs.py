@@ -1,7 +1,6 @@
 """What people wrote for a released version works, unchanged: the programs of its pages, and packages with plugins.
 
-``VERSION/programs.tar.gz`` holds them, written by ``write_programs.py``. Run with ``-m released``, and with
-``-m process`` for the packages of 0.1.14 and later, whose tests take long.
+``VERSION/programs.tar.gz`` holds them, written by ``write_programs.py``.
 """
 
 from __future__ import annotations
@@ -13,13 +12,13 @@ from pathlib import Path
 import clean_commands
 import pytest
 from archives import extract
+from old_version import releases_since
 from page_programs import run_as_described
 from write_programs import export_docs, write_programs
 
 from raftkit_core.testing.ports import free_ports
 
-pytestmark = pytest.mark.timeout(300)
-released = pytest.mark.released
+pytestmark = [pytest.mark.released, pytest.mark.timeout(300)]
 
 HERE = Path(__file__).parent
 PACKAGES = ("raftkit-shelf", "raftkit-wire", "raftkit-ledger")
@@ -34,12 +33,9 @@ def programs(release: str) -> dict[str, bytes]:
 
 
 def distinct_programs(*releases: str) -> list[tuple[str, str]]:
-    """Return the release and the file name of each program, except those that an earlier release has word for word."""
-    first: dict[bytes, tuple[str, str]] = {}
-    for release in releases:
-        for name, text in programs(release).items():
-            first.setdefault(text, (release, name))
-    return list(first.values())
+    """Return the release and the file name of each program, except those that a later release has word for word."""
+    last = {text: (release, name) for release in releases for name, text in programs(release).items()}
+    return list(last.values())
 
 
 def unpack(release: str, place: Path) -> Path:
@@ -49,15 +45,7 @@ def unpack(release: str, place: Path) -> Path:
 
 
 # The packages and examples of 0.1.13 differ from those of 0.1.14 only in comments and private names.
-@pytest.fixture(
-    scope="module",
-    params=[
-        pytest.param("0.1.0", marks=released),
-        pytest.param("0.1.14", marks=pytest.mark.process),
-        pytest.param("0.1.15", marks=pytest.mark.process),
-        pytest.param("0.1.16", marks=pytest.mark.process),
-    ],
-)
+@pytest.fixture(scope="module", params=["0.1.0", *releases_since("0.1.14")])
 def folder(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Unpack a release's programs and packages into a folder, and install the packages into its subfolder ``site``."""
     place = unpack(request.param, tmp_path_factory.mktemp("written"))
@@ -73,7 +61,6 @@ def python(folder: Path, *words: str | Path, cwd: Path) -> str:
     return clean_commands.run(sys.executable, *words, cwd=cwd, seconds=240, PYTHONPATH=path)
 
 
-@released
 @pytest.mark.parametrize("name", programs("0.1.0"))
 def test_a_program_of_0_1_0_runs(name: str, tmp_path: Path) -> None:
     folder = unpack("0.1.0", tmp_path / "written")
@@ -82,21 +69,18 @@ def test_a_program_of_0_1_0_runs(name: str, tmp_path: Path) -> None:
     python(folder, *(PYTEST if name.startswith("test_") else ()), name, cwd=tmp_path)
 
 
-@released
-@pytest.mark.parametrize(("release", "name"), distinct_programs("0.1.13", "0.1.14", "0.1.15", "0.1.16"))
+@pytest.mark.parametrize(("release", "name"), distinct_programs(*releases_since("0.1.13")))
 def test_a_program_of_a_later_release_runs(release: str, name: str, tmp_path: Path) -> None:
     place = unpack(release, tmp_path) / "programs"
     run_as_described((place / name).read_text(), place)
 
 
-@released
-@pytest.mark.parametrize("release", ["0.1.16"])
+@pytest.mark.parametrize("release", releases_since("0.1.16"))
 def test_the_application_of_the_tutorial_passes_its_tests(release: str, tmp_path: Path) -> None:
     folder = unpack(release, tmp_path)
     python(folder, *PYTEST, "boxoffice", cwd=folder / "programs")
 
 
-@released
 def test_the_programs_of_the_next_release_can_be_recorded(tmp_path: Path) -> None:
     written = tmp_path / "programs"
     write_programs(export_docs("HEAD", tmp_path), written)

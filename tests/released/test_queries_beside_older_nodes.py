@@ -1,23 +1,19 @@
-"""Older nodes refuse queries in frames, so the client sends these by POST."""
+"""Nodes before 0.1.17 refuse queries in frames, so the client sends these by POST."""
 
 import asyncio
 
 import pytest
 from lending import Lending
 from mixed_cluster import TODAY, Release, lead, start, started
+from old_version import releases_since
 from waiting import eventually
 
 from raftkit_http import Client, SyncClient
 
-pytestmark = pytest.mark.timeout(300)
-
-VERSIONS = [
-    *(pytest.param(each, marks=pytest.mark.process) for each in ("0.1.13", "0.1.15")),
-    pytest.param("0.1.16", marks=pytest.mark.released),
-]
+pytestmark = [pytest.mark.released, pytest.mark.timeout(300)]
 
 
-@pytest.mark.parametrize("version", VERSIONS)
+@pytest.mark.parametrize("version", ["0.1.13", *releases_since("0.1.15")])
 async def test_old_and_new_nodes_answer_the_queries_of_both_clients(old_python, tmp_path):
     def ask_blocking(address):
         with SyncClient([address], timeout=60) as client:

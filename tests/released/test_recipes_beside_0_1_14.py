@@ -1,4 +1,4 @@
-"""What raftkit has added to its recipes and timers waits for the last node of 0.1.14. Run with ``-m released``."""
+"""What raftkit has added to its recipes and timers waits for the last node of 0.1.14."""
 
 import pytest
 from mail_order import Order, Shop

@@ -5,20 +5,16 @@ from functools import partial
 
 import pytest
 from mixed_cluster import KEYS, TODAY, Release, lead, start, started
+from old_version import releases_since
 from waiting import eventually
 from writers import Writers
 
 from raftkit_http import Client
 
-pytestmark = pytest.mark.timeout(300)
-
-VERSIONS = [
-    *(pytest.param(each, marks=pytest.mark.process) for each in ("0.1.0", "0.1.13", "0.1.15")),
-    pytest.param("0.1.16", marks=pytest.mark.released),
-]
+pytestmark = [pytest.mark.released, pytest.mark.timeout(300)]
 
 
-@pytest.mark.parametrize("version", VERSIONS)
+@pytest.mark.parametrize("version", ["0.1.0", "0.1.13", *releases_since("0.1.15")])
 async def test_writes_outlast_old_and_new_leaders(old_python, tmp_path):
     old = Release(old_python)
     with started(tmp_path, old, old, old) as cluster:

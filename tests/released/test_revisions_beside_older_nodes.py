@@ -1,4 +1,4 @@
-"""Reads at a revision during an upgrade, with a process of the released version. Run with ``-m released``."""
+"""Reads at a revision during an upgrade, with a process of the released version."""
 
 from __future__ import annotations
 

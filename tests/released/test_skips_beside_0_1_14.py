@@ -1,5 +1,4 @@
-"""The manual's procedure for a command that crashes every node, with real processes of this release and of 0.1.14. Run
-with ``-m released``."""
+"""The manual's procedure for a command that crashes every node, with real processes of this release and of 0.1.14."""
 
 import asyncio
 import re

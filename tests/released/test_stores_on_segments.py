@@ -6,6 +6,7 @@ import json
 import msgspec
 import pytest
 from click.testing import CliRunner
+from old_version import releases_since
 from write_stores_on_segments import NAMES, content, later, options, unpack, write_once
 from write_stores_with_leases import CONFIG, MovableClock, running, snapshot
 
@@ -15,7 +16,7 @@ HELD = msgspec.structs.replace(CONFIG, hold_levels=True)
 KILLED = [name for name in NAMES if name.endswith("killed")]
 
 
-@pytest.fixture(params=[pytest.param("0.1.15", marks=pytest.mark.slow), "0.1.16"])
+@pytest.fixture(params=releases_since("0.1.15"))
 def said(request, name, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("RAFTKIT_CONFIG_DIR", str(tmp_path / "config"))

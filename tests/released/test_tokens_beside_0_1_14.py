@@ -1,4 +1,4 @@
-"""A node of 0.1.14 refuses the tokens whose restrictions it does not know. Run with ``-m released``."""
+"""A node of 0.1.14 refuses the tokens whose restrictions it does not know."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The release 0.1.15 reads and edits a file in which a token has two secrets. Run with ``-m released``."""
+"""The release 0.1.15 reads and edits a file in which a token has two secrets."""
 
 import subprocess
 import sys

@@ -1,4 +1,4 @@
-"""Transactions during an upgrade, with processes of the released version. Run with ``-m released``."""
+"""Transactions during an upgrade, with processes of the released version."""
 
 from __future__ import annotations
 

@@ -1,5 +1,4 @@
-"""A cluster of 0.1.14 is upgraded node by node while its leases, locks, timers and jobs are in use. Run with
-``-m released``."""
+"""A cluster of 0.1.14 is upgraded node by node while its leases, locks, timers and jobs are in use."""
 
 import asyncio
 import json

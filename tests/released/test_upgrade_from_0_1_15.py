@@ -1,5 +1,5 @@
 """Nodes and clients of 0.1.15 or later and of today work together on the recommended set-up: the segment log, a class
-whose commands run on the leader, and direct connections. Run with ``-m released``."""
+whose commands run on the leader, and direct connections."""
 
 import asyncio
 from contextlib import suppress
@@ -14,7 +14,7 @@ from waiting import eventually
 from raftkit_core.admin.health import ClusterStatus, class_warnings, listed_code
 from raftkit_http import Client
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.released, pytest.mark.timeout(300)]
 
 MACHINE = "import:every_type:OnLeader"
 MISSED = 150

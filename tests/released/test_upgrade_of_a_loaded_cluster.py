@@ -1,5 +1,5 @@
 """A cluster of 0.1.13 or later with much data and busy clients is upgraded node by node, and rolled back where the
-changelog promises that. Run with ``-m soak``."""
+changelog promises that."""
 
 from __future__ import annotations
 
@@ -9,16 +9,17 @@ from pathlib import Path
 import pytest
 from mixed_cluster import TODAY, Release, replace, session_writers, storage_of
 from nodes import RealCluster, said, trial
+from old_version import releases_since
 from waiting import eventually
 
 from raftkit_core.types.kv import Put
 from raftkit_http import Client
 
-pytestmark = [pytest.mark.timeout(900), pytest.mark.soak]
+pytestmark = [pytest.mark.timeout(900), pytest.mark.released, pytest.mark.soak]
 
 KEYS = 200_000
 STEP = 125
-WITH_A_WAY_BACK = ("0.1.15", "0.1.16")
+WITH_A_WAY_BACK = releases_since("0.1.15")
 
 
 def value_of(key: str) -> bytes:
@@ -46,7 +47,7 @@ async def stored(client: Client) -> dict[str, int]:
 
 
 @pytest.mark.parametrize("machine", ["kv", "sqlite-kv"])
-@pytest.mark.parametrize("version", ["0.1.13", "0.1.14", "0.1.15", "0.1.16"])
+@pytest.mark.parametrize("version", releases_since("0.1.13"))
 async def test_all_data_and_a_lock_outlast_the_upgrade(
     version: str, machine: str, old_python: str, tmp_path: Path
 ) -> None:

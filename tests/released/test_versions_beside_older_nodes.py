@@ -1,4 +1,4 @@
-"""Leases and versions during an upgrade, with a process of the last release. Run with ``-m released``."""
+"""Leases and versions during an upgrade, with a process of the last release."""
 
 from __future__ import annotations
 
