@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
-import socket
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -17,6 +16,7 @@ import pytest
 from raftkit_core import open_raft
 from raftkit_core.errors import StorageLocked
 from raftkit_core.testing.conformance.log_storage import context, entries, opened, read_all
+from raftkit_core.testing.ports import free_ports
 from raftkit_sqlite import SqliteLogStorage
 
 pytestmark = pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
@@ -50,8 +50,7 @@ def living() -> Iterator[list[int]]:
 
 
 def test_after_a_node_s_death_its_forked_child_has_neither_store_nor_port(tmp_path: Path, living: list[int]) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
+    (port,) = free_ports(1)
     url = f"http://127.0.0.1:{port}"
     with subprocess.Popen(
         [sys.executable, "-c", NODE, url, str(tmp_path)], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True

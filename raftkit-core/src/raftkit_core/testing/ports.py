@@ -1,39 +1,61 @@
 """Ports for nodes and servers of a test, on the loopback address.
 
-The ports lie below the ephemeral range, so that no outgoing connection takes one while its server is down. The id of a
-process chooses its range and where in it the process begins, which keeps parallel test processes apart. A process
-reuses a port only after 500 others.
+The ports lie below the ephemeral range, so that no outgoing connection takes one while its server is down. A process
+owns a range of them for as long as it lives, by keeping the first port of that range bound. It reuses a port only after
+all the others. If more processes run than there are ranges, the later ones share a range with its owner.
 """
 
 from __future__ import annotations
 
+import atexit
 import os
 import socket
-from itertools import count as counted
+from collections.abc import Iterator
+from functools import cache
+from itertools import cycle, islice
 
 LOCAL = "127.0.0.1"
 FIRST = 10_000
 RANGES = 20
 PORTS_PER_RANGE = 500
 
-_STRIDE = 191  # its multiples spread evenly over a range
-_next = counted()
+RESERVATIONS: list[socket.socket] = []
+"""The sockets that reserve a range. They stay open until the process ends, so a check for leaks must ignore them."""
 
 
 def free_ports(count: int) -> list[int]:
     """Return ``count`` different ports that are free now."""
-    turn, number = divmod(os.getpid(), RANGES)
-    first = FIRST + number * PORTS_PER_RANGE
-    found: list[int] = []
-    for _ in range(PORTS_PER_RANGE):
-        if len(found) == count:
-            break
-        port = first + (turn * _STRIDE + next(_next)) % PORTS_PER_RANGE
-        if _is_free(port):
-            found.append(port)
+    candidates = islice(_ports_of(os.getpid()), PORTS_PER_RANGE - 1)
+    found = list(islice(filter(_is_free, candidates), count))
     if len(found) < count:
-        raise OSError(f"no {count} free ports between {first} and {first + PORTS_PER_RANGE}")
+        raise OSError(f"no {count} free ports among the {PORTS_PER_RANGE - 1} of this process")
     return found
+
+
+def free_urls(count: int) -> list[str]:
+    """Like :func:`free_ports`, but return an ``http:`` URL for each port."""
+    return [f"http://{LOCAL}:{port}" for port in free_ports(count)]
+
+
+@cache
+def _ports_of(process: int) -> Iterator[int]:
+    """Reserve a range, and return its other ports in an endless cycle. A forked child has another ``process``, and so
+    reserves its own."""
+    firsts = [FIRST + (process + number) % RANGES * PORTS_PER_RANGE for number in range(RANGES)]
+    first = next(filter(_reserve, firsts), firsts[0])
+    return cycle(range(first + 1, first + PORTS_PER_RANGE))
+
+
+def _reserve(port: int) -> bool:
+    reservation = socket.socket()
+    try:
+        reservation.bind((LOCAL, port))
+    except OSError:
+        reservation.close()
+        return False
+    RESERVATIONS.append(reservation)
+    atexit.register(reservation.close)
+    return True
 
 
 def _is_free(port: int) -> bool:
@@ -45,8 +67,3 @@ def _is_free(port: int) -> bool:
         except OSError:
             return False
     return True
-
-
-def free_urls(count: int) -> list[str]:
-    """Like :func:`free_ports`, but return an ``http:`` URL for each port."""
-    return [f"http://{LOCAL}:{port}" for port in free_ports(count)]

@@ -24,6 +24,7 @@ import pytest
 from raftkit_core.clock import SystemClock
 from raftkit_core.errors import StorageError, StorageLocked
 from raftkit_core.plugins import load_plugins
+from raftkit_core.testing import ports
 from raftkit_core.testing.conformance.double_faults import Use, loss_after_kill
 from raftkit_core.testing.power import UnsyncedFiles, files_in, put_back
 from raftkit_core.types.adapter import AdapterContext
@@ -379,9 +380,11 @@ def resources(folder: Path) -> set[str]:
     found = {
         f"thread {each.name} {each.ident}" for each in threading.enumerate() if not each.name.startswith("asyncio_")
     }
+    reserved = {str(each.fileno()) for each in ports.RESERVATIONS}
     for link in Path("/proc/self/fd").glob("*"):
         with suppress(OSError):
-            if (target := str(link.readlink())).startswith(("socket:", str(folder.resolve()))):
+            target = str(link.readlink())
+            if target.startswith(("socket:", str(folder.resolve()))) and link.name not in reserved:
                 found.add(f"{target} (descriptor {link.name})")
     return found
 
