@@ -97,6 +97,7 @@ def hold_writes(raft):
     return held
 
 
+@pytest.mark.real_io
 async def test_ordinary_writes_and_reads_start_no_task(connected):
     async with connected() as (node, connection):
         session = await node.raft.open_session()
@@ -115,6 +116,7 @@ async def test_ordinary_writes_and_reads_start_no_task(connected):
             assert "\nraftkit_proposal_seconds_count 6.0\n" in await metrics.text()
 
 
+@pytest.mark.real_io
 async def test_locks_start_no_task_and_are_answered_and_counted_as_with_one(connected):
     async with connected() as (node, connection):
         session, other = await node.raft.open_session(), await node.raft.open_session()
@@ -137,6 +139,7 @@ async def test_locks_start_no_task_and_are_answered_and_counted_as_with_one(conn
             assert f'\nraftkit_http_requests_total{{route="/v1/{labels}"}} {count}.0\n' in text
 
 
+@pytest.mark.real_io
 async def test_a_lock_request_that_meets_a_leadership_transfer_is_forwarded(tmp_path):
     async with cluster(tmp_path, 3, "kv") as nodes, direct_connection(nodes.urls[await nodes.leader()]) as connection:
         leader = nodes.rafts[await nodes.leader()]
@@ -164,6 +167,7 @@ async def test_the_answer_to_the_offer_is_a_valid_websocket_handshake(api_node):
         assert answer.headers["Sec-WebSocket-Accept"] == "s3pPLMBiTxaQ9kYGzzhZRbK+xOo="  # the example of RFC 6455
 
 
+@pytest.mark.real_io
 @pytest.mark.parametrize("window", [3, 256])
 async def test_writes_with_and_without_a_task_keep_their_order(connected, window):
     kinds = [PUT, DeleteRange("other"), PUT, PUT, Put("k", bytes(direct.SMALL_BYTES)), *[PUT] * 95]
@@ -178,6 +182,7 @@ async def test_writes_with_and_without_a_task_keep_their_order(connected, window
         assert is_idle(node.api)
 
 
+@pytest.mark.real_io
 async def test_large_values_and_invalid_requests_are_left_to_a_task(connected):
     async with connected() as (node, connection):
         await node.raft.kv_put("large", bytes(100_000))
@@ -188,6 +193,7 @@ async def test_large_values_and_invalid_requests_are_left_to_a_task(connected):
         assert is_idle(node.api)
 
 
+@pytest.mark.real_io
 @pytest.mark.parametrize("data", [b"\0\0\0\0", b"\0\0\0\1\xc1", b"\x7f\0\0\0", b"\0\0\0\x09slow"])
 async def test_what_is_no_frame_closes_the_connection(connected, monkeypatch, data):
     monkeypatch.setattr(direct, "MESSAGE_DEADLINE", 0.05 if b"slow" in data else 600)
@@ -197,6 +203,7 @@ async def test_what_is_no_frame_closes_the_connection(connected, monkeypatch, da
         assert is_idle(node.api)
 
 
+@pytest.mark.real_io
 async def test_a_write_that_meets_a_leadership_transfer_is_forwarded(tmp_path):
     async with cluster(tmp_path, 3, "kv") as nodes:
         name = await nodes.leader()
@@ -215,6 +222,7 @@ async def test_a_write_that_meets_a_leadership_transfer_is_forwarded(tmp_path):
         assert not leader.is_leader
 
 
+@pytest.mark.real_io
 async def test_a_leader_without_a_quorum_serves_no_read(tmp_path):
     async with cluster(tmp_path, 3, "kv") as nodes, direct_connection(nodes.urls[await nodes.leader()]) as connection:
         await ask(connection, writes(PUT))
@@ -222,6 +230,7 @@ async def test_a_leader_without_a_quorum_serves_no_read(tmp_path):
         assert await ask(connection, reads("k", timeout_ms=100)) in ("NO_QUORUM", RPCTimeout.code)
 
 
+@pytest.mark.real_io
 async def test_a_write_counts_towards_the_limits_and_is_answered_before_the_goodbye(connected):
     async with (
         connected(limits=ApiLimits(max_requests=1, close_timeout=60)) as (node, first),
@@ -242,6 +251,7 @@ async def test_a_write_counts_towards_the_limits_and_is_answered_before_the_good
         assert is_idle(node.api)
 
 
+@pytest.mark.real_io
 async def test_a_closing_node_waits_for_a_read(connected):
     async with connected(limits=ApiLimits(close_timeout=60)) as (node, connection):
         confirmed = Reply()
@@ -256,6 +266,7 @@ async def test_a_closing_node_waits_for_a_read(connected):
         await closing
 
 
+@pytest.mark.real_io
 async def test_a_client_that_does_not_read_occupies_little_memory(connected):
     count, size = 400, direct.SMALL_BYTES - 100
     async with connected() as (node, connection):
@@ -270,6 +281,7 @@ async def test_a_client_that_does_not_read_occupies_little_memory(connected):
             assert len(await connection.receive()) > size
 
 
+@pytest.mark.real_io
 async def test_a_node_that_owes_a_response_says_no_goodbye(connected):
     async with connected(limits=ApiLimits(close_timeout=0.01)) as (node, connection):
         held = hold_writes(node.raft)

@@ -143,6 +143,7 @@ async def test_an_encoded_command_is_taken_and_answered_in_messagepack(api_node:
     assert node.raft.written == [Put("k", b"v")]
 
 
+@pytest.mark.real_io
 @pytest.mark.parametrize(
     ("levels", "expected"), [(MAX_COMMAND_DEPTH, 200), (MAX_COMMAND_DEPTH + 1, 400), (4000, 400), (5000, 413)]
 )

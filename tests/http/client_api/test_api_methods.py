@@ -35,6 +35,7 @@ async def openapi_of(url: str, **headers: str) -> dict:
         return await response.json()
 
 
+@pytest.mark.real_io
 async def test_methods_are_called_by_name() -> None:
     async with serving() as url, Client([url]) as client:
         assert await client.call_command("add", {"item": "bolt", "count": 3}) == 3
@@ -51,6 +52,7 @@ async def test_methods_are_called_by_name() -> None:
             assert await asyncio.to_thread(blocking.call_query, "count", {"item": "bolt"}) == 3
 
 
+@pytest.mark.real_io
 async def test_a_command_in_a_session_takes_effect_once() -> None:
     async with serving() as url, Client([url]) as client, client.open_session() as session:
         headers = {"Raftkit-Session": session.ref.token, "Raftkit-Serial": "1"}
@@ -81,6 +83,7 @@ async def test_openapi_has_an_operation_with_the_types_of_each_method() -> None:
     assert "/v1/commands/_tidy" not in document["paths"]
 
 
+@pytest.mark.real_io
 async def test_methods_are_shown_and_called_only_with_a_fitting_token(tmp_path: Path) -> None:
     secret = new_token(tmp_path / "tokens", "ann", "read")
     async with serving(security=Security(tokens=tmp_path / "tokens")) as url, Client([url], token=secret) as client:
@@ -101,6 +104,7 @@ class Basket(Replicated):
     def count(self, item: str) -> int: ...
 
 
+@pytest.mark.real_io
 @pytest.mark.parametrize(("machine", "name"), [(Catalogue, "Catalogue/1"), ("kv", "kv/1")])
 async def test_a_class_is_not_called_on_a_cluster_with_another_machine(machine, name: str) -> None:
     async with serving(machine) as url, Client([url]) as client, client.open_session() as session:

@@ -13,7 +13,7 @@ from raftkit_core import Replicated, command, query
 from raftkit_core.errors import OutcomeUnknown
 from raftkit_http.routes import methods
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.real_io, pytest.mark.slow]
 
 
 @dataclass

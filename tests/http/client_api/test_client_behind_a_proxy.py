@@ -153,6 +153,7 @@ async def test_a_lost_response_behind_a_proxy_is_an_unknown_outcome(api_node: An
         assert len(node.raft.written) == 2
 
 
+@pytest.mark.real_io
 async def test_a_lock_is_taken_soon_although_the_response_with_its_grant_vanishes(
     api_node: Any, tmp_path: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -29,6 +29,7 @@ from raftkit_http.client.base import HttpClusterClient, make_client
 from raftkit_http.client.exchange import authenticated
 
 
+@pytest.mark.real_io
 async def test_the_package_exports_its_public_client_names() -> None:
     assert raftkit_http.HttpClusterClient is HttpClusterClient
     assert issubclass(raftkit_http.Client, HttpClusterClient)

@@ -35,6 +35,7 @@ async def lock(client: Client) -> None:
         await write(client)
 
 
+@pytest.mark.real_io
 @pytest.mark.parametrize(
     ("kind", "use"), [(HttpClusterClient, write), (Client, write), (Client, keep_a_session), (Client, lock)]
 )

@@ -27,6 +27,8 @@ from raftkit_http.client.links import DirectLink, WebSocketLink
 from raftkit_http.routes import websocket
 from raftkit_http.routes.frames import FrameServer
 
+pytestmark = pytest.mark.real_io
+
 
 @pytest.fixture
 def hops(monkeypatch):

@@ -301,6 +301,7 @@ async def test_when_nobody_answers_every_endpoint_is_named_with_its_reason() -> 
             assert "raftkit local up" in unreachable.value.hint
 
 
+@pytest.mark.real_io
 async def test_a_name_that_does_not_resolve_is_unreachable(monkeypatch: pytest.MonkeyPatch) -> None:
     def unknown(*_: Any, **__: Any) -> Any:
         raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")

@@ -16,6 +16,8 @@ from raftkit_http.client import thread_sockets
 from raftkit_http.client.exchange import Lost, Outgoing, exchange, make_session, request_id
 from raftkit_http.client.request_frames import encode_frame
 
+pytestmark = pytest.mark.real_io
+
 PROGRAM = """
 import ctypes, faulthandler, gc, os, signal, sys, threading
 from concurrent.futures import ThreadPoolExecutor

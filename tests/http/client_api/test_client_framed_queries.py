@@ -161,6 +161,7 @@ async def test_a_frame_is_bounded_in_time_bytes_and_values(tmp_path):
         assert (await outcomes_of(node, bytes(FRAMED_QUERY_BYTES)))["code"] == "BAD_REQUEST"
 
 
+@pytest.mark.real_io
 @pytest.mark.parametrize("endpoints", [1, 2])
 async def test_a_blocking_client_uses_frames_and_with_several_endpoints_its_own_thread(
     tmp_path, monkeypatch, endpoints

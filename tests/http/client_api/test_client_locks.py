@@ -21,6 +21,7 @@ from raftkit_http.api.middleware import ApiLimits
 from raftkit_http.client.exchange import CALLS_MAX
 
 
+@pytest.mark.real_io
 async def test_a_lock_is_exclusive_among_clients_of_different_nodes(tmp_path: Path) -> None:
     async with cluster(tmp_path, 3, machine="kv") as nodes:
         busy: list[int] = []
@@ -41,6 +42,7 @@ async def test_a_lock_is_exclusive_among_clients_of_different_nodes(tmp_path: Pa
         assert tokens == sorted(set(tokens))
 
 
+@pytest.mark.real_io
 async def test_many_tasks_of_one_client_share_one_request_to_wait_for_a_lock(tmp_path: Path) -> None:
     async with cluster(tmp_path, machine="kv") as nodes, Client([nodes.urls["n1"]]) as client:
         done = 0
@@ -67,6 +69,7 @@ async def _enter(client: Client, name: str, wait: float | None = None) -> int:
         return held.token
 
 
+@pytest.mark.real_io
 async def test_elections_and_registries_work_over_http(tmp_path: Path) -> None:
     async with (
         cluster(tmp_path, machine="kv") as nodes,
@@ -93,6 +96,7 @@ async def test_elections_and_registries_work_over_http(tmp_path: Path) -> None:
         assert seen == [[], [b"one"], []]
 
 
+@pytest.mark.real_io
 async def test_acquiring_a_lock_raises_unreachable_if_no_node_runs(tmp_path: Path) -> None:
     async with cluster(tmp_path, machine="kv") as nodes, Client([nodes.urls["n1"]], timeout=0.5) as client:
         await nodes.stop("n1")
@@ -100,6 +104,7 @@ async def test_acquiring_a_lock_raises_unreachable_if_no_node_runs(tmp_path: Pat
             await asyncio.wait_for(_enter(client, "report"), 3)
 
 
+@pytest.mark.real_io
 async def test_the_sync_client_holds_locks_in_any_thread(tmp_path: Path) -> None:
     def program(url: str) -> list[Any]:
         seen: list[Any] = []
@@ -140,6 +145,7 @@ def _try(client: SyncClient) -> str:
         return error.code
 
 
+@pytest.mark.real_io
 async def test_a_thread_is_notified_of_a_lost_lock_and_its_block_raises_lock_lost(tmp_path: Path) -> None:
     def program(url: str, told: threading.Event) -> str:
         with SyncClient([url]) as client:
@@ -160,6 +166,7 @@ async def test_a_thread_is_notified_of_a_lost_lock_and_its_block_raises_lock_los
         assert await asyncio.to_thread(program, nodes.urls["n1"], threading.Event()) == "lost, and said at the end"
 
 
+@pytest.mark.real_io
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="no fork")
 @pytest.mark.filterwarnings("ignore:This process.*is multi-threaded:DeprecationWarning")
 async def test_a_forked_process_does_not_hold_its_parent_s_lock(tmp_path: Path) -> None:
@@ -176,6 +183,7 @@ async def test_a_forked_process_does_not_hold_its_parent_s_lock(tmp_path: Path) 
         assert await asyncio.to_thread(program, nodes.urls["n1"]) == 0
 
 
+@pytest.mark.real_io
 async def test_plain_http_acquires_waits_for_and_releases_a_lock(tmp_path: Path) -> None:
     async with cluster(tmp_path, machine="kv") as nodes, aiohttp.ClientSession(nodes.urls["n1"]) as http:
 
@@ -227,6 +235,7 @@ async def test_a_node_without_lock_routes_is_reported_as_an_older_release(
             await client.elected("boss")
 
 
+@pytest.mark.real_io
 async def test_a_lock_name_may_look_like_a_path_or_a_query(tmp_path: Path) -> None:
     async with cluster(tmp_path, machine="kv") as nodes, Client([nodes.urls["n1"]]) as client:
         for name in ("..", "a/../b", "a//b/", "100%2F ?#+", "größe", "😀" * 500):
@@ -234,6 +243,7 @@ async def test_a_lock_name_may_look_like_a_path_or_a_query(tmp_path: Path) -> No
                 assert await client.elected(name) is not None, name
 
 
+@pytest.mark.real_io
 async def test_one_client_of_a_module_serves_two_event_loops(tmp_path: Path) -> None:
     async with cluster(tmp_path, machine="kv") as nodes:
         client = Client([nodes.urls["n1"]])
@@ -246,6 +256,7 @@ async def test_one_client_of_a_module_serves_two_event_loops(tmp_path: Path) -> 
         assert max(first) < min(second)
 
 
+@pytest.mark.real_io
 async def test_many_watches_leave_connections_for_other_calls(tmp_path: Path) -> None:
     async with (
         cluster(tmp_path, machine="kv") as nodes,
@@ -260,6 +271,7 @@ async def test_many_watches_leave_connections_for_other_calls(tmp_path: Path) ->
             assert {members[0].value for members in await following} == {b"one"}
 
 
+@pytest.mark.real_io
 async def test_a_watch_outlasts_the_restart_of_all_nodes(tmp_path: Path) -> None:
     async with (
         cluster(tmp_path, machine="kv") as nodes,
@@ -275,6 +287,7 @@ async def test_a_watch_outlasts_the_restart_of_all_nodes(tmp_path: Path) -> None
             assert len(await following) == 1
 
 
+@pytest.mark.real_io
 async def test_a_waiter_keeps_its_queue_position_while_its_node_restarts(tmp_path: Path) -> None:
     async with cluster(tmp_path, machine="kv") as nodes, Client([nodes.urls["n1"]]) as client:
         async with client.lock("report") as held:
@@ -319,6 +332,7 @@ async def test_a_node_refuses_to_let_too_many_requests_wait(api_node: Any) -> No
         assert (error["code"], "0 requests wait at" in error["message"]) == ("OVERLOADED", True)
 
 
+@pytest.mark.real_io
 async def test_a_waiting_lock_request_does_not_count_as_running(tmp_path: Path, api_node: Any) -> None:
     async with cluster(tmp_path, machine="kv") as nodes:
         raft = nodes.rafts["n1"]
@@ -333,6 +347,7 @@ async def test_a_waiting_lock_request_does_not_count_as_running(tmp_path: Path, 
                 assert (await answer.json())["data"]["token"] > 0
 
 
+@pytest.mark.real_io
 async def test_wait_ms_extends_the_default_timeout_and_reports_a_shorter_one(tmp_path, api_node, monkeypatch):
     monkeypatch.setattr("raftkit_http.api.middleware.GRACE_SECONDS", 0.05)
     async with cluster(tmp_path, machine="kv") as nodes:

@@ -17,7 +17,7 @@ from raftkit_http import Client
 from raftkit_http.api.redact import status_for
 from raftkit_http.server.access import Caller
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.real_io, pytest.mark.slow]
 EVENTS = []
 
 

@@ -53,6 +53,7 @@ async def story(writer, reader) -> list:
     return results
 
 
+@pytest.mark.real_io
 async def test_pages_at_one_revision_hide_later_changes(tmp_path: Path) -> None:
     async with cluster(tmp_path, machine="kv") as nodes, Client([nodes.urls["n1"]], timeout=30) as client:
         await client.kv_transaction([Put(key, b"old") for key in "acd"])
@@ -73,6 +74,7 @@ async def test_pages_at_one_revision_hide_later_changes(tmp_path: Path) -> None:
         assert (await client.kv_range("a", revision=refused.value.oldest - 1)).records == first.records
 
 
+@pytest.mark.real_io
 async def test_a_stale_read_of_a_later_revision_says_why_it_needs_a_leader(tmp_path: Path) -> None:
     async with cluster(tmp_path, 2, machine="kv") as nodes, Client([nodes.urls["n1"]], discover=False) as client:
         await client.kv_put("a", b"1")
@@ -82,6 +84,7 @@ async def test_a_stale_read_of_a_later_revision_says_why_it_needs_a_leader(tmp_p
         assert "stale" not in refused.value.hint
 
 
+@pytest.mark.real_io
 async def test_every_client_gets_what_an_embedded_node_gets(tmp_path: Path) -> None:
     stories = []
     for way in ("embedded", "requests", "pipelined", "session"):
@@ -152,6 +155,7 @@ async def test_an_unclear_request_is_refused(api_node, path: str, body: dict, me
         assert message in answer["error"]["message"]
 
 
+@pytest.mark.real_io
 async def test_a_nested_transaction_in_json_is_applied_once_in_a_session(tmp_path: Path) -> None:
     inner = {"compares": [{"key": "a", "field": "value", "operand_b64": "/w=="}], "then": [{"delete": {"key": "a"}}]}
     body = {"then": [{"range": {"prefix": "", "keys_only": True}}, {"if": inner}]}
@@ -168,6 +172,7 @@ async def test_a_nested_transaction_in_json_is_applied_once_in_a_session(tmp_pat
                 assert (nested["if"]["succeeded"], nested["if"]["results"][0]["delete"]["deleted"]) == (True, 1)
 
 
+@pytest.mark.real_io
 async def test_only_a_small_range_is_packed_and_only_on_request(tmp_path: Path) -> None:
     asking = {"Raftkit-Packed-Records": "1"}
     async with cluster(tmp_path, machine="kv") as nodes, aiohttp.ClientSession(nodes.urls["n1"]) as http:

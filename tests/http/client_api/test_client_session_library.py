@@ -26,6 +26,7 @@ from raftkit_http.client.pipelined import HttpSession
 from raftkit_http.protocol.schema import SessionAnswer
 
 
+@pytest.mark.real_io
 @pytest.mark.parametrize("encoded", [True, False])
 async def test_a_write_whose_answer_is_lost_has_one_effect_under_a_session(tmp_path: Path, encoded: bool) -> None:
     async with (
@@ -46,6 +47,7 @@ async def test_a_write_whose_answer_is_lost_has_one_effect_under_a_session(tmp_p
         assert isinstance(refused, CommandRejected)
 
 
+@pytest.mark.real_io
 async def test_many_writes_of_a_session_among_breaking_connections_have_one_effect_each(tmp_path: Path) -> None:
     async with (
         cluster(tmp_path) as nodes,
@@ -71,6 +73,7 @@ async def test_many_writes_of_a_session_among_breaking_connections_have_one_effe
         assert nodes.rafts["n1"].machine.value == written
 
 
+@pytest.mark.real_io
 async def test_a_client_fails_over_from_a_node_that_hangs(tmp_path: Path) -> None:
     async with (
         cluster(tmp_path, 3) as nodes,
@@ -85,6 +88,7 @@ async def test_a_client_fails_over_from_a_node_that_hangs(tmp_path: Path) -> Non
         before.frozen.set()
 
 
+@pytest.mark.real_io
 async def test_a_session_outlives_every_leader_of_its_cluster(tmp_path: Path) -> None:
     async with (
         cluster(tmp_path, 3) as nodes,
@@ -111,6 +115,7 @@ async def test_a_session_outlives_every_leader_of_its_cluster(tmp_path: Path) ->
         assert await session.write(encode(Add(0)), timeout=20) == total
 
 
+@pytest.mark.real_io
 async def test_an_expired_session_is_reported_and_an_uncertain_write_keeps_its_unknown_outcome(tmp_path: Path) -> None:
     async with (
         cluster(tmp_path) as nodes,
@@ -137,6 +142,7 @@ async def test_an_expired_session_is_reported_and_an_uncertain_write_keeps_its_u
         await session.close()
 
 
+@pytest.mark.real_io
 async def test_a_session_supports_kv_put_cas_and_delete(tmp_path: Path) -> None:
     async with cluster(tmp_path, machine="kv") as nodes, Client([nodes.urls["n1"]]) as client:
         async with client.open_session() as session:
@@ -152,6 +158,7 @@ async def test_a_session_supports_kv_put_cas_and_delete(tmp_path: Path) -> None:
         assert session.is_closed
 
 
+@pytest.mark.real_io
 async def test_closing_a_client_ends_its_sessions_and_requests(tmp_path: Path) -> None:
     async with cluster(tmp_path) as nodes:
         client = await Client([nodes.urls["n1"]]).__aenter__()
@@ -164,6 +171,7 @@ async def test_closing_a_client_ends_its_sessions_and_requests(tmp_path: Path) -
             await client.write(encode(Add(1)))
 
 
+@pytest.mark.real_io
 async def test_closing_a_client_gives_sent_writes_an_unknown_outcome(tmp_path: Path) -> None:
     async with cluster(tmp_path) as nodes, proxy(nodes.urls["n1"]) as before:
         client = await Client([before.url], discover=False, timeout=3).__aenter__()

@@ -39,6 +39,7 @@ async def answered(url: str, route: str) -> float:
     return sum(float(line.split()[-1]) for line in lines if line.startswith(name))
 
 
+@pytest.mark.real_io
 @pytest.mark.parametrize(("version", "by_post"), [(2, set()), (99, {"/v1/places", "/v1/places/leave"})])
 async def test_locks_use_a_websocket_unless_the_node_refuses_its_version(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, posted: list[str], version: int, by_post: set[str]
@@ -52,6 +53,7 @@ async def test_locks_use_a_websocket_unless_the_node_refuses_its_version(
         assert await answered(nodes.urls["n1"], "/v1/places/leave") >= 1
 
 
+@pytest.mark.real_io
 async def test_a_lock_does_not_wait_behind_writes(tmp_path: Path) -> None:
     async with (
         cluster(tmp_path, machine="kv") as nodes,
@@ -67,6 +69,7 @@ async def test_a_lock_does_not_wait_behind_writes(tmp_path: Path) -> None:
         writing.cancel()
 
 
+@pytest.mark.real_io
 async def test_a_client_of_a_follower_sends_lock_requests_to_the_leader(tmp_path: Path) -> None:
     async with cluster(tmp_path, 3, machine="kv") as nodes:
         leader = await nodes.leader()
@@ -108,6 +111,7 @@ async def test_a_socket_that_waits_for_an_answer_is_not_idle(api_node: Any, monk
         assert (await client.kv_put("k", b"v")).revision == 2
 
 
+@pytest.mark.real_io
 async def test_a_socket_that_waits_for_a_lock_is_not_closed_as_silent_or_idle(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, posted: list[str]
 ) -> None:
@@ -129,6 +133,7 @@ async def test_a_socket_that_waits_for_a_lock_is_not_closed_as_silent_or_idle(
         assert set(posted) == {"/v1/sessions"}
 
 
+@pytest.mark.real_io
 async def test_only_the_session_of_locks_is_kept_alive_over_the_socket(tmp_path: Path, posted: list[str]) -> None:
     async with cluster(tmp_path, machine="kv") as nodes, Client([nodes.urls["n1"]]) as client:
         async with client.lock("report") as held:

@@ -16,6 +16,8 @@ from raftkit_http.protocol.settings import Address
 from raftkit_http.server.app import HttpServer
 from raftkit_http.server.connection import CONNECTION
 
+pytestmark = pytest.mark.real_io
+
 
 def test_neither_a_call_nor_the_end_of_its_loop_waits_for_the_name_server(monkeypatch):
     may_answer, has_answered = threading.Event(), threading.Event()

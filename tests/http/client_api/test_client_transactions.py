@@ -39,6 +39,7 @@ def test_blocking_nodes_clients_and_sessions_write_transactions() -> None:
                 before = results[0].revision
 
 
+@pytest.mark.real_io
 async def test_the_route_refuses_bad_transactions_and_applies_one_of_a_session_once(tmp_path: Path) -> None:
     put = {"put": {"key": "a", "value": "1", "if_revision": 0}}
     async with cluster(tmp_path, machine="kv") as nodes, aiohttp.ClientSession(nodes.urls["n1"]) as http:
@@ -62,6 +63,7 @@ async def test_the_route_refuses_bad_transactions_and_applies_one_of_a_session_o
         assert (await post([put]))[0] == 409
 
 
+@pytest.mark.real_io
 async def test_only_the_last_event_has_an_id_and_a_client_that_would_skip_events_gets_an_error(tmp_path: Path) -> None:
     async with cluster(tmp_path, machine="kv") as nodes, HttpClusterClient([nodes.urls["n1"]], timeout=30) as client:
         revision = (await client.kv_transaction(BOTH))[0].revision

@@ -22,6 +22,7 @@ GREETING = b'event: progress\ndata: {"revision":5}\n\n'
 CHANGE = b'event: put\ndata: {"type":"put","key":"a","value":"1","revision":6,"previous_revision":0%b}\n\n'
 
 
+@pytest.mark.real_io
 async def test_the_largest_revision_is_delivered_whole(tmp_path: Path) -> None:
     async with cluster(tmp_path, machine="kv") as nodes, Client([nodes.urls["n1"]], timeout=30) as client:
         puts = [Put(f"old/{number}", b"") for number in range(MAX_KEYS_AT_ONCE)]

@@ -63,6 +63,7 @@ async def failure(call):
     pytest.fail("the call has succeeded")
 
 
+@pytest.mark.real_io
 @both_forms(Office)
 async def test_a_bug_is_a_server_error_on_every_way(tmp_path, kind):
     async with cluster(tmp_path, 2, kind) as nodes, aiohttp.ClientSession() as http:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import AsyncExitStack
 from pathlib import Path
 
+import pytest
 from served_gateway import EVERY_KEY, b64, gateway, gateway_of
 
 from raftkit_core import Config, Node, Raft, open_raft
@@ -78,6 +79,7 @@ async def test_a_node_reports_no_progress_before_it_has_reached_the_start_of_the
                 assert int((await native.content.readuntil(b"\n\n")).split()[1]) >= start - 1
 
 
+@pytest.mark.real_io
 async def test_after_a_restart_a_watch_from_the_revision_of_a_read_succeeds_by_the_second_try(tmp_path: Path) -> None:
     """Patroni watches from the revision of its last read. A restarted durable machine has lost that change."""
     options = {"url": free_urls(1)[0], "storage": "sqlite:raft.db", "state_machine": "sqlite-kv", "data_dir": tmp_path}
@@ -97,6 +99,7 @@ async def test_after_a_restart_a_watch_from_the_revision_of_a_read_succeeds_by_t
             assert [event["kv"]["version"] for event in (await anext(documents))["events"]] == ["2"]
 
 
+@pytest.mark.real_io
 async def test_a_follower_reads_its_own_writes_and_is_unavailable_without_a_quorum(tmp_path: Path) -> None:
     members = {name: Node(url) for name, url in zip(("n1", "n2"), free_urls(2), strict=True)}
     config = Config(

@@ -13,7 +13,7 @@ from raftkit_core.types.messages import InstallSnapshotRequest
 from raftkit_core.types.snapshot import SnapshotMeta
 from raftkit_http.peer import snapshots
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.real_io, pytest.mark.slow]
 
 TIMEOUT = 1.5
 

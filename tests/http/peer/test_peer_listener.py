@@ -22,6 +22,8 @@ from raftkit_http.server import connection as connection_module
 from raftkit_http.server import listener as listener_module
 from raftkit_http.server.app import HttpServer
 
+pytestmark = pytest.mark.real_io
+
 
 async def test_a_body_within_the_limits_is_served() -> None:
     async with listening() as server:

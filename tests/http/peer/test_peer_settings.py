@@ -122,6 +122,7 @@ def test_peer_networks_restricts_the_addresses_of_members() -> None:
         HttpSettings.parse("http://127.0.0.1:7401", Security(peer_networks=("10.0.0.1/8",)))
 
 
+@pytest.mark.real_io
 @pytest.mark.claim("threat-T12")
 async def test_a_name_that_resolves_to_a_forbidden_address_is_not_called() -> None:
     calls: list[asyncio.StreamWriter] = []

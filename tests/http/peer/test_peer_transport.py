@@ -201,8 +201,8 @@ async def test_a_call_that_times_out_does_not_affect_others(kind: str) -> None:
         gates[0].set_result(ForwardResponse(b"at last") if kind == "forward" else ReadIndexResponse(LogId(LEADER, 7)))
         await patient
         lane = p.data if kind == "forward" else p.control
+        await until(lambda: not lane._calls)  # the response to a probe may still be under way
         assert lane.is_open
-        assert not lane._calls
 
 
 async def test_a_connection_that_loses_requests_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -106,6 +106,7 @@ async def test_a_lost_prefix_ends_the_watch_of_a_query(tmp_path):
             await anext(results)
 
 
+@pytest.mark.real_io
 async def test_a_program_keeps_its_lock_session_and_watch_through_a_new_secret(tmp_path):
     tokens, file = Tokens(tmp_path), tmp_path / "mine.token"
     file.write_text(tokens["mine"] + "\n")
@@ -157,6 +158,7 @@ def test_an_unusable_token_file_is_refused_at_first_and_passed_over_later(tmp_pa
         Client(["http://127.0.0.1:1"], token="third", token_file=file)
 
 
+@pytest.mark.real_io
 async def test_a_blocking_client_makes_its_first_call_while_its_token_file_is_missing(tmp_path):
     tokens, file = Tokens(tmp_path), tmp_path / "mine.token"
     file.write_text(tokens["mine"])
@@ -188,6 +190,7 @@ async def test_a_running_client_trusts_the_cas_that_its_file_has_now(tmp_path):
             await client.check_ready(url)
 
 
+@pytest.mark.real_io
 async def test_the_status_and_a_metric_warn_before_a_token_expires(tmp_path):
     tokens, now = Tokens(tmp_path), datetime.now(UTC).replace(microsecond=0)
     days = {"soon": 13, "later": 15, "past": -1, "renewed": -1}

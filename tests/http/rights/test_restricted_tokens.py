@@ -32,6 +32,7 @@ from raftkit_core.types.kv import Put
 from raftkit_http.server import access as access_module
 
 
+@pytest.mark.real_io
 @pytest.mark.parametrize("machine", ["kv", "sqlite-kv:kv.db"])
 @pytest.mark.parametrize("has_snapshot", [False, True])
 async def test_owners_outlast_a_restart(tmp_path: Path, machine: str, has_snapshot: bool) -> None:
@@ -131,6 +132,7 @@ async def test_the_client_fails_only_the_denied_calls_of_a_frame(tmp_path: Path)
                 await mine.lock("theirs/report").acquire()
 
 
+@pytest.mark.real_io
 async def test_writes_of_a_socket_keep_their_order_while_a_lease_is_looked_up(tmp_path: Path) -> None:
     options = {"storage": "segments:log", "state_machine": "sqlite-kv:kv.db", "data_dir": tmp_path}
     async with guarded_node(Tokens(tmp_path), **options) as node:

@@ -31,6 +31,8 @@ from raftkit_http.protocol.expiry import date_of, read_expiry
 from raftkit_http.protocol.settings import HttpSettings
 from raftkit_http.protocol.tls import TlsContexts
 
+pytestmark = pytest.mark.real_io
+
 BOTH = (Usage.SERVER_AUTH, Usage.CLIENT_AUTH)
 Issue = Callable[..., Security]
 

@@ -39,6 +39,8 @@ from raftkit_http.protocol.certificates import certified_ids
 from raftkit_http.protocol.frames import UPGRADE_HEADERS
 from raftkit_http.protocol.settings import HttpSettings
 
+pytestmark = pytest.mark.real_io
+
 LEADER = LeaderId(1, "n1")
 VOTE = Vote(LEADER, True)
 BEAT = HeartbeatRequest(VOTE, None, None, 500)

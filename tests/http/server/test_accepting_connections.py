@@ -22,6 +22,8 @@ from raftkit_http.server import descriptors
 from raftkit_http.server import listener as listener_module
 from raftkit_http.server.descriptors import connections_allowed
 
+pytestmark = pytest.mark.real_io
+
 
 @pytest.mark.claim("threat-N13")
 @pytest.mark.parametrize("limit", ["CONNECTIONS_MAX", "CONNECTIONS_PER_ADDRESS_MAX"])

@@ -20,6 +20,8 @@ from raftkit_core.types.membership import Node
 from raftkit_http import Client
 from raftkit_http.api import starting
 
+pytestmark = pytest.mark.real_io
+
 
 class SlowToOpen(KvStateMachine):
     def __init__(self) -> None:

@@ -38,7 +38,7 @@ def _load() -> Any:
 
 
 ui = _load()
-pytestmark = pytest.mark.skipif(ui.missing() is not None, reason=str(ui.missing()))
+pytestmark = [pytest.mark.real_io, pytest.mark.skipif(ui.missing() is not None, reason=str(ui.missing()))]
 SHOTS = os.environ.get("RAFTKIT_UI_SHOTS")
 """An optional folder in which full-size screenshots are saved for inspection."""
 SCALE = 0.25

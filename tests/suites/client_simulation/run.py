@@ -10,13 +10,14 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from random import Random
 
+from simulated_machine import simulated_machine
+
 from raftkit_core.testing.virtual_time import OWNER, VirtualDeadlock
 from raftkit_http import Client
 from suites.client_simulation import operations
 from suites.client_simulation.cluster import spawn
 from suites.client_simulation.etcd_client import EtcdClient
 from suites.client_simulation.history import History
-from suites.client_simulation.loop import simulated_machine
 from suites.client_simulation.rules import Violation, all_rules
 from suites.client_simulation.rules.availability import SETTLING_SECONDS
 from suites.client_simulation.segment_disk import segment_folder

@@ -6,6 +6,7 @@ from contextlib import suppress
 from types import SimpleNamespace
 
 import pytest
+from simulated_machine import simulated_machine
 
 from raftkit_core import Config
 from raftkit_core.errors import BadRequest, Overloaded, RaftError, Unreachable
@@ -15,7 +16,6 @@ from raftkit_http.client.base import HttpClusterClient
 from raftkit_http.routes import websocket
 from suites.client_simulation import operations
 from suites.client_simulation.history import History
-from suites.client_simulation.loop import simulated_machine
 from suites.client_simulation.machines import HangingKv
 from suites.client_simulation.world import World
 

@@ -3,11 +3,11 @@
 import asyncio
 
 import pytest
+from simulated_machine import simulated_machine
+from simulated_network import WINDOW_BYTES
 
 from raftkit_core.testing.virtual_time import OWNER
 from suites.client_simulation.cluster import spawn
-from suites.client_simulation.loop import simulated_machine
-from suites.client_simulation.network import WINDOW_BYTES
 
 
 def with_echo_server(test):

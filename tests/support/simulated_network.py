@@ -2,6 +2,7 @@
 
 :class:`Socket` replaces ``socket.socket``, so asyncio's own transports and every protocol above them run unchanged. A
 socket belongs to the simulated process in ``OWNER``, whose name is its host's name, ``#`` and a number.
+Without an owner, it belongs to the host ``localhost``.
 """
 
 import errno
@@ -126,7 +127,7 @@ class Socket:
 
     def __init__(self, network, process=None):
         self._network = network
-        self.process = process or OWNER.get()
+        self.process = process or OWNER.get() or "localhost"
         if self.process in network.ended:
             raise error_of(errno.ENETDOWN)
         self.host = host_of(self.process)
@@ -228,7 +229,8 @@ class Socket:
     def bind(self, address):
         if address in self._network.listeners:
             raise error_of(errno.EADDRINUSE)
-        self._address = address
+        host, port = address
+        self._address = (host, port or self._address[1])
 
     def listen(self, backlog=0):
         self._backlog = deque()
@@ -284,6 +286,12 @@ class Socket:
 
     def close(self):
         self.release()
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *error):
+        self.close()
 
     def fileno(self):
         return self._descriptor

@@ -1,5 +1,5 @@
-"""The event loop of a run. It replaces everything through which the real machine could change a run: sockets, clocks
-and random numbers."""
+"""An event loop that replaces everything through which the real machine could change a test: sockets, clocks and
+random numbers."""
 
 import asyncio
 import gc
@@ -8,19 +8,19 @@ import random
 import selectors
 import socket
 import time
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 
 import aiohttp.connector
 import pytest
+from simulated_network import Network, Socket
 
 from raftkit_core.clock import SystemClock
 from raftkit_core.testing.virtual_time import OWNER, WALL_START, VirtualTimeLoop
 from raftkit_core.util import checkpoint
-from suites.client_simulation.network import Network, Socket
 
 
 class NetworkLoop(VirtualTimeLoop):
-    """Virtual time with the sockets of ``network``."""
+    """Virtual time with the sockets of ``network``. Until it is closed, the process depends only on ``seed``."""
 
     create_connection = asyncio.BaseEventLoop.create_connection
     create_server = asyncio.BaseEventLoop.create_server
@@ -29,6 +29,12 @@ class NetworkLoop(VirtualTimeLoop):
         super().__init__()
         self.network = Network(self, seed)
         self._selector = _Selector(self)
+        self._replacements = ExitStack()
+        self._replacements.enter_context(_replace_machine(self, seed))
+
+    def close(self):
+        with self._replacements:
+            super().close()
 
     def jump(self, timeout):
         # A timeout can be too short to change a float. Code that then waits for the rest of it needs a running clock.
@@ -37,7 +43,7 @@ class NetworkLoop(VirtualTimeLoop):
         super().jump(timeout)
 
     async def getaddrinfo(self, host, port, **options):
-        return [(Socket.family, Socket.type, Socket.proto, "", (host, port))]
+        return [(Socket.family, Socket.type, Socket.proto, "", ("127.0.0.1" if host == "localhost" else host, port))]
 
 
 class _Selector(selectors.SelectSelector):
@@ -86,16 +92,13 @@ class _ForEachProcess(dict):
 
 
 @contextmanager
-def simulated_machine(seed):
-    """Give an ``asyncio.Runner`` whose program depends only on ``seed``."""
-    state = random.getstate()
-    with pytest.MonkeyPatch.context() as patch, asyncio.Runner(loop_factory=lambda: NetworkLoop(seed)) as runner:
-        loop, entropy = runner.get_loop(), random.Random(f"{seed}/entropy")
+def _replace_machine(loop, seed):
+    class NewSocket(Socket):
+        def __init__(self, *kind, **named):
+            super().__init__(loop.network)
 
-        class NewSocket(Socket):
-            def __init__(self, *kind, **named):
-                super().__init__(loop.network)
-
+    state, entropy = random.getstate(), random.Random(f"{seed}/entropy")
+    with pytest.MonkeyPatch.context() as patch:
         patch.setattr(socket, "socket", NewSocket)
         patch.setattr(time, "time", lambda: WALL_START + loop.time())
         patch.setattr(SystemClock, "monotonic", staticmethod(loop.time))
@@ -106,7 +109,12 @@ def simulated_machine(seed):
         random.seed(seed)
         gc.disable()  # finalizers would run at moments that depend on what the process did before
         try:
-            yield runner
+            yield
         finally:
             gc.enable()
             random.setstate(state)
+
+
+def simulated_machine(seed):
+    """Return an ``asyncio.Runner`` whose program depends only on ``seed``."""
+    return asyncio.Runner(loop_factory=lambda: NetworkLoop(seed))
