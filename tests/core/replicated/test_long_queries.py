@@ -300,6 +300,19 @@ async def test_a_stuck_scan_does_not_put_off_collections_for_ever():
         assert gc.get_threshold() == usual
 
 
+async def test_a_scan_that_is_stuck_when_its_node_stops_does_not_postpone_collections():
+    usual = gc.get_threshold()
+    async with books(size=1000) as (app, raft):
+        stuck = await begin(ask(app, lambda app: (list(app.rows.values()), become_long(app))))
+        stuck.cancel()
+        await asyncio.sleep(0)
+        began = World.loop.time()
+        assert gc.get_threshold() != usual
+        await raft.shutdown()
+        assert World.loop.time() - began < queries.STUCK_SECONDS
+        assert gc.get_threshold() == usual
+
+
 @pytest.mark.parametrize("in_thread", [False, True])
 async def test_an_iterator_that_outlives_its_query_does_not_put_off_collections(in_thread):
     def read_half(app):

@@ -117,6 +117,7 @@ class _Request:
     call: _Call
     place: _Place = _Place.QUEUE
     has_moved: asyncio.Event = field(default_factory=asyncio.Event)
+    run: FrozenRun | None = None
 
     def fits_beside(self, others: Collection[_Request], limit: int) -> bool:
         """Whether ``others`` are fewer than ``limit``, and those of the same token fewer than half of it."""
@@ -175,6 +176,11 @@ class Queries:
         if self._needs_thread(history):
             raise Interrupted
         return self._in_loop(query, history)
+
+    def close(self) -> None:
+        """Forget the queries whose threads still run. The event loop may close before they count as stuck."""
+        for request in self._running:
+            COLLECTOR.forget_query(request.run)
 
     # --- the rule -----------------------------------------------------------------------------------------------------
 
@@ -241,6 +247,7 @@ class Queries:
         began = self._now()
         timeout = call.deadline - self._loop.time()
         run = FrozenRun(self.machine, call.query, may_read_time=call.refresh_time is None, timeout=timeout)
+        request.run = run
         work = partial(run.run, will_scan_much=call.history.scans_much)
         thread = MethodThread(partial(with_short_turns, work), "raftkit-query")
         try:
