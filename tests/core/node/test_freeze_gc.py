@@ -6,7 +6,6 @@ import json
 import os
 import sys
 import weakref
-from functools import partial
 from pathlib import Path
 
 import clean_commands
@@ -148,9 +147,7 @@ def test_dead_containers_are_emptied_outside_a_collection_and_living_ones_are_ke
     assert not gc.garbage
 
 
-def test_beside_a_large_table_collections_are_short_until_the_last_query_ends(request):
-    request.addfinalizer(partial(gc.set_threshold, *gc.get_threshold()))
-    gc.set_threshold(700, 10)
+def test_beside_a_large_table_collections_are_short_until_the_last_query_ends():
     usual = gc.get_threshold()
     own = Collector()
     thresholds = []
