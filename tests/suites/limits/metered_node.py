@@ -28,7 +28,8 @@ class Cost:
 
 
 class MeteredNode:
-    def __init__(self, folder, machine):
+    def __init__(self, folder, machine, step_limit):
+        self.step_limit = step_limit
         (self.url,) = free_urls(1)
         self.data = {}
         """What the functions of ``stored_data`` have returned, by function."""

@@ -1,12 +1,13 @@
 """No request blocks a node or fills its memory. Every route and frame gets its largest legal requests from ``rows.py``
 and its worst illegal ones, while the node's longest step is measured in CPU time.
 
-The default suite runs a sample. All of it: ``pytest -m process -n 0 tests/suites/limits``; ``-rP`` shows the costs.
+``-rP`` shows the costs.
 """
 
 import asyncio
 import json
 import re
+import statistics
 import sys
 import time
 from contextlib import ExitStack, contextmanager, suppress
@@ -18,10 +19,12 @@ import aiohttp
 import msgspec
 import pytest
 from metered_node import BUDGET_MIB, MeteredNode
+from once_per_run import once_per_run
 from rows import FRAMES, ILLEGAL_SIZES, ROUTES, STREAMS, VALUES, Case, illegal_json, illegal_msgpack, writes
 from sending import FRAMINGS, begin, exchange, post, session
 from yarl import URL
 
+from raftkit_core import Config
 from raftkit_http.api.openapi import path_of
 from raftkit_http.etcd.routes import etcd_routes
 from raftkit_http.protocol.schema import MSGPACK_TYPE
@@ -32,6 +35,8 @@ from redis_storage.redis_servers import BINARIES, NO_SERVER, STRICT, RedisServer
 STEP_SECONDS = 0.1
 STEP_FIELDS = 500_000
 """On a slow processor, a step may take as long as the standard library needs to parse this many fields of JSON."""
+STEP_SECONDS_MAX = Config().election_timeout_min_ms / 1000 / 2
+"""No processor excuses more than half the election timeout. Make the request cheaper instead."""
 REQUEST_MIB = 128
 CLASSES = ("import:loaded_class:Loaded", "import:loaded_class:OnEveryNode")
 KV_MACHINES = ("kv", "sqlite-kv", "redis-kv")
@@ -53,8 +58,26 @@ def test_every_frame_has_a_row():
     assert all(FRAMES.values())
 
 
+@pytest.fixture(scope="session")
+def step_limit(tmp_path_factory):
+    """The CPU seconds that one step of the event loop may take in this run."""
+
+    def calibrate(_):
+        return limit_of(statistics.median(parse_fields(STEP_FIELDS) for _ in range(5)))
+
+    return float(once_per_run(tmp_path_factory, "step-limit", calibrate))
+
+
+def limit_of(parsing_seconds):
+    return min(max(STEP_SECONDS, parsing_seconds), STEP_SECONDS_MAX)
+
+
+def test_the_limit_follows_a_slow_processor_up_to_half_the_election_timeout():
+    assert [limit_of(seconds) for seconds in (0.05, 0.18, 0.34)] == [0.1, 0.18, 0.25]
+
+
 @pytest.fixture(scope="module")
-def node_with(tmp_path_factory):
+def node_with(tmp_path_factory, step_limit):
     """A function that returns the node with a state machine. Only the last one keeps running."""
 
     @contextmanager
@@ -67,7 +90,7 @@ def node_with(tmp_path_factory):
                 redis.start()
                 stack.callback(redis.stop)
                 machine = f"redis-kv://127.0.0.1:{redis.port}/0?timeout_ms=60s"
-            yield stack.enter_context(MeteredNode(tmp_path_factory.mktemp("node"), machine))
+            yield stack.enter_context(MeteredNode(tmp_path_factory.mktemp("node"), machine, step_limit))
 
     def node_with(machine):
         if machine not in running:
@@ -106,9 +129,9 @@ async def judge(node, label, send, case):
         print(f"{label}: {cost.step_seconds * 1000:.0f} ms, {cost.memory_mib:.0f} MiB, {outcomes}")
         assert outcomes <= set(case.outcomes), label
         assert cost.memory_mib < (REQUEST_MIB if case.at_once == 1 else BUDGET_MIB), label
-        if cost.step_seconds < STEP_SECONDS or cost.step_seconds < parse_fields(STEP_FIELDS):
+        if cost.step_seconds < node.step_limit:
             return
-    pytest.fail(f"{label}: a step took {cost.step_seconds * 1000:.0f} ms")
+    pytest.fail(f"{label}: a step took {cost.step_seconds * 1000:.0f} ms, of {node.step_limit * 1000:.0f} allowed")
 
 
 def body_of(case, fields):
@@ -248,6 +271,8 @@ async def test_many_tiny_parts(node_with, name):
 
 
 @needs_linux
+@pytest.mark.process
+@pytest.mark.short
 async def test_a_sample(node_with):
     node = node_with("kv")
     for name in ("POST /v1/write", "POST /v1/transaction", "GET /v1/kv/{key}"):
