@@ -26,6 +26,7 @@ from raftkit_core.clock import SystemClock
 from raftkit_core.plugins.url import AdapterUrl
 from raftkit_core.storage.interface import LogBatch
 from raftkit_core.testing.conformance.log_storage import entry, identity, log_id
+from raftkit_core.testing.ports import free_ports
 from raftkit_core.types.adapter import AdapterContext
 from raftkit_redis import codec
 from raftkit_redis.plugin import make_log_storage
@@ -39,9 +40,7 @@ BARE = "redis.call('RPUSH', KEYS[2], unpack(ARGV, 2)) redis.call('HSET', KEYS[1]
 @contextmanager
 def server(binary: Path, folder: Path) -> Iterator[int]:
     """A strictly durable server on a free port of loopback."""
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port = int(probe.getsockname()[1])
+    (port,) = free_ports(1)
     settings = ["--appendonly", "yes", "--appendfsync", "always", "--save", "", "--loglevel", "warning"]
     process = subprocess.Popen(
         [str(binary), "--bind", "127.0.0.1", "--port", str(port), "--dir", str(folder), *settings],

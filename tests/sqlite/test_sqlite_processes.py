@@ -56,13 +56,20 @@ asyncio.run(main())
 """
 
 
-def test_a_second_process_is_refused_at_once_and_told_node_process_and_host(tmp_path: Path) -> None:
+def test_a_second_process_is_refused_at_once_and_told_node_process_and_host(tmp_path: Path, monkeypatch) -> None:
+    busy_timeouts = []
+
+    def connect(database, timeout=5.0, connect=sqlite3.connect, **options):
+        if "n1.db" in str(database):
+            busy_timeouts.append(timeout)
+        return connect(database, timeout=timeout, **options)
+
+    monkeypatch.setattr(sqlite3, "connect", connect)
     with start(tmp_path, HOLD) as holder:
         assert holder.stdout is not None
         assert holder.stdin is not None
         pid = holder.stdout.readline().strip()
         storage = SqliteLogStorage(tmp_path / "n1.db")
-        started = time.monotonic()
 
         async def refused(node_id: str = "n1") -> StorageLocked:
             with pytest.raises(StorageLocked) as error:
@@ -70,7 +77,7 @@ def test_a_second_process_is_refused_at_once_and_told_node_process_and_host(tmp_
             return error.value
 
         error = asyncio.run(refused())
-        assert time.monotonic() - started < 4, "SQLite itself would have waited for five seconds"
+        assert not any(busy_timeouts), "SQLite would wait for the lock"
         assert f"node n1, process {pid} on {os.uname().nodename}" in error.message
         stop = f"stop that process first (kill {pid} on {os.uname().nodename})"
         assert error.hint == stop

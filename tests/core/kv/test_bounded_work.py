@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import time
 import tracemalloc
+from itertools import count
 from random import Random
 from types import SimpleNamespace
 
@@ -35,6 +35,7 @@ from raftkit_core.types.keys import (
     RangeResult,
 )
 from raftkit_core.types.kv import CompareAndSet, Delete, Put, Transaction
+from raftkit_core.util.profiling import profiled
 
 pytestmark = pytest.mark.virtual_time
 
@@ -225,16 +226,14 @@ async def test_an_event_costs_each_of_5000_watches_at_most_twice_what_it_costs_e
             async for _ in KvWatch(apply.ring):
                 pass
 
-        apply, seconds = Applying(), []
+        apply, calls = Applying(), count()
         tasks = [asyncio.ensure_future(follow()) for _ in range(watches)]
         await asyncio.sleep(1)
-        for _ in range(4):
-            began = time.thread_time()
+        with profiled(lambda *_: next(calls)):
             apply(Put("k", b""))
             await asyncio.sleep(1)
-            seconds.append(time.thread_time() - began)
         apply.ring.close()
         await asyncio.gather(*tasks, return_exceptions=True)
-        return min(seconds) / watches
+        return next(calls) / watches
 
     assert await cost(5000) < 2 * await cost(500)

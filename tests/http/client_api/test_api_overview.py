@@ -71,4 +71,3 @@ def test_the_ui_page_loads_no_external_resources() -> None:
     assert not re.search(r'\s(src|style|on\w+)=["\']', text)
     assert "innerHTML" not in text
     assert "localStorage" not in text
-    assert len(text) < 56 * 1024

@@ -8,7 +8,6 @@ import os
 import subprocess
 import sys
 import threading
-import time
 from pathlib import Path
 from typing import Any
 
@@ -187,12 +186,12 @@ async def test_a_garbage_collected_client_ends_its_thread(tmp_path: Path) -> Non
         assert await asyncio.to_thread(program, nodes.urls["n1"]) == []
 
 
-async def test_a_watch_that_no_node_begins_to_answer_ends_with_the_client_s_timeout() -> None:
-    def program(urls: list[str]) -> float:
-        began = time.monotonic()
+async def test_a_watch_that_no_node_begins_to_answer_ends_with_the_client_s_timeout(monkeypatch) -> None:
+    monkeypatch.setattr("raftkit_http.client.watch.SILENCE_SECONDS", 86_400)  # only for a node that has answered
+
+    def program(urls: list[str]) -> None:
         with SyncClient(urls, timeout=0.5) as client, pytest.raises(Unreachable, match="no node serves the watch"):
             next(client.watch("k"))
-        return time.monotonic() - began
 
     async def say_nothing(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read()
@@ -200,7 +199,7 @@ async def test_a_watch_that_no_node_begins_to_answer_ends_with_the_client_s_time
 
     silent = [await asyncio.start_server(say_nothing, "127.0.0.1", 0) for _ in range(2)]
     urls = [f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}" for server in silent]
-    assert await asyncio.to_thread(program, urls) < 10, "a silent node is left after 35 s only if it has answered"
+    await asyncio.to_thread(program, urls)
     for server in silent:
         server.close()
 

@@ -22,9 +22,8 @@ from raftkit_http.server import connection as connection_module
 from raftkit_http.server import listener as listener_module
 from raftkit_http.server.app import HttpServer
 
-pytestmark = pytest.mark.real_io
 
-
+@pytest.mark.real_io
 async def test_a_body_within_the_limits_is_served() -> None:
     async with listening() as server:
         answer = await exchange(server, HEAD + b"Content-Length: 2\r\n\r\n", b"hi")
@@ -32,12 +31,14 @@ async def test_a_body_within_the_limits_is_served() -> None:
         assert answer.endswith(b"hi")
 
 
+@pytest.mark.real_io
 async def test_a_body_that_does_not_arrive_ends_in_408(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server_module, "BODY_DEADLINE", 0.05)
     async with listening() as server:
         assert (await exchange(server, HEAD + b"Content-Length: 9\r\n\r\n", b"slow")).startswith(b"HTTP/1.1 408")
 
 
+@pytest.mark.real_io
 @pytest.mark.claim("threat-N13")
 async def test_a_connection_with_an_incomplete_header_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connection_module, "HEADER_DEADLINE", 0.2)
@@ -84,6 +85,7 @@ async def trickle(writer: asyncio.StreamWriter) -> None:
         await asyncio.sleep(0.005)
 
 
+@pytest.mark.real_io
 async def test_a_connection_may_be_opened_before_there_is_a_request(monkeypatch: pytest.MonkeyPatch) -> None:
     """Load balancers open connections in advance, and would lose a request on one that the node closes."""
     monkeypatch.setattr(connection_module, "HEADER_DEADLINE", 0.05)
@@ -95,6 +97,7 @@ async def test_a_connection_may_be_opened_before_there_is_a_request(monkeypatch:
         writer.close()
 
 
+@pytest.mark.real_io
 @pytest.mark.claim("threat-T7")
 async def test_an_idle_connection_is_closed_in_the_end(monkeypatch: pytest.MonkeyPatch) -> None:
     for module in (server_module, connection_module):
@@ -105,6 +108,7 @@ async def test_an_idle_connection_is_closed_in_the_end(monkeypatch: pytest.Monke
         assert await exchange(server) == b""
 
 
+@pytest.mark.real_io
 @pytest.mark.claim("threat-N11", "threat-T6")
 async def test_a_header_is_bounded_in_lines_and_bytes(caplog: pytest.LogCaptureFixture) -> None:
     async with listening() as server:
@@ -116,6 +120,7 @@ async def test_a_header_is_bounded_in_lines_and_bytes(caplog: pytest.LogCaptureF
     assert not caplog.records, "a stranger must not be able to fill the log"
 
 
+@pytest.mark.real_io
 async def test_a_header_of_many_long_lines_is_not_read_to_its_end(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connection_module, "HEADER_DEADLINE", 0.2)
     lines = (b"A: " + b"x" * 8000 + b"\r\n") * 50
@@ -124,6 +129,7 @@ async def test_a_header_of_many_long_lines_is_not_read_to_its_end(monkeypatch: p
             assert await exchange(server, HEAD + lines + b"Content-Length: 0\r\n\r\n") == b""
 
 
+@pytest.mark.real_io
 async def test_large_bodies_right_behind_their_headers_arrive_whole(monkeypatch: pytest.MonkeyPatch) -> None:
     """The start of a body arrives before its handler runs, and is held back like the rest of an overlong header."""
     monkeypatch.setattr(connection_module, "HEADER_BYTES_MAX", 1000)
@@ -133,6 +139,7 @@ async def test_large_bodies_right_behind_their_headers_arrive_whole(monkeypatch:
         assert (await exchange(server, last.replace(b"Connection: close\r\n", b"") + last)).count(body) == 2
 
 
+@pytest.mark.real_io
 @pytest.mark.claim("threat-T8")
 async def test_a_compressed_body_is_refused() -> None:
     bomb = zlib.compress(bytes(1024))
@@ -141,6 +148,7 @@ async def test_a_compressed_body_is_refused() -> None:
         assert (await exchange(server, head, bomb)).startswith(b"HTTP/1.1 415")
 
 
+@pytest.mark.real_io
 @pytest.mark.claim("threat-T6")
 async def test_a_body_beyond_the_limit_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server_module, "CLIENT_BODY_BYTES_MAX", 10)
@@ -148,6 +156,7 @@ async def test_a_body_beyond_the_limit_is_refused(monkeypatch: pytest.MonkeyPatc
         assert (await exchange(server, HEAD + b"Content-Length: 11\r\n\r\n", bytes(11))).startswith(b"HTTP/1.1 413")
 
 
+@pytest.mark.real_io
 @pytest.mark.claim("threat-N13", "threat-T7")
 @pytest.mark.parametrize("secure", [False, True], ids=["plain", "tls"])
 async def test_a_client_that_does_not_read_its_answer_is_dropped(
@@ -182,6 +191,7 @@ async def test_a_client_that_does_not_read_its_answer_is_dropped(
         await server.close()
 
 
+@pytest.mark.real_io
 @pytest.mark.claim("threat-N13")
 @pytest.mark.parametrize("rate", [0, 200_000, 4_000_000])
 async def test_a_response_must_be_read_at_a_minimum_rate(monkeypatch: pytest.MonkeyPatch, rate: int) -> None:
@@ -220,6 +230,7 @@ async def test_a_response_must_be_read_at_a_minimum_rate(monkeypatch: pytest.Mon
         await server.close()
 
 
+@pytest.mark.real_io
 @pytest.mark.claim("threat-N13")
 @pytest.mark.parametrize("drips", [True, False])
 async def test_a_slow_websocket_message_ends_the_connection(monkeypatch: pytest.MonkeyPatch, drips: bool) -> None:
@@ -260,6 +271,7 @@ async def test_a_slow_websocket_message_ends_the_connection(monkeypatch: pytest.
         await server.close()
 
 
+@pytest.mark.real_io
 @pytest.mark.claim("threat-T7")
 async def test_a_connection_with_an_unfinished_handshake_is_closed(
     authority: Any, monkeypatch: pytest.MonkeyPatch
@@ -278,6 +290,7 @@ async def test_a_connection_with_an_unfinished_handshake_is_closed(
         await server.close()
 
 
+@pytest.mark.real_io
 async def test_closing_runs_the_callbacks_once_and_is_idempotent() -> None:
     ended: list[str] = []
 
@@ -294,6 +307,7 @@ async def test_closing_runs_the_callbacks_once_and_is_idempotent() -> None:
         await server.start()
 
 
+@pytest.mark.real_io
 async def test_an_address_of_another_machine_is_an_error_with_a_hint() -> None:
     server = HttpServer(Address("192.0.2.1", 7401))
     with pytest.raises(ConfigError, match=r"192\.0\.2\.1") as caught:
@@ -302,6 +316,7 @@ async def test_an_address_of_another_machine_is_an_error_with_a_hint() -> None:
     await server.close()
 
 
+@pytest.mark.real_io
 async def test_a_listener_skips_addresses_of_its_host_name_that_the_machine_lacks(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

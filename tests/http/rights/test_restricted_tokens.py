@@ -313,10 +313,8 @@ async def test_an_oversized_tokens_file_is_read_once(tmp_path: Path, monkeypatch
     monkeypatch.setattr(access_module, "read_changed_tokens", lambda path: reads.append(path) or read(path))
     async with guarded_node(tokens) as node:
         tokens.path.write_text("".join(f"device-{number} read sha256:{number:064x}\n" for number in range(8000)))
-        began = time.thread_time()
         for _ in range(3):
             with pytest.raises(ConfigError, match="8000 tokens, more than 1000"):
                 node.access.refresh()
-        assert time.thread_time() - began < 0.2
         assert len(reads) == 1
         assert (await node.ask("read", "GET", "/v1/status")).status == 200

@@ -21,8 +21,6 @@ from raftkit_core.types.kv import Put
 from raftkit_http.protocol.settings import Address
 from raftkit_http.server.app import HttpServer
 
-pytestmark = pytest.mark.real_io
-
 SMUGGLED = [
     b"POST /echo HTTP/1.1\r\nHost: localhost\r\nContent-Length: 5\r\nTransfer-Encoding: chunked\r\n\r\n"
     b"0\r\n\r\nGET /secret HTTP/1.1\r\nHost: localhost\r\n\r\n",
@@ -40,6 +38,7 @@ SMUGGLED = [
 ]
 
 
+@pytest.mark.real_io
 @pytest.mark.claim("threat-T11")
 @pytest.mark.parametrize("request_bytes", SMUGGLED)
 async def test_a_request_whose_end_is_ambiguous_is_refused(
@@ -92,6 +91,7 @@ async def test_garbage_in_place_of_http_is_refused_quickly_and_fills_no_log(capl
         await server.close()
 
 
+@pytest.mark.real_io
 @pytest.mark.claim("threat-T7")
 async def test_hundreds_of_slow_connections_do_not_affect_the_cluster(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -126,6 +126,7 @@ async def test_hundreds_of_slow_connections_do_not_affect_the_cluster(
         assert rafts[leader].metrics().value.current_term == term
 
 
+@pytest.mark.real_io
 @pytest.mark.claim("threat-N16", "threat-T4")
 @pytest.mark.virtual_time
 async def test_replayed_peer_messages_change_nothing() -> None:

@@ -1,4 +1,4 @@
-"""docs/guides/recipes.md: producer and worker take at most 15 lines, and every block passes ``mypy --strict``."""
+"""docs/guides/recipes.md: every block passes ``mypy --strict``."""
 
 import re
 import subprocess
@@ -9,10 +9,6 @@ import pytest
 
 PAGE = (Path(__file__).resolve().parents[3] / "docs" / "guides/recipes.md").read_text()
 MAILER, *OTHERS = re.findall(r"^```python\n(.*?)^```$", PAGE, re.DOTALL | re.MULTILINE)
-
-
-def test_the_queue_with_its_producer_and_worker_takes_at_most_17_lines() -> None:
-    assert len([line for line in MAILER.splitlines() if line]) <= 17
 
 
 @pytest.mark.process

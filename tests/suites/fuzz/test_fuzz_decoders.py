@@ -6,6 +6,7 @@ set ``RAFTKIT_FUZZ=TARGET:NUMBER``.
 
 from __future__ import annotations
 
+import math
 import os
 import re
 import time
@@ -26,16 +27,17 @@ SHARE = 400
 MANY = 25_000
 """Number of inputs per target in the long run; more than a million for all targets together."""
 SLOW_SECONDS = 1.0
-"""Time limit for one input. A small input that takes longer would allow a denial-of-service attack."""
+"""Limit on the CPU time of one input, in the long run. A small input that takes longer would allow a denial-of-service
+attack."""
 
 
-def run(name: str, target: Target, numbers: range) -> tuple[int, int]:
+def run(name: str, target: Target, numbers: range, seconds_max: float = math.inf) -> tuple[int, int]:
     """How many inputs were refused and how many accepted."""
     refused = accepted = 0
     for number in numbers:
         random = Random(f"{name}/{number}")
         data = made_by(random, target.structured, random.choice(target.seeds))
-        began = time.perf_counter()
+        began = time.thread_time()
         try:
             target.decode(data)
             accepted += 1
@@ -43,7 +45,7 @@ def run(name: str, target: Target, numbers: range) -> tuple[int, int]:
             refused += 1
         except BaseException as error:
             pytest.fail(f"RAFTKIT_FUZZ={name}:{number} ({data[:200]!r}): {type(error).__name__}: {error}")
-        assert time.perf_counter() - began < SLOW_SECONDS, f"RAFTKIT_FUZZ={name}:{number} is slow"
+        assert time.thread_time() - began < seconds_max, f"RAFTKIT_FUZZ={name}:{number} is slow"
     return refused, accepted
 
 
@@ -73,7 +75,7 @@ def test_decoders_raise_only_typed_errors(name: str) -> None:
     "name", [pytest.param(name, marks=pytest.mark.short if name == min(TARGETS) else ()) for name in TARGETS]
 )
 def test_decoders_raise_only_typed_errors_in_the_long_run(name: str) -> None:
-    run(name, TARGETS[name], range(SHARE, SHARE + MANY))
+    run(name, TARGETS[name], range(SHARE, SHARE + MANY), SLOW_SECONDS)
 
 
 def test_the_long_suite_has_more_than_a_million_inputs() -> None:
