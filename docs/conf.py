@@ -1,6 +1,6 @@
 """The site, built by Sphinx from the Markdown files of this repository.
 
-    uv run --group docs sphinx-build -aqW --keep-going -c docs . build/site
+    make docs
 
 The pages are plain Markdown, readable without the site. The README is its landing page, and its navigation is the
 list of pages in ``docs/index.md``.

@@ -42,12 +42,7 @@ def output_of(*arguments):
     return clean_commands.run(sys.executable, "-m", *arguments, cwd=HERE.parent, seconds=170)
 
 
-def with_its_suite(case):
-    """The comparison with the previous release repeats most cases on two releases, which takes minutes."""
-    return pytest.param(case, marks=pytest.mark.soak if case.startswith("previous-release") else pytest.mark.short)
-
-
-@pytest.mark.parametrize("case", [with_its_suite(case) for case in CASES])
+@pytest.mark.parametrize("case", [pytest.param(case, marks=[pytest.mark.short] * (case == "writes")) for case in CASES])
 def test_a_published_case_gives_figures(case):
     if case == "postgres" and postgres.programs() is None:
         pytest.skip("needs `apt-get install postgresql`")
@@ -55,7 +50,6 @@ def test_a_published_case_gives_figures(case):
     assert re.search(r"\| [\d.,]*[1-9][\d.,]* \|", table), table
 
 
-@pytest.mark.short
 @pytest.mark.parametrize("line", TOOLS)
 def test_a_tool_gives_figures(line):
     output = output_of(*f"benchmarks.{line}".split())
@@ -66,6 +60,5 @@ def test_the_deploy_of_indexes_gives_figures():
     assert re.search(r"\d+ elections apart from", output_of("benchmarks.bench_indexes", "deploy", "--smoke"))
 
 
-@pytest.mark.short
 def test_no_tool_is_left_out():
     assert {line.split()[0] for line in TOOLS} == {path.stem for path in HERE.glob("bench_*.py")}

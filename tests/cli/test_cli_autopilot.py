@@ -43,6 +43,7 @@ THREE = [found("n1"), found("n2", tags={"zone": "b"}), found("n3")]
 SILENT = DiscoveredNode(address="fake://n4", error="connection refused")
 
 
+@pytest.mark.slow
 def test_set_keeps_the_settings_that_are_not_given(raftkit: Any, cluster: Any) -> None:
     raftkit.json("autopilot", "set", "--admit", "db-*", "--admit", "x", "--replace-after", "90s")
     shown = raftkit("autopilot", "set", "--voters", "5").stdout

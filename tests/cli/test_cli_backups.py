@@ -15,6 +15,8 @@ from raftkit_core.errors import Diverged, NetworkError, Unreachable
 from raftkit_core.types.divergence import Divergence
 from raftkit_core.types.soundness import Vitals
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def served(raftkit, keeper, monkeypatch):

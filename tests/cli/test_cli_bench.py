@@ -9,6 +9,8 @@ import pytest
 from raftkit_cli.remote.load import Load
 from raftkit_core.errors import QuorumNotEnough
 
+pytestmark = pytest.mark.slow
+
 
 def test_bench_measures_writes_and_removes_its_keys(raftkit: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftkit_cli.subcommands.bench.PROGRESS_S", 0.02)

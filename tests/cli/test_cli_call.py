@@ -21,6 +21,7 @@ def call(raftkit, url):
     return partial(raftkit, "--timeout", "30s", "call", endpoint=url)
 
 
+@pytest.mark.slow
 def test_a_command_changes_what_a_query_reads(call) -> None:
     assert call("add", "item=bolt", "count=3").stdout == "3\n"
     assert call("add", "item=bolt").stdout == "4\n"
@@ -32,6 +33,7 @@ def test_a_command_changes_what_a_query_reads(call) -> None:
     assert (refused.exit_code, refused.stderr.splitlines()[0]) == (8, "Error: KeyError: bolt")
 
 
+@pytest.mark.slow
 def test_the_methods_of_a_part_have_dotted_names_and_its_item_type(call) -> None:
     listed = call().stdout
     assert "  jobs.put(item: Job, priority: int = 0, delay: float = 0, max_attempts: int = 5) -> int" in listed
@@ -43,6 +45,7 @@ def test_the_methods_of_a_part_have_dotted_names_and_its_item_type(call) -> None
     assert call("jobs.ack", f"receipt={taken['receipt']}").stdout == "true\n"
 
 
+@pytest.mark.slow
 def test_without_a_method_all_public_methods_and_their_types_are_listed(call) -> None:
     lines = call().stdout.splitlines()
     assert lines[:6] == [
@@ -58,6 +61,7 @@ def test_without_a_method_all_public_methods_and_their_types_are_listed(call) ->
     assert not any("_tidy" in line for line in lines)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("word", "seen"),
     [
@@ -137,6 +141,7 @@ def test_a_result_that_json_cannot_hold_is_shown_as_text(call) -> None:
     assert json.loads(call("odd", "--json").stdout)["data"]["result"] == {"[1, 2]": ["NaN", "/w=="]}
 
 
+@pytest.mark.slow
 def test_a_call_for_another_machine_names_both(call, raftkit, serving) -> None:
     assert "Catalogue/1, which has no method 'ad'\nTry:   did you mean add?" in call("ad").stderr
     assert "the cluster runs Catalogue/1, not Shop/1" in call("add", "item=a", "--machine", "Shop/1").stderr

@@ -17,6 +17,7 @@ from raftkit_core.types.kv import KeyValue
 CHECK = ("check", "linearizable", "--operations", "60", "--seed", "7")
 
 
+@pytest.mark.slow
 def test_a_correct_cluster_passes_and_its_keys_are_removed(raftkit: Any) -> None:
     raftkit("kv", "put", "mine", "stays")
     result = raftkit(*CHECK)
@@ -27,6 +28,7 @@ def test_a_correct_cluster_passes_and_its_keys_are_removed(raftkit: Any) -> None
     assert not list(Path.cwd().iterdir())
 
 
+@pytest.mark.slow
 def test_the_json_document_describes_the_run(raftkit: Any) -> None:
     data = raftkit.json(*CHECK)["data"]
     assert data["verdict"] == "linearizable"
@@ -36,12 +38,14 @@ def test_the_json_document_describes_the_run(raftkit: Any) -> None:
     assert data["operations_per_second"] > 0
 
 
+@pytest.mark.slow
 def test_clients_connect_through_every_member(raftkit: Any) -> None:
     raftkit.json(*CHECK, "--clients", "3")
     firsts = {endpoints[0] for endpoints in raftkit.cluster.endpoints}
     assert {"fake://n1", "fake://n2", "fake://n3"} <= firsts
 
 
+@pytest.mark.slow
 def test_a_saved_history_is_judged_again(raftkit: Any) -> None:
     raftkit.json(*CHECK, "--save", "h.jsonl")
     history = History.load(Path("h.jsonl"))
@@ -67,6 +71,7 @@ def forgetful(raftkit: Any, fake_client: Any, monkeypatch: pytest.MonkeyPatch) -
     return raftkit
 
 
+@pytest.mark.slow
 def test_a_cluster_that_loses_writes_exits_5_and_the_history_is_kept(forgetful: Any) -> None:
     document = forgetful.json(*CHECK, code=5)
     assert document["error"]["code"] == "NOT_LINEARIZABLE"
@@ -80,6 +85,7 @@ def test_a_cluster_that_loses_writes_exits_5_and_the_history_is_kept(forgetful: 
     assert "a stale read" in again.stderr
 
 
+@pytest.mark.slow
 def test_unknown_outcomes_are_not_violations(raftkit: Any) -> None:
     lost = errors.OutcomeUnknown("who knows")
     raftkit.cluster.put_failures = [(lost, True), (lost, False), (errors.QuorumNotEnough("no"), False)] * 4
@@ -89,6 +95,7 @@ def test_unknown_outcomes_are_not_violations(raftkit: Any) -> None:
     assert data["verdict"] == "linearizable"
 
 
+@pytest.mark.slow
 def test_a_write_that_takes_effect_after_a_definite_failure_is_a_violation(raftkit: Any) -> None:
     raftkit.cluster.put_failures = [(errors.QuorumNotEnough("surely not"), True)] * 3
     document = raftkit.json(*CHECK, code=5)
@@ -108,6 +115,7 @@ def test_a_search_out_of_budget_exits_5_as_undecided(raftkit: Any) -> None:
     assert raftkit.json("check", "history", "hard.jsonl", code=5)["error"]["code"] == "NOT_LINEARIZABLE"
 
 
+@pytest.mark.slow
 def test_a_check_in_which_nothing_was_answered_is_no_pass(
     raftkit: Any, fake_client: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -141,6 +149,7 @@ def test_an_invalid_history_is_a_usage_error_that_names_the_line(raftkit: Any) -
     assert "--save" in document["error"]["hint"]
 
 
+@pytest.mark.slow
 def test_progress_goes_to_stderr(raftkit: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftkit_cli.subcommands.check.PROGRESS_S", 0.02)
     result = raftkit("check", "linearizable", "--duration", "100ms", "--json")
@@ -148,6 +157,7 @@ def test_progress_goes_to_stderr(raftkit: Any, monkeypatch: pytest.MonkeyPatch) 
     assert json.loads(result.stdout)["ok"] is True
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("save", [(), ("--save", "kept.jsonl")])
 @pytest.mark.parametrize(("interruption", "code"), [(KeyboardInterrupt, 130), (Terminated, 143)])
 def test_a_check_that_is_interrupted_while_it_judges_keeps_its_history(
@@ -162,6 +172,7 @@ def test_a_check_that_is_interrupted_while_it_judges_keeps_its_history(
     assert len(History.load(Path(data["history"]))) == data["operations"] >= 60
 
 
+@pytest.mark.slow
 def test_an_interrupted_check_keeps_what_it_recorded(
     raftkit: Any, fake_client: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -60,6 +60,7 @@ def test_an_emptied_node_hides_no_survivor(raftkit: Any, cluster: Any) -> None:
     assert (data["survivor"], data["voters_not_looked_at"]) == ("n3", ["n1", "n4", "n5"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("ahead", "survivor"), [(-1, "n2"), (1, "n1")])
 def test_a_stopped_node_is_compared_with_a_running_one(
     raftkit: Any, cluster: Any, keeper: Any, ahead: int, survivor: str
@@ -73,6 +74,7 @@ def test_a_stopped_node_is_compared_with_a_running_one(
     assert "different clusters" in raftkit("recover", "--choose", "n2.json").stderr
 
 
+@pytest.mark.slow
 def test_reports_give_the_survivor_that_the_stores_give(raftkit: Any, cluster: Any, keeper: Any) -> None:
     keeper.make("n1", "n2", "n3")
     cluster.down = {"n1", "n2", "n3"}
@@ -92,6 +94,7 @@ def test_a_node_with_a_wrong_state_is_passed_over(raftkit: Any, cluster: Any) ->
     assert "entries that it has and n2 lacks are lost" in done.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("machine", "purges"), [("kv", False), ("kv", True), ("sqlite-kv:kv.db", True)])
 def test_a_stopped_node_with_a_wrong_state_is_passed_over(
     raftkit: Any, cluster: Any, keeper: Any, machine: str, purges: bool
@@ -128,6 +131,7 @@ async def _append(node_id: str, command: SetFoundWrong, machine: str, *, purges:
             await raft.wait(20).metrics(lambda metrics: metrics.purged == added.log_id, "a purge")
 
 
+@pytest.mark.slow
 def test_a_cluster_with_a_quorum_is_said_to_need_no_recovery(raftkit: Any, serving: Any) -> None:
     with serving() as url:
         raftkit("kv", "put", "a", "1", endpoint=url)

@@ -26,6 +26,7 @@ def completed(raftkit: Any, *words: str) -> list[str]:
     return [item.value for item in shell.get_completions(list(words[:-1]), words[-1])]
 
 
+@pytest.mark.slow
 def test_subcommands_and_options_are_completed(raftkit: Any) -> None:
     assert completed(raftkit, "lo") == ["local", "lock"]
     assert completed(raftkit, "kv", "c") == ["cas"]
@@ -81,6 +82,7 @@ def test_an_invalid_command_line_completes_nothing_silently(raftkit: Any, monkey
     assert (result.stdout, result.stderr) == ("", "")
 
 
+@pytest.mark.slow
 def test_the_line_of_the_manual_gives_the_script_for_bash() -> None:
     command = [sys.executable, "-m", "raftkit_cli"]
     found = subprocess.run(

@@ -18,6 +18,8 @@ from raftkit_core.admin.client import ClusterClient
 from raftkit_core.recipes import ExpiringDict, WorkQueue
 from raftkit_http.client.base import HttpClusterClient
 
+pytestmark = pytest.mark.slow
+
 PAST = datetime(2001, 2, 3, tzinfo=UTC)
 
 
@@ -104,7 +106,6 @@ def refusal(run, words):
     return " ".join(done.stderr.split())
 
 
-@pytest.mark.slow
 def test_a_record_or_a_field_comes_back_from_a_backup_as_it_was(run, tmp_path):
     before = run("call", "ann").stdout, state(run, "get invoices")
     run("snapshot", "save", file := str(tmp_path / "saved"))
@@ -131,7 +132,6 @@ def test_new_input_is_validated_once_and_stored_as_shown(run):
     assert "valid integer" in refusal(run, 'set users ann credit "many"')
 
 
-@pytest.mark.slow
 def test_the_other_fields_stay_unless_they_follow_from_the_change(run):
     for words in "set users ann credit 25", "set users ann a 1", "set users ann b 2", "delete users ann a":
         assert "refreshed" not in state(run, words)

@@ -71,6 +71,7 @@ def raftkit(raftkit):
     return raftkit
 
 
+@pytest.mark.slow
 def test_a_plugins_subcommand_gets_the_selected_cluster_and_the_shared_options(raftkit, serving):
     with serving(Tally) as url:
         assert raftkit.json("tally", "add", endpoint=url, code=2)["error"]["code"] == "CONFIRMATION_REQUIRED"
@@ -88,6 +89,7 @@ def test_the_help_lists_a_plugins_subcommand_and_survives_broken_settings(raftki
     assert raftkit("--help").exit_code == 0
 
 
+@pytest.mark.slow
 def test_the_help_finds_an_installed_plugin(tmp_path):
     info = tmp_path / "shout-1.dist-info"
     info.mkdir()

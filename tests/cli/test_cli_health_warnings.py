@@ -53,6 +53,7 @@ def test_a_failed_timer_is_a_warning(raftkit, cluster, group, option):
     assert (done.exit_code, done.stderr) == (0, f"Warning: 1 timer has failed: raftkit{option} call failed_timers\n")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("codes", "minutes", "listed", "warns"),
     [

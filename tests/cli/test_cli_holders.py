@@ -6,6 +6,7 @@ import re
 from typing import Any
 
 import msgspec
+import pytest
 from held_places import fill_lines
 
 from raftkit_core import Node, open_raft
@@ -13,6 +14,7 @@ from raftkit_core.testing.ports import free_urls
 from raftkit_http import SyncClient
 
 
+@pytest.mark.slow
 def test_status_shows_the_longest_wait_queues_first_within_80_columns(raftkit: Any) -> None:
     (url,) = free_urls(1)
     with open_raft("n1", storage="memory:", network=url, initial_cluster={"n1": Node(url)}) as raft:

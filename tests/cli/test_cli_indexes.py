@@ -6,6 +6,8 @@ from importlib import import_module
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
 SOURCE = """
 from raftkit_core import Replicated, command, index
 
@@ -57,7 +59,6 @@ def test_state_and_health_show_the_faults_until_they_are_corrected(raftkit, serv
         assert "by_name" not in run("health").stderr + run("state").stderr
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("old", "new", "status"), [("Running", "Indexed", 0), ("Everywhere", "Switching", 12)])
 def test_check_deploy_builds_the_new_indexes(old, new, status, raftkit, serving, club):
     with serving(getattr(club, old)) as url:

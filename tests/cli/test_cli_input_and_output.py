@@ -59,6 +59,7 @@ def test_too_many_commands_are_refused_before_they_are_parsed(raftkit: Any) -> N
     assert "129 commands, 1 to 128 are allowed" in error["message"]
 
 
+@pytest.mark.slow
 def test_words_are_split_as_by_shlex() -> None:
     def outcome(split: Callable[[str], list[str]], line: str) -> list[str] | None:
         try:
@@ -87,6 +88,7 @@ def test_an_error_of_the_system_has_a_remedy(error: Exception, code: str, hint: 
     assert hint in str(failure.hint)
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not os.path.exists("/dev/full"), reason="needs /dev/full")
 def test_output_to_a_full_disk_is_reported_once_on_standard_error() -> None:
     with Path("/dev/full").open("wb") as full:
@@ -97,6 +99,7 @@ def test_output_to_a_full_disk_is_reported_once_on_standard_error() -> None:
     assert "[SYSTEM]" in done.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(os.name != "posix", reason="needs a shell")
 def test_closed_standard_streams_are_no_error() -> None:
     command = f"{shlex.quote(sys.executable)} -m raftkit_cli version <&- >&-"

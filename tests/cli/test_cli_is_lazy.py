@@ -8,6 +8,8 @@ from typing import Any
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
 HEAVY = {"aiohttp", "redis", "aiosqlite", "rich", "msgspec", "pluggy", "asyncio", "platformdirs"}
 
 PROGRAM = """

@@ -156,6 +156,7 @@ def _local_cluster(tmp_path: Path) -> None:
     ClusterFolder(tmp_path / "local", plan).save()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("verb", SUCCESS)
 def test_success_is_one_document(verb: str, raftkit: Any, tmp_path: Path, keeper: Any) -> None:
     _local_cluster(tmp_path)
@@ -213,6 +214,7 @@ def test_every_exit_status_is_documented() -> None:
     assert codes == EXIT_CODES
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("verb", [verb for verb in SUCCESS if verb.split()[0] in ASK_A_CLUSTER])
 def test_every_subcommand_exits_as_documented(verb: str, raftkit: Any) -> None:
     """The cluster raises one sample error for each exit status, and the subcommand must exit with the documented
@@ -257,6 +259,7 @@ def test_a_mistyped_subcommand_names_the_nearest(raftkit: Any) -> None:
     assert "Did you mean 'transfer'?" in raftkit("leader", "tranfser").stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("verb", [*SUCCESS, *NEED_PROCESSES])
 def test_every_subcommand_accepts_every_shared_option(verb: str, raftkit: Any) -> None:
     shared = ["-e", "fake://x", "--context", "c", "-c", "f.toml", "--token-file", "t", "--timeout", "3s", "-q", "-v"]
@@ -271,12 +274,14 @@ def test_json_after_a_double_dash_is_an_argument(raftkit: Any) -> None:
     assert result.stdout == "ok  revision 21\n"
 
 
+@pytest.mark.slow
 def test_notes_and_progress_never_touch_stdout(raftkit: Any) -> None:
     result = raftkit("member", "add", "n4", "fake://n4", "--json")
     assert "entries behind" in result.stderr
     assert json.loads(result.stdout)["ok"] is True
 
 
+@pytest.mark.slow
 def test_quiet_silences_progress(raftkit: Any) -> None:
     [warning] = raftkit("member", "add", "n4", "fake://n4", "-q").stderr.splitlines()
     assert warning.startswith("Warning: an older node or client plugin")

@@ -19,6 +19,8 @@ from raftkit_core import Config, errors
 from raftkit_core.types.keys import MAX_KEYS_AT_ONCE
 from raftkit_core.types.kv import Delete, Put
 
+pytestmark = pytest.mark.slow
+
 ETCD = Path(__file__).with_name("etcdctl-get.json").read_text()
 """Written by ``etcdctl get --prefix app/ -w json`` of etcd 3.4. The key app/leader has a lease."""
 LINES = '{"key": "a", "value": "grüß"}\n{"key": "b", "value_b64": "/w=="}\n'

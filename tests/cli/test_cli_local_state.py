@@ -72,6 +72,7 @@ def test_killing_what_does_not_run_says_how_to_start_it(raftkit: Any, tmp_path: 
     assert "raftkit local restart n2" in document["error"]["hint"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("states", "hint"),
     [

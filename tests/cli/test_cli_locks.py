@@ -19,6 +19,8 @@ from raftkit_core import Node, open_raft
 from raftkit_core.errors import WaitTimeout
 from raftkit_core.testing.ports import free_urls
 
+pytestmark = pytest.mark.slow
+
 PYTHON = sys.executable
 
 

@@ -22,6 +22,7 @@ def reports(cluster: Any, node_id: str, **fields: Any) -> None:
     cluster.status = lambda asked: replace(usual(asked), **fields) if asked == node_id else usual(asked)
 
 
+@pytest.mark.slow
 def test_a_member_added_during_the_confirmation_is_kept_even_by_an_older_cluster(
     raftkit: Any, cluster: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -36,6 +37,7 @@ def test_a_member_added_during_the_confirmation_is_kept_even_by_an_older_cluster
     assert "cannot make this change conditional" in again.stderr
 
 
+@pytest.mark.slow
 def test_demote_keeps_the_member_and_moves_the_leadership_of_an_older_leader(raftkit: Any, cluster: Any) -> None:
     assert raftkit.json("member", "demote", "n1", "n2", "n3", code=8)["error"]["code"] == "EMPTY_MEMBERSHIP"
     assert raftkit.json("member", "demote", "n9", code=3)["error"]["code"] == "UNKNOWN_NODE"
@@ -45,6 +47,7 @@ def test_demote_keeps_the_member_and_moves_the_leadership_of_an_older_leader(raf
     assert not raftkit.json("member", "demote", "n2")["data"]["changed"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("verb", ["status", "health"])
 @pytest.mark.parametrize("found_by", ["member", "endpoint", "node"])
 def test_two_clusters_with_one_name_are_an_alarm(raftkit: Any, cluster: Any, verb: str, found_by: str) -> None:
@@ -72,6 +75,7 @@ def test_the_plan_of_a_change_names_the_voters_that_are_down(raftkit: Any, clust
     assert "after : 2 voters (n1, n2), quorum 2, tolerates 0 failed in total" in lines
 
 
+@pytest.mark.slow
 def test_a_learner_that_has_gone_silent_has_not_caught_up(raftkit: Any, cluster: Any) -> None:
     usual, reasons = cluster.status, cycle(["no route", "no answer"])
     cluster.status = lambda asked: replace(
@@ -83,6 +87,7 @@ def test_a_learner_that_has_gone_silent_has_not_caught_up(raftkit: Any, cluster:
     assert len(notes) == len(set(notes)) > 0
 
 
+@pytest.mark.slow
 def test_a_refused_promotion_says_that_the_learner_was_added(raftkit: Any, cluster: Any) -> None:
     cluster.refusals["change_membership"] = QuorumWouldBeLost("silent: n3, n4", hint="--force")
     error = raftkit.json("member", "add", "n4", "fake://n4", "--voter", code=8)["error"]
@@ -96,6 +101,7 @@ def test_a_member_that_the_leader_cannot_reach_is_not_healthy(raftkit: Any, clus
     assert "tolerates 0 more failures; n3 answers here, but the leader cannot reach it" in result.stderr
 
 
+@pytest.mark.slow
 def test_a_leader_without_a_quorum_is_bypassed_or_reported_as_outdated(raftkit: Any, cluster: Any) -> None:
     reports(cluster, "n1", role="leader", leader="n1", term=6, millis_since_quorum_ack=4000)
     assert raftkit.json("leader", "show")["data"]["leader"] == "n2"
@@ -105,6 +111,7 @@ def test_a_leader_without_a_quorum_is_bypassed_or_reported_as_outdated(raftkit: 
         assert "n1 has heard no quorum for 4.0 s, so what it reports may be outdated" in raftkit(*words).stderr
 
 
+@pytest.mark.slow
 def test_the_view_of_a_removed_node_is_bypassed_or_reported_as_outdated(raftkit: Any, cluster: Any) -> None:
     gone = [replace(member, id=f"x{member.id}", node=Node("fake://gone")) for member in cluster.status("n1").members]
     reports(cluster, "n1", members=gone, leader="xn2", term=3, millis_since_leader_contact=90_000)
@@ -129,6 +136,7 @@ async def test_waiting_for_a_local_cluster_returns_the_current_leader_not_a_form
     assert (served.leader, served.term) == ("n2", 7)
 
 
+@pytest.mark.slow
 def test_an_error_after_the_first_step_does_not_claim_that_nothing_happened(raftkit: Any, cluster: Any) -> None:
     reports(cluster, "n2", replication={})
     error = raftkit.json("member", "add", "n4", "fake://n4", "--wait", "1ms", code=124)["error"]
@@ -155,6 +163,7 @@ def test_the_time_for_imports_is_no_part_of_a_deadline(raftkit: Any, monkeypatch
     assert raftkit.json("leader", "transfer", code=4)["error"]["outcome"] == "not_applied"
 
 
+@pytest.mark.slow
 def test_a_voter_can_be_stopped_only_if_a_majority_of_sound_voters_remains(raftkit: Any, cluster: Any) -> None:
     for node_id in cluster.members:
         reports(cluster, node_id, committed=7, applied=7)

@@ -43,6 +43,7 @@ def test_the_hint_for_an_invalid_certificate_names_no_node_flags(raftkit: Any) -
         assert "raftkit certs dev" in raftkit.json("certs", "show", name, code=9)["error"]["hint"]
 
 
+@pytest.mark.slow
 def test_a_backup_and_a_snapshot_are_told_apart(raftkit: Any, keeper: Any) -> None:
     keeper.make("n1", snapshot=Path("state.snapshot"))
     raftkit.json("storage", "backup", "n1.backup", "--id", "n1")
@@ -54,6 +55,7 @@ def test_a_backup_and_a_snapshot_are_told_apart(raftkit: Any, keeper: Any) -> No
     assert wrong["hint"].startswith("give a file of raftkit storage backup")
 
 
+@pytest.mark.slow
 def test_a_new_cluster_from_a_snapshot_says_the_whole_command_that_starts_it(raftkit: Any, keeper: Any) -> None:
     keeper.make("n1", snapshot=Path("state.snapshot"))
     words = ["--id", "n1", "--cluster", "copy", "--data-dir", "my copy", "--network", "http://127.0.0.1:7411"]
@@ -140,6 +142,7 @@ def test_everything_that_is_missing_is_installed_by_one_command(raftkit: Any, mo
     assert error["hint"] == "in raftkit's source folder: pip install ./raftkit-core ./raftkit-sqlite ./raftkit-http"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_a_stopped_node_restores_the_signal_handlers(raftkit: Any, number: signal.Signals) -> None:
     def own(*_: object) -> None: ...

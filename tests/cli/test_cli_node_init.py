@@ -22,6 +22,7 @@ from raftkit_core.config_file import load_node_file
 from raftkit_core.types.autopilot import LEAVE_SECONDS
 
 
+@pytest.mark.slow
 def test_each_machine_gets_a_folder_that_is_valid_without_a_warning(raftkit: Any) -> None:
     raftkit("node", "init", "n1=10.0.0.1", "n2=n2.example:7500", "n3=[2001:db8::3]", "--cluster", "Zürich")
     for node_id in ("n1", "n2", "n3"):
@@ -55,6 +56,7 @@ def _setting(name: str) -> str:
     return Path("n1/raftkit.service").read_text().partition(f"\n{name}=")[2].partition("\n")[0]
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="needs systemd-analyze")
 @pytest.mark.parametrize("folder", ["bin", "my tools", "100%n $HOME;ü"])
 def test_systemd_finds_the_programs_of_the_unit(raftkit: Any, folder: str) -> None:
@@ -90,6 +92,7 @@ def test_the_service_may_listen_on_its_port(raftkit: Any, address: str, granted:
     assert _setting("AmbientCapabilities") == _setting("CapabilityBoundingSet") == granted
 
 
+@pytest.mark.slow
 def test_with_autopilot_all_known_nodes_are_seeds_and_none_begins_a_cluster(raftkit: Any) -> None:
     notes = raftkit("node", "init", "n1=10.0.0.1", "n2=10.0.0.2", "--autopilot").stderr
     assert "--expect 2" in notes
@@ -117,6 +120,7 @@ def test_contradictory_flags_for_joining_start_nothing(raftkit: Any, words: list
     assert not list(Path().iterdir())
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(os.name != "posix", reason="needs a shell")
 @pytest.mark.parametrize("wheels", [True, False])
 def test_the_install_script_enables_a_unit_that_runs_the_installed_program(raftkit: Any, wheels: bool) -> None:

@@ -26,6 +26,7 @@ def test_a_client_without_a_method(raftkit, older, serving, monkeypatch):
         assert "upgrade raftkit-http 0.1.13" in raftkit("autopilot", "show", endpoint=url).stderr
 
 
+@pytest.mark.slow
 def test_a_storage_without_scrub(raftkit, older, keeper, monkeypatch):
     keeper.make("n1", snapshot=Path("saved"))
     monkeypatch.setattr(SqliteLogStorage, "scrub", RaftLogStorage.scrub)

@@ -61,6 +61,7 @@ def test_the_environment_traces_any_subcommand_on_standard_error(raftkit: Any, m
     assert "raftkit_register_clients" not in result.stdout
 
 
+@pytest.mark.slow
 def test_check_of_a_correct_adapter_prints_a_one_line_verdict(raftkit: Any) -> None:
     result = raftkit("plugins", "check", "sqlite:n1.db", "-k", "test_l5")
     assert result.exit_code == 0
@@ -68,6 +69,7 @@ def test_check_of_a_correct_adapter_prints_a_one_line_verdict(raftkit: Any) -> N
     assert "failed" not in result.stdout
 
 
+@pytest.mark.slow
 def test_check_of_a_wrong_adapter_exits_5_and_quotes_the_clause(
     raftkit: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -84,6 +86,7 @@ def test_check_of_a_wrong_adapter_exits_5_and_quotes_the_clause(
     assert {case["clause"] for case in failed} == {"L4"}
 
 
+@pytest.mark.slow
 def test_check_lists_skipped_cases_and_simulates_power_losses_on_request(
     raftkit: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -104,6 +107,7 @@ def test_check_lists_skipped_cases_and_simulates_power_losses_on_request(
     assert "the identity is lost" in failure
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("target", "case"),
     [
@@ -117,11 +121,13 @@ def test_check_gives_every_adapter_its_own_location(raftkit: Any, target: str, c
     ]
 
 
+@pytest.mark.slow
 def test_a_killed_process_writes_to_the_location_that_the_case_reads(raftkit: Any) -> None:
     (check,) = raftkit.json("plugins", "check", "sqlite:{case}.db", "-k", "survives_kill_9")["data"]["checks"]
     assert check["summary"] == "1 passed"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("target", ["redis", "sqlite:n1.db?no_such_option=1", "sqlite-kv:a.db?no_such_option=1"])
 def test_check_stops_at_once_if_the_adapter_cannot_be_made(raftkit: Any, target: str) -> None:
     result = raftkit("plugins", "check", target)
@@ -129,6 +135,7 @@ def test_check_stops_at_once_if_the_adapter_cannot_be_made(raftkit: Any, target:
     assert "test_" not in result.stderr
 
 
+@pytest.mark.slow
 def test_check_takes_sample_commands_for_a_machine_that_it_does_not_know(raftkit: Any, tmp_path: Path) -> None:
     samples = tmp_path / "commands.jsonl"
     words = ("plugins", "check", "import:raftkit_core.testing.counting:Counter", "-k", "test_m4_a_restored")
@@ -144,6 +151,7 @@ def test_check_fails_if_no_case_matches(raftkit: Any) -> None:
     assert error["message"] == "no case has 'nonsense' in its name"
 
 
+@pytest.mark.slow
 def test_check_never_writes_to_a_location_that_may_hold_data(raftkit: Any, tmp_path: Path) -> None:
     document = raftkit.json("plugins", "check", f"sqlite://{tmp_path}/n1.db", code=9)
     assert "{case}" in document["error"]["hint"]
@@ -153,6 +161,7 @@ def test_check_never_writes_to_a_location_that_may_hold_data(raftkit: Any, tmp_p
     assert len(list(tmp_path.glob("raftkit-check-*.db"))) > 3
 
 
+@pytest.mark.slow
 def test_check_detects_the_adapter_kind_of_an_import_url(
     raftkit: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -189,6 +198,7 @@ def state_of(raftkit: Any, name: str, *words: str) -> str:
     return str(next(plugin["state"] for plugin in listed if plugin["name"] == name))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("table", ['disable = ["sqlite"]', 'allow = ["http"]'])
 def test_a_configuration_chooses_plugins_for_every_subcommand(raftkit: Any, table: str) -> None:
     text = f"[plugins]\n{table}\n"

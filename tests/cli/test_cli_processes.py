@@ -124,14 +124,6 @@ def test_demo_passes_and_ends_with_one_document(shell: Shell) -> None:
     assert time.monotonic() - began < 15
 
 
-def test_demo_prints_its_steps_and_pass(shell: Shell) -> None:
-    done = shell("demo")
-    assert done.returncode == 0, done.stderr
-    assert done.stdout.startswith("PASS  200 writes acknowledged, 0 lost")
-    for word in ("elected LEADER", "kill -9", "acknowledged", "restarted", "same state at index"):
-        assert word in done.stderr
-
-
 def test_demo_on_memory_leaves_the_dead_node_dead(shell: Shell) -> None:
     data = shell.json("demo", "--storage", "memory:")["data"]
     assert data["restarted"] is False
@@ -519,7 +511,6 @@ class Snapshots(MemorySnapshotStorage):
 """
 
 
-@pytest.mark.short
 def test_a_lone_node_exits_with_0_although_its_last_snapshot_takes_too_long(shell: Shell) -> None:
     (shell.folder / "blog.py").write_text(SLOW_SNAPSHOT)
     (shell.folder / "node.toml").write_text('[storage]\nurl = "memory:"\nsnapshots = "import:blog:Snapshots"')

@@ -64,5 +64,6 @@ print("left:", connection())
 """
 
 
+@pytest.mark.slow
 def test_releasing_frees_a_cycle_that_was_frozen_while_it_was_in_use(tmp_path) -> None:
     assert "left: None" in clean_commands.run(sys.executable, "-c", FROZEN_CYCLE, cwd=tmp_path, seconds=60)

@@ -17,6 +17,8 @@ from raftkit_core.state_machine.simple import SimpleStateMachine
 from raftkit_core.testing.ports import free_urls
 from raftkit_http import SyncClient
 
+pytestmark = pytest.mark.slow
+
 TEXT = "a\x1b[31m\x9b2J\u202e\nb"
 
 
@@ -54,7 +56,6 @@ def test_a_record_is_put_back_from_a_backup(run, tmp_path):
     assert (deleted["method"], deleted["changes"]) == ("<correction>", [{"op": "delete", "path": ["bookings", 2]}])
 
 
-@pytest.mark.slow
 def test_a_cluster_and_its_backup_show_the_same(run, tmp_path):
     file = tmp_path / "saved"
     for _ in range(10):
@@ -82,7 +83,6 @@ def test_a_cluster_and_its_backup_show_the_same(run, tmp_path):
     assert (damaged.stdout, "STORAGE_CORRUPT" in damaged.stderr) == ("", True)
 
 
-@pytest.mark.slow
 def test_a_backup_finds_keys_as_the_cluster_does(run, tmp_path):
     paths = ("pairs", '[1, "a"]'), ("stock", "1.50"), ("stock", "1.5")
     for value, path in enumerate(paths):
@@ -129,7 +129,6 @@ def test_other_machines_are_no_class(raftkit, serving, machine, tmp_path):
             assert "not a replicated class" in raftkit("--timeout", "30s", "state", *words, endpoint=url).stderr
 
 
-@pytest.mark.slow
 def test_blocking_readers_and_a_nodes_backup_have_the_same_changes(raftkit, tmp_path):
     (url,) = free_urls(1)
     folder, file = tmp_path / "n1", str(tmp_path / "n1.backup")

@@ -28,6 +28,7 @@ def identity(raftkit: Any, *arguments: str) -> dict[str, Any]:
     return found
 
 
+@pytest.mark.slow
 def test_a_store_is_described_and_checked(raftkit: Any, keeper: Any) -> None:
     keeper.make("n1")
     data = raftkit.json("storage", "verify", "--id", "n1")["data"]
@@ -38,6 +39,7 @@ def test_a_store_is_described_and_checked(raftkit: Any, keeper: Any) -> None:
     assert "is sound" in raftkit("storage", "verify", "--id", "n1").stdout
 
 
+@pytest.mark.slow
 def test_a_file_that_is_not_read_because_of_id_is_named(raftkit: Any, keeper: Any) -> None:
     keeper.make("n1")
     Path("raftkit.toml").write_text('[node]\nid = "n2"\ndata_dir = "elsewhere"\n')
@@ -46,6 +48,7 @@ def test_a_file_that_is_not_read_because_of_id_is_named(raftkit: Any, keeper: An
     assert "./raftkit.toml is not read, because --id is given; to read it: -c FILE" in looked.stderr
 
 
+@pytest.mark.slow
 def test_every_damage_is_named_and_is_exit_10(raftkit: Any, keeper: Any) -> None:
     keeper.make("n1")
     sql("n1", "UPDATE log SET payload = x'00' WHERE idx IN (2, 3)")
@@ -59,6 +62,7 @@ def test_every_damage_is_named_and_is_exit_10(raftkit: Any, keeper: Any) -> None
     assert not Path("bad.backup").exists()
 
 
+@pytest.mark.slow
 def test_an_interrupted_check_tells_the_damage_found_so_far(
     raftkit: Any, keeper: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -74,6 +78,7 @@ def test_an_interrupted_check_tells_the_damage_found_so_far(
     assert [finding["where"] for finding in document["data"]["findings"]] == ["entry 2"]
 
 
+@pytest.mark.slow
 def test_the_data_of_a_durable_machine_belongs_to_a_sound_store(raftkit: Any, keeper: Any) -> None:
     """Purged entries exist only in the machine's data. A user who forgets to name the machine must not be told to wipe
     the node."""
@@ -94,6 +99,7 @@ def test_the_data_of_a_durable_machine_belongs_to_a_sound_store(raftkit: Any, ke
     assert not Path("raftkit-data/n1/kv.db").exists(), "a look makes nothing"
 
 
+@pytest.mark.slow
 def test_a_restored_store_of_a_durable_machine_is_recovered_before_the_machine_has_data(
     raftkit: Any, keeper: Any
 ) -> None:
@@ -105,6 +111,7 @@ def test_a_restored_store_of_a_durable_machine_is_recovered_before_the_machine_h
     assert raftkit.json("recover", "n1=there", *machine, "--yes")["data"]["applied"] is True
 
 
+@pytest.mark.slow
 def test_a_store_of_a_replicated_class_is_checked_copied_and_recovered(
     raftkit: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -155,6 +162,7 @@ def test_a_missing_store_is_not_created(raftkit: Any) -> None:
     assert not Path("raftkit-data").exists()
 
 
+@pytest.mark.slow
 def test_a_backup_is_restored_elsewhere_as_another_store(raftkit: Any, keeper: Any) -> None:
     keeper.make("n1")
     before = raftkit.json("storage", "verify", "--id", "n1")["data"]
@@ -174,6 +182,7 @@ def test_a_backup_is_restored_elsewhere_as_another_store(raftkit: Any, keeper: A
     assert "nothing is overwritten" in again["error"]["message"]
 
 
+@pytest.mark.slow
 def test_a_folder_that_cannot_be_created_is_reported(raftkit: Any, keeper: Any) -> None:
     keeper.make("n1")
     raftkit.json("storage", "backup", "n1.backup", "--id", "n1")
@@ -184,6 +193,7 @@ def test_a_folder_that_cannot_be_created_is_reported(raftkit: Any, keeper: Any) 
         assert "permissions" in error["hint"]
 
 
+@pytest.mark.slow
 def test_an_interrupted_copy_hints_to_run_it_again(raftkit: Any, keeper: Any, monkeypatch: Any) -> None:
     """The hint must not point to a cluster, because nothing was sent to one."""
     keeper.make("n1")
@@ -199,6 +209,7 @@ def test_an_interrupted_copy_hints_to_run_it_again(raftkit: Any, keeper: Any, mo
     assert not Path("n1.backup").exists()
 
 
+@pytest.mark.slow
 def test_a_migrated_store_keeps_its_id_and_the_old_one_is_retired(raftkit: Any, keeper: Any) -> None:
     keeper.make("n1")
     before = raftkit.json("storage", "verify", "--id", "n1")["data"]
@@ -214,6 +225,7 @@ def test_a_migrated_store_keeps_its_id_and_the_old_one_is_retired(raftkit: Any, 
     assert identity(raftkit, "--id", "n1")["retired"].startswith("migrated to sqlite:new.db at /")
 
 
+@pytest.mark.slow
 def test_a_recovery_says_what_it_would_do_and_then_does_it(raftkit: Any, keeper: Any) -> None:
     keeper.make("n1", "n2", "n3")
     plan = raftkit("recover", "raftkit-data/n1")
@@ -229,6 +241,7 @@ def test_a_recovery_says_what_it_would_do_and_then_does_it(raftkit: Any, keeper:
     assert now["retired"] is None
 
 
+@pytest.mark.slow
 def test_a_recovery_that_broke_off_is_run_again_to_its_end(raftkit: Any, keeper: Any, monkeypatch: Any) -> None:
     keeper.make("n1", "n2", "n3")
     from raftkit_core.offline import recover
@@ -249,6 +262,7 @@ def test_a_recovery_that_broke_off_is_run_again_to_its_end(raftkit: Any, keeper:
     assert (now["retired"], now["cluster_id"]) == (None, data["new_cluster_id"])
 
 
+@pytest.mark.slow
 def test_a_folder_without_a_store_stays_as_it_is(raftkit: Any) -> None:
     """A mistyped --data-dir is not reported as damage, and nothing is created there."""
     Path("wrong").mkdir()
@@ -262,6 +276,7 @@ def test_a_folder_without_a_store_stays_as_it_is(raftkit: Any) -> None:
     assert list(Path("wrong").iterdir()) == []
 
 
+@pytest.mark.slow
 def test_of_several_stores_the_newest_survives_and_the_others_are_retired(raftkit: Any, keeper: Any) -> None:
     keeper.make("n1", "n2", "n3")
     last = raftkit.json("storage", "info", "--id", "n2")["data"]["log"]["last"]["index"]
@@ -273,6 +288,7 @@ def test_of_several_stores_the_newest_survives_and_the_others_are_retired(raftki
     assert data["had_quorum"] is True
 
 
+@pytest.mark.slow
 def test_a_snapshot_is_saved_looked_into_and_restored(raftkit: Any, keeper: Any) -> None:
     keeper.make("n1", snapshot=Path("state.snapshot"))
     raftkit.cluster.serve_snapshot(Path("state.snapshot"))
@@ -289,6 +305,7 @@ def test_a_snapshot_is_saved_looked_into_and_restored(raftkit: Any, keeper: Any)
     assert identity(raftkit, "--id", "n7", "--cluster", "copy")["cluster_id"] == done["cluster_id"]
 
 
+@pytest.mark.slow
 def test_an_incomplete_download_is_not_saved(raftkit: Any, keeper: Any) -> None:
     keeper.make("n1", snapshot=Path("state.snapshot"))
     raftkit.cluster.serve_snapshot(Path("state.snapshot"))
@@ -307,6 +324,7 @@ def changes(raftkit: Any) -> list[str]:
     return [f"{name} {argument}" for name, argument in raftkit.cluster.calls if name in wanted]
 
 
+@pytest.mark.slow
 def test_a_wiped_voter_is_removed_added_and_promoted(raftkit: Any) -> None:
     raftkit.cluster.bind()
     raftkit.cluster.store_ids["n3"] = "9" * 32
@@ -321,6 +339,7 @@ def test_a_wiped_voter_is_removed_added_and_promoted(raftkit: Any) -> None:
     ]
 
 
+@pytest.mark.slow
 def test_an_interrupted_rejoin_goes_on_with_what_is_left(raftkit: Any) -> None:
     raftkit.cluster.bind()
     del raftkit.cluster.members["n3"]
@@ -332,6 +351,7 @@ def test_an_interrupted_rejoin_goes_on_with_what_is_left(raftkit: Any) -> None:
     assert raftkit.json("member", "rejoin", "n3")["data"]["steps"] == ["promote"]
 
 
+@pytest.mark.slow
 def test_a_member_that_moved_keeps_its_vote(raftkit: Any) -> None:
     raftkit.cluster.bind()
     store_id = raftkit.cluster.members["n3"][0].store_id
@@ -342,6 +362,7 @@ def test_a_member_that_moved_keeps_its_vote(raftkit: Any) -> None:
     assert raftkit.json("member", "rejoin", "n3", "--url", "fake://n3")["data"]["steps"] == []
 
 
+@pytest.mark.slow
 def test_a_moved_member_is_removed_and_added_if_the_leader_cannot_change_addresses(raftkit: Any) -> None:
     """A node of an earlier release responds to the move request with NotFound."""
     raftkit.cluster.bind()
@@ -383,6 +404,7 @@ def test_without_an_id_the_hint_names_the_subcommand_that_was_typed(raftkit: Any
     assert hint.startswith(f"name it: raftkit storage {verb} --id n1")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("index", "why"), [(1, "entry 1"), (9999, "ends before entry 9999")])
 def test_a_refused_storage_skip_exits_8_with_condition_failed(raftkit: Any, keeper: Any, index: int, why: str) -> None:
     keeper.make("n1")

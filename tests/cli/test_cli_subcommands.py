@@ -56,6 +56,7 @@ def test_the_json_field_names_of_status_are_stable(raftkit: Any) -> None:
     assert {"id", "role", "reachable", "last_log_index", "committed", "applied"} <= set(data["nodes"][0])
 
 
+@pytest.mark.slow
 def test_status_uses_the_leaders_report_for_a_node_that_refuses_the_token(raftkit: Any) -> None:
     """This happens while tokens are changed node by node."""
     raftkit.cluster.refusing = {"n3"}
@@ -82,6 +83,7 @@ def test_status_trusts_a_leader_with_a_quorum_if_the_other_nodes_are_unreachable
     assert raftkit.json("status")["data"]["state"] == "no quorum"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("harm", "status", "code"),
     [
@@ -163,6 +165,7 @@ def test_colours_appear_only_when_asked_for(raftkit: Any, monkeypatch: pytest.Mo
     assert "\x1b[" not in raftkit("status").stdout
 
 
+@pytest.mark.slow
 def test_kv_get_returns_what_was_put_and_exits_3_after_delete(raftkit: Any) -> None:
     assert raftkit("kv", "put", "greeting", "hello world").stdout == "ok  revision 21\n"
     assert raftkit("kv", "get", "greeting").stdout == "hello world"
@@ -172,6 +175,7 @@ def test_kv_get_returns_what_was_put_and_exits_3_after_delete(raftkit: Any) -> N
     assert raftkit("kv", "delete", "greeting").exit_code == 3
 
 
+@pytest.mark.slow
 def test_any_bytes_go_in_and_come_out(raftkit: Any) -> None:
     content = bytes(range(256))
     assert raftkit("kv", "put", "binary", "-", stdin=content).exit_code == 0
@@ -181,6 +185,7 @@ def test_any_bytes_go_in_and_come_out(raftkit: Any) -> None:
     assert "value" not in data
 
 
+@pytest.mark.slow
 def test_if_revision_and_cas_exit_3_when_they_do_not_hold(raftkit: Any) -> None:
     assert raftkit("kv", "put", "k", "a", "--if-revision", "0").exit_code == 0
     assert raftkit("kv", "put", "k", "b", "--if-revision", "0").exit_code == 3
@@ -226,6 +231,7 @@ def test_consistency_is_passed_on(raftkit: Any) -> None:
     assert raftkit.cluster.calls[-1] == ("kv_get", ("k", "stale"))
 
 
+@pytest.mark.slow
 def test_member_add_waits_until_the_learner_has_caught_up(raftkit: Any) -> None:
     result = raftkit("member", "add", "n4", "fake://n4")
     assert "n4: 30 entries behind n2" in result.stderr
@@ -233,6 +239,7 @@ def test_member_add_waits_until_the_learner_has_caught_up(raftkit: Any) -> None:
     assert result.stdout == "n4 is a learner and has caught up. Make it a voter: raftkit member promote n4\n"
 
 
+@pytest.mark.slow
 def test_member_add_makes_a_voter_once_it_has_caught_up(raftkit: Any) -> None:
     result = raftkit("member", "add", "n4", "fake://n4", "--voter")
     assert "after : 4 voters (n1, n2, n3, n4), quorum 3, tolerates 1 failed" in result.stderr
@@ -245,6 +252,7 @@ def test_member_add_makes_a_voter_once_it_has_caught_up(raftkit: Any) -> None:
     assert raftkit.cluster.members["n5"][1] is False, "what does not catch up gets no vote"
 
 
+@pytest.mark.slow
 def test_member_add_that_does_not_catch_up_is_a_timeout_that_says_what_next(raftkit: Any) -> None:
     raftkit.cluster.learner_behind = [5000]
     document = raftkit.json("member", "add", "n4", "fake://n4", "--wait", "300ms", code=124)
@@ -252,6 +260,7 @@ def test_member_add_that_does_not_catch_up_is_a_timeout_that_says_what_next(raft
     assert "raftkit member promote n4" in document["error"]["hint"]
 
 
+@pytest.mark.slow
 def test_a_failure_before_a_change_has_a_definite_outcome(raftkit: Any) -> None:
     raftkit.cluster.refusals["status"] = errors.NetworkError("the connection broke")
     for words in (["add", "n4", "fake://n4"], ["promote", "n3"], ["remove", "n3", "--yes"]):
@@ -262,6 +271,7 @@ def test_a_failure_before_a_change_has_a_definite_outcome(raftkit: Any) -> None:
     assert unknown["hint"] == "see whether it did: raftkit member list"
 
 
+@pytest.mark.slow
 def test_member_add_times_out_if_the_leader_is_lost_after_the_learner_was_added(
     raftkit: Any, fake_client: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -298,6 +308,7 @@ def test_a_new_member_that_does_not_run_is_named_and_not_taken_for_the_cluster(r
     assert error["hint"] == "start it first: raftkit node run --id n4 …"
 
 
+@pytest.mark.slow
 def test_promote_keeps_learners_and_prints_the_quorum(raftkit: Any) -> None:
     raftkit("member", "add", "n4", "fake://n4")
     result = raftkit("member", "promote", "n4")
@@ -311,6 +322,7 @@ def test_promote_of_a_non_member_says_to_add_it_first(raftkit: Any) -> None:
     assert "raftkit member add n9" in document["error"]["hint"]
 
 
+@pytest.mark.slow
 def test_dry_run_changes_nothing(raftkit: Any) -> None:
     for words in (["promote", "n3"], ["remove", "n3"], ["add", "n4", "fake://n4"]):
         assert raftkit.json("member", *words, "--dry-run")["data"]["changed"] is False
@@ -332,6 +344,7 @@ def test_the_last_voter_cannot_be_removed(raftkit: Any) -> None:
     assert raftkit.json("member", "remove", "n2", "--yes", code=8)["error"]["code"] == "EMPTY_MEMBERSHIP"
 
 
+@pytest.mark.slow
 def test_removing_a_learner_calls_remove_nodes(raftkit: Any) -> None:
     raftkit("member", "add", "n4", "fake://n4")
     raftkit.json("member", "remove", "n4", "--yes")
@@ -361,6 +374,7 @@ def test_leader_show_prints_the_leader_and_transfer_reports_the_new_one(raftkit:
     assert raftkit("leader", "show").exit_code == 4
 
 
+@pytest.mark.slow
 def test_a_priority_shows_in_the_status_and_a_transfer_against_it_warns(raftkit: Any) -> None:
     assert raftkit("leader", "priority", "n2", "5").stdout == "n2 has priority 5\n"
     assert "n1=1, n2=5, n3=1" in raftkit("status").stdout
@@ -394,6 +408,7 @@ class CommandPlugin:
         cli.add_command(click.Command("kv"))
 
 
+@pytest.mark.slow
 def test_a_plugin_brings_a_subcommand_with_the_shared_options_and_cannot_take_a_builtin(raftkit: Any) -> None:
     raftkit.plugins = (*raftkit.plugins, CommandPlugin())
     assert raftkit("shout", "hello").stdout == "HELLO\n"
@@ -450,6 +465,7 @@ def test_cluster_events_are_those_of_all_nodes_in_the_order_of_their_clocks(raft
     assert raftkit("cluster", "events", "--node", "n9").stdout == ""
 
 
+@pytest.mark.slow
 def test_ui_prints_the_address_of_a_node_that_answers(raftkit: Any) -> None:
     assert raftkit("ui").stdout == "fake://n1/ui\n"
     raftkit.cluster.members = {}

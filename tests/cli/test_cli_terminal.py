@@ -22,6 +22,7 @@ def terminal(monkeypatch: pytest.MonkeyPatch) -> pytest.MonkeyPatch:
     return monkeypatch
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("columns", "left"),
     [
@@ -43,6 +44,7 @@ def test_a_narrow_terminal_gets_fewer_whole_columns(
     assert [row[header.index("UP") :].split()[0] for row in rows] == ["ok", "ok", "NO"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_terminal", [False, True])
 def test_status_shows_every_column_of_16_digit_indexes_within_80_columns(
     raftkit: Any, terminal: pytest.MonkeyPatch, is_terminal: bool

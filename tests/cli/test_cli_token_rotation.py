@@ -39,6 +39,7 @@ def test_both_secrets_have_the_name_and_the_rights_of_one_line(raftkit, secrets)
     assert raftkit("token", "list").stdout.count("app (new secret)") == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "left"),
     [("rotate app --finish", [None, 2150]), ("rotate app --cancel", [2140, None]), ("revoke app", [None, None])],
@@ -57,6 +58,7 @@ def test_a_new_secret_is_void_once_the_line_of_the_old_one_is_deleted(secrets):
     assert years(secrets) == [None, None]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("words", "reason"),
     [

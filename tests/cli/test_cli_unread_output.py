@@ -12,7 +12,7 @@ from raftkit_cli.node import streams
 from raftkit_cli.node.streams import DroppingWriter
 from raftkit_core.testing.ports import free_urls
 
-pytestmark = pytest.mark.skipif(os.name != "posix", reason="needs the pipes of POSIX")
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(os.name != "posix", reason="needs the pipes of POSIX")]
 
 
 def fill(descriptor):

@@ -127,6 +127,7 @@ def test_an_argument_in_json_keeps_its_digits_too():
     assert arguments == {"rows": [{"price": "1.10", "weight": 1.1}]}
 
 
+@pytest.mark.slow
 def test_each_format_is_loaded(raftkit, serving):
     row = '{"id":1,"price":100.00,"weight":19.989999999999998436}'
     with serving(Shop) as url:

@@ -49,7 +49,6 @@ async def test_a_rolling_restart_under_writers_shows_no_error_and_loses_nothing(
             assert held == writers.written
 
 
-@pytest.mark.short
 async def test_killing_leaders_causes_no_errors_or_duplicate_writes_in_a_session(tmp_path: Path) -> None:
     async with cluster(tmp_path) as nodes, Client(list(nodes.urls.values()), timeout=20) as client:
         for name in nodes.urls:

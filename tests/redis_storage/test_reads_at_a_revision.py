@@ -19,6 +19,8 @@ from raftkit_core.testing.conformance.kv_commands import RandomKv
 from raftkit_core.types.keys import KeyChange, KeyRange, Range, RangeResult
 from raftkit_core.types.kv import Put
 
+pytestmark = pytest.mark.slow
+
 SEEDS = seeds(1)
 KEPT_CHANGES = 80
 QUICK = Config(heartbeat_interval_ms=10, leader_lease_ms=40, election_timeout_min_ms=40, election_timeout_max_ms=60)

@@ -12,6 +12,8 @@ from redis_servers import break_next_exchange
 from raftkit_core.storage.interface import RaftLogStorage
 from raftkit_core.testing.conformance.log_storage import LogStorageConformance
 
+pytestmark = pytest.mark.slow
+
 
 class TestRedisLogStorage(LogStorageConformance):
     data_dir: Path | None = None

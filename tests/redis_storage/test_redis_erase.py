@@ -13,6 +13,8 @@ from raftkit_cli.main import cli
 from raftkit_core import Node, open_raft
 from raftkit_core.types.kv import Put
 
+pytestmark = pytest.mark.slow
+
 
 class RedisNode:
     def __init__(self, server: Any, store: Any, *, log: bool = True, machine: bool = True) -> None:

@@ -59,6 +59,7 @@ async def fill(store: Any) -> None:
         await log.write(LogBatch(vote=VOTE, entries=entries(0, 10)))
 
 
+@pytest.mark.slow
 @pytest.mark.claim("fault-R1")
 async def test_kill_9_of_the_server_keeps_everything_and_the_open_handle_goes_on(
     start_redis: Any, store_at: Any
@@ -80,6 +81,7 @@ async def test_kill_9_of_the_server_keeps_everything_and_the_open_handle_goes_on
         assert await log.read(0, 51, 1 << 20) == entries(0, 51)
 
 
+@pytest.mark.slow
 @pytest.mark.claim("fault-R11")
 async def test_the_handle_fails_within_the_deadline_if_the_server_stays_down(start_redis: Any, store_at: Any) -> None:
     server = start_redis()
@@ -116,6 +118,7 @@ async def test_flushall_detected_by_a_read_fails_later_writes_too(start_redis: A
             await log.write(LogBatch(entries=entries(1, 2)))
 
 
+@pytest.mark.slow
 async def test_a_store_emptied_while_closed_is_reported_as_lost_writes_at_open(start_redis: Any, store_at: Any) -> None:
     server = start_redis()
     store = store_at(server)
@@ -129,6 +132,7 @@ async def test_a_store_emptied_while_closed_is_reported_as_lost_writes_at_open(s
     assert server.command("DBSIZE") == 0
 
 
+@pytest.mark.slow
 @pytest.mark.claim("fault-R2")
 async def test_a_server_restarted_without_its_file_is_reported_as_lost_writes(start_redis: Any, store_at: Any) -> None:
     server = start_redis(appendonly="no")
@@ -144,6 +148,7 @@ async def test_a_server_restarted_without_its_file_is_reported_as_lost_writes(st
             pass
 
 
+@pytest.mark.slow
 @pytest.mark.claim("fault-R2")
 async def test_an_older_copy_that_lacks_one_write_is_reported_as_lost_writes(store: Any, redis_server: Any) -> None:
     await fill(store)
@@ -167,6 +172,7 @@ async def test_a_reverted_vote_alone_is_reported_as_lost_writes(store: Any, redi
             pass
 
 
+@pytest.mark.slow
 async def test_a_crash_before_the_high_water_mark_is_written_reports_no_loss(store: Any) -> None:
     await fill(store)
     (witness,) = store.data_dir.glob("*.witness")
@@ -264,6 +270,7 @@ async def test_a_write_that_was_not_made_fails_and_is_not_retried(store: Any, re
         assert (await log.read_state()).last_log_id == last(1)
 
 
+@pytest.mark.slow
 @pytest.mark.claim("fault-R11")
 async def test_a_paused_server_ends_the_write_within_two_deadlines(start_redis: Any, store_at: Any) -> None:
     server = start_redis()
@@ -299,6 +306,7 @@ async def test_a_server_out_of_memory_is_storage_full_and_changes_nothing(start_
         assert await log.read_state() == LogState(None, None, None, last(3))
 
 
+@pytest.mark.slow
 @pytest.mark.claim("fault-R5")
 async def test_claim_vote_purge_and_release_work_at_the_memory_limit(start_redis: Any, store_at: Any) -> None:
     server = start_redis()
@@ -349,6 +357,7 @@ asyncio.run(main(*sys.argv[1:]))
 """
 
 
+@pytest.mark.slow
 async def test_a_store_is_taken_over_from_a_killed_process_but_not_from_a_running_one(store: Any) -> None:
     arguments = [sys.executable, "-c", CHILD, store.url(), str(store.data_dir)]
     child = await asyncio.create_subprocess_exec(
@@ -369,6 +378,7 @@ async def test_a_store_is_taken_over_from_a_killed_process_but_not_from_a_runnin
             await child.wait()
 
 
+@pytest.mark.slow
 async def test_a_claim_whose_release_failed_does_not_lock_this_process_out(start_redis: Any, store_at: Any) -> None:
     server = start_redis()
     store = store_at(server)
@@ -380,6 +390,7 @@ async def test_a_claim_whose_release_failed_does_not_lock_this_process_out(start
         pass
 
 
+@pytest.mark.slow
 @pytest.mark.claim("fault-R6")
 async def test_a_server_busy_with_somebody_s_script_ends_the_write_and_changes_nothing(
     start_redis: Any, store_at: Any
@@ -412,6 +423,7 @@ def is_busy(server: Any) -> bool:
     return False
 
 
+@pytest.mark.slow
 @pytest.mark.claim("fault-R10")
 async def test_an_entry_too_large_for_the_server_fails_and_changes_nothing(start_redis: Any, store_at: Any) -> None:
     """The server closes the connection. Its settings are checked again before anything more is sent (fault R10)."""
@@ -427,6 +439,7 @@ async def test_an_entry_too_large_for_the_server_fails_and_changes_nothing(start
         assert await log.read_state() == LogState(None, None, None, last(3))
 
 
+@pytest.mark.slow
 @pytest.mark.claim("fault-R9", "threat-T29")
 async def test_a_server_without_tls_is_told_apart_from_one_that_is_down(redis_server: Any, tmp_path: Path) -> None:
     """The TLS handshake fails, and there is no silent fallback to plain text (fault R9)."""

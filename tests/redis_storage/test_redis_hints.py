@@ -17,6 +17,8 @@ from raftkit_core.errors import StorageError
 from raftkit_core.storage.interface import LogBatch
 from raftkit_core.types.vote import LeaderId, Vote
 
+pytestmark = pytest.mark.slow
+
 VOTE = Vote(LeaderId(7, "n1"))
 FOREIGN_KEYS = 500
 SAVED_NOW_AND_THEN = {"save": "3600 1", "appendonly": "no", "appendfsync": "always"}

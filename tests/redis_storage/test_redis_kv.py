@@ -53,6 +53,7 @@ async def test_a_log_and_a_state_share_a_prefix(store: Any) -> None:
         assert [item.key for item in await machine.query(ListKeys())] == ["k000000", "k000001", "k000002"]
 
 
+@pytest.mark.slow
 async def test_a_list_of_many_pages_is_consistent_and_leaves_no_keys_behind(store: Any, redis_server: Any) -> None:
     async with opened(store) as machine:
         for batch in batches_of(puts(6000), 2000):
@@ -81,6 +82,7 @@ async def test_a_list_is_cut_by_its_bytes_as_the_memory_machine_cuts_it(store: A
             assert await machine.query(query) == memory.query(query), query
 
 
+@pytest.mark.slow
 async def test_reads_during_restores_find_the_old_state_or_the_new_one(store: Any) -> None:
     source = KvStateMachine()
     await apply(source, batch_of(1, puts(300, b"new")))
@@ -173,6 +175,7 @@ async def test_a_damaged_cell_is_found_when_it_is_read(store: Any, redis_server:
             await machine.digest()
 
 
+@pytest.mark.slow
 async def test_a_broken_connection_between_batches_is_replaced(store: Any, redis_server: Any) -> None:
     async with opened(store) as machine:
         await apply(machine, batch_of(1, puts(3)))
@@ -211,6 +214,7 @@ async def test_more_views_than_slots_are_refused_with_a_clear_error(store: Any) 
         assert await machine.digest()
 
 
+@pytest.mark.slow
 async def test_at_the_memory_limit_it_opens_and_applies_batches_that_need_no_memory(
     start_redis: Any, store_at: Any
 ) -> None:
@@ -280,6 +284,7 @@ async def test_a_leased_key_is_deleted_at_the_memory_limit(start_redis: Any, sto
         assert await machine.query(Get("k000000")) is None
 
 
+@pytest.mark.slow
 async def test_a_view_counts_the_keys_of_its_moment(store: Any) -> None:
     async with opened(store) as machine:
         await apply(machine, batch_of(1, puts(1500)))
@@ -291,6 +296,7 @@ async def test_a_view_counts_the_keys_of_its_moment(store: Any) -> None:
         assert (await machine.query(Range(count_only=True))).count == 400
 
 
+@pytest.mark.slow
 async def test_a_short_query_gets_a_view_while_long_ones_wait_for_theirs(store: Any, monkeypatch: Any) -> None:
     async def changed(*_: Any) -> Any:
         raise StateChanged
@@ -326,12 +332,14 @@ async def test_a_descending_page_reads_only_the_end_of_its_range(store: Any, mon
         assert ([each.key for each in result.records], result.count, len(read)) == (["k399", "k398"], 400, 16)
 
 
+@pytest.mark.slow
 async def test_a_batch_that_is_sent_in_pieces_arrives_whole(store: Any) -> None:
     async with opened(store) as machine:
         await apply(machine, batch_of(1, [Put(f"k{number}", b"%d" % number * 700_000) for number in range(5)]))
         assert [each.value for each in await machine.query(ListKeys())] == [b"%d" % n * 700_000 for n in range(5)]
 
 
+@pytest.mark.slow
 async def test_a_batch_and_a_view_outlast_a_restart_of_the_server(start_redis: Any, store_at: Any) -> None:
     server = start_redis()
     async with opened(store_at(server)) as machine:

@@ -16,6 +16,8 @@ from raftkit_core.testing.conformance.state_machine import StateMachineConforman
 from raftkit_redis.plugin import make_kv_machine
 from raftkit_sqlite import SqliteKvStateMachine
 
+pytestmark = pytest.mark.slow
+
 
 class TestRedisKv(StateMachineConformance):
     places = 0

@@ -16,6 +16,8 @@ from raftkit_core.types.metrics import RaftMetrics
 from raftkit_core.types.operations import AcquireLock, OpenSession
 from raftkit_core.types.session import SessionRef, SessionSerial
 
+pytestmark = pytest.mark.slow
+
 
 async def test_a_node_restarts_on_its_log_and_its_state_in_redis(redis_server: Any, tmp_path: Path) -> None:
     prefix = f"t-{uuid.uuid4().hex[:12]}"

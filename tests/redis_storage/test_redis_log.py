@@ -206,6 +206,7 @@ async def test_the_saved_identity_is_returned_at_open(store: Any) -> None:
     await log.close()
 
 
+@pytest.mark.slow
 @pytest.mark.claim("fault-D8")
 @pytest.mark.parametrize("field", ["vote", "purged", "identity"])
 async def test_a_damaged_or_missing_field_is_never_a_default(store: Any, redis_server: Any, field: str) -> None:

@@ -22,6 +22,8 @@ from raftkit_core.testing.conformance.log_case import entries, identity, vote
 from raftkit_core.types.kv import Get, Put
 from raftkit_redis.session import FencedSession
 
+pytestmark = pytest.mark.slow
+
 
 def raftkit(*words: str) -> dict[str, Any]:
     done = CliRunner().invoke(cli, [*words, "--json"])
@@ -42,7 +44,6 @@ async def write(storage: str, folder: Path, hub: str, *keys: str, machine: str =
         return raft.store_id
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("cut", [0, 1, 2])
 @pytest.mark.parametrize("is_saved", [False, True])
 def test_an_interrupted_move_ends_and_both_servers_stay_guarded(start_redis, tmp_path, monkeypatch, cut, is_saved):
@@ -79,7 +80,6 @@ def test_an_interrupted_move_ends_and_both_servers_stay_guarded(start_redis, tmp
             asyncio.run(write(url, tmp_path, "memory:move", "c"))
 
 
-@pytest.mark.slow
 async def test_commands_that_inspect_leave_the_claims_of_another_host(store, redis_server, tmp_path):
     storage = store.url("takeover=true")
     machine = storage.replace("redis:", "redis-kv:")

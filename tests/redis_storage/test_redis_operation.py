@@ -16,6 +16,7 @@ from raftkit_core.testing.conformance.log_case import entry, read_all
 PASSWORD = "made-up-for-this-test"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "sizes", [[6000] * 100, [10] * 1000, ([10] * 70 + [6000] * 30) * 2], ids=["large", "small", "mixed"]
 )
@@ -41,6 +42,7 @@ def places_with_the_password(error):
         error = error.__cause__ or error.__context__
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["away", "wrong password", "no HELLO"])
 def test_the_report_of_a_failed_connection_has_no_password(start_redis, tmp_path, fault):
     server = start_redis(rename_command="HELLO HI") if fault == "no HELLO" else start_redis(requirepass="another")
@@ -90,7 +92,7 @@ async def test_a_cluster_with_everysec_elects_a_leader_and_doctor_names_the_cost
     urls = {name: f"redis://127.0.0.1:{start_redis(appendfsync='everysec').port}/0" for name in ("n1", "n2", "n3")}
     finding = await asyncio.to_thread(doctor, "--storage", urls["n1"])
     if "would answer before data is on disk" in finding:
-        pytest.skip("this server has no WAITAOF that waits with appendfsync everysec")
+        pytest.skip("not applicable: this server has no WAITAOF that waits with appendfsync everysec")
     assert "waits up to a second" in finding
     options = {
         "network": "memory:everysec",

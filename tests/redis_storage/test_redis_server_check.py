@@ -27,6 +27,7 @@ async def trusts_everysec(store: Any) -> bool:
         return bool(replace(log._connection.facts, config={"appendfsync": "everysec"}).can_wait_for_fsync)
 
 
+@pytest.mark.slow
 @pytest.mark.claim("fault-R5", "fault-R7")
 async def test_each_unsafe_setting_is_refused_with_the_command_that_corrects_it(redis_server: Any, store: Any) -> None:
     unsafe = [
@@ -55,7 +56,7 @@ async def test_everysec_is_served_where_waitaof_can_wait_for_the_flush(start_red
     server = start_redis()
     store = store_at(server)
     if not await trusts_everysec(store):
-        pytest.skip("this server has no WAITAOF that waits with appendfsync everysec")
+        pytest.skip("not applicable: this server has no WAITAOF that waits with appendfsync everysec")
     server.command("CONFIG", "SET", "appendfsync", "everysec")
     async with store.opened() as log:
         await log.write(LogBatch(vote=Vote(LeaderId(1, "n1"))))
@@ -70,7 +71,7 @@ async def test_an_existing_store_is_served_with_a_warning_if_the_server_pauses_i
 ) -> None:
     server = start_redis()
     if not server.has_waitaof():
-        pytest.skip("without WAITAOF such a server is always refused")
+        pytest.skip("not applicable: without WAITAOF such a server is always refused")
     store = store_at(server)
     async with store.opened() as log:
         await log.save_identity(StoreIdentity(node_id="n1", store_id="ab" * 16, cluster="test"))
@@ -116,6 +117,7 @@ def test_waitaof_is_trusted_with_everysec_where_it_waits(product: str, version: 
     assert not replace(facts, config={"appendfsync": "no"}).can_wait_for_fsync
 
 
+@pytest.mark.slow
 @pytest.mark.claim("fault-R7")
 @pytest.mark.parametrize(("name", "bad"), [("appendonly", "no"), ("appendfsync", "everysec")])
 async def test_the_next_write_fails_after_a_server_setting_becomes_unsafe(
@@ -124,7 +126,7 @@ async def test_the_next_write_fails_after_a_server_setting_becomes_unsafe(
     server = start_redis()
     store = store_at(server)
     if bad == "everysec" and await trusts_everysec(store):
-        pytest.skip("this server is served with appendfsync everysec, too")
+        pytest.skip("not applicable: this server is served with appendfsync everysec, too")
     async with store.opened() as log:
         await log.write(LogBatch(vote=Vote(LeaderId(1, "n1"))))
         server.command("CONFIG", "SET", name, bad)
@@ -132,6 +134,7 @@ async def test_the_next_write_fails_after_a_server_setting_becomes_unsafe(
             await log.write(LogBatch(vote=Vote(LeaderId(2, "n1"))))
 
 
+@pytest.mark.slow
 @pytest.mark.claim("fault-R7")
 async def test_open_waits_until_the_first_append_only_file_is_complete(start_redis: Any, store_at: Any) -> None:
     server = start_redis(appendonly="no")
@@ -194,6 +197,7 @@ async def test_keys_of_another_kind_are_refused_and_kept(store: Any, redis_serve
     assert redis_server.command("LRANGE", log, 0, -1) == [b"mine"]
 
 
+@pytest.mark.slow
 @pytest.mark.claim("fault-R9", "threat-T15")
 async def test_the_error_for_a_wrong_password_does_not_contain_it(
     start_redis: Any, store_at: Any, monkeypatch: Any

@@ -46,6 +46,7 @@ async def tls_proxy(port: int, ca: trustme.CA, name: str) -> Any:
         await asyncio.gather(*(task for task in handled if task is not None))
 
 
+@pytest.mark.slow
 async def test_the_name_in_the_certificate_must_be_the_host_of_the_url(
     redis_server: Any, store: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -17,6 +17,8 @@ from raftkit_core.testing.conformance.machine_case import apply, apply_all, batc
 from raftkit_core.types.keys import KeyChange, KeyRange
 from raftkit_core.types.kv import CompareAndSet, Put
 
+pytestmark = pytest.mark.slow
+
 
 def urls(store: Any) -> list[str]:
     return ["kv", "sqlite-kv", f"redis-kv{store.url().removeprefix('redis')}"]

@@ -63,6 +63,7 @@ async def replaying(*responses):
         yield client
 
 
+@pytest.mark.slow
 @each_release
 @pytest.mark.parametrize("form", KINDS)
 async def test_a_released_export_gives_the_released_rows(release, form):
@@ -79,6 +80,7 @@ async def test_a_released_feed_gives_the_released_rows(release, form):
         assert as_in(release, await read_feed(client, feed["after"], KINDS[form])) == feed[form]
 
 
+@pytest.mark.slow
 @each_release
 @each_store
 async def test_the_feed_continues_after_the_last_released_export(release, name, tmp_path):
@@ -90,6 +92,7 @@ async def test_the_feed_continues_after_the_last_released_export(release, name, 
     assert event["changes"] == [{"op": "set", "path": ["plain", "upgraded"], "value": 7}]
 
 
+@pytest.mark.slow
 @each_release
 @each_store
 async def test_the_feed_continues_at_every_released_cursor_since_the_snapshot(release, name, tmp_path):
@@ -101,6 +104,7 @@ async def test_the_feed_continues_at_every_released_cursor_since_the_snapshot(re
             assert as_in(release, await read_feed(raft, cursor)) == said["feed"][seen:]
 
 
+@pytest.mark.slow
 @each_release
 @each_store
 async def test_rows_of_a_released_store_have_the_omitted_fields(release, name, tmp_path):

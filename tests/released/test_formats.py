@@ -47,6 +47,7 @@ def without_key(chunk, key):
     return text(frame(name, msgspec.msgpack.encode(header)))
 
 
+@pytest.mark.slow
 @each_release
 def test_a_class_is_described_in_the_released_words(release):
     today = descriptions()
@@ -54,6 +55,7 @@ def test_a_class_is_described_in_the_released_words(release):
         assert today[name] == description, name
 
 
+@pytest.mark.slow
 @each_rules
 @each_release
 async def test_calls_give_the_released_entries_hashes_and_snapshot(release, rules):
@@ -71,6 +73,7 @@ async def test_calls_give_the_released_entries_hashes_and_snapshot(release, rule
     assert today == released
 
 
+@pytest.mark.slow
 @each_rules
 @each_release
 async def test_a_follower_applies_the_released_log(release, rules):
@@ -82,6 +85,7 @@ async def test_a_follower_applies_the_released_log(release, rules):
     assert values(machine) == released["values"]
 
 
+@pytest.mark.slow
 @each_rules
 @each_release
 async def test_the_released_snapshot_is_restored(release, rules):
@@ -142,6 +146,7 @@ def marked_texts(source):
                     yield each
 
 
+@pytest.mark.slow
 def test_the_sample_has_every_stored_phrase():
     sources = [path.read_text() for path in Path(raftkit_core.__file__).parent.rglob("*.py")]
     texts = {each.value for source in sources if MARK in source for each in marked_texts(source)}

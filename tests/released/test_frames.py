@@ -12,6 +12,8 @@ from old_version import releases_since
 from write_formats import GOLDEN
 from write_frames import HEADERS, NAMES, serving
 
+pytestmark = pytest.mark.slow
+
 VARYING = ("log_index", "revision", "previous_revision", "token", "valid_ms", "message")
 """A node writes entries of its own between those of the client, and messages may be reworded."""
 

@@ -24,7 +24,7 @@ FOLDERS, TWO_PACKAGES, WHEELS, PIP_FROM_GIT, UV_FROM_GIT = CONSOLE.findall(READM
 MAKE_ENVIRONMENT = FOLDERS.splitlines(keepends=True)[0]
 STEP_S = 500
 
-pytestmark = pytest.mark.timeout(900)
+pytestmark = [pytest.mark.installs, pytest.mark.timeout(900)]
 
 
 @pytest.fixture
@@ -33,7 +33,7 @@ def source(tmp_path: Path) -> Path:
     folder = tmp_path / "source"
     for name in PACKAGES:
         shutil.copytree(ROOT / name, folder / name, ignore=shutil.ignore_patterns("__pycache__"))
-    for name in ("pyproject.toml", ".gitignore"):
+    for name in ("pyproject.toml", "Makefile", ".gitignore"):
         shutil.copy(ROOT / name, folder)
     return folder
 
@@ -61,13 +61,12 @@ def type_in(folder: Path, block: str, **variables: str) -> str:
     )
 
 
-@pytest.mark.released
 def test_the_first_commands_run_the_demo(source: Path) -> None:
-    install_uv, demo, _ = CONSOLE.findall(README)[0].splitlines()
-    assert "PASS" in type_in(source, f"{install_uv}\n{demo} --deadline 180s")
+    demo, _ = CONSOLE.findall(README)[0].splitlines()
+    assert type_in(source, f"{demo} ARGS='--deadline 180s'").startswith("PASS")
+    assert "raftkit-http" in type_in(source, ". .venv/bin/activate; raftkit plugins list")
 
 
-@pytest.mark.released
 def test_two_packages_are_enough_for_the_first_example(source: Path) -> None:
     example = README.partition("```python\n")[2].partition("```")[0]
     (source / "shop.py").write_text(example.replace("7401", str(free_ports(1)[0])))
@@ -77,10 +76,10 @@ def test_two_packages_are_enough_for_the_first_example(source: Path) -> None:
 @pytest.mark.parametrize(
     "block",
     [
-        pytest.param(FOLDERS, id="folders", marks=pytest.mark.released),
-        pytest.param(MAKE_ENVIRONMENT + WHEELS, id="wheels", marks=pytest.mark.process),
-        pytest.param(MAKE_ENVIRONMENT + PIP_FROM_GIT, id="pip from git", marks=pytest.mark.process),
-        pytest.param(UV_FROM_GIT, id="uv from git", marks=pytest.mark.released),
+        pytest.param(FOLDERS, id="folders"),
+        pytest.param(MAKE_ENVIRONMENT + WHEELS, id="wheels"),
+        pytest.param(MAKE_ENVIRONMENT + PIP_FROM_GIT, id="pip from git"),
+        pytest.param(UV_FROM_GIT, id="uv from git"),
     ],
 )
 def test_the_demo_runs_after_installation_with_the_source_deleted(block: str, source: Path, tmp_path: Path) -> None:

@@ -27,6 +27,7 @@ def breaks(released: str, today: str) -> list[str]:
     return [f"{each.kind.value}: {released} became {today}" for each in griffe.find_breaking_changes(*modules)]
 
 
+@pytest.mark.slow
 @each_release
 def test_python_names_take_the_arguments_they_took(release: Path) -> None:
     problems = []
@@ -41,6 +42,7 @@ def test_python_names_take_the_arguments_they_took(release: Path) -> None:
     assert problems == []
 
 
+@pytest.mark.slow
 @each_release
 def test_interfaces_require_no_more_methods_than_released_plugins_have(release: Path) -> None:
     recorded = (release / "python.txt").read_text()
@@ -70,6 +72,7 @@ def split(line: str) -> tuple[str, list[str], set[str]]:
     return " ".join(word for word in words if word not in options and word not in places), places, options
 
 
+@pytest.mark.slow
 @each_release
 def test_every_route_takes_and_gives_what_it_did(release: Path) -> None:
     recorded = json.loads((release / "http.json").read_text())

@@ -19,6 +19,7 @@ def test_old_modules_have_their_names():
     assert missing == []
 
 
+@pytest.mark.slow
 def test_an_old_path_can_be_the_first_import_of_a_program():
     program = """
 import raftkit_core.lifetime.sync_raft

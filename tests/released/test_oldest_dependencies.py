@@ -12,7 +12,7 @@ import pytest
 from old_version import PACKAGES, ROOT, STEP_S
 from redis_servers import BINARIES, NO_SERVER, STRICT, RedisServer
 
-pytestmark = [pytest.mark.released, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.installs, pytest.mark.timeout(300)]
 
 EXTRAS = {"raftkit-core": "[testing]", "raftkit-http": "[tls,fast]"}
 

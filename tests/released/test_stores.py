@@ -39,6 +39,8 @@ from raftkit_core.types.log_id import index_of
 from raftkit_core.types.operations import CloseSession
 from raftkit_core.types.session import SessionRef, SessionSerial
 
+pytestmark = pytest.mark.slow
+
 HERE = Path(__file__).parent
 ONCE = bytes(range(256))
 

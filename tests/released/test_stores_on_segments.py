@@ -12,6 +12,8 @@ from write_stores_with_leases import CONFIG, MovableClock, running, snapshot
 
 from raftkit_cli.main import cli
 
+pytestmark = pytest.mark.slow
+
 HELD = msgspec.structs.replace(CONFIG, hold_levels=True)
 KILLED = [name for name in NAMES if name.endswith("killed")]
 
@@ -44,14 +46,12 @@ async def test_a_node_starts_with_all_its_data(name, said, tmp_path):
     await check(name, tmp_path, said)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", KILLED)
 async def test_the_log_alone_gives_the_same_state(name, said, tmp_path):
     (tmp_path / name / "n1/snapshots/current.snapshot").unlink()
     await check(name, tmp_path, said)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", NAMES)
 async def test_timers_and_leases_go_on_after_a_new_snapshot(name, said, tmp_path):
     async with running(name, tmp_path) as raft:
@@ -60,7 +60,6 @@ async def test_timers_and_leases_go_on_after_a_new_snapshot(name, said, tmp_path
         assert await later(name, raft, clock) == said["later"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", NAMES)
 def test_every_entry_is_read_as_it_was_written(name, said):
     found = raftkit("storage", "verify", *options(name, f"{name}/n1"))
@@ -68,7 +67,6 @@ def test_every_entry_is_read_as_it_was_written(name, said):
         assert found[part] == said["verified"][part], part
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", KILLED)
 def test_a_backup_is_restored_whole(name, said):
     raftkit("storage", "restore", f"{name}.backup", *options(name, "restored"))

@@ -60,6 +60,7 @@ def raw(path: Path, *statements: str) -> None:
 # --- Damage ---------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "statement",
     [
@@ -114,6 +115,7 @@ async def test_rows_of_another_node_are_corrupt(tmp_path: Path) -> None:
     assert isinstance(await refusal(tmp_path / "n1.db"), StorageCorrupt)
 
 
+@pytest.mark.slow
 @pytest.mark.claim("fault-D8")
 @pytest.mark.parametrize("key", ["vote", "bounds", "store"])
 @pytest.mark.parametrize("damage", ["UPDATE meta SET v = x'c0' WHERE k = '{}'", "DELETE FROM meta WHERE k = '{}'"])
@@ -127,6 +129,7 @@ async def test_a_damaged_or_missing_record_is_corrupt_and_never_a_default(
     assert error.subject == {"vote": "vote", "bounds": "log", "store": "identity"}[key]
 
 
+@pytest.mark.slow
 @pytest.mark.claim("fault-D7")
 async def test_flipping_any_bit_of_the_file_never_changes_what_is_read(tmp_path: Path) -> None:
     path = tmp_path / "n1.db"
@@ -323,7 +326,7 @@ async def test_an_unwritable_path_is_refused_with_a_clear_error(tmp_path: Path, 
 
 
 @pytest.mark.claim("fault-D17")
-@pytest.mark.skipif(sys.platform == "win32" or os.geteuid() == 0, reason="needs a user whom permissions bind")
+@pytest.mark.skipif(sys.platform == "win32" or os.geteuid() == 0, reason="not applicable: no permission binds")
 async def test_a_read_only_folder_is_refused_with_a_hint(tmp_path: Path) -> None:
     (tmp_path / "fixed").mkdir(mode=0o500)
     error = await refusal(tmp_path / "fixed" / "n1.db")
@@ -348,6 +351,7 @@ async def test_a_full_disk_is_storage_full_and_what_was_confirmed_stays(tmp_path
         assert (state.vote, state.last_log_id) == (vote(1), log_id(1, 4))
 
 
+@pytest.mark.slow
 @pytest.mark.claim("fault-D14")
 async def test_idle_time_shrinks_the_write_ahead_log_and_the_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -407,6 +411,7 @@ async def test_a_cancelled_open_releases_the_lock(tmp_path: Path) -> None:
             pass
 
 
+@pytest.mark.slow
 async def test_the_steps_of_a_purge_do_not_pile_up_in_the_write_ahead_log(tmp_path: Path) -> None:
     path = tmp_path / "n1.db"
     filling = [LogBatch(entries=entries(1, 0, 3000, b"x" * 1000))]

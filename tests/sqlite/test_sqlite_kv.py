@@ -109,6 +109,7 @@ async def test_a_damaged_row_or_record_is_detected(tmp_path: Path) -> None:
         await machine.close()
 
 
+@pytest.mark.slow
 async def test_a_damaged_index_hides_no_key(tmp_path: Path) -> None:
     """SQLite finds keys through an index, which stores a second copy of each key without a checksum."""
     path = tmp_path / "kv.db"
@@ -160,6 +161,7 @@ async def test_a_restore_that_was_cut_off_leaves_nothing_behind(tmp_path: Path) 
     assert sorted(os.listdir(tmp_path)) == ["kv.db", "kv.db.lock"]
 
 
+@pytest.mark.slow
 async def test_reads_during_restores_find_the_old_state_or_the_new_one(tmp_path: Path) -> None:
     source = KvStateMachine()
     await apply(source, batch_of(1, [Put(f"k{number}", b"new") for number in range(50)]))
@@ -204,6 +206,7 @@ async def test_a_list_limited_by_max_bytes_reads_no_extra_row_and_ends_its_trans
     await machine.close()
 
 
+@pytest.mark.slow
 async def test_queries_give_the_same_results_as_on_the_memory_machine(tmp_path: Path) -> None:
     machine, memory = await made(tmp_path / "kv.db", 0), KvStateMachine()
     keys = ["a", "a\x00", "ab", "b", "é", "éa", "z", "\uffff", "\U0001f600", "\U0001f600x"]
@@ -291,6 +294,7 @@ async def test_damage_never_lets_a_key_outlive_its_lease(damage: str, tmp_path: 
     await machine.close()
 
 
+@pytest.mark.slow
 async def test_a_range_during_restores_has_the_revision_of_the_state_that_it_shows(tmp_path: Path) -> None:
     machine = await made(tmp_path / "kv.db", 1)
 

@@ -18,6 +18,8 @@ from raftkit_core.errors import Compacted, Stopped, StoreLostWrites
 from raftkit_core.types.kv import Delete, Get, ListKeys, Put
 from raftkit_core.types.log_id import index_of
 
+pytestmark = pytest.mark.slow
+
 PATIENT = Config(storage_stall_timeout_ms=60_000, election_timeout_min_ms=2_000, election_timeout_max_ms=3_000)
 """Long timeouts, so that a busy machine does not cause an election."""
 CONFIG = replace(PATIENT, snapshot_policy=SnapshotPolicy.Never(), max_in_snapshot_log_to_keep=0, purge_batch_size=1)

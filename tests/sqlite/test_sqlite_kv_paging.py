@@ -30,6 +30,7 @@ def rest_of(keys, page, descending):
     return KeyRange(keys.start, page.records[-1].key) if descending else keys.after(page.records[-1].key)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("descending", [False, True])
 async def test_paging_through_ten_times_the_keys_is_ten_times_the_work(descending, tmp_path, monkeypatch) -> None:
     work, take = [], kv_views.Readers.take
@@ -56,6 +57,7 @@ async def test_paging_through_ten_times_the_keys_is_ten_times_the_work(descendin
         assert totals[1] < 15 * totals[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("changes_bytes", [500, 10**6])
 async def test_remembered_counts_follow_writes_and_restores(changes_bytes, tmp_path, monkeypatch) -> None:
     monkeypatch.setattr(kv_counts, "CHANGES_BYTES", changes_bytes)

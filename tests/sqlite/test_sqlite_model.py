@@ -6,6 +6,7 @@ import asyncio
 import tempfile
 from pathlib import Path
 
+import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
@@ -18,6 +19,8 @@ from raftkit_core.types.log_id import LogId, index_of, next_index
 from raftkit_core.types.vote import LeaderId
 from raftkit_sqlite import SqliteLogStorage
 from raftkit_sqlite.records import entry_of, place, rows_of
+
+pytestmark = pytest.mark.slow
 
 
 class Model:

@@ -20,6 +20,8 @@ from raftkit_core.storage.lock import service_in
 from raftkit_core.testing.conformance.log_storage import context, entries, opened, read_all, vote, write
 from raftkit_sqlite import SqliteLogStorage
 
+pytestmark = pytest.mark.slow
+
 PRELUDE = """
 import asyncio, os, sys
 from pathlib import Path

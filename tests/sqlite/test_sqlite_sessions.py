@@ -21,6 +21,8 @@ from raftkit_core.types.locks import Enter
 from raftkit_core.types.operations import AcquireLock, LockReleased, OpenSession, ReleaseLock
 from raftkit_core.types.session import SessionRef, SessionSerial
 
+pytestmark = pytest.mark.slow
+
 CONFIG = Config(
     snapshot_policy=SnapshotPolicy.Never(),
     max_in_snapshot_log_to_keep=0,

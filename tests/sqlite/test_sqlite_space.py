@@ -3,6 +3,8 @@
 import sqlite3
 from types import SimpleNamespace
 
+import pytest
+
 from raftkit_core import Node, open_raft
 from raftkit_core.storage.interface import LogBatch
 from raftkit_core.testing.conformance.log_case import opened as opened_log
@@ -11,6 +13,7 @@ from raftkit_core.types.kv import Delete, Get, Put
 from raftkit_sqlite import SqliteLogStorage
 
 
+@pytest.mark.slow
 async def test_deleted_keys_and_the_write_ahead_log_give_their_space_back(tmp_path):
     def opened():
         options = {"storage": "sqlite:raft.db", "state_machine": "sqlite-kv:kv.db", "network": "memory:space"}

@@ -70,6 +70,7 @@ def change(path: Path, offset: int, content: bytes) -> None:
         file.write(content)
 
 
+@pytest.mark.slow
 @pytest.mark.claim("fault-D19")
 async def test_one_changed_byte_in_an_older_transaction_is_refused_whatever_field_it_is_in(tmp_path: Path) -> None:
     crashed, _ = await crashed_store(tmp_path)
@@ -90,6 +91,7 @@ async def test_one_changed_byte_in_an_older_transaction_is_refused_whatever_fiel
                 await state_of(path)
 
 
+@pytest.mark.slow
 async def test_a_commit_frame_that_lost_its_mark_is_refused(tmp_path: Path) -> None:
     """Without its commit mark, the damaged transaction looks like the beginning of the last transaction."""
     crashed, _ = await crashed_store(tmp_path)
@@ -99,6 +101,7 @@ async def test_a_commit_frame_that_lost_its_mark_is_refused(tmp_path: Path) -> N
         await state_of(crashed)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("offset", range(0, HEADER, 4))
 async def test_a_damaged_header_is_refused(tmp_path: Path, offset: int) -> None:
     crashed, _ = await crashed_store(tmp_path)
@@ -116,6 +119,7 @@ async def test_verify_names_a_damaged_write_ahead_log(tmp_path: Path) -> None:
     assert ["n1.db-wal" in finding.problem for finding in report.findings] == [True]
 
 
+@pytest.mark.slow
 async def test_a_log_that_was_emptied_or_cut_is_refused_until_it_is_put_back(tmp_path: Path) -> None:
     crashed, states = await crashed_store(tmp_path)
     wal = crashed.with_name("n1.db-wal")
@@ -141,6 +145,7 @@ async def test_a_log_cut_within_the_unconfirmed_transaction_gives_the_state_befo
     assert await state_of(path) == before
 
 
+@pytest.mark.slow
 async def test_a_crash_at_any_step_of_emptying_the_log_is_not_refused(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -172,6 +177,7 @@ def test_a_log_may_be_shorter_only_after_sqlite_has_restarted_it() -> None:
     assert WalLength(KEPT_BYTES - 1, "new").is_cut_from(long)
 
 
+@pytest.mark.slow
 async def test_without_a_recorded_length_a_cut_log_gives_the_state_after_a_whole_transaction(tmp_path: Path) -> None:
     """Earlier releases did not record the length of the write-ahead log."""
     crashed, states = await crashed_store(tmp_path)
@@ -190,6 +196,7 @@ async def test_without_a_recorded_length_a_cut_log_gives_the_state_after_a_whole
     assert places == sorted(places)
 
 
+@pytest.mark.slow
 @pytest.mark.claim("fault-D4")
 async def test_any_sectors_missing_from_the_last_transaction_leave_the_state_before_it(tmp_path: Path) -> None:
     """A power loss while it was written: the disk had some of its sectors and not others."""
@@ -212,6 +219,7 @@ async def test_any_sectors_missing_from_the_last_transaction_leave_the_state_bef
         assert await state_of(path) in (states[-2], states[-1]), case
 
 
+@pytest.mark.slow
 async def test_old_frames_after_the_end_of_a_restarted_wal_are_not_damage(tmp_path: Path) -> None:
     live = tmp_path / "live"
     live.mkdir()
@@ -227,6 +235,7 @@ async def test_old_frames_after_the_end_of_a_restarted_wal_are_not_damage(tmp_pa
     assert len(salts) > 2
 
 
+@pytest.mark.slow
 async def test_remains_of_several_torn_transactions_are_no_damage(tmp_path: Path) -> None:
     """After each restart, a shorter transaction is written over the remains of the previous one and is torn too."""
     path, states = await crashed_store(tmp_path)
@@ -255,6 +264,7 @@ async def test_with_relaxed_durability_a_bad_frame_counts_as_a_torn_write(tmp_pa
     assert await state_of(crashed, relaxed) in states
 
 
+@pytest.mark.slow
 async def test_a_store_switched_to_relaxed_durability_is_not_refused_for_unsynced_frames(tmp_path: Path) -> None:
     crashed, states = await crashed_store(tmp_path)
     relaxed = SqliteOptions(durability="relaxed")
@@ -267,6 +277,7 @@ async def test_a_store_switched_to_relaxed_durability_is_not_refused_for_unsynce
     assert state.last_log_id == states[-1].last_log_id
 
 
+@pytest.mark.slow
 async def test_a_store_behind_a_link_keeps_its_files_beside_the_target(tmp_path: Path) -> None:
     """SQLite does the same. Looking beside the link would report a healthy write-ahead log as missing."""
     crashed, states = await crashed_store(tmp_path)

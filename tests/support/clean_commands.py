@@ -6,7 +6,7 @@ import os
 import subprocess
 from pathlib import Path
 
-OURS = ("RAFTKIT_", "PYTHON", "VIRTUAL_ENV", "COV_", "PYTEST_")
+OURS = ("RAFTKIT_", "PYTHON", "VIRTUAL_ENV", "COV_", "PYTEST_", "MAKE", "MFLAGS", "ARGS")
 
 
 def run(*command: str | Path, cwd: Path, seconds: float, **variables: str) -> str:

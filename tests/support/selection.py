@@ -1,117 +1,97 @@
-"""A pytest plugin that divides the tests between the default run and the steps of CI. CONTRIBUTING.md lists them.
+"""A pytest plugin that puts each test into exactly one *part*, which ``.ci/run`` or ``.ci/release`` runs.
 
-As a program, it adds the tests that took too long to ``tests/slow.txt``. Empty that file first to measure all anew:
-
-    uv run pytest --durations=0 | uv run python tests/support/selection.py
+``--part NAME`` selects a part. Without it and without ``-m``, pytest runs the part ``default``, or all ordinary tests
+of the files and folders that the command names.
 """
 
-import hashlib
 import re
-import sys
-import time
-from collections import Counter, defaultdict
 from pathlib import Path
+from typing import NamedTuple
 
 import pytest
+from old_version import NEWEST
 
-SUITES = ("process", "faults", "soak", "fuzz", "compiled", "frameworks", "etcd", "kubernetes", "benchmarks")
-"""The markers of the suites that are too long for CI. It runs their tests with the marker ``short``, and a slice."""
-NOT_BY_DEFAULT = {"slow", "released", *SUITES}
-SLOW_LIST = Path(__file__).parents[1] / "slow.txt"
-CASE_SECONDS, FUNCTION_SECONDS = 0.25, 2.0
-"""A test function is slow if its cases take longer than this on average, or together."""
+TESTS = Path(__file__).parents[1]
+
+
+class Rule(NamedTuple):
+    """Matches a test that has all ``markers``, lies below ``path``, and has ``parameter`` among its parameters."""
+
+    part: str
+    markers: tuple[str, ...]
+    path: str = ""
+    parameter: str | None = None
+
+
+RULES = (
+    Rule("newest-release", ("released",), parameter=NEWEST),
+    Rule("short", ("short",)),
+    Rule("older-upgrades", ("released", "soak")),
+    Rule("older-releases", ("released",)),
+    Rule("installs", ("installs",)),
+    Rule("benchmarks", ("benchmarks",)),
+    Rule("compiled", ("compiled",)),
+    Rule("etcd", ("etcd",)),
+    Rule("faults", ("faults",)),
+    Rule("frameworks", ("frameworks",)),
+    Rule("fuzz", ("fuzz",)),
+    Rule("kubernetes", ("kubernetes",)),
+    Rule("many-clients", ("soak",), "suites/soak/test_1000_clients.py"),
+    Rule("many-clients", ("soak",), "suites/soak/test_starting_clients.py"),
+    Rule("kills", ("soak",)),
+    Rule("limits", ("process",), "suites/limits"),
+    Rule("processes", ("process",)),
+    Rule("slow", ("slow",)),
+    Rule("default", ()),
+)
+"""The first rule that matches a test decides its part."""
+PARTS = list(dict.fromkeys(rule.part for rule in RULES))
+ORDINARY = {"default", "slow"}
+NOT_BY_DEFAULT = {marker for rule in RULES for marker in rule.markers}
+FILE_MARKERS = re.compile(r"^pytestmark = (?:\[$.*?^\]|[^\n]*)", re.MULTILINE | re.DOTALL)
+
+
+def part_of(item):
+    markers = {marker.name for marker in item.iter_markers()}
+    values = item.callspec.params.values() if hasattr(item, "callspec") else ()
+    parameters = [each for each in values if isinstance(each, str)]
+    return next(
+        rule.part
+        for rule in RULES
+        if markers.issuperset(rule.markers)
+        and (not rule.path or item.path.is_relative_to(TESTS / rule.path))
+        and (rule.parameter is None or rule.parameter in parameters)
+    )
+
+
+def chosen_parts(config):
+    if parts := config.getoption("--part"):
+        return set(PARTS if "all" in parts else parts)
+    if config.getoption("markexpr"):
+        return set(PARTS)
+    return ORDINARY if config.args_source is pytest.Config.ArgsSource.ARGS else {"default"}
+
+
+def is_left_out_by_default(path):
+    """Whether the markers of the whole file keep all its tests out of the default run."""
+    found = FILE_MARKERS.search(path.read_text())
+    return found is not None and not NOT_BY_DEFAULT.isdisjoint(re.findall(r"pytest\.mark\.(\w+)", found[0]))
 
 
 def pytest_addoption(parser):
-    parser.addoption("--slice", metavar="COMMIT", help="run tests in an order that COMMIT chooses, for a limited time")
-    parser.addoption("--slice-seconds", type=float, default=180, help="a slice begins no test after this time")
-    parser.addoption("--every-suite", action="store_true", help="fail if a test is skipped, or a suite has no test")
+    parser.addoption("--part", action="append", choices=[*PARTS, "all"], help="run this part of the tests")
 
 
-def pytest_configure(config):
-    if commit := config.getoption("--slice"):
-        if config.getoption("numprocesses", None):
-            raise pytest.UsageError("--slice needs -n 0")
-        config.pluginmanager.register(Slice(commit, config.getoption("--slice-seconds")))
-    if config.getoption("--every-suite"):
-        config.pluginmanager.register(EverySuite())
+def pytest_ignore_collect(collection_path, config):
+    """Importing the files of the other parts would take a fifth of the default run."""
+    if collection_path.match("test_*.py") and chosen_parts(config) == {"default"}:
+        return is_left_out_by_default(collection_path) or None
+    return None
 
 
-@pytest.hookimpl(tryfirst=True)
-def pytest_collection_modifyitems(items):
-    """Mark the listed tests as ``slow``, and all that then remain for the default run as ``quick``. A file whose tests
-    are all listed keeps its first one, so that the default run has every subject."""
-    listed = set(SLOW_LIST.read_text().splitlines())
-    by_file = defaultdict(list)
+def pytest_collection_modifyitems(config, items):
+    parts, chosen, others = chosen_parts(config), [], []
     for item in items:
-        if not markers_of(item) & NOT_BY_DEFAULT:
-            by_file[item.path].append(item)
-    for tests in by_file.values():
-        quick = {test for test in tests if function_of(test.nodeid) not in listed} or {tests[0]}
-        for test in tests:
-            test.add_marker("quick" if test in quick else "slow")
-
-
-def markers_of(item):
-    return {marker.name for marker in item.iter_markers()}
-
-
-def function_of(node_id):
-    return node_id.partition("[")[0]
-
-
-class Slice:
-    """Shuffles the selected tests by a commit id, and runs as many as fit into ``seconds``."""
-
-    def __init__(self, commit, seconds):
-        self._commit, self._seconds = commit, seconds
-
-    @pytest.hookimpl(trylast=True)
-    def pytest_collection_modifyitems(self, items):
-        items.sort(key=lambda item: hashlib.sha256(f"{self._commit} {item.nodeid}".encode()).digest())
-        self._end = time.monotonic() + self._seconds
-
-    @pytest.hookimpl(tryfirst=True)
-    def pytest_runtest_protocol(self, item):
-        """A result other than None keeps pytest from running the test."""
-        if item is not item.session.items[0] and time.monotonic() > self._end:
-            item.config.hook.pytest_deselected(items=[item])
-            return True
-        return None
-
-
-class EverySuite:
-    """Fails the run unless each suite has really run. A suite that CI skips goes stale unnoticed."""
-
-    def __init__(self):
-        self._missing, self._skipped = set(SUITES), []
-
-    def pytest_collection_modifyitems(self, items):
-        for item in items:  # reports carry these from the workers; their keywords would include names of folders
-            item.user_properties.append(("markers", sorted(markers_of(item))))
-
-    def pytest_runtest_logreport(self, report):
-        self._missing -= set(dict(report.user_properties).get("markers", ()))
-        if report.skipped:
-            self._skipped.append(f"{report.nodeid}: {report.longrepr[2]}")
-
-    def pytest_sessionfinish(self, session):
-        if (self._missing or self._skipped) and not hasattr(session.config, "workerinput"):
-            session.exitstatus = session.exitstatus or pytest.ExitCode.TESTS_FAILED
-
-    def pytest_terminal_summary(self, terminalreporter):
-        for problem in self._skipped + [f"the suite {suite} has no test here" for suite in sorted(self._missing)]:
-            terminalreporter.write_line(f"--every-suite: {problem}", red=True)
-
-
-def slow_functions(output):
-    """Return the slow test functions in the output of ``pytest --durations=0``."""
-    seconds = defaultdict(Counter)
-    for took, node_id in re.findall(r"^([\d.]+)s (?:setup|call|teardown) +(.+)", output, re.MULTILINE):
-        seconds[function_of(node_id)][node_id] += float(took)
-    return {name for name, cases in seconds.items() if cases.total() > min(CASE_SECONDS * len(cases), FUNCTION_SECONDS)}
-
-
-if __name__ == "__main__":
-    names = slow_functions(sys.stdin.read()) | set(SLOW_LIST.read_text().splitlines())
-    SLOW_LIST.write_text("".join(f"{name}\n" for name in sorted(names)))
+        (chosen if part_of(item) in parts else others).append(item)
+    config.hook.pytest_deselected(items=others)
+    items[:] = chosen

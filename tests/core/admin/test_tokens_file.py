@@ -17,6 +17,7 @@ from raftkit_core.errors import ConfigError
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="POSIX locks")
 
 
+@pytest.mark.slow
 def test_concurrent_token_creations_and_revocations_all_take_effect(tmp_path: Path) -> None:
     path = tmp_path / "tokens"
     for number in range(8):
@@ -35,6 +36,7 @@ def test_concurrent_token_creations_and_revocations_all_take_effect(tmp_path: Pa
     assert [entry.name for entry in tmp_path.iterdir()] == ["tokens"], "nothing is left behind"
 
 
+@pytest.mark.slow
 def test_a_writer_times_out_on_the_file_lock_and_readers_do_not_wait(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -185,6 +185,7 @@ def test_absolute_paths_stay_and_plugin_is_another_word_for_name(tmp_path: Path)
     assert (loaded.data_dir, loaded.state_machine) == (Path("/var/n1"), "sqlite-kv:kv.db")
 
 
+@pytest.mark.slow
 @given(st.dictionaries(st.sampled_from(Config.__struct_fields__), st.text() | st.integers() | st.floats() | st.none()))
 def test_any_override_gives_a_config_or_a_config_error(overrides: dict[str, Any]) -> None:
     try:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from random import Random
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -14,6 +15,8 @@ from raftkit_core.testing.builders import engine_with, log_id, membership, membe
 from raftkit_core.types.entry import BLANK, MEMBERSHIP, NORMAL, Entries, Entry
 from raftkit_core.types.entry_log import EntryLog
 from raftkit_core.types.messages import AppendEntriesRequest, Success
+
+pytestmark = pytest.mark.slow
 
 THREE = membership("n1 n2 n3")
 ZERO = log_id(0, "", 0)

@@ -11,6 +11,8 @@ from raftkit_core.testing.selftest.engines.scenario import PROFILES, EngineScena
 from raftkit_core.testing.simulation.script import NO_FAULTS, EngineAction
 from raftkit_core.types.log_id import index_of
 
+pytestmark = pytest.mark.slow
+
 SEEDS_PER_TEST = 10
 
 

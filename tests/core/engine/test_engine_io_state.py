@@ -105,6 +105,7 @@ OPERATIONS = st.lists(
 )
 
 
+@pytest.mark.slow
 @pytest.mark.claim("rule-one-ordered-lane")
 @settings(max_examples=100, deadline=None)
 @given(OPERATIONS)

@@ -11,6 +11,7 @@ from raftkit_core.testing.builders import log_id, log_ids
 from raftkit_core.types.log_id import LogId
 
 
+@pytest.mark.slow
 @pytest.mark.claim("api-blocking-append-get")
 @settings(max_examples=100, deadline=None)
 @given(

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftkit_core.engine.log_sizes import PRECISION, LogSizes
 
 
+@pytest.mark.slow
 @settings(max_examples=100, deadline=None)
 @given(st.lists(st.integers(0, 5000), min_size=1, max_size=600), st.integers(0, 599))
 def test_the_size_after_an_index_is_exact_to_a_fraction_of_the_log(sizes: list[int], purged: int) -> None:
@@ -21,6 +23,7 @@ def test_the_size_after_an_index_is_exact_to_a_fraction_of_the_log(sizes: list[i
         assert exact <= marks.after(index) <= exact + sum(sizes) // PRECISION
 
 
+@pytest.mark.slow
 def test_a_log_of_a_million_entries_needs_few_size_checkpoints() -> None:
     marks = LogSizes()
     for index in range(1_000_000):

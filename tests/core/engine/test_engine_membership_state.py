@@ -16,6 +16,7 @@ def at(index: int, term: int = 1) -> StoredMembership:
     return stored(membership("n1", learners=[f"x{index}"]), log_id(term, "n1", index))
 
 
+@pytest.mark.slow
 @pytest.mark.claim("api-storagehelper")
 @settings(max_examples=80, deadline=None)
 @given(st.lists(st.tuples(st.sampled_from(["append", "append", "commit", "truncate"]), st.integers(1, 5)), max_size=20))

@@ -51,6 +51,7 @@ def test_probing_finds_the_last_matching_entry_in_few_steps(
     assert common - progress.next_index <= 16 + only_here + common // 2
 
 
+@pytest.mark.slow
 @pytest.mark.claim("rule-pipeline-most-max")
 @settings(max_examples=80, deadline=None)
 @given(st.lists(st.tuples(st.sampled_from(["send", "ack", "fail"]), st.integers(1, 6)), max_size=30))

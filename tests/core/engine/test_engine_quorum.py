@@ -27,6 +27,7 @@ def quorums(configs: list[list[str]]) -> list[set[str]]:
     return [subset for subset in subsets if members.is_quorum(subset)]
 
 
+@pytest.mark.slow
 @pytest.mark.claim("rule-quorum-positions-equal")
 @settings(max_examples=40, deadline=None)
 @given(CONFIGS, POSITIONS)
@@ -41,6 +42,7 @@ def test_the_quorum_position_is_the_greatest_that_some_quorum_has_reached(
     assert quorum_log_id(configs, positions) == max(reached, default=None)
 
 
+@pytest.mark.slow
 @pytest.mark.claim("rule-quorum-positions-equal")
 @settings(max_examples=40, deadline=None)
 @given(CONFIGS, st.dictionaries(st.sampled_from(VOTERS), st.floats(0, 9)))

@@ -186,6 +186,7 @@ async def test_a_descending_page_reads_only_the_end_of_its_range() -> None:
     assert (result.records[0].key, len(scanned)) == ("k02049", 80)
 
 
+@pytest.mark.slow
 async def test_descending_ranges_that_are_read_from_their_end_are_those_of_the_model(monkeypatch) -> None:
     monkeypatch.setattr(queries, "FIRST_KEYS", 1)
     monkeypatch.setattr(queries, "PAGE_KEYS", 2)
@@ -220,6 +221,7 @@ async def test_watchers_are_woken_in_steps() -> None:
         assert sum(task.done() for task in tasks) == done
 
 
+@pytest.mark.slow
 async def test_an_event_costs_each_of_5000_watches_at_most_twice_what_it_costs_each_of_500() -> None:
     async def cost(watches):
         async def follow():

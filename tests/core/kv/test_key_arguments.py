@@ -48,6 +48,7 @@ async def refusal(call: Any, handle: Any) -> str:
     return f"{raised.value.code} {raised.value.message}; {raised.value.hint}"
 
 
+@pytest.mark.slow
 async def test_nodes_and_clients_treat_arguments_alike() -> None:
     url = f"http://127.0.0.1:{free_ports(1)[0]}"
     async with (

@@ -290,6 +290,7 @@ async def test_the_stream_and_the_digest_match_the_golden_file() -> None:
     assert machine.digest() == hashlib.sha256(golden).hexdigest()
 
 
+@pytest.mark.slow
 @given(
     st.dictionaries(st.text(min_size=1, max_size=9), st.tuples(st.binary(max_size=50), st.integers(1, 2**60))),
     st.integers(1, 40),
@@ -350,6 +351,7 @@ async def test_a_snapshot_is_unaffected_by_later_commands(seed: int) -> None:
     assert not machine._contents._key_views, "nothing is kept for snapshots that are written or given up"
 
 
+@pytest.mark.slow
 @given(
     st.one_of(
         st.builds(
@@ -378,6 +380,7 @@ def test_the_command_kept_by_the_leader_equals_the_decoded_one(command: Any) -> 
         assert type(getattr(decoded, name)) is type(getattr(found, name))
 
 
+@pytest.mark.slow
 @given(st.lists(st.one_of(SOME_COMMANDS, st.binary(max_size=30)), max_size=8))
 def test_a_batch_decodes_as_its_commands_do_one_by_one(items: list[Any]) -> None:
     codec = KvStateMachine().codec
@@ -407,6 +410,7 @@ COMMANDS_ON_FEW_KEYS = st.one_of(
 )
 
 
+@pytest.mark.slow
 @given(st.lists(st.lists(COMMANDS_ON_FEW_KEYS, min_size=1, max_size=9), max_size=4))
 def test_applying_a_batch_equals_applying_its_commands_one_by_one(batches: list[list[Any]]) -> None:
     together, alone = KvStateMachine(), KvStateMachine()

@@ -152,6 +152,7 @@ async def test_an_installed_snapshot_ends_watches_that_are_behind_it() -> None:
     assert keys(await waiting.take()) == ["b@101"]
 
 
+@pytest.mark.slow
 async def test_iterating_yields_single_events_and_lets_other_tasks_run() -> None:
     ring = ChangeRing()
     for _ in range(30):

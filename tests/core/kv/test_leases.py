@@ -100,6 +100,7 @@ async def test_keep_alives_hold_a_lease_without_log_entries_and_its_keys_end_tog
             await raft.kv_put("a", b"", lease=lease.id)
 
 
+@pytest.mark.slow
 async def test_a_new_leader_gives_every_lease_its_full_time_and_a_cut_off_one_renews_none() -> None:
     async with memory_cluster(3) as cluster:
         old, other = await cluster.leader(), await follower_of(cluster)
@@ -164,6 +165,7 @@ async def test_invalid_arguments_are_refused_before_anything_is_written() -> Non
         assert (await raft.kv_range()).revision == revision
 
 
+@pytest.mark.slow
 async def test_leases_expire_while_there_is_no_space() -> None:
     async with memory_cluster(1, config=Config(max_state_bytes=300_000)) as cluster:
         raft = await cluster.leader()
@@ -260,6 +262,7 @@ async def test_the_id_of_a_lease_means_nothing_in_another_cluster() -> None:
         assert 0 < (await raft.lease_grant(60)).id - leases[-1].id < 10
 
 
+@pytest.mark.slow
 async def test_leases_keep_their_ids_when_the_level_rises() -> None:
     class Level3(KvStateMachine):
         new_in = KV_LEVELS

@@ -13,6 +13,7 @@ from raftkit_core.kv import ordered_keys
 from raftkit_core.kv.ordered_keys import OrderedKeys
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("split_count", [2, 3, 7, 2048])
 def test_random_changes_match_a_sorted_set(monkeypatch: pytest.MonkeyPatch, split_count: int) -> None:
     monkeypatch.setattr(ordered_keys, "_SPLIT_COUNT", split_count)
@@ -38,6 +39,7 @@ def test_random_changes_match_a_sorted_set(monkeypatch: pytest.MonkeyPatch, spli
         assert list(chain.from_iterable(parts)) == as_it_was
 
 
+@pytest.mark.slow
 @given(st.sets(st.text()))
 def test_the_order_is_that_of_utf8_bytes(texts: set[str]) -> None:
     keys = OrderedKeys()

@@ -61,6 +61,7 @@ class Stingy:
         return await self._state.scan(keys, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("seed", range(2))
 async def test_results_queries_changes_and_snapshots_are_those_of_the_model(
@@ -109,6 +110,7 @@ async def test_results_queries_changes_and_snapshots_are_those_of_the_model(
     ]
 
 
+@pytest.mark.slow
 @given(
     st.binary(max_size=5) | st.text(max_size=3).map(lambda text: text.encode()[:-1]), st.text(min_size=1, max_size=3)
 )
@@ -194,6 +196,7 @@ def test_a_subclass_gets_only_the_levels_that_its_own_methods_are_known_to_suppo
 # --- bounds -----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_deletion_beyond_the_bound_is_refused_whole_and_succeeds_in_batches() -> None:
     apply = Applying()
     apply.fill(MAX_KEYS_AT_ONCE + 1)
@@ -219,6 +222,7 @@ def test_large_values_count_against_the_bound_and_the_watch_buffer() -> None:
     assert apply.ring.oldest == apply.index, "20 MiB of previous values are not kept"
 
 
+@pytest.mark.slow
 def test_a_lease_holds_no_more_than_one_entry_can_delete_and_expiry_stops_at_the_bound() -> None:
     apply = Applying()
     apply(Grant(1000), Grant(1000), PutRecord("other", b"", 2))

@@ -35,6 +35,7 @@ class KeyByKey(KvStateMachine):
         return super().apply(batch)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["write", "session", "write_many", "client_write", "client_write_many"])
 async def test_the_first_transaction_raises_the_feature_level_without_delay(way: str) -> None:
     async with memory_cluster(3) as cluster:
@@ -58,6 +59,7 @@ async def test_writes_of_one_append_keep_their_order_while_the_level_rises() -> 
         assert (await leader.read(Get("a"))).value == b"last"
 
 
+@pytest.mark.slow
 async def test_without_a_transaction_the_level_rises_after_the_settling_time() -> None:
     async with memory_cluster(1) as cluster:
         leader = await cluster.leader()
@@ -67,6 +69,7 @@ async def test_without_a_transaction_the_level_rises_after_the_settling_time() -
         assert leader.machine.cluster_level == 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("older", "why"), [({"machine": KeyByKey}, "n3 knows 1"), ({"config": Config(hold_levels=True)}, "n3 holds it")]
 )
@@ -88,6 +91,7 @@ async def test_every_node_names_the_member_that_prevents_transactions(older: dic
         assert [result.previous_revision for result in await newer.kv_transaction(BOTH)] == [0, 0]
 
 
+@pytest.mark.slow
 async def test_the_error_names_a_member_that_is_down_before_the_level_rises() -> None:
     async with memory_cluster(3) as cluster:
         await cluster.stop("n3")
@@ -157,6 +161,7 @@ async def test_a_watch_sets_more_and_holds_its_position_until_the_last_event_of_
         assert seen == [*((f"k{number}", True, -1) for number in range(99)), ("k99", False, 0)]
 
 
+@pytest.mark.slow
 async def test_limits_of_batches_and_of_kept_changes_count_the_commands_in_transactions() -> None:
     sizes: list[int] = []
 

@@ -97,6 +97,7 @@ def test_a_thread_gets_lock_held_only_if_it_holds_the_lock_in_the_same_context(r
     assert first.run(lock.acquire, False)
 
 
+@pytest.mark.slow
 def test_threads_share_a_lock_object_as_a_decorator(raft):
     @raft.lock("job")
     def token(_):
@@ -359,6 +360,7 @@ def test_release_does_not_release_the_lock_of_a_with_block(raft):
         assert held.is_valid
 
 
+@pytest.mark.slow
 async def test_watches_go_on_after_a_timeout(raft, url):
     async with (
         Client([url], timeout=30) as client,

@@ -21,9 +21,12 @@ from raftkit_http import Client, SyncClient
 
 # An interrupted caller may have created a coroutine that it never starts. It may also be interrupted in a finalizer,
 # where Python only reports the exception.
-pytestmark = pytest.mark.filterwarnings(
-    "ignore:coroutine .* was never awaited", "ignore:(?s).*Injected:pytest.PytestUnraisableExceptionWarning"
-)
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.filterwarnings(
+        "ignore:coroutine .* was never awaited", "ignore:(?s).*Injected:pytest.PytestUnraisableExceptionWarning"
+    ),
+]
 SLOW = pytest.mark.process
 CASES = pytest.mark.parametrize(
     ("form", "is_taken"),

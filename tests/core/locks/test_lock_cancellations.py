@@ -12,7 +12,7 @@ import pytest
 from raftkit_core.errors import LockLost, Unreachable
 from raftkit_core.testing.cluster import memory_cluster
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 
 class Request:

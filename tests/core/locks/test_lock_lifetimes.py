@@ -24,7 +24,7 @@ from raftkit_core.types.operations import KeepSession, OpenSession
 from raftkit_http import Client
 from raftkit_http.peer.accept import CONTROL_FRAME_BYTES
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 
 def now():

@@ -83,6 +83,7 @@ async def test_gather_over_two_locks_of_which_one_times_out_keeps_neither() -> N
             assert await token_of(one.lock(name, wait=1))
 
 
+@pytest.mark.slow
 @virtual_time
 @pytest.mark.parametrize("kind", ["elect", "register"])
 async def test_a_task_cancelled_at_any_step_leaves_no_lock_request(kind: str) -> None:
@@ -150,6 +151,7 @@ async def test_a_task_cannot_wait_for_its_own_slot_of_a_semaphore() -> None:
             await token_of(cluster.raft("n1").semaphore("workers", 2))
 
 
+@pytest.mark.slow
 @virtual_time
 async def test_each_limit_error_names_the_limit_and_held_locks_stay() -> None:
     async with memory_cluster(1) as cluster, AsyncExitStack() as stack:
@@ -175,6 +177,7 @@ async def test_each_limit_error_names_the_limit_and_held_locks_stay() -> None:
         assert held.is_valid
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hours", [(1, 2), (-48,)], ids=["twice", "with a clock that is behind"])
 async def test_tokens_rise_across_restored_and_rebuilt_clusters(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, hours: tuple[int, ...]

@@ -202,6 +202,7 @@ def test_a_damaged_record_is_reported() -> None:
             LockTable.from_records({key: b"\x01"})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 def test_random_commands_keep_the_rules_on_replicas_that_restart(seed: int) -> None:
     random = Random(seed)

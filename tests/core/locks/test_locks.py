@@ -77,6 +77,7 @@ async def enter(raft: Raft, name: str) -> int:
         return held.token
 
 
+@pytest.mark.slow
 async def test_an_isolated_holder_stops_before_another_client_gets_the_lock() -> None:
     async with memory_cluster(3) as cluster:
         _, holder, other = clients(cluster)
@@ -104,6 +105,7 @@ async def test_an_isolated_holder_stops_before_another_client_gets_the_lock() ->
         assert await enter(holder, "report") > held.token
 
 
+@pytest.mark.slow
 async def test_nested_locks_that_are_lost_together_end_all_their_blocks() -> None:
     async with memory_cluster(3) as cluster:
         holder = clients(cluster)[1]
@@ -210,6 +212,7 @@ async def test_watchers_of_a_registry_see_its_members() -> None:
         assert seen == [[], [b"one"], [b"one", b"two"], [b"one"], []]
 
 
+@pytest.mark.slow
 async def test_a_registration_comes_back_after_its_session_was_lost() -> None:
     async with memory_cluster(3) as cluster:
         leader, second, _ = clients(cluster)
@@ -224,6 +227,7 @@ async def test_a_registration_comes_back_after_its_session_was_lost() -> None:
             assert await values(leader, "web") == [b"two"]
 
 
+@pytest.mark.slow
 async def test_a_waiter_gets_the_lock_after_leader_crashes() -> None:
     async with memory_cluster(3) as cluster:
         leader, holder, waiter = clients(cluster)
@@ -297,6 +301,7 @@ async def test_the_error_names_the_member_that_holds_back_the_feature_level() ->
             await enter(leader, "report")
 
 
+@pytest.mark.slow
 async def test_an_older_member_is_named_and_the_lock_works_once_it_is_upgraded(monkeypatch: pytest.MonkeyPatch) -> None:
     older = Levels("system/1", {"command": OpenSession | CloseSession | ExpireSessions | RaiseLevel})
     assert older.fingerprint(1) == SYSTEM_LEVELS.fingerprint(1)

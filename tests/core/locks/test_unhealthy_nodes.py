@@ -12,6 +12,8 @@ from raftkit_core.types.divergence import Divergence
 from raftkit_core.types.kv import Put
 from raftkit_http import Client, HttpClusterClient
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.process
 @pytest.mark.parametrize("kind", [Client, HttpClusterClient])

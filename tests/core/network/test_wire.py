@@ -173,6 +173,7 @@ def test_an_invalid_membership_entry_is_refused_at_decoding(payload: bytes) -> N
 entries_strategy = st.lists(st.tuples(st.integers(0, 3), st.integers(0, 2), st.binary(max_size=20)), max_size=30)
 
 
+@pytest.mark.slow
 @given(steps=entries_strategy, start=st.none() | st.integers(0, 2**40), lease=st.integers(0, 2**63 - 1))
 def test_any_append_round_trips(steps: list[tuple[int, int, bytes]], start: int | None, lease: int) -> None:
     prev = None if start is None else LogId(LeaderId(1, "n1"), start)
@@ -357,12 +358,14 @@ plain = st.recursive(
 )
 
 
+@pytest.mark.slow
 @given(plain)
 @settings(max_examples=200)
 def test_random_structures_raise_nothing_but_frame_errors(value: Any) -> None:
     _decode_all(msgspec.msgpack.encode(value))
 
 
+@pytest.mark.slow
 def test_flipped_bytes_raise_nothing_but_frame_errors() -> None:
     rng = random.Random(7)
     bodies = [wire.encode_request(kind, message) for kind, message in REQUESTS]

@@ -14,6 +14,8 @@ from raftkit_core.errors import RaftError
 from raftkit_core.node.open import BOOTSTRAP_MARKER
 from raftkit_core.types.kv import ListKeys, Put
 
+pytestmark = pytest.mark.slow
+
 FAST = Config(heartbeat_interval_ms=10, leader_lease_ms=30, election_timeout_min_ms=30, election_timeout_max_ms=60)
 MEMBERS = {"n1": Node("memory:damage/n1")}
 

@@ -13,6 +13,8 @@ from raftkit_core.recipes import WorkQueue
 from raftkit_core.testing.ports import free_urls
 from raftkit_http import Client, SyncClient
 
+pytestmark = pytest.mark.slow
+
 
 class Depot(Replicated, run_on="leader"):
     stock: Counter[str]

@@ -19,7 +19,7 @@ from raftkit_core.testing.conformance.log_storage import context, entries, opene
 from raftkit_core.testing.ports import free_ports
 from raftkit_sqlite import SqliteLogStorage
 
-pytestmark = pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")]
 
 NODE = """
 import asyncio, os, sys, time

@@ -2,8 +2,12 @@
 
 import asyncio
 
+import pytest
+
 from raftkit_core import Raft, load_plugins, open_raft
 from raftkit_core.testing.ports import free_urls
+
+pytestmark = pytest.mark.slow
 
 
 async def test_each_group_records_once_that_it_shares_its_address(monkeypatch):

@@ -34,6 +34,7 @@ pytestmark = pytest.mark.virtual_time
 # --- switches ---------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.claim("api-runtime-config", "api-enable-elect", "api-runtimeconfig")
 async def test_with_elections_off_a_node_campaigns_only_when_triggered() -> None:
     async with memory_cluster(3) as cluster:
@@ -54,6 +55,7 @@ async def test_with_elections_off_a_node_campaigns_only_when_triggered() -> None
         await cluster.leader(timeout=10)
 
 
+@pytest.mark.slow
 @pytest.mark.claim("api-runtime-config", "api-enable-tick")
 async def test_without_ticks_there_are_no_elections_and_heartbeats() -> None:
     async with memory_cluster(2, initialize=False, config=Config(enable_tick=False)) as cluster:

@@ -45,6 +45,7 @@ def virtual(hub: str, **options: Any) -> Any:
 # --- adapters as objects ----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("machine", [Counter(), Counter, lambda: Counter(), lambda context: Counter()])
 async def test_a_machine_is_given_as_an_object_a_class_or_a_function(machine: Any) -> None:
@@ -178,6 +179,7 @@ async def test_a_plain_with_inside_an_event_loop_is_refused_and_suggests_async_w
 # --- without an event loop --------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_script_runs_a_node_with_plain_calls() -> None:
     with virtual("script", initial_cluster={"n1": Node("memory:script/n1")}) as raft:
         assert raft.write(Put("jobs/1", b"new")).data.changed
@@ -203,6 +205,7 @@ def test_a_script_runs_a_node_with_plain_calls() -> None:
     assert not [thread for thread in threading.enumerate() if thread.name == "raftkit-node"]
 
 
+@pytest.mark.slow
 def test_a_script_calls_a_replicated_class() -> None:
     members = {"n1": Node("memory:tally/n1")}
     with virtual("tally", state_machine=Tally, initial_cluster=members) as raft:
@@ -214,6 +217,7 @@ def test_a_script_calls_a_replicated_class() -> None:
         assert next(totals) == 7
 
 
+@pytest.mark.slow
 def test_raise_if_lost_raises_in_a_thread_after_its_node_has_failed() -> None:
     with virtual("lost", initial_cluster={"n1": Node("memory:lost/n1")}) as raft:
 
@@ -369,7 +373,6 @@ tell_of_close(raft)
 
 
 @pytest.mark.process
-@pytest.mark.short
 @pytest.mark.parametrize("when", ["atexit.register(write)", "threading.Thread(target=write_late).start()"])
 def test_a_class_on_the_leader_keeps_what_a_program_writes_at_its_end(when: str, tmp_path: Path) -> None:
     """The writes fill several segments, and each call is so large that it asks for a thread."""

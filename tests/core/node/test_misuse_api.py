@@ -233,6 +233,7 @@ async def test_a_call_without_an_event_loop_is_refused() -> None:
 # --- too many ---------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_ten_thousand_concurrent_writes_are_applied_in_order_or_refused() -> None:
     config = Config(max_uncommitted_bytes=64 * 1024)
     async with memory_cluster(3, config=config) as cluster:

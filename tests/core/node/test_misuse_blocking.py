@@ -24,6 +24,7 @@ from raftkit_core.types.membership import Node
 pytestmark = pytest.mark.virtual_time
 
 
+@pytest.mark.slow
 @pytest.mark.claim("fault-G11")
 @pytest.mark.parametrize("blocks", ["write", "apply", "apply later", "query", "snapshot", "heartbeat", "reader"])
 async def test_a_blocking_plugin_is_reported_with_the_duration(blocks: str, caplog: pytest.LogCaptureFixture) -> None:

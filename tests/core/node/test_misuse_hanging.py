@@ -82,6 +82,7 @@ def every_call(cluster: MemoryCluster, raft: Raft) -> list[tuple[str, Awaitable[
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.claim("fault-G3")
 @pytest.mark.parametrize("resists", [False, True], ids=["", "resisting"])
 @pytest.mark.parametrize("hanging", ["apply", "query", "digest", "snapshot", "write", "read", "source", "info"])
@@ -264,6 +265,7 @@ class DeafFactory(MemoryNetworkFactory):
         return network
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("resists", [False, True], ids=["", "resisting"])
 async def test_a_transport_that_ignores_deadlines_does_not_block_the_node(resists: bool) -> None:
     with gate(resists=resists) as hang:

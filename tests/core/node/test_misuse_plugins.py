@@ -39,6 +39,7 @@ async def died(raft: Raft) -> str:
 # --- a machine that fails is named ------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.claim("fault-G1")
 async def test_the_status_of_every_stopped_node_names_the_entry_that_crashes_the_machine() -> None:
     class Poisoned(KvStateMachine):
@@ -63,6 +64,7 @@ async def test_the_status_of_every_stopped_node_names_the_entry_that_crashes_the
             assert status.applied == 1, "it was not skipped"
 
 
+@pytest.mark.slow
 @pytest.mark.claim("fault-G2")
 @pytest.mark.parametrize("results", [None, 7, [], [1, 2, 3], "text"], ids=repr)
 async def test_invalid_results_stop_the_node_and_name_the_state_machine(results: Any) -> None:
@@ -116,6 +118,7 @@ async def test_a_failing_or_blocking_instrument_does_not_stop_the_node(caplog: p
 # --- a storage that gives what it did not take ------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.claim("fault-D10", "fault-G6", "openraft-issue-1795-storage")
 @pytest.mark.parametrize("gives", ["nothing", "a hole", "too late", "an error"])
 async def test_a_storage_that_returns_wrong_entries_stops_the_node(gives: str) -> None:
@@ -176,6 +179,7 @@ async def test_diverged_state_machines_have_different_digests() -> None:
 # --- transports -------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.claim("fault-G8")
 @pytest.mark.parametrize("fault", ["raises", "raises at once", "cancels itself", "gives nonsense", "answers nonsense"])
 async def test_a_faulty_transport_stops_no_node(fault: str) -> None:

@@ -13,6 +13,8 @@ from raftkit_core import Node, Replicated, command, open_raft
 from raftkit_core.errors import ConfigError, StorageCorrupt
 from raftkit_core.testing import rehearse
 
+pytestmark = pytest.mark.slow
+
 
 def opened(folder, **options):
     return open_raft("n1", network="memory:omitted", data_dir=folder, **options)

@@ -37,6 +37,8 @@ from raftkit_core.types.kv import CompareAndSet, Delete, Get, KeyValue, KvEvent,
 from raftkit_http import Client, HttpSession, SyncClient, SyncSession
 from raftkit_http.client import exchange
 
+pytestmark = pytest.mark.slow
+
 HANDLES = (Raft, SyncRaft, Client, SyncClient)
 SESSIONS = (Session, SyncNodeSession, HttpSession, SyncSession)
 ADMINS = (ClusterAdmin, ForwardingAdmin, SyncAdmin, Client)

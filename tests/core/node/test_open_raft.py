@@ -130,6 +130,7 @@ STEPS = ["open storage", "open snapshots", "open machine", "recover", "serve"]
 CLOSED = ["close machine", "close network", "close snapshots", "close storage"]
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 async def test_three_nodes_in_one_program_are_a_cluster() -> None:
     async with AsyncExitStack() as stack:
@@ -155,6 +156,7 @@ async def test_every_part_is_opened_in_order_and_closed_at_the_end() -> None:
     assert parts.disk.holder is None
 
 
+@pytest.mark.slow
 @pytest.mark.claim("api-raft-new")
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("failing", STEPS)
@@ -211,6 +213,7 @@ async def test_a_file_that_names_only_the_node_is_enough(tmp_path: Path, monkeyp
     assert (tmp_path / "raftkit-data/n1/raft.db").is_file(), "where raftkit node run -c raftkit.toml keeps it"
 
 
+@pytest.mark.slow
 @pytest.mark.claim("api-raft-new")
 @pytest.mark.virtual_time
 @pytest.mark.parametrize(
@@ -240,6 +243,7 @@ async def test_a_second_node_of_one_name_on_a_hub_is_refused_and_the_first_goes_
         await raft.write(Put("a", b"1"))
 
 
+@pytest.mark.slow
 @pytest.mark.claim("rule-mode-fixed-store", "api-cluster-name")
 @pytest.mark.virtual_time
 async def test_a_store_with_another_identity_is_refused() -> None:
@@ -307,6 +311,7 @@ def three(hub: str) -> dict[str, Node]:
     return {f"n{number}": Node(f"memory:{hub}/n{number}") for number in (1, 2, 3)}
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 async def test_the_lowest_id_initializes_once_all_are_there() -> None:
     async with AsyncExitStack() as stack:
@@ -323,6 +328,7 @@ async def test_the_lowest_id_initializes_once_all_are_there() -> None:
         assert first.metrics().value.membership.membership.voter_ids == ("n1", "n2", "n3")
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 async def test_a_founder_that_lost_its_data_begins_no_second_cluster_with_its_usual_settings() -> None:
     def founder() -> Any:
@@ -377,6 +383,7 @@ async def test_the_bootstrap_marker_refuses_a_folder_whose_store_was_wiped(tmp_p
 # --- on disk and over sockets, in real time ---------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_one_node_on_sqlite_and_http_keeps_what_it_acknowledged(tmp_path: Path) -> None:
     def opened() -> Any:
         return open_raft(
@@ -430,6 +437,7 @@ async def test_a_configuration_file_chooses_the_plugins_of_its_node(tmp_path: Pa
 # --- several groups at one address ------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 async def test_groups_of_one_node_share_its_address_and_the_last_one_closes_it() -> None:
     async with AsyncExitStack() as stack:
@@ -460,6 +468,7 @@ async def test_groups_of_one_node_do_not_share_a_folder(tmp_path: Path) -> None:
         pass
 
 
+@pytest.mark.slow
 async def test_the_limit_on_peer_connections_grows_with_the_number_of_groups(monkeypatch) -> None:
     monkeypatch.setattr(accept, "CONNECTIONS_MAX", 4)
     members = dict(zip(("n1", "n2"), map(Node, free_urls(2)), strict=True))
@@ -475,6 +484,7 @@ async def test_the_limit_on_peer_connections_grows_with_the_number_of_groups(mon
             await first.write(Put("a", b"1"))
 
 
+@pytest.mark.slow
 async def test_clients_name_the_group_where_several_share_an_address(tmp_path: Path) -> None:
     (url,) = free_urls(1)
 
@@ -503,6 +513,7 @@ async def test_clients_name_the_group_where_several_share_an_address(tmp_path: P
         await fresh.shutdown()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_joined", [False, True])
 async def test_a_mistyped_cluster_name_has_a_hint_until_the_store_joins(tmp_path: Path, has_joined: bool) -> None:
     options = {"storage": "sqlite:raft.db", "network": "memory:mistyped", "data_dir": tmp_path}

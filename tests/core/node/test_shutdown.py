@@ -36,6 +36,7 @@ class SlowDisk(MemoryLogStorage):
         super().write(batch)
 
 
+@pytest.mark.slow
 @pytest.mark.claim("api-shutdown")
 @pytest.mark.parametrize("latency", [0.0, 0.003, 0.02])
 async def test_writes_through_other_nodes_have_definite_outcomes_when_the_leader_stops(latency: float) -> None:
@@ -72,6 +73,7 @@ async def test_writes_through_other_nodes_have_definite_outcomes_when_the_leader
         assert max(gaps) < cluster.config.election_timeout_min_ms / 1000 / 2
 
 
+@pytest.mark.slow
 async def test_a_node_that_learns_late_of_the_new_leader_gets_definite_outcomes() -> None:
     """It still forwards to the stopping leader, which refuses with a definite outcome."""
     async with memory_cluster(3) as cluster:

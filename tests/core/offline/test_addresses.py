@@ -19,6 +19,8 @@ from raftkit_core.types.adapter import AdapterContext
 from raftkit_core.types.kv import Get, Put
 from raftkit_core.types.membership import Node
 
+pytestmark = pytest.mark.slow
+
 FAST = Config(heartbeat_interval_ms=20, leader_lease_ms=60, election_timeout_min_ms=60, election_timeout_max_ms=120)
 
 

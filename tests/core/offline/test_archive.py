@@ -69,6 +69,7 @@ def test_the_backup_format_matches_the_golden_file(tmp_path: Path) -> None:
     assert (backup.size_bytes, backup.header.entries) == (len(golden), 3)
 
 
+@pytest.mark.slow
 def test_every_changed_byte_and_every_cut_is_found(tmp_path: Path) -> None:
     data = write(tmp_path / "whole")
     path = tmp_path / "damaged"

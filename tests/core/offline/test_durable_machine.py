@@ -18,6 +18,8 @@ from raftkit_core.offline.store import open_store
 from raftkit_core.types.kv import Get, ListKeys, Put
 from raftkit_core.types.log_id import index_of
 
+pytestmark = pytest.mark.slow
+
 CONFIG = Config(
     cluster="demo",
     snapshot_policy=SnapshotPolicy.LogsSinceLast(20),

@@ -27,6 +27,8 @@ from raftkit_core.types.identity import StoreIdentity
 from raftkit_core.types.log_id import LogId
 from raftkit_core.types.vote import LeaderId, Vote
 
+pytestmark = pytest.mark.slow
+
 NEW_STORE = "e" * 32
 WHEN = {"created_ms": 1, "version": "0"}
 

@@ -50,6 +50,7 @@ def node(stores, fields):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fields", [{}, OF_0_1_13])
 async def test_a_restore_is_safe_or_refused_and_the_first_start_warns_of_that(stores, caplog, fields):
     path = stores.folder / "backup"

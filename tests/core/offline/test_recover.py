@@ -111,6 +111,7 @@ async def recover(stores: Any, log: Any) -> None:
         await apply_recovery(store, plan_recovery([found], random_hex=SOME_HEX))
 
 
+@pytest.mark.slow
 async def test_a_recovery_crashing_at_any_write_leaves_the_old_store_or_an_unstartable_one_and_can_resume(
     stores: Any, tmp_path: Path, mortal: Callable[..., Any], killed: type[Exception]
 ) -> None:
@@ -212,6 +213,7 @@ async def recover_disk(cluster: MemoryCluster, *node_ids: str) -> str:
     return plan.survivor
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 async def test_the_survivor_leads_alone_the_dead_half_is_refused_and_wiped_nodes_rejoin() -> None:
     async with memory_cluster(3) as cluster:
@@ -265,6 +267,7 @@ async def test_other_stores_given_to_the_recovery_are_retired() -> None:
         assert (await (await cluster.leader(survivor)).read(Get("k"))).value == b"v"
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 async def test_fencing_tokens_go_on_above_those_of_the_old_cluster() -> None:
     async with memory_cluster(3) as cluster:
@@ -317,6 +320,7 @@ async def test_no_revision_of_the_old_cluster_is_used_again_and_old_watches_end(
         assert (await leader.write(Put("balance", b"x"))).data.revision < revisions[-1] + 10, "it jumps once"
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 async def test_after_a_recovery_no_lock_is_granted_until_old_locks_have_expired() -> None:
     async with memory_cluster(3) as cluster:

@@ -15,6 +15,8 @@ from raftkit_core.types.log_id import LogId, index_of
 from raftkit_core.types.membership import Node
 from raftkit_core.types.vote import LeaderId
 
+pytestmark = pytest.mark.slow
+
 SECRETS = {"new_store_id": "e" * 32, "random_hex": "ab" * 16}
 
 

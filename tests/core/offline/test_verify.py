@@ -25,6 +25,7 @@ def sql(path: Path, statement: str) -> None:
     connection.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("url", ["sqlite:raft.db", "memory:", "onefile:log"])
 async def test_a_sound_store_is_described_and_its_log_digest_is_the_same_on_every_adapter(
     stores: Any, url: str
@@ -40,6 +41,7 @@ async def test_a_sound_store_is_described_and_its_log_digest_is_the_same_on_ever
     assert steps[-1] == Progress("entries", 7, 7)
 
 
+@pytest.mark.slow
 async def test_equal_logs_have_equal_digests_on_different_adapters(stores: Any) -> None:
     await stores.make("sqlite:raft.db")
     await stores.make("onefile:log")
@@ -48,6 +50,7 @@ async def test_equal_logs_have_equal_digests_on_different_adapters(stores: Any) 
     assert first.log_sha256 == second.log_sha256 != ""
 
 
+@pytest.mark.slow
 async def test_damaged_entries_are_named_one_by_one_and_the_others_are_read(stores: Any, tmp_path: Path) -> None:
     await stores.make()
     sql(tmp_path / "n1" / "raft.db", "UPDATE log SET payload = x'00' WHERE idx IN (2, 5)")
@@ -56,6 +59,7 @@ async def test_damaged_entries_are_named_one_by_one_and_the_others_are_read(stor
     assert report.entries == 5
 
 
+@pytest.mark.slow
 async def test_a_missing_entry_is_named(stores: Any, tmp_path: Path) -> None:
     await stores.make()
     sql(tmp_path / "n1" / "raft.db", "DELETE FROM log WHERE idx = 3")
@@ -63,6 +67,7 @@ async def test_a_missing_entry_is_named(stores: Any, tmp_path: Path) -> None:
     assert any("3" in finding.where + finding.problem for finding in report.findings)
 
 
+@pytest.mark.slow
 async def test_a_damaged_vote_is_reported_and_not_treated_as_absent(stores: Any, tmp_path: Path) -> None:
     await stores.make()
     sql(tmp_path / "n1" / "raft.db", "UPDATE meta SET v = x'c0' WHERE k = 'vote'")

@@ -72,6 +72,7 @@ def test_an_invalid_url_is_refused_with_a_hint(text: str, part: str) -> None:
     assert part in (refused.value.hint or "")
 
 
+@pytest.mark.slow
 @given(st.text(max_size=60))
 def test_parsing_any_text_returns_a_url_or_raises_a_typed_error(text: str) -> None:
     try:

@@ -131,6 +131,7 @@ def test_a_broken_entry_point_without_a_distribution_is_reported(context: Any) -
     plugins.log_storage("memory:", context)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("line", ["odd = not a module!", "odd"])
 def test_entry_points_that_cannot_be_read_break_only_their_own_plugin(site: Any, context: Any, line: str) -> None:
     site.install_storage("alpha", "alpha")
@@ -367,6 +368,7 @@ def test_importing_hookimpl_loads_pluggy_and_no_heavy_modules() -> None:
     ]
 
 
+@pytest.mark.slow
 def test_one_installed_scheme_imports_no_other_plugin(site: Any) -> None:
     names = [site.install_storage(name, name) for name in ("lazyone", "lazytwo")]
     loaded = run_python(
@@ -378,6 +380,7 @@ def test_one_installed_scheme_imports_no_other_plugin(site: Any) -> None:
     assert loaded == names[0]
 
 
+@pytest.mark.slow
 def test_loading_every_plugin_imports_no_driver() -> None:
     loaded = run_python(
         "import sys\nfrom raftkit_core import load_plugins\nload_plugins().load_all()\n"

@@ -49,6 +49,7 @@ def test_every_file_is_complete_and_compiles(kind: str) -> None:
     assert {"src/raftkit_two_words/py.typed", "README.md", "tests/test_conformance.py"} <= set(rendered)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_the_generated_code_passes_ruff(kind: str, tmp_path: Path) -> None:
     write_package(tmp_path / "new", render(kind, check_name("tidy")))
@@ -132,11 +133,13 @@ def _failures(kit: type[Any], **given: Any) -> list[str]:
     return [f"{result.name}: {result.text}" for result in results if result.outcome == "failed"]
 
 
+@pytest.mark.slow
 def test_the_storage_keeps_the_contract_through_power_losses_and_kills(installed: Callable[[str, str], str]) -> None:
     installed("storage", "demofile")
     assert _failures(testing.LogStorageConformance, url="demofile:n1.log", python_files=True) == []
 
 
+@pytest.mark.slow
 def test_the_network_keeps_the_contract(installed: Callable[[str, str], str]) -> None:
     installed("network", "demotcp")
     assert _failures(testing.NetworkConformance, url="demotcp://127.0.0.1:0") == []
@@ -157,6 +160,7 @@ def test_the_network_refuses_a_public_address_unless_insecure_is_set(installed: 
     assert (api.advertised().peer, api.advertised().client) == ("demotcp://127.0.0.1:7401", "http://127.0.0.1:8401")
 
 
+@pytest.mark.slow
 async def test_a_node_joins_over_the_network_and_its_metrics_name_the_version_of_each_plugin(installed, tmp_path):
     """All three scaffolds together, with a client API beside the transport."""
     for kind, name in ("storage", "demofile"), ("network", "demotcp"), ("state-machine", "demobank"):
@@ -180,6 +184,7 @@ async def test_a_node_joins_over_the_network_and_its_metrics_name_the_version_of
     assert dict(shown) == {"raftkit-core": __version__, "demofile": "0.1.0", "demobank/1": "0.1.0"}
 
 
+@pytest.mark.slow
 def test_check_runs_the_kit_on_everything_a_plugin_provides(installed: Callable[[str, str], str]) -> None:
     installed("storage", "demofile")
     result = CliRunner().invoke(cli, ["plugins", "check", "raftkit-demofile", "-k", "test_l3"])
@@ -187,6 +192,7 @@ def test_check_runs_the_kit_on_everything_a_plugin_provides(installed: Callable[
     assert "raftkit-conformance 1: storage demofile:check: " in result.output
 
 
+@pytest.mark.slow
 def test_check_reports_that_it_needs_sample_commands_from_the_author(installed: Callable[[str, str], str]) -> None:
     installed("state-machine", "demobank")
     result = CliRunner().invoke(cli, ["plugins", "check", "demobank", "-k", "test_m1"])

@@ -25,6 +25,7 @@ class Served(App, run_on="leader"):
     """The form in which real nodes run it."""
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("seed", SEEDS)
 async def test_random_operations_agree_with_a_model(seed):
@@ -91,6 +92,7 @@ def test_limits_are_refused_by_name():
     assert small.items().result() == [("a", 2)]
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 async def test_a_key_expires_in_an_idle_cluster_whose_leader_dies():
     async with memory_cluster(3, machine=Served) as cluster:

@@ -81,6 +81,7 @@ class Model:
             self.offer(job, 0) if job.state == "delayed" else self.fail(job, 0, TIMED_OUT)
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("seed", SEEDS)
 async def test_random_operations_agree_with_a_model(seed):
@@ -206,6 +207,7 @@ class Cancelling(App):
         self.after(ms=1).jobs.cancel(job_id)
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 @pytest.mark.parametrize(
     ("name", "error"),
@@ -302,6 +304,7 @@ async def cancel(tasks):
     await asyncio.wait(tasks)
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 async def test_one_job_costs_200_waiting_workers_three_log_entries():
     async with memory_cluster(1, machine=Served) as cluster:
@@ -319,6 +322,7 @@ async def test_one_job_costs_200_waiting_workers_three_log_entries():
         await cancel(tasks)
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 async def test_workers_that_are_gone_only_delay_a_job():
     async with memory_cluster(1, machine=Served) as cluster:
@@ -333,6 +337,7 @@ async def test_workers_that_are_gone_only_delay_a_job():
         assert last_index(leader) - before < 10
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 async def test_a_waiting_worker_gets_an_abandoned_job_after_the_leader_has_died():
     async with memory_cluster(3, machine=Served) as cluster:
@@ -362,6 +367,7 @@ async def test_cancelled_takes_do_not_delay_a_waiting_worker():
             assert (await alive).item == Job(1)
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 async def test_a_take_that_is_cancelled_at_any_step_uses_no_attempt():
     async with memory_cluster(3, machine=Served) as cluster:

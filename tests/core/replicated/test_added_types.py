@@ -157,6 +157,7 @@ def test_a_command_copies_and_checks_only_the_items_that_it_touches(monkeypatch)
     assert 0 < sum(sizes) < 50
 
 
+@pytest.mark.slow
 async def test_a_snapshot_splits_large_collections_at_any_depth(monkeypatch):
     monkeypatch.setattr(snapshot_frames, "FRAME_BYTES", 500)
     replica = Replica(Stores)
@@ -246,6 +247,7 @@ PAYMENT = Payment(
 )
 
 
+@pytest.mark.slow
 async def test_arguments_and_results_keep_their_types_on_a_node_and_over_http():
     order = OrderedDict({1: b"\xff", 2: b""})
     order.move_to_end(1)
@@ -294,6 +296,7 @@ def test_a_model_with_a_field_that_cannot_be_stored_is_refused():
             last: Login | None
 
 
+@pytest.mark.slow
 def test_raftkit_does_not_import_pydantic():
     program = "import sys, raftkit_core.recipes; sys.exit('pydantic' in sys.modules)"
     subprocess.run([sys.executable, "-c", program], check=True)
@@ -322,6 +325,7 @@ def record(*fields):
     return dataclasses.make_dataclass("Line", fields)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("make", [model, record])
 def test_an_upgrade_sees_the_fields_of_the_items_of_a_deque(make):
     old, new = make(("amount", int, 0)), make(("amount", int, 0), ("note", str, "none"))

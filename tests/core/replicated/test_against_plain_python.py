@@ -21,6 +21,8 @@ from raftkit_core.replicated.tracking import containers, deques, view
 from raftkit_core.system.outcomes import MASK
 from raftkit_core.testing.conformance.machine_case import batch_of, meta_at
 
+pytestmark = pytest.mark.slow
+
 SEEDS = seeds(60)
 COMMANDS = 40
 

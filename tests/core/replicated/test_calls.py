@@ -47,6 +47,7 @@ async def test_any_node_takes_calls_and_results_have_their_declared_types() -> N
         assert len(await states(cluster)) == 1
 
 
+@pytest.mark.slow
 async def test_an_exception_reaches_the_caller_and_leaves_the_state_of_every_node_as_it_was() -> None:
     async with warehouses() as (cluster, objects):
         await objects[0].add("bolt", 3)
@@ -132,6 +133,7 @@ async def test_calls_can_be_tasks_and_gathered() -> None:
         assert task.result() == 4
 
 
+@pytest.mark.slow
 async def test_a_read_policy_and_a_timeout_can_be_given() -> None:
     async with warehouses() as (cluster, objects):
         await objects[0].add("bolt")
@@ -165,6 +167,7 @@ async def test_what_a_query_returns_is_a_copy() -> None:
         assert await states(cluster) == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["count", "shelves", "log_index"])
 async def test_state_can_be_read_in_methods_only(method: str) -> None:
     async with warehouses() as (_, objects):
@@ -202,6 +205,7 @@ async def test_an_object_bound_to_a_leadership_writes_only_during_it() -> None:
         assert await objects[0].count("bolt") == 1
 
 
+@pytest.mark.slow
 def test_a_blocking_node_returns_results_without_an_event_loop() -> None:
     members = {"n1": Node("memory:blocking/n1")}
     with open_raft(

@@ -20,7 +20,7 @@ from raftkit_core.admin.health import ClusterStatus, verdict
 from raftkit_core.errors import LevelMismatch, Overloaded, RaftError
 from raftkit_core.testing.cluster import memory_cluster
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 
 def release(kind, **fields):

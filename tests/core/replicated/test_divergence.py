@@ -15,7 +15,7 @@ from raftkit_core.testing.inside import Inside
 from raftkit_core.types.keys import KeyRecord
 from raftkit_core.types.kv import Get, Put
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 
 async def judged(cluster, digest=False):

@@ -22,6 +22,8 @@ from raftkit_core.replicated.schema import encode_call, query_as_json
 from raftkit_core.replicated.tracking.timers import Fire
 from raftkit_core.testing.conformance.machine_case import chunks_of, meta_at, stream
 
+pytestmark = pytest.mark.slow
+
 SEEDS = seeds(20)
 COMMANDS = 10
 

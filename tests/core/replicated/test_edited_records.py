@@ -11,7 +11,7 @@ from pydantic import BaseModel, model_validator
 from raftkit_core import Replicated, command, query
 from raftkit_core.testing.cluster import memory_cluster
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 
 def accounts(*, ignores_case=False, has_new_command=False):

@@ -113,6 +113,7 @@ async def test_an_edit_that_the_data_fits_keeps_values_and_timers(old, value, ne
     assert [(type(each), each) for each in edited.state.values] == [(type(expected), expected)] * 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["add", "add_later"])
 @pytest.mark.parametrize(
     ("old", "value", "new", "line"),
@@ -189,6 +190,7 @@ def limited(queue, first):
     return Limits
 
 
+@pytest.mark.slow
 async def test_a_limit_follows_the_class_until_a_command_assigns_it():
     machine = machine_type(limited(Small, 5))()
     run(machine, "jobs.put", 1)
@@ -227,6 +229,7 @@ class Noting(Adding):
         return len(self.values)
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 @pytest.mark.parametrize(
     ("old", "use", "line"),
@@ -282,6 +285,7 @@ A, B, C = (model(name, kind=(Literal[name], name)) for name in "ABC")
 ONE, TWO, OPTIONAL = model(of=(A | B, ...)), model(of=(C | A | B, ...)), record(("a", int | None))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("old", "new", "declared", "line", "value"),
     [
@@ -322,6 +326,7 @@ def test_check_upgrade_accepts_a_description():
     check_upgrade(DESCRIBED, holding(int), lambda box: box.add(1).result())
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 async def test_nodes_work_together_with_and_without_a_description():
     async with memory_cluster(2, machine=holding(int)) as cluster:

@@ -104,6 +104,7 @@ async def test_a_stop_gives_up_a_slow_snapshot_and_loses_nothing(caplog):
         assert await Meter(await cluster.start("n1")).all() == ["old"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
     [
@@ -145,6 +146,7 @@ async def test_a_program_that_always_ends_soon_gets_the_new_level_of_raftkit_a_m
 # --- several members --------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_prepared_members_start_with_edited_code_although_timers_and_writers_were_busy():
     async with memory_cluster(3, ["n4"], machine=Meter) as cluster:
         n2 = cluster.raft("n2")
@@ -189,6 +191,7 @@ async def test_a_prepared_node_stops_before_it_applies_a_command_of_a_restarted_
         assert await Meter(await cluster.start("n1", machine=Edited)).all() == ["old", "new"]
 
 
+@pytest.mark.slow
 async def test_a_cancellation_resumes_commands_and_timers_on_the_members_that_answer():
     async with memory_cluster(3, ["n4"], machine=Meter) as cluster:
         n2 = cluster.raft("n2")
@@ -219,6 +222,7 @@ async def let_a_member_differ(cluster):
     await asyncio.sleep(3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("trouble", "snapshots", "error", "text"),
     [

@@ -117,6 +117,7 @@ async def test_a_refusal_reaches_every_node_with_its_attributes_and_changes_noth
     assert leader.app.sizes().result() == (1, 0)
 
 
+@pytest.mark.slow
 async def test_a_large_effect_is_prepared_in_steps_and_becomes_visible_at_once(monkeypatch):
     leader = Leader(Shop, followers=[follower := machine_of(Shop)])
     leader.app.fill(100_000).result()
@@ -269,6 +270,7 @@ async def test_a_command_that_assigns_one_value_keeps_its_timer():
     assert (dict(leader.app.see().result()), leader.machine.timers.count) == ({1: "second"}, 0)
 
 
+@pytest.mark.slow
 async def test_the_leader_keeps_each_value_once_and_gives_small_copies_back():
     leader = Leader(Shop)
     for key in [*range(300), *range(300)]:
@@ -279,6 +281,7 @@ async def test_the_leader_keeps_each_value_once_and_gives_small_copies_back():
     assert all(dict.get(working[key], 0) is dict.get(committed[key], 0) for key in copies)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "arguments"), [("group", (0,)), ("close", ())])
 async def test_a_command_in_another_thread_does_not_see_what_a_query_changes(name, arguments):
     leader = Leader(Shop)
@@ -534,6 +537,7 @@ class Alarms(Replicated):
         return seen
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 async def test_timers_on_a_working_copy_do_what_they_do_on_every_node(seed):
     random, kind, plain = Random(seed), on_leader(Alarms), machine_type(Alarms)()

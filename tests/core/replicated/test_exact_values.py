@@ -79,6 +79,7 @@ class Bank(Replicated, name="bank/1"):
 DEBIT, CREDIT = Job(payload=Debit(cents=5)), Job(payload=Credit(cents=5))
 
 
+@pytest.mark.slow
 async def test_the_members_of_a_union_and_the_unset_fields_reach_a_remote_caller():
     async with node(Bank) as (raft, url), Client([url]) as client, client.open_session() as session:
         for count, bank in enumerate((Bank(raft), Bank(client), Bank(session)), 1):
@@ -105,6 +106,7 @@ def test_a_caller_in_json_sees_plain_fields():
     assert (put.parameters[0].type, len(put.parameters[0].schema["anyOf"])) == ("Credit | Debit", 2)
 
 
+@pytest.mark.slow
 async def test_a_client_sends_the_older_form_to_an_older_node_only_if_nothing_is_lost(monkeypatch):
     async with node(Bank) as (_, url), Client([url]) as client:
         bank = Bank(client)
@@ -118,6 +120,7 @@ async def test_a_client_sends_the_older_form_to_an_older_node_only_if_nothing_is
         assert await bank.add(CREDIT) == CREDIT
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 async def test_a_retry_is_recognised_across_the_rise_of_the_level_and_nothing_is_stored_wrongly_before(monkeypatch):
     monkeypatch.setattr(level_raising, "SETTLING_SECONDS", 1.0)
@@ -141,6 +144,7 @@ async def test_a_retry_is_recognised_across_the_rise_of_the_level_and_nothing_is
 SEEDS = seeds(1)
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("seed", SEEDS)
 async def test_nodes_stay_alike_while_level_5_rises_under_faults(seed, monkeypatch):
@@ -197,6 +201,7 @@ class Hall(Replicated):
         self.visits[0].guests = guests
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("level", [4, 5])
 async def test_a_date_that_has_passed_stops_neither_a_restore_nor_a_later_command(level):
     def made():
@@ -427,6 +432,7 @@ class Desk(Replicated):
 ValidationError = pydantic.ValidationError
 
 
+@pytest.mark.slow
 async def test_results_keep_their_order_and_errors_their_attributes_and_texts():
     async with node(Desk) as (raft, url), Client([url]) as client, client.open_session() as session:
         for desk in (Desk(raft), Desk(client), Desk(session)):
@@ -443,6 +449,7 @@ async def test_results_keep_their_order_and_errors_their_attributes_and_texts():
 # --- the hash in a snapshot -------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_a_snapshot_that_gives_another_state_raises_the_alarm(tmp_path, caplog):
     options = {"storage": "sqlite:raft.db", "network": "memory:", "data_dir": tmp_path, "state_machine": Carts}
     async with open_raft("n1", **options) as raft:

@@ -148,5 +148,6 @@ class Derived:
         object.__setattr__(self, "euros", self.cents / 100)
 
 
+@pytest.mark.slow
 async def test_a_query_sees_what_the_code_of_a_frozen_record_derives(reader_of):
     assert [each.euros for each in reader_of(Derived(250))()] == [2.5, 2.5]

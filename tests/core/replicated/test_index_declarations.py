@@ -87,6 +87,7 @@ def closing_over(value):
     return lambda o: (o.email, value)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "by",
     [

@@ -131,6 +131,7 @@ class Typed(TypedDict):
     role: Role
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "keys"),
     [
@@ -332,6 +333,7 @@ def test_a_cached_property_follows_an_index_and_a_caller_cannot_read_one():
         app.by_price.first()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("retry_writes", [False, True])
 async def test_the_errors_reach_a_client_as_themselves(retry_writes):
     url = f"http://127.0.0.1:{free_ports(1)[0]}"

@@ -31,7 +31,7 @@ from raftkit_core.testing import rehearse
 from raftkit_core.testing.cluster import memory_cluster
 from raftkit_core.types.data import CorrectState
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 REFUSALS = NotUnique, TypeError, LookupError
 
@@ -235,7 +235,6 @@ def plant(function, right, wrong, monkeypatch):
     monkeypatch.setattr(function, "__code__", code)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("bug", PLANTED)
 async def test_a_planted_bug_is_found(bug, monkeypatch):
     plant(*PLANTED[bug], monkeypatch)

@@ -46,6 +46,7 @@ class Table(Replicated):
         self.rows.update(dict.fromkeys(range(count), 0))
 
 
+@pytest.mark.slow
 @sizes
 @both_forms(Table)
 def test_values_and_order_are_those_of_a_plain_dict(kind, count):
@@ -84,6 +85,7 @@ class Hall(Replicated, run_on="leader"):
         return list(self.by_number.keys())
 
 
+@pytest.mark.slow
 @sizes
 async def test_an_index_follows_each_update(count, monkeypatch):
     no_checkpoints(monkeypatch)

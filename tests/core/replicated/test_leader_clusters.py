@@ -16,7 +16,7 @@ from raftkit_core.errors import RaftError
 from raftkit_core.recipes import ExpiringDict, WorkQueue
 from raftkit_core.testing.cluster import memory_cluster
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 
 async def deploy(cluster, kind):

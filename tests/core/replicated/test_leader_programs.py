@@ -28,6 +28,8 @@ from raftkit_core.system.outcomes import MASK
 from raftkit_core.testing.conformance.machine_case import meta_at
 from raftkit_core.util.profiling import profiled
 
+pytestmark = pytest.mark.slow
+
 SEEDS = seeds(6)
 COMMANDS = 40
 LEDGER_COMMANDS = 12

@@ -71,6 +71,7 @@ def shop(order, is_new):
 FLAVOURS = pytest.mark.parametrize("flavour", [dataclass, msgspec.Struct, NamedTuple, pydantic.BaseModel])
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 @FLAVOURS
 async def test_new_parameters_and_fields_are_refused_by_an_older_leader_only_if_they_are_used(flavour):
@@ -89,6 +90,7 @@ async def test_new_parameters_and_fields_are_refused_by_an_older_leader_only_if_
     assert (older.machine.get_state().placed, newer.machine.get_state().placed) == (["a"], ["c EUR none"])
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 @FLAVOURS
 async def test_a_json_call_has_the_same_checksum_on_nodes_of_both_releases(flavour):
@@ -108,6 +110,7 @@ async def test_a_json_call_has_the_same_checksum_on_nodes_of_both_releases(flavo
     assert msgspec.msgpack.decode(body(new, "later", note="")) == {"type": "later", "note": ""}
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("used", [{}, {"currency": "USD"}, {"note": "soon"}])
 async def test_an_older_leader_puts_off_only_the_timers_that_use_an_addition(used, caplog):
@@ -184,6 +187,7 @@ HARMFUL = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("edit", HARMLESS)
 def test_an_addition_keeps_all_recorded_paths(edit):
     old, new = (machine_of(storing(each)) for each in HARMLESS[edit])
@@ -191,6 +195,7 @@ def test_an_addition_keeps_all_recorded_paths(edit):
     assert old.stored_types.items() <= new.stored_types.items()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("edit", HARMFUL)
 def test_any_other_edit_of_a_stored_type_is_refused(edit):
     old, new, message = HARMFUL[edit]
@@ -225,6 +230,7 @@ async def test_nodes_agree_on_their_hashes_before_an_addition_is_recorded():
     assert restored(follower, storing(new)).digest() == follower.digest()
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 @pytest.mark.parametrize(("name", "added"), [("Renamed", []), ("Size", [("price", Decimal, Decimal(1))])])
 async def test_a_record_inside_a_model_may_be_renamed_or_gain_a_field(name, added):
@@ -298,6 +304,7 @@ def test_rehearse_demands_determinism_only_below_the_switch():
         rehearse(Clock, level=1).note().result()
 
 
+@pytest.mark.slow
 def test_check_upgrade_compares_stored_types_and_timers_but_not_methods():
     old, new = shop(record(dataclass), False), shop(record(dataclass, currency="EUR"), True)
     check_upgrade(old, new, lambda app: (app.later().result(), advance(app, seconds=1)))
@@ -331,6 +338,7 @@ def test_check_upgrade_finds_stored_keys_that_need_their_code():
         check_upgrade(Sizes, Switched, lambda app: app.add().result())
 
 
+@pytest.mark.slow
 def test_check_upgrade_says_how_to_switch_a_class():
     def add(app):
         app.add().result()

@@ -122,6 +122,7 @@ async def begin(call, token=None):
     return task
 
 
+@pytest.mark.slow
 @both_forms(Books)
 async def test_a_long_query_sees_one_state_while_writes_go_on(kind, caplog):
     usual = sys.getswitchinterval()
@@ -139,6 +140,7 @@ async def test_a_long_query_sees_one_state_while_writes_go_on(kind, caplog):
         assert "the query audit took 1" in caplog.text
 
 
+@pytest.mark.slow
 async def test_a_long_query_outlasts_the_installation_of_a_snapshot():
     async with books(voters=3, config=Config(max_in_snapshot_log_to_keep=0, purge_batch_size=1)) as (app, leader):
         other = followers(World.cluster, leader)[0]
@@ -158,6 +160,7 @@ async def test_a_long_query_outlasts_the_installation_of_a_snapshot():
 SCANS = "amounts", "amounts.keys", "amounts.values", "amounts.items", "rows.values", "events", "groups"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scan", SCANS)
 async def test_every_scan_is_interrupted_even_if_the_method_catches_that(scan):
     def work(app):
@@ -248,6 +251,7 @@ async def test_first_calls_that_come_together_all_stay_out_of_the_loop():
         assert await asyncio.gather(*calls) == ["None"] * 4
 
 
+@pytest.mark.slow
 async def test_one_token_leaves_room_for_others_and_each_method_can_have_a_thread():
     async with books() as (app, _):
         calls = []
@@ -262,6 +266,7 @@ async def test_one_token_leaves_room_for_others_and_each_method_can_have_a_threa
         assert set(await asyncio.gather(*calls)) == {quick}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("error", [WaitTimeout, asyncio.CancelledError, Stopped])
 async def test_a_query_ends_at_its_next_read_when_nobody_waits_and_is_stuck_until_then(error, caplog):
     async with books() as (app, raft):
@@ -313,6 +318,7 @@ async def test_a_scan_that_is_stuck_when_its_node_stops_does_not_postpone_collec
         assert gc.get_threshold() == usual
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("in_thread", [False, True])
 async def test_an_iterator_that_outlives_its_query_does_not_put_off_collections(in_thread):
     def read_half(app):
@@ -340,6 +346,7 @@ async def test_a_long_query_gets_a_current_time_without_running_twice():
         assert World.runs == ["thread"] * 2
 
 
+@pytest.mark.slow
 async def test_a_long_watched_query_pauses_in_proportion():
     async with books() as (app, _):
         World.gate.set()
@@ -363,6 +370,7 @@ async def test_a_setting_keeps_all_queries_in_the_loop():
         assert await ask(app, lambda app: type(app.amounts.keys())) == repr(type({}.keys()))
 
 
+@pytest.mark.slow
 async def test_a_watch_does_not_pause_for_its_wait_for_a_thread():
     async with books() as (app, _):
         World.gate.set()
@@ -386,6 +394,7 @@ async def test_a_burst_of_first_calls_is_answered_and_returns_to_the_loop():
         assert (await calls).count("True") == 196
 
 
+@pytest.mark.slow
 async def test_first_calls_wait_beyond_the_limit_only_briefly():
     async with books() as (app, _):
         World.work = become_long

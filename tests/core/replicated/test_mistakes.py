@@ -163,6 +163,7 @@ def test_result_warns_when_it_repeats_a_command_but_not_a_query():
     assert count.result() == 2
 
 
+@pytest.mark.slow
 async def test_a_timeout_of_result_keeps_a_command_and_cancels_a_take():
     sent, may_answer, is_withdrawn = [], asyncio.Event(), asyncio.Event()
 

@@ -11,6 +11,8 @@ import pytest
 from raftkit_core import open_raft
 from raftkit_core.errors import IdentityError, LevelMismatch
 
+pytestmark = pytest.mark.slow
+
 LEDGER = '''
 from dataclasses import dataclass, field
 from decimal import Decimal

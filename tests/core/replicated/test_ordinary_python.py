@@ -84,6 +84,7 @@ class Unprintable(Exception):
         return str(self)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fail", "message"),
     [
@@ -137,6 +138,7 @@ def test_the_recursion_limit_does_not_depend_on_the_stack_of_the_caller():
     assert from_depth(0) == from_depth(500) == most
 
 
+@pytest.mark.slow
 def test_values_may_be_nested_500_deep():
     replica = Replica(Counts)
     replica.run(lambda app: app.anything.update(a=json.loads("[" * 499 + "1" + "]" * 499)))

@@ -52,6 +52,7 @@ async def test_calling_a_cluster_that_runs_another_machine_fails_with_a_hint() -
             assert str(refused.value.hint).endswith("start the nodes with this class as their state machine")
 
 
+@pytest.mark.slow
 async def test_a_blocking_client_can_call_and_watch_a_replicated_class() -> None:
     async with node("import:warehouse:Warehouse") as (_, url):
 
@@ -70,6 +71,7 @@ async def test_a_blocking_client_can_call_and_watch_a_replicated_class() -> None
         await asyncio.to_thread(blocking)
 
 
+@pytest.mark.slow
 async def test_a_watched_query_gives_each_new_answer() -> None:
     async with node("import:warehouse:Warehouse") as (raft, url), Client([url]) as client:
         for warehouse in (Warehouse(raft), Warehouse(client)):
@@ -84,6 +86,7 @@ async def test_a_watched_query_gives_each_new_answer() -> None:
             assert found == [before, before + 1, before + 2]
 
 
+@pytest.mark.slow
 async def test_an_exception_of_a_watched_query_ends_the_watch() -> None:
     async with node("import:test_over_http:Flags") as (raft, url), Client([url]) as client:
         for flags in (Flags(raft), Flags(client)):
@@ -147,6 +150,7 @@ class Closed(Counter):
     query_type = None
 
 
+@pytest.mark.slow
 async def test_any_machine_can_be_queried_and_watched_from_another_process() -> None:
     async with node("import:test_over_http:Counter") as (raft, url), Client([url]) as client:
         await client.write(Add(2))
@@ -183,6 +187,7 @@ async def test_client_read_accepts_get_and_list_keys_for_the_kv_machine() -> Non
         assert refused.value.hint == "use get or list"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("anything", ["text", {1: (b"\xff", 2)}])
 @pytest.mark.parametrize("limit", [1, float("inf")])
 async def test_queries_see_arguments_as_commands_do(anything, limit) -> None:
@@ -235,6 +240,7 @@ class Checking(Replicated):
         return self.total >= checked.count
 
 
+@pytest.mark.slow
 async def test_an_argument_that_fails_its_own_assertion_is_refused() -> None:
     async with node("import:test_over_http:Checking") as (_, url), Client([url]) as client:
         with pytest.raises(BadCommand, match="AssertionError"):

@@ -181,6 +181,7 @@ def test_a_generic_class_that_is_no_part_keeps_the_schema_that_released_versions
     assert Levels.of(machine_type(Numbers)()).description(1)["command[put].item"] == "any"
 
 
+@pytest.mark.slow
 def test_a_release_adds_a_part_or_a_method_of_a_part_by_its_name():
     class Larger(Stack[str]):
         @command

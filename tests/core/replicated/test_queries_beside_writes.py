@@ -262,6 +262,7 @@ def compare(seed, monkeypatch):
         assert not node.machine._state.views
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(8))
 def test_a_query_reads_the_state_of_its_first_moment(seed, monkeypatch):
     for found, expected in compare(seed, monkeypatch):

@@ -14,6 +14,8 @@ from seeding import seeds
 
 from raftkit_core.testing.cluster import memory_cluster
 
+pytestmark = pytest.mark.slow
+
 EDITS = 10
 NODES = ("n1", "n2", "n3")
 
@@ -86,7 +88,6 @@ class History:
             assert await self.starts(new, first)
 
 
-@pytest.mark.slow
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("seed", seeds(10))
 async def test_the_verdict_is_what_happens(seed, tmp_path):

@@ -167,6 +167,7 @@ def test_what_the_garbage_collector_calls_is_not_blamed_on_the_method() -> None:
         gc.callbacks.remove(read_the_clock)
 
 
+@pytest.mark.slow
 def test_dependence_on_set_order_is_detected_for_any_item_hashes() -> None:
     for number in range(40):
         careless = rehearse(Careless)

@@ -60,6 +60,7 @@ async def balance(folder, kind, **settings):
         return await Account(raft).left(), [str(each) for each in (await raft.status()).diverged]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("edit", "entry", "after"), [({"limit": 80}, 3, 19), ({"fee": 1}, 2, 87), ({"rate": Decimal(2)}, 0, 89)]
 )
@@ -75,6 +76,7 @@ async def test_edited_code_that_changes_an_outcome_starts_only_if_that_is_accept
         await balance(tmp_path, variant("Later", fee=5), accept_replay=accepted)
 
 
+@pytest.mark.slow
 async def test_the_value_that_accepts_a_replay_holds_although_writing_it_changes_the_code(tmp_path):
     await pay(tmp_path)
     with pytest.raises(ReplayDiffers) as refused:
@@ -83,6 +85,7 @@ async def test_the_value_that_accepts_a_replay_holds_although_writing_it_changes
     assert await balance(tmp_path, variant("WithTheSetting", fee=1), accept_replay=accepted) == (87, [])
 
 
+@pytest.mark.slow
 async def test_receipts_and_an_acceptance_from_0_1_14_keep_their_meaning(tmp_path, monkeypatch):
     with monkeypatch.context() as older:
         older.setattr(ReplicatedMachine, "code", lambda machine: Code(machine.code_hash))
@@ -124,6 +127,7 @@ async def sell(folder, monkeypatch, files):
             del sys.modules[name]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("imports", "body"),
     [
@@ -178,6 +182,7 @@ def test_an_edit_is_noticed_without_source_files(tmp_path, monkeypatch, form):
         assert hashes("again", 1) == first
 
 
+@pytest.mark.slow
 async def test_the_hint_warns_that_accepting_may_shift_the_ids_of_jobs(tmp_path, monkeypatch):
     source = SHOP.format(imports="", attribute="mails: WorkQueue[str]", body="self.mails.put('thanks')")
     await sell(tmp_path, monkeypatch, {"app.py": source})
@@ -192,6 +197,7 @@ async def test_a_run_of_a_moment_records_the_types_of_its_class(tmp_path):
     assert "command[pay]" in raft._identity.current.levels["account/1"].places
 
 
+@pytest.mark.slow
 async def test_a_node_starts_after_a_harmless_code_edit_or_any_edit_after_a_snapshot(tmp_path):
     await pay(tmp_path)
     async with running(tmp_path, variant(limit=60)) as raft:
@@ -201,6 +207,7 @@ async def test_a_node_starts_after_a_harmless_code_edit_or_any_edit_after_a_snap
     assert await balance(tmp_path, variant("Later", limit=80, rate=Decimal(2))) == (89, [])
 
 
+@pytest.mark.slow
 async def test_new_attributes_and_fields_with_simple_defaults_change_no_outcome(tmp_path):
     class Note(msgspec.Struct):
         text: str
@@ -226,6 +233,7 @@ async def test_new_attributes_and_fields_with_simple_defaults_change_no_outcome(
     assert await balance(tmp_path, New) == (100, [])
 
 
+@pytest.mark.slow
 async def test_a_replay_that_differs_with_the_same_code_is_an_alarm(tmp_path, monkeypatch, caplog):
     await pay(tmp_path)
     monkeypatch.setattr(Account, "limit", 80)
@@ -234,6 +242,7 @@ async def test_a_replay_that_differs_with_the_same_code_is_an_alarm(tmp_path, mo
     assert "is unchanged, so a command depends on something outside the state" in caplog.text
 
 
+@pytest.mark.slow
 async def test_the_alarm_of_a_replay_outlasts_an_orderly_stop_and_ends_when_its_cause_is_undone(tmp_path, monkeypatch):
     await pay(tmp_path)
     with monkeypatch.context() as changed:
@@ -246,6 +255,7 @@ async def test_the_alarm_of_a_replay_outlasts_an_orderly_stop_and_ends_when_its_
         await balance(tmp_path, variant(fee=1))
 
 
+@pytest.mark.slow
 async def test_a_new_assertion_that_rejects_a_logged_argument_is_reported_as_a_replay_difference(tmp_path):
     @dataclass
     class Amount:
@@ -274,6 +284,7 @@ async def test_a_new_assertion_that_rejects_a_logged_argument_is_reported_as_a_r
         await balance(tmp_path, New)
 
 
+@pytest.mark.slow
 async def test_a_replay_difference_is_detected_despite_overwritten_and_damaged_receipts(tmp_path, monkeypatch):
     monkeypatch.setattr(receipts, "RING_RECORDS", 2)
     await pay(tmp_path)
@@ -295,6 +306,7 @@ async def skip(folder, name, index):
     return await asyncio.to_thread(CliRunner().invoke, cli, ["--yes", "storage", "skip", str(index), *store])
 
 
+@pytest.mark.slow
 async def test_a_skipped_command_is_refused_on_all_nodes_and_nothing_else_is_lost(tmp_path):
     names = ("n1", "n2", "n3")
     crash, pay_one = (

@@ -8,7 +8,7 @@ import pytest
 
 from raftkit_core.testing.cluster import memory_cluster
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 SOURCE = """
 from raftkit_core import Replicated, command

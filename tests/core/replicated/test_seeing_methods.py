@@ -72,6 +72,7 @@ async def counts(raft):
     return {each.name: (each.calls, each.refusals, each.failures) for each in (await raft.status()).methods}
 
 
+@pytest.mark.slow
 @both_forms(Office)
 @pytest.mark.parametrize("name", ["change", "look"])
 async def test_each_place_of_a_bug_has_one_traceback_a_minute(kind, name, caplog):

@@ -111,6 +111,7 @@ def apply(machine: Any, index: int, *arguments: Any) -> Any:
     return result
 
 
+@pytest.mark.slow
 @settings(max_examples=50)
 @given(st.lists(steps, max_size=4), steps)
 def test_a_failed_command_changes_nothing(before: list[Any], failing: Any) -> None:
@@ -125,6 +126,7 @@ def test_a_failed_command_changes_nothing(before: list[Any], failing: Any) -> No
     assert machine.digest() == digest
 
 
+@pytest.mark.slow
 @settings(max_examples=40)
 @given(st.lists(steps, max_size=4), st.lists(steps, max_size=4))
 def test_a_restored_machine_applies_later_commands_like_the_original(before: list[Any], after: list[Any]) -> None:
@@ -212,6 +214,7 @@ def test_a_command_that_stores_an_unrestorable_value_is_refused_and_undone(chang
     assert machine.digest() == before
 
 
+@pytest.mark.slow
 async def test_a_large_dict_is_written_in_parts() -> None:
     machine, other = machine_type(Room)(), machine_type(Room)()
     apply(machine, 1, [(0, number, number) for number in range(30_000)], False)

@@ -30,6 +30,7 @@ def last_index(cluster):
 # --- in a cluster ---------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_timers_fire_in_order_and_on_time_and_then_the_cluster_is_idle():
     async with memory_cluster(3, machine=Reminders) as cluster:
         app = Reminders(cluster.raft("n2"))
@@ -45,6 +46,7 @@ async def test_timers_fire_in_order_and_on_time_and_then_the_cluster_is_idle():
         assert last_index(cluster) == index
 
 
+@pytest.mark.slow
 async def test_a_timer_survives_a_snapshot_a_new_member_and_restarts_of_all_nodes():
     async with memory_cluster(3, machine=Reminders) as cluster:
         n1 = cluster.raft("n1")
@@ -67,6 +69,7 @@ async def test_a_timer_survives_a_snapshot_a_new_member_and_restarts_of_all_node
         assert await Reminders(cluster.raft("n1")).ids(1) == [ids[-1] + 1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_restarted", [False, True])
 async def test_a_timer_is_not_early_under_a_leader_that_once_stored_a_discarded_entry(is_restarted):
     async with Simulation(seed=1, nodes=3, machine=Reminders) as sim:
@@ -110,6 +113,7 @@ async def test_an_entry_that_fires_too_early_or_twice_does_nothing():
             raft.decode_command(msgspec.msgpack.encode(Fire()))
 
 
+@pytest.mark.slow
 async def test_many_timers_fire_in_few_rounds_on_a_slow_network():
     async with Simulation(machine=Crowd) as sim:
         app = Crowd(sim.raft(await sim.leader()))
@@ -142,6 +146,7 @@ class Beats(Reminders):
             self.cancel_timer(name)
 
 
+@pytest.mark.slow
 async def test_a_repeating_timer_keeps_its_beat_across_snapshots_and_restarts():
     async with memory_cluster(3, machine=Beats) as cluster:
         began = await Beats(cluster.raft("n1")).start("a", 997)
@@ -273,6 +278,7 @@ async def test_any_machine_can_have_timers():
 # --- queries that read the time -------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("node", ["n1", "n2"])
 async def test_queries_that_read_the_time_share_one_entry_and_others_write_none(node):
     async with memory_cluster(3, machine=Reminders) as cluster:
@@ -288,6 +294,7 @@ async def test_queries_that_read_the_time_share_one_entry_and_others_write_none(
         assert last_index(cluster) == index + 1
 
 
+@pytest.mark.slow
 async def test_watches_that_read_the_time_cause_one_entry_a_second_while_they_last():
     async with memory_cluster(3, machine=Reminders) as cluster:
         await Reminders(cluster.raft("n1")).lend("a", 10_000)
@@ -357,6 +364,7 @@ def without_failures(steps):
     return [] if "fail" in steps else [without_failures(each) if isinstance(each, list) else each for each in steps]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_random_scripts_with_failing_inner_commands_match_a_model(seed):
     random, values, app = Random(seed), iter(range(10**6)), rehearse(Script, step_ms=0)
@@ -405,6 +413,7 @@ class Mistakes(Replicated, new_in={2: ["newer"]}):
         return self.new_id()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "error", "text"),
     [

@@ -11,6 +11,8 @@ from raftkit_cli.main import cli
 from raftkit_core import command, open_raft
 from raftkit_core.errors import Fatal
 
+pytestmark = pytest.mark.slow
+
 
 class Fragile(Reminders):
     @command

@@ -105,6 +105,7 @@ def test_check_upgrade_reports_a_command_whose_result_has_changed() -> None:
         check_upgrade(Stock1, Hasty, use)
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 async def test_new_commands_are_accepted_once_every_node_knows_them() -> None:
     async with memory_cluster(3, machine=Stock1) as cluster:
@@ -127,6 +128,7 @@ async def test_new_commands_are_accepted_once_every_node_knows_them() -> None:
         assert await stock.note("nut") == "large"
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 @pytest.mark.parametrize(("last", "level"), [(Stock2, 2), (Stock1, 1)])
 async def test_a_cluster_begins_at_the_newest_level_that_all_founders_know(last, level) -> None:
@@ -143,6 +145,7 @@ async def test_a_cluster_begins_at_the_newest_level_that_all_founders_know(last,
 SEEDS = seeds(3)
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("seed", SEEDS)
 async def test_an_upgrade_under_faults_raises_no_alarm_but_a_real_divergence_does(seed, monkeypatch) -> None:

@@ -29,6 +29,7 @@ async def wait_in_every_way(app, name):
         await app.names().until(lambda names: 1 / 0, timeout=30)
 
 
+@pytest.mark.slow
 def test_waiting_works_with_every_kind_of_connection():
     url = f"http://127.0.0.1:{free_ports(1)[0]}"
 
@@ -83,6 +84,7 @@ async def test_a_wait_outlasts_a_failover_and_ends_with_its_node():
             await never
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("node_id", ["n1", "n2"])
 async def test_a_watch_that_continues_at_another_node_of_an_idle_cluster_sees_the_time(node_id):
@@ -98,6 +100,7 @@ async def test_a_watch_that_continues_at_another_node_of_an_idle_cluster_sees_th
             assert [await anext(timed), await anext(timed)] == [True, False]
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 async def test_a_wait_on_a_simulation_continues_when_its_node_crashes():
     async with Simulation(machine=Reminders) as sim:
@@ -108,6 +111,7 @@ async def test_a_wait_on_a_simulation_continues_when_its_node_crashes():
         assert await rung
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 async def test_waiters_write_nothing_and_run_only_their_query_until_their_own_result_changes():
     runs, tested = [], []

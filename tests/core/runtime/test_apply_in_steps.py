@@ -69,6 +69,7 @@ def note_batches(raft):
     return batches
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("in_session", [False, True])
 async def test_slow_commands_behind_quick_ones_end_their_batch_in_time(in_session) -> None:
     async with memory_cluster(3, machine=Numbers) as cluster:

@@ -16,7 +16,7 @@ from raftkit_core.types.kv import Put
 from raftkit_core.types.log_id import index_of
 from raftkit_core.types.snapshot import SnapshotMeta, SnapshotSource
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 KB = 1000
 

@@ -18,6 +18,7 @@ from raftkit_core.types.vote import LeaderId
 pytestmark = pytest.mark.virtual_time
 
 
+@pytest.mark.slow
 async def test_a_change_for_an_earlier_membership_changes_nothing() -> None:
     async with memory_cluster(3) as cluster:
         leader = await cluster.leader()

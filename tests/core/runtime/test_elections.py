@@ -24,6 +24,7 @@ def term_of(raft: Raft) -> int:
     return raft.metrics().value.current_term
 
 
+@pytest.mark.slow
 @pytest.mark.claim("openraft-elect-compare-last-log")
 @both_modes
 async def test_of_two_candidates_the_one_with_the_greater_last_log_id_wins(single: bool) -> None:
@@ -41,6 +42,7 @@ async def test_of_two_candidates_the_one_with_the_greater_last_log_id_wins(singl
         assert (await cluster.leader()).id == "n1", "the greater term wins over the longer log"
 
 
+@pytest.mark.slow
 @pytest.mark.claim("api-trigger", "openraft-elect-seize-leadership")
 @both_modes
 async def test_a_triggered_election_succeeds_once_heartbeats_have_stopped(single: bool) -> None:
@@ -71,6 +73,7 @@ async def test_a_triggered_election_fails_while_the_leader_s_lease_runs() -> Non
         assert leader.metrics().value.current_term == term
 
 
+@pytest.mark.slow
 @pytest.mark.claim("openraft-pre-vote-isolated")
 async def test_an_isolated_follower_does_not_raise_its_term() -> None:
     async with memory_cluster(3) as cluster:
@@ -86,6 +89,7 @@ async def test_an_isolated_follower_does_not_raise_its_term() -> None:
         assert leader.metrics().value.current_term == term
 
 
+@pytest.mark.slow
 @pytest.mark.claim("openraft-one-way-isolation")
 @both_modes
 async def test_a_follower_whose_messages_are_lost_does_not_replace_the_leader(
@@ -108,6 +112,7 @@ async def test_a_follower_whose_messages_are_lost_does_not_replace_the_leader(
         assert (await cluster.leader()).id == leader.id
 
 
+@pytest.mark.slow
 @pytest.mark.claim("openraft-elect-with-new-config")
 @both_modes
 async def test_conflicting_entries_of_a_deposed_leader_are_overwritten(single: bool) -> None:

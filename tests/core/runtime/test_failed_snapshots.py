@@ -66,6 +66,7 @@ async def health(raft):
     return verdict(ClusterStatus(status, {raft.id: status}, {}))
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 @pytest.mark.parametrize(
     ("at", "error", "words"),
@@ -130,6 +131,7 @@ async def test_a_transfer_without_files_goes_on_when_there_are_some(at):
         assert (await learner.status()).refused_snapshot is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("machine", ["kv", "sqlite-kv"])
 async def test_a_node_outlasts_the_loss_of_its_folder_for_snapshots(machine, tmp_path):
     if machine == "sqlite-kv":

@@ -25,7 +25,7 @@ from raftkit_core.types.ids import NodeId
 from raftkit_core.types.kv import Get, Put
 from raftkit_core.types.metrics import ServerState
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 
 class Hanging(MemoryLogStorage):

@@ -36,6 +36,7 @@ class CountingStorage(MemoryLogStorage):
         await super().save_identity(identity)
 
 
+@pytest.mark.slow
 async def test_an_idle_cluster_writes_nothing_to_disk() -> None:
     writes: list[Any] = []
     storage = type("Counting", (CountingStorage,), {"writes": writes})

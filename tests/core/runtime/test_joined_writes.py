@@ -50,6 +50,7 @@ async def test_a_read_between_writes_keeps_its_position_in_the_queue() -> None:
         assert sent == [2, 1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("waiting", "value", "appends"),
     [(BUSY_ENTRIES, b"v", 1), (BUSY_ENTRIES - 1, b"v", 2), (BUSY_ENTRIES, bytes(inbox.SMALL_BYTES), 2)],

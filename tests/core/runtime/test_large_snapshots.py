@@ -30,6 +30,7 @@ class SlowRestore(KvStateMachine):
         await super().restore(meta, chunks)
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 async def test_a_snapshot_whose_restore_takes_as_long_as_its_size_allows_is_sent_once(
     monkeypatch: pytest.MonkeyPatch,

@@ -25,7 +25,7 @@ from raftkit_core.types.ids import NodeId
 from raftkit_core.types.kv import Get, Put
 from raftkit_core.types.metrics import ServerState
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 CONFIG = Config(heartbeat_interval_ms=200)
 """The default settings with fewer heartbeats. That halves the steps to simulate, and makes it harder to keep a

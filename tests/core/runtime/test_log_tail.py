@@ -16,6 +16,7 @@ from raftkit_core.testing.builders import entry, log_id
 from raftkit_core.types.entry import NORMAL, Entries, Entry, entries_of, payload_bytes
 
 
+@pytest.mark.slow
 @settings(max_examples=100, deadline=None)
 @given(st.integers(0, 2**32))
 def test_the_tail_matches_the_end_of_the_log_after_any_operations(seed: int) -> None:

@@ -384,6 +384,7 @@ def model(commands: list[LogCommand]) -> list[Entry | None]:
     return log
 
 
+@pytest.mark.slow
 @pytest.mark.claim("rule-one-ordered-lane", "api-writes-call-order")
 @settings(max_examples=150, deadline=None)
 @given(st.integers(0, 2**32))

@@ -20,7 +20,7 @@ from raftkit_core.types.keys import ALL_KEYS, Compare, KeyRange, Range
 from raftkit_core.types.kv import KeyValue, ListKeys, Put, WriteResult
 from raftkit_core.util.profiling import in_new_thread, profiled
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 KEYS = 50_000
 LONGEST = 50_000
@@ -273,7 +273,6 @@ class Numbers(Replicated, run_on="leader"):
         self.numbers.update(dict.fromkeys(range(len(self.numbers), len(self.numbers) + count), 0))
 
 
-@pytest.mark.slow
 async def test_reading_the_data_of_a_class_does_not_block_the_event_loop(monkeypatch: pytest.MonkeyPatch) -> None:
     async def read(raft: Raft) -> None:
         assert (await raft.data.sizes(5)).attributes == {"numbers": 27_000}

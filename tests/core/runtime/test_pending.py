@@ -191,6 +191,7 @@ async def test_commands_of_returns_all_commands_or_none() -> None:
     assert found(N1, 7, 9) == ["g", "h", "i"]
 
 
+@pytest.mark.slow
 @given(st.integers(0, 2**32))
 async def test_every_writer_is_answered_once_with_its_own_outcome(seed: int) -> None:
     """Random history: leaders change and truncate the log, committed entries are applied in pieces or replaced by

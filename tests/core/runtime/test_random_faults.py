@@ -20,7 +20,7 @@ from raftkit_core.storage.memory import MemoryDisk, MemoryLogStorage
 from raftkit_core.testing.cluster import MemoryCluster, memory_cluster
 from raftkit_core.types.kv import Get, Put
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 NAMES = ("n1", "n2", "n3", "n4", "n5")
 

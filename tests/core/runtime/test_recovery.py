@@ -164,6 +164,7 @@ CELLS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.claim("api-storagehelper", "api-defensive-4", "openraft-startup-snapshot", "openraft-issue-1892-snapshot")
 async def test_every_combination_of_log_snapshot_and_state_is_repaired_or_refused() -> None:
     seen = {"recovered": 0, "refused": 0}

@@ -19,6 +19,7 @@ from raftkit_core.types.kv import Put
 pytestmark = pytest.mark.virtual_time
 
 
+@pytest.mark.slow
 @pytest.mark.claim(
     "openraft-issue-216-stale-last-log-id", "openraft-issue-471-adding-learner-uses-uninit-leader-metrics"
 )
@@ -88,6 +89,7 @@ async def test_requests_respect_the_peer_s_entry_limit() -> None:
         assert refused <= 4, "a hint is remembered for a while"
 
 
+@pytest.mark.slow
 @pytest.mark.claim("threat-N17")
 async def test_a_follower_behind_a_link_that_drops_large_messages_catches_up() -> None:
     async with memory_cluster(3, config=Config()) as cluster:

@@ -36,6 +36,7 @@ async def test_a_restarted_leader_follows_until_it_wins_a_new_term() -> None:
         assert new_leader.metrics().value.current_term > term
 
 
+@pytest.mark.slow
 @pytest.mark.claim("openraft-follower-restart-does-not-interrupt")
 @both_modes
 async def test_restarted_followers_wait_a_whole_election_timeout(single: bool) -> None:
@@ -96,6 +97,7 @@ async def test_a_store_with_a_committed_vote_and_no_membership_starts_as_a_learn
         assert raft.current_leader() is None
 
 
+@pytest.mark.slow
 @pytest.mark.claim("openraft-transient-state-machine")
 async def test_all_acknowledged_writes_survive_a_crash_of_all_nodes() -> None:
     async with memory_cluster(3) as cluster:
@@ -110,6 +112,7 @@ async def test_all_acknowledged_writes_survive_a_crash_of_all_nodes() -> None:
             assert (await cluster.raft("n2").read(Get(f"k{number}"))).value == str(number).encode()
 
 
+@pytest.mark.slow
 @pytest.mark.claim("openraft-append-entries-backoff-rejoin")
 @both_modes
 async def test_two_of_three_restarted_nodes_elect_a_leader_and_the_old_one_catches_up(single: bool) -> None:

@@ -162,6 +162,7 @@ async def test_writes_are_applied_while_a_snapshot_is_built() -> None:
         raft = await cluster.restart("n1")
 
 
+@pytest.mark.slow
 @pytest.mark.claim("rule-client-result-leaves")
 async def test_a_slow_state_machine_keeps_writes_and_snapshots_in_order() -> None:
     class Slow(KvStateMachine):
@@ -219,6 +220,7 @@ async def test_a_lagging_state_machine_is_not_snapshotted_repeatedly() -> None:
         )
 
 
+@pytest.mark.slow
 @pytest.mark.claim("openraft-state-machine-apply-membership")
 async def test_a_snapshot_holds_the_last_applied_membership() -> None:
     async with memory_cluster(3, ["n4", "n5"]) as cluster:

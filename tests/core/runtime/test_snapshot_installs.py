@@ -44,6 +44,7 @@ class HeldRestores(KvStateMachine):
         await super().restore(meta, chunks)
 
 
+@pytest.mark.slow
 @pytest.mark.claim(
     "openraft-build-snapshot",
     "openraft-snapshot-when-lacking-log",
@@ -93,6 +94,7 @@ async def test_a_snapshot_is_sent_in_chunks_of_the_configured_size(monkeypatch: 
     assert max(sizes) == 100
 
 
+@pytest.mark.slow
 @pytest.mark.claim("openraft-snapshot-line-rate-to-snapshot")
 async def test_a_lagging_follower_catches_up_by_a_snapshot() -> None:
     async with memory_cluster(3, config=EAGER) as cluster:
@@ -208,6 +210,7 @@ async def test_a_state_machine_that_cannot_restore_stops_its_node_only() -> None
         await leader.client_write(Put("a", b"1"))
 
 
+@pytest.mark.slow
 @pytest.mark.claim("api-install-snapshot-chunk", "openraft-begin-receiving-snapshot", "openraft-api-install-snapshot")
 async def test_a_broken_transfer_resumes_where_it_stopped() -> None:
     offsets: list[int] = []
@@ -251,6 +254,7 @@ async def test_a_broken_transfer_resumes_where_it_stopped() -> None:
         assert any(offset > 0 for offset in offsets[1:]), offsets
 
 
+@pytest.mark.slow
 @pytest.mark.claim("api-chunked-sender")
 async def test_transfers_to_an_unreachable_node_back_off_and_restart_with_the_newest_snapshot() -> None:
     async with memory_cluster(1, ["n2"], config=EAGER) as cluster:
@@ -268,6 +272,7 @@ async def test_transfers_to_an_unreachable_node_back_off_and_restart_with_the_ne
         assert cluster.raft("n2").metrics().value.snapshot == newest
 
 
+@pytest.mark.slow
 @pytest.mark.claim("openraft-issue-808-snapshot-to-unreachable-node-should-not-block")
 async def test_a_membership_change_does_not_wait_for_a_running_transfer() -> None:
     async with memory_cluster(1, config=ON_REQUEST) as cluster:
@@ -286,6 +291,7 @@ async def test_a_membership_change_does_not_wait_for_a_running_transfer() -> Non
         adding.exception()
 
 
+@pytest.mark.slow
 @pytest.mark.claim("rule-between-appends-busy")
 async def test_an_installing_node_answers_heartbeats_and_reports_busy_to_appends() -> None:
     HeldRestores.gate = asyncio.Event()

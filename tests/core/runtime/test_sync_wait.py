@@ -90,6 +90,7 @@ async def waits_of_a_write(raft, blocks):
     return set(blocks.limits)
 
 
+@pytest.mark.slow
 async def test_a_node_waits_only_while_it_is_alone_on_its_event_loop(tmp_path, blocks):
     async with node(tmp_path / "n1") as first:
         assert await waits_of_a_write(first, blocks) == {0.002}
@@ -105,6 +106,7 @@ async def test_a_program_can_switch_the_wait_off(tmp_path, blocks):
         Config(sync_wait_ms=11)
 
 
+@pytest.mark.slow
 @pytest.mark.claim("fault-D11")
 async def test_a_hung_sync_blocks_the_event_loop_once_and_acknowledges_nothing(tmp_path, blocks, monkeypatch):
     released, sync, writes = threading.Event(), store.sync_data, []

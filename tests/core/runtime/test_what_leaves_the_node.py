@@ -120,6 +120,7 @@ def watched_network(cluster_of: list[MemoryCluster], seen: list[str]) -> Callabl
     return WatchedNetwork
 
 
+@pytest.mark.slow
 @pytest.mark.claim("api-append-entries-req")
 @pytest.mark.parametrize("seed", range(4))
 async def test_no_response_is_sent_before_what_it_acknowledges_is_durable(seed: int) -> None:

@@ -123,6 +123,7 @@ async def test_a_follower_answers_every_append_and_applies_several_together(monk
         assert seen[:6] == [*["answer"] * 5, "apply 4"], "the fifth was not known to be committed yet"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_watched", [False, True])
 async def test_a_busy_follower_applies_less_often_unless_somebody_watches(is_watched) -> None:
     async with memory_cluster(3) as cluster:

@@ -101,6 +101,7 @@ async def test_a_shutdown_leaves_pending_writes_unknown_and_refuses_later_ones()
         assert refused.value.outcome == "not_applied"
 
 
+@pytest.mark.slow
 @pytest.mark.claim("rule-superseded-snapshot-deadline", "openraft-issue-1761-write")
 async def test_a_write_replaced_by_a_snapshot_has_an_unknown_outcome() -> None:
     config = Config(max_in_snapshot_log_to_keep=0, purge_batch_size=1, snapshot_policy=SnapshotPolicy.Never())
@@ -118,6 +119,7 @@ async def test_a_write_replaced_by_a_snapshot_has_an_unknown_outcome() -> None:
         assert cluster.raft(leader.id).machine.query(Get("k19")).value == b"v"
 
 
+@pytest.mark.slow
 @pytest.mark.claim("rule-check-quorum-leader", "api-quorumnotenough", "openraft-quorum-lease-writes")
 async def test_an_isolated_leader_refuses_writes_after_its_lease_and_steps_down() -> None:
     async with memory_cluster(3) as cluster:

@@ -65,6 +65,7 @@ async def test_the_steps_of_a_write_are_traced() -> None:
     ]
 
 
+@pytest.mark.slow
 async def test_a_write_costs_no_task_and_no_storage_read_while_the_cluster_is_steady() -> None:
     async with memory_cluster(3) as cluster:
         leader = await cluster.leader()
@@ -133,6 +134,7 @@ async def test_a_busy_single_voter_does_not_starve_other_tasks() -> None:
         assert turns >= 90
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted("replaces methods of the engine")
 @pytest.mark.parametrize("alone", [True, False])
 async def test_a_write_that_breaks_the_engine_stops_the_node_and_is_answered(

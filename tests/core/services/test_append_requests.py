@@ -187,6 +187,7 @@ async def test_during_heartbeats_votes_are_refused_and_nothing_is_written(single
         assert (await voter.vote(longer, peer)).granted
 
 
+@pytest.mark.slow
 @pytest.mark.claim("openraft-append-inconsistent-log")
 @both_modes
 async def test_a_hundred_conflicting_entries_are_replaced(single: bool) -> None:

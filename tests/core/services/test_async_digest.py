@@ -6,6 +6,8 @@ import pytest
 
 from raftkit_core.testing.counting import Add, Counter
 
+pytestmark = pytest.mark.slow
+
 
 class Remote(Counter):
     """Its digest takes a round trip, of another length each time."""

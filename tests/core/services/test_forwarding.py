@@ -194,6 +194,7 @@ async def test_without_a_cluster_the_error_says_how_to_make_one() -> None:
             assert "raftkit status" in str(refused.value.hint)
 
 
+@pytest.mark.slow
 async def test_writes_that_wait_for_a_leader_do_not_keep_the_event_loop_busy(monkeypatch: pytest.MonkeyPatch) -> None:
     run, steps = asyncio.Handle._run, 0
 

@@ -15,7 +15,7 @@ from raftkit_core.testing.cluster import memory_cluster
 from raftkit_core.types.keys import KV_LEVELS_4
 from raftkit_core.types.operations import KeepSession
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 
 class Hanging(KvStateMachine):

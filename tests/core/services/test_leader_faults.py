@@ -15,7 +15,7 @@ from raftkit_core.testing import Simulation
 from raftkit_core.testing.cluster import memory_cluster
 from raftkit_core.types.soundness import Vitals, flaws
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 OUTWARD = [("n1", "n2"), ("n1", "n3")]
 INWARD = [("n2", "n1"), ("n3", "n1")]
@@ -137,7 +137,6 @@ def test_the_cause_of_a_later_release_is_a_flaw_too():
     assert "n1 does not serve" in flaw.text
 
 
-@pytest.mark.slow
 async def test_a_preferred_leader_with_a_wrong_mtu_returns_only_when_that_is_mended():
     async with led_by_n1() as sim:
         await sim.raft("n1").admin.set_priority("n1", 5)
@@ -152,7 +151,6 @@ async def test_a_preferred_leader_with_a_wrong_mtu_returns_only_when_that_is_men
         await eventually(lambda: sim.leader_now() == "n1", 40)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("slow", ["machine", "disk"])
 async def test_a_preferred_leader_that_seems_sound_between_writes_returns_ever_more_rarely(slow, caplog):
     async with led_by_n1() as sim:

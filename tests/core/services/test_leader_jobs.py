@@ -13,7 +13,7 @@ from raftkit_core.errors import BadRequest, Stopped, TransferFailed
 from raftkit_core.testing import Simulation
 from raftkit_core.testing.cluster import memory_cluster
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 
 class Count(Replicated, name="count/1", run_on="leader"):

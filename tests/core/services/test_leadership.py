@@ -25,6 +25,7 @@ async def test_the_block_runs_on_the_leader_and_ends_by_itself() -> None:
             term.raise_if_lost()
 
 
+@pytest.mark.slow
 async def test_a_follower_waits_until_it_leads() -> None:
     async with memory_cluster(3) as cluster:
         leader = await cluster.leader()

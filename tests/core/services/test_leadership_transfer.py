@@ -53,6 +53,7 @@ async def test_a_transfer_ends_lease_reads_of_the_old_leader_and_all_nodes_learn
         assert {raft.current_leader() for raft in cluster.rafts.values()} == {target}
 
 
+@pytest.mark.slow
 @pytest.mark.claim("openraft-transfer-leader-dead")
 @both_modes
 async def test_after_a_failed_transfer_to_a_dead_node_elections_still_work(single: bool) -> None:
@@ -69,6 +70,7 @@ async def test_after_a_failed_transfer_to_a_dead_node_elections_still_work(singl
         await new_leader.client_write(Put("a", b"1"))
 
 
+@pytest.mark.slow
 async def test_without_a_target_a_voter_that_answers_is_chosen() -> None:
     async with memory_cluster(3) as cluster:
         leader = await cluster.leader()
@@ -94,6 +96,7 @@ async def test_if_the_chosen_voter_hangs_the_next_one_is_tried() -> None:
         assert await leader.transfer_leader(timeout=2) == alive
 
 
+@pytest.mark.slow
 async def test_writes_do_not_wait_for_a_dead_voter_when_the_leader_stops() -> None:
     async with memory_cluster(5) as cluster:
         leader = await cluster.leader()

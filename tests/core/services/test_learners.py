@@ -131,6 +131,7 @@ async def test_every_kind_of_change_records_the_store_id_of_a_new_node(kind: typ
         await cluster.applied(done.log_id.index, "n2")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("asked", ["n1", "n2"], ids=["the leader", "a follower"])
 async def test_adding_a_node_that_does_not_run_names_that_node(asked: str) -> None:
     async with memory_cluster(2) as cluster:
@@ -161,6 +162,7 @@ async def test_adding_a_silent_node_fails_before_the_deadline_and_names_the_node
         assert refused.value.outcome == "not_applied"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loses_quorum", [False, True])
 @pytest.mark.parametrize("way", ["add_learner", "forwarded", "set_members"])
 async def test_an_error_after_the_learner_was_added_does_not_claim_that_nothing_happened(

@@ -201,6 +201,7 @@ async def test_a_deposed_leader_serves_no_read_after_a_pause() -> None:
         assert (await leader.read(Get("a"))).value == b"new"
 
 
+@pytest.mark.slow
 @pytest.mark.claim("openraft-restart-restarted-node")
 @both_modes
 async def test_a_restarted_node_serves_no_read_without_a_quorum(single: bool) -> None:

@@ -174,6 +174,7 @@ async def test_a_node_that_missed_the_replacement_of_a_store_follows_its_new_lea
         await late.wait(20).applied_index_at_least(cluster.raft(replaced).metrics().value.last_log_id.index)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("knows_commit", [True, False])
 async def test_three_of_five_elect_a_leader_although_one_missed_the_rejoin_of_the_others(knows_commit: bool) -> None:
     async with memory_cluster(5) as cluster:
@@ -196,6 +197,7 @@ async def test_three_of_five_elect_a_leader_although_one_missed_the_rejoin_of_th
         assert (await late.read(Get("k"), timeout=20)).value == b"v"
 
 
+@pytest.mark.slow
 async def test_both_sides_raise_an_alarm_while_a_wiped_founder_has_a_second_cluster(
     caplog: pytest.LogCaptureFixture,
 ) -> None:

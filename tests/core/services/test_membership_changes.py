@@ -116,6 +116,7 @@ async def test_a_change_that_would_lose_the_quorum_needs_force() -> None:
         await leader.client_write(Put("still", b"writable"))
 
 
+@pytest.mark.slow
 @pytest.mark.claim(
     "api-change-membership-changes",
     "openraft-removed-follower",
@@ -160,6 +161,7 @@ async def test_a_change_ends_in_the_new_voters_with_a_leader_among_them(
             assert len(cluster.log(node_id)) == ends[node_id]
 
 
+@pytest.mark.slow
 @pytest.mark.claim("rule-removed-leader-commits", "openraft-add-learner-5", "openraft-remove-leader-2")
 @both_modes
 async def test_a_leader_that_removes_itself_becomes_a_learner_and_the_new_voters_elect_another(single: bool) -> None:
@@ -201,6 +203,7 @@ async def test_a_voter_turned_into_a_learner_still_receives_writes() -> None:
         await cluster.applied(index, turned)
 
 
+@pytest.mark.slow
 @pytest.mark.claim("openraft-leader-metrics")
 async def test_a_removed_follower_becomes_a_learner_and_starts_no_election() -> None:
     async with memory_cluster(5) as cluster:
@@ -216,6 +219,7 @@ async def test_a_removed_follower_becomes_a_learner_and_starts_no_election() -> 
         assert removed not in replication
 
 
+@pytest.mark.slow
 @pytest.mark.claim("openraft-commit-joint-config-2", "openraft-remove-unreachable-follower")
 async def test_an_unreachable_follower_can_be_removed_and_starts_no_election_when_it_returns() -> None:
     async with memory_cluster(5) as cluster:

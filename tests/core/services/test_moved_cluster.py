@@ -22,7 +22,7 @@ from raftkit_core.types.membership import SetNodes
 from raftkit_core.types.metrics import RaftMetrics, ServerState
 from raftkit_core.types.operations import ChangeMembership
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 ALL = ("n1", "n2", "n3")
 

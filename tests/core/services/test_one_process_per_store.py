@@ -69,6 +69,7 @@ async def test_a_copy_does_not_start_while_the_original_answers() -> None:
         assert cluster.raft("n2").fatal is None
 
 
+@pytest.mark.slow
 @pytest.mark.claim("rule-one-process-speaks")
 async def test_a_copy_that_started_while_the_original_was_cut_off_stops_when_that_is_back() -> None:
     async with memory_cluster(3) as cluster:
@@ -100,6 +101,7 @@ async def test_an_original_that_returns_while_its_copy_leads_stops_and_acknowled
         await cluster.applied(index, "n1", "n3")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("candidate", ["n1", "old"])
 async def test_a_replaced_container_that_comes_back_neither_gives_nor_gets_a_vote(candidate: str) -> None:
     """Connections between n1 and the old container of n2 outlived the partition. Neither has the last write: together
@@ -161,6 +163,7 @@ async def test_a_process_that_has_lost_its_store_stops_instead_of_answering_for_
 # --- no false alarm -------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_nodes_that_are_killed_and_restarted_at_once_serve() -> None:
     async with memory_cluster(3) as cluster:
         for _ in range(5):
@@ -203,6 +206,7 @@ async def test_members_of_an_older_release_without_a_process_name_are_accepted()
         await put(await cluster.leader(), "a")
 
 
+@pytest.mark.slow
 async def test_a_leader_is_elected_even_if_a_new_connection_takes_longer_than_the_vote_timeout() -> None:
     async with memory_cluster(3) as cluster:
         leader = await cluster.leader()

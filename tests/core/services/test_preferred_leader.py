@@ -16,7 +16,7 @@ from raftkit_core.kv.memory import KvStateMachine
 from raftkit_core.testing import Simulation
 from raftkit_core.testing.cluster import memory_cluster
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 SEEDS = seeds(4)
 
@@ -70,7 +70,6 @@ async def test_priority_zero_wins_with_the_longest_log_and_hands_over_without_be
         assert [each.leader_id for each in jobs.begun] == ["n1", "n2"]
 
 
-@pytest.mark.slow
 async def test_the_last_old_node_of_a_deploy_leads_and_runs_the_job_even_with_priority_zero():
     async with preferring(n1=5, n3=0) as (cluster, jobs):
         await Till(cluster.raft("n1")).sell()
@@ -86,7 +85,6 @@ async def test_the_last_old_node_of_a_deploy_leads_and_runs_the_job_even_with_pr
         jobs.check("n1")
 
 
-@pytest.mark.slow
 async def test_a_node_that_keeps_failing_as_leader_waits_longer_each_time_until_it_has_lasted():
     async with preferring(n1=2, n3=5) as (cluster, _):
         times = []
@@ -123,7 +121,6 @@ async def test_wrong_priorities_are_refused():
             await cluster.start("n4", tags={"priority": "high"})
 
 
-@pytest.mark.slow
 async def test_autopilot_keeps_a_set_priority_and_a_leaving_node_does_not_take_over():
     async with piloted() as cluster:
         await cluster.raft("n1").admin.set_priority("n1", 5)
@@ -166,7 +163,6 @@ async def disturb(sim, random, priorities):
     await sim.run_for(random.choice([0, 1, 1, 11]))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 async def test_after_faults_and_a_deploy_the_preferred_voter_leads_for_good_and_alone_runs_the_job(seed, caplog):
     random, jobs = Random(seed), JobLog()

@@ -91,6 +91,7 @@ async def test_what_no_service_handles_is_refused():
             await cluster.raft("n2").call(Where())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("does", "operation", "error", "outcome"),
     [
@@ -125,6 +126,7 @@ async def test_a_result_that_the_codec_cannot_decode_is_reported_as_applied(monk
         assert (raised.value.outcome, (await follower.kv_get("key")).value) == ("applied", b"value")
 
 
+@pytest.mark.slow
 async def test_a_job_of_the_leader_runs_once_in_each_period_and_never_on_a_follower():
     events = []
 
@@ -170,6 +172,7 @@ async def test_a_leadership_writes_nothing_in_a_later_period():
         assert [each.key for each in await leader.kv_list()] == ["d"]
 
 
+@pytest.mark.slow
 async def test_a_leader_is_steady_only_since_its_quorum_came_back():
     held = []
 
@@ -230,6 +233,7 @@ class Alarm(Replicated, name="alarm/1", run_on="leader"):
         return self.rung
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("service", "step"), [(LeaseService, "_expire"), (TimerService, "_step")])
 async def test_leases_and_timers_wait_for_events(service, step, monkeypatch):
     steps, original = [], getattr(service, step)
@@ -332,6 +336,7 @@ class Untagged(msgspec.Struct):
     pass
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("services", "error", "text"),
     [

@@ -29,7 +29,7 @@ from raftkit_core.types.log_id import index_of
 from raftkit_core.types.metrics import ServerState
 from raftkit_core.types.soundness import flaws
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 VOTERS = ("n1", "n2", "n3")
 SEEDS = seeds(4)

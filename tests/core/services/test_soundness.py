@@ -69,6 +69,7 @@ async def test_a_voter_whose_disk_hangs_is_not_sound_and_the_others_must_not_be_
         assert verdict(await view(cluster))[0] == "healthy"
 
 
+@pytest.mark.slow
 async def test_a_voter_that_waits_for_a_snapshot_is_not_sound_from_its_start_on():
     async with memory_cluster(3, config=Config(max_in_snapshot_log_to_keep=0, purge_batch_size=1)) as cluster:
         leader = await cluster.leader()
@@ -89,6 +90,7 @@ async def test_a_voter_that_waits_for_a_snapshot_is_not_sound_from_its_start_on(
         assert cluster.raft(late).metrics().value.snapshot is not None
 
 
+@pytest.mark.slow
 async def test_a_busy_node_that_keeps_pace_is_always_sound_also_across_a_transfer():
     seconds, storage = slow_disks()
     async with memory_cluster(3, storage=storage) as cluster:

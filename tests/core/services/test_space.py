@@ -63,6 +63,7 @@ async def state_of(cluster):
     return verdict(ClusterStatus(answers["n1"], answers, {}))
 
 
+@pytest.mark.slow
 async def test_full_disks_refuse_only_writes_that_need_space_until_space_is_freed(disks):
     async with memory_cluster(3, snapshots=disks.snapshots) as cluster:
         leader = await cluster.leader()
@@ -115,6 +116,7 @@ async def test_a_new_leader_refuses_writes_at_once_if_the_disks_are_full(disks):
             await successor.write(Put("k", b"v"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["unknown", "switched off"])
 async def test_nothing_is_refused_if_the_space_is_unknown_or_there_is_no_reserve(disks, how):
     config = Config(disk_reserve_bytes=0) if how == "switched off" else Config()
@@ -124,6 +126,7 @@ async def test_nothing_is_refused_if_the_space_is_unknown_or_there_is_no_reserve
         await (await cluster.leader()).write(Put("k", b"v"))
 
 
+@pytest.mark.slow
 async def test_a_burst_between_two_measurements_does_not_overrun_the_disk_and_deletes_free_it(disks):
     disks.total = 24 * MIB
     async with memory_cluster(3, snapshots=disks.snapshots) as cluster:
@@ -178,6 +181,7 @@ class Documents(Replicated):
         del self.texts[name]
 
 
+@pytest.mark.slow
 @both_forms(Documents)
 async def test_a_replicated_class_marks_the_commands_allowed_on_a_full_disk(disks, kind):
     async with memory_cluster(1, snapshots=disks.snapshots, machine=kind) as cluster:
@@ -189,6 +193,7 @@ async def test_a_replicated_class_marks_the_commands_allowed_on_a_full_disk(disk
         await documents.remove("a")
 
 
+@pytest.mark.slow
 async def test_the_quota_is_never_exceeded_and_overwriting_does_not_use_it_up():
     async with memory_cluster(3, config=Config(max_state_bytes=100_000)) as cluster:
         leader, value = await cluster.leader(), bytes(1000)
@@ -228,6 +233,7 @@ class DurableKv(KvStateMachine):
         return results
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("machine", [KvStateMachine, DurableKv])
 async def test_the_kept_log_is_bounded_in_bytes(machine):
     config = Config(snapshot_policy=SnapshotPolicy.LogBytesSinceLast(MIB), max_in_snapshot_log_bytes_to_keep=MIB // 2)
@@ -255,6 +261,7 @@ async def test_a_short_disk_is_compacted_without_a_pause_once_half_the_data_is_d
         assert disks.used("n1") - disks.others["n1"] < 250_000
 
 
+@pytest.mark.slow
 async def test_a_leader_without_space_for_the_snapshot_that_a_peer_needs_keeps_serving(disks):
     config = Config(max_in_snapshot_log_to_keep=0, purge_batch_size=1)
     async with memory_cluster(1, snapshots=disks.snapshots, machine=DurableKv, config=config) as cluster:

@@ -35,7 +35,7 @@ class Hotel(Replicated, name="hotel/1"):
         return self.rooms
 
 
-pytestmark = [pytest.mark.virtual_time, both_forms(Hotel)]
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time, both_forms(Hotel)]
 
 
 @asynccontextmanager

@@ -132,6 +132,7 @@ async def test_a_committed_write_with_a_lost_response_is_not_applied_again_by_th
             assert await total(follower) == 10
 
 
+@pytest.mark.slow
 async def test_pipelined_writes_of_a_session_all_arrive_once_and_old_results_are_forgotten() -> None:
     async with counters() as cluster:
         leader = await cluster.leader()
@@ -145,6 +146,7 @@ async def test_pipelined_writes_of_a_session_all_arrive_once_and_old_results_are
             assert (await leader.write(Add(1), session=SessionSerial(session.ref, 1501))).data == 1501
 
 
+@pytest.mark.slow
 async def test_an_idle_session_acknowledges_the_results_it_has_received() -> None:
     async with counters() as cluster:
         leader = await cluster.leader()
@@ -189,6 +191,7 @@ async def test_a_cancelled_write_blocks_no_later_one() -> None:
 # --- what a session is not --------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_thousands_of_writes_waiting_for_the_window_are_woken_once_each(monkeypatch: pytest.MonkeyPatch) -> None:
     wait, waits = asyncio.wait, 0
 
@@ -214,6 +217,7 @@ async def test_thousands_of_writes_waiting_for_the_window_are_woken_once_each(mo
             assert not session._window_waiters
 
 
+@pytest.mark.slow
 async def test_writes_waiting_for_the_window_end_with_their_session() -> None:
     async with counters() as cluster:
         leader = await cluster.leader()

@@ -19,7 +19,7 @@ from raftkit_core.state_machine.simple import SimpleStateMachine
 from raftkit_core.testing.cluster import MemoryCluster, memory_cluster, outcome
 from raftkit_core.testing.inside import Inside
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 SECONDS = 15.0
 

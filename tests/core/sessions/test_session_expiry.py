@@ -25,6 +25,7 @@ def expiries(cluster: MemoryCluster, node_id: str) -> int:
     return sum(b"session_expire" in body for body in bodies)
 
 
+@pytest.mark.slow
 @pytest.mark.claim("rule-keep-alives-enter")
 async def test_a_session_that_is_kept_alive_lives_and_writes_nothing_to_the_log() -> None:
     async with counters() as cluster:
@@ -62,6 +63,7 @@ async def test_an_expired_session_refuses_writes() -> None:
         await kept.close()
 
 
+@pytest.mark.slow
 async def test_writes_under_a_session_keep_it_alive_too() -> None:
     async with counters() as cluster:
         leader = await cluster.leader()
@@ -72,6 +74,7 @@ async def test_writes_under_a_session_keep_it_alive_too() -> None:
         assert await total(leader) == 19
 
 
+@pytest.mark.slow
 @pytest.mark.claim("rule-retry-after-expiry")
 async def test_a_retry_after_the_session_expired_has_an_unknown_outcome_and_no_second_effect() -> None:
     async with counters() as cluster:

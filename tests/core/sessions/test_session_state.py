@@ -285,6 +285,7 @@ _STEPS = st.lists(
 )
 
 
+@pytest.mark.slow
 @pytest.mark.claim("rule-equal-logs-give")
 @settings(max_examples=60)
 @given(_STEPS, st.lists(st.integers(1, 60), max_size=12))

@@ -148,6 +148,7 @@ def depth_of(value: Any) -> int:
     return 1 + max(map(depth_of, value)) if isinstance(value, list) and value else 0
 
 
+@pytest.mark.slow
 @given(VALUES)
 def test_the_depth_check_on_encoded_bytes_matches_the_depth_of_the_value(value: Any) -> None:
     encoded, depth = msgspec.msgpack.encode([value]), depth_of([value])

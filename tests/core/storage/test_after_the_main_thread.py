@@ -5,6 +5,8 @@ import sys
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
 PROGRAM = """
 import asyncio, sys, threading
 from raftkit_core import Node, open_raft
@@ -31,7 +33,6 @@ is_open.wait(40)
 """
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("adapters", ["segments:log kv", "sqlite:raft.db sqlite-kv"])
 def test_a_node_in_the_event_loop_of_a_thread_writes_and_builds_a_snapshot(adapters, tmp_path):
     command = [sys.executable, "-c", PROGRAM, *adapters.split()]

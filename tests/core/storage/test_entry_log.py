@@ -64,6 +64,7 @@ def test_each_entry_of_a_batch_keeps_its_own_time() -> None:
         Entries(LogId(T1, 3), 9, NORMAL, [b"3", b"4", b"5"], [5, 5])
 
 
+@pytest.mark.slow
 @given(st.integers(0, 2**32))
 def test_a_column_log_equals_the_list_of_its_entries(seed: int) -> None:
     """Random operations give the same results as on a list, and never change a batch that was added or returned."""

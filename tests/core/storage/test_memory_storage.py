@@ -230,6 +230,7 @@ async def test_a_damaged_memory_snapshot_is_refused_and_the_old_one_stays() -> N
     assert await storage.current() == published
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mib", [0, 9])
 async def test_a_large_snapshot_is_checked_like_a_small_one_and_sent_as_it_is(mib: int) -> None:
     async def chunks() -> AsyncIterator[bytes]:

@@ -63,6 +63,7 @@ def test_a_batch_is_one_write_and_one_sync_in_a_file_that_does_not_grow(log, tmp
     assert (len(calls[0]), len(calls[1] + calls[2]), sizes(tmp_path)) == (1, 1, before)
 
 
+@pytest.mark.slow
 def test_the_work_of_an_open_and_of_a_read_does_not_grow_with_the_log(log, tmp_path, monkeypatch):
     append(log, 0, 2000)
     abandon(log)
@@ -151,6 +152,7 @@ def test_a_segment_is_filled_in_small_writes(log, monkeypatch):
     assert max(len(data) for _, data, _ in writes) <= 64 * 1024
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("work", ["purge", "shrink"])
 def test_a_failure_to_free_space_fails_no_write(work, tmp_path):
     for number in itertools.count(2 if work == "purge" else 0):  # a purge first writes and syncs its record

@@ -69,6 +69,7 @@ def exchanged_files(stored):
             yield path, stored[other], f"replaced by {other.name}"
 
 
+@pytest.mark.slow
 @both_ends
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("damages", [flipped_bits, blanked_sectors, shortened_files, exchanged_files])

@@ -19,6 +19,8 @@ from raftkit_core.storage.segments.records import Framing
 from raftkit_core.testing.conformance.log_case import context, entry, identity, opened, vote
 from raftkit_core.types.entry import BLANK
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(autouse=True)
 def _without_syncs(monkeypatch):
@@ -68,7 +70,6 @@ async def test_verify_names_one_damage_once_and_does_not_read_the_log_again_for_
     assert len(records_read) < 20_000
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("storage", ["segments:log", "sqlite:raft.db?durability=relaxed"])
 async def test_the_snapshot_policy_counts_what_small_writes_take_on_the_disk(storage, tmp_path, monkeypatch):
     for name in ("PAUSE_SECONDS", "PAUSE_SECONDS_MIN"):

@@ -229,7 +229,10 @@ def run(folder, cuts):
     return counts
 
 
-pytestmark = pytest.mark.skipif(not os.path.isdir("/proc/self/fd"), reason="the simulated disk needs /proc")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(not os.path.isdir("/proc/self/fd"), reason="the simulated disk needs /proc"),
+]
 
 
 @pytest.fixture(autouse=True)

@@ -52,6 +52,7 @@ async def states(cluster: MemoryCluster) -> list[dict[str, int]]:
     return [raft.machine.sold for raft in cluster.rafts.values()]
 
 
+@pytest.mark.slow
 async def test_the_level_rises_with_the_last_node_and_only_then_allows_new_commands() -> None:
     async with memory_cluster(3, machine=Release1) as cluster:
         assert (await cluster.rafts["n1"].write(Sell("a", 1))).data == 1
@@ -91,6 +92,7 @@ async def test_a_command_from_another_import_of_the_same_module_needs_the_same_l
             await newer.write(twin("a", 1, times=3))
 
 
+@pytest.mark.slow
 async def test_writes_of_a_newer_client_through_older_nodes_give_equal_states() -> None:
     """A program with newer code encodes commands by itself; the leader may run either release."""
     more, newer = (
@@ -114,6 +116,7 @@ async def test_writes_of_a_newer_client_through_older_nodes_give_equal_states() 
         assert await states(cluster) == 3 * [{"a": 1}]
 
 
+@pytest.mark.slow
 async def test_after_a_raise_older_code_is_refused_and_newer_code_needs_no_older_entries() -> None:
     async with memory_cluster(3, machine=Release2) as cluster:
         await cluster.rafts["n1"].write(SellTwice("a", 1))
@@ -150,6 +153,7 @@ async def test_an_undeclared_change_stops_only_the_first_upgraded_node_and_is_na
         assert await states(cluster) == 3 * [{"a": 2}]
 
 
+@pytest.mark.slow
 async def test_an_undeclared_change_on_all_nodes_at_once_works_but_prevents_a_rollback() -> None:
     async with memory_cluster(3, machine=Release1) as cluster:
         for machine in (Release1, Undeclared):
@@ -164,6 +168,7 @@ async def test_an_undeclared_change_on_all_nodes_at_once_works_but_prevents_a_ro
             await cluster.start("n3", machine=Release1)
 
 
+@pytest.mark.slow
 async def test_a_node_that_holds_the_levels_keeps_a_rollback_possible() -> None:
     async with memory_cluster(3, machine=Release1) as cluster:
         for node_id in ("n1", "n2", "n3"):
@@ -182,6 +187,7 @@ async def test_a_node_that_holds_the_levels_keeps_a_rollback_possible() -> None:
         assert {disk.identity.format for disk in cluster.disks.values()} == {2}
 
 
+@pytest.mark.slow
 async def test_the_level_does_not_rise_if_members_define_level_2_differently() -> None:
     class Branch(Undeclared):
         name = "shop/1"
@@ -215,6 +221,7 @@ async def test_a_new_cluster_begins_at_the_oldest_level_of_its_code() -> None:
         assert {disk.identity.format for disk in cluster.disks.values()} == {2}
 
 
+@pytest.mark.slow
 async def test_a_learner_that_is_down_blocks_the_raise_until_it_returns_or_is_removed() -> None:
     async with memory_cluster(3, ["n4"], machine=Release1) as cluster:
         await cluster.kill("n4")
@@ -234,6 +241,7 @@ async def test_a_member_that_joins_above_level_1_has_a_store_that_older_raftkit_
         await cluster.eventually(lambda: cluster.disk("n4").identity.format == 2, "format 2")
 
 
+@pytest.mark.slow
 async def test_a_session_write_retried_by_newer_code_is_applied_once() -> None:
     async with memory_cluster(3, machine=Release1) as cluster:
         session = SessionSerial((await cluster.rafts["n1"].open_session()).ref, 1, 0)
@@ -246,6 +254,7 @@ async def test_a_session_write_retried_by_newer_code_is_applied_once() -> None:
         assert await states(cluster) == 3 * [{"a": 1}]
 
 
+@pytest.mark.slow
 async def test_leaders_that_die_around_the_raise_leave_equal_states() -> None:
     for seed in range(12):
         async with memory_cluster(3, machine=Release1, seed=seed) as cluster:
@@ -264,6 +273,7 @@ async def test_leaders_that_die_around_the_raise_leave_equal_states() -> None:
             assert len({str(state) for state in await states(cluster)}) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("running", "wrong"), [(Release3, Release1), (Release1, Undeclared)])
 async def test_an_empty_member_with_incompatible_code_does_not_stop_the_other_members(
     running: type, wrong: type
@@ -281,6 +291,7 @@ async def test_an_empty_member_with_incompatible_code_does_not_stop_the_other_me
         assert [cluster.rafts[node_id].fatal for node_id in ("n1", "n2")] == [None, None]
 
 
+@pytest.mark.slow
 async def test_an_undeclared_change_does_not_stop_a_node_that_has_not_stored_its_levels_yet() -> None:
     """Such a node is either new, or has so far run a raftkit release without feature versions."""
     async with memory_cluster(3, machine=Release1) as cluster:

@@ -162,6 +162,7 @@ async def test_only_admins_see_why_a_node_stopped(api_node: Any, tmp_path: Path)
                     assert (PRIVATE in await response.text()) is told
 
 
+@pytest.mark.slow
 @pytest.mark.claim("threat-T27")
 @pytest.mark.parametrize(
     "error",

@@ -33,6 +33,7 @@ async def test_an_option_the_client_does_not_know_is_refused_by_name() -> None:
         load_plugins().client(["http://127.0.0.1:1"], {"colour": "red"})
 
 
+@pytest.mark.slow
 def test_the_package_and_the_schema_load_no_http_library() -> None:
     code = (
         "import sys, raftkit_http, raftkit_http.plugin, raftkit_http.protocol.schema;"

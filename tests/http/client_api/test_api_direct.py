@@ -139,6 +139,7 @@ async def test_locks_start_no_task_and_are_answered_and_counted_as_with_one(conn
             assert f'\nraftkit_http_requests_total{{route="/v1/{labels}"}} {count}.0\n' in text
 
 
+@pytest.mark.slow
 @pytest.mark.real_io
 async def test_a_lock_request_that_meets_a_leadership_transfer_is_forwarded(tmp_path):
     async with cluster(tmp_path, 3, "kv") as nodes, direct_connection(nodes.urls[await nodes.leader()]) as connection:
@@ -167,6 +168,7 @@ async def test_the_answer_to_the_offer_is_a_valid_websocket_handshake(api_node):
         assert answer.headers["Sec-WebSocket-Accept"] == "s3pPLMBiTxaQ9kYGzzhZRbK+xOo="  # the example of RFC 6455
 
 
+@pytest.mark.slow
 @pytest.mark.real_io
 @pytest.mark.parametrize("window", [3, 256])
 async def test_writes_with_and_without_a_task_keep_their_order(connected, window):
@@ -193,6 +195,7 @@ async def test_large_values_and_invalid_requests_are_left_to_a_task(connected):
         assert is_idle(node.api)
 
 
+@pytest.mark.slow
 @pytest.mark.real_io
 @pytest.mark.parametrize("data", [b"\0\0\0\0", b"\0\0\0\1\xc1", b"\x7f\0\0\0", b"\0\0\0\x09slow"])
 async def test_what_is_no_frame_closes_the_connection(connected, monkeypatch, data):
@@ -203,6 +206,7 @@ async def test_what_is_no_frame_closes_the_connection(connected, monkeypatch, da
         assert is_idle(node.api)
 
 
+@pytest.mark.slow
 @pytest.mark.real_io
 async def test_a_write_that_meets_a_leadership_transfer_is_forwarded(tmp_path):
     async with cluster(tmp_path, 3, "kv") as nodes:
@@ -222,6 +226,7 @@ async def test_a_write_that_meets_a_leadership_transfer_is_forwarded(tmp_path):
         assert not leader.is_leader
 
 
+@pytest.mark.slow
 @pytest.mark.real_io
 async def test_a_leader_without_a_quorum_serves_no_read(tmp_path):
     async with cluster(tmp_path, 3, "kv") as nodes, direct_connection(nodes.urls[await nodes.leader()]) as connection:
@@ -230,6 +235,7 @@ async def test_a_leader_without_a_quorum_serves_no_read(tmp_path):
         assert await ask(connection, reads("k", timeout_ms=100)) in ("NO_QUORUM", RPCTimeout.code)
 
 
+@pytest.mark.slow
 @pytest.mark.real_io
 async def test_a_write_counts_towards_the_limits_and_is_answered_before_the_goodbye(connected):
     async with (
@@ -251,6 +257,7 @@ async def test_a_write_counts_towards_the_limits_and_is_answered_before_the_good
         assert is_idle(node.api)
 
 
+@pytest.mark.slow
 @pytest.mark.real_io
 async def test_a_closing_node_waits_for_a_read(connected):
     async with connected(limits=ApiLimits(close_timeout=60)) as (node, connection):
@@ -266,6 +273,7 @@ async def test_a_closing_node_waits_for_a_read(connected):
         await closing
 
 
+@pytest.mark.slow
 @pytest.mark.real_io
 async def test_a_client_that_does_not_read_occupies_little_memory(connected):
     count, size = 400, direct.SMALL_BYTES - 100

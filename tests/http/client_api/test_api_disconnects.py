@@ -16,6 +16,8 @@ from waiting import eventually
 from raftkit_http.protocol.frames import DIRECT_HEADERS, LENGTH_BYTES
 from raftkit_http.routes import websocket
 
+pytestmark = pytest.mark.slow
+
 LARGE = b"v" * 900_000
 KEYS = 12
 """So many large values fill the buffers of a connection."""

@@ -179,6 +179,7 @@ MALFORMED: list[tuple[str, str, dict[str, Any], int]] = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.claim("threat-T10", "threat-T13")
 @pytest.mark.parametrize(
     ("method", "path", "request_", "expected"),
@@ -350,6 +351,7 @@ async def test_a_request_on_a_surplus_connection_is_refused_definitely_but_probe
                 await asyncio.sleep(0.01)
 
 
+@pytest.mark.slow
 async def test_reads_are_refused_while_too_many_large_answers_are_not_read(api_node: Any) -> None:
     size = 14 * 1024 * 1024
     async with api_node(limits=ApiLimits(max_unsent_bytes=size * 3 // 2)) as node:

@@ -227,6 +227,7 @@ async def test_bytes_that_json_would_make_six_times_as_long_are_not_sent_as_text
             assert found.value == (await anext(changes)).value == value
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("byte", [b"\x00", b'"'], ids=["zeros", "quotes"])
 async def test_a_list_of_large_values_fits_the_client_response_limit(byte: bytes, api_node: Any) -> None:
     """Zero bytes are valid UTF-8, but each of them would take six bytes in a JSON string."""
@@ -270,6 +271,7 @@ async def test_a_page_that_ends_exactly_at_the_byte_limit_reports_more_keys(
         assert ([item["key"] for item in answer["data"]["items"]], answer["data"]["more"]) == (["c"], False)
 
 
+@pytest.mark.slow
 async def test_control_characters_in_keys_count_with_their_json_size_towards_the_page_limit(api_node: Any) -> None:
     async with api_node() as node:
         for number in range(1000):
@@ -279,6 +281,7 @@ async def test_control_characters_in_keys_count_with_their_json_size_towards_the
             assert (await response.json())["data"]["more"]
 
 
+@pytest.mark.slow
 async def test_concurrent_lists_do_not_block_the_event_loop(api_node: Any) -> None:
     """However many lists are requested, one event loop iteration handles only a part of one list."""
     lists, keys = 40, 500

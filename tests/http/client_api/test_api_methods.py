@@ -35,6 +35,7 @@ async def openapi_of(url: str, **headers: str) -> dict:
         return await response.json()
 
 
+@pytest.mark.slow
 @pytest.mark.real_io
 async def test_methods_are_called_by_name() -> None:
     async with serving() as url, Client([url]) as client:
@@ -62,6 +63,7 @@ async def test_a_command_in_a_session_takes_effect_once() -> None:
                     assert (await response.json())["data"]["result"] == 1
 
 
+@pytest.mark.slow
 async def test_openapi_has_an_operation_with_the_types_of_each_method() -> None:
     async with serving() as url:
         document = await openapi_of(url)
@@ -83,6 +85,7 @@ async def test_openapi_has_an_operation_with_the_types_of_each_method() -> None:
     assert "/v1/commands/_tidy" not in document["paths"]
 
 
+@pytest.mark.slow
 @pytest.mark.real_io
 async def test_methods_are_shown_and_called_only_with_a_fitting_token(tmp_path: Path) -> None:
     secret = new_token(tmp_path / "tokens", "ann", "read")
@@ -104,6 +107,7 @@ class Basket(Replicated):
     def count(self, item: str) -> int: ...
 
 
+@pytest.mark.slow
 @pytest.mark.real_io
 @pytest.mark.parametrize(("machine", "name"), [(Catalogue, "Catalogue/1"), ("kv", "kv/1")])
 async def test_a_class_is_not_called_on_a_cluster_with_another_machine(machine, name: str) -> None:
@@ -136,6 +140,7 @@ def test_a_class_is_refused_by_every_handle_of_a_node_with_another_machine() -> 
         raft.run(check_inside)
 
 
+@pytest.mark.slow
 async def test_concurrent_first_calls_ask_for_the_machine_once() -> None:
     async with serving() as url, Client([url]) as client, aiohttp.ClientSession() as http:
         assert await asyncio.gather(*(Catalogue(client).add("bolt") for _ in range(50))) == list(range(1, 51))

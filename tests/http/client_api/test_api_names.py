@@ -101,6 +101,7 @@ async def test_the_error_for_an_invalid_body_points_to_its_documentation(api_nod
 # --- the document and the handlers ----------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_write_routes_document_exactly_the_headers_that_they_read(api_node: Any, fake_raft: Any) -> None:
     """To detect whether a route reads the session headers, send a session without a serial: such a route refuses it."""
     for route in routes():
@@ -117,6 +118,7 @@ async def test_write_routes_document_exactly_the_headers_that_they_read(api_node
             assert takes_preconditions == ("If-Match" in route.headers), key
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", [key for key in ROUTES if ROUTES[key].body is not None], ids=" ".join)
 async def test_openapi_marks_a_body_as_required_if_omitting_it_is_refused(key: tuple[str, str], api_node: Any) -> None:
     """A client that omits an optional body sends no Content-Type either."""

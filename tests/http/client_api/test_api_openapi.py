@@ -169,6 +169,7 @@ def test_patterns_are_regular_expressions_of_javascript() -> None:
         assert not re.search(r"\(\?(?!:|=|!|<=|<!)|\\[^xu.\-]", pattern), pattern
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", KEYS, ids=" ".join)
 async def test_a_call_as_documented_is_answered_as_documented(key: Key, api_node: Any, prepared: Any) -> None:
     operation, raft = described(key), await prepared()
@@ -185,6 +186,7 @@ async def test_a_call_as_documented_is_answered_as_documented(key: Key, api_node
             assert list(problems(msgspec.json.decode(content), schema)) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", KEYS, ids=" ".join)
 async def test_only_documented_query_parameters_are_accepted(key: Key, api_node: Any, prepared: Any) -> None:
     if key[1] == "/v1/ws":
@@ -215,6 +217,7 @@ async def test_a_body_that_is_not_as_documented_is_refused(key: Key, api_node: A
             assert list(problems(answer, DOCUMENT["components"]["schemas"]["ErrorAnswer"])) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("headers", "status"),
     [
@@ -282,6 +285,7 @@ async def test_members_are_promoted_and_set_from_any_node(api_node: Any, prepare
         assert voters == ["n1", "n5"]
 
 
+@pytest.mark.slow
 async def test_the_openapi_document_is_served(api_node: Any) -> None:
     async with api_node() as node:
         status, found = await node.ask("GET", "/openapi.json")

@@ -116,6 +116,7 @@ async def test_session_refusals_report_the_outcome_of_the_write() -> None:
         assert await put("1", 1, of=other) == (409, "SESSION_EXPIRED", "not_applied")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "given",
     [
@@ -141,6 +142,7 @@ async def test_invalid_session_headers_are_refused_before_the_log(given: dict[st
         assert node.raft.metrics().value.last_log_index == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "fields",
     [
@@ -196,6 +198,7 @@ async def test_a_frame_carries_many_writes_each_with_its_own_outcome() -> None:
         assert (await receive(socket))[2][0][0] is True
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "body",
     [
@@ -241,6 +244,7 @@ async def test_the_response_to_the_reads_of_one_frame_has_a_size_limit(monkeypat
         assert (await receive(socket))[:2] == [2, True]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "body", [None, [], ["stale", []], ["stale", "ab"], ["soon", ["a"]], ["stale", ["a"] * 1025], ["stale", [b"a"]]]
 )

@@ -214,6 +214,7 @@ async def test_a_result_that_cannot_be_encoded_is_answered_with_an_error(
     assert "cannot be encoded" in caplog.text
 
 
+@pytest.mark.slow
 async def test_a_client_that_does_not_read_holds_only_one_response_in_memory(api_node: Any) -> None:
     size, count = 1024 * 1024, 60
     async with api_node() as node, node.http.ws_connect(f"{node.url}/v1/ws", max_msg_size=0) as socket:

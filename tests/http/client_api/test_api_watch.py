@@ -120,6 +120,7 @@ async def test_a_watch_that_cannot_continue_ends_with_an_error_event(api_node: A
         assert (name, error["code"]) == ("end", "STOPPED")
 
 
+@pytest.mark.slow
 async def test_a_watcher_that_does_not_read_is_disconnected_and_frees_its_slot(api_node: Any, fake_raft: Any) -> None:
     limits = ApiLimits(watch_write_seconds=0.2, max_watches=1)
     raft = fake_raft()
@@ -139,6 +140,7 @@ async def test_a_watcher_that_does_not_read_is_disconnected_and_frees_its_slot(a
             writer.close()
 
 
+@pytest.mark.slow
 async def test_a_disconnected_reader_is_noticed_on_an_idle_watch(api_node: Any) -> None:
     async with api_node() as node:
         async with node.http.get(f"{node.url}/v1/watch") as response:
@@ -200,6 +202,7 @@ async def next_of(stream: AsyncIterator[KvEvent]) -> KvEvent:
         return await anext(stream)
 
 
+@pytest.mark.slow
 async def test_the_client_resumes_at_another_node_after_its_last_revision(api_node: Any, fake_raft: Any) -> None:
     one, two = fake_raft("n1"), fake_raft("n2")
     for number in range(6):
@@ -242,6 +245,7 @@ async def test_the_client_switches_from_a_compacted_node_to_one_with_the_revisio
         assert caught.value.oldest == 4
 
 
+@pytest.mark.slow
 async def test_the_client_raises_errors_that_every_node_would_give(api_node: Any, fake_raft: Any) -> None:
     async with api_node(fake_raft(machine="echo/1")) as node, HttpClusterClient([node.url]) as client:
         with pytest.raises(NotFound):
@@ -251,6 +255,7 @@ async def test_the_client_raises_errors_that_every_node_would_give(api_node: Any
             await next_of(client.watch())
 
 
+@pytest.mark.slow
 def test_events_are_decoded_from_chunks_of_any_size_with_a_size_limit() -> None:
     text = b"id: 1\nevent: put\ndata: {}\n\n: comment\n\nevent:x\ndata:1\n\n"
     whole = list(SseDecoder().feed(text))

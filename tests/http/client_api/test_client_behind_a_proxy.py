@@ -20,6 +20,8 @@ from raftkit_http import Client
 from raftkit_http.client import pipeline, transport
 from raftkit_http.server.access import Access
 
+pytestmark = pytest.mark.slow
+
 
 class Proxy:
     """Forwards requests to a node, but answers WebSocket upgrades itself. Records each request in ``seen``."""

@@ -14,6 +14,8 @@ from raftkit_http import Client, HttpClusterClient
 from raftkit_http.api.middleware import ApiLimits
 from raftkit_http.routes.frames import FrameServer
 
+pytestmark = pytest.mark.slow
+
 
 def tasks_of_clients() -> set[str]:
     """The running tasks whose code belongs to a client, its sessions or its locks."""

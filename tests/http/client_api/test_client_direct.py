@@ -27,7 +27,7 @@ from raftkit_http.client.links import DirectLink, WebSocketLink
 from raftkit_http.routes import websocket
 from raftkit_http.routes.frames import FrameServer
 
-pytestmark = pytest.mark.real_io
+pytestmark = [pytest.mark.slow, pytest.mark.real_io]
 
 
 @pytest.fixture

@@ -32,6 +32,7 @@ async def test_one_node_is_initialized_written_and_read_by_every_consistency() -
         assert (status.role, status.leader, len(status.digest or "")) == ("leader", "n1", 64)
 
 
+@pytest.mark.slow
 async def test_any_node_takes_any_request_and_the_client_survives_the_loss_of_the_leader() -> None:
     urls = dict(zip(["n1", "n2", "n3"], free_urls(3), strict=True))
     async with AsyncExitStack() as stack:

@@ -193,6 +193,7 @@ async def test_a_silent_node_is_detected_before_a_change_is_sent(
     assert len(node.raft.written) == 1
 
 
+@pytest.mark.slow
 async def test_a_silent_node_does_not_use_up_a_read_s_timeout(api_node: Any) -> None:
     async with (
         silent() as stopped,
@@ -202,6 +203,7 @@ async def test_a_silent_node_does_not_use_up_a_read_s_timeout(api_node: Any) -> 
         assert await client.kv_get("k") is None
 
 
+@pytest.mark.slow
 async def test_a_change_that_times_out_has_an_unknown_outcome(api_node: Any) -> None:
     async with api_node() as node, HttpClusterClient([node.url], timeout=0.3) as client:
         await client.status()
@@ -211,6 +213,7 @@ async def test_a_change_that_times_out_has_an_unknown_outcome(api_node: Any) -> 
         node.raft.hold.set()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "error",
     [
@@ -231,6 +234,7 @@ async def test_a_retryable_refusal_is_retried_and_applied_once(api_node: Any, er
         assert [len(node.raft.written), node.raft.data["k"].revision] == [1, 1]
 
 
+@pytest.mark.slow
 async def test_a_persistent_refusal_is_raised_unchanged_at_the_deadline(api_node: Any) -> None:
     async with api_node() as node, HttpClusterClient([node.url], timeout=0.3) as client:
         node.raft.failure = QuorumNotEnough("1 of 3 voters reachable", hint="raftkit local restart n1")
@@ -239,6 +243,7 @@ async def test_a_persistent_refusal_is_raised_unchanged_at_the_deadline(api_node
         assert (refused.value.outcome, refused.value.hint) == ("not_applied", "raftkit local restart n1")
 
 
+@pytest.mark.slow
 async def test_a_slowly_refused_write_is_not_retried_near_its_deadline(api_node: Any) -> None:
     """The deadline would cut off the second attempt, which would turn a definite refusal into an unknown outcome."""
     async with api_node() as node, HttpClusterClient([node.url], timeout=1.0) as client:
@@ -288,6 +293,7 @@ async def test_the_leader_a_node_names_is_asked_next(api_node: Any, fake_raft: A
         assert len(two.raft.written) == 1
 
 
+@pytest.mark.slow
 async def test_when_nobody_answers_every_endpoint_is_named_with_its_reason() -> None:
     dead = dead_url()
     async with silent() as stopped, HttpClusterClient([dead, stopped], timeout=0.2) as client:
@@ -321,6 +327,7 @@ async def test_asking_one_node_asks_only_that_one(api_node: Any) -> None:
         assert (await client.status()).id == "n1"
 
 
+@pytest.mark.slow
 async def test_status_comes_from_an_endpoint_that_belongs_to_a_cluster(api_node: Any, fake_raft: Any) -> None:
     """The first endpoint has lost its data and reports no cluster. Its status would suggest initializing a new one."""
     async with api_node(fake_raft("n2")) as two, api_node() as wiped, silent() as stopped:
@@ -351,6 +358,7 @@ GARBAGE: list[tuple[str, bytes]] = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.claim("threat-T9")
 @pytest.mark.parametrize(("what", "answer"), GARBAGE, ids=[row[0] for row in GARBAGE])
 async def test_after_an_invalid_answer_the_next_node_is_asked(api_node: Any, what: str, answer: bytes) -> None:
@@ -365,6 +373,7 @@ async def test_after_an_invalid_answer_the_next_node_is_asked(api_node: Any, wha
     assert len(node.raft.written) == 1
 
 
+@pytest.mark.slow
 async def test_redirects_are_not_followed() -> None:
     async with rogue(None, get=None) as elsewhere:
         answer = raw("302 Found", b"", f"Location: {elsewhere.url}/")
@@ -378,6 +387,7 @@ async def test_redirects_are_not_followed() -> None:
     assert elsewhere.requests == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("answer", "error"),
     [
@@ -412,6 +422,7 @@ async def test_proxies_of_the_environment_are_not_used(api_node: Any, monkeypatc
         assert (await client.status()).id == "n1"
 
 
+@pytest.mark.slow
 async def test_many_calls_at_once_are_each_applied_once(api_node: Any, fake_raft: Any) -> None:
     async with (
         api_node() as one,
@@ -423,6 +434,7 @@ async def test_many_calls_at_once_are_each_applied_once(api_node: Any, fake_raft
     assert len(one.raft.data) + len(two.raft.data) == 150
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [2_000_000, 20_000_000])
 async def test_an_oversized_value_is_refused_as_too_large_and_not_as_an_unknown_outcome(
     api_node: Any, size: int
@@ -435,6 +447,7 @@ async def test_an_oversized_value_is_refused_as_too_large_and_not_as_an_unknown_
     assert len(node.raft.written) == 1
 
 
+@pytest.mark.slow
 async def test_the_hint_for_an_unreachable_node_depends_on_the_cause(authority: Any) -> None:
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read(10)

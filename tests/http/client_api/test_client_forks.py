@@ -142,6 +142,7 @@ def test_a_parent_and_its_child_never_use_the_same_request_id():
         assert len({int(pipe.read()), request_id(), request_id()}) == 3
 
 
+@pytest.mark.slow
 async def test_a_blocking_socket_refuses_the_response_to_another_frame(api_node, monkeypatch):
     def read_after_a_mix_up(url):
         with SyncClient([url], discover=False, timeout=30) as client:

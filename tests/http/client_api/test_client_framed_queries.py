@@ -26,6 +26,8 @@ from raftkit_http.client.long_queries import PatientQuery
 from raftkit_http.client.thread_sockets import ThreadSocket
 from raftkit_http.protocol.schema import FRAMED_QUERY_BYTES, FRAMED_RESULT_BYTES
 
+pytestmark = pytest.mark.slow
+
 SEEN = Counter()
 """The numbers of POSTs and of runs, and the seconds of the clock by which the node times queries."""
 pack = msgspec.msgpack.encode

@@ -16,7 +16,7 @@ from raftkit_http import Client
 from raftkit_http.client import pipeline
 from raftkit_http.client.exchange import request_id
 
-pytestmark = pytest.mark.real_io
+pytestmark = [pytest.mark.slow, pytest.mark.real_io]
 
 
 async def test_concurrent_writes_share_one_connection_and_few_frames(tmp_path: Path) -> None:

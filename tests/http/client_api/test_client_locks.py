@@ -20,6 +20,8 @@ from raftkit_http import Client, SyncClient
 from raftkit_http.api.middleware import ApiLimits
 from raftkit_http.client.exchange import CALLS_MAX
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.real_io
 async def test_a_lock_is_exclusive_among_clients_of_different_nodes(tmp_path: Path) -> None:

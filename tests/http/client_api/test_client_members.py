@@ -15,7 +15,7 @@ from raftkit_core.errors import BadRequest, MembershipChanged, QuorumNotEnough
 from raftkit_core.types.membership import Node
 from raftkit_http import Client
 
-pytestmark = pytest.mark.real_io
+pytestmark = [pytest.mark.slow, pytest.mark.real_io]
 
 
 async def test_a_conditional_change_is_refused_after_another_membership_change(tmp_path: Path) -> None:

@@ -49,6 +49,7 @@ async def test_reads_of_different_consistency_use_separate_frames(api_node: Any,
     assert asked.count("stale") == 3, "each frame is looked up by itself, after its position is confirmed"
 
 
+@pytest.mark.slow
 async def test_reads_and_writes_share_a_connection_and_neither_waits_for_all_of_the_other(
     api_node: Any, fake_raft: Any
 ) -> None:
@@ -67,6 +68,7 @@ async def test_reads_and_writes_share_a_connection_and_neither_waits_for_all_of_
         assert "write" in done[-1300:]
 
 
+@pytest.mark.slow
 async def test_values_that_exceed_one_answer_are_fetched_in_several(
     api_node: Any, fake_raft: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:

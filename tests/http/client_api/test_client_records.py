@@ -53,6 +53,7 @@ async def story(writer, reader) -> list:
     return results
 
 
+@pytest.mark.slow
 @pytest.mark.real_io
 async def test_pages_at_one_revision_hide_later_changes(tmp_path: Path) -> None:
     async with cluster(tmp_path, machine="kv") as nodes, Client([nodes.urls["n1"]], timeout=30) as client:
@@ -74,6 +75,7 @@ async def test_pages_at_one_revision_hide_later_changes(tmp_path: Path) -> None:
         assert (await client.kv_range("a", revision=refused.value.oldest - 1)).records == first.records
 
 
+@pytest.mark.slow
 @pytest.mark.real_io
 async def test_a_stale_read_of_a_later_revision_says_why_it_needs_a_leader(tmp_path: Path) -> None:
     async with cluster(tmp_path, 2, machine="kv") as nodes, Client([nodes.urls["n1"]], discover=False) as client:
@@ -84,6 +86,7 @@ async def test_a_stale_read_of_a_later_revision_says_why_it_needs_a_leader(tmp_p
         assert "stale" not in refused.value.hint
 
 
+@pytest.mark.slow
 @pytest.mark.real_io
 async def test_every_client_gets_what_an_embedded_node_gets(tmp_path: Path) -> None:
     stories = []

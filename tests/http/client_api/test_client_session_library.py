@@ -25,6 +25,8 @@ from raftkit_http import Client
 from raftkit_http.client.pipelined import HttpSession
 from raftkit_http.protocol.schema import SessionAnswer
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.real_io
 @pytest.mark.parametrize("encoded", [True, False])

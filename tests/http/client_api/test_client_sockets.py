@@ -17,6 +17,8 @@ from raftkit_http.api import middleware as guard
 from raftkit_http.client import pipeline
 from raftkit_http.routes.websocket import PostPath
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def posted(monkeypatch: pytest.MonkeyPatch) -> list[str]:

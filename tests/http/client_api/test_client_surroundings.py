@@ -63,6 +63,7 @@ async def test_a_caller_s_thread_uses_the_address_that_works_and_resolves_no_nam
     assert [host for thread, host in connecting if thread is caller] == ["127.0.0.1"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("status", [404, 429])
 async def test_a_watch_goes_on_after_an_error_page(status):
     change = b'event: put\ndata: {"type": "put", "key": "a", "value": "1", "revision": 7, "previous_revision": 0}\n\n'
@@ -112,6 +113,7 @@ async def test_calls_from_another_event_loop_are_refused_and_disturb_nothing(tmp
         assert held.is_valid
 
 
+@pytest.mark.slow
 async def test_a_read_that_a_stop_cuts_off_has_no_unknown_outcome(api_node):
     async with api_node() as node, Client([node.url], timeout=0.3) as client:
         node.raft.failure = Stopped("n1 was shut down")
@@ -127,6 +129,7 @@ async def test_a_stopping_node_refuses_an_upgrade(api_node):
             await node.http.ws_connect(f"{node.url}/v1/ws")
 
 
+@pytest.mark.slow
 async def test_a_connection_in_the_backlog_of_a_stopping_node_is_told_that_nothing_happened(api_node):
     async with api_node() as node:
         with socket.create_connection(("127.0.0.1", node.server.port), timeout=10) as waiting:
@@ -156,6 +159,7 @@ async def test_nothing_follows_a_response_that_announces_the_end_of_its_connecti
     assert b"goodbye" not in received
 
 
+@pytest.mark.slow
 async def test_a_client_of_etcd_gets_no_error_in_raftkit_s_format_at_a_stop(api_node):
     async with api_node() as node:
         reader, writer = await asyncio.open_connection("127.0.0.1", node.server.port)

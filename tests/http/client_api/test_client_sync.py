@@ -20,7 +20,7 @@ from raftkit_core.types.kv import Put
 from raftkit_core.util.loop_thread import LoopThread
 from raftkit_http import SyncClient
 
-pytestmark = pytest.mark.real_io
+pytestmark = [pytest.mark.slow, pytest.mark.real_io]
 
 
 async def test_the_sync_client_reads_and_writes_from_any_thread(tmp_path: Path) -> None:

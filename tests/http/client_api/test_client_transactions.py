@@ -21,6 +21,8 @@ from raftkit_core.types.kv import CompareAndSet, Delete, Put, WriteResult
 from raftkit_http import Client, SyncClient
 from raftkit_http.client.base import HttpClusterClient
 
+pytestmark = pytest.mark.slow
+
 BOTH = [Put("a", b"\xff"), Put("b", b"2")]
 
 

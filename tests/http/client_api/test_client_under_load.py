@@ -21,6 +21,7 @@ from raftkit_http.client.exchange import FifoSemaphore, NotSent, QueueTimeout, r
 from raftkit_http.client.queue import Deadlines, Pending, WaitingRequests
 
 
+@pytest.mark.slow
 @pytest.mark.real_io
 async def test_writes_of_many_sessions_share_frames(tmp_path: Path) -> None:
     async with cluster(tmp_path) as nodes, Client([nodes.urls["n1"]]) as client:
@@ -40,6 +41,7 @@ async def test_a_client_forgets_sessions_that_are_over(api_node: Any) -> None:
     assert sessions[2].is_closed
 
 
+@pytest.mark.slow
 @pytest.mark.real_io
 async def test_a_busy_client_does_not_mistake_its_own_delay_for_a_silent_node(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -62,6 +64,7 @@ async def test_a_call_that_begins_after_its_deadline_fails_as_overloaded() -> No
     assert isinstance(refused, Overloaded)
 
 
+@pytest.mark.slow
 async def test_a_call_that_gets_no_slot_fails_as_not_applied(api_node: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pipeline, "WINDOW", 1)
     async with api_node() as node, Client([node.url], timeout=0.3) as client:

@@ -18,6 +18,8 @@ from raftkit_core.types.kv import Put
 from raftkit_http import Client
 from raftkit_http.client import watch
 
+pytestmark = pytest.mark.slow
+
 GREETING = b'event: progress\ndata: {"revision":5}\n\n'
 CHANGE = b'event: put\ndata: {"type":"put","key":"a","value":"1","revision":6,"previous_revision":0%b}\n\n'
 

@@ -10,6 +10,8 @@ from raftkit_core.testing.ports import free_ports
 from raftkit_core.types.kv import Put
 from raftkit_http import Client
 
+pytestmark = pytest.mark.slow
+
 WRITES = {
     "kv_put": ("k", b"v"),
     "kv_delete": ("k",),

@@ -19,6 +19,7 @@ class Shop(Replicated, run_on="leader"):
         self.products.update({number: f"{number:0200}" for number in range(first, first + 2000)})
 
 
+@pytest.mark.slow
 @pytest.mark.real_io
 async def test_a_reader_no_longer_needs_the_node_once_it_has_the_first_row(tmp_path):
     async with cluster(tmp_path, machine=Shop) as nodes, Client(list(nodes.urls.values()), timeout=30) as client:

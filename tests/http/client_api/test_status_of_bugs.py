@@ -11,6 +11,8 @@ from raftkit_core.errors import CommandRejected
 from raftkit_core.testing.inside import Inside
 from raftkit_http import Client, status_of
 
+pytestmark = pytest.mark.slow
+
 
 class Booking(BaseModel):
     price: int

@@ -19,6 +19,8 @@ from raftkit_http.etcd.routes import etcd_routes
 from raftkit_http.protocol.settings import HttpSettings
 from raftkit_http.server.access import FAILURES_BURST, Access
 
+pytestmark = pytest.mark.slow
+
 KEY = {"key": b64("a")}
 WRITING = {
     "kv/put",

@@ -15,6 +15,8 @@ from raftkit_http.etcd import keys
 from raftkit_http.etcd.requests import DeleteRangeRequest, PutRequest, TxnRequest, decode_request
 from raftkit_http.server.grpc_refusal import HTTP2_PREFACE
 
+pytestmark = pytest.mark.slow
+
 KEY = {"key": b64("a")}
 BINARY = {"key": b64(b"\xff")}
 PUT = {"request_put": KEY}

@@ -13,6 +13,8 @@ from raftkit_core.testing.ports import free_urls
 from raftkit_core.types.kv import Put
 from raftkit_http.api.middleware import ApiLimits
 
+pytestmark = pytest.mark.slow
+
 KEY = {"key": b64("a")}
 HAS_LEADER = {"Grpc-Metadata-hasleader": "true"}
 NO_LEADER = "etcdserver: no leader"

@@ -16,6 +16,8 @@ from raftkit_core.kv.memory import KvStateMachine
 from raftkit_core.testing.ports import free_urls
 from raftkit_http import Client
 
+pytestmark = pytest.mark.slow
+
 LOCAL_RANGE = EVERY_KEY | {"serializable": True}
 LOCAL_REQUESTS = {
     "kv/range": LOCAL_RANGE,

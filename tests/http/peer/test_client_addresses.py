@@ -4,10 +4,14 @@ from __future__ import annotations
 
 from contextlib import AsyncExitStack
 
+import pytest
+
 from raftkit_core import Node, open_raft
 from raftkit_core.testing.ports import free_ports
 from raftkit_core.types.metrics import RaftMetrics
 from raftkit_http import Client
+
+pytestmark = pytest.mark.slow
 
 
 async def test_every_node_knows_where_clients_reach_the_others() -> None:

@@ -16,6 +16,8 @@ from raftkit_core.types.identity import PeerIdentity
 from raftkit_core.types.messages import HeartbeatRequest, Success
 from raftkit_http.peer import accept, heartbeats, network
 
+pytestmark = pytest.mark.slow
+
 GROUPS = "abcdef"
 
 

@@ -31,6 +31,7 @@ async def test_a_body_within_the_limits_is_served() -> None:
         assert answer.endswith(b"hi")
 
 
+@pytest.mark.slow
 @pytest.mark.real_io
 async def test_a_body_that_does_not_arrive_ends_in_408(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server_module, "BODY_DEADLINE", 0.05)
@@ -38,6 +39,7 @@ async def test_a_body_that_does_not_arrive_ends_in_408(monkeypatch: pytest.Monke
         assert (await exchange(server, HEAD + b"Content-Length: 9\r\n\r\n", b"slow")).startswith(b"HTTP/1.1 408")
 
 
+@pytest.mark.slow
 @pytest.mark.real_io
 @pytest.mark.claim("threat-N13")
 async def test_a_connection_with_an_incomplete_header_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -56,6 +58,7 @@ async def test_a_connection_with_an_incomplete_header_is_closed(monkeypatch: pyt
         writer.close()
 
 
+@pytest.mark.slow
 async def test_a_partial_header_sent_right_at_the_accept_has_the_deadline_too(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -85,6 +88,7 @@ async def trickle(writer: asyncio.StreamWriter) -> None:
         await asyncio.sleep(0.005)
 
 
+@pytest.mark.slow
 @pytest.mark.real_io
 async def test_a_connection_may_be_opened_before_there_is_a_request(monkeypatch: pytest.MonkeyPatch) -> None:
     """Load balancers open connections in advance, and would lose a request on one that the node closes."""
@@ -97,6 +101,7 @@ async def test_a_connection_may_be_opened_before_there_is_a_request(monkeypatch:
         writer.close()
 
 
+@pytest.mark.slow
 @pytest.mark.real_io
 @pytest.mark.claim("threat-T7")
 async def test_an_idle_connection_is_closed_in_the_end(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -120,6 +125,7 @@ async def test_a_header_is_bounded_in_lines_and_bytes(caplog: pytest.LogCaptureF
     assert not caplog.records, "a stranger must not be able to fill the log"
 
 
+@pytest.mark.slow
 @pytest.mark.real_io
 async def test_a_header_of_many_long_lines_is_not_read_to_its_end(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connection_module, "HEADER_DEADLINE", 0.2)
@@ -156,6 +162,7 @@ async def test_a_body_beyond_the_limit_is_refused(monkeypatch: pytest.MonkeyPatc
         assert (await exchange(server, HEAD + b"Content-Length: 11\r\n\r\n", bytes(11))).startswith(b"HTTP/1.1 413")
 
 
+@pytest.mark.slow
 @pytest.mark.real_io
 @pytest.mark.claim("threat-N13", "threat-T7")
 @pytest.mark.parametrize("secure", [False, True], ids=["plain", "tls"])
@@ -191,6 +198,7 @@ async def test_a_client_that_does_not_read_its_answer_is_dropped(
         await server.close()
 
 
+@pytest.mark.slow
 @pytest.mark.real_io
 @pytest.mark.claim("threat-N13")
 @pytest.mark.parametrize("rate", [0, 200_000, 4_000_000])
@@ -230,6 +238,7 @@ async def test_a_response_must_be_read_at_a_minimum_rate(monkeypatch: pytest.Mon
         await server.close()
 
 
+@pytest.mark.slow
 @pytest.mark.real_io
 @pytest.mark.claim("threat-N13")
 @pytest.mark.parametrize("drips", [True, False])
@@ -271,6 +280,7 @@ async def test_a_slow_websocket_message_ends_the_connection(monkeypatch: pytest.
         await server.close()
 
 
+@pytest.mark.slow
 @pytest.mark.real_io
 @pytest.mark.claim("threat-T7")
 async def test_a_connection_with_an_unfinished_handshake_is_closed(

@@ -48,6 +48,7 @@ async def test_a_snapshot_arrives_whole_and_resumes_after_a_broken_stream() -> N
         assert bytes(p.service.snapshot_bytes["ab-1"]) == source.content
 
 
+@pytest.mark.slow
 async def test_a_slow_installation_counts_as_progress_but_a_stalled_stream_does_not(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -77,6 +78,7 @@ async def _nothing() -> AsyncIterator[bytes]:
         yield chunk
 
 
+@pytest.mark.slow
 async def test_heartbeats_pass_while_a_snapshot_streams() -> None:
     async with pair() as p:
         request, source = snapshot(32 * MIB)
@@ -95,6 +97,7 @@ def test_snapshots_share_one_rate_limit() -> None:
     assert snapshots.RateLimiter(None).delay(2**40, 0.0) == 0
 
 
+@pytest.mark.slow
 async def test_a_paced_snapshot_arrives_whole_and_within_the_rate_limit() -> None:
     settings = HttpSettings.parse("http://127.0.0.1:0?snapshot_rate=16MiB")
     content = bytes(2 * MIB)
@@ -134,6 +137,7 @@ async def test_excess_snapshot_bytes_are_refused_even_if_no_size_was_announced()
             assert len(p.service.snapshot_bytes["ab-1"]) <= announced
 
 
+@pytest.mark.slow
 @pytest.mark.claim("threat-T7")
 async def test_a_snapshot_below_the_minimum_rate_is_ended(
     monkeypatch: pytest.MonkeyPatch,

@@ -181,6 +181,7 @@ async def test_an_unauthenticated_server_cannot_make_the_caller_buffer_a_large_f
         server.close()
 
 
+@pytest.mark.slow
 @pytest.mark.claim("threat-T7")
 async def test_a_frame_that_stays_incomplete_ends_its_connection(monkeypatch: pytest.MonkeyPatch) -> None:
     """A peer that announces a frame and then sends a byte now and then would hold memory for ever."""
@@ -200,6 +201,7 @@ async def test_a_frame_that_stays_incomplete_ends_its_connection(monkeypatch: py
         assert p.endpoint.refused_frames == 1
 
 
+@pytest.mark.slow
 async def test_the_frame_deadline_applies_to_each_frame_separately(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(frames, "FRAME_DEADLINE", 0.4)
     async with pair() as p, raw_peer(p, "control") as raw:
@@ -249,6 +251,7 @@ async def test_the_oldest_connections_of_one_peer_are_evicted_for_its_newest(lan
         await p.net.append_entries(append(1), AMPLE)
 
 
+@pytest.mark.slow
 @pytest.mark.claim("threat-T6")
 async def test_unread_bytes_count_as_pending(monkeypatch: pytest.MonkeyPatch) -> None:
     """Timed-out calls stay in the connection's send buffer. If they were not counted, it would grow without bound."""

@@ -54,6 +54,7 @@ async def test_every_kind_of_call_is_answered_and_hello_comes_first_on_both_conn
         assert (peer.node_id, peer.store_id) == ("n1", p.caller.store_id)
 
 
+@pytest.mark.slow
 async def test_pipelined_appends_arrive_in_order_also_those_made_before_the_connection_is_open() -> None:
     async with pair() as p:
         await asyncio.gather(*[p.net.append_entries(append(index), AMPLE) for index in range(500)])
@@ -88,6 +89,7 @@ async def test_a_restarted_peer_is_reached_again_and_nothing_is_sent_twice() -> 
         assert p.service.count("append_entries") == 5
 
 
+@pytest.mark.slow
 async def test_a_forwarded_write_that_crosses_an_orderly_stop_is_known_to_have_no_effect() -> None:
     async with pair() as p:
         gates = {body: asyncio.get_running_loop().create_future() for body in (b"ends", b"hangs")}
@@ -160,6 +162,7 @@ async def test_an_address_taken_over_by_another_node_is_refused_before_anything_
         assert p.service.count("append_entries") == 0
 
 
+@pytest.mark.slow
 @pytest.mark.claim("threat-N12")
 async def test_a_peer_that_never_answers_times_out_and_the_silent_connection_is_dropped() -> None:
     async with pair() as p:
@@ -175,6 +178,7 @@ async def test_a_peer_that_never_answers_times_out_and_the_silent_connection_is_
         assert p.service.count("hello") == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["forward", "read_index"])
 async def test_a_call_that_times_out_does_not_affect_others(kind: str) -> None:
     """A leader without a quorum may not respond for a while, although the connection is healthy."""
@@ -205,6 +209,7 @@ async def test_a_call_that_times_out_does_not_affect_others(kind: str) -> None:
         assert lane.is_open
 
 
+@pytest.mark.slow
 async def test_a_connection_that_loses_requests_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
     async with pair() as p:
         monkeypatch.setattr(p.data, "_dial_timeout", 0.2)
@@ -221,6 +226,7 @@ async def test_a_connection_that_loses_requests_is_replaced(monkeypatch: pytest.
         assert p.service.count("hello") == 2
 
 
+@pytest.mark.slow
 async def test_a_server_that_accepts_and_says_nothing_is_unreachable_in_time() -> None:
     accepted: list[asyncio.StreamWriter] = []
     mute = await asyncio.start_server(lambda reader, writer: accepted.append(writer), "127.0.0.1", 0)
@@ -254,6 +260,7 @@ async def test_errors_of_forwarded_requests_keep_their_type() -> None:
         assert "secret" not in str(remote.value)
 
 
+@pytest.mark.slow
 async def test_an_append_of_many_megabytes_arrives_whole() -> None:
     async with pair() as p:
         request = append(0, bytes(8 * MIB), entries=7)
@@ -261,6 +268,7 @@ async def test_an_append_of_many_megabytes_arrives_whole() -> None:
         assert p.service.calls[-1][1] == request
 
 
+@pytest.mark.slow
 @pytest.mark.claim("threat-N10")
 async def test_a_frame_beyond_the_limit_is_refused_before_it_is_sent() -> None:
     async with pair() as p:
@@ -270,6 +278,7 @@ async def test_a_frame_beyond_the_limit_is_refused_before_it_is_sent() -> None:
             await p.net.read_index(ReadIndexRequest("x" * 5000, 5), AMPLE)
 
 
+@pytest.mark.slow
 async def test_heartbeats_do_not_wait_for_a_large_append_in_flight() -> None:
     async with pair() as p:
         await p.net.heartbeat(BEAT, AMPLE)

@@ -17,6 +17,8 @@ from raftkit_core.types.security import Security
 from raftkit_http import Client, SyncClient
 from raftkit_http.client.credentials import Credentials
 
+pytestmark = pytest.mark.slow
+
 
 def edit(node, old, new):
     node.tokens.path.write_text(node.tokens.path.read_text().replace(old, new))
@@ -167,7 +169,6 @@ async def test_a_blocking_client_makes_its_first_call_while_its_token_file_is_mi
         assert await write()
 
 
-@pytest.mark.slow
 async def test_a_running_client_trusts_the_cas_that_its_file_has_now(tmp_path):
     authority, url, trusted = trustme.CA(), f"https://127.0.0.1:{free_ports(1)[0]}", tmp_path / "trusted"
     issued, other = authority.issue_cert("127.0.0.1", "n1"), trustme.CA().cert_pem.bytes().decode()

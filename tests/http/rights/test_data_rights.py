@@ -10,6 +10,8 @@ from raftkit_core.errors import AccessDenied
 from raftkit_core.replicated.running.codec import Correction
 from raftkit_core.types.data import CorrectState
 
+pytestmark = pytest.mark.slow
+
 
 async def test_an_ordinary_write_cannot_carry_a_correction(tmp_path):
     async with guarded_node(Tokens(tmp_path), state_machine=Counters) as node:

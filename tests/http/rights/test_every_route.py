@@ -18,6 +18,8 @@ from raftkit_http.etcd.routes import etcd_routes
 from raftkit_http.routes.table import served_routes
 from raftkit_http.routes.websocket import Frame
 
+pytestmark = pytest.mark.slow
+
 WHO_MAY = {
     "open": {None, *ROLES},
     "monitor": set(ROLES),

@@ -22,6 +22,8 @@ from served_gateway import b64
 from raftkit_core.types.keys import Compare, DeleteRange, Grant, If, KeyRange, Owned, PutRecord, Range, Revoke
 from raftkit_core.types.kv import CompareAndSet, Delete, Put, Transaction
 
+pytestmark = pytest.mark.slow
+
 PREFIXES = ("b/", "d", "é\U0001f600")
 INSIDE = ["b/", "b/1", "b/2", "b/\U0010ffff", "d", "d/1", "dz", "é\U0001f600", "é\U0001f600x"]
 OUTSIDE = ["a", "b", "b.", "b0", "c", "D", "e", "é", "é\U0001f601", "\U0010ffff"]

@@ -31,6 +31,8 @@ from raftkit_core.types.keys import Compare, DeleteRange, If, KeyRange, PutRecor
 from raftkit_core.types.kv import Put
 from raftkit_http.server import access as access_module
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.real_io
 @pytest.mark.parametrize("machine", ["kv", "sqlite-kv:kv.db"])

@@ -22,6 +22,8 @@ from raftkit_http.peer.network import HttpNetworkFactory
 from raftkit_http.protocol.settings import Address, HttpSettings
 from raftkit_http.protocol.tls import ca_context
 
+pytestmark = pytest.mark.slow
+
 POLICY = AutopilotPolicy(3, ("db-*",), stable_after_ms=0)
 
 

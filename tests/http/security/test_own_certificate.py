@@ -75,6 +75,7 @@ def issue(authority: Any, tmp_path: Path) -> Issue:
     return made
 
 
+@pytest.mark.slow
 @pytest.mark.claim("threat-T28")
 @pytest.mark.parametrize(
     ("how", "told"),
@@ -95,6 +96,7 @@ def test_a_starting_node_logs_why_peers_will_refuse_its_certificate(
     assert len(caplog.records) == (1 if told else 0)
 
 
+@pytest.mark.slow
 @pytest.mark.claim("threat-T28")
 @pytest.mark.parametrize(
     ("how", "told"),
@@ -122,6 +124,7 @@ def expiry_of(path: Path | None) -> float:
     return x509.load_pem_x509_certificate(path.read_bytes()).not_valid_after_utc.timestamp()
 
 
+@pytest.mark.slow
 async def test_log_and_metrics_follow_the_certificate_in_use(issue: Issue, caplog: pytest.LogCaptureFixture) -> None:
     security = issue(ends_in_days=100)
     caplog.set_level(logging.INFO, "raftkit.audit")
@@ -147,6 +150,7 @@ async def test_log_and_metrics_follow_the_certificate_in_use(issue: Issue, caplo
         assert await exported() == first | {"node": renewed}
 
 
+@pytest.mark.slow
 async def test_the_status_names_a_certificate_that_expires_soon_until_it_is_renewed(issue: Issue) -> None:
     security = issue(ends_in_days=29)
     url = f"https://127.0.0.1:{free_ports(1)[0]}"
@@ -161,6 +165,7 @@ async def test_the_status_names_a_certificate_that_expires_soon_until_it_is_rene
         assert (await client.status()).expiring_certificates == []
 
 
+@pytest.mark.slow
 async def test_the_status_names_a_ca_and_a_certificate_for_clients_that_expire_soon(tmp_path: Path) -> None:
     now = datetime.now(UTC)
     ca = trustme.CA()
@@ -212,6 +217,7 @@ def test_the_ca_expiry_is_that_of_the_issuer_if_two_cas_share_a_name(tmp_path: P
         assert read_expiry(tmp_path / "n1.pem", tmp_path / "ca.pem") == expected
 
 
+@pytest.mark.slow
 def test_an_expired_certificate_is_replaced_by_any_new_one(issue: Issue) -> None:
     tls = TlsContexts(issue(ends_in_days=-1), "127.0.0.1")
     issue(usages=(Usage.SERVER_AUTH,))
@@ -227,6 +233,7 @@ def test_a_certificate_for_clients_only_needs_no_client_auth_usage(
     assert not caplog.records
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("how", "reason", "hint"),
     [
@@ -249,6 +256,7 @@ async def test_a_client_names_what_is_wrong_with_a_certificate(
         await factory.close()
 
 
+@pytest.mark.slow
 async def test_clients_may_see_another_certificate_than_peers(
     issue: Issue, authority: Any, other_authority: Any
 ) -> None:

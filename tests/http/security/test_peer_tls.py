@@ -39,7 +39,7 @@ from raftkit_http.protocol.certificates import certified_ids
 from raftkit_http.protocol.frames import UPGRADE_HEADERS
 from raftkit_http.protocol.settings import HttpSettings
 
-pytestmark = pytest.mark.real_io
+pytestmark = [pytest.mark.slow, pytest.mark.real_io]
 
 LEADER = LeaderId(1, "n1")
 VOTE = Vote(LEADER, True)

@@ -28,7 +28,7 @@ from raftkit_http.client import base as client_module
 from raftkit_http.client.endpoints import Endpoints
 from raftkit_http.peer import network as network_module
 
-pytestmark = pytest.mark.real_io
+pytestmark = [pytest.mark.slow, pytest.mark.real_io]
 
 NODES = ("n1", "n2", "n3")
 

@@ -21,6 +21,8 @@ from raftkit_core.types.kv import Put
 from raftkit_http.protocol.settings import Address
 from raftkit_http.server.app import HttpServer
 
+pytestmark = pytest.mark.slow
+
 SMUGGLED = [
     b"POST /echo HTTP/1.1\r\nHost: localhost\r\nContent-Length: 5\r\nTransfer-Encoding: chunked\r\n\r\n"
     b"0\r\n\r\nGET /secret HTTP/1.1\r\nHost: localhost\r\n\r\n",

@@ -49,6 +49,7 @@ async def test_a_connection_beyond_the_limit_closes_an_idle_one_but_never_a_peer
         assert (await exchange(server, HEAD + b"Content-Length: 2\r\n\r\n", b"hi")).endswith(b"hi")
 
 
+@pytest.mark.slow
 @pytest.mark.claim("threat-N14")
 async def test_the_listener_pauses_and_resumes_when_file_descriptors_run_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(listener_module, "ACCEPT_PAUSE", 0.01)
@@ -157,6 +158,7 @@ async def test_connections_are_accepted_on_a_loop_without_add_reader(monkeypatch
         connection.close()
 
 
+@pytest.mark.slow
 @pytest.mark.claim("threat-N14")
 async def test_an_accept_that_keeps_failing_does_not_spin(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(listener_module, "ACCEPT_PAUSE", 0.05)

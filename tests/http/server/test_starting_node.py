@@ -20,7 +20,7 @@ from raftkit_core.types.membership import Node
 from raftkit_http import Client
 from raftkit_http.api import starting
 
-pytestmark = pytest.mark.real_io
+pytestmark = [pytest.mark.slow, pytest.mark.real_io]
 
 
 class SlowToOpen(KvStateMachine):

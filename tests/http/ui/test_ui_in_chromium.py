@@ -38,7 +38,11 @@ def _load() -> Any:
 
 
 ui = _load()
-pytestmark = [pytest.mark.real_io, pytest.mark.skipif(ui.missing() is not None, reason=str(ui.missing()))]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.real_io,
+    pytest.mark.skipif(ui.missing() is not None, reason=str(ui.missing())),
+]
 SHOTS = os.environ.get("RAFTKIT_UI_SHOTS")
 """An optional folder in which full-size screenshots are saved for inspection."""
 SCALE = 0.25
@@ -249,7 +253,6 @@ class Shares(Replicated, run_on="leader"):
         return 1 / among
 
 
-@pytest.mark.slow
 async def test_the_page_and_the_metrics_show_the_methods_and_indexes() -> None:
     (url,) = free_urls(1)
     node = open_raft("n1", storage="memory:", network=url, state_machine=Shares, initial_cluster={"n1": Node(url)})
@@ -306,7 +309,6 @@ async def test_the_page_shows_what_blocks_autopilot_and_who_is_refused() -> None
     check_pictures(small)
 
 
-@pytest.mark.slow
 async def test_the_page_lets_the_user_choose_a_group(tmp_path: Path) -> None:
     urls = free_urls(1)
     async with ui.browser() as page, opening(tmp_path, urls, "east") as east, opening(tmp_path, urls, "größe") as other:
@@ -322,7 +324,6 @@ async def test_the_page_lets_the_user_choose_a_group(tmp_path: Path) -> None:
         await picture(page, "groups", {})
 
 
-@pytest.mark.slow
 async def test_the_page_shows_data_as_text_and_only_with_the_role_backup(tmp_path: Path) -> None:
     (url,) = free_urls(1)
     tokens = {role: new_token(tmp_path / "tokens", role, role) for role in ("read", "backup")}
@@ -356,7 +357,6 @@ class Orders(Replicated, run_on="leader"):
         self.by_customer["a b"] = {7: ORDER, 8: {"note": "x" * 70_000}}
 
 
-@pytest.mark.slow
 async def test_the_page_shows_the_code_reaches_nested_keys_and_indents_records() -> None:
     (url,) = free_urls(1)
     node = open_raft("n1", storage="memory:", network=url, state_machine=Orders, initial_cluster={"n1": Node(url)})

@@ -5,11 +5,15 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+import pytest
+
 from raftkit_core.errors import StorageFull
 from raftkit_core.storage.interface import RaftLogStorage
 from raftkit_core.storage.memory import MemoryDisk, MemoryLogStorage
 from raftkit_core.testing.conformance.kit import PowerSwitch
 from raftkit_core.testing.conformance.log_storage import LogStorageConformance, Opener
+
+pytestmark = pytest.mark.slow
 
 
 class _Disk(MemoryDisk):

@@ -12,6 +12,8 @@ from raftkit_core.testing.conformance.kit import check_released, resources
 from raftkit_core.testing.recording_service import RecordingService
 from raftkit_core.testing.run_kit import run_kit, summary
 
+pytestmark = pytest.mark.slow
+
 SAMPLE = {
     "entries are written before the vote",
     "data and position in two transactions",

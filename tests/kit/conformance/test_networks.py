@@ -15,6 +15,8 @@ from raftkit_core.types.security import Security
 from raftkit_http.peer.network import HttpNetworkFactory
 from raftkit_http.protocol.settings import HttpSettings
 
+pytestmark = pytest.mark.slow
+
 
 class TestHttpNetwork(NetworkConformance):
     url = "http://127.0.0.1:0"

@@ -4,8 +4,11 @@ import errno
 import os
 
 import msgspec
+import pytest
 
 from raftkit_core.testing.conformance.log_storage import LogStorageConformance, vote
+
+pytestmark = pytest.mark.slow
 
 
 class TestSegmentLogStorage(LogStorageConformance):

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+import pytest
 from damage import damage_snapshot
 
 from raftkit_core.storage.file_snapshots import CURRENT, FileSnapshotStorage
@@ -14,6 +15,7 @@ from raftkit_core.testing.conformance.kit import PowerSwitch
 from raftkit_core.testing.conformance.snapshot_storage import SnapshotOpener
 
 
+@pytest.mark.slow
 class TestFileSnapshots(SnapshotStorageConformance):
     url = "file:snapshots"
     python_files = True

@@ -11,6 +11,8 @@ from raftkit_core.storage.interface import RaftLogStorage
 from raftkit_core.testing.conformance.log_storage import LogStorageConformance, Opener
 from raftkit_sqlite import SqliteLogStorage
 
+pytestmark = pytest.mark.slow
+
 
 class TestSqliteLogStorage(LogStorageConformance):
     url = "sqlite:data/n1.db"

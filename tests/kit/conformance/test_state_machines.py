@@ -53,6 +53,7 @@ class Bank(SimpleStateMachine):
         self.accounts = state
 
 
+@pytest.mark.slow
 class TestKv(StateMachineConformance):
     url = "kv"
 
@@ -86,6 +87,7 @@ class Ledger(Replicated, name="ledger/1"):
         return sum(account)
 
 
+@pytest.mark.slow
 class TestReplicatedClass(StateMachineConformance):
     def opener(self) -> Opener:
         return machine_type(Ledger)
@@ -99,6 +101,7 @@ class TestReplicatedClass(StateMachineConformance):
         return [transfer.call(("a", "b", 90), {})], transfer.call(("a", "b", 20), {})
 
 
+@pytest.mark.slow
 class TestSqliteKv(StateMachineConformance):
     url = "sqlite-kv:kv.db"
     python_files = True

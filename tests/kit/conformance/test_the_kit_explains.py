@@ -28,6 +28,7 @@ async def hang(*_):
     await asyncio.Event().wait()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("method", "case", "line", "expected"),
     [

@@ -16,6 +16,7 @@ from raftkit_core.testing.conformance.log_storage import FULL_IDENTITY
 from raftkit_core.testing.run_kit import run_kit, summary
 
 
+@pytest.mark.slow
 def test_a_correct_log_storage_passes_every_case() -> None:
     results = run_kit(WrongLogStorage, only=lambda name: "a_long_log" not in name)  # which takes seconds
     assert [result for result in results if result.outcome == "failed"] == []
@@ -33,6 +34,7 @@ def test_a_wrong_log_storage_fails_the_case_that_names_its_fault(adapter: type[R
     assert all(result.clause or not result.number for result in results)
 
 
+@pytest.mark.slow
 def test_a_correct_snapshot_storage_passes_every_case() -> None:
     results = run_kit(WrongSnapshots, only=lambda name: "_n5_" not in name)  # which needs files
     assert [result for result in results if result.outcome != "passed"] == []

@@ -11,6 +11,8 @@ from raftkit_core.testing.linearizability import DurableWrite, check_witness, ch
 from raftkit_core.testing.linearizability.log_order import explains
 from raftkit_core.testing.linearizability.zones import can_decide
 
+pytestmark = pytest.mark.slow
+
 KINDS = {
     "register": ("put", "get"),
     "deletes": ("put", "get", "delete"),

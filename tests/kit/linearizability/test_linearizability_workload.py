@@ -15,7 +15,7 @@ from raftkit_core.testing.linearizability import History, judge
 from raftkit_core.testing.linearizability.workload import Workload, record
 from raftkit_core.types.kv import CompareAndSet, Delete, Get, KeyValue, Put, WriteResult
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 
 class KvOverRaft:

@@ -7,7 +7,7 @@ import pytest
 from raftkit_core.testing import Simulation
 from raftkit_core.types.kv import Put
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 
 @pytest.mark.parametrize(("count", "size"), [(1, 60_000), (40, 1500)], ids=["one slow append", "many in a queue"])

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import pytest
+
 from raftkit_core.testing.selftest.engines import run as engine_run
 from raftkit_core.testing.selftest.nodes.run import run, run_seed
 from raftkit_core.testing.simulation.runtime_scenario import RuntimeScenario
 from raftkit_core.testing.simulation.script import LEADER, RuntimeAction
+
+pytestmark = pytest.mark.slow
 
 
 def test_retiring_a_copied_store_whose_stopped_original_lacked_entries_is_no_violation() -> None:

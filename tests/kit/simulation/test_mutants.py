@@ -38,8 +38,8 @@ def test_mutants_without_a_seed_are_found_by_their_test(mutant: str) -> None:
         "-q",
         "-n",
         "0",
-        "-m",
-        "",
+        "--part",
+        "all",
         "-p",
         "planted",
         "-p",
@@ -62,6 +62,7 @@ def test_nine_of_ten_mutants_are_found_within_fifty_seeds() -> None:
 QUICK = [each.id for each in countable() if each.ring == "engine" and RECORDS[each.id].kills]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mutant", QUICK[::3])
 def test_simulator_finds_mutant(mutant: str) -> None:
     """Tests every third mutant of the engine harness; ``raftkit sim --ci`` tests all of both harnesses."""
@@ -72,6 +73,7 @@ def test_simulator_finds_mutant(mutant: str) -> None:
         assert any(ring.run(plan).finding is not None for plan in plans)
 
 
+@pytest.mark.slow
 def test_mutants_are_undone_completely() -> None:
     clean = run_seed(0, seconds=3.0)
     for each in MUTANTS:
@@ -85,6 +87,7 @@ def test_an_unknown_mutant_is_an_error() -> None:
         pass
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ring", HARNESSES)
 def test_a_bug_with_the_wrong_arguments_does_not_count_as_found(ring: str, monkeypatch) -> None:
     monkeypatch.setattr(Leader, "__init__", lambda self: None)

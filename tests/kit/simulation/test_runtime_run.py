@@ -12,6 +12,8 @@ import pytest
 from raftkit_core.testing.selftest.nodes.run import run, run_seed
 from raftkit_core.testing.simulation.runtime_scenario import PROFILES, RuntimeScenario, plan
 
+pytestmark = pytest.mark.slow
+
 PRINT_HASHES = """
 import sys
 from raftkit_core.testing.selftest.nodes.run import run_seed

@@ -125,6 +125,7 @@ def test_an_ended_session_must_not_be_renewed() -> None:
     assert [rule for rule, _ in log.broken] == ["S31"]
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 async def test_a_simulated_session_is_kept_alive_and_expires_once_abandoned() -> None:
     async with Simulation(seed=3, nodes=3) as sim:

@@ -60,6 +60,7 @@ def test_the_best_scenario_so_far_is_returned_at_the_deadline() -> None:
     assert (len(shrunk.scenario.actions), shrunk.is_finished, shrunk.runs) == (2, False, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ring", sorted(HARNESSES))
 def test_a_scenario_saved_as_text_loads_and_replays_unchanged(ring: str) -> None:
     given = HARNESSES[ring].plan(5, seconds=2.0)
@@ -106,6 +107,7 @@ def test_parallel_runs_give_the_same_result() -> None:
     assert shrink(given, fails, width=2).scenario == shrink(given, fails).scenario
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("ring", "mutant"),
     [
@@ -125,6 +127,7 @@ def test_real_failures_shrink_in_few_runs_and_still_need_the_planted_bug(ring: s
     assert run_one(ring, shrunk.scenario).violation is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ring", sorted(HARNESSES))
 def test_a_single_node_and_an_early_end_are_no_violation(ring: str) -> None:
     """A shrinker may produce such scenarios, and they must run."""
@@ -135,6 +138,7 @@ def test_a_single_node_and_an_early_end_are_no_violation(ring: str) -> None:
     assert run_one(ring, msgspec.structs.replace(given, actions=[], ends_early=True)).violation is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ring", sorted(HARNESSES))
 def test_the_saved_test_fails_with_the_bug_and_names_what_is_wrong(ring: str) -> None:
     mutant = {"engine": "commit-minus-one", "runtime": "vote-left-out-of-the-batch"}[ring]

@@ -9,7 +9,7 @@ from raftkit_core.testing import InvariantBroken, Simulation
 from raftkit_core.testing.selftest.mutants import applied
 from raftkit_core.testing.simulation.sim_disk import copy_of
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 
 async def with_a_follower(sim: Simulation) -> tuple[str, str]:

@@ -51,11 +51,13 @@ async def _awaited(storage: SimLogStorage, batch: LogBatch) -> None:
     await pending
 
 
+@pytest.mark.slow
 async def test_a_crash_keeps_any_prefix_of_a_write_or_all_or_nothing() -> None:
     assert await crashed_in_a_write(atomic=False) == {(0, 0), (2, 0), (2, 1), (2, 2), (2, 3)}
     assert await crashed_in_a_write(atomic=True) == {(0, 0), (2, 3)}
 
 
+@pytest.mark.slow
 async def test_a_leader_with_a_hung_disk_is_replaced() -> None:
     async with Simulation(seed=1, nodes=3) as sim:
         first = await sim.settle()
@@ -69,6 +71,7 @@ async def test_a_leader_with_a_hung_disk_is_replaced() -> None:
         sim.check()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["full", "failing"])
 async def test_a_failed_write_ends_the_node_and_nobody_else(fault: str) -> None:
     async with Simulation(seed=2, nodes=3) as sim:
@@ -104,6 +107,7 @@ async def test_a_damaged_entry_is_detected_when_read_and_never_applied() -> None
         sim.check()
 
 
+@pytest.mark.slow
 @pytest.mark.claim("fault-D7", "fault-D8", "fault-D9")
 async def test_a_node_with_a_flipped_bit_on_disk_refuses_to_start_or_has_all_its_data() -> None:
     async with Simulation(seed=11, nodes=3, machine_on=DurableKv) as sim:
@@ -157,6 +161,7 @@ async def test_a_stale_disk_is_detected_and_retired() -> None:
         assert sim.disk(victim).identity.retired  # type: ignore[union-attr]
 
 
+@pytest.mark.slow
 async def test_held_responses_arrive_late_and_change_nothing() -> None:
     async with Simulation(seed=5, nodes=3) as sim:
         first = await sim.settle()
@@ -172,6 +177,7 @@ async def test_held_responses_arrive_late_and_change_nothing() -> None:
         sim.check()
 
 
+@pytest.mark.slow
 async def test_damaged_frames_end_connections_and_change_nothing() -> None:
     async with Simulation(seed=6, nodes=3) as sim:
         await sim.settle()

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
+import pytest
 from damage import damage_snapshot
 
 from raftkit_core.errors import StorageFull
@@ -19,6 +20,7 @@ from raftkit_core.testing.simulation.sim_machine import DurableKv
 from raftkit_core.types.kv import CompareAndSet, Put
 
 
+@pytest.mark.slow
 class TestSimLogStorage(LogStorageConformance):
     def opener(self) -> Opener:
         self.disk = SimDisk("n1")
@@ -53,6 +55,7 @@ class TestSimSnapshots(SnapshotStorageConformance):
         damage_snapshot(self.disk)
 
 
+@pytest.mark.slow
 class TestDurableKv(StateMachineConformance):
     def opener(self) -> Any:
         disk = SimDisk("n1")

@@ -12,6 +12,8 @@ from raftkit_core.testing.selftest.mutants import applied
 from raftkit_core.testing.selftest.nodes.run import run_seed
 from raftkit_core.testing.simulation.sim_machine import Release1, Release2, Release3
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.virtual_time
 async def test_a_node_can_be_rolled_back_only_until_the_level_has_risen() -> None:

@@ -14,6 +14,7 @@ from raftkit_core.types.kv import KeyValue
 pytestmark = pytest.mark.virtual_time
 
 
+@pytest.mark.slow
 async def test_a_cluster_keeps_its_data_when_leaders_are_isolated_and_crash() -> None:
     async with Simulation(seed=1, nodes=5) as sim:
         client = sim.client("c1")
@@ -74,6 +75,7 @@ async def test_a_paused_leader_is_replaced_and_follows_when_it_wakes() -> None:
         sim.check()
 
 
+@pytest.mark.slow
 async def test_the_minority_side_of_a_partition_writes_nothing() -> None:
     async with Simulation(seed=3, nodes=5) as sim:
         first = await sim.leader()
@@ -89,6 +91,7 @@ async def test_the_minority_side_of_a_partition_writes_nothing() -> None:
         sim.check()
 
 
+@pytest.mark.slow
 async def test_a_one_way_cut_from_the_leader_to_a_follower_causes_no_election() -> None:
     async with Simulation(seed=4, nodes=3) as sim:
         leader = await sim.leader()

@@ -12,6 +12,8 @@ from raftkit_core.testing.simulation.runtime_scenario import plan
 from raftkit_core.testing.simulation.script import RuntimeAction
 from raftkit_core.testing.simulation.trace import Trace
 
+pytestmark = pytest.mark.slow
+
 
 def test_setting_wall_clocks_does_not_change_a_run(monkeypatch: pytest.MonkeyPatch) -> None:
     scenario = plan(3, "swarm", seconds=4.0)

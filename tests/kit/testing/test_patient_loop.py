@@ -49,6 +49,7 @@ def test_loop_time_advances_while_sleeping_and_never_goes_back() -> None:
     on_patient_loop(program)
 
 
+@pytest.mark.slow
 def test_data_that_arrives_during_a_stall_is_handled_before_its_timeout() -> None:
     """Handling the data takes two loop iterations: one reads the bytes, and the next wakes the waiting task."""
 
@@ -79,7 +80,7 @@ def test_the_command_line_runs_on_a_patient_loop_but_other_threads_do_not(
     request: pytest.FixtureRequest,
 ) -> None:
     if request.config.getoption("--loop") != "patient":
-        pytest.skip("--loop asked for another loop than the default")
+        pytest.skip("not applicable: --loop asked for another loop than the default")
 
     async def kind() -> type[asyncio.AbstractEventLoop]:
         return type(asyncio.get_running_loop())

@@ -9,6 +9,8 @@ import pytest
 
 import raftkit_core.testing
 
+pytestmark = pytest.mark.slow
+
 pytest_plugins = ["pytester"]
 
 KIT = """

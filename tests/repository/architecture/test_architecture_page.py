@@ -7,6 +7,8 @@ import re
 import tomllib
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).resolve().parents[3]
 PACKAGES = {path.name: path for path in ROOT.glob("raftkit-*/src/raftkit_*") if path.name.isidentifier()}
 PATH = re.compile(r"`(\w+/[\w/]*(?:\.py|\.md|/)|\w+/)`")
@@ -35,6 +37,7 @@ def definitions(path: Path) -> set[str]:
     return found
 
 
+@pytest.mark.slow
 def test_every_function_named_on_the_page_exists() -> None:
     named = FUNCTION.findall((ROOT / "ARCHITECTURE.md").read_text())
     assert len(named) > 40

@@ -7,6 +7,10 @@ import re
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
+import pytest
+
+pytestmark = pytest.mark.slow
+
 CORE = Path(__file__).resolve().parents[3] / "raftkit-core/src/raftkit_core"
 MAY = {
     "clock.py": {"time"},  # the one place

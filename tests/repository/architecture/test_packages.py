@@ -45,8 +45,8 @@ def test_each_package_ships_the_licence(package: Path) -> None:
     assert (package / "LICENSE").read_bytes() == (ROOT / "LICENSE").read_bytes()
 
 
-def test_everybody_requires_the_others_of_this_version_or_a_later_one() -> None:
-    """An adapter may use what an earlier core lacks; a later core goes on serving it."""
+def test_only_packages_with_internal_names_require_exactly_their_own_core() -> None:
+    """Any package may use what an earlier core lacks. A later core goes on serving those that use only public names."""
     version = project(PACKAGES[0])["version"]
     for package in PACKAGES:
         metadata = project(package)
@@ -55,7 +55,9 @@ def test_everybody_requires_the_others_of_this_version_or_a_later_one() -> None:
         required = [*metadata["dependencies"], *(one for extra in extras.values() for one in extra)]  # type: ignore[misc]
         ours = [one for one in required if one.startswith("raftkit-")]
         assert package.name == "raftkit-core" or any(one.startswith("raftkit-core") for one in ours)
-        assert all(one.endswith(f"~={version}") for one in ours), ours
+        for one in ours:
+            is_exact = one.startswith("raftkit-core") and package.name in ("raftkit-cli", "raftkit-http")
+            assert one.endswith(f"{'==' if is_exact else '~='}{version}"), one
 
 
 def sources_with(words: set[str]) -> Iterator[tuple[Path, ast.Module]]:
@@ -65,6 +67,7 @@ def sources_with(words: set[str]) -> Iterator[tuple[Path, ast.Module]]:
             yield path, ast.parse(text)
 
 
+@pytest.mark.slow
 @pytest.mark.claim("threat-T1")
 def test_nothing_pickles_or_evaluates() -> None:
     found = []
@@ -103,6 +106,7 @@ def imported_by(statement: str) -> set[str]:
     return {name.partition(".")[0] for name in done.stdout.rpartition("MODULES")[2].split()}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("adapter", ADAPTERS)
 def test_the_plugin_module_of_an_adapter_is_light(adapter: str) -> None:
     heavy = {"aiohttp", "redis", "aiosqlite", "sqlite3", "prometheus_client", "asyncio", "click", "rich"}
@@ -115,6 +119,7 @@ def test_hookimpl_costs_pluggy_and_nothing_of_weight() -> None:
     assert not modules & {"msgspec", "asyncio", "click", "aiohttp", "sqlite3"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("package", ["core", *ADAPTERS, "cli"])
 def test_importing_a_package_loads_no_driver(package: str) -> None:
     assert not imported_by(f"import raftkit_{package}") & {"aiohttp", "redis", "aiosqlite", "rich", "prometheus_client"}
@@ -127,6 +132,7 @@ def tracked_files() -> list[Path]:
     return [path for name in listed.stdout.split("\0") if name and (path := ROOT / name).is_file()]
 
 
+@pytest.mark.slow
 def test_no_file_names_a_machine_or_a_registry() -> None:
     machine = re.compile("|".join(["/ro" + "ot/", "/ho" + "me/[a-z]", "/wo" + "rk/", "/Us" + "ers/[a-z]"]))
     registry = re.compile("|".join(["pypi\\." + "org", "python" + "hosted", "index-" + "url", "registry\\." + "npmjs"]))
@@ -139,6 +145,7 @@ def test_no_file_names_a_machine_or_a_registry() -> None:
     assert not found
 
 
+@pytest.mark.slow
 def test_no_page_tells_anybody_to_install_somebody_elses_package() -> None:
     wrong = re.compile("pip in" + r"stall (?:-\S+ )*['\"]?raftkit(?![-\w])")
     assert not [
@@ -154,6 +161,7 @@ def test_the_top_level_holds_what_it_should_and_nothing_else() -> None:
         "CONTRIBUTING.md",
         "ARCHITECTURE.md",
         "CHANGELOG.md",
+        "Makefile",
         "pyproject.toml",
         ".gitignore",
         ".gitattributes",

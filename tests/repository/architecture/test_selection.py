@@ -1,25 +1,71 @@
-"""Every test belongs to the default run or to a step of CI."""
+"""Every test belongs to one part, and ``.ci/run`` or ``.ci/release`` runs that part."""
 
-import tomllib
+import re
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
+import required_tools
 import selection
+from old_version import NEWEST
 
 pytest_plugins = ["pytester"]
+
+ROOT = Path(__file__).parents[3]
+LISTING = """
+import selection
+
+def pytest_collection_finish(session):
+    for item in session.items:
+        print("TEST", selection.part_of(item), selection.is_left_out_by_default(item.path), item.nodeid)
+"""
+
+
+def parts_run_by(script):
+    """The parts that the script runs whole, with no other filter on their line."""
+    line = r"^[^#\n]*--part ([\w-]+)(?: -n \d| --quiet|; }|\"| \$\{strict\[\*\]\})*$"
+    return re.findall(line, (ROOT / ".ci" / script).read_text(), re.MULTILINE)
+
+
+def test_each_part_is_run_by_one_script():
+    assert sorted(parts_run_by("run") + parts_run_by("release")) == sorted(selection.PARTS)
+    assert parts_run_by("run") == ["default", "slow", "newest-release", "short"]
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_every_collected_test_is_run_by_one_script(tmp_path, monkeypatch):
+    (tmp_path / "listing.py").write_text(LISTING)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    command = [sys.executable, "-m", "pytest", "-p", "listing", "-n", "0", "--collect-only", "-qq", "--part", "all"]
+    output = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout
+    tests = re.findall(r"^TEST (\S+) (\w+) (.*)", output, re.MULTILINE)
+
+    assert {part for part, _, _ in tests} == {*parts_run_by("run"), *parts_run_by("release")}
+    files = {path.relative_to(ROOT).as_posix() for path in ROOT.glob("tests/**/test_*.py")}
+    assert {name.partition("::")[0] for _, _, name in tests} == files
+    assert [name for part, is_left_out, name in tests if part == "default" and is_left_out == "True"] == []
+    assert {part for part, _, name in tests if NEWEST in name} <= set(parts_run_by("run"))
+    by_default = {name.split("/")[1] for part, _, name in tests if part == "default"}
+    assert by_default >= {"core", "cli", "http", "sqlite", "redis_storage"}
+
+
+def test_the_guide_names_every_part_of_the_release():
+    parts = re.findall(r"^part_([\w-]+)\(\)", (ROOT / ".ci/release").read_text(), re.MULTILINE)
+    assert re.findall(r"^\| `([\w-]+)` \| \d+ \|", (ROOT / "CONTRIBUTING.md").read_text(), re.MULTILINE) == parts
 
 
 @pytest.fixture
 def run(pytester, monkeypatch):
-    """Runs pytest with the plugin, and returns its exit status and the names of the tests that passed."""
-    monkeypatch.setattr(selection, "SLOW_LIST", pytester.maketxtfile(slow=""))
-    monkeypatch.setattr(selection, "SUITES", ("fuzz", "soak"))
+    """Runs pytest with the plugins, and returns the names of the tests that passed, and of those that failed."""
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
-    pytester.makeini("[pytest]\nmarkers =\n quick\n slow\n fuzz\n soak")
+    pytester.makeini("[pytest]\nmarkers =\n slow\n fuzz\n released\n soak")
 
     def run(*arguments):
-        result = pytester.inline_run("-p", "no:cacheprovider", *arguments, plugins=[selection])
-        return result.ret, [report.nodeid.partition("::test_")[2] for report in result.listoutcomes()[0]]
+        result = pytester.inline_run("-p", "no:cacheprovider", *arguments, plugins=[selection, required_tools])
+        passed, _, failed = result.listoutcomes()
+        return [" ".join(each.nodeid.partition("::test_")[2] for each in reports) for reports in (passed, failed)]
 
     return run
 
@@ -29,35 +75,29 @@ def source(**markers):
     return "from pytest import mark\n" + "".join(tests)
 
 
-def test_listed_tests_leave_the_default_run_but_no_file_does(run, pytester):
-    pytester.makepyfile(test_x=source(a="", b="", c="slow"), test_y=source(d="soak", e="", f=""))
-    selection.SLOW_LIST.write_text("test_x.py::test_a\ntest_y.py::test_e\ntest_y.py::test_f\n")
-    assert run("-m", "quick") == (0, ["b", "e"])
-    assert run("-m", "slow") == (0, ["a", "c", "f"])
+@pytest.mark.parametrize(
+    ("arguments", "passed"),
+    [([], "a"), (["test_x.py"], "a b"), (["-m", "fuzz"], "c"), (["--part", "slow"], "b"), (["--part", "all"], "a b c")],
+)
+def test_a_run_selects_by_its_arguments(run, pytester, arguments, passed):
+    pytester.makepyfile(test_x=source(a="", b="slow", c="fuzz"))
+    assert run(*arguments) == [passed, ""]
 
 
-def test_the_commit_chooses_a_slice_and_the_time_ends_it(run, pytester):
-    pytester.makepyfile(source(**dict.fromkeys("abcdefgh", "")))
-    (_, one), (_, other) = run("--slice", "one"), run("--slice", "other")
-    assert one != other
-    assert sorted(one) == sorted(other) == list("abcdefgh")
-    assert run("--slice", "one", "--slice-seconds", "0") == (0, one[:1])
+def test_the_default_run_does_not_import_a_slow_file(run, pytester):
+    pytester.makepyfile(test_x=source(a=""), test_y="import pytest\npytestmark = [\n    pytest.mark.slow,\n]\n1 / 0")
+    assert run() == ["a", ""]
+    assert run("--part", "slow")[0] == ""
 
 
-def test_a_skipped_test_or_a_missing_suite_fails_the_short_forms(run, pytester):
-    pytester.makepyfile(source(a="fuzz", b="soak", c="skip"))
-    assert run("--every-suite", "-m", "fuzz or soak") == (0, ["a", "b"])
-    assert run("--every-suite", "-m", "fuzz") == (1, ["a"])
-    assert run("--every-suite") == (1, ["a", "b"])
+def test_even_a_soak_with_the_newest_release_runs_before_a_merge(run, pytester):
+    decorators = f"@mark.soak\n@mark.released\n@mark.parametrize('version', ['0.1.0', '{NEWEST}'])"
+    pytester.makepyfile(f"from pytest import mark\n{decorators}\ndef test_a(version): pass")
+    assert run("--part", "newest-release") == [f"a[{NEWEST}]", ""]
+    assert run("--part", "older-upgrades") == ["a[0.1.0]", ""]
 
 
-def test_a_function_is_slow_by_its_average_or_by_its_total():
-    lines = ["0.20s setup    t::one", "0.20s call     t::one", "0.30s call     t::few[1]", "0.01s call     t::few[2]"]
-    lines += [f"0.10s call     t::many[{number}]" for number in range(30)]
-    assert selection.slow_functions("\n".join(lines)) == {"t::one", "t::many"}
-
-
-def test_every_marker_that_selects_tests_is_known():
-    settings = tomllib.loads((Path(__file__).parents[3] / "pyproject.toml").read_text())["tool"]["pytest"]
-    selecting = {line.partition(":")[0] for line in settings["ini_options"]["markers"] if "(run with -m" in line}
-    assert selecting == selection.NOT_BY_DEFAULT
+def test_a_missing_tool_is_a_failure_on_request(run, pytester):
+    pytester.makepyfile(source(a="", b="skip(reason='needs etcd')", c="skip(reason='not applicable: too old')"))
+    assert run() == ["a", ""]
+    assert run("--require-tools") == ["a", "b"]

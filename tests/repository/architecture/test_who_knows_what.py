@@ -4,7 +4,11 @@ import ast
 import re
 from pathlib import Path
 
+import pytest
+
 import raftkit_core
+
+pytestmark = pytest.mark.slow
 
 CORE = Path(raftkit_core.__file__).parent
 OF_A_RECORD_LIBRARY = re.compile(

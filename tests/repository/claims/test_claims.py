@@ -12,6 +12,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
 HERE = Path(__file__).parent
 KIT = HERE.parents[2] / "raftkit-core/src/raftkit_core/testing/conformance"
 SECTIONS = {file.stem: tomllib.loads(file.read_text()) for file in sorted(HERE.glob("*.toml"))}

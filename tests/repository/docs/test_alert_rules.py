@@ -101,6 +101,7 @@ def test_every_rule_has_a_case_here_and_advice_in_the_manual():
     assert rules == set(re.findall(r"`Raftkit(\w+)`", (DOCS / "operate/monitoring.md").read_text()))
 
 
+@pytest.mark.slow
 @needs_promtool
 def test_each_fault_fires_its_alert_and_no_other(tmp_path):
     def case(alerts, changes):

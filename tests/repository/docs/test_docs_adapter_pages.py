@@ -26,6 +26,7 @@ def test_the_page_has_a_row_for_each_clause(page, interface):
     assert rows == list(clauses_of(interface))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "cases", [("test_m2_a", "test_m4_a_d", "test_m8"), pytest.param("test_", marks=pytest.mark.process)]
 )

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 
 import aiohttp
+import pytest
 from curl_session import PAGE, Example, examples, nodes, run, variables_in
 
 from raftkit_http.api.openapi import path_of
@@ -28,6 +29,7 @@ def differences(example: Example, status: int, text: str) -> list[str]:
     return found + [f"there is no {name}" for name in NAMES.findall(shown) if f'"{name}":' not in text]
 
 
+@pytest.mark.slow
 async def test_the_session_runs_as_it_is_written() -> None:
     variables, problems = {}, []
     async with nodes() as urls, aiohttp.ClientSession() as http:

@@ -16,6 +16,8 @@ from neighbouring_ports import base_port
 
 from raftkit_cli.main import cli
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).resolve().parents[3]
 PAGES = [
     ROOT / "README.md",
@@ -77,7 +79,6 @@ SESSIONS = {str(page.relative_to(ROOT)): session(page) for page in PAGES if sess
 @pytest.mark.process
 @pytest.mark.timeout(180)
 @pytest.mark.parametrize("page", SESSIONS)
-@pytest.mark.short
 def test_the_session_runs(page: str, tmp_path: Path) -> None:
     environment = {name: value for name, value in os.environ.items() if not name.startswith("RAFTKIT_")}
     environment |= {"RAFTKIT_CONFIG_DIR": str(tmp_path / "config"), "RAFTKIT_LOCAL_DIR": str(tmp_path / "cluster")}

@@ -35,6 +35,7 @@ def test_a_line_that_selects_by_name_is_recognised(arguments: str, is_found: boo
     assert bool(selects_by_name(f"$ pip install {arguments}")) is is_found
 
 
+@pytest.mark.slow
 def test_every_install_line_selects_our_files() -> None:
     patterns = ("README.md", "CONTRIBUTING.md", "docs/**/*.md", "docs/Containerfile", "raftkit-*/README.md")
     files = [path for pattern in (*patterns, "raftkit-*/src/**/*.py", "*/src/**/*.tmpl") for path in ROOT.glob(pattern)]

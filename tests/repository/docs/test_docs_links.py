@@ -4,6 +4,8 @@ import re
 from functools import cache
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).resolve().parents[3]
 DOCS = ROOT / "docs"
 PAGES = [*ROOT.glob("*.md"), *ROOT.glob("raftkit-*/README.md"), *DOCS.rglob("*.md"), *ROOT.glob("tests/**/*.md")]
@@ -27,6 +29,7 @@ def anchors(page):
     return found
 
 
+@pytest.mark.slow
 def test_every_link_leads_somewhere() -> None:
     links = [(page, *link) for page in PAGES for link in LINK.findall(prose(page))]
     assert len(links) > 500
@@ -38,6 +41,7 @@ def test_every_link_leads_somewhere() -> None:
     assert not broken
 
 
+@pytest.mark.slow
 def test_every_page_that_a_text_names_exists() -> None:
     files = [*PAGES, *DOCS.glob("*.y*ml"), *DOCS.glob("*.sh"), *DOCS.rglob("*.py"), *ROOT.glob("tests/**/*.toml")]
     files += [path for path in ROOT.glob("tests/**/*.py") if path.name != "write_programs.py"]  # it reads old commits
@@ -49,7 +53,7 @@ def test_every_page_that_a_text_names_exists() -> None:
 
 
 def test_every_test_that_the_developers_pages_name_exists() -> None:
-    files = [*ROOT.glob("*.md"), ROOT / "tests/README.md", ROOT / ".ci/run", *DOCS.glob("background/*.md")]
+    files = [*ROOT.glob("*.md"), ROOT / "tests/README.md", *ROOT.glob(".ci/*"), *DOCS.glob("background/*.md")]
     named = {name for file in files for name in re.findall(r"\btests/[\w/.]*\w", file.read_text())}
     assert len(named) > 30
     assert not [name for name in named if not (ROOT / name).exists()]
@@ -61,6 +65,7 @@ def test_the_index_names_every_page() -> None:
     assert set(DOCS.rglob("*.md")) - named <= {DOCS / "index.md"}
 
 
+@pytest.mark.slow
 def test_installed_code_refers_to_no_docs_page() -> None:
     """A wheel does not include the docs folder, so messages and docstrings must explain the matter or name a
     command."""

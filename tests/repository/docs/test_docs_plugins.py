@@ -75,6 +75,7 @@ def test_the_page_contains_the_files_and_diffs_that_these_tests_apply() -> None:
     assert len(DIFFS) == 2
 
 
+@pytest.mark.slow
 def test_a_missing_sync_fails_the_cases_of_its_clause(package: Package) -> None:
     package.apply(DIFFS[0])
     cases = ["test_l2_a_vote_survives_a_power_loss", "test_l2_entries_survive_a_power_loss"]
@@ -83,6 +84,7 @@ def test_a_missing_sync_fails_the_cases_of_its_clause(package: Package) -> None:
         assert line in told
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "selection",
     [

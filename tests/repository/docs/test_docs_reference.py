@@ -34,6 +34,7 @@ def _reference_pages() -> ModuleType:
 reference = _reference_pages()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("page", reference.pages(), ids=lambda page: page.name)
 def test_generated_parts_are_up_to_date(page: Path) -> None:
     text = page.read_text()
@@ -119,6 +120,7 @@ CONFIGURATION = (DOCS / "reference/configuration.md").read_text()
 SAMPLES = re.findall(r"^```toml\n(.*?)^```", CONFIGURATION, re.DOTALL | re.MULTILINE)
 
 
+@pytest.mark.slow
 async def test_the_first_sample_of_raftkit_toml_starts_a_node(tmp_path: Path) -> None:
     (tmp_path / "raftkit.toml").write_text(with_free_ports(SAMPLES[0]))
     async with open_raft(config_file=tmp_path / "raftkit.toml") as raft:
@@ -147,6 +149,7 @@ def test_every_code_of_the_command_has_its_line_and_exit_status() -> None:
     }
 
 
+@pytest.mark.slow
 def test_every_environment_variable_has_its_line() -> None:
     sources = "\n".join(path.read_text() for path in ROOT.glob("raftkit-*/src/**/*.py"))
     used = set(re.findall(r"_?RAFTKIT_[A-Z_]+", sources))
@@ -168,6 +171,7 @@ def test_every_hook_has_a_heading_with_its_exact_signature() -> None:
     assert sorted(headings) == sorted(_hooks().values())
 
 
+@pytest.mark.slow
 def test_pages_examples_and_templates_say_where_commands_run() -> None:
     files = [ROOT / "README.md", *DOCS.rglob("*.md"), *DOCS.rglob("*.py"), *ROOT.glob("raftkit-cli/src/**/*.tmpl")]
     classes = [each for file in files for each in re.findall(r"class \w+\(\s*Replicated\b[^)]*\):", file.read_text())]

@@ -74,7 +74,6 @@ def in_a_terminal(script, expected, log, **options):
 
 
 @pytest.mark.frameworks
-@pytest.mark.short
 @pytest.mark.timeout(300)
 def test_every_step_gives_what_the_page_shows(tmp_path):
     pytest.importorskip("fastapi")

@@ -56,6 +56,7 @@ def check_kit(only):
     assert sum(result.outcome == "passed" for result in results) >= 5, summary(results)
 
 
+@pytest.mark.slow
 def test_some_quick_cases_of_the_kit_pass(example):
     quick = ("test_m2_a_refusal", "test_m2_a_batch", "test_m2_entries", "test_m2_there", "test_m4_a_restored")
     check_kit(lambda name: name.startswith(quick))
@@ -109,6 +110,7 @@ REFUSED = {
 }
 
 
+@pytest.mark.slow
 async def test_a_refused_statement_changes_nothing_and_spares_the_commands_beside_it(opened):
     async with opened() as machine:
         assert not [result for result in await run(machine, *SCHEMA) if isinstance(result, Exception)]

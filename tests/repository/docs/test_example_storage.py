@@ -13,6 +13,8 @@ import pytest
 from raftkit_core.storage.interface import RaftLogStorage
 from raftkit_core.testing.conformance.log_storage import LogStorageConformance, Opener
 
+pytestmark = pytest.mark.slow
+
 SOURCE = Path(__file__).resolve().parents[3] / "docs" / "examples" / "onefile_storage.py"
 
 

@@ -6,10 +6,14 @@ import asyncio
 from contextlib import aclosing, closing
 from typing import assert_type
 
+import pytest
+
 from raftkit_core import Node, Raft, open_raft
 from raftkit_core.recipes import Held, Holder, Registration, SyncHeld
 from raftkit_core.testing.ports import free_urls
 from raftkit_http import Client, SyncClient
+
+pytestmark = pytest.mark.slow
 
 
 async def with_a_loop(client: Raft | Client) -> int:

@@ -80,6 +80,7 @@ def wrong(tasks: Tasks) -> None:
     Tasks.add("paint")  # type: ignore[call-arg, arg-type]
 
 
+@pytest.mark.slow
 async def test_a_replicated_class_is_typed_on_a_node_and_over_a_client() -> None:
     url = f"http://127.0.0.1:{free_ports(1)[0]}"
     members = {"n1": Node(url)}
@@ -176,6 +177,7 @@ async def test_a_write_of_a_leadership_happens_only_within_it() -> None:
             await within(term)
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 async def test_a_read_policy_is_taken_by_name_and_never_ignored() -> None:
     async with Simulation(nodes=3) as sim:

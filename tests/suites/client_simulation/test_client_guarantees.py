@@ -19,6 +19,8 @@ from suites.client_simulation.history import History
 from suites.client_simulation.machines import HangingKv
 from suites.client_simulation.world import World
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(params=["direct", "websocket", "http"])
 def kind(request, monkeypatch):
@@ -161,7 +163,6 @@ def test_a_write_that_crosses_the_close_of_its_connection_is_repeated(kind):
     simulate(scene)
 
 
-@pytest.mark.slow
 def test_a_rolling_restart_behind_the_balancer_costs_no_error(kind):
     async def scene(world, _):
         async def write(key):

@@ -11,6 +11,8 @@ from raftkit_http.routes import frames, websocket
 from suites.client_simulation.machines import Workshop
 from suites.client_simulation.test_client_guarantees import simulate
 
+pytestmark = pytest.mark.slow
+
 WORKSHOP = machine_maker(Workshop)
 
 

@@ -57,6 +57,7 @@ async def unanswered(world, leader, *calls):
     return outcomes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["crash", "freeze", "partition", "disk"])
 def test_commands_outlast_their_leader(fault):
     async def scene(world, leader):
@@ -86,6 +87,7 @@ def test_commands_outlast_their_leader(fault):
     simulate(scene, 3, machine_maker(Tally))
 
 
+@pytest.mark.slow
 def test_more_http_requests_than_connections_outlast_a_frozen_leader():
     async def scene(world, leader):
         async with client_of(leader, timeout=10) as client:
@@ -100,6 +102,7 @@ def test_more_http_requests_than_connections_outlast_a_frozen_leader():
     simulate(scene, 3, machine_maker(Tally))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("retries", [True, False])
 def test_only_the_option_recovers_the_lost_results_of_key_writes(retries):
     async def scene(world, leader):
@@ -127,6 +130,7 @@ def test_only_the_option_recovers_the_lost_results_of_key_writes(retries):
     simulate(scene, 3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["leader", "follower", "embedded"])
 def test_a_slow_write_gets_a_result_that_is_too_large_to_remember(way):
     async def scene(world, leader):
@@ -145,6 +149,7 @@ def test_a_slow_write_gets_a_result_that_is_too_large_to_remember(way):
     simulate(scene, 3)
 
 
+@pytest.mark.slow
 def test_a_forgotten_result_is_an_unknown_outcome():
     async def scene(world, leader):
         async with client_of(leader) as client:
@@ -157,6 +162,7 @@ def test_a_forgotten_result_is_an_unknown_outcome():
     simulate(scene, 3)
 
 
+@pytest.mark.slow
 def test_a_write_with_a_lost_response_never_moves_to_another_session():
     async def scene(world, host):
         async with client_of(host) as client:
@@ -186,6 +192,7 @@ def test_a_replaced_cluster_costs_no_error():
     simulate(scene)
 
 
+@pytest.mark.slow
 def test_an_idle_client_frees_its_results_and_then_its_session():
     async def scene(world, host):
         async with client_of(host) as client:
@@ -206,6 +213,7 @@ def test_an_idle_client_frees_its_results_and_then_its_session():
     simulate(scene)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limits", [Limits(sessions=0), Limits(total_results=0)])
 def test_writes_go_on_while_the_session_table_is_full(limits, caplog):
     async def scene(world, host):

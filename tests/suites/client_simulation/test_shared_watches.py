@@ -28,6 +28,8 @@ from raftkit_http.server.app import HttpServer
 from suites.client_simulation import network
 from suites.client_simulation.test_client_guarantees import simulate
 
+pytestmark = pytest.mark.slow
+
 
 class Reader(asyncio.Protocol):
     """One stream. It speaks HTTP/1.0 as nginx does, or HTTP/1.1 with chunks."""
@@ -175,7 +177,6 @@ BUGS = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("bug", BUGS)
 def test_a_planted_bug_is_found(tmp_path, writes, monkeypatch, bug):
     monkeypatch.setattr(*BUGS[bug], raising=False)

@@ -114,6 +114,7 @@ def falsifications_of_the_shop(history):
     }
 
 
+@pytest.mark.slow
 def test_short_runs(monkeypatch):
     frames, send = [], DirectLink.send
     monkeypatch.setattr(DirectLink, "send", lambda link, frame: frames.append(frame) or send(link, frame))

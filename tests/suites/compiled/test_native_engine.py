@@ -58,7 +58,6 @@ except ConfigError as error:
 
 
 @pytest.mark.parametrize("name", sorted(NATIVE))
-@pytest.mark.short
 def test_the_engine_avoids_constructs_that_mypyc_compiles_differently(name: str) -> None:
     """Under mypyc, an await or yield within ``try`` may re-raise an exception handled outside, and causes are lost."""
     for node in ast.walk(ast.parse((SOURCE / f"{name}.py").read_text(encoding="utf-8"))):
@@ -92,7 +91,6 @@ def test_every_typed_module_of_the_engine_runs_as_native_code(native_python: Pat
     assert not engine.COMPILED, "these tests compare it with the interpreted engine"
 
 
-@pytest.mark.short
 def test_the_engine_tests_pass_on_the_compiled_wheel(native_python: Path) -> None:
     words = ("-m", "pytest", "-q", "-n", "0", "-p", "no:cacheprovider", "-m", DEFAULT)
     listed = run(sys.executable, *words, "--collect-only", "tests/core/engine")

@@ -55,7 +55,7 @@ def machine(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[str]:
 
 @pytest.mark.parametrize(
     "count",
-    [pytest.param(SHORT, marks=pytest.mark.short), pytest.param(FULL, marks=pytest.mark.soak)],
+    [pytest.param(SHORT, marks=pytest.mark.short), FULL],
     ids=["short", "full"],
 )
 def test_three_nodes_respond_as_etcd_does(etcd_says: Expected, machine: str, count: int, tmp_path: Path) -> None:
@@ -114,7 +114,6 @@ def _the_past_is_the_present(patch: pytest.MonkeyPatch) -> None:
     [(_less_means_greater, "kv/txn"), (_events_lack_the_lease, "events"), (_the_past_is_the_present, "kv/range")],
     ids=["txn", "watch", "revision"],
 )
-@pytest.mark.short
 async def test_a_short_run_finds_a_planted_difference(
     etcd_says: Expected, monkeypatch: pytest.MonkeyPatch, plant: Callable[[pytest.MonkeyPatch], None], found_in: str
 ) -> None:

@@ -1,6 +1,6 @@
 """Real nodes on the segment log come through 500 kills and 200 power cuts. The run is resumable.
 
-    uv run --group faults pytest -m "soak and not short" tests/suites/faults/test_faults_soak.py -n 2 -rP
+    uv run --group faults pytest -m soak tests/suites/faults/test_faults_soak.py -n 2 -rP
 
 Half of the faults strike nodes with keys, and half nodes with a class that runs on the leader. ``KILLS`` and
 ``POWER_CUTS`` in the environment set other totals. Every round is a new cluster, seeded by its number. Its history must
@@ -138,7 +138,6 @@ def test_hundreds_of_kills_and_power_cuts_lose_nothing(name: str, tmp_path: Path
     conclude(ledger, name)
 
 
-@pytest.mark.short
 @pytest.mark.parametrize(
     ("name", "kind", "strikes"),
     [("keys", "kills", 4), ("class", "kill, restart, power cut", 2), ("class", "links, pauses, hand-overs", 1)],

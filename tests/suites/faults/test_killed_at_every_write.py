@@ -63,7 +63,7 @@ async def everything_acknowledged_is_there(scheme: str, folder: Path, acknowledg
         await storage.close()
 
 
-@pytest.mark.parametrize("scheme", [pytest.param("segments", marks=pytest.mark.short), "sqlite"])
+@pytest.mark.parametrize("scheme", ["segments", "sqlite"])
 def test_a_store_survives_a_kill_at_every_write(scheme: str, tmp_path: Path) -> None:
     acknowledged = number = 0
     while acknowledged < BATCHES:

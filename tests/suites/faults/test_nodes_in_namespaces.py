@@ -73,7 +73,7 @@ def large_ones_vanish(network: Namespaces, chance: random.Random) -> None:
         pytest.param(partial, 63, DURATION_S, id="partial"),
         pytest.param(loss, 64, DURATION_S, id="loss"),
         pytest.param(large_ones_vanish, 65, DURATION_S, id="large ones vanish"),
-        pytest.param(partitions, 66, 5, id="one partition", marks=pytest.mark.short),
+        pytest.param(partitions, 66, 5, id="one partition"),
     ],
 )
 def test_dropped_packets_cause_no_lost_write_and_no_stale_read(

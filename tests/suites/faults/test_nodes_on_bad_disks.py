@@ -53,9 +53,7 @@ def fill(disk: Path) -> Path:
     return filler
 
 
-@pytest.mark.parametrize(
-    "is_leader", [False, pytest.param(True, marks=pytest.mark.short)], ids=["a follower", "the leader"]
-)
+@pytest.mark.parametrize("is_leader", [False, True], ids=["a follower", "the leader"])
 async def test_a_node_with_a_full_disk_stops_with_a_clear_error_and_can_restart(
     is_leader: bool, small_disk: Path, tmp_path: Path
 ) -> None:

@@ -35,7 +35,6 @@ async def test_bad_links_cause_no_lost_write_and_no_stale_read(nemesis: LinkNeme
     assert result.acknowledged > 20
 
 
-@pytest.mark.short
 def test_the_proxy_finds_whole_frames() -> None:
     head = b"GET /x HTTP/1.1\r\nUpgrade: tcp\r\nRaftkit-Frames: 1\r\n\r\n"
     small, large = b"\0\0\0\x03abc", b"\0\0\x01\x2c" + b"x" * 300

@@ -26,7 +26,7 @@ from raftkit_sqlite import SqliteLogStorage
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(180)]
 
 LOGS = ("segments:log", "sqlite:n1.db")
-ROUNDS = (1, 3, pytest.param(20, marks=pytest.mark.short), 60, 150)
+ROUNDS = (1, 3, 20, 60, 150)
 """The numbers of acknowledged batches after which the power is cut."""
 
 
@@ -166,7 +166,6 @@ def cut_under_redis(server: RedisServer, url: str, folder: Path, acknowledged: i
     return said
 
 
-@pytest.mark.short
 @pytest.mark.claim("fault-D6")
 @pytest.mark.parametrize("writes", [1, 30])
 def test_a_snapshot_file_that_was_published_survives(disk: FuseDisk, writes: int) -> None:
@@ -196,7 +195,6 @@ def test_a_snapshot_file_that_was_published_survives(disk: FuseDisk, writes: int
     assert asyncio.run(look()) == writes - 1
 
 
-@pytest.mark.short
 @pytest.mark.claim("fault-D1", "fault-D2")
 @pytest.mark.parametrize("fault", ["fail fsync 1", "fail write 1", "full"])
 @pytest.mark.parametrize("url", LOGS)
@@ -224,7 +222,6 @@ def test_a_disk_error_fails_the_handle_and_keeps_acknowledged_writes(disk: FuseD
     assert index_of(state.last_log_id) == (4 if state.vote == vote(1) else 299)
 
 
-@pytest.mark.short
 @pytest.mark.claim("fault-D3")
 def test_a_checkpoint_on_a_full_disk_loses_nothing(disk: FuseDisk, monkeypatch: pytest.MonkeyPatch) -> None:
     """Full disk (fault D3): the write-ahead log is full of confirmed entries, and the file cannot grow to take them."""
@@ -245,7 +242,6 @@ def test_a_checkpoint_on_a_full_disk_loses_nothing(disk: FuseDisk, monkeypatch: 
     assert index_of(asyncio.run(state_of("sqlite:n1.db", disk.mount)).last_log_id) == 999
 
 
-@pytest.mark.short
 def test_the_disk_takes_back_the_names_whose_folder_was_not_synced(disk: FuseDisk) -> None:
     def sync(path: Path) -> None:
         descriptor = os.open(path, os.O_RDONLY)

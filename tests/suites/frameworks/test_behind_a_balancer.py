@@ -144,7 +144,7 @@ class Customers:
         until(lambda: self.raise_failure() or all(self.left[item] <= before[item] - 8 for item in STOCK))
 
 
-@pytest.mark.parametrize("balancer", [pytest.param("haproxy", marks=pytest.mark.short), "nginx"])
+@pytest.mark.parametrize("balancer", ["haproxy", "nginx"])
 def test_web_servers_ride_out_a_new_ca_a_new_secret_and_a_rolling_restart(tmp_path, balancer):
     for program in balancer, "uwsgi", "gunicorn":
         installed(program)

@@ -55,6 +55,7 @@ def test_valid_inputs_are_accepted(name: str) -> None:
         TARGETS[name].decode(seed)
 
 
+@pytest.mark.slow
 @pytest.mark.claim("threat-N9", "threat-T10")
 @pytest.mark.parametrize("name", TARGETS)
 def test_decoders_raise_only_typed_errors(name: str) -> None:
@@ -71,9 +72,7 @@ def test_decoders_raise_only_typed_errors(name: str) -> None:
 
 @pytest.mark.fuzz
 @pytest.mark.timeout(3600)
-@pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=pytest.mark.short if name == min(TARGETS) else ()) for name in TARGETS]
-)
+@pytest.mark.parametrize("name", TARGETS)
 def test_decoders_raise_only_typed_errors_in_the_long_run(name: str) -> None:
     run(name, TARGETS[name], range(SHARE, SHARE + MANY), SLOW_SECONDS)
 
@@ -97,6 +96,7 @@ def test_accepted_input_survives_a_round_trip(kind: wire.Kind) -> None:
         assert wire.decode_request(kind, wire.encode_request(kind, message)) == message
 
 
+@pytest.mark.slow
 def test_every_decoder_of_the_sources_is_fuzzed_or_named_here() -> None:
     """Fails for a new decoder until it is listed here, with the target that fuzzes it or the reason why none does."""
     reached = {

@@ -11,6 +11,8 @@ from segment_logs import files_in, held_in, make_small, put_back, store_in, writ
 from raftkit_core.errors import IdentityError, StorageCorrupt, StorageError
 from raftkit_core.storage.segments import manifest, store
 
+pytestmark = pytest.mark.slow
+
 SEEDS = pytest.mark.parametrize(
     "seeds", [range(100), pytest.param(range(100, 10_000), marks=[pytest.mark.fuzz, pytest.mark.timeout(900)])], ids=str
 )

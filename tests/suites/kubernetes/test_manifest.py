@@ -48,7 +48,6 @@ def images(plane: ControlPlane) -> list[str]:
     return [pod["spec"]["containers"][0]["image"] for pod in plane.pods().values()]
 
 
-@pytest.mark.short
 def test_the_manifest_is_valid_and_restricted(plane: ControlPlane) -> None:
     checked = plane.kubectl(
         "apply", "--server-side", "--dry-run=server", "--validate=strict", "-f", DOCS / "kubernetes.yaml"
@@ -57,7 +56,6 @@ def test_the_manifest_is_valid_and_restricted(plane: ControlPlane) -> None:
     assert "restricted" in plane.kubectl("run", "lax", "--image=lax", "--dry-run=server").stderr, "the check is on"
 
 
-@pytest.mark.short
 def test_the_pods_have_requests_and_different_zones(plane: ControlPlane, kubelet: Kubelet) -> None:
     pods = plane.pods().values()
     assert {pod["status"]["qosClass"] for pod in pods} == {"Burstable"}

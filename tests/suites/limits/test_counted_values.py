@@ -40,6 +40,7 @@ def counts(document):
     return 1 + sum(values for values, _ in inner), 1 + sum(objects for _, objects in inner)
 
 
+@pytest.mark.slow
 @given(documents, st.sampled_from([None, 1]))
 def test_both_formats_accept_exactly_what_the_settings_allow(inner, indent):
     document = [inner, []]
@@ -60,6 +61,7 @@ async def responses(url, frames):
         return [each[1:] for each in sorted([msgspec.msgpack.decode(await connection.receive()) for _ in frames])]
 
 
+@pytest.mark.slow
 @both_forms(OnEveryNode)
 async def test_a_call_with_too_many_values_is_refused_however_it_arrives(kind):
     rows = dict.fromkeys(map(str, range(2000)), 1)
@@ -79,6 +81,7 @@ async def test_a_call_with_too_many_values_is_refused_however_it_arrives(kind):
         await kind(raft).put_numbers({"a": 1})
 
 
+@pytest.mark.slow
 @both_forms(OnEveryNode)
 async def test_a_low_limit_holds_for_a_short_call_too(kind):
     body = pack({"type": "put_numbers", "rows": dict.fromkeys(map(str, range(30)), 1)})
@@ -87,6 +90,7 @@ async def test_a_low_limit_holds_for_a_short_call_too(kind):
             await raft.client_write_ff(raft.machine.codec.decode_request(body))
 
 
+@pytest.mark.slow
 @both_forms(OnEveryNode)
 async def test_a_pydantic_model_counts_as_one_object(kind):
     rows = [Model(id=number, name="ann") for number in range(100)]

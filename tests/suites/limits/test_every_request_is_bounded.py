@@ -270,6 +270,7 @@ async def test_many_tiny_parts(node_with, name):
     await judge(node, name, send, Case())
 
 
+@pytest.mark.slow
 @needs_linux
 @pytest.mark.process
 @pytest.mark.short

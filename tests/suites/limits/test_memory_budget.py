@@ -11,6 +11,8 @@ from served_node import served
 from raftkit_core.types.kv import Put
 from raftkit_http.api.deferred import PIECE_BYTES, Encoding, deferred, deferred_list
 
+pytestmark = pytest.mark.slow
+
 EVERYTHING = 2**40
 
 

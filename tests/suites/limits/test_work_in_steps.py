@@ -17,6 +17,8 @@ from raftkit_core.types.keys import If, Range
 from raftkit_core.types.kv import Put
 from raftkit_http.server.connection import REQUESTS_PER_ITERATION, Arrivals
 
+pytestmark = pytest.mark.slow
+
 COUNT = 600
 threads = set()
 

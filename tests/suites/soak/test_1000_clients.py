@@ -118,7 +118,6 @@ async def test_1000_clients_cause_no_election_no_unknown_outcome_and_no_memory_l
 
 
 @pytest.mark.soak
-@pytest.mark.short
 async def test_20_clients_get_their_answers(tmp_path: Path) -> None:
     """Memory does not settle within seconds, and a busy machine may cause an election."""
     await run_clients(SHORT, tmp_path)

@@ -182,7 +182,7 @@ async def rounds(folder: Path, urls: list[str], ledger: Ledger, count: int) -> N
 
 @pytest.mark.soak
 @pytest.mark.timeout(7200)
-@pytest.mark.parametrize("count", [ROUNDS, pytest.param(1, marks=pytest.mark.short)])
+@pytest.mark.parametrize("count", [ROUNDS, 1])
 def test_kills_lose_and_double_no_update_under_a_lock(
     count: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -25,7 +25,6 @@ def test_demo_passes_50_times_in_a_row() -> None:
 
 
 @pytest.mark.soak
-@pytest.mark.short
 def test_demo_passes_once(tmp_path: Path) -> None:
     run_demos(Ledger("demo", tmp_path), 1)
 

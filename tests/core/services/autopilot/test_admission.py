@@ -18,7 +18,7 @@ from raftkit_core.storage.memory import MemoryDisk
 from raftkit_core.testing.inside import Inside
 from raftkit_core.types.autopilot import Announcement
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 
 def copy_of(disk: MemoryDisk) -> MemoryDisk:

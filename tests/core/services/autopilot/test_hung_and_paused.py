@@ -14,7 +14,7 @@ from raftkit_core.errors import RaftError
 from raftkit_core.testing import Simulation
 from raftkit_core.types.kv import Put
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 
 @asynccontextmanager

@@ -11,7 +11,7 @@ from piloted import CONFIG, piloted
 from raftkit_core.admin.health import ClusterStatus, next_step
 from raftkit_core.storage.memory import MemorySnapshotStorage
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 
 @pytest.mark.parametrize("nodes", [3, 4])

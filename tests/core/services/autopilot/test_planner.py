@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections import Counter
 from random import Random
 
+import pytest
+
 from raftkit_core import AutopilotPolicy
 from raftkit_core.services.autopilot.planner import Announced, Observation, Step, Wait, plan
 from raftkit_core.types.autopilot import MANAGED_TAG
@@ -40,6 +42,7 @@ def random_cluster(random: Random) -> tuple[Membership, dict[str, Observation], 
     return Membership.of([ids[: random.randint(1, len(ids))]], nodes), seen, announced
 
 
+@pytest.mark.slow
 def test_on_random_clusters_the_steps_are_safe_and_end() -> None:
     rules: Counter[str] = Counter()
     for seed in range(600):

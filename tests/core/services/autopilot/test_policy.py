@@ -17,6 +17,7 @@ from raftkit_core.testing.builders import log_id
 pytestmark = pytest.mark.virtual_time
 
 
+@pytest.mark.slow
 async def test_autopilot_is_off_by_default_and_a_dry_run_shows_its_step_without_taking_it() -> None:
     async with piloted(0) as cluster:
         await cluster.found("n1", "n2", "n3")
@@ -35,6 +36,7 @@ async def test_autopilot_is_off_by_default_and_a_dry_run_shows_its_step_without_
         await cluster.becomes("n1 n2 n3", "n4")
 
 
+@pytest.mark.slow
 async def test_no_step_starts_after_off_and_the_policy_survives_restarts() -> None:
     async with piloted(4) as cluster:
         for node_id in list(cluster.rafts):
@@ -48,6 +50,7 @@ async def test_no_step_starts_after_off_and_the_policy_survives_restarts() -> No
         await cluster.stays(5)
 
 
+@pytest.mark.slow
 async def test_timers_restart_with_each_leadership() -> None:
     async with piloted(4) as cluster:
         await cluster.kill(cluster.follower)

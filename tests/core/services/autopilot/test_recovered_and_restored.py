@@ -18,7 +18,7 @@ from raftkit_core.offline.store import open_store
 from raftkit_core.storage.memory import MemoryLogStorage, MemorySnapshotStorage
 from raftkit_core.types.adapter import AdapterContext
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 
 async def recover(cluster: Piloted, survivor: str) -> None:

@@ -26,6 +26,7 @@ async def test_a_refused_node_that_has_found_a_cluster_begins_no_second_one(name
         assert web.cluster_id is None
 
 
+@pytest.mark.slow
 async def test_two_clusters_that_meet_by_an_announcement_keep_the_alarm_until_one_stops() -> None:
     async with piloted() as cluster:
         member, web = cluster.raft("n1"), await cluster.start("web")
@@ -41,6 +42,7 @@ async def test_two_clusters_that_meet_by_an_announcement_keep_the_alarm_until_on
         assert (await member.status()).other_clusters == []
 
 
+@pytest.mark.slow
 async def test_two_clusters_that_were_founded_during_a_partition_meet_without_a_restart() -> None:
     async with piloted() as cluster:
         cluster.hub.partition({"n1", "n2", "n3"}, {"web"})

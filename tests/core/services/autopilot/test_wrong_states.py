@@ -16,7 +16,7 @@ from raftkit_core.types.divergence import OUTCOMES, Divergence
 from raftkit_core.types.membership import Membership, Node
 from raftkit_core.types.soundness import flaws
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 
 class Tally(Replicated, name="tally/1"):

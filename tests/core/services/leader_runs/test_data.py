@@ -55,6 +55,7 @@ def as_from_an_older_leader(raft, index):
         yield AppliedEffect("c", revision, msgspec.msgpack.encode(fields))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("commands", [15, pytest.param(400, marks=pytest.mark.slow)])
 async def test_an_export_plus_the_feed_is_the_state(commands):
     async with running(1, Office) as (_, raft):
@@ -133,6 +134,7 @@ async def test_a_reader_that_has_missed_changes_is_told():
                 await since(raft, wrong)
 
 
+@pytest.mark.slow
 async def test_the_feed_has_the_changes_that_a_restart_has_replayed():
     async with running(3, Office) as (cluster, raft):
         for item in ("bolt", "nut", "screw"):
@@ -167,6 +169,7 @@ class Restless(Office, name="office/1"):
         self.new_id()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("voters", [1, 3])
 async def test_commands_without_an_event_do_not_outdate_a_cursor(voters):
     async with running(voters, Restless, config=Config(feed_bytes=2000)) as (cluster, raft):
@@ -186,6 +189,7 @@ async def test_commands_without_an_event_do_not_outdate_a_cursor(voters):
         assert [each.changes for each in await since(raft, current.cursor)] == [[Change("set", ("stock", "pin"), 1)]]
 
 
+@pytest.mark.slow
 async def test_the_feed_begins_at_the_switch_to_the_leader():
     class Before(Replicated, name="office/1"):
         total: int = 0
@@ -233,6 +237,7 @@ async def test_a_class_that_does_not_fit_skips_no_change():
             await listed(raft.export(attributes=["stok"]))
 
 
+@pytest.mark.slow
 async def test_corrections_reach_all_nodes_and_the_feed():
     async with running(3, Office) as (cluster, leader):
         raft = followers(cluster, leader)[0]
@@ -280,6 +285,7 @@ async def test_a_wrong_correction_changes_nothing():
         assert [each.changes for each in await since(raft, cursor)] == [[Change("set", ("stock", "bolt"), 1)]]
 
 
+@pytest.mark.slow
 async def test_a_cursor_may_lie_inside_a_batch():
     async with running(3, Office) as (_, raft):
         await asyncio.gather(*(Office(raft).add("x" * length) for length in range(20)))

@@ -46,6 +46,7 @@ def stopped(cluster):
     return {node_id: type(raft.fatal) for node_id, raft in cluster.rafts.items() if raft.fatal}
 
 
+@pytest.mark.slow
 async def test_a_leader_with_additions_hands_over_until_the_last_old_voter_stops():
     async with running() as (cluster, _):
         for node_id in ("n1", "n2"):
@@ -63,6 +64,7 @@ async def test_a_leader_with_additions_hands_over_until_the_last_old_voter_stops
         assert not any(raft._services.member.alarms for raft in cluster.rafts.values())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["entry", "snapshot"])
 async def test_a_node_that_lacks_a_recorded_type_stops_before_it_reads_the_data(way):
     async with running(config=Config(max_in_snapshot_log_to_keep=0, purge_batch_size=1)) as (cluster, _):
@@ -103,6 +105,7 @@ def parcels(*added):
     return Parcels
 
 
+@pytest.mark.slow
 async def test_untyped_results_have_a_field_that_was_added_after_the_record_was_stored():
     old, new = parcels(), parcels(("note", str, "none"))
     async with running(machine=old) as (cluster, _):
@@ -116,6 +119,7 @@ async def test_untyped_results_have_a_field_that_was_added_after_the_record_was_
         assert len({each.machine.digest() for each in cluster.rafts.values()}) == 1
 
 
+@pytest.mark.slow
 async def test_an_old_voter_that_answers_but_cannot_lead_does_not_block_the_deploy():
     async with running() as (cluster, _):
         await lead(cluster, "n1")
@@ -127,6 +131,7 @@ async def test_an_old_voter_that_answers_but_cannot_lead_does_not_block_the_depl
         assert stopped(cluster) == {"n3": LevelMismatch}
 
 
+@pytest.mark.slow
 async def test_types_are_never_recorded_at_the_cost_of_the_quorum():
     async with running() as (cluster, _):
         new = await install(cluster, "n1", Noting)
@@ -139,6 +144,7 @@ async def test_types_are_never_recorded_at_the_cost_of_the_quorum():
         assert not stopped(cluster)
 
 
+@pytest.mark.slow
 async def test_of_different_additions_those_of_a_quorum_are_recorded():
     async with running() as (cluster, _):
         for node_id, release in (("n1", Noting), ("n2", Tagging), ("n3", Noting)):
@@ -149,6 +155,7 @@ async def test_of_different_additions_those_of_a_quorum_are_recorded():
         assert stopped(cluster) == {"n2": LevelMismatch}
 
 
+@pytest.mark.slow
 async def test_autopilot_replaces_all_voters_by_nodes_with_additions():
     async with running() as (cluster, leader):
         policy = AutopilotPolicy(voters=3, stable_after_ms=500, replace_after_ms=2000, admit=("n*",))
@@ -167,6 +174,7 @@ async def test_autopilot_replaces_all_voters_by_nodes_with_additions():
         assert await everywhere(cluster, "sold") == sold + 1
 
 
+@pytest.mark.slow
 async def test_a_prepared_edit_may_remove_an_attribute_that_holds_nothing():
     async with running(machine=Tagging) as (cluster, leader):
         await Till(leader).sell()
@@ -223,6 +231,7 @@ SWITCH = {"run_on": "leader", "since": 2, "new_in": {2: []}}
 Old, Switched, Edited = counter(), counter(**SWITCH), counter(2, **SWITCH)
 
 
+@pytest.mark.slow
 async def test_a_cluster_switches_node_by_node_and_keeps_its_data_timers_and_sessions():
     async with running(machine=Old) as (cluster, leader):
         session = await leader.open_session(ttl=60)
@@ -268,6 +277,7 @@ class Widened(Switched, name="counter/1", **SWITCH):
         return self.total
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["call", "session", "encoded"])
 async def test_a_node_without_state_learns_of_the_switch_before_it_encodes_a_call(way):
     async with running(machine=Switched) as (cluster, leader):
@@ -286,6 +296,7 @@ async def test_a_node_without_state_learns_of_the_switch_before_it_encodes_a_cal
         assert (await writing).data == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("in_session", [False, True])
 async def test_a_call_behind_the_rise_is_not_applied(in_session):
     async with running(machine=Old) as (cluster, _):

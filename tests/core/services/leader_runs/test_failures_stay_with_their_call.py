@@ -60,6 +60,7 @@ class Fragile(Till):
         return [len(self.lines), len(self.moved)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("error", [MemoryError, SystemExit, asyncio.CancelledError, Unprintable])
 async def test_whatever_is_raised_costs_one_call(error):
     async with running(machine=Fragile) as (cluster, leader):

@@ -52,6 +52,7 @@ async def test_a_repeating_timer_goes_on_through_a_change_of_leader():
         assert (await Kitchen(new).sold(), await Kitchen(new).failed_timers()) == (6, [])
 
 
+@pytest.mark.slow
 async def test_a_receipt_of_a_queue_is_valid_under_the_next_leader():
     async with running(machine=Kitchen) as (cluster, leader):
         other = followers(cluster, leader)[0]

@@ -14,7 +14,7 @@ from raftkit_core.replicated.leader.working_copy import _WorkingState
 from raftkit_core.replicated.running import frozen
 from raftkit_core.services.leader_runs.slow_methods import QUICK_RUNS
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 SIZE = 1200
 

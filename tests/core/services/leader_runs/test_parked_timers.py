@@ -9,7 +9,7 @@ from raftkit_core import Replicated, command, query
 from raftkit_core.replicated.leader import machine, working_copy
 from raftkit_core.replicated.tracking import timers
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 
 class Release:

@@ -36,7 +36,7 @@ from raftkit_core.types.condition import WriteCondition
 from raftkit_core.types.divergence import Divergence
 from raftkit_core.types.session import SessionSerial
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 SELL = call("sell")
 

@@ -8,7 +8,7 @@ from raftkit_core import Replicated, command
 from raftkit_core.errors import BadCommand
 from raftkit_core.replicated.running import codec
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 
 class Counter(Replicated, name="counter/1", run_on="leader"):

@@ -18,7 +18,7 @@ from raftkit_core.services.leader_runs import runner
 from raftkit_core.services.leader_runs.slow_methods import QUICK_RUNS
 from raftkit_core.state_machine.effects import MAX_EFFECT_BYTES
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 
 class World:

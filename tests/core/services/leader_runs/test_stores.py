@@ -16,6 +16,8 @@ from raftkit_core.errors import Fatal, OutcomeUnknown
 from raftkit_core.replicated.leader.machine import LeaderMachine
 from raftkit_core.testing.ports import free_ports
 
+pytestmark = pytest.mark.slow
+
 REPLAYING = Config(snapshot_policy=SnapshotPolicy.Never())
 
 

@@ -11,7 +11,7 @@ from raftkit_core.replicated.tracking.timers import Fire
 from raftkit_core.services.leader_runs.timer_guard import TimerGuard
 from raftkit_core.testing.cluster import memory_cluster
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 
 class Bell(Replicated, name="bell/1", run_on="leader"):

@@ -18,7 +18,7 @@ from raftkit_core import Config, Replicated, SnapshotPolicy, command, query
 from raftkit_core.errors import RaftError
 from raftkit_core.testing import Simulation
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 SEEDS = seeds(1, first=1)
 SWITCH = {"run_on": "leader", "since": 2, "new_in": {2: []}}

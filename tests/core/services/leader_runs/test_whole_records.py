@@ -30,7 +30,7 @@ from raftkit_core.replicated.leader import paths
 from raftkit_core.replicated.rows import EffectRows, ExportRows, end_frame
 from raftkit_core.types.data import CorrectState, PreviewCorrection
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 KINDS = ("dataclass", "frozen", "slots", "attrs", "struct", "short", "array", "tuple", "model")
 SALTS = count()
@@ -270,7 +270,6 @@ PLANTED = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("bug", PLANTED)
 async def test_a_planted_bug_is_found(bug, monkeypatch):
     async def search():

@@ -1,0 +1,41 @@
+# The project's commands. They need Python 3.11 or newer and pip, and install all else into .uv and .venv.
+# ARGS goes to the command, as in: make test ARGS="-k vote"
+
+UV := .uv/bin/uv
+UV_VERSION := 0.13.15
+export PATH := $(CURDIR)/.uv/bin:$(PATH)
+export UV_CACHE_DIR ?= $(CURDIR)/.uv/cache
+unexport PYTHONDONTWRITEBYTECODE # every node's process would compile its imports again
+
+.PHONY: help demo test lint format docs ci release
+
+help: ## list these commands
+	@sed -n 's/^\([a-z]*\):.*## /make \1:/p' Makefile | awk -F: '{printf "%-14s%s\n", $$1, $$2}'
+
+demo: $(UV) ## kill the leader of three real nodes, and lose nothing
+	@$(UV) run -q --no-dev raftkit demo $(ARGS)
+
+test: $(UV) ## run the default tests
+	@$(UV) run -q pytest $(ARGS)
+
+lint: $(UV) ## check style, types and imports
+	$(UV) run -q ruff check .
+	$(UV) run -q ruff format --check .
+	$(UV) run -q mypy
+	$(UV) run -q lint-imports
+
+format: $(UV) ## format the code
+	$(UV) run -q ruff format .
+
+docs: $(UV) ## build the site into build/site
+	$(UV) run -q --group docs sphinx-build -aqW --keep-going -c docs . build/site
+
+ci: ## run all that must pass before a merge
+	.ci/run
+
+release: ## run all that must pass before a release, or the parts in ARGS
+	.ci/release $(ARGS)
+
+$(UV):
+	@echo "Installing uv into .uv, and the packages into .venv" >&2
+	@python3 -m pip install -qq --no-cache-dir --disable-pip-version-check --target .uv uv==$(UV_VERSION)

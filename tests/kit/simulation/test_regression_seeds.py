@@ -1,0 +1,16 @@
+"""The seeds that once found a bug pass."""
+
+import pytest
+
+from raftkit_core.testing.selftest.harnesses import HARNESSES
+from raftkit_core.testing.selftest.regressions import REGRESSIONS
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.mark.parametrize("case", REGRESSIONS, ids=lambda case: f"{case.ring}-{case.profile}-{case.seed}")
+def test_a_seed_that_once_failed_passes(case):
+    harness = HARNESSES[case.ring]
+    report = harness.run(harness.plan(case.seed, case.profile, seconds=case.seconds))
+    assert report.violation is None
+    assert report.is_passed
