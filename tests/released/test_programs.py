@@ -78,7 +78,11 @@ def test_a_program_of_a_later_release_runs(release: str, name: str, tmp_path: Pa
 @pytest.mark.parametrize("release", releases_since("0.1.16"))
 def test_the_application_of_the_tutorial_passes_its_tests(release: str, tmp_path: Path) -> None:
     folder = unpack(release, tmp_path)
-    python(folder, *PYTEST, "boxoffice", cwd=folder / "programs")
+    if release == "0.1.16":
+        python(folder, *PYTEST, "boxoffice", cwd=folder / "programs")
+    else:  # it has become a package, with a web application
+        pytest.importorskip("fastapi")
+        python(folder, *PYTEST, cwd=folder / "programs/boxoffice")
 
 
 def test_the_programs_of_the_next_release_can_be_recorded(tmp_path: Path) -> None:

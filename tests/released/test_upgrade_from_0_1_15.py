@@ -9,6 +9,7 @@ import clean_commands
 import pytest
 from every_type import CALLS, OnLeader, Refused
 from mixed_cluster import RELEASES_ON_SEGMENTS, SEGMENTS, TODAY, Release, lead, start, started
+from old_version import releases_since
 from waiting import eventually
 
 from raftkit_core.admin.health import ClusterStatus, class_warnings, listed_code
@@ -38,7 +39,7 @@ with SyncClient(sys.argv[1:], timeout=60) as client, client.open_session() as se
 
 
 @pytest.mark.parametrize("version", RELEASES_ON_SEGMENTS)
-async def test_each_release_follows_the_other_and_serves_its_clients(old_python, tmp_path, monkeypatch):
+async def test_each_release_follows_the_other_and_serves_its_clients(version, old_python, tmp_path, monkeypatch):
     monkeypatch.setattr("raftkit_core.admin.health.DEPLOY_MS", 0)
     old, new = Release(old_python, MACHINE), Release(TODAY, MACHINE)
 
@@ -69,7 +70,8 @@ async def test_each_release_follows_the_other_and_serves_its_clients(old_python,
             await write_under("n3")
             statuses = await cluster.statuses()
             seen = ClusterStatus(statuses["n1"], statuses, {})
-            assert (listed_code(seen)[8:], class_warnings(seen)) == (" on n1 n2", [])
+            reporting = "n1 n2 n3" if version in releases_since("0.1.17") else "n1 n2"
+            assert (listed_code(seen)[8:], class_warnings(seen)) == (f" on {reporting}", [])
             await lead(cluster, "n1")
             await replace("n2", old)
         words = (old_python, "-c", OLD_CLIENT, cluster.nodes["n1"].listen)

@@ -11,6 +11,7 @@ from functools import partial
 from random import Random
 
 import pytest
+import simulated_network
 from seeding import seeds
 
 from raftkit_core.admin.tokens import new_token, revoke_token
@@ -25,7 +26,6 @@ from raftkit_http.routes import watch
 from raftkit_http.routes.table import attach
 from raftkit_http.server.access import Access
 from raftkit_http.server.app import HttpServer
-from suites.client_simulation import network
 from suites.client_simulation.test_client_guarantees import simulate
 
 pytestmark = pytest.mark.slow
@@ -158,7 +158,7 @@ def writes(monkeypatch):
 
     monkeypatch.setattr(Stream, "send_at_once", counted)
     monkeypatch.setattr(shared_watches, "STEP_STREAMS", 1)
-    monkeypatch.setattr(network, "WINDOW_BYTES", 4096)
+    monkeypatch.setattr(simulated_network, "WINDOW_BYTES", 4096)
     return counts
 
 
