@@ -1,4 +1,4 @@
-"""The default run's one real cluster: three processes with the command line, HTTP and SQLite, and a killed leader."""
+"""The default run's one real cluster: three processes with the command line and HTTP, and a killed leader."""
 
 import os
 import subprocess

@@ -266,6 +266,7 @@ async def test_a_closing_node_waits_for_a_read(connected):
         await connection.send(reads("k"))
         await ask(connection, writes(PUT))
         closing = asyncio.create_task(node.api.close())
+        await asyncio.sleep(0)  # uvloop would otherwise read the next frame before it starts the task
         assert await ask(connection, writes(PUT)) == "STOPPED"
         confirmed.set_result(True)
         assert (await response(connection))[0]["key"] == "k"

@@ -101,7 +101,7 @@ async def test_a_forwarded_write_that_crosses_an_orderly_stop_is_known_to_have_n
         begun = [forward(body) for body in gates]
         await until(lambda: p.service.count("forward") == 2)
         stopping = asyncio.ensure_future(p.target.stop_serving(p.service.group))
-        await asyncio.sleep(0)
+        await until(lambda: all(each.served._is_finishing for each in p.target._endpoint._accepted))
         crossing = forward(b"crosses")
         gates[b"ends"].set_result(ForwardResponse(b"done"))
         outcomes = await asyncio.gather(*begun, crossing, return_exceptions=True)
