@@ -10,6 +10,7 @@ import sys
 import threading
 from collections.abc import Callable
 from contextlib import suppress
+from contextvars import copy_context
 from typing import Any, Final, TypeVar
 
 from raftkit_core.config import Config
@@ -45,7 +46,7 @@ def with_stack_headroom(function: Callable[[Any], T], argument: Any) -> T:
         _former_limits.append((levels, threading.stack_size(_STACK_BYTES)))
     try:
         with LastingExecutor(1) as thread:
-            return thread.submit(function, argument).result()
+            return thread.submit(copy_context().run, function, argument).result()
     finally:
         with _changing_limits:
             levels, size_bytes = _former_limits.pop()

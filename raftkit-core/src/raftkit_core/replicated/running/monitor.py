@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import logging
+import time
 from bisect import bisect_left
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from math import inf
 from pathlib import Path
-from time import monotonic
 from traceback import walk_stack, walk_tb
 from types import FrameType
 from typing import Any
@@ -19,6 +20,9 @@ from raftkit_core.replicated.encoding.refusals import application_frames, is_une
 from raftkit_core.replicated.schema import Method, Schema
 from raftkit_core.types.metrics import METHOD_BOUNDS, MethodStats
 from raftkit_core.util.method_threads import MethodThread
+
+monotonic = partial(time.monotonic)
+"""Wrapped, because freezegun would replace the function itself, and then no method would ever seem slow."""
 
 log = logging.getLogger("raftkit")
 
