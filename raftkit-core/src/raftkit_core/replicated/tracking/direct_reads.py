@@ -7,11 +7,13 @@ profiler, which replaces the values by their copies just before. Other methods p
 
 from __future__ import annotations
 
+import dis
 import sys
+import types
 from collections.abc import Callable, Iterable, Iterator
 from functools import cached_property, partial
 from types import BuiltinFunctionType, CodeType, FrameType, FunctionType, MethodType, ModuleType
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -32,13 +34,17 @@ _ENCODERS = (
 
 
 def may_read_directly(function: Callable[..., Any], classes: Iterable[type]) -> bool:
-    """Whether the names in ``function`` lead to such C code."""
-    return _leads_to(_is_converter, {"convert"}, function, classes)
+    """Whether the names in ``function`` lead to such C code. The bare name ``convert`` counts only where it may be that
+    of msgspec, because applications have such functions of their own, and the profiler makes them 3 to 11 times
+    slower."""
+    reach = _follow_names(_is_converter, function, classes)
+    return reach.is_found or "convert" in reach.imported_names or {"msgspec", "convert"} <= reach.names
 
 
 def may_encode_directly(function: Callable[..., Any], classes: Iterable[type]) -> bool:
     """Whether they lead to an encoder that bypasses a dict's methods. It passes on no committed value."""
-    return _leads_to(_is_encoder, {"to_builtins", "orjson", "ujson", "dump_json", "dump_python"}, function, classes)
+    reach = _follow_names(_is_encoder, function, classes)
+    return reach.is_found or not reach.names.isdisjoint({"to_builtins", "orjson", "ujson", "dump_json", "dump_python"})
 
 
 def _is_converter(thing: Any) -> bool:
@@ -53,12 +59,19 @@ def _is_encoder(thing: Any) -> bool:
     return str(thing.__module__).partition(".")[0] in ("orjson", "ujson") or _is_encoder(thing.__self__)
 
 
-def _leads_to(
-    is_wanted: Callable[[Any], bool], wanted_names: set[str], function: Callable[..., Any], classes: Iterable[type]
-) -> bool:
+class _Reach(NamedTuple):
+    is_found: bool
+    names: set[str]
+    """The global and attribute names in all functions on the way."""
+    imported_names: set[str]
+    """The names in those functions that import something when they run. They cannot be followed."""
+
+
+def _follow_names(is_wanted: Callable[[Any], bool], function: Callable[..., Any], classes: Iterable[type]) -> _Reach:
     """Follow the names in ``function``. An attribute may be one of any class or module that was named on the way, or
     of one of the ``classes``."""
     names, owners = set[str](), list[Any](classes)
+    imported = set[str]()
     pending, seen = list[Any]([function]), set[int]()
     while pending:
         for each in map(_unwrapped, pending):
@@ -66,22 +79,26 @@ def _leads_to(
                 continue
             seen.add(id(each))
             if is_wanted(each):
-                return True
+                return _Reach(True, names, imported)
             if issubclass(type(each), type | ModuleType):
                 owners.append(each)
             elif type(each) is FunctionType and _is_searched(each.__module__):
                 names.update(own := set(_names_in(each.__code__)))
-                pending += [each.__globals__[name] for name in own if name in each.__globals__]
+                used = [each.__globals__[name] for name in own if name in each.__globals__]
+                if _has_import(each.__code__) or any(type(value) is _LAZY_IMPORT for value in used):
+                    imported |= own
+                pending += used
                 pending += [getattr(each, "__wrapped__", None), *map(_content, each.__closure__ or ())]
             elif _is_searched(type(each).__module__):
                 pending.append(type(each))
         spaces = [vars(base) for owner in owners for base in getattr(owner, "__mro__", (owner,))]
         found = (space[name] for space in spaces for name in names.union(_IMPLICIT).intersection(space))
         pending = [each for each in found if id(_unwrapped(each)) not in seen]
-    return not names.isdisjoint(wanted_names)  # it may be imported within a function
+    return _Reach(False, names, imported)
 
 
 _IMPLICIT = ("__init__", "__call__")
+_LAZY_IMPORT = getattr(types, "LazyImportType", None)  # since Python 3.15
 
 
 def _unwrapped(thing: Any) -> Any:
@@ -113,6 +130,11 @@ def _names_in(code: CodeType) -> Iterator[str]:
     for each in code.co_consts:
         if isinstance(each, CodeType):
             yield from _names_in(each)
+
+
+def _has_import(code: CodeType) -> bool:
+    has_own = any(each.opname == "IMPORT_NAME" for each in dis.get_instructions(code))
+    return has_own or any(_has_import(each) for each in code.co_consts if isinstance(each, CodeType))
 
 
 def run_guarded(function: Callable[..., Any], *args: Any) -> Any:
