@@ -6,11 +6,10 @@ from __future__ import annotations
 import time
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from functools import cache
 from itertools import accumulate
 from typing import NamedTuple
 
-from prometheus_client import CollectorRegistry, Counter, ProcessCollector, generate_latest
+from prometheus_client import CollectorRegistry, ProcessCollector, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
@@ -47,15 +46,12 @@ class ApiMetrics:
         self._tokens = ExpiryCollector("token", "Unix time at which an access token expires, if it has an expiry.")
         self.registry.register(self._tokens)
         ProcessCollector(registry=self.registry)
-        requests = Counter(
-            "raftkit_http_requests", "Answered client requests.", ["route", "status"], registry=self.registry
-        )
-        self._requests_of = cache(requests.labels)
+        self._requests = Counts("raftkit_http_requests", "Answered client requests.", ["route", "status"])
+        self.registry.register(self._requests)
         self._proposals = ProposalCollector()
         self.registry.register(self._proposals)
-        self._failed = Counter(
-            "raftkit_proposals_failed", "Writes that failed, by error code.", ["reason"], registry=self.registry
-        )
+        self._failed = Counts("raftkit_proposals_failed", "Writes that failed, by error code.", ["reason"])
+        self.registry.register(self._failed)
 
     def watch_certificates(self, expiry: Callable[[], Mapping[str, float]]) -> None:
         """Export certificate expiry times. ``expiry`` returns the Unix time of each certificate's expiry, by label."""
@@ -66,7 +62,7 @@ class ApiMetrics:
         self._tokens.expiry = expiry
 
     def request(self, route: str, status: int, count: int = 1) -> None:
-        self._requests_of(route, status).inc(count)
+        self._requests.add((route, status), count)
 
     def proposal(self, seconds: float, count: int = 1) -> None:
         """Count ``count`` writes that succeeded after ``seconds`` each."""
@@ -74,7 +70,7 @@ class ApiMetrics:
         self._proposals.sum_seconds += seconds * count
 
     def proposal_failed(self, reason: str) -> None:
-        self._failed.labels(reason).inc()
+        self._failed.add((reason,), 1)
 
     def expose(self, status: NodeStatus | None, measured: Measured) -> bytes:
         """Return the metrics in the Prometheus text format. ``status`` is None if the node did not report its status in
@@ -85,6 +81,30 @@ class ApiMetrics:
     def update(self, status: NodeStatus | None, measured: Measured) -> None:
         self._node.status = status
         self._node.measured = measured
+
+
+class Counts(Collector):
+    """A counter with labels. With ``PROMETHEUS_MULTIPROC_DIR``, Prometheus's own ``Counter`` would write its values
+    among those of the host program, whatever its registry."""
+
+    def __init__(self, name: str, help_text: str, labels: list[str]) -> None:
+        self._name = name
+        self._help_text = help_text
+        self._labels = labels
+        self._counts: dict[tuple[object, ...], int] = {}
+        self._created: dict[tuple[object, ...], float] = {}
+
+    def add(self, labels: tuple[object, ...], count: int) -> None:
+        if labels not in self._counts:
+            self._counts[labels] = 0
+            self._created[labels] = time.time()
+        self._counts[labels] += count
+
+    def collect(self) -> Iterator[Metric]:
+        family = CounterMetricFamily(self._name, self._help_text, labels=self._labels)
+        for labels, count in self._counts.items():
+            family.add_metric(list(map(str, labels)), count, created=self._created[labels])
+        yield family
 
 
 class ProposalCollector(Collector):
