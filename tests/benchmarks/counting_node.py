@@ -5,6 +5,7 @@ The Unix socket ``PID.counts`` in the current folder answers each connection wit
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import runpy
@@ -17,7 +18,7 @@ from typing import Any
 import uvloop
 
 COUNTED = {
-    "create_task": "tasks",
+    "create_task": "tasks",  # releases up to 0.1.17, and libraries
     "call_later": "timers",  # uvloop's call_at calls it
     "call_soon": "callbacks",
     "call_soon_threadsafe": "thread hops",
@@ -33,6 +34,10 @@ def counting(method: Callable[..., Any], name: str) -> Callable[..., Any]:
     return call
 
 
+class CountedTask(asyncio.Task):
+    __init__ = counting(asyncio.Task.__init__, "tasks")
+
+
 def answer() -> None:
     with socket.create_server(f"{os.getpid()}.counts", family=socket.AF_UNIX) as server:
         while True:
@@ -43,5 +48,6 @@ def answer() -> None:
 if __name__ == "__main__":
     for method, name in COUNTED.items():
         setattr(uvloop.Loop, method, counting(getattr(uvloop.Loop, method), name))
+    asyncio.Task = CountedTask
     threading.Thread(target=answer, daemon=True).start()
     runpy.run_module("raftkit_cli", run_name="__main__")

@@ -15,7 +15,7 @@ SETTINGS = {
     "the garbage collector's debug flags": (gc.get_debug, gc.set_debug),
     "the queries that the garbage collector waits for": (
         lambda: set(COLLECTOR._queries),
-        lambda usual: [COLLECTOR.forget_query(run) for run in COLLECTOR._queries - usual],
+        lambda usual: [COLLECTOR.end_query(run) for run in COLLECTOR._queries - usual],
     ),
     "the switch interval": (
         lambda: round(sys.getswitchinterval(), 6),

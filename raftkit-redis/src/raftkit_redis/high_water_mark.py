@@ -177,7 +177,7 @@ class HighWaterMark:
         if sync or self._sync_each:
             await self._sync()
         elif self._later is None:
-            self._later = asyncio.create_task(self._sync_soon(), name="raftkit-redis witness sync")
+            self._later = asyncio.Task(self._sync_soon(), name="raftkit-redis witness sync")
 
     async def close(self) -> None:
         """Sync and close. Idempotent. Ignores a failed sync, since nothing more is written."""

@@ -13,7 +13,7 @@ T = TypeVar("T")
 
 async def uncancelled(work: Coroutine[Any, Any, T]) -> T:
     """Run ``work`` in its own task. A cancelled caller stops waiting at once, but the work continues."""
-    task = asyncio.create_task(work)
+    task = asyncio.Task(work)
     task.add_done_callback(_retrieve_error)
     return await asyncio.shield(task)
 

@@ -57,7 +57,7 @@ class SqliteKvStateMachine(KvMachineBase):
 
     @property
     def path(self) -> Path:
-        """Path of the file; absolute once opened in a ``data_dir``."""
+        """Path of the file; absolute once opened."""
         return self._path
 
     # --- Opening and closing ----------------------------------------------------------------------------------------
@@ -66,9 +66,8 @@ class SqliteKvStateMachine(KvMachineBase):
         """Raises: StorageLocked, IdentityError, StorageCorrupt, StorageError."""
         if self._opening is not None:
             raise StorageError(f"{self._path} is already open through this handle", subject=_SUBJECT, verb="open")
-        if context.data_dir is not None:
-            self._path = context.data_dir / self._path
-        self._opening = asyncio.create_task(self._open(context), name=f"open {self._path}")
+        self._path = ((context.data_dir or Path()) / self._path).absolute()
+        self._opening = asyncio.Task(self._open(context), name=f"open {self._path}")
         self._closing = None
         try:
             await asyncio.shield(self._opening)
@@ -91,7 +90,7 @@ class SqliteKvStateMachine(KvMachineBase):
         if self._opening is None:
             return
         if self._closing is None:
-            self._closing = asyncio.create_task(self._close(), name=f"close {self._path}")
+            self._closing = asyncio.Task(self._close(), name=f"close {self._path}")
         await asyncio.shield(self._closing)
 
     async def _close(self) -> None:

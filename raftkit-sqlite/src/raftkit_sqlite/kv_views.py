@@ -13,7 +13,6 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Seque
 from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
-from urllib.parse import quote
 
 from raftkit_core.errors import StorageError
 from raftkit_core.kv.format import encode_state
@@ -57,7 +56,7 @@ class Readers:
         return connection
 
     def _connect(self) -> sqlite3.Connection:
-        uri = f"file:{quote(str(self.path.resolve()))}?mode=ro"
+        uri = f"{self.path.resolve().as_uri()}?mode=ro"
         return sqlite3.connect(uri, uri=True, isolation_level=None, timeout=_BUSY_S, check_same_thread=False)
 
     def give_back(self, connection: sqlite3.Connection) -> None:

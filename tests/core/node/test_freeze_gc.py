@@ -5,7 +5,6 @@ import gc
 import json
 import os
 import sys
-import weakref
 from pathlib import Path
 
 import clean_commands
@@ -14,14 +13,14 @@ import pytest
 from raftkit_core import Config
 from raftkit_core.node import services
 from raftkit_core.testing.cluster import memory_cluster
-from raftkit_core.util import collector, scan_collections
+from raftkit_core.util import scan_collections
 from raftkit_core.util.collector import Collector
 
 pytestmark = pytest.mark.slow
 
 ROUNDS = os.environ.get("RAFTKIT_FREEZE_ROUNDS", "12")
 SLOW_COLLECTIONS = """
-import asyncio, gc, itertools, logging, sys
+import asyncio, gc, itertools, logging, sys, time
 from raftkit_core import Config, Node, open_raft
 from raftkit_core.util import collector
 
@@ -33,9 +32,11 @@ async def main():
         collector.thread_time = itertools.count(step=0.3).__next__
         record = []
         for _ in range(2):
-            gc.collect()
             await raft.kv_put("k", b"v")
-            await asyncio.sleep(0.2)
+            record += [[] for _ in range(2 * collector.NEW_OBJECTS)]
+            gc.collect()
+            time.sleep(1)  # as a collection of a large state would
+            await asyncio.sleep(0.6)
         print("visited while open:", any(each is record for each in gc.get_objects()))
     print("visited afterwards:", any(each is record for each in gc.get_objects()))
 
@@ -65,7 +66,8 @@ class App(Replicated, run_on="leader"):
         may_end.wait(50)
 
 def is_frozen(record):
-    gc.collect()
+    record += [[] for _ in range(2 * collector.NEW_OBJECTS)]
+    collector.COLLECTOR.collect_if_due()
     return all(each is not record for each in gc.get_objects())
 
 async def main(mode):
@@ -79,11 +81,14 @@ async def main(mode):
             await asyncio.to_thread(has_begun.wait)
         for _ in range(6):
             await app.report()
-            assert len(cycles) <= (mode == "overlapping"), len(cycles)
+            collector.COLLECTOR.collect_if_due()  # as the next tick would
+            assert mode == "overlapping" or not cycles, len(cycles)
         if mode == "overlapping":
-            assert not is_frozen([])
+            assert not is_frozen(record := [])
             collector.COLLECTOR.note_stored(collector.UNFROZEN_BYTES + 1)
-        assert is_frozen([])
+            assert all(each is not record for each in gc.get_objects())
+        else:
+            assert is_frozen([])
         may_end.set()
         if mode == "overlapping":
             await other
@@ -98,58 +103,11 @@ def test_the_cycles_of_a_finished_query_are_freed(mode, tmp_path):
     assert "left: 0" in clean_commands.run(sys.executable, "-c", REPORTS, mode, cwd=tmp_path, seconds=60)
 
 
-@pytest.mark.parametrize("end", ["of the older query", "of the patience"])
-def test_a_collection_waits_for_older_queries_and_holds_back_newer_ones(end, monkeypatch):
-    collections = []
-    monkeypatch.setattr(collector.gc, "collect", lambda: collections.append(1))
-    monkeypatch.setattr(collector, "QUERY_OBJECTS", 0)
-    own = Collector()
-    own.begin_query("older")
-    own.end_query("finished")
-    own.begin_query("newer")
-    own.hold_back("older", 0, bool)
-    own.hold_back("cancelled", 60, lambda: True)
-    assert not collections
-    own.end_query("older") if end == "of the older query" else own.hold_back("newer", 0, bool)
-    assert collections == [1]
-
-
-def test_dead_containers_are_emptied_outside_a_collection_and_living_ones_are_kept(monkeypatch):
-    phases = []
-    revived = []
-    freed_in = []
-
-    class Reviver:
-        def __del__(self):
-            revived.append(self.rows)
-
-    def note_phase(phase, _):
-        phases.append(phase)
-
-    dead = [compile("", "", "exec")]  # the collector does not track code, so this dies only with its list
-    dead.append(dead)
-    weakref.finalize(dead[0], lambda: freed_in.append(phases[-1]))
-    reviver = Reviver()
-    reviver.rows = [reviver, "kept"]
-    own = Collector()
-    own._freezing.add(1)
-    monkeypatch.setattr(collector, "QUERY_OBJECTS", 0)
-    gc.collect()
-    gc.callbacks.append(note_phase)
-    try:
-        del dead, reviver
-        own.end_query("report")
-    finally:
-        gc.callbacks.remove(note_phase)
-    assert freed_in == ["stop"]
-    assert revived[0][1] == "kept"
-    assert not gc.get_debug()
-    assert not gc.garbage
-
-
-def test_beside_a_large_table_collections_are_short_until_the_last_query_ends():
+def test_beside_a_large_table_collections_are_short_until_the_last_query_ends(monkeypatch):
     usual = gc.get_threshold()
     own = Collector()
+    own.attach("a node", freeze=True)
+    monkeypatch.setattr(own, "collect_if_due", lambda: None)
     thresholds = []
     for query, more in ("small", 0), ("large", 1), ("late", 0):
         own.begin_query(query)

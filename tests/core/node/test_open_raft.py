@@ -419,7 +419,7 @@ async def test_a_durable_storage_without_a_data_dir_keeps_everything_under_the_n
 ) -> None:
     monkeypatch.chdir(tmp_path)
     async with open_raft("n1", storage="sqlite:n1.db", network="http://127.0.0.1:0") as raft:
-        assert raft.data_dir == Path("raftkit-data/n1")
+        assert raft.data_dir == tmp_path / "raftkit-data/n1"
     assert (tmp_path / "raftkit-data/n1/n1.db").is_file()
     assert (tmp_path / "raftkit-data/n1/snapshots").is_dir()
 

@@ -241,3 +241,14 @@ async def test_a_shutdown_right_after_the_start_ends_all_calls() -> None:
         await cluster.stop("n1")
         done, _ = await asyncio.wait(calls, timeout=0.2)
         assert len(done) == len(calls)
+
+
+@pytest.mark.virtual_time
+async def test_a_job_that_shuts_its_own_node_down_does_not_delay_that() -> None:
+    async with memory_cluster(1) as cluster:
+        raft, loop = await cluster.leader(), asyncio.get_running_loop()
+        began = loop.time()
+        raft.run_beside(raft.shutdown(), "stop")
+        await asyncio.sleep(0)
+        await raft.shutdown()
+        assert loop.time() - began < 1

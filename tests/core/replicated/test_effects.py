@@ -1,7 +1,6 @@
 """The working copy of a class with ``run_on="leader"``, and its effects."""
 
 import enum
-import sys
 import threading
 import time
 from collections import deque
@@ -153,29 +152,6 @@ async def test_the_old_and_the_new_value_of_a_long_list_are_hashed_in_different_
     leader.apply()
     assert [event for event, _ in groupby(events)].count("hash") == 2
     restored(leader.machine, Row)  # checks the hash
-
-
-async def test_memory_is_touched_in_steps_shortly_before_a_large_copy_takes_its_last_table(monkeypatch):
-    leader, sizes = Leader(Shop), []
-    leader.app.fill(12_000).result()
-    copied, touch = working_copy._copied, working_copy._touch_memory
-
-    def copying(*arguments):
-        for own in copied(*arguments):
-            sizes.append(sys.getsizeof(own))
-            yield own
-
-    def touching(size_bytes):
-        touches.append((len(sizes), size_bytes))
-        return touch(size_bytes)
-
-    touches = []
-    for name, value in (("STEP_ITEMS", 1000), ("HUGE_ITEMS", 0), ("_copied", copying), ("_touch_memory", touching)):
-        monkeypatch.setattr(working_copy, name, value)
-    leader.elect()
-    ((step, size_bytes),) = touches
-    assert sizes[step - 1] < sizes[step + 1] == sizes[-1] <= size_bytes
-    assert sum(1 for _ in touch(4 * 2**20)) == 4
 
 
 async def test_emptying_a_dict_and_reading_a_record_are_logged_briefly():

@@ -20,6 +20,7 @@ from raftkit_core.replicated.running import frozen
 from raftkit_core.replicated.tracking.shared_view import SharedView
 from raftkit_core.services import queries
 from raftkit_core.services.queries import QueryCaller, query_caller
+from raftkit_core.util.collector import COLLECTOR
 
 pytestmark = pytest.mark.virtual_time
 
@@ -211,29 +212,6 @@ async def test_a_method_with_expensive_copies_stays_longer_in_the_loop(copy_seco
         assert found == [repr(place == "L") for place in places]
 
 
-async def test_a_large_scan_spares_a_third_of_its_timeout_for_a_postponed_collection(monkeypatch):
-    spared = []
-    monkeypatch.setattr(frozen, "QUERY_OBJECTS", 0)
-    monkeypatch.setattr(frozen.COLLECTOR, "hold_back", lambda run, seconds, is_over: spared.append(round(seconds)))
-    async with books(size=300) as (app, _):
-        spared.clear()
-        assert await ask(app, lambda app: len([*app.rows.values()])) == "300"
-        assert set(spared) == {20}
-
-
-async def test_after_a_large_scan_the_next_run_waits_for_a_collection_before_it_has_objects(monkeypatch):
-    events = []
-    monkeypatch.setattr(frozen, "QUERY_OBJECTS", 0)
-    async with books(size=300) as (app, _):
-        await ask(app, lambda app: len([*app.rows.values()]))
-        monkeypatch.setattr(frozen.COLLECTOR, "hold_back", lambda *_: events.append("waits"))
-        monkeypatch.setattr(frozen.COLLECTOR, "begin_query", lambda _: is_in_loop() or events.append("begins"))
-        World.gate.set()
-        await ask(app, become_long)
-        await ask(app, become_long)
-        assert events == ["waits", "begins", "begins"]
-
-
 async def test_a_method_has_a_thread_at_first_and_after_it_has_blocked_the_loop():
     async def in_loop(seconds):
         return await ask(app, lambda app: (take(seconds * is_in_loop()), app.version, is_in_loop())[2]) == "True"
@@ -285,7 +263,20 @@ async def test_a_query_ends_at_its_next_read_when_nobody_waits_and_is_stuck_unti
         assert error is Stopped or await app.audit()
 
 
-async def test_a_scan_puts_off_collections_only_until_it_ends():
+@pytest.fixture
+def freezing(monkeypatch):
+    """As with ``freeze_gc``, but the test process is not collected, frozen or unfrozen."""
+    monkeypatch.setattr(COLLECTOR, "_freezing", {0})
+    monkeypatch.setattr(COLLECTOR, "_collect", lambda: None)
+    monkeypatch.setattr(COLLECTOR, "sweep", lambda: None)
+
+
+async def test_without_freeze_gc_a_scan_leaves_the_thresholds_alone():
+    async with books(size=1000) as (app, _):
+        assert await ask(app, lambda app: list(app.rows.values()) and gc.get_threshold()) == repr(gc.get_threshold())
+
+
+async def test_a_scan_puts_off_collections_only_until_it_ends(freezing):
     usual = gc.get_threshold()
     async with books(size=1000) as (app, _):
         assert await ask(app, lambda app: list(app.rows.values()) and gc.get_threshold()[0]) == "500000"
@@ -295,7 +286,19 @@ async def test_a_scan_puts_off_collections_only_until_it_ends():
         assert gc.get_threshold() == usual
 
 
-async def test_a_stuck_scan_does_not_put_off_collections_for_ever():
+async def test_settings_that_the_host_makes_during_a_scan_are_kept(freezing, request):
+    request.addfinalizer(partial(gc.set_threshold, *gc.get_threshold()))
+    request.addfinalizer(partial(sys.setswitchinterval, sys.getswitchinterval() + 1e-7))
+    async with books(size=1000) as (app, _):
+        scan = await begin(ask(app, lambda app: (len(list(app.rows.values())), become_long(app))))
+        gc.set_threshold(4321, 5)
+        sys.setswitchinterval(0.003)
+        finish_threads()
+        await scan
+        assert (gc.get_threshold()[:2], sys.getswitchinterval()) == ((4321, 5), pytest.approx(0.003))
+
+
+async def test_a_stuck_scan_does_not_put_off_collections_for_ever(freezing):
     usual = gc.get_threshold()
     async with books(size=1000) as (app, _):
         stuck = await begin(ask(app, lambda app: (list(app.rows.values()), become_long(app))))
@@ -305,7 +308,7 @@ async def test_a_stuck_scan_does_not_put_off_collections_for_ever():
         assert gc.get_threshold() == usual
 
 
-async def test_a_scan_that_is_stuck_when_its_node_stops_does_not_postpone_collections():
+async def test_a_scan_that_is_stuck_when_its_node_stops_does_not_postpone_collections(freezing):
     usual = gc.get_threshold()
     async with books(size=1000) as (app, raft):
         stuck = await begin(ask(app, lambda app: (list(app.rows.values()), become_long(app))))
@@ -320,7 +323,7 @@ async def test_a_scan_that_is_stuck_when_its_node_stops_does_not_postpone_collec
 
 @pytest.mark.slow
 @pytest.mark.parametrize("in_thread", [False, True])
-async def test_an_iterator_that_outlives_its_query_does_not_put_off_collections(in_thread):
+async def test_an_iterator_that_outlives_its_query_does_not_put_off_collections(in_thread, freezing):
     def read_half(app):
         if in_thread:
             become_long(app)

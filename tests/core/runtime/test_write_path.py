@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 from cluster_steps import last_index, sizes_of_appends
+from started_tasks import started_tasks
 
 import raftkit_core
 from raftkit_core.engine.engine import Engine
@@ -70,18 +71,9 @@ async def test_a_write_costs_no_task_and_no_storage_read_while_the_cluster_is_st
     async with memory_cluster(3) as cluster:
         leader = await cluster.leader()
         await leader.client_write(Put("warm", b"up"))
-        loop = asyncio.get_running_loop()
-        made: list[str] = []
-
-        def factory(loop: asyncio.AbstractEventLoop, coro: Any, **options: Any) -> asyncio.Task[Any]:
-            made.append(getattr(coro, "__qualname__", repr(coro)))
-            return asyncio.Task(coro, loop=loop, **options)
-
-        loop.set_task_factory(factory)  # type: ignore[arg-type]
-        with Calls() as calls:
+        with started_tasks() as made, Calls() as calls:
             for number in range(10):
                 await leader.client_write(Put(f"k{number}", b"v"))
-        loop.set_task_factory(None)
         assert made == []
         assert ("storage/memory.py", "MemoryLogStorage.read") not in calls.seen
 

@@ -1,12 +1,13 @@
 """The direct connection. Ordinary frames need no task, and are limited, ordered and answered like any other."""
 
 import asyncio
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager
 
 import msgspec
 import pytest
 from direct_connections import HANDSHAKE, direct_connection
 from library_nodes import cluster
+from started_tasks import started_tasks
 
 from raftkit_core.errors import OutcomeUnknown, RPCTimeout
 from raftkit_core.network.reply import Reply
@@ -54,20 +55,8 @@ def is_idle(api):
     return not (api.changes or api.requests.count or api.writing.used_bytes or api.received.used_bytes)
 
 
-@contextmanager
 def frame_tasks():
-    loop, started = asyncio.get_running_loop(), []
-
-    def start(loop, coroutine, **options):
-        if coroutine.__qualname__.startswith(("FrameServer", "Call.")):
-            started.append(coroutine.__qualname__)
-        return asyncio.Task(coroutine, loop=loop, **options)
-
-    loop.set_task_factory(start)
-    try:
-        yield started
-    finally:
-        loop.set_task_factory(None)
+    return started_tasks(("FrameServer", "Call."))
 
 
 @pytest.fixture

@@ -12,6 +12,7 @@ from types import SimpleNamespace
 import pytest
 import trustme
 from library_nodes import cluster, connection_of, proxy
+from started_tasks import started_tasks
 
 from raftkit_core import Node, open_raft
 from raftkit_core.admin.tokens import new_token
@@ -94,16 +95,14 @@ def test_a_request_has_no_task_and_no_timer(api_node, monkeypatch):
         loop, made = asyncio.get_running_loop(), []
         async with Client([url], discover=False) as client:
             await client.kv_put("k", b"v")
-            for name in "create_task", "call_at":
-                make = getattr(loop, name)
-                monkeypatch.setattr(
-                    loop, name, lambda *args, make=make, **named: made.append(1) or make(*args, **named)
-                )
+            call_at = loop.call_at
+            monkeypatch.setattr(loop, "call_at", lambda *args, **named: made.append(1) or call_at(*args, **named))
             began = loop.time()
-            for _ in range(100):
-                await client.kv_put("k", b"v")
-                await client.kv_get("k")
-            return len(made) - 2 * (loop.time() - began) / pipeline.TICK_SECONDS
+            with started_tasks() as tasks:
+                for _ in range(100):
+                    await client.kv_put("k", b"v")
+                    await client.kv_get("k")
+            return len(tasks) + len(made) - 2 * (loop.time() - began) / pipeline.TICK_SECONDS
 
     with nodes_in_a_thread(api_node) as (node, _):
         assert asyncio.run(count(node.url)) < 20

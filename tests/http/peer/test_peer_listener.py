@@ -335,10 +335,10 @@ async def test_a_listener_skips_addresses_of_its_host_name_that_the_machine_lack
     missing, here = ("192.0.2.1", 0), ("127.0.0.1", 0)
     found: list[tuple[str, int]] = []
 
-    async def addresses(*_: Any, **__: Any) -> list[Any]:
+    def addresses(*_: Any, **__: Any) -> list[Any]:
         return [(socket.AF_INET, *kind, address) for address in found]
 
-    monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", addresses)
+    monkeypatch.setattr(socket, "getaddrinfo", addresses)
     for found[:] in ([missing, here], [here, missing]):
         server = HttpServer(Address("localhost", 0))
         await server.start()

@@ -43,3 +43,12 @@ def test_services_assign_nothing_in_the_objects_of_the_loop():
     ]
     assert targets
     assert [each for each in targets if OF_THE_LOOP.search(each.partition("[")[0])] == []
+
+
+def test_no_library_code_uses_the_task_factory_or_the_default_executor_of_its_host():
+    """``util/tasks.py`` and ``util/loop_thread.py`` have the reasons, and what to use instead."""
+    of_the_host = re.compile(r"\.(create_task|ensure_future|to_thread)\(|run_in_executor\(None|loop\.getaddrinfo\(")
+    packages = [CORE.parents[2] / f"raftkit-{name}/src" for name in ("core", "http", "sqlite", "redis")]
+    files = [path for package in packages for path in package.rglob("*.py") if "testing" not in path.parts[-4:]]
+    assert len(files) > 400
+    assert [path.name for path in files if of_the_host.search(path.read_text())] == []

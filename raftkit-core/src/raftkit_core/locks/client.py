@@ -554,7 +554,7 @@ class LockKeeper:
         del self._retired[session]
 
     def _spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
-        task = asyncio.create_task(work)
+        task = asyncio.Task(work)
         self._tasks[task] = None
         task.add_done_callback(self._forget)
         return task

@@ -307,7 +307,7 @@ class CallLane:
 
     def _start_dialling(self) -> None:
         if self._dialling is None:
-            self._dialling = asyncio.get_running_loop().create_task(self._connect(), name=f"dial {self.target}")
+            self._dialling = asyncio.Task(self._connect(), name=f"dial {self.target}")
             self._dialling.add_done_callback(self._dialled)
 
     def _dialled(self, task: asyncio.Task[None]) -> None:

@@ -261,7 +261,7 @@ class _MemoryLink(Link):
         self._requests.close()
         self._responses.close()
         self._server.links.pop(self, None)
-        self._closing = asyncio.get_running_loop().create_task(self.served.close())
+        self._closing = asyncio.Task(self.served.close())
 
     @property
     def finished(self) -> bool:
@@ -301,7 +301,7 @@ class _Stream:
 
     def __init__(self, service: RaftService, request: InstallSnapshotRequest, offset: int, peer: PeerIdentity) -> None:
         self._queue: asyncio.Queue[bytes | RPCError | None] = asyncio.Queue(1)
-        self.task = asyncio.get_running_loop().create_task(
+        self.task = asyncio.Task(
             service.install_snapshot(request, offset, self._chunks(), peer), name="install snapshot"
         )
         self.task.add_done_callback(self._done)

@@ -11,10 +11,10 @@ from raftkit_core.network.interface import RaftNetworkFactory
 
 
 class SharedNetworks:
-    """The shared transports of one event loop, each with a count of the nodes that use it."""
+    """The shared transports of one event loop, each with the nodes that use it."""
 
     def __init__(self) -> None:
-        self._users: dict[RaftNetworkFactory, int] = {}
+        self._users: dict[RaftNetworkFactory, set[int]] = {}
         self._by_address: dict[Hashable, RaftNetworkFactory] = {}
 
     def at(self, address: Hashable, make: Callable[[], RaftNetworkFactory]) -> RaftNetworkFactory:
@@ -25,15 +25,16 @@ class SharedNetworks:
             found = self._by_address[address] = make()
         return found
 
-    def use(self, network: RaftNetworkFactory) -> None:
-        """Count one more user of ``network``. Each call needs a matching :meth:`leave`."""
-        self._users[network] = self._users.get(network, 0) + 1
+    def use(self, network: RaftNetworkFactory, user: object) -> None:
+        """Keep ``network`` open until ``user`` calls :meth:`leave`."""
+        self._users.setdefault(network, set()).add(id(user))
 
-    async def leave(self, network: RaftNetworkFactory) -> None:
-        """Close ``network`` if nobody else uses it."""
-        self._users[network] -= 1
-        if not self._users[network]:
-            del self._users[network]
+    async def leave(self, network: RaftNetworkFactory, user: object) -> None:
+        """Close ``network`` if nobody else uses it. Idempotent."""
+        users = self._users.get(network, set())
+        users.discard(id(user))
+        if not users:
+            self._users.pop(network, None)
             self._by_address = {address: used for address, used in self._by_address.items() if used is not network}
             await network.close()
 

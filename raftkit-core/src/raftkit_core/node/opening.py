@@ -16,6 +16,7 @@ from raftkit_core.node.raft import Raft
 from raftkit_core.node.sigterm import exit_if_last, handled_by
 from raftkit_core.node.threads import GroupAddress, address_of
 from raftkit_core.util.cancel_scope import CancelScope
+from raftkit_core.util.tasks import to_its_end
 
 GRACE_SECONDS = 1.0
 """Seconds between the failure of a node and the cancellation of its ``async with`` block. In this time the code in the
@@ -60,13 +61,23 @@ class OpeningRaft:
     def __await__(self) -> Generator[Any, None, Raft]:
         return self._run_until_shutdown().__await__()
 
+    async def _started(self) -> Raft:
+        """Start the node in a task of its own. That is cancelled only once, so it can close what it has opened."""
+        starting = asyncio.Task(self._start(), name="open_raft")
+        try:
+            return await to_its_end(starting, starting.cancel)
+        except asyncio.CancelledError:
+            if not starting.cancelled() and starting.exception() is None:
+                await starting.result().shutdown()
+            raise
+
     async def _run_until_shutdown(self) -> Raft:
-        raft = await self._start()
+        raft = await self._started()
         raft.run_beside(_exit_at_sigterm(raft), f"sigterm-{raft.id}")
         return raft
 
     async def __aenter__(self) -> Raft:
-        raft = await self._start()
+        raft = await self._started()
         self._block = _Block(raft)
         return raft
 
@@ -158,4 +169,4 @@ async def _exit_at_sigterm(raft: Raft) -> None:
         closing.close()
         exit_if_last()
 
-    loop.create_task(raft.shutdown()).add_done_callback(closed)
+    asyncio.Task(raft.shutdown()).add_done_callback(closed)

@@ -86,8 +86,8 @@ class Adapters:
             closers.push_async_callback(_close, close, context.node_id)
 
         if self.owns_network:
-            shared_networks().use(self.network)
-            closing(lambda: shared_networks().leave(self.network))
+            shared_networks().use(self.network, self)
+            closing(lambda: shared_networks().leave(self.network, self))
         handle = CheckedHandle(self.storage, context)
         closing(handle.close)
         identity = await opened(self.storage, open_identity(handle, context, config, self.machine, entropy))
@@ -181,7 +181,8 @@ def _discard_state(machine: RaftStateMachine) -> None:
         machine._discard_state()
     elif isinstance(machine, ReplicatedMachine):
         machine.reset()
-        COLLECTOR.sweep()  # its state is a cycle of references, and may be frozen
+        if COLLECTOR.is_freezing:
+            COLLECTOR.sweep()  # its state is a cycle of references, and may be frozen
 
 
 class NodeParts(NamedTuple):

@@ -49,6 +49,7 @@ from raftkit_core.services.writes import Envelopes, HeldSessions, Writes
 from raftkit_core.sessions.client import WRITE_TIMEOUT
 from raftkit_core.types.log_id import index_of
 from raftkit_core.util.collector import COLLECTOR
+from raftkit_core.util.loop_thread import release_threads
 from raftkit_core.util.timeouts import CLOSE_SECONDS, bounded
 
 
@@ -184,16 +185,23 @@ async def close_node(parts: NodeParts, adapters: Adapters, services: Services, c
     await _finish_writes(core, forwarder)
     await bounded(adapters.network.stop_serving(parts.service.group), CLOSE_SECONDS, f"{node}: its listener")
     await services.edits.prepare_at_stop()
-    await core.shutdown()
+    await release_node(parts, adapters, services)
+
+
+async def release_node(parts: NodeParts, adapters: Adapters, services: Services) -> None:
+    """Stop the loop, and close the adapters. It may be repeated after it was cancelled."""
+    node = f"node {parts.core.engine.config.id}"
+    await parts.core.shutdown()
     await services.reads.close()
     if adapters.owns_network:
-        await bounded(shared_networks().leave(adapters.network), CLOSE_SECONDS, f"{node}: its network")
+        await bounded(shared_networks().leave(adapters.network, adapters), CLOSE_SECONDS, f"{node}: its network")
     await bounded(adapters.machine.close(), CLOSE_SECONDS, f"{node}: its state machine")
     await bounded(adapters.snapshots.close(), CLOSE_SECONDS, f"{node}: its snapshots")
     await bounded(parts.identity.close(), CLOSE_SECONDS, f"{node}: its identity")
     await bounded(adapters.storage.close(), CLOSE_SECONDS, f"{node}: its log")
     await services.confirmation.close()
     COLLECTOR.detach(adapters)
+    release_threads()
 
 
 async def _sweep_frozen_objects(core: RaftCore, members: MembershipChanges, network: object) -> None:

@@ -21,6 +21,7 @@ from raftkit_core.runtime.stats import NodeStats
 from raftkit_core.types.ids import NodeId
 from raftkit_core.types.membership import Node
 from raftkit_core.types.messages import AppendEntriesResponse, HelloResponse, TransferLeaderResponse, VoteResponse
+from raftkit_core.util.tasks import as_future
 from raftkit_core.util.timeouts import forget, within
 
 ANSWERS = frozenset((*get_args(AppendEntriesResponse), VoteResponse, TransferLeaderResponse))
@@ -86,7 +87,7 @@ class PeerMethod:
         if isinstance(response, Reply):
             response.then(self._plugin_replied, (reply, began))
             return reply
-        future: asyncio.Future[Any] = asyncio.ensure_future(response)
+        future: asyncio.Future[Any] = as_future(response)
         self._adapted[future] = (began + timeout + OVERDUE_SECONDS, reply, began)
         future.add_done_callback(self._plugin_ended)
         return reply
@@ -279,7 +280,7 @@ class PeerTable:
 
     def _close(self, client: RaftNetwork) -> None:
         self._replaced.pop(client, None)
-        task = asyncio.ensure_future(client.close())
+        task = asyncio.Task(client.close())
         self._closing[task] = None
         task.add_done_callback(self._closed)
 

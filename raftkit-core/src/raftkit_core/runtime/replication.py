@@ -177,7 +177,7 @@ class ReplicationStream:
                 entries = self._writer.tail.read(start, stop, self._max_payload_bytes) if start < stop else None
                 if entries is None and start < stop:
                     self.reading_since = self._now()
-                    self._reading = asyncio.ensure_future(self._read(command, prev, start, stop))
+                    self._reading = asyncio.Task(self._read(command, prev, start, stop))
                     self._reading.add_done_callback(partial(self._read_done, command, start))
                     return
                 outgoing = self._requests.make(command, prev, start, stop, entries, self._lease_ms, self._base_timeout)

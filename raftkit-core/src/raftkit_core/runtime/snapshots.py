@@ -101,7 +101,7 @@ class SnapshotBuilder:
         header = SnapshotHeader.of(meta, cluster_id=self._cluster_id(), machine=self._machine.name)
         chunks = self._stalls.call(self._machine, "snapshot")
         self._chunk_begins()
-        self.task = asyncio.ensure_future(self._write(meta, header, self._system.encode(), chunks))
+        self.task = asyncio.Task(self._write(meta, header, self._system.encode(), chunks))
         self.task.add_done_callback(self._build_done)
 
     async def _write(
@@ -304,7 +304,7 @@ class SnapshotTransfers:
 
     def send(self, command: ReplicateSnapshot, stream: ReplicationStream) -> None:
         self.cancel(stream.target)
-        task = asyncio.ensure_future(self._send(command, stream))
+        task = asyncio.Task(self._send(command, stream))
         self._tasks[stream.target] = task
         self._all[task] = None
         task.add_done_callback(lambda done: self._done(done, command, stream))

@@ -55,12 +55,15 @@ class Jobs:
 
     def spawn(self, work: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
         """Run ``work`` in a task. Once the shutdown has begun, the task is cancelled before its first step."""
-        task = asyncio.get_running_loop().create_task(work, name=name)
+        task = asyncio.Task(work, name=name)
         self._tasks[task] = None
         task.add_done_callback(self.supervise)
         if self.is_closed:
             task.cancel()
         return task
+
+    def has(self, task: object) -> bool:
+        return task in self._tasks
 
     def supervise(self, task: asyncio.Task[Any]) -> None:
         self._tasks.pop(task, None)

@@ -85,8 +85,6 @@ class _History:
     """Whether its last run in the event loop has used up ``LOOP_SECONDS``."""
     loop_seconds: float = LOOP_SECONDS
     copies_much: bool = False
-    scans_much: bool = False
-    """Whether its last run in a thread has scanned so many records that they would slow down a garbage collection."""
     reads_time: bool | None = None
 
 
@@ -180,7 +178,7 @@ class Queries:
     def close(self) -> None:
         """Forget the queries whose threads still run. The event loop may close before they count as stuck."""
         for request in self._running:
-            COLLECTOR.forget_query(request.run)
+            COLLECTOR.end_query(request.run)
 
     # --- the rule -----------------------------------------------------------------------------------------------------
 
@@ -201,7 +199,6 @@ class Queries:
     def _judge(self, history: _History, run: FrozenRun) -> None:
         history.reads_time = run.has_read_time
         history.copies_much |= run.has_copied_much
-        history.scans_much = run.has_scanned_much
         history.loop_seconds = _loop_seconds(run.gaps.computing, run.gaps.left_out_computing)
         if run.gaps.longest > STALL_SECONDS:
             history.owed_runs = PROVING_RUNS
@@ -245,11 +242,9 @@ class Queries:
     async def _in_thread(self, request: _Request) -> Any:
         call = request.call
         began = self._now()
-        timeout = call.deadline - self._loop.time()
-        run = FrozenRun(self.machine, call.query, may_read_time=call.refresh_time is None, timeout=timeout)
+        run = FrozenRun(self.machine, call.query, may_read_time=call.refresh_time is None)
         request.run = run
-        work = partial(run.run, will_scan_much=call.history.scans_much)
-        thread = MethodThread(partial(with_short_turns, work), "raftkit-query")
+        thread = MethodThread(partial(with_short_turns, run.run), "raftkit-query")
         try:
             thread.block(self._now, began + PATIENCE_SECONDS)
             if not thread.done():
@@ -267,7 +262,7 @@ class Queries:
         self._release(request)
         call.has_read_time = run.has_read_time
         if (use := thread_use.get()) is not None:
-            use.seconds += seconds - run.held_back_seconds
+            use.seconds += seconds
             use.has_read_time = run.has_read_time
         return thread.result()
 
@@ -279,7 +274,7 @@ class Queries:
         def report_if_stuck() -> None:
             if not thread.done():
                 request.call.history.owed_runs = PROVING_RUNS
-                COLLECTOR.forget_query(run)
+                COLLECTOR.end_query(run)
                 monitor.abandoned(name, thread)
 
         run.is_over = True

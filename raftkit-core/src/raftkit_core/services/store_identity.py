@@ -108,7 +108,7 @@ class Identity:
         await self._change(lambda current: msgspec.structs.replace(current, retired=reason))
 
     async def _change(self, change: Callable[[StoreIdentity], StoreIdentity], *, again: bool = False) -> None:
-        task = asyncio.ensure_future(self._save(change, again))
+        task = asyncio.Task(self._save(change, again))
         self._changes[task] = None
         task.add_done_callback(self._changed)
         await asyncio.shield(task)

@@ -84,7 +84,7 @@ class WatchedQueries:
             return
         woken = self._waiting[watched] = asyncio.get_running_loop().create_future()
         if self._task is None or self._task.done():
-            self._task = asyncio.ensure_future(self._run())
+            self._task = asyncio.Task(self._run())
         try:
             await woken
         finally:

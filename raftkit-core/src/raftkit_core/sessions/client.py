@@ -115,7 +115,7 @@ class ClientSession(ABC):
         self.is_close_pending = False
         """True if the session is closed here, but the close request has not reached the cluster; see
         :meth:`send_close`."""
-        self._keeping = asyncio.get_running_loop().create_task(self._keep_alive(), name=f"session {ref.id}")
+        self._keeping = asyncio.Task(self._keep_alive(), name=f"session {ref.id}")
 
     # --- for subclasses -----------------------------------------------------------------------------------------------
 
@@ -326,9 +326,7 @@ class ClientSession(ABC):
         elif self._last_done is None or serial > self._last_done[0]:
             self._last_done = serial, command
             if self._acknowledging is None and not self._is_closed:
-                self._acknowledging = asyncio.get_running_loop().create_task(
-                    self._acknowledge(), name=f"acknowledge {self.id}"
-                )
+                self._acknowledging = asyncio.Task(self._acknowledge(), name=f"acknowledge {self.id}")
 
     async def _acknowledge(self) -> None:
         """Let the cluster forget the results of an idle session: send its last write again. The cluster does not

@@ -88,7 +88,7 @@ class Attempts:
             return await second()
 
         def begin() -> None:
-            copies.append(loop.create_task(copy()))
+            copies.append(asyncio.Task(copy()))
             copies[0].add_done_callback(overtake)
 
         def overtake(task: asyncio.Task[T]) -> None:

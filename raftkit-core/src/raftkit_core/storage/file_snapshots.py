@@ -49,7 +49,7 @@ class FileSnapshotStorage(RaftSnapshotStorage):
     lock of the node's log storage already keeps other processes out."""
 
     def __init__(self, folder: Path | str) -> None:
-        self.folder = Path(folder)
+        self.folder = Path(folder).absolute()
         self._current: SnapshotMeta | None = None
         self._publishing = asyncio.Lock()
         self._sinks: dict[str, _FileSink] = {}

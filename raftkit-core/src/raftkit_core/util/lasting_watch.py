@@ -10,6 +10,7 @@ from contextlib import suppress
 from typing import Any, TypeVar
 
 from raftkit_core.errors import ConfigError
+from raftkit_core.util.tasks import as_future
 
 T = TypeVar("T")
 
@@ -40,7 +41,7 @@ class LastingWatch(AsyncGenerator[T, None]):
                 raise ConfigError("the watch runs in another event loop", hint="read it in the loop where it began")
             if self._reading is None:
                 self._batches = self._batches or self._resume()
-                self._reading = asyncio.ensure_future(anext(self._batches))
+                self._reading = as_future(anext(self._batches))
                 # Retrieve the task's exception, so that asyncio logs no warning about it.
                 self._reading.add_done_callback(lambda done: done.cancelled() or done.exception())
             reading = self._reading

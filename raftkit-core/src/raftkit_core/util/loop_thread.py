@@ -15,6 +15,7 @@ from contextlib import AbstractAsyncContextManager, AbstractContextManager, cont
 from contextvars import copy_context
 from functools import partial
 from typing import Any, ParamSpec, TypeVar
+from weakref import WeakKeyDictionary
 
 from raftkit_core.errors import Stopped
 from raftkit_core.util.forks import close_in_children, notice_fork
@@ -25,6 +26,11 @@ P = ParamSpec("P")
 STOP_SECONDS = 10.0
 """Maximum time for the tasks of a stopped event loop to end."""
 
+POOL_THREADS = 32
+"""Limit on the threads that work for the nodes and clients of one event loop. They start on demand."""
+POOL_NAME = "raftkit-work"
+
+_pools: WeakKeyDictionary[asyncio.AbstractEventLoop, LastingExecutor] = WeakKeyDictionary()
 _running: dict[LoopThread, Callable[[], object]] = {}
 """The running ``LoopThread`` objects of this process, each with the function that closes its node or client."""
 
@@ -89,15 +95,18 @@ class LastingExecutor(ThreadPoolExecutor):
 
 
 def start_in_thread(function: Callable[..., T], *args: object) -> asyncio.Future[T]:
-    """Like ``asyncio.to_thread``, but it also works in a program's own event loop after the main thread has ended."""
+    """Like ``asyncio.to_thread``, but in raftkit's own pool. The host program may fill, replace or shut down the event
+    loop's default one."""
     loop = asyncio.get_running_loop()
-    work = partial(copy_context().run, function, *args)
-    try:
-        return loop.run_in_executor(None, work)
-    except RuntimeError as error:
-        if "shutdown" not in str(error):
-            raise
-    return loop.run_in_executor(LastingExecutor(1), work)
+    if (pool := _pools.get(loop)) is None:
+        pool = _pools[loop] = LastingExecutor(POOL_THREADS, POOL_NAME)
+    return loop.run_in_executor(pool, partial(copy_context().run, function, *args))
+
+
+def release_threads() -> None:
+    """Let the threads of :func:`start_in_thread` end when their work is done. Later work gets new ones."""
+    if (pool := _pools.pop(asyncio.get_running_loop(), None)) is not None:
+        pool.shutdown(wait=False)
 
 
 def _gevent() -> Any:
@@ -192,6 +201,8 @@ class LoopThread:
             try:
                 loop.run_until_complete(_cancel_others())
                 executor.shutdown()
+                if (pool := _pools.pop(loop, None)) is not None:
+                    pool.shutdown()
                 loop.close()
             finally:
                 self._has_ended = True
@@ -232,7 +243,7 @@ class LoopThread:
 
         def begin() -> None:
             if not self._is_stopped:
-                begun.append(self._loop.create_task(call))
+                begun.append(asyncio.Task(call))
                 begun[0].add_done_callback(ended)
 
         def ended(task: asyncio.Task[T]) -> None:
@@ -275,7 +286,7 @@ class LoopThread:
 
         async def enter() -> tuple[asyncio.Task[None], T]:
             entering: asyncio.Future[T] = self._loop.create_future()
-            holding = self._loop.create_task(hold(entering))
+            holding = asyncio.Task(hold(entering))
             either: list[asyncio.Future[Any]] = [holding, entering]
             try:
                 await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
@@ -332,7 +343,7 @@ class LoopThread:
                 self.stop()
 
         def begin() -> None:
-            self._last = self._loop.create_task(end())  # keep a reference: the event loop has only a weak one
+            self._last = asyncio.Task(end())  # keep a reference: the event loop has only a weak one
 
         if self.is_stopped:
             last.close()

@@ -52,12 +52,16 @@ def with_short_turns(run: Callable[[], T]) -> T:
     """Call ``run``. The process's switch interval is short until the last such call has ended."""
     with _switching:
         _former_intervals.append(sys.getswitchinterval())
-        sys.setswitchinterval(min(_former_intervals[0], SWITCH_SECONDS))
+        if _former_intervals[-1] > SWITCH_SECONDS and len(_former_intervals) == 1:
+            sys.setswitchinterval(SWITCH_SECONDS)
     try:
         return run()
     finally:
         with _switching:
-            sys.setswitchinterval(_former_intervals.pop() + 1e-7)  # Python cuts it to whole microseconds
+            former = _former_intervals.pop()
+            is_ours = round(sys.getswitchinterval(), 5) == SWITCH_SECONDS  # the host may have set its own meanwhile
+            if is_ours and not _former_intervals:
+                sys.setswitchinterval(former + 1e-7)  # Python cuts it to whole microseconds
 
 
 def without_variables(context: Context) -> Context:

@@ -1,4 +1,5 @@
-"""Keeps the garbage collector from visiting the copies of a scan several times, or all of them in one pause."""
+"""With ``freeze_gc``, keeps the garbage collector from visiting the copies of a scan several times, or all of them in
+one pause."""
 
 from __future__ import annotations
 
@@ -19,7 +20,6 @@ class ScanCollections:
 
     def __init__(self) -> None:
         self._usual: tuple[int, int] | None = None
-        self._visited_objects = 0
         self._changing = RLock()
 
     def begin(self, records: int) -> None:
@@ -38,14 +38,6 @@ class ScanCollections:
     def restore(self) -> None:
         with self._changing:
             if self._usual is not None:
-                gc.set_threshold(*self._usual)
+                if gc.get_threshold()[0] in (SCAN_OBJECTS, STEP_OBJECTS):  # else the host has set its own meanwhile
+                    gc.set_threshold(*self._usual)
                 self._usual = None
-                self._visited_objects = 0
-
-    def aged_by(self, visited_objects: int) -> int:
-        """Return how many more objects count as aged, now that a collection visits so many. A scan's objects count
-        only in whole ``SCAN_OBJECTS``, because Python soon collects fewer by itself, in a short pause."""
-        if not self.is_active:
-            return visited_objects
-        large_scans, self._visited_objects = divmod(self._visited_objects + visited_objects, SCAN_OBJECTS)
-        return large_scans * SCAN_OBJECTS

@@ -9,6 +9,7 @@ from contextlib import suppress
 from typing import Any, TypeVar
 
 from raftkit_core.errors import PluginError
+from raftkit_core.util.tasks import as_future
 
 log = logging.getLogger("raftkit.runtime")
 
@@ -29,7 +30,7 @@ async def within(awaitable: Awaitable[T], seconds: float, what: str) -> T:
     Raises: TimeoutError; PluginError if the awaitable cancelled itself, because a CancelledError would look as if the
     caller had been cancelled.
     """
-    future = asyncio.ensure_future(awaitable)
+    future = as_future(awaitable)
     try:
         await asyncio.wait([future], timeout=seconds)
     finally:
@@ -59,7 +60,7 @@ def seconds_for_bytes(least: float, size_bytes: int) -> float:
 
 async def bounded(step: Awaitable[None], seconds: float, what: str) -> None:
     """Await one shutdown step for at most ``seconds``, then abandon it. Errors are logged."""
-    task = asyncio.ensure_future(step)
+    task = as_future(step)
     try:
         await asyncio.wait([task], timeout=seconds)
         if not task.done():

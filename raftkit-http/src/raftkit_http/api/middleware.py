@@ -487,7 +487,7 @@ class ClientApi:
 
     def own(self, operation: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Run ``operation`` in a task that is cancelled only by :meth:`close`."""
-        task = asyncio.get_running_loop().create_task(operation)
+        task = asyncio.Task(operation)
         self.changes.add(task)
         task.add_done_callback(self._forget)
         return task

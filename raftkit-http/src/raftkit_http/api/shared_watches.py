@@ -63,7 +63,7 @@ class SharedWatch:
             self._source = self._begin()
             self._taken = self._source.position
             self._settled = None
-            self._task = self._loop.create_task(self._run(self._source), name="shared watch")
+            self._task = asyncio.Task(self._run(self._source), loop=self._loop, name="shared watch")
         if self._source is None or watch.position < self._taken:
             return False
         sleeper = self._sleepers[watch] = _Sleeper(write, self._loop.create_future())

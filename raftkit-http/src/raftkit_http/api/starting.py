@@ -33,7 +33,7 @@ class StartingServer:
         self._starts += 1
         if self._task is None:
             self._ended = asyncio.Event()
-            self._task = asyncio.get_running_loop().create_task(self._serve(node_id, self._ended), name="answer probes")
+            self._task = asyncio.Task(self._serve(node_id, self._ended), name="answer probes")
         try:
             yield
         finally:

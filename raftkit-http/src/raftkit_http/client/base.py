@@ -87,6 +87,8 @@ from raftkit_core.types.membership import Node
 from raftkit_core.types.methods import MethodList, NamedCall
 from raftkit_core.types.operations import EditPrepared
 from raftkit_core.util.lasting_watch import LastingWatch
+from raftkit_core.util.loop_thread import release_threads
+from raftkit_core.util.tasks import to_its_end
 from raftkit_http.client.credentials import Credentials
 from raftkit_http.client.download import download, spooled
 from raftkit_http.client.endpoints import Endpoints
@@ -194,11 +196,7 @@ class HttpClusterClient(WriteCalls, ReadCalls, KeyCalls, DataCalls, ClusterClien
         return self
 
     async def __aexit__(self, *exc_info: object) -> None:
-        disconnecting = asyncio.create_task(self._disconnect())
-        try:
-            await asyncio.shield(disconnecting)
-        finally:
-            await disconnecting  # a cancelled caller waits too, or tasks and sockets would outlive the client
+        await to_its_end(asyncio.Task(self._disconnect()))  # tasks and sockets must not outlive the client
 
     async def _disconnect(self) -> None:
         """End the client's tasks and close its connections. Takes at most about ``LAST_DISCOVERY_SECONDS``."""
@@ -215,6 +213,7 @@ class HttpClusterClient(WriteCalls, ReadCalls, KeyCalls, DataCalls, ClusterClien
                 await asyncio.wait([discovering])
             if session is not None:
                 await session.close()
+            release_threads()
 
     def _discover(self, endpoint: str) -> None:
         """Fetch the list of members from ``endpoint`` in the background, so that the client can switch to another
@@ -231,7 +230,7 @@ class HttpClusterClient(WriteCalls, ReadCalls, KeyCalls, DataCalls, ClusterClien
 
         if self._discovering is None or self._discovering.done():
             endpoints.discover_at = loop.time() + 1.0  # retry after a second if this attempt fails
-            self._discovering = loop.create_task(ask())
+            self._discovering = asyncio.Task(ask())
 
     def _follow(self, params: Mapping[str, str], from_revision: int | None, cluster_id: str = "") -> Follower:
         follower = Follower(self._http(), self._endpoints, params, from_revision, self._timeout)

@@ -122,7 +122,7 @@ class WebSocketLink:
     def __init__(self, socket: aiohttp.ClientWebSocketResponse, received: Received, lost: Callable[[], None]) -> None:
         self._socket = socket
         self._unsent: asyncio.Queue[bytes] = asyncio.Queue()
-        self._tasks = [asyncio.create_task(self._read(received)), asyncio.create_task(self._write())]
+        self._tasks = [asyncio.Task(self._read(received)), asyncio.Task(self._write())]
         # Only the reader reports the end. After a write has failed, it may still find the node's last message.
         self._tasks[0].add_done_callback(lambda _: lost())
 

@@ -100,7 +100,7 @@ class RetriedWrites:
             if self._session is not None and self._session.is_fresh:
                 return self._session
             if self._opening is None or self._opening.done():
-                self._opening = asyncio.create_task(self._open(deadline - now))
+                self._opening = asyncio.Task(self._open(deadline - now))
             opening = self._opening
             await asyncio.wait([opening], timeout=deadline - now)
             if not opening.done():

@@ -246,7 +246,7 @@ class _Accepted:
         self.served.received_many(frames)
         if self._waiting is None and (self._frames.is_full or not self.served.has_room) and not self._can_read:
             self._frames.transport.pause_reading()
-            self._waiting = asyncio.get_running_loop().create_task(self._wait_until_can_read(), name="peer waits")
+            self._waiting = asyncio.Task(self._wait_until_can_read(), name="peer waits")
 
     @property
     def _can_read(self) -> bool:

@@ -102,7 +102,7 @@ class AnnouncementReceiver:
         return response
 
     async def _answer(self, service: RaftService, announcement: Announcement) -> AnnounceResponse:
-        task = asyncio.ensure_future(service.announce(announcement))
+        task = asyncio.Task(service.announce(announcement))
         self._running[task] = service.group
         try:
             await asyncio.wait([task], timeout=HANDLER_TIMEOUT)
@@ -148,7 +148,7 @@ class SeedResolver:
         """Return a URL for each IP address of ``seed``. Raises: Unreachable."""
         lookup = self._lookups.get(seed)
         if lookup is None:
-            lookup = asyncio.ensure_future(self._resolver().resolve(seed.host, seed.port, socket.AF_UNSPEC))
+            lookup = asyncio.Task(self._resolver().resolve(seed.host, seed.port, socket.AF_UNSPEC))
             lookup.add_done_callback(lambda done: self._ended(seed))
             self._lookups[seed] = lookup
         await asyncio.wait([lookup])

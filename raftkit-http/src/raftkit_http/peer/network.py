@@ -297,7 +297,7 @@ class HttpNetworkFactory(RaftNetworkFactory):
             await self.clients.start()
         files = (self._tls, self._clients_tls, self.settings.security.tokens)
         if self._watching is None and any(known is not None for known in files):
-            self._watching = asyncio.get_running_loop().create_task(self._watch_files(), name="watch certificates")
+            self._watching = asyncio.Task(self._watch_files(), name="watch certificates")
 
     def connect(self, target: NodeId, node: Node, service: RaftService) -> HttpNetwork:
         network = HttpNetwork(self, target, self._peer_address(node.peer), service)

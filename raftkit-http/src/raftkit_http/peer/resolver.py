@@ -87,7 +87,7 @@ class LastKnownAddresses(AbstractResolver):
         is_fresh = bool(name.addresses) and loop.time() - name.asked_at < FRESH_SECONDS
         if name.lookup is None and not is_fresh:
             name.asked_at = loop.time()
-            name.lookup = loop.create_task(self._look_up(name, host, port), name=f"resolve {host}")
+            name.lookup = asyncio.Task(self._look_up(name, host, port), name=f"resolve {host}")
         return name
 
     async def _look_up(self, name: _Name, host: str, port: int) -> None:

@@ -121,7 +121,7 @@ class SnapshotReceiver:
         if not (offset_text.isascii() and offset_text.isdigit() and len(offset_text) < 19):
             return _refusal(400, "offset must be a number of bytes")
         body = _Body(request.content, announced.request.meta.size_bytes, int(offset_text))
-        install = asyncio.get_running_loop().create_task(
+        install = asyncio.Task(
             service.install_snapshot(announced.request, body.offset, body.chunks(), announced.peer),
             name="install snapshot",
         )

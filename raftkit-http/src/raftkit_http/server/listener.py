@@ -34,6 +34,7 @@ from typing import Any
 
 from raftkit_core.util.checkpoint import checkpoint
 from raftkit_core.util.forks import close_in_children
+from raftkit_core.util.loop_thread import start_in_thread
 from raftkit_http.server.connection import Arrivals, GuardedConnection
 from raftkit_http.server.connection_limits import ConnectionSlots
 from raftkit_http.server.descriptors import connections_allowed
@@ -229,8 +230,7 @@ class Listener:
         """Listen on the addresses of ``host`` that this machine has. Raises: OSError if it has none, or one is in
         use."""
         close_in_children(self)
-        loop = asyncio.get_running_loop()
-        found = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+        found = await start_in_thread(socket.getaddrinfo, host, port, 0, socket.SOCK_STREAM, 0, socket.AI_PASSIVE)
         missing: OSError | None = None
         try:
             for family, _, _, _, address in dict.fromkeys(found):
@@ -246,8 +246,8 @@ class Listener:
         except OSError:
             self._close_sockets()
             raise
-        self._tasks = [loop.create_task(self._accept(sock), name="accept") for sock in self._sockets]
-        self._tasks.append(loop.create_task(self._sweep(), name="sweep connections"))
+        self._tasks = [asyncio.Task(self._accept(sock), name="accept") for sock in self._sockets]
+        self._tasks.append(asyncio.Task(self._sweep(), name="sweep connections"))
 
     def _listen(self, family: int, address: tuple[str | int, ...]) -> None:
         """Open a listening socket at ``address``. Raises: OSError."""
@@ -269,8 +269,13 @@ class Listener:
         tasks, self._tasks = self._tasks, []
         for task in tasks:
             task.cancel()
-        if tasks:
-            await asyncio.wait(tasks)
+        try:
+            if tasks:
+                await asyncio.wait(tasks)
+        finally:
+            self._stop_listening()
+
+    def _stop_listening(self) -> None:
         for sock in self._sockets:
             # The system would reset the connections in the backlog, whose clients may have sent a write.
             with contextlib.suppress(OSError):
@@ -349,7 +354,7 @@ class Listener:
             with contextlib.suppress(OSError):
                 connection.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, UNSENT_BYTES_MAX)
         taking_over = _take_over(connection, accepted.handler, self._tls)
-        accepted.opening = loop.create_task(taking_over, name="open connection")
+        accepted.opening = asyncio.Task(taking_over, name="open connection")
         accepted.opening.add_done_callback(lambda task: self._opened(accepted, task))
 
     def _opened(self, accepted: _Accepted, opening: asyncio.Task[None]) -> None:

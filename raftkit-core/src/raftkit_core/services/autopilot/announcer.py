@@ -258,7 +258,7 @@ class Announcer:
         """Tell the leader that this node stops, and wait while a standby is about to take its vote. Idempotent."""
         if self._leaving is None and self._settings.seeds and self._store.policy is not None:
             self._reason = "it is stopping"
-            self._leaving = asyncio.ensure_future(self._leave())
+            self._leaving = asyncio.Task(self._leave())
         if self._leaving is not None:
             await asyncio.shield(self._leaving)
 

@@ -49,7 +49,7 @@ class Confirmation:
         self._held.append(_Held(future, refusal, timer))
         if self._task is None or self._task.done():
             self._history = self._core.worker.history
-            self._task = asyncio.ensure_future(self._run())
+            self._task = asyncio.Task(self._run())
 
     async def _run(self) -> None:
         with suppress(Fatal):
@@ -80,7 +80,7 @@ class Confirmation:
                 if report is not None and report.index == index and report.outcome_hash is not None:
                     hashes[node] = report.outcome_hash
 
-        asking = [asyncio.ensure_future(ask(node)) for node in membership.voter_ids if node != own_id]
+        asking = [asyncio.Task(ask(node)) for node in membership.voter_ids if node != own_id]
         try:
             while (majority := majority_value(hashes, membership)) is None:
                 if not (pending := [task for task in asking if not task.done()]):

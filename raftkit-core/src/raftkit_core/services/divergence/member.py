@@ -25,6 +25,7 @@ from raftkit_core.types.ids import NodeId
 from raftkit_core.types.kv import KV_MACHINE
 from raftkit_core.types.operations import CompareState, StateReport
 from raftkit_core.types.soundness import Vitals
+from raftkit_core.util.tasks import as_future
 from raftkit_core.util.timeouts import forget, in_step, until_set, within
 
 log = logging.getLogger("raftkit.runtime")
@@ -183,7 +184,7 @@ class Member:
             began = core.clock.monotonic()
             taken = core.stalls.timed(machine, "digest", machine.digest_in_steps)
             if isinstance(taken, Awaitable):  # a shutdown may come before the job continues, and could not end it then
-                taken = running = asyncio.ensure_future(taken)
+                taken = running = as_future(taken)
                 running.add_done_callback(forget)
             return taken
 

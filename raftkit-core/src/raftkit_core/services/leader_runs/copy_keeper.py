@@ -46,7 +46,7 @@ class CopyKeeper:
                 self.copy, self._copying = self._copying.result(), None
         elif self.copy is None and self._has_applied_earlier_entries() and self._obstacle() is None:
             self.base = system.last_effect
-            self._copying = asyncio.ensure_future(self._machine.working_copy())
+            self._copying = asyncio.Task(self._machine.working_copy())
             self._copying.add_done_callback(self._copied)
 
     def _copied(self, task: asyncio.Task[WorkingCopy]) -> None:

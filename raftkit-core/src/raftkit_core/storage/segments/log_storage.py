@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from pathlib import Path
 from queue import SimpleQueue
 from typing import Any, TypeVar
@@ -38,7 +38,7 @@ class SegmentLogStorage(RaftLogStorage):
     async def open(self, context: AdapterContext) -> StoreIdentity | None:
         if self._thread is not None:
             raise StorageError(f"{self._folder} is already open through this handle", verb="open")
-        self._folder = self._given if context.data_dir is None else context.data_dir / self._given
+        self._folder = ((context.data_dir or Path()) / self._given).absolute()
         self._thread = _StoreThread(SegmentStore(self._folder, context))
         try:
             return await self._run(SegmentStore.open)
@@ -49,7 +49,7 @@ class SegmentLogStorage(RaftLogStorage):
     async def close(self) -> None:
         thread, self._thread = self._thread, None
         if thread is not None:
-            self._closing = asyncio.create_task(thread.close(), name=f"close {self._folder}")
+            self._closing = asyncio.Task(thread.close(), name=f"close {self._folder}")
         if self._closing is not None and not self._closing.done():
             await asyncio.shield(self._closing)
 
@@ -120,9 +120,13 @@ class _StoreThread:
         self._jobs.put((method, arguments, future))
         return future
 
-    async def close(self) -> None:
+    def close(self) -> Coroutine[Any, Any, None]:
+        """Queue the last job at once, so that the folder is released even if nobody awaits the result."""
         closed = self.run(SegmentStore.close, ())
         self._jobs.put(None)
+        return self._join(closed)
+
+    async def _join(self, closed: asyncio.Future[None]) -> None:
         await closed
         self._thread.join()  # it has finished its last job
 

@@ -29,6 +29,7 @@ from raftkit_core.testing.conformance.double_faults import Use, loss_after_kill
 from raftkit_core.testing.power import UnsyncedFiles, files_in, put_back
 from raftkit_core.types.adapter import AdapterContext
 from raftkit_core.types.ids import DEFAULT_GROUP, NodeId
+from raftkit_core.util.loop_thread import POOL_NAME
 
 T = TypeVar("T")
 
@@ -375,11 +376,11 @@ def spoil(folder: Path) -> None:
 def resources(folder: Path) -> set[str]:
     """Name the threads, the sockets and the open files below ``folder``. Only Linux shows the last two.
 
-    The threads of asyncio's default executor are left out, because they end with the event loop.
+    The threads of asyncio's default executor and of ``in_thread`` are left out, because they end with the event
+    loop.
     """
-    found = {
-        f"thread {each.name} {each.ident}" for each in threading.enumerate() if not each.name.startswith("asyncio_")
-    }
+    pools = ("asyncio_", POOL_NAME)
+    found = {f"thread {each.name} {each.ident}" for each in threading.enumerate() if not each.name.startswith(pools)}
     reserved = {str(each.fileno()) for each in ports.RESERVATIONS}
     for link in Path("/proc/self/fd").glob("*"):
         with suppress(OSError):
