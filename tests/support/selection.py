@@ -25,6 +25,7 @@ class Rule(NamedTuple):
 
 RULES = (
     Rule("newest-release", ("released",), parameter=NEWEST),
+    Rule("hosts", ("hosts",)),
     Rule("short", ("short",)),
     Rule("older-upgrades", ("released", "soak")),
     Rule("older-releases", ("released",)),

@@ -30,7 +30,7 @@ def parts_run_by(script):
 
 def test_each_part_is_run_by_one_script():
     assert sorted(parts_run_by("run") + parts_run_by("release")) == sorted(selection.PARTS)
-    assert parts_run_by("run") == ["default", "slow", "newest-release", "short"]
+    assert parts_run_by("run") == ["default", "slow", "newest-release", "hosts", "short"]
 
 
 @pytest.mark.slow
