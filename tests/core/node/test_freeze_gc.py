@@ -13,7 +13,7 @@ import pytest
 from raftkit_core import Config
 from raftkit_core.node import services
 from raftkit_core.testing.cluster import memory_cluster
-from raftkit_core.util import scan_collections
+from raftkit_core.util import collector, scan_collections
 from raftkit_core.util.collector import Collector
 
 pytestmark = pytest.mark.slow
@@ -101,6 +101,23 @@ asyncio.run(main(sys.argv[1]))
 @pytest.mark.parametrize("mode", ["loop", "thread", "overlapping"])
 def test_the_cycles_of_a_finished_query_are_freed(mode, tmp_path):
     assert "left: 0" in clean_commands.run(sys.executable, "-c", REPORTS, mode, cwd=tmp_path, seconds=60)
+
+
+def test_overlapping_scans_meet_a_collection_only_after_the_objects_have_doubled(monkeypatch):
+    collected_at, blocks = [], 0
+    own = Collector()
+    own.attach("a node", freeze=True)
+    monkeypatch.setattr(collector, "NEW_OBJECTS", 0)
+    monkeypatch.setattr(collector.sys, "getallocatedblocks", lambda: blocks)
+    monkeypatch.setattr(collector.gc, "collect", lambda: collected_at.append(blocks))
+    monkeypatch.setattr(own, "collect_if_due", lambda: None)
+    own.begin_query("endless")
+    for blocks in 100, 190, 120, 200, 201, 400, 403:  # noqa: B007
+        own.begin_query("report")
+        own.begin_scan(scan_collections.LARGE_RECORDS + 1)
+        own.end_query("report")
+    own.end_query("endless")
+    assert collected_at == [201, 403]
 
 
 def test_beside_a_large_table_collections_are_short_until_the_last_query_ends(monkeypatch):

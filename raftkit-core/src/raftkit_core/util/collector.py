@@ -7,8 +7,9 @@ objects are new, and freezes the survivors if that was slow. They are still free
 are in a cycle. To bound that leak, a *sweep* collects the frozen objects too. One is due after the number of objects
 has grown by half.
 
-The objects of a query die soon, and often in cycles. So the collection waits until no query runs. Only if queries
-overlap until the unfrozen part of the state is large are their objects frozen with it.
+The objects of a query die soon, and often in cycles. So the collection waits until no query runs. If queries
+overlap without a break, it runs at the end of one after the number of objects has doubled, and freezes nothing. Only if
+they overlap until the unfrozen part of the state is large are their objects frozen with it.
 
 The node polls, and adds nothing to ``gc.callbacks``: Python runs a pending signal handler within such a callback, and
 discards its exception, so the program would lose a Ctrl-C.
@@ -34,6 +35,7 @@ UNFROZEN_BYTES = 16 * 1024 * 1024
 """After this much encoded data has been stored, a collection is due even beside a query. Python does not count records
 that replace others as new objects."""
 SWEEP_GROWTH = 1.5
+OVERLAP_GROWTH = 2.0
 WARNING_SECONDS_MIN = 0.1
 
 log = logging.getLogger("raftkit.runtime")
@@ -55,8 +57,12 @@ class Collector:
         self._counted_collections = 0
         self._aged_objects = 0
         """About how many objects Python's own collections have visited since the last one of this class."""
+        self._checked_objects = 0
+        """``_aged_objects`` when the blocks were last counted beside a query."""
         self._unfrozen_bytes = 0
         self._polled_bytes = 0
+        self._overlap_blocks = 0
+        """The allocated blocks when scans began to overlap, or after the last collection beside them."""
 
     def attach(self, node: object, *, freeze: bool) -> None:
         """Call this before ``node`` loads its state."""
@@ -112,6 +118,7 @@ class Collector:
             gc.freeze()
         self._counted_collections = _collections()
         self._aged_objects = 0
+        self._checked_objects = 0
 
     # --- queries ------------------------------------------------------------------------------------------------------
 
@@ -127,10 +134,26 @@ class Collector:
     def end_query(self, run: object) -> None:
         """Call this when only cycles still hold the objects of ``run``, or if it may never end."""
         self._queries.discard(run)
-        if self._scans.is_active and not self._queries:
+        if self._scans.is_active and self._queries:
+            self._collect_beside_queries()
+        elif self._scans.is_active:
+            self._overlap_blocks = 0
             self._count_collections()
             self._scans.restore()
             self.collect_if_due()  # the next scan may begin before the next tick
+
+    def _collect_beside_queries(self) -> None:
+        """Bound the cycles that overlapping queries leave. Counting the blocks takes a millisecond with a large state,
+        so that waits for many new objects."""
+        self._count_collections()
+        if self._aged_objects < self._checked_objects + NEW_OBJECTS:
+            return
+        self._checked_objects = self._aged_objects
+        blocks = sys.getallocatedblocks()
+        if self._overlap_blocks and blocks > OVERLAP_GROWTH * self._overlap_blocks:
+            gc.collect()
+            self._overlap_blocks = sys.getallocatedblocks()
+        self._overlap_blocks = self._overlap_blocks or blocks
 
     # --- sweeps -------------------------------------------------------------------------------------------------------
 
