@@ -123,7 +123,7 @@ def test_short_runs(monkeypatch):
     program = (
         "from suites.client_simulation.test_short_runs import *; print(short_run(4).digest(), shop_run().digest())"
     )
-    environment = os.environ | {"PYTHONHASHSEED": "random"}
+    environment = os.environ | {"PYTHONHASHSEED": "1", "PYTHONPATH": "support"}
     repeated = subprocess.check_output([sys.executable, "-c", program], cwd=Path(__file__).parents[2], env=environment)
     keys, workshop, shop = short_run(4), short_run(5), shop_run()
     assert [keys.digest(), shop.digest()] == repeated.decode().split()

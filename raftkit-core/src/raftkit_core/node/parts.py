@@ -49,7 +49,6 @@ from raftkit_core.types.identity import STORE_FORMAT, StoreIdentity
 from raftkit_core.types.ids import NodeId
 from raftkit_core.types.log_id import index_of
 from raftkit_core.types.membership import StoredMembership
-from raftkit_core.util.collector import COLLECTOR
 from raftkit_core.util.timeouts import CLOSE_SECONDS, bounded, within
 
 T = TypeVar("T")
@@ -177,12 +176,8 @@ def _retired_hint(retired: str, node_id: str) -> str:
 
 def _discard_state(machine: RaftStateMachine) -> None:
     """Free a state that is about to be restored again. A restore keeps the former state until it has succeeded."""
-    if isinstance(machine, KvStateMachine):
+    if isinstance(machine, KvStateMachine | ReplicatedMachine):
         machine._discard_state()
-    elif isinstance(machine, ReplicatedMachine):
-        machine.reset()
-        if COLLECTOR.is_freezing:
-            COLLECTOR.sweep()  # its state is a cycle of references, and may be frozen
 
 
 class NodeParts(NamedTuple):

@@ -373,14 +373,14 @@ def spoil(folder: Path) -> None:
     put_back(folder, {path: data and b"\xa5" * len(data) for path, data in files_in(folder).items()})
 
 
-def resources(folder: Path) -> set[str]:
-    """Name the threads, the sockets and the open files below ``folder``. Only Linux shows the last two.
+def own_threads() -> set[threading.Thread]:
+    """All threads but those of asyncio's default executor and of ``in_thread``, which end with the event loop."""
+    return {each for each in threading.enumerate() if not each.name.startswith(("asyncio_", POOL_NAME))}
 
-    The threads of asyncio's default executor and of ``in_thread`` are left out, because they end with the event
-    loop.
-    """
-    pools = ("asyncio_", POOL_NAME)
-    found = {f"thread {each.name} {each.ident}" for each in threading.enumerate() if not each.name.startswith(pools)}
+
+def resources(folder: Path) -> set[str]:
+    """Name the threads, the sockets and the open files below ``folder``. Only Linux shows the last two."""
+    found = {f"thread {each.name} {each.ident}" for each in own_threads()}
     reserved = {str(each.fileno()) for each in ports.RESERVATIONS}
     for link in Path("/proc/self/fd").glob("*"):
         with suppress(OSError):

@@ -15,7 +15,6 @@ openraft 0.9.22. Further cases are in ``log_batches`` (single batches), ``log_du
 from __future__ import annotations
 
 import asyncio
-import threading
 from collections.abc import Sequence
 from contextlib import suppress
 
@@ -23,7 +22,7 @@ import pytest
 
 from raftkit_core.errors import IdentityError, StorageCorrupt, StorageError
 from raftkit_core.storage.interface import LogBatch, LogState
-from raftkit_core.testing.conformance.kit import JUMPED, changed, refused_as_locked
+from raftkit_core.testing.conformance.kit import JUMPED, changed, own_threads, refused_as_locked
 from raftkit_core.testing.conformance.log_batches import LogBatchCases
 from raftkit_core.testing.conformance.log_case import (
     NODE,
@@ -418,14 +417,14 @@ class LogStorageConformance(LogBatchCases, LogCrashCases, LogDurabilityCases, Lo
     # --- L11: close -------------------------------------------------------------------------------------------------
 
     async def test_l11_close_is_idempotent_and_ends_every_thread(self) -> None:
-        before = _threads()
+        before = own_threads()
         storage = self.opener()()
         await storage.close()  # closing is allowed before opening
         await storage.open(context())
         await write(storage, LogBatch(vote=vote(1), entries=entries(1, 0, 3)))
         await storage.close()
         await storage.close()
-        assert _threads() <= before
+        assert own_threads() <= before
 
     async def test_l11_a_closed_store_refuses_everything(self) -> None:
         storage = self.opener()()
@@ -499,11 +498,6 @@ class LogStorageConformance(LogBatchCases, LogCrashCases, LogDurabilityCases, Lo
             await write(storage, LogBatch(purge_upto=log_id(1, 7_999)))
         async with opened(opener) as storage:
             _is_sequence(await read_all(storage, 8_000, 10_000, 64 * 1024), 8_000, 10_000)
-
-
-def _threads() -> set[threading.Thread]:
-    """Return all live threads but those of asyncio's default executor, which end with the event loop."""
-    return {thread for thread in threading.enumerate() if not thread.name.startswith("asyncio_")}
 
 
 def _is_sequence(found: Sequence[Entry], start: int, stop: int) -> None:
