@@ -53,7 +53,8 @@ def test_every_collected_test_is_run_by_one_script(tmp_path, monkeypatch):
 
 def test_the_guide_names_every_part_of_the_release():
     parts = re.findall(r"^part_([\w-]+)\(\)", (ROOT / ".ci/release").read_text(), re.MULTILINE)
-    assert re.findall(r"^\| `([\w-]+)` \| \d+ \|", (ROOT / "CONTRIBUTING.md").read_text(), re.MULTILINE) == parts
+    table = (ROOT / "CONTRIBUTING.md").read_text().partition("### Before a release")[2]
+    assert re.findall(r"^\| `([\w-]+)` \|", table, re.MULTILINE) == parts
 
 
 @pytest.fixture
