@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 from cluster_steps import ALL
 
+from raftkit_core import open_raft
 from raftkit_core.config import ReadPolicy
 from raftkit_core.errors import RaftError, Stopped
 from raftkit_core.kv.memory import KvStateMachine
@@ -252,3 +253,24 @@ async def test_a_job_that_shuts_its_own_node_down_does_not_delay_that() -> None:
         await asyncio.sleep(0)
         await raft.shutdown()
         assert loop.time() - began < 1
+
+
+@pytest.mark.virtual_time
+async def test_a_cancelled_start_waits_until_an_adapter_has_stopped_opening() -> None:
+    events = []
+
+    class Slow(KvStateMachine):
+        async def open(self, context) -> None:
+            try:
+                await asyncio.sleep(30)
+            finally:
+                await asyncio.sleep(1)  # as in_thread waits for its thread
+                events.append("stopped opening")
+
+        async def close(self) -> None:
+            events.append("closed")
+
+    with pytest.raises(TimeoutError):
+        async with asyncio.timeout(5):
+            await open_raft("n1", storage="memory:", network="memory:slow", state_machine=Slow())
+    assert events == ["stopped opening", "closed"]

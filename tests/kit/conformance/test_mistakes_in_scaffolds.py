@@ -1,4 +1,4 @@
-"""The kit finds the mistakes planted in the scaffolds. A sample runs by default, and all with ``-m process``."""
+"""The kit finds the mistakes planted in the scaffolds. A sample is ordinary, and all run with ``-m process``."""
 
 import asyncio
 import importlib

@@ -1,6 +1,6 @@
 """Decoders raise only their typed error, whatever the input. Accepted input survives a round trip.
 
-A share of the inputs runs with every test run; ``-m fuzz`` runs more than a million. To rerun one input,
+A share of the inputs runs with the ordinary tests; ``-m fuzz`` runs more than a million. To rerun one input,
 set ``RAFTKIT_FUZZ=TARGET:NUMBER``.
 """
 

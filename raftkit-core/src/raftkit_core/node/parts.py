@@ -108,7 +108,7 @@ async def opened(plugin: object, opening: Awaitable[T]) -> T:
     any error of ``opening``."""
     name = type(plugin).__name__
     try:
-        return await within(opening, OPEN_SECONDS, f"opening {name}")
+        return await within(opening, OPEN_SECONDS, f"opening {name}", cleanup_seconds=CLOSE_SECONDS)
     except TimeoutError as error:
         raise PluginError(str(error), hint=f"check what {name} waits for") from None
 

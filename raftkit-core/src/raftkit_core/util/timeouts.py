@@ -23,9 +23,9 @@ SNAPSHOT_BYTES_PER_SECOND = 8 * 1024 * 1024
 """Assumed minimum speed for reading, checking or writing a snapshot."""
 
 
-async def within(awaitable: Awaitable[T], seconds: float, what: str) -> T:
+async def within(awaitable: Awaitable[T], seconds: float, what: str, *, cleanup_seconds: float = GRACE_SECONDS) -> T:
     """Await the result for at most ``seconds``, then cancel and abandon it. ``asyncio.timeout`` would not do, because
-    it waits for a task that ignores cancellation.
+    it waits for a task that ignores cancellation. If the caller is cancelled, the task gets ``cleanup_seconds`` to end.
 
     Raises: TimeoutError; PluginError if the awaitable cancelled itself, because a CancelledError would look as if the
     caller had been cancelled.
@@ -33,12 +33,13 @@ async def within(awaitable: Awaitable[T], seconds: float, what: str) -> T:
     future = as_future(awaitable)
     try:
         await asyncio.wait([future], timeout=seconds)
+        cleanup_seconds = GRACE_SECONDS
     finally:
         late = not future.done()
         future.add_done_callback(forget)  # also if the caller is cancelled just as the result arrives
         if late:
             future.cancel()
-            await asyncio.wait([future], timeout=GRACE_SECONDS)
+            await asyncio.wait([future], timeout=cleanup_seconds)
     if late:
         raise TimeoutError(f"{what} did not end within {seconds:g} s")
     if future.cancelled():
