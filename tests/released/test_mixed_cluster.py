@@ -196,7 +196,8 @@ async def test_members_of_the_other_version_are_added_and_removed(
             assert {member.id for member in (await client.status()).members if member.voter} == {"n1", "n2", "n3"}
             await client.transfer_leader("n2")
             await client.change_membership(["n2", "n3"])
-            assert {member.id for member in (await client.status()).members} == {"n2", "n3"}
+            of_leader = await client.status_of(cluster.nodes["n2"].listen)  # the removed n1 may not know yet
+            assert {member.id for member in of_leader.members} == {"n2", "n3"}
             assert await client.kv_get("serving") is not None
 
 
