@@ -25,21 +25,23 @@ class Counter(SimpleStateMachine):
 from __future__ import annotations
 
 import hashlib
+import logging
 from abc import abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
-from functools import partial
 from typing import Any, ClassVar
 
-import msgspec
-
 from raftkit_core.errors import CommandRejected, StorageCorrupt
+from raftkit_core.state_machine.checked_snapshots import UNREADABLE, checked_parts, decode_state
 from raftkit_core.state_machine.interface import ApplyBatch, MsgspecCodec, RaftStateMachine, commands_of
 from raftkit_core.state_machine.levels import Levels
-from raftkit_core.state_machine.nesting import with_stack_headroom
 from raftkit_core.state_machine.state_parts import encoded_parts
 from raftkit_core.types.snapshot import SnapshotMeta
 from raftkit_core.util.checkpoint import with_checkpoints
 from raftkit_core.util.digest import digest_of
+
+log = logging.getLogger("raftkit.runtime")
+
+_TYPES_ADVICE = "name the types of the state in state_type, or convert them in set_state"
 
 
 class SimpleStateMachine(RaftStateMachine[Any, Any]):
@@ -50,12 +52,16 @@ class SimpleStateMachine(RaftStateMachine[Any, Any]):
     can encode. Snapshots keep the order of a dict, so ``apply`` may rely on it. Large dicts and lists of plain values
     (text, bytes, numbers) are encoded piece by piece for a snapshot, while other tasks keep running. The rest of the
     state is encoded all at once, which blocks the event loop, so keep it below some tens of MiB.
+
+    Each snapshot is decoded again before the node uses it. If that fails, the node keeps its log, and
+    ``raftkit health`` says why. If the state would come back as other types, such as lists for sets, it logs a warning.
     """
 
     command_type: ClassVar[Any] = Any
     result_type: ClassVar[Any] = Any
     state_type: ClassVar[Any] = Any
-    """The type that ``get_state`` returns. The value passed to ``set_state`` is validated against this type."""
+    """The type that ``get_state`` returns. A snapshot is decoded as this type for ``set_state``. Without it, sets and
+    tuples come back as lists, and records as dicts."""
 
     log_index: int = 0
     """During ``apply``, the log index of the command. It grows with every command, so it can serve as an id."""
@@ -63,6 +69,8 @@ class SimpleStateMachine(RaftStateMachine[Any, Any]):
     """During ``apply``, cluster time, the same on every node. It is not wall time."""
 
     _apply_command: ClassVar[Callable[[Any, Any], Any]]
+    __is_restored = False
+    __has_warned = False
 
     def __init_subclass__(cls, **arguments: Any) -> None:
         """Make ``apply`` accept both a command, as the subclass defines it, and a batch from the node."""
@@ -91,14 +99,22 @@ class SimpleStateMachine(RaftStateMachine[Any, Any]):
     def snapshot(self) -> AsyncIterator[bytes]:
         # Keep the order of dicts: with sorted keys, a machine that iterates over one would behave differently after a
         # restore.
-        return with_checkpoints(encoded_parts(self.get_state()))
+        state, cls = self.get_state(), type(self)
+        if (cls.restore, cls.restore_all) != (SimpleStateMachine.restore, SimpleStateMachine.restore_all):
+            return with_checkpoints(encoded_parts(state))  # only the subclass knows what it can restore
+        return with_checkpoints(checked_parts(state, self.state_type, self.__warn_of_types))
+
+    def __warn_of_types(self, changed: str) -> None:
+        if not self.__has_warned:
+            self.__has_warned = True
+            log.warning("in a snapshot of %s, %s: %s", self.name, changed, _TYPES_ADVICE)
 
     async def restore(self, meta: SnapshotMeta, chunks: AsyncIterator[bytes]) -> None:
         """Decode the whole state, then call ``set_state``. Raises: StorageCorrupt."""
         encoded = b"".join([chunk async for chunk in chunks])
         try:
-            state = with_stack_headroom(partial(msgspec.msgpack.decode, type=self.state_type), encoded)
-        except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+            state = decode_state(encoded, self.state_type)
+        except UNREADABLE as error:
             raise StorageCorrupt(
                 f"the state of {self.name} cannot be read: {error}",
                 subject="state machine",
@@ -106,6 +122,7 @@ class SimpleStateMachine(RaftStateMachine[Any, Any]):
                 hint="a type never changes: give state_type a new field with a default instead",
             ) from error
         self.set_state(state)
+        self.__is_restored = True
 
     def digest(self) -> str:
         digest = hashlib.sha256()
@@ -133,6 +150,10 @@ class SimpleStateMachine(RaftStateMachine[Any, Any]):
                 results.append(apply_command(self, command))
             except CommandRejected as refusal:
                 results.append(refusal.with_traceback(None))
+            except (TypeError, AttributeError, LookupError) as error:
+                if self.__is_restored:
+                    error.add_note(f"the state came from a snapshot; if that has changed its types, {_TYPES_ADVICE}")
+                raise
         return results
 
 
