@@ -39,6 +39,10 @@ MESSAGES = {
         ("raftkit_http/routes/table.py", "{} is not offered here"),
     ],
     "an older node lacks a field": [("raftkit_http/client/base.py", "unknown field `{}`")],  # made by msgspec
+    "an older node lacks queries in MessagePack": [
+        ("raftkit_http/client/encoding.py", "query_b64"),
+        ("raftkit_http/api/decode.py", "unknown query parameter {}"),
+    ],
     "an older node lacks a group": [("raftkit_http/client/exchange.py", "no group ")],  # made before 0.1.16
     "errors in the words of etcd": [
         ("raftkit_http/etcd/failures.py", "the If may change the key "),

@@ -18,7 +18,7 @@ from raftkit_core.state_machine.nesting import MAX_COMMAND_DEPTH
 from raftkit_core.testing import rehearse
 from raftkit_core.types import autopilot, ids, keys, kv, locks, membership, session
 from raftkit_core.util import text_files
-from raftkit_http.api.decode import MAX_DEPTH
+from raftkit_http.api.decode import MAX_JSON_DEPTH
 from raftkit_http.api.middleware import SMALL_BODY_BYTES, ApiLimits
 from raftkit_http.client.exchange import MAX_ANSWER_BYTES
 from raftkit_http.client.retry import TIMEOUT_SECONDS_MAX
@@ -70,7 +70,7 @@ REQUESTS = [
     ),
     ("values in a body, a frame or the call of a class", setting("max_request_values"), "413"),
     ("records, lists and dicts among those values", setting("max_request_objects"), "413"),
-    ("nesting", f"{MAX_DEPTH} levels of JSON, {MAX_COMMAND_DEPTH} in an encoded command", "400"),
+    ("nesting", f"{MAX_JSON_DEPTH} levels of JSON, {MAX_COMMAND_DEPTH} in an encoded command", "400"),
     ("writes or reads in a frame", MAX_IN_FRAME, "`BAD_REQUEST`"),
     (
         "the query of a class in a frame",

@@ -22,12 +22,9 @@ from raftkit_core.types.ids import is_node_id
 from raftkit_core.util.checkpoint import checkpoint
 from raftkit_http.api.disconnects import IgnoreDisconnect, release_frames
 from raftkit_http.protocol.printable import clean, quoted
-from raftkit_http.protocol.schema import MAX_LIST_KEYS, MAX_SAFE_INT
+from raftkit_http.protocol.schema import MAX_JSON_DEPTH, MAX_LIST_KEYS, MAX_SAFE_INT
 
 T = TypeVar("T")
-
-MAX_DEPTH = 32
-"""Maximum nesting of arrays and objects in a body."""
 
 MAX_PARAMETERS = 32
 """Maximum number of parameters in a query."""
@@ -130,7 +127,7 @@ def decode_json(body: bytes, into: type[T], config: Config = DEFAULT_CONFIG) -> 
         raise BadRequest(
             f"the JSON body is not valid: {clean(str(error))}", hint="GET /openapi.json describes what each route takes"
         ) from error
-    if body.count(b"{") + body.count(b"[") >= MAX_DEPTH:
+    if body.count(b"{") + body.count(b"[") >= MAX_JSON_DEPTH:
         check_depth(document)
     return value
 
@@ -162,9 +159,9 @@ _decode_unique = json.JSONDecoder(object_pairs_hook=_unique, parse_constant=_no_
 
 
 def check_depth(document: Any) -> None:
-    """Raises: BadRequest if nested deeper than :data:`MAX_DEPTH`. Not recursive, so it cannot overflow the stack."""
+    """Raises: BadRequest if nested deeper than :data:`MAX_JSON_DEPTH`. It does not recurse."""
     level = [document]
-    for _ in range(MAX_DEPTH + 1):
+    for _ in range(MAX_JSON_DEPTH + 1):
         level = [
             child
             for item in level
@@ -173,7 +170,7 @@ def check_depth(document: Any) -> None:
         ]
         if not level:
             return
-    raise BadRequest(f"the body is nested deeper than {MAX_DEPTH} levels")
+    raise BadRequest(f"the body is nested deeper than {MAX_JSON_DEPTH} levels")
 
 
 class Query:
@@ -189,6 +186,7 @@ class Query:
             query = "&".join(pair for pair in query.split("&") if pair.partition("=")[0] in allowed)
         for name, value in _pairs(query):
             if name not in allowed:
+                # parsed message: read in client/encoding.py
                 raise BadRequest(
                     f"unknown query parameter {quoted(name)}", hint=f"known here: {', '.join(sorted(allowed))}"
                 )

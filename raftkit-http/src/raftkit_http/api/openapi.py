@@ -66,6 +66,10 @@ QUERY: dict[str, Json] = {
         "schema": {"type": "string", "contentMediaType": "application/json"},
         "description": "Watch the answer to this query, as in POST /v1/read, and not keys.",
     },
+    "query_b64": {
+        "schema": {"type": "string", "contentEncoding": "base64"},
+        "description": "The same as query, in MessagePack.",
+    },
     "digest": {
         "schema": {"enum": ["0", "1", "true", "false"]},
         "description": "Also a digest of the state machine's state.",

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+from base64 import b64encode
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import aclosing, contextmanager, suppress
 from functools import cache
@@ -49,6 +50,7 @@ from raftkit_core.errors import (
 )
 from raftkit_core.kv.arguments import checked, checked_lease, checked_range
 from raftkit_core.kv.codec import KvCodec
+from raftkit_core.state_machine.interface import Codec
 from raftkit_core.types.autopilot import AutopilotPolicy, AutopilotStatus, DiscoveredNode
 from raftkit_core.types.data import (
     AppliedEffect,
@@ -83,6 +85,7 @@ from raftkit_core.types.kv import (
     ListKeys,
     Put,
 )
+from raftkit_core.types.locks import Enter
 from raftkit_core.types.membership import Node
 from raftkit_core.types.methods import MethodList, NamedCall
 from raftkit_core.types.operations import EditPrepared
@@ -91,6 +94,7 @@ from raftkit_core.util.loop_thread import release_threads
 from raftkit_core.util.tasks import to_its_end
 from raftkit_http.client.credentials import Credentials
 from raftkit_http.client.download import download, spooled
+from raftkit_http.client.encoding import Bulky, exact_query, is_own_command, may_send_as_json, write_own
 from raftkit_http.client.endpoints import Endpoints
 from raftkit_http.client.exchange import (
     Answer,
@@ -134,16 +138,10 @@ LAST_DISCOVERY_SECONDS = 1.0
 _SHOW_DATA = "show a class's data; raftkit state --from FILE reads a backup"
 _encoder = msgspec.json.Encoder()
 kv_codec = KvCodec()
+_KV_QUERIES = (Range, If, GetLease, ListLeases)
 
 KV_LEVEL_OF = {kind: level for level, kinds in KV_LEVELS.items() for kind in kinds}
 """The level of ``kv/1`` that each type of command needs, if that is above 1."""
-
-
-class Bulky(msgspec.Struct, frozen=True):
-    """An encoded command whose result may have megabytes. It gets an HTTP request of its own, because several such
-    results would not fit into one frame."""
-
-    body: bytes
 
 
 class HttpClusterClient(WriteCalls, ReadCalls, KeyCalls, DataCalls, ClusterClient):
@@ -159,6 +157,7 @@ class HttpClusterClient(WriteCalls, ReadCalls, KeyCalls, DataCalls, ClusterClien
     """
 
     supports_if_membership = True
+    _codec: Codec | None = None
 
     def __init__(
         self,
@@ -394,17 +393,24 @@ class HttpClusterClient(WriteCalls, ReadCalls, KeyCalls, DataCalls, ClusterClien
     # --- Writes -----------------------------------------------------------------------------------------------------
 
     async def write(self, command: Any, *, timeout: float | None = None) -> Any:
-        """Write a command: a kv command, JSON-like data that the state machine's codec can read, or bytes that this
-        codec has encoded. Returns the result as JSON-like data; use :meth:`execute` for a typed result.
+        """Write a command: a kv command, or one of your own state machine. Without the client's ``codec``, that is a
+        value that msgspec can encode, or bytes that the state machine's codec has encoded. Returns the result as
+        JSON-like data; use :meth:`execute` for a typed result.
 
         Raises: OutcomeUnknown if it was sent and its response was lost. After any other error it had no effect.
         """
         if self._is_unchecked(command):
             timeout = await self._check_machine(command, timeout)
-        return self._untyped_result(command, await self._write(command, timeout))
+        return self._untyped_result(command, await self._write(self._by_codec(command), timeout))
 
     async def _execute(self, command: Any, timeout: float | None) -> Any:
-        return exact_result(await self._write(command, timeout))
+        return exact_result(await self._write(self._by_codec(command), timeout))
+
+    def _by_codec(self, command: Any) -> Any:
+        """Encode a caller's command if this client has a codec. Raises: BadCommand."""
+        if self._codec is None or isinstance(command, NamedCall | Enter):
+            return command
+        return self._codec.encode_command(command)
 
     def _untyped_result(self, command: Any, response: WriteAnswer) -> Any:
         """Convert the response to the result that :meth:`write` returns."""
@@ -413,6 +419,8 @@ class HttpClusterClient(WriteCalls, ReadCalls, KeyCalls, DataCalls, ClusterClien
     async def _write(self, command: Any, timeout: float | None) -> WriteAnswer:
         if type(command) in KV_LEVEL_OF:
             return await self._at_level(command, lambda encoded: self._write(encoded, timeout))
+        if is_own_command(command):
+            return await write_own(command, lambda encoded: self._write(encoded, timeout))
         if isinstance(command, bytes | Bulky):
             body = command.body if isinstance(command, Bulky) else command
             outgoing = Outgoing(method="POST", path="/v1/write", body=body, content_type=MSGPACK_TYPE)
@@ -421,7 +429,7 @@ class HttpClusterClient(WriteCalls, ReadCalls, KeyCalls, DataCalls, ClusterClien
         elif isinstance(command, NamedCall):
             outgoing = post_of_call(command)
         else:
-            outgoing = json_post("/v1/write", {"command": command})
+            outgoing = json_post("/v1/write", {"command": command.data})
         return await self._call(outgoing, WriteAnswer, changes=True, timeout=timeout)
 
     async def _at_level(self, command: Any, write: Callable[[bytes | Bulky], Awaitable[T]]) -> T:
@@ -633,6 +641,13 @@ class HttpClusterClient(WriteCalls, ReadCalls, KeyCalls, DataCalls, ClusterClien
         # Imported here because the module is slow to import, and kv queries do not need it.
         from raftkit_core.replicated.schema import query_as_json
 
+        if (exact := _exact_if_own(query)) is not None:
+            try:
+                outgoing = json_post("/v1/read", {"query_b64": exact, "consistency": consistency})
+                return await self._call(outgoing, QueryResult, timeout=timeout, tried=tried)
+            except BadRequest as refusal:
+                if not may_send_as_json(query, refusal):
+                    raise
         outgoing = json_post("/v1/read", {"query": query_as_json(query), "consistency": consistency})
         return await self._call(outgoing, QueryResult, timeout=timeout, tried=tried)
 
@@ -643,19 +658,27 @@ class HttpClusterClient(WriteCalls, ReadCalls, KeyCalls, DataCalls, ClusterClien
         :meth:`watch`."""
 
         @cache
-        def follower() -> Follower:
+        def follower(exact: bytes | None) -> Follower:
             from raftkit_core.replicated.schema import query_as_json
 
-            asked = checked(query) if isinstance(query, Range | If | GetLease | ListLeases) else query
-            text = _encoder.encode(query_as_json(asked)).decode()
-            return self._follow({"query": text, "consistency": chosen_policy(consistency, policy).value}, None)
+            if exact is None:
+                asked = checked(query) if isinstance(query, _KV_QUERIES) else query
+                params = {"query": _encoder.encode(query_as_json(asked)).decode()}
+            else:
+                params = {"query_b64": b64encode(exact).decode()}
+            return self._follow(params | {"consistency": chosen_policy(consistency, policy).value}, None)
 
         async def results() -> AsyncGenerator[Sequence[Any], None]:
             if self._is_unchecked(query):
                 await self._check_machine(query, None, BadRequest)
-            async with aclosing(follower().results(_decoder_for(query))) as batches:
-                async for batch in batches:
-                    yield batch
+            for exact in dict.fromkeys((_exact_if_own(query), None)):
+                try:
+                    async with aclosing(follower(exact).results(_decoder_for(query))) as batches:
+                        async for batch in batches:
+                            yield batch
+                except BadRequest as refusal:
+                    if exact is None or not may_send_as_json(query, refusal):
+                        raise
 
         return LastingWatch(results)
 
@@ -852,6 +875,13 @@ def _decoder_for(request: Any) -> Callable[[HasResult], Any]:
     from raftkit_core.replicated.schema import MethodCall
 
     return exact_result if isinstance(request, MethodCall) else json_result
+
+
+def _exact_if_own(query: Any) -> bytes | None:
+    """As ``exact_query``. The queries of ``kv`` and of classes have their own exact forms in JSON."""
+    from raftkit_core.replicated.schema import MethodCall
+
+    return None if isinstance(query, (MethodCall, *_KV_QUERIES)) else exact_query(query)
 
 
 def _returns_records(command: Any) -> bool:

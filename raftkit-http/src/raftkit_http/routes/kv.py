@@ -40,7 +40,7 @@ from raftkit_http.protocol.schema import (
 )
 from raftkit_http.routes import rights
 from raftkit_http.routes.declare import Routes
-from raftkit_http.routes.query import ask, query_of
+from raftkit_http.routes.query import ask, query_of, query_of_bytes
 from raftkit_http.routes.write import once_of_headers, propose, require_kv
 
 KEY_CHARACTER_BYTES = 6
@@ -93,7 +93,8 @@ async def list_keys(call: Call) -> web.Response:
     example={"get": {"key": "greeting"}},
     answers={"kv-item": KeyValueAnswer, "kv-list": ListAnswer, "query": QueryResult},
     about="Exactly one of get, list and query. Unlike in a path, any key can be asked for, whatever is in it."
-    " `query` is for other state machines than kv, in the form that the state machine defines.",
+    " `query` is for other state machines than kv, in the form that the state machine defines;"
+    " `query_b64` is the same in MessagePack.",
 )
 async def post_read(call: Call) -> web.Response:
     body = await call.json(ReadRequest)
@@ -108,13 +109,15 @@ async def answer_read(call: Call, body: ReadRequest) -> tuple[str, Any]:
     """Return the schema name and the data of the response. Raises: BadRequest unless exactly one of get, list and query
     is given."""
     policy = ReadPolicy(body.consistency)
-    if sum(each is not msgspec.UNSET for each in (body.get, body.list, body.query)) != 1:
+    if sum(each is not msgspec.UNSET for each in (body.get, body.list, body.query, body.query_b64)) != 1:
         raise BadRequest("a read is exactly one of get, list and query", hint='for example {"get": {"key": "hello"}}')
     if not isinstance(body.get, msgspec.UnsetType):
         return "kv-item", await read_key(call, body.get.key, policy)
     if not isinstance(body.list, msgspec.UnsetType):
         query = ListKeys(prefix=body.list.prefix, limit=body.list.limit, after=body.list.after)
         return "kv-list", await read_list(call, query, policy)
+    if not isinstance(body.query_b64, msgspec.UnsetType):
+        return "query", await ask(call, await call.decoded(query_of_bytes, call.raft, body.query_b64), policy)
     return "query", await ask(call, await call.decoded(query_of, call.raft, body.query), policy)
 
 

@@ -11,6 +11,8 @@ import msgspec
 from raftkit_core.config import ReadPolicy
 from raftkit_core.errors import BadCommand, BadRequest, Stopped
 from raftkit_core.services.queries import QueryCaller, query_caller
+from raftkit_core.state_machine.nesting import MAX_COMMAND_DEPTH, check_values, is_deeper, with_stack_headroom
+from raftkit_core.types.decoding import DECODE_ERRORS
 from raftkit_core.types.kv import KV_MACHINE
 from raftkit_http.api.middleware import Call
 from raftkit_http.protocol.printable import clean
@@ -36,6 +38,20 @@ def query_of(raft: Raft, data: Any) -> Any:
         raise BadRequest(clean(error.message), hint=error.hint) from error
     except msgspec.ValidationError as error:
         raise BadRequest(f"this is no query of {machine.name}: {clean(str(error))}") from error
+
+
+def query_of_bytes(raft: Raft, body: bytes) -> Any:
+    """As :func:`query_of`, for MessagePack. Raises: BadRequest, RequestTooLarge."""
+    check_values(body, raft.config)
+    try:
+        if is_deeper(body, MAX_COMMAND_DEPTH):
+            raise BadRequest(f"the query is nested deeper than {MAX_COMMAND_DEPTH} levels")
+        data = with_stack_headroom(msgspec.msgpack.decode, body)
+        if hasattr(raft.machine.codec, "decode_query"):  # it takes only what JSON can hold
+            data = msgspec.json.decode(msgspec.json.encode(data))
+    except (*DECODE_ERRORS, IndexError, TypeError) as error:
+        raise BadRequest(f"the query is not valid MessagePack: {clean(str(error))}") from error
+    return query_of(raft, data)
 
 
 def set_query_caller(call: Call, on_wait: Callable[[], Awaitable[None]], confirm_seconds: float = inf) -> None:
