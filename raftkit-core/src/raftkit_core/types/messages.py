@@ -208,14 +208,23 @@ class ForwardResponse(msgspec.Struct, frozen=True, array_like=True):
 
 
 __all__ = [
+    "AppendEntriesRequest",
     "AppendEntriesResponse",
+    "Busy",
+    "Conflict",
+    "ForwardRequest",
     "ForwardResponse",
     "HeartbeatRequest",
     "HelloRequest",
     "HelloResponse",
+    "HigherVote",
     "InstallSnapshotRequest",
     "InstallSnapshotResponse",
+    "ReadIndexRequest",
     "ReadIndexResponse",
+    "Success",
+    "TransferLeaderRequest",
     "TransferLeaderResponse",
+    "VoteRequest",
     "VoteResponse",
 ]
