@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import sqlite3
-from collections.abc import AsyncIterator, Awaitable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -127,6 +127,15 @@ class SqliteKvStateMachine(KvMachineBase):
         """Raises: StorageError; after that, every further batch fails too."""
         store, database = self._opened()
         return database.run(partial(store.apply, batch=batch, level=self.cluster_level, id_base=self.cluster_id_base))
+
+    def defer_syncs(self) -> Callable[[], Awaitable[None]]:
+        store, _ = self._opened()
+        store.defers_syncs = True
+        return self._sync
+
+    async def _sync(self) -> None:
+        store, database = self._opened()
+        await database.run(store.sync)
 
     # --- Reading ----------------------------------------------------------------------------------------------------
 

@@ -41,6 +41,7 @@ from raftkit_sqlite.translate import corrupt
 BUSY_MS = 1000
 """How long a write waits for another program's lock on the file, such as a backup, before the node stops."""
 
+_PAGE_BYTES = 4096
 _POSITION = "position"
 _SUBJECT = "state machine"
 
@@ -100,7 +101,7 @@ _store_decoder = msgspec.msgpack.Decoder(KvStore)
 
 class KvSession(FileSession):
     """The open SQLite file of a key-value state machine. ``position``, which includes the last applied log id, is
-    replaced as a whole after each transaction is durable."""
+    replaced as a whole after each transaction."""
 
     form = FORM
 
@@ -117,6 +118,10 @@ class KvSession(FileSession):
         self._loads_level_3 = False
         """Whether that restore has added a row that needs format 2."""
         self._format = FORM.format
+        self.defers_syncs = False
+        """Whether batches are durable only after :meth:`sync`. The event loop sets it."""
+        self._is_deferring = False
+        """Whether the connection has the settings for that."""
 
     # --- Opening ----------------------------------------------------------------------------------------------------
 
@@ -130,8 +135,8 @@ class KvSession(FileSession):
     def _settings(self) -> Mapping[str, str | int]:
         return {
             "locking_mode": "normal",  # snapshots and queries use other connections
-            # The Raft log is purged up to what this file has applied, so applied batches must survive a power loss.
-            # With synchronous=NORMAL the last transactions could be lost after their log entries were purged.
+            # Until the node allows deferred syncs, it purges the Raft log up to what this file has applied. With
+            # synchronous=NORMAL the last transactions could be lost after their log entries were purged.
             "synchronous": schema.SYNCHRONOUS["full"],
             "wal_autocheckpoint": self._options.wal_autocheckpoint,
             "busy_timeout": BUSY_MS,
@@ -190,8 +195,9 @@ class KvSession(FileSession):
     # --- Applying ---------------------------------------------------------------------------------------------------
 
     def apply(self, connection: sqlite3.Connection, batch: ApplyBatch, level: int, id_base: int = 0) -> Sequence[Any]:
-        """Apply ``batch`` by the rules of feature version ``level``. One transaction, durable on return, writes the
-        changed rows, the last applied log id, the membership and raftkit's own records, such as client sessions.
+        """Apply ``batch`` by the rules of feature version ``level``. One transaction writes the changed rows, the
+        last applied log id, the membership and raftkit's own records, such as client sessions. It is durable on return,
+        unless :attr:`defers_syncs` is set.
 
         Raises: StorageError.
         """
@@ -199,6 +205,9 @@ class KvSession(FileSession):
         if index_of(batch.last_log_id) <= index_of(self.position.applied):
             raise StorageError(f"{self._path} has applied {self.position.applied}, which {batch} cannot follow")
         self.settle(connection)
+        # The first commit to a write-ahead log is synced, because from then on the lock file says that it must exist.
+        self._defer(connection, self.defers_syncs and self.lock.expects_wal)
+        changes = connection.total_changes
         after = Position(
             batch.last_log_id,
             self.position.membership if batch.membership is None else batch.membership,
@@ -217,12 +226,32 @@ class KvSession(FileSession):
                 self._raise_format(connection)
             rows.remove(removed)
             rows.store(stored)
+            self._written_bytes += sum(len(row[1]) for row in stored)
             self._store_records(connection, batch.seal(results))
             self._save_meta(connection, _POSITION, schema.encode(after), start=self._crc_start)
 
         self._transaction(connection, body, subject=_SUBJECT)
         self.position = after
+        # SQLite does not tell how long its write-ahead log is. A changed row takes about two pages, one in the index.
+        self._written_bytes += 2 * _PAGE_BYTES * (connection.total_changes - changes)
+        if self._is_deferring and self._written_bytes >= self._options.wal_autocheckpoint * _PAGE_BYTES:
+            self.sync(connection)
         return results
+
+    def _defer(self, connection: sqlite3.Connection, wanted: bool) -> None:
+        """Turn deferred syncs on or off. Checkpoints then run in :meth:`sync`, because SQLite ignores the errors of its
+        own, and a later sync would succeed although pages are lost."""
+        if wanted != self._is_deferring:
+            self._is_deferring = wanted
+            self._sync_every_commit(connection, not wanted)
+            with self._guard.writing():
+                pages = 0 if wanted else self._options.wal_autocheckpoint
+                connection.execute(f"PRAGMA wal_autocheckpoint={pages}").fetchall()
+
+    def finish(self, connection: sqlite3.Connection) -> None:
+        if self._is_deferring and self.failure is None:
+            self.sync(connection)  # another program that reads the file would prevent the last checkpoint
+        super().finish(connection)
 
     def _rows(self, connection: sqlite3.Connection, generation: int) -> Rows:
         return Rows(connection, self._path, table_of(generation))
@@ -247,6 +276,7 @@ class KvSession(FileSession):
         """Create the empty table that a snapshot restore will fill. Raises: StorageError."""
         self._require_alive()
         self.settle(connection)
+        self._defer(connection, False)
         generation = self.position.generation + 1
         self._transaction(connection, lambda: connection.execute(_create_table(generation)), subject=_SUBJECT)
         # Turn off sync-on-commit during the restore. An interrupted restore is discarded anyway, and the transaction

@@ -8,7 +8,7 @@ import msgspec
 
 from raftkit_core.storage.lock import StoreLock
 from raftkit_core.types.ids import NodeId
-from raftkit_sqlite.wal import WalLength
+from raftkit_sqlite.wal import SyncedFrames, WalLength
 
 
 class WalNotes(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -16,12 +16,13 @@ class WalNotes(msgspec.Struct, frozen=True, omit_defaults=True):
 
     ``wal``: confirmed writes are in the write-ahead log, so that file must exist. ``synced``: every transaction in it
     was synced before the next began, so that damage can be distinguished from an interrupted write. ``length``: the
-    file was at least this long.
+    file was at least this long. ``frames``: with deferred syncs, so many frames were synced.
     """
 
     wal: bool = False
     synced: bool = False
     length: WalLength = WalLength()
+    frames: SyncedFrames = SyncedFrames()
 
 
 class FileLock(StoreLock):
@@ -66,7 +67,9 @@ class FileLock(StoreLock):
         refused.
         """
         if (self._wal.wal, self._wal.synced) != (expected, synced):
-            self._record(WalNotes(expected, synced, self._wal.length) if expected else WalNotes(), sync=True)
+            self._record(
+                WalNotes(expected, synced, self._wal.length, self._wal.frames) if expected else WalNotes(), sync=True
+            )
 
     def expect_length(self, length: WalLength) -> None:
         """Record the synced length of the write-ahead log.
@@ -75,6 +78,15 @@ class FileLock(StoreLock):
         because the write-ahead log passes the check against that length too.
         """
         self._record(msgspec.structs.replace(self._wal, length=length), sync=False)
+
+    @property
+    def synced_frames(self) -> SyncedFrames:
+        return self._wal.frames
+
+    def expect_frames(self, frames: SyncedFrames) -> None:
+        """Record how many frames of the write-ahead log are synced. As in :meth:`expect_length`, an earlier record that
+        a power loss leaves is harmless."""
+        self._record(msgspec.structs.replace(self._wal, frames=frames), sync=False)
 
     def _record(self, notes: WalNotes, *, sync: bool) -> None:
         self._wal = notes

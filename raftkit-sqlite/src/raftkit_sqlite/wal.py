@@ -7,6 +7,9 @@ transaction, damage and an interrupted write look the same.
 
 A log that was cut short looks whole, so its length is recorded outside of it, as a :class:`WalLength`.
 
+If syncs are deferred, a power loss may tear any transaction after the last sync, and the node applies those again. Only
+the frames before that sync must be intact, so their number is recorded too, as :class:`SyncedFrames`.
+
 The format: https://sqlite.org/fileformat2.html#the_write_ahead_log
 """
 
@@ -14,9 +17,9 @@ from __future__ import annotations
 
 import os
 import struct
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
-from itertools import count
+from itertools import count, islice
 from pathlib import Path
 from typing import BinaryIO, TypeAlias
 
@@ -52,22 +55,54 @@ class WalLength(msgspec.Struct, frozen=True):
         return self.size < (earlier.size if self.salts == earlier.salts else min(earlier.size, KEPT_BYTES))
 
 
+class SyncedFrames(msgspec.Struct, frozen=True):
+    """The number of synced frames in the write-ahead log with these salts."""
+
+    count: int = 0
+    salts: str = ""
+
+
 def has_commit(path: Path) -> bool:
     """Whether SQLite will find a whole transaction in the write-ahead log ``path``. Raises: OSError."""
     with suppress(FileNotFoundError), path.open("rb") as file:
-        header = file.read(_HEADER_BYTES).ljust(_HEADER_BYTES)
-        magic, _, page_bytes = struct.unpack_from(">3I", header)
-        order = ">" if magic & 1 else "<"
-        sums = _checksum(order, (0, 0), header[:24])
-        if magic & ~1 != _MAGIC or sums != struct.unpack_from(">2I", header, 24):
-            return False
-        while len(frame := file.read(_FRAME_HEADER_BYTES + page_bytes)) == _FRAME_HEADER_BYTES + page_bytes:
-            sums = _checksum(order, sums, frame[:8] + frame[_FRAME_HEADER_BYTES:])
-            if sums != struct.unpack_from(">2I", frame, 16):
-                return False
-            if any(frame[4:8]):  # the size of the database, which only a commit has
-                return True
+        # Only a commit has the size of the database.
+        return any(any(frame[4:8]) for frame in _intact_frames(file, file.read(_HEADER_BYTES)))
     return False
+
+
+def damage_in_synced(path: Path, synced: SyncedFrames) -> str | None:
+    """Describe the damage in the ``synced`` frames of the write-ahead log ``path``; None if there is none, or if SQLite
+    has restarted the log since. A checkpoint may have copied later frames, which earlier ones would then overwrite.
+
+    Raises: OSError.
+    """
+    with suppress(FileNotFoundError), path.open("rb") as file:
+        header = file.read(_HEADER_BYTES)
+        if synced.count > 0 and (header[16:24].hex() == synced.salts or not _is_header(header)):
+            intact = sum(1 for _ in islice(_intact_frames(file, header), synced.count))
+            if intact < synced.count:
+                return f"frame {intact + 1} of {synced.count} synced ones is damaged or missing"
+    return None
+
+
+def _is_header(header: bytes) -> bool:
+    if len(header) < _HEADER_BYTES:
+        return False
+    magic, *_, first, second = struct.unpack(">8I", header)
+    return bool(magic & ~1 == _MAGIC) and _checksum(">" if magic & 1 else "<", (0, 0), header[:24]) == (first, second)
+
+
+def _intact_frames(file: BinaryIO, header: bytes) -> Iterator[bytes]:
+    """Yield the frames that follow ``header``, up to the first that SQLite would not accept."""
+    if not _is_header(header):
+        return
+    magic, _, page_bytes, *_, first, second = struct.unpack(">8I", header)
+    order, sums = ">" if magic & 1 else "<", (first, second)
+    while len(frame := file.read(_FRAME_HEADER_BYTES + page_bytes)) == _FRAME_HEADER_BYTES + page_bytes:
+        sums = _checksum(order, sums, frame[:8] + frame[_FRAME_HEADER_BYTES:])
+        if sums != struct.unpack_from(">2I", frame, 16) or frame[8:16] != header[16:24]:
+            return
+        yield frame
 
 
 def damage_in(path: Path, on_torn: Callable[[], None] = lambda: None) -> str | None:

@@ -10,9 +10,16 @@ from collections.abc import Collection
 
 from msgspec.structs import replace
 
-from raftkit_core.admin.status import MemberStatus, NodeStatus, OtherCluster
+from raftkit_core.admin.status import MemberStatus, NodeStatus, OtherCluster, SnapshotProgress
 from raftkit_core.types.autopilot import AutopilotStatus
-from raftkit_core.types.divergence import DIGEST, REPLAY, Divergence, one_for_each_node
+from raftkit_core.types.divergence import (
+    DIGEST,
+    REPLAY,
+    UNEQUAL_START_ADVICE,
+    Divergence,
+    describe_unequal_start,
+    one_for_each_node,
+)
 from raftkit_core.types.soundness import HANGING, Flaw, Vitals, flaws
 from raftkit_core.util.groups import advice_for
 
@@ -136,12 +143,18 @@ class ClusterStatus:
             replace(
                 vitals,
                 is_reachable=vitals.is_reachable and self.counts(node_id) and node_id not in self.cut_off,
-                is_behind=vitals.is_behind or (peer is not None and peer.state == "snapshot"),
+                is_behind=vitals.is_behind or (peer is not None and (peer.state == "snapshot" or bool(peer.snapshot))),
                 divergence=alarms[0] if alarms else None,
                 is_cluster_full=vitals.is_cluster_full if leader is None else leader.refuses_writes is not None,
             ),
             as_leader=as_leader,
         )
+
+    def snapshot_for(self, node_id: str) -> SnapshotProgress | None:
+        """The progress of the snapshot that the leader builds for a member or sends to it; None if there is none."""
+        leader = self.leader_status
+        peer = None if leader is None else (leader.replication or {}).get(node_id)
+        return None if peer is None else peer.snapshot
 
     @property
     def sound_voters(self) -> list[str]:
@@ -177,6 +190,11 @@ class ClusterStatus:
             if node.digest != majority and any(each.digest != node.digest for each in peers):
                 alarms.append(Divergence(node.id, DIGEST, 0, node.applied or 0, majority is not None))
         return one_for_each_node(alarms)
+
+    @property
+    def unequal_start(self) -> str | None:
+        """A sentence on data that only some members had before the cluster began; None if there is none."""
+        return describe_unequal_start({node.id: node.vitals.initial_digest for node in self.reachable})
 
     @property
     def other_clusters(self) -> list[OtherCluster]:
@@ -291,7 +309,7 @@ def verdict(cluster: ClusterStatus) -> tuple[str, str]:
         sentence += f"; {leader.other_values}"
     if alarms := cluster.diverged:
         state = "diverged" if state in ("healthy", "degraded") else state
-        sentence = "; ".join([*map(str, alarms), sentence])
+        sentence = "; ".join(filter(None, [*map(str, alarms), cluster.unequal_start, sentence]))
     if others := cluster.other_clusters:
         return "split", f"{split_sentence(cluster.asked, others)}; in that of {cluster.asked.id}, {sentence}"
     return state, sentence
@@ -421,7 +439,8 @@ def _troubles(cluster: ClusterStatus) -> list[str]:
         elif member.id in cluster.cut_off:
             troubles.append(f"{member.id} answers here, but the leader cannot reach it")
         elif found := [each for each in cluster.flaws(member.id) if each.kind != "diverged"]:
-            troubles.append(f"{member.id} {found[0].text}")
+            snapshot = cluster.snapshot_for(member.id) if found[0].kind in ("behind", "unreachable") else None
+            troubles.append(f"{member.id} {snapshot or found[0].text}")
         elif node.commands_paused:
             troubles.append(f"{member.id} has paused commands for an edit")
         elif (warning := node.space.warning()) is not None:
@@ -429,6 +448,7 @@ def _troubles(cluster: ClusterStatus) -> list[str]:
     for node in cluster.reachable:
         troubles += [f"the {each.kind} {each.name}() is stuck on {node.id}" for each in node.methods if each.stuck]
         troubles += [f"the job {job} has failed on {node.id} within the last minute" for job in node.failing_jobs]
+        troubles += [f"on {node.id}, {sentence}" for sentence in node.failing_methods]
         if node.snapshot_error is not None:
             troubles.append(f"{node.id} cannot build a snapshot: {node.snapshot_error}")
     if cluster.leader_status is not None and cluster.leader_status.refuses_writes:
@@ -475,7 +495,7 @@ def next_step(cluster: ClusterStatus) -> str | None:
     if state == "no quorum" and _is_outdated(cluster):
         return "ask a current member: raftkit -e URL status"
     if state == "diverged":
-        return _step_after_divergence(cluster.diverged)
+        return UNEQUAL_START_ADVICE if cluster.unequal_start else _step_after_divergence(cluster.diverged)
     if state == "no leader":
         return "check again in a second: raftkit status"
     gone = [m.id for m in cluster.members if cluster.answers.get(m.id) is None and not cluster.works_unseen(m.id)]
@@ -512,7 +532,9 @@ def next_step(cluster: ClusterStatus) -> str | None:
         return f"check the disk and the state machine of {_listed(hanging, 'and')}"
     if stuck := [status.id for status in cluster.reachable if any(each.stuck for each in status.methods)]:
         return f"read in the log of {stuck[0]} where the method is stuck; if it does not end, restart that node"
-    if failing := [status.id for status in cluster.reachable if status.snapshot_error or status.failing_jobs]:
+    if failing := [
+        each.id for each in cluster.reachable if each.snapshot_error or each.failing_jobs or each.failing_methods
+    ]:
         return f"read the error in the log of {failing[0]}; the node tries again by itself"
     if any(status.space.is_quota_low for status in cluster.reachable):
         return "delete data or raise max_state_bytes"

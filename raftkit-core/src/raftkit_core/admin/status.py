@@ -10,6 +10,25 @@ from raftkit_core.types.membership import Node
 from raftkit_core.types.metrics import IndexStats, MethodStats, NodeEvent
 from raftkit_core.types.soundness import Vitals
 from raftkit_core.types.space import Space
+from raftkit_core.types.units import human_bytes
+
+
+class SnapshotProgress(msgspec.Struct, frozen=True, kw_only=True):
+    """How far the leader has come with the snapshot that a member needs. ``step`` is ``building`` or ``sending``.
+    ``total_bytes`` is known only once it is built. When all are sent, the member installs the snapshot."""
+
+    step: str
+    done_bytes: int = 0
+    total_bytes: int | None = None
+
+    def __str__(self) -> str:
+        """Return a phrase that follows the member's id."""
+        done = human_bytes(self.done_bytes)
+        if self.total_bytes is None:
+            return f"waits for a snapshot that the leader is building ({done} so far)"
+        if self.done_bytes < self.total_bytes:
+            return f"is receiving a snapshot ({done} of {human_bytes(self.total_bytes)})"
+        return f"is installing a snapshot ({done})"
 
 
 class PeerStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -20,6 +39,7 @@ class PeerStatus(msgspec.Struct, frozen=True, kw_only=True):
     state: str = "probe"
     last_contact_ms: int | None = None
     last_error: str | None = None
+    snapshot: SnapshotProgress | None = None
 
 
 class StorageStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -150,6 +170,8 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     from one, as in ``3fa9c2d1 (shop 1.4)``. Empty for other state machines, and before 0.1.17."""
     indexes: list[IndexStats] = []
     """The indexes that this node's replicated class declares. A restricted token gets none."""
+    failing_methods: list[str] = []
+    """A sentence for each method of an adapter that raises errors, such as ``digest``, with what is turned off."""
 
 
 class GroupsStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -257,5 +279,6 @@ __all__ = [
     "PlacesStatus",
     "SessionStatus",
     "SessionsStatus",
+    "SnapshotProgress",
     "StorageStatus",
 ]

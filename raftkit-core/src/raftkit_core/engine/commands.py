@@ -195,6 +195,12 @@ class BuildSnapshot(msgspec.Struct, frozen=True, gc=False):
     when: ClassVar[IoId] = 0
 
 
+class SyncMachine(msgspec.Struct, frozen=True, gc=False):
+    """Make what the state machine has applied durable, then call ``on_machine_synced``. Nothing else waits for it."""
+
+    when: ClassVar[IoId] = 0
+
+
 class RetireStore(msgspec.Struct, frozen=True, gc=False):
     """Stop this node, because it has lost entries that it had acknowledged. First mark its store (its stored data) as
     retired, so that no node starts from that data again."""
@@ -238,6 +244,7 @@ Command: TypeAlias = (
     | QuitLeader
     | Commit
     | BuildSnapshot
+    | SyncMachine
     | InstallSnapshot
     | RetireStore
     | Respond

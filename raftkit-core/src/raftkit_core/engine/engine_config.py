@@ -23,6 +23,7 @@ class EngineConfig:
         "id",
         "leader_lease",
         "leader_lease_ms",
+        "machine_defers_syncs",
         "machine_is_durable",
         "max_clock_drift",
         "max_inflight",
@@ -40,12 +41,22 @@ class EngineConfig:
         "timeout_factor",
     )
 
-    def __init__(self, node_id: NodeId, store_id: str, config: Config, *, machine_is_durable: bool = False) -> None:
+    def __init__(
+        self,
+        node_id: NodeId,
+        store_id: str,
+        config: Config,
+        *,
+        machine_is_durable: bool = False,
+        machine_defers_syncs: bool = False,
+    ) -> None:
         self.id = node_id
         self.store_id = store_id
         self.machine_is_durable = machine_is_durable
         """Whether the state machine saves its applied position itself. If so, a restart needs no snapshot, and the
         snapshot policy builds none."""
+        self.machine_defers_syncs = machine_defers_syncs
+        """Whether what such a machine has applied is durable only after a ``SyncMachine`` command."""
         self.single_term_leader = config.single_term_leader
         self.pre_vote = config.pre_vote
         self.heartbeat_interval = config.heartbeat_interval_ms / 1000

@@ -84,6 +84,11 @@ class ProgressEntry:
         """For a removed node, the sequence number of the leader's last message before the removal was committed. A
         response to a later message shows that the node knows of that commit."""
 
+    @property
+    def waits_for_snapshot(self) -> bool:
+        """Whether nothing can be sent until a snapshot is built. In every other case a probe is in flight."""
+        return self.state is ProgressState.PROBE and not self.inflight
+
     def has_left(self, acked_seq: float) -> bool:
         """Whether the peer has the entry that removed it, and knows that it is committed."""
         if self.removal_commit_seq is None or index_of(self.matching) < self.leaving_from:

@@ -32,6 +32,7 @@ from raftkit_core.runtime.replay_check import ReplayCheck
 from raftkit_core.runtime.stalls import StallDetector
 from raftkit_core.runtime.state_machine_worker import StateMachineWorker
 from raftkit_core.runtime.stored_commands import check_stored_commands
+from raftkit_core.services.divergence.initial_state import record_initial_digest
 from raftkit_core.services.leader_runs.runner import LeaderRuns
 from raftkit_core.services.peer_rpc import PeerService
 from raftkit_core.services.store_identity import Identity
@@ -251,8 +252,17 @@ async def assemble(
         if replay_check is not None:
             # Close the check's file now, because nothing would close it if the start fails at a later point.
             replay_check.close()
+    if state.log.last is None:
+        await record_initial_digest(machine, live_identity, stalls)
+    worker.defer_syncs()  # only now, so that all that the engine begins with is synced
     writer.start_at(state.log.first_index, state.log.last_index + 1)
-    engine_config = EngineConfig(identity.node_id, identity.store_id, config, machine_is_durable=machine.durable)
+    engine_config = EngineConfig(
+        identity.node_id,
+        identity.store_id,
+        config,
+        machine_is_durable=machine.durable,
+        machine_defers_syncs=worker.defers_syncs,
+    )
     engine = events.engine = Engine(engine_config, state, entropy)
     levels = ClusterLevels(
         identity.node_id,
@@ -270,7 +280,7 @@ async def assemble(
         clock=clock,
         writer=writer,
         worker=worker,
-        peers=PeerTable(network, service),
+        peers=PeerTable(network, service, stalls.errors),
         waiting=WaitingClients(),
         snapshots=snapshots,
         instruments=instruments,

@@ -118,7 +118,9 @@ def build_services(
     autopilot = Autopilot(host, core, identity, network, events, peer, reads, raising, members, health, announcer)
     Priorities(host, core, members, join.tags)
     LeaderPreference(host, core, members, health, levels, autopilot.leaving, events)
-    status = StatusService(host, core, view, levels, adapters.storage, events, peer, member, autopilot, jobs)
+    status = StatusService(
+        host, core, view, levels, adapters.storage, events, peer, member, autopilot, jobs, core.runner.snapshot_sent_to
+    )
     held_sessions = HeldSessions(core, forwarder, writes, reads)
     lock_calls = LocalLockCalls(locks, forwarder, held_sessions, WRITE_TIMEOUT)
     held_locks = LockKeeper(lock_calls, timeout=WRITE_TIMEOUT, ttl=lock_ttl)

@@ -157,8 +157,10 @@ def _discover() -> list[Plugin]:
     # first on the import path is used.
     found: dict[str, list[Plugin]] = {}
     for distribution in metadata.distributions():
-        with suppress(Exception):  # damaged metadata
+        try:
             found.setdefault(distribution.name, _plugins_of(distribution))
+        except Exception as error:
+            log.warning("a package in %s has unreadable metadata: %r", distribution.locate_file(""), error)
     return [plugin for plugins in found.values() for plugin in plugins]
 
 

@@ -16,6 +16,7 @@ from raftkit_core.errors import NetworkError, RaftError, RPCTimeout
 from raftkit_core.network.interface import RaftNetwork, RaftNetworkFactory, RaftService
 from raftkit_core.network.lanes import LaneNetwork
 from raftkit_core.network.reply import Reply, failed_reply
+from raftkit_core.runtime.plugin_errors import PluginErrors
 from raftkit_core.runtime.stalls import StallDetector
 from raftkit_core.runtime.stats import NodeStats
 from raftkit_core.types.ids import NodeId
@@ -196,7 +197,8 @@ REPLACED_SECONDS = 5.0
 class PeerTable:
     """Creates a network client for a peer when it is first needed. Closing a client never waits for the peer."""
 
-    def __init__(self, factory: RaftNetworkFactory, service: RaftService) -> None:
+    def __init__(self, factory: RaftNetworkFactory, service: RaftService, errors: PluginErrors) -> None:
+        self._errors = errors
         self._factory = factory
         self._service = service
         self._clients: dict[NodeId, tuple[Node, RaftNetwork]] = {}
@@ -255,6 +257,8 @@ class PeerTable:
         try:
             return await self.hello(target, node, timeout)
         except Exception as error:  # a network plugin may raise anything
+            if not isinstance(error, RaftError | TimeoutError):
+                self._errors.failed(self._factory, "hello", error, "a new connection to a peer fails")
             log.debug("%s does not answer at %s: %s", target, node.peer, error)
             return None
 
@@ -272,7 +276,7 @@ class PeerTable:
         self.last_error[target] = text
         self._on_failure(target, error)
         if not isinstance(error, RaftError | asyncio.CancelledError):
-            log.error("the network plugin failed on a call to %s", target, exc_info=error)
+            self._errors.failed(self._factory, "", error, "calls to other nodes fail")
 
     def succeeded(self, target: NodeId) -> None:
         if self.last_error:

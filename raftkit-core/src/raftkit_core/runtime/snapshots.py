@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 
 from raftkit_core.config import MIB
 from raftkit_core.engine.commands import ReplicateSnapshot
@@ -74,6 +74,8 @@ class SnapshotBuilder:
         """Last log id of the last snapshot built or restored here."""
         self.busy: Busy | None = None
         """The state machine call that the build is waiting for. Each chunk counts as a new call."""
+        self.written_bytes: int | None = None
+        """The bytes that the running build has written; None if none is running."""
         self._began = 0.0
         self._retry = retry
         self.error: str | None = None
@@ -101,6 +103,7 @@ class SnapshotBuilder:
         header = SnapshotHeader.of(meta, cluster_id=self._cluster_id(), machine=self._machine.name)
         chunks = self._stalls.call(self._machine, "snapshot")
         self._chunk_begins()
+        self.written_bytes = 0
         self.task = asyncio.Task(self._write(meta, header, self._system.encode(), chunks))
         self.task.add_done_callback(self._build_done)
 
@@ -123,12 +126,15 @@ class SnapshotBuilder:
                 allowed_bytes = spare_bytes / 2  # the log grows meanwhile
             allowed_bytes -= len(chunk)
             yield chunk
+            self.written_bytes = (self.written_bytes or 0) + len(chunk)
 
     async def _free_bytes(self) -> float:
         """What cannot be measured counts as unlimited."""
-        with suppress(Exception):
+        try:
             if (free_bytes := await self._snapshots.free_bytes()) is not None:
                 return free_bytes
+        except Exception as error:
+            self._stalls.errors.failed(self._snapshots, "free_bytes", error, "a snapshot may fill the disk")
         return float("inf")
 
     def _chunk_begins(self) -> None:
@@ -139,7 +145,7 @@ class SnapshotBuilder:
 
     def _build_done(self, task: asyncio.Task[SnapshotMeta]) -> None:
         """Finish a build. The listener is called last, since the engine may start the next build at once."""
-        self.task = self.busy = None
+        self.task = self.busy = self.written_bytes = None
         error = asyncio.CancelledError() if task.cancelled() else task.exception()
         if error is not None:
             self._build_failed(error)
@@ -301,6 +307,8 @@ class SnapshotTransfers:
         self.reached: dict[NodeId, tuple[int, int]] = {}
         """How far the transfers to each peer have come: the snapshot's last index and an offset in it. An attempt that
         only repeats bytes does not raise it."""
+        self.running: dict[NodeId, tuple[int, int]] = {}
+        """The bytes that each running transfer has sent, and the size of its snapshot."""
 
     def send(self, command: ReplicateSnapshot, stream: ReplicationStream) -> None:
         self.cancel(stream.target)
@@ -315,9 +323,12 @@ class SnapshotTransfers:
         if source is None:
             raise StorageError("the snapshot to send is gone", subject="snapshot", verb="read")
         meta = source.meta
+        self.running[stream.target] = 0, meta.size_bytes
 
         def taken(offset: int) -> None:
             self._check_state()
+            if stream.target in self.running:
+                self.running[stream.target] = offset, meta.size_bytes
             reached = (index_of(meta.last_log_id), offset)
             self.reached[stream.target] = max(reached, self.reached.get(stream.target, reached))
 
@@ -335,6 +346,7 @@ class SnapshotTransfers:
         self._all.pop(task, None)
         if self._tasks.get(stream.target) is task:
             del self._tasks[stream.target]
+            self.running.pop(stream.target, None)
         if task.cancelled():
             return
         error = task.exception()
@@ -345,6 +357,7 @@ class SnapshotTransfers:
 
     def cancel(self, target: NodeId) -> None:
         task = self._tasks.pop(target, None)
+        self.running.pop(target, None)
         if task is not None:
             task.cancel()
 

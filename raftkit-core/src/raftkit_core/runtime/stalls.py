@@ -18,6 +18,7 @@ from typing import Any, Protocol, TypeVar
 from raftkit_core.clock import Clock, SystemClock
 from raftkit_core.instrument import Instruments
 from raftkit_core.network.reply import Reply
+from raftkit_core.runtime.plugin_errors import PluginErrors
 from raftkit_core.runtime.stats import NodeStats
 from raftkit_core.state_machine.levels import EditableMachine
 from raftkit_core.util.thread_future import ThreadFuture
@@ -142,6 +143,7 @@ class StallDetector:
         self.now: Callable[[], float] = (SystemClock() if clock is None else clock).monotonic
         self._instruments = Instruments() if instruments is None else instruments
         self.figures = NodeStats()
+        self.errors = PluginErrors(node_id, self.now)
         self._logged: dict[str, tuple[float, int]] = {}
         """Time of the last warning for each method, and the number skipped since."""
         self._has_reported = False

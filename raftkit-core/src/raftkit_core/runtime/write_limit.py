@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 from raftkit_core.engine.engine import Engine
 from raftkit_core.errors import NoSpace, RaftError
+from raftkit_core.runtime.plugin_errors import PluginErrors
 from raftkit_core.state_machine.interface import RaftStateMachine
 from raftkit_core.system.machine import SYSTEM_MACHINE, SystemMachine
 from raftkit_core.types.entry import decode_envelope
@@ -49,7 +50,8 @@ class Quota(NamedTuple):
 class WriteLimit:
     """The limit on log growth of one node. It has no effect until :meth:`set` is called."""
 
-    def __init__(self, engine: Engine, machine: RaftStateMachine, system: SystemMachine) -> None:
+    def __init__(self, engine: Engine, machine: RaftStateMachine, system: SystemMachine, errors: PluginErrors) -> None:
+        self._errors = errors
         self._engine = engine
         self._state = engine.state
         self._max_uncommitted_bytes = engine.config.max_uncommitted_bytes
@@ -162,7 +164,8 @@ class WriteLimit:
         body = self._new_command(payload)
         try:
             return body is None or self._machine.frees_space(self._machine.codec.decode_command(body))
-        except Exception:  # If the state machine's code raises, refuse the write instead of stopping the leader.
+        except Exception as error:  # refuse the write instead of stopping the leader
+            self._errors.failed(self._machine, "frees_space", error, "commands that free space are refused too")
             return False
 
     def _new_command(self, payload: bytes) -> bytes | None:

@@ -422,6 +422,11 @@ class Forwarder:
             raise
         except RPCError as error:
             raise Unreachable(f"{leader} cannot accept it: {error.message}", outcome="not_applied") from error
+        except RaftError:
+            raise
+        except Exception as error:
+            self._core.stalls.errors.failed(client, "forward", error, "calls to other nodes fail")
+            raise OutcomeUnknown(f"the network plugin failed on a call to {leader}: {type(error).__name__}") from error
         try:
             return msgspec.msgpack.decode(response.body, type=handler.result)
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:

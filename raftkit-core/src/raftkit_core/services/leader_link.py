@@ -96,6 +96,8 @@ class LeaderLink:
             await within(client.forward(request, timeout), timeout + OVERDUE_SECONDS, "a probe")
         except RaftError as error:
             return not isinstance(error, Unreachable | NetworkError | RPCTimeout)
-        except Exception:  # a network plugin may raise anything
+        except Exception as error:
+            if not isinstance(error, TimeoutError):
+                self._core.stalls.errors.failed(client, "forward", error, "calls to other nodes fail")
             return False
         return True

@@ -6,6 +6,8 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 
+import msgspec
+
 from raftkit_core.errors import (
     IdentityError,
     LevelMismatch,
@@ -519,6 +521,8 @@ class PeerService:
                 await sink.abort(keep=may_resume)
         if isinstance(response, Busy):
             raise PeerBusy("another snapshot is being installed")
+        if core.worker.has_installed and self._identity.current.initial_digest:
+            await self._identity.save_initial_digest(msgspec.UNSET)
         return response
 
 

@@ -53,7 +53,8 @@ class Skips:
         check = core.worker.replay_check
         self._receipted = -1 if check is None else check.receipted
         """The last entry that earlier processes of this node are known to have applied."""
-        has_record = self._receipted >= 0 or core.worker.machine.durable
+        keeps_position = core.worker.machine.durable and not core.engine.config.machine_defers_syncs
+        has_record = self._receipted >= 0 or keeps_position
         self._unknown_upto = -1 if has_record else core.engine.state.log.last_index
         """The last entry that earlier processes may have applied without leaving a record."""
         self._snapshot_index = -1

@@ -101,13 +101,19 @@ class SpaceMonitor:
         return SpaceReport(self.latest, applied)
 
     async def _measure_state(self) -> int | None:
+        machine, errors = self._core.worker.machine, self._core.stalls.errors
         try:
-            return await within(self._core.worker.machine.measure_state_bytes(), MEASURE_SECONDS, "a measurement")
+            found = await within(machine.measure_state_bytes(), MEASURE_SECONDS, "a measurement")
+            size_bytes = None if found is None else int(found)
         except TimeoutError:
             return self.latest.state_bytes  # The state machine is busy, so use the previous measurement.
         except Exception as error:
-            log.debug("node %s cannot measure its state: %r", self._id, error)
+            if self._core.fatal is None:
+                effect = "the size of the state is unknown, and max_state_bytes is not enforced"
+                errors.failed(machine, "measure_state_bytes", error, effect, is_polled=True)
             return None
+        errors.succeeded(machine, "measure_state_bytes")
+        return size_bytes
 
     async def _measure_disk(self) -> tuple[int, int] | None:
         """Free and total bytes of the fullest disk, measured in a thread. While a measurement hangs, no second one is
@@ -130,10 +136,11 @@ class SpaceMonitor:
         core = self._core
         log_ids = self._core.engine.state.log
         start = log_ids.first_index if core.worker.machine.durable else self._snapshot_index + 1
+        storage = next((each for each in self._adapters if isinstance(each, RaftLogStorage)), None)
         try:
-            size_bytes = sum(each.overhead_bytes(start) for each in self._adapters if isinstance(each, RaftLogStorage))
+            size_bytes = 0 if storage is None else storage.overhead_bytes(start)
         except Exception as error:
-            log.debug("node %s cannot measure its log: %r", self._id, error)
+            core.stalls.errors.failed(storage, "overhead_bytes", error, "the log may outgrow the snapshot policy")
             return
         if size_bytes > 0 and start <= log_ids.last_index and log_ids.last_index != self._measured_index:
             self._measured_index = log_ids.last_index
@@ -204,7 +211,8 @@ class SpaceMonitor:
             try:
                 await within(adapter.release_disk_space(), RELEASE_SECONDS, "releasing disk space")
             except Exception as error:
-                log.debug("node %s: %s released no space: %r", self._id, type(adapter).__name__, error)
+                if self._core.fatal is None:
+                    self._core.stalls.errors.failed(adapter, "release_disk_space", error, "its files do not shrink")
 
     # --- the cluster ------------------------------------------------------------------------------------------------
 

@@ -17,6 +17,7 @@ from raftkit_core.admin.status import (
     NodeReport,
     NodeStatus,
     PeerStatus,
+    SnapshotProgress,
     StorageStatus,
 )
 from raftkit_core.errors import RaftError, Stopped
@@ -176,20 +177,23 @@ def _index(log_id: LogId | None) -> int | None:
     return None if log_id is None else log_id.index
 
 
-def _peer(peer: PeerMetrics) -> PeerStatus:
+def _peer(peer: PeerMetrics, snapshot: SnapshotProgress | None) -> PeerStatus:
     return PeerStatus(
         matching=_index(peer.matching),
         lag=peer.lag,
         state=peer.state,
         last_contact_ms=peer.last_contact_ms,
         last_error=peer.last_error,
+        snapshot=snapshot,
     )
 
 
-async def _storage_status(storage: RaftLogStorage) -> StorageStatus:
+async def _storage_status(storage: RaftLogStorage, core: _View) -> StorageStatus:
     try:
         info = await within(storage.info(), STORAGE_INFO_SECONDS, "the storage's info")
-    except (TimeoutError, RaftError):
+    except Exception as error:
+        if core.fatal is None and not isinstance(error, TimeoutError):
+            core.stalls.errors.failed(storage, "info", error, "the status lacks the size of the log")
         info = StorageInfo(type(storage).__name__, "", 0, "unknown: the storage does not answer")
     return StorageStatus(
         adapter=info.adapter,
@@ -223,7 +227,9 @@ class StatusService:
         member: Member,
         autopilot: Autopilot,
         jobs: Jobs,
+        snapshot_sent_to: Callable[[NodeId], tuple[int, int] | None],
     ) -> None:
+        self._snapshot_sent_to = snapshot_sent_to
         self._jobs = jobs
         self._host, self._core, self._view, self._levels, self._storage = host, core, view, levels, storage
         self._events, self._peer, self._member, self._autopilot = events, peer, member, autopilot
@@ -251,11 +257,21 @@ class StatusService:
         status = await self.status(digest=False)
         return NodeReport(id=status.id, status=status, events=self._events.since(request.events_after))
 
+    def _snapshot_for(self, peer: NodeId) -> SnapshotProgress | None:
+        """How far the snapshot has come that ``peer`` waits for; None if it needs none."""
+        core = self._core
+        if (sending := self._snapshot_sent_to(peer)) is not None:
+            return SnapshotProgress(step="sending", done_bytes=sending[0], total_bytes=sending[1])
+        entry, written_bytes = (core.engine.progress or {}).get(peer), core.worker.builder.written_bytes
+        if entry is None or written_bytes is None or not entry.waits_for_snapshot:
+            return None
+        return SnapshotProgress(step="building", done_bytes=written_bytes)
+
     async def status(self, digest: bool) -> NodeStatus:
         """Build the node's status. All log positions are read at the same moment. With ``digest``, the status includes
         a hash of the whole state at the reported applied index."""
         core, view, machine = self._core, self._view, self._core.worker.machine
-        storage_status = await _storage_status(self._storage)
+        storage_status = await _storage_status(self._storage, core)
 
         def read_state() -> tuple[RaftMetrics, SnapshotMeta | None, int]:
             return view.metrics(), core.engine.state.snapshot, core.worker.system.time_ms
@@ -275,10 +291,14 @@ class StatusService:
                         found = (
                             await within(taken, DIGEST_SECONDS, "a digest") if isinstance(taken, Awaitable) else taken
                         )
+                        core.stalls.errors.succeeded(machine, "digest")
                 finally:
                     self._member.digesting.release()
             except (TimeoutError, RaftError):
                 digest = False  # return the status without a digest
+            except Exception as error:
+                digest = False
+                self._member.digest_failed(error)
         if not digest:
             m, snapshot, time_ms = read_state()
         membership, identity, vitals = m.membership.membership, view.identity.current, self._member.vitals()
@@ -306,7 +326,9 @@ class StatusService:
                 for node_id, node in membership.nodes.items()
             ],
             joint=membership.is_joint,
-            replication=None if m.replication is None else {peer: _peer(p) for peer, p in m.replication.items()},
+            replication=None
+            if m.replication is None
+            else {peer: _peer(p, self._snapshot_for(peer)) for peer, p in m.replication.items()},
             millis_since_quorum_ack=m.millis_since_quorum_ack,
             millis_since_leader_contact=m.millis_since_leader_contact,
             storage=storage_status,
@@ -327,6 +349,7 @@ class StatusService:
             space=vitals.space,
             snapshot_error=core.worker.builder.error,
             snapshot_failures=core.worker.builder.failures,
+            failing_methods=core.stalls.errors.current,
             failing_jobs=self._jobs.failing,
             refused_snapshot=self._peer.refused_snapshot,
             refuses_writes=core.write_limit.refusal if core.engine.is_leader else None,

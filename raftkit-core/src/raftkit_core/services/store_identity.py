@@ -88,6 +88,9 @@ class Identity:
     async def save_shared_address(self) -> None:
         await self._change(lambda current: msgspec.structs.replace(current, has_shared_address=True))
 
+    async def save_initial_digest(self, digest: str | msgspec.UnsetType) -> None:
+        await self._change(lambda current: msgspec.structs.replace(current, initial_digest=digest))
+
     async def save_format(self) -> None:
         """Raise the storage's format number, so that older releases refuse to open it."""
         await self._change(lambda current: msgspec.structs.replace(current, format=max(current.format, STORE_FORMAT)))

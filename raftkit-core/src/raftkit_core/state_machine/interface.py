@@ -1,4 +1,4 @@
-"""The interface that state machines implement. Its rules are numbered M1 to M11 in :class:`RaftStateMachine`."""
+"""The interface that state machines implement. Its rules are numbered M1 to M13 in :class:`RaftStateMachine`."""
 
 from __future__ import annotations
 
@@ -73,6 +73,11 @@ class MsgspecCodec:
         self._encoder = msgspec.msgpack.Encoder()
         self._command = msgspec.msgpack.Decoder(command_type)
         self._result = msgspec.msgpack.Decoder(result_type)
+
+    def __reduce__(self) -> str | tuple[Any, ...]:
+        """Let a ``SyncClient`` with this codec be passed to a spawned process."""
+        is_plain = type(self) is MsgspecCodec
+        return (MsgspecCodec, (self.command_type, self.result_type)) if is_plain else super().__reduce__()
 
     def encode_command(self, command: Any) -> bytes:
         """Raises: BadCommand, also if the command is nested deeper than ``MAX_COMMAND_DEPTH``."""
@@ -259,6 +264,10 @@ class RaftStateMachine(UsesDisk, ABC, Generic[BatchT, ResultsT]):
       thread, file and connection. A closed durable machine raises ``StorageError`` instead of writing.
     - **M12** The state that ``open`` of a durable machine finds is durable when it returns, unless
       ``context.read_only`` is set. A killed process may have left it unsynced, and the node purges the log behind it.
+    - **M13** Once ``defer_syncs`` has returned a function, ``apply`` need not be durable when it returns. A crash then
+      leaves the state after some whole batch. That is at least the last batch that was applied before a call of the
+      function that has returned, before a restore, or before ``close``. The function may overlap batches and restores.
+      It raises ``StorageError`` if it fails, and after a failed write.
     """
 
     name: ClassVar[str]
@@ -296,6 +305,15 @@ class RaftStateMachine(UsesDisk, ABC, Generic[BatchT, ResultsT]):
         """Return the last applied log id, the membership and raftkit's own records (see :meth:`ApplyBatch.seal`) as
         they were saved, so that the node resumes from there. Only durable machines need this method."""
         return AppliedState()
+
+    def defer_syncs(self) -> Callable[[], Awaitable[None]] | None:
+        """Let a durable machine stop syncing every batch: return an async function that makes all applied batches
+        durable, or None to go on as before. See M13.
+
+        The node calls this method once, after its recovery. It awaits the function before it purges entries that the
+        machine has not synced, and applies them again after a power loss.
+        """
+        return None
 
     @abstractmethod
     def apply(self, batch: BatchT) -> ResultsT:

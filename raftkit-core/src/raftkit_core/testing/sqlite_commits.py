@@ -3,7 +3,7 @@
 SQLite syncs in C, where Python cannot see it. So this module follows the statements of each connection that
 ``sqlite3.connect`` makes, and applies SQLite's own rules (https://sqlite.org/pragma.html#pragma_synchronous): a commit
 is durable with ``synchronous=FULL`` and a journal on the disk. Other commits are lost, until a durable commit, a
-checkpoint or a sync of the file follows.
+checkpoint or a sync of the file or its write-ahead log follows.
 """
 
 from __future__ import annotations
@@ -40,6 +40,14 @@ class _Database:
                 continue
         return found
 
+    def wal_key(self) -> tuple[int, int] | None:
+        """Return the device and inode of the write-ahead log, if there is one."""
+        try:
+            found = os.stat(f"{self.path}-wal")
+        except FileNotFoundError:
+            return None
+        return found.st_dev, found.st_ino
+
     def durable_files(self) -> dict[str, bytes]:
         now = self.files()
         is_closed = self.is_synced_at_close and "-wal" not in now
@@ -67,8 +75,9 @@ class SqliteCommits:
 
     def synced(self, key: tuple[int, int]) -> None:
         """Note that Python has synced the file with this device and inode."""
-        if key in self._databases:
-            self._databases[key].before_unsynced = None
+        for own_key, database in self._databases.items():
+            if key in (own_key, database.wal_key()):
+                database.before_unsynced = None
 
     def durable_files(self, path: Path, key: tuple[int, int]) -> dict[Path, bytes] | None:
         """Return what a power loss leaves of the file ``path`` and its journal; None if it is not SQLite's."""

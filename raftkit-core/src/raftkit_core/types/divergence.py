@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 
 import msgspec
 
 from raftkit_core.types.ids import NodeId
 
 OUTCOMES, DIGEST, REPLAY = "outcomes", "digest", "replay"
+UNEQUAL_START_ADVICE = (
+    'do not delete the data of a node: only a snapshot copies it to the others; see "Start from existing data" in the'
+    " manual"
+)
 
 
 class Divergence(msgspec.Struct, frozen=True):
@@ -43,6 +47,18 @@ def one_for_each_node(alarms: Iterable[Divergence]) -> list[Divergence]:
     the ``outcomes`` check."""
     ranked = sorted(alarms, key=lambda each: (each.node, each.is_minority, each.check == OUTCOMES))
     return list({each.node: each for each in ranked}.values())
+
+
+def describe_unequal_start(initial_digests: Mapping[NodeId, str | None]) -> str | None:
+    """Return a sentence if the nodes had different states before their first entry. None stands for an unknown one."""
+    groups: dict[str, list[NodeId]] = {}
+    for node, digest in sorted(initial_digests.items()):
+        if digest is not None:
+            groups.setdefault(digest, []).append(node)
+    if len(groups) < 2:
+        return None
+    fewest, *others = (" ".join(nodes) for nodes in sorted(groups.values(), key=len))
+    return f"{fewest} started with other data than {' and '.join(others)}, and that data is not in the log"
 
 
 __all__ = ["Divergence"]

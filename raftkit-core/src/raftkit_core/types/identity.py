@@ -67,6 +67,9 @@ class StoreIdentity(msgspec.Struct, frozen=True):
     member, and the wall-clock time of the first such stop, in seconds."""
     has_shared_address: bool | UnsetType = UNSET
     """Set once another group has been served at this node's address."""
+    initial_digest: str | UnsetType = UNSET
+    """The digest of an application's own state machine before the first entry, until a peer's snapshot replaces the
+    state. Nodes that differ in it have started with data that is not in the log."""
 
     @property
     def pending_skips(self) -> tuple[Skip, ...]:

@@ -58,6 +58,8 @@ class Vitals(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     faulty_leader: str | None = None
     has_given_way: bool = False
     """Whether it has lately given up its leadership because it could not serve."""
+    initial_digest: str | None = None
+    """The digest of its state before the first entry. None if unknown, or if a peer's snapshot has replaced that."""
 
 
 class Flaw(NamedTuple):

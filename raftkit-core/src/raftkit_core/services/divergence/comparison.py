@@ -8,6 +8,7 @@ is computed less often.
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 
@@ -24,11 +25,13 @@ from raftkit_core.services.membership import MembershipChanges
 from raftkit_core.services.store_identity import Identity
 from raftkit_core.system.commands import SetFoundWrong
 from raftkit_core.system.machine import FOUND_WRONG_LEVEL, SYSTEM_MACHINE, system_payload
-from raftkit_core.types.divergence import DIGEST, OUTCOMES, Divergence
+from raftkit_core.types.divergence import DIGEST, OUTCOMES, UNEQUAL_START_ADVICE, Divergence, describe_unequal_start
 from raftkit_core.types.ids import NodeId
 from raftkit_core.types.operations import CompareState, StateReport
 from raftkit_core.types.soundness import flaws
 from raftkit_core.util.timeouts import in_step
+
+log = logging.getLogger("raftkit.runtime")
 
 PAUSE_SECONDS = 1.0
 IDLE_HEARTBEATS = 10
@@ -56,6 +59,7 @@ class Comparison:
         """For each node, the last log index at which the hash of its whole state raised no alarm. A later divergence
         must have begun after that index."""
         self._needs_digest = False
+        self._explained: str | None = None
         self._agreed_index: int | None = None
         """The log index at which the last comparison found all members in contact equal; None if it did not."""
         self._idle_until = 0.0
@@ -148,6 +152,7 @@ class Comparison:
             else:  # it may answer heartbeats all the same, and must not be promoted on an old report
                 self._findings[node, store_id] = Finding(before.vitals, agrees=False)
         self._name_unfit_peers()
+        self._explain(verdict, reports)
         is_quiet = not verdict and not any(flaws(each.vitals) for each in reports.values())
         self._agreed_index = index if is_quiet and len(_hashes_at(index, reports)) == len(nodes) else None
         if not engine.is_leader:
@@ -157,6 +162,13 @@ class Comparison:
             await asyncio.gather(telling, self._record(verdict, stores))
         else:
             await self._record(verdict, stores)
+
+    def _explain(self, verdict: list[Divergence], reports: Mapping[NodeId, StateReport]) -> None:
+        """Log once if the alarms come from data that members had before the cluster began."""
+        cause = describe_unequal_start({node: each.vitals.initial_digest for node, each in reports.items()})
+        if verdict and cause not in (None, self._explained):
+            self._explained = cause
+            log.error("node %s: %s; %s", self._id, cause, UNEQUAL_START_ADVICE)
 
     async def _record(self, verdict: list[Divergence], stores: Mapping[NodeId, str | None]) -> None:
         """Write to the log who was found wrong, if that has changed. A former member stays on record for a while,

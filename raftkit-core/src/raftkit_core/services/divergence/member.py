@@ -145,6 +145,7 @@ class Member:
             leader_fault=leader_fault,
             faulty_leader=None if leader_fault is None else engine.known_leader,
             has_given_way=self._faults.is_on_probation,
+            initial_digest=self._identity.current.initial_digest or None,
         )
 
     @property
@@ -195,14 +196,23 @@ class Member:
                 digest = await within(taken, DIGEST_SECONDS, "a digest") if isinstance(taken, Awaitable) else taken
             if isinstance(digest, str):
                 self._digest = index, digest
+                core.stalls.errors.succeeded(machine, "digest")
+            elif digest is not None:
+                raise TypeError(f"it has returned {type(digest).__name__} instead of a hex string")
         except Exception as error:  # a check must not stop the node
-            log.debug("node %s has no digest at %d: %r", self._id, index, error)
+            if began is not None:  # otherwise the node has not reached the index, and has not called the machine
+                self.digest_failed(error)
         finally:
             if running is not None:
                 running.cancel()
         now = core.clock.monotonic()
         pause = 0.0 if began is None else (now - began) / DIGEST_SHARE
         self._digest_due = now + min(max(pause, DIGEST_PAUSE_MIN), DIGEST_PAUSE_MAX)
+
+    def digest_failed(self, error: Exception) -> None:
+        if self._core.fatal is None:
+            effect = "this node's state is not compared with the others"
+            self._core.stalls.errors.failed(self._core.worker.machine, "digest", error, effect, is_polled=True)
 
     def act_on_alarms(self) -> None:
         """Stop or resume answering from this node's state, and announce the alarms that have begun or ended."""

@@ -9,6 +9,7 @@ import pytest
 
 from raftkit_core.errors import IdentityError, StorageError
 from raftkit_core.storage.interface import LogBatch, LogState, RaftLogStorage
+from raftkit_core.testing.conformance.dirty_pages import check_synced
 from raftkit_core.testing.conformance.kit import (
     cancelled_after,
     check_locked,
@@ -119,6 +120,19 @@ class LogDurabilityCases(LogStorageCase):
                 opener, LogBatch(vote=vote(life + 1), entries=entries(life + 1, 2 * life, 2 * life + 2))
             )
             assert (state.vote, state.last_log_id) == (vote(life + 1), log_id(life + 1, 2 * life + 1))
+
+    @pytest.mark.parametrize("part", ["entries", "vote"])
+    async def test_l2_the_kernel_has_no_unwritten_page_of_a_write(self, part: str) -> None:
+        if self.python_files:
+            pytest.skip("the simulated power losses check this")
+        async with opened(self.opener()) as storage:
+
+            def marked(number: int, marker: bytes) -> LogBatch:
+                if part == "vote":
+                    return LogBatch(vote=vote(number + 1, marker.decode()))
+                return LogBatch(entries=entries(1, number, number + 1, marker))
+
+            await check_synced(self.folder, lambda number, marker: write(storage, marked(number, marker)))
 
     # --- L6: cancellation ---------------------------------------------------------------------------------------------
 

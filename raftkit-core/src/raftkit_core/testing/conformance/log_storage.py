@@ -84,6 +84,7 @@ FULL_IDENTITY = StoreIdentity(
     skips=(Skip(log_id(2, 9), "n2", id="5c" * 8, members=JOINT.membership.nodes, lost=("n3",)),),
     settling=(5, 1_700_000_000),
     has_shared_address=True,
+    initial_digest="d1" * 32,
 )
 """An identity in which no field has its default."""
 

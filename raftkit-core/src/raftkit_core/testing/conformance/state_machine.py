@@ -12,8 +12,9 @@
         def refusal(self):
             return [Add(amount=1)], Add(amount=-5)
 
-Further cases are in ``machine_durability`` and ``machine_crashes`` (durable machines), ``machine_reads`` (digests and
-queries), ``machine_lives`` (sequences of events) and ``kv_machine`` (levels 3 and 4 of ``kv/1``).
+Further cases are in ``machine_durability``, ``machine_crashes`` and ``machine_syncs`` (durable machines),
+``machine_reads`` (digests and queries), ``machine_lives`` (sequences of events) and ``kv_machine``
+(levels 3 and 4 of ``kv/1``).
 """
 
 from __future__ import annotations
@@ -27,6 +28,8 @@ import pytest
 
 from raftkit_core.errors import BadCommand, CommandRejected, StorageCorrupt
 from raftkit_core.state_machine.interface import checked_encoder_of
+from raftkit_core.state_machine.shapes import changed_type, shape_of
+from raftkit_core.state_machine.simple import SimpleStateMachine
 from raftkit_core.testing.conformance.kit import cancelled_after
 from raftkit_core.testing.conformance.kv_machine import KvMachineCases
 from raftkit_core.testing.conformance.machine_case import (
@@ -43,10 +46,10 @@ from raftkit_core.testing.conformance.machine_case import (
     snapshot_of,
     stream,
 )
-from raftkit_core.testing.conformance.machine_crashes import MachineCrashCases
 from raftkit_core.testing.conformance.machine_durability import MachineDurabilityCases
 from raftkit_core.testing.conformance.machine_lives import MachineLifeCases
 from raftkit_core.testing.conformance.machine_reads import MachineReadCases
+from raftkit_core.testing.conformance.machine_syncs import MachineSyncCases
 
 __all__ = ["Opener", "StateMachineConformance"]
 
@@ -54,7 +57,7 @@ VOLUME = 10_000
 
 
 class StateMachineConformance(
-    MachineDurabilityCases, MachineCrashCases, MachineReadCases, MachineLifeCases, KvMachineCases
+    MachineDurabilityCases, MachineSyncCases, MachineReadCases, MachineLifeCases, KvMachineCases
 ):
     """The kit for state machines. A subclass sets ``url`` or overrides :meth:`opener`.
 
@@ -272,6 +275,15 @@ class StateMachineConformance(
             rest = batches_of(then, 10, start=1 + len(first))
             assert await apply_all(other, rest) == await apply_all(machine, rest)
             assert await fingerprint(other) == await fingerprint(machine)
+
+    async def test_m4_a_restored_state_has_the_types_that_it_had(self) -> None:
+        async with self.opened(self.opener()) as machine, self.opened(self.opener()) as other:
+            if not isinstance(machine, SimpleStateMachine) or not isinstance(other, SimpleStateMachine):
+                pytest.skip("only for a SimpleStateMachine")
+            await apply(machine, batch_of(1, self.commands(200)))
+            await other.restore_all(meta_at(200), stream(await chunks_of(machine)), {})
+            changed = changed_type(shape_of(machine.get_state()), shape_of(other.get_state()))
+            assert changed is None, f"{changed}: name the types in state_type, or convert them in set_state"
 
     @pytest.mark.parametrize("upto", [0, 1, None], ids=["at-once", "after-one-chunk", "at-the-end"])
     async def test_m4_a_damaged_stream_leaves_the_old_state(self, upto: int | None) -> None:

@@ -31,9 +31,10 @@ class RuntimeScenario(Scenario, frozen=True, kw_only=True, omit_defaults=True):
     seconds: float = 10.0
     weather: Weather = Weather()
     disks: Disks = Disks()
-    machine: Literal["kv", "durable-kv", "releases", "durable-releases", "timers"] = "kv"
+    machine: Literal["kv", "durable-kv", "deferring-kv", "releases", "durable-releases", "timers"] = "kv"
     """The state machine to run. ``releases`` is a key-value machine in three versions, between which the actions
     *upgrade* and *rollback* switch a node. ``timers`` is a replicated class that schedules commands.
+    ``deferring-kv`` is durable, but syncs only when the node asks for it.
     """
     config: dict[str, Any] = msgspec.field(default_factory=dict)
     """The node settings (fields of ``Config``) that differ from the simulation's defaults."""
@@ -73,6 +74,7 @@ PROFILES = (
     "autopilot",
     "soundness",
     "lasting",
+    "power",
 )
 """The names of the fault mixes from which a scenario can be generated.
 
@@ -85,7 +87,8 @@ must elect a leader (missed_rejoin.py). In ``timers`` clients schedule and cance
 ``leases`` they hold leases, run conditional transactions, and read and watch ranges. In ``autopilot``
 no operator helps, while nodes die, flap, leave and lose their disks, and the policy changes. In
 ``soundness`` they also get wrong states, full disks and hanging state machines. In ``lasting`` every seed ends with a
-fault that is never healed, as some seeds of ``mixed`` do.
+fault that is never healed, as some seeds of ``mixed`` do. In ``power`` the state machine defers its syncs, while
+logs are purged and the power fails often.
 """
 
 LASTING_IN_ANY_VOTER = (
@@ -117,6 +120,7 @@ _RATES: dict[str, dict[str, float]] = {
     "network": {**_NETWORK, "crash": 0.05, **_CALLS},
     "disk": {**_DISK, **_PROCESS, "crash": 0.4, "snapshot": 0.2, "cut": 0.05},
     "members": {**_MEMBERS, "add": 0.3, "remove": 0.2, "swap": 0.3, "crash": 0.1, "cut": 0.1, "transfer": 0.2},
+    "power": {**_DISK, **_CALLS, "crash": 0.4, "power_loss": 0.25, "purge": 0.4, "cut": 0.1, "isolate": 0.05},
     "calm": {},
     "lasting": {"crash": 0.1, "cut": 0.1, "transfer": 0.1, "snapshot": 0.1},
     "stores": {"copy": 0.15, "damage": 0.15, "crash": 0.1, "snapshot": 0.15, "purge": 0.1, "transfer": 0.1, "cut": 0.1},
@@ -287,6 +291,8 @@ def _shortened(action: RuntimeAction) -> RuntimeAction:
 def _machine(draw: Random, kind: str) -> Any:
     if kind == "timers":
         return kind
+    if kind == "power":
+        return "deferring-kv"
     is_durable = draw.random() < 0.25
     machine = "releases" if kind == "upgrades" else "kv"
     return f"durable-{machine}" if is_durable else machine

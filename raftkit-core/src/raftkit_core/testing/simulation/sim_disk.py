@@ -107,6 +107,8 @@ class SimDisk(MemoryDisk):
         """Membership entries in the log, in order."""
         self.machine: Any = None
         """The data of a durable state machine."""
+        self.unsynced_machines: list[Any] = []
+        """That data after each later batch that is not synced yet. A crash keeps one of these, or none."""
         self.machine_opened_by: object | None = None
         self.in_flight: list[Pending] = []
         self.sinks: list[SimSink] = []
@@ -254,6 +256,10 @@ class SimDisk(MemoryDisk):
                         self.rotten.pop("snapshot", None)
                 case "machine":
                     self.machine = value
+                    self.unsynced_machines.clear()
+                case "synced machine" if value in self.unsynced_machines:
+                    self.machine = value
+                    del self.unsynced_machines[: self.unsynced_machines.index(value) + 1]
 
     def _truncate(self, since: int) -> None:
         self.observer.disk_truncate(self, since)
@@ -290,6 +296,9 @@ class SimDisk(MemoryDisk):
         pending, self.in_flight = self.in_flight, []
         for write in pending:
             self._tear(write, None)
+        if self.unsynced_machines:
+            self.machine = self.random.choice((self.machine, self.random.choice(self.unsynced_machines)))
+            self.unsynced_machines.clear()
         for sink in self.sinks:
             sink.crash()
         self.sinks.clear()
@@ -326,6 +335,7 @@ class SimDisk(MemoryDisk):
 
     def put_back(self, image: dict[str, Any]) -> None:
         """Replace the durable data by an :meth:`image`, like a restored backup."""
+        self.unsynced_machines.clear()
         for name, value in image.items():
             setattr(self, name, value.copy() if isinstance(value, list | dict) else value)
 

@@ -21,7 +21,7 @@ from raftkit_core.state_machine.interface import AppliedState, ApplyBatch, RaftS
 from raftkit_core.state_machine.levels import Levels
 from raftkit_core.state_machine.simple import SimpleStateMachine
 from raftkit_core.system.machine import SystemMachine
-from raftkit_core.testing.simulation.sim_disk import SimDisk, rotten
+from raftkit_core.testing.simulation.sim_disk import Part, SimDisk, rotten
 from raftkit_core.types.adapter import AdapterContext
 from raftkit_core.types.entry import Entry
 from raftkit_core.types.ids import NodeId
@@ -227,7 +227,10 @@ class OnDisk(RaftStateMachine):
             self.take(self._state.data)
             raise
         membership = before.membership if batch.membership is None else batch.membership
-        return self._write_to_disk(AppliedState(batch.last_log_id, membership, records), results)
+        return self._store_batch(AppliedState(batch.last_log_id, membership, records), results)
+
+    def _store_batch(self, state: AppliedState, results: Sequence[Any]) -> Awaitable[Sequence[Any]]:
+        return self._write_to_disk(state, results)
 
     async def restore_all(
         self, meta: SnapshotMeta, chunks: AsyncIterator[bytes], records: Mapping[bytes, bytes]
@@ -242,15 +245,18 @@ class OnDisk(RaftStateMachine):
 
     async def _write_to_disk(self, state: AppliedState, results: Sequence[Any]) -> Sequence[Any]:
         made = DurableState(self._state.owner, self.data(), state)
+        await self._write(("machine", made))
+        self._state = made
+        return results
+
+    async def _write(self, *parts: Part) -> None:
         try:
-            pending = self._disk.begin([("machine", made)], self._life)
+            pending = self._disk.begin(list(parts), self._life)
             if pending is not None:
                 await asyncio.shield(pending)
         except StorageError as error:
             self._failure = error
             raise
-        self._state = made
-        return results
 
 
 class DurableKv(OnDisk, KvStateMachine):  # type: ignore[misc]
@@ -264,6 +270,36 @@ class DurableKv(OnDisk, KvStateMachine):  # type: ignore[misc]
     def take(self, data: Any) -> None:
         self._contents = MemoryState()
         self._contents.extend(data or ())
+
+
+class DeferringKv(DurableKv):
+    """As :class:`DurableKv`, but once the node allows it, batches are durable only after a sync."""
+
+    _defers = False
+
+    def defer_syncs(self) -> Callable[[], Awaitable[None]]:
+        self._defers = True
+        return self._sync
+
+    async def _sync(self) -> None:
+        self._check_writable()
+        await self._write(("synced machine", self._state))
+
+    def _store_batch(self, state: AppliedState, results: Sequence[Any]) -> Awaitable[Sequence[Any]]:
+        return self._cache(state, results) if self._defers else super()._store_batch(state, results)
+
+    async def _cache(self, state: AppliedState, results: Sequence[Any]) -> Sequence[Any]:
+        await self._write()  # it takes its time, and may fail
+        self._state = DurableState(self._state.owner, self.data(), state)
+        if self._life == self._disk.life:
+            self._disk.unsynced_machines.append(self._state)
+        return results
+
+    async def close(self) -> None:
+        if self._disk.machine_opened_by is self and self._disk.unsynced_machines:
+            self._disk.machine = self._disk.unsynced_machines[-1]
+            self._disk.unsynced_machines.clear()
+        await super().close()
 
 
 class Cells(msgspec.Struct):

@@ -27,6 +27,7 @@ from raftkit_core.engine.commands import (
     SendPreVote,
     SendTransferLeader,
     SendVote,
+    SyncMachine,
 )
 from raftkit_core.engine.engine import Engine
 from raftkit_core.testing.selftest.engines.environment import HarnessEnvironment
@@ -115,6 +116,8 @@ class HarnessCommands:
                 self._machines.apply(each, command)
             case BuildSnapshot():
                 self._machines.build(each)
+            case SyncMachine():
+                raise InvariantBroken(f"S13 at {each.id}: asks for a sync, but no state machine here is durable")
             case RetireStore(reason=reason):
                 raise InvariantBroken(f"S17 at {each.id}: told that it lost writes, but no disk here does: {reason}")
             case InstallSnapshot():
