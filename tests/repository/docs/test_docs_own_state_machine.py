@@ -56,7 +56,8 @@ class Reader:
                 process = self.stack.enter_context(subprocess.Popen(words[:-1], stdout=file, stderr=file, **options))
             self.stack.callback(process.terminate)
             self.background.append(process)
-            return until(lambda: " ready: " in log.read_text(), f"the start of {line}")
+            until(lambda: " ready: " in log.read_text(), f"the start of {line}")
+            return ""
         if words[1:3] == ["local", "up"]:
             words += ["--base-port", str(self.base)]
             self.stack.callback(self.run, "raftkit local down")
@@ -126,5 +127,5 @@ def test_who_skips_that_is_told_the_cause_and_keeps_the_data(reader):
     assert "m1 started with other data than m2 m3" in said
     assert '"Start from existing data"' in said
     assert "replace its data" not in said
-    reader.run(f"raftkit -e {urls['m2']} snapshot save seed.snapshot --node m1")
+    reader.run(f"raftkit -e {urls['m2']} snapshot save seed.snapshot --stale --node m1")
     restore(reader, reader.steps("## Start from existing data")[2:])
