@@ -9,8 +9,10 @@ from cluster_steps import last_index, others, write_through_any, write_together
 
 from raftkit_core.config import Config
 from raftkit_core.errors import ChangeMembershipError, RaftError, RPCTimeout, Unreachable
+from raftkit_core.kv.memory import KvStateMachine
 from raftkit_core.network.disturbances import DROP
 from raftkit_core.network.memory import MemoryNetwork
+from raftkit_core.state_machine.simple import SimpleStateMachine
 from raftkit_core.testing.cluster import memory_cluster
 from raftkit_core.types.log_id import index_of
 from raftkit_core.types.membership import AddNodes, ChangeMembers, Node, ReplaceAllNodes, SetNodes
@@ -31,6 +33,19 @@ async def test_add_learner_returns_when_the_learner_has_caught_up() -> None:
         assert done.membership.learner_ids == ("n2",)
         assert cluster.log("n2")[-1].index >= index
         assert cluster.raft("n2").metrics().value.state is ServerState.LEARNER
+
+
+class Loans(SimpleStateMachine):
+    apply = get_state = set_state = lambda *_: None
+
+
+@pytest.mark.parametrize(("ours", "theirs"), [(Loans, KvStateMachine), (KvStateMachine, Loans)])
+async def test_a_new_node_with_another_state_machine_is_refused(ours, theirs) -> None:
+    async with memory_cluster(1, machine=ours) as cluster:
+        await cluster.start("n2", machine=theirs)
+        with pytest.raises(RaftError, match=f"n2 runs the state machine {theirs.name}, and n1 runs {ours.name}"):
+            await cluster.raft("n1").add_learner("n2", cluster.address("n2"))
+        assert cluster.raft("n1").metrics().value.membership.membership.learner_ids == ()
 
 
 @pytest.mark.claim("api-add-learner-id", "openraft-add-learner")

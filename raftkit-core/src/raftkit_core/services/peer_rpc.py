@@ -202,6 +202,8 @@ class PeerService:
             request.protocol_min,
             request.protocol_max,
         )
+        if me.cluster_id is None:  # members are left alone: one whose class was renamed may have worked for long
+            self.levels.check_same_machine(request.node_id, request.levels)
         self._hear_levels(request.node_id, request.levels)
         if me.cluster_id is None and self._core is not None:
             if request.cluster_id is None:

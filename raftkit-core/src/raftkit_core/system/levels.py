@@ -320,6 +320,15 @@ class ClusterLevels:
 
     # --- other nodes --------------------------------------------------------------------------------------------------
 
+    def check_same_machine(self, peer: NodeId, theirs: Mapping[str, CodeLevels]) -> None:
+        """Raises: LevelMismatch if ``peer`` reports another state machine. The oldest releases report none."""
+        name = self._machine.name
+        if name not in theirs and (others := sorted(set(theirs) - {SYSTEM_MACHINE})):
+            raise LevelMismatch(
+                f"{self._node_id} runs the state machine {name}, and {peer} runs {others[0]}",
+                hint="start all nodes with the same --state-machine; a node that ran another needs an empty folder",
+            )
+
     def hear(self, peer: NodeId, theirs: Mapping[str, CodeLevels]) -> None:
         """Record the feature versions that a peer reported when it connected. Raises: LevelMismatch if the two nodes
         cannot work together."""
