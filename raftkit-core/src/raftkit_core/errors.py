@@ -660,7 +660,8 @@ def to_info(error: BaseException) -> ErrorInfo:
             attributes=error.attributes if isinstance(error, CommandRejected) else None,
             is_unexpected=error.is_unexpected,
         )
-    return ErrorInfo(code="INTERNAL", message=f"internal error: {type(error).__name__}", outcome="unknown")
+    hint = "the node's log has the traceback; after a read, look at the state machine's query and at what it returns"
+    return ErrorInfo(code="INTERNAL", message=f"internal error: {type(error).__name__}", hint=hint, outcome="unknown")
 
 
 def from_info(info: ErrorInfo) -> RaftError:

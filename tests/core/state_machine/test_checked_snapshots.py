@@ -190,3 +190,15 @@ def test_the_kit_finds_both_mistakes(machine, named):
     [result] = run_kit(type("Kit", (StateMachineConformance,), hooks), only=lambda name: "has_the_types" in name)
     assert result.outcome == ("failed" if named else "passed")
     assert (named or "") in result.text
+
+
+class Showing(Converting):
+    def query(self, query):
+        return self.state
+
+
+@pytest.mark.slow
+def test_the_kit_accepts_a_query_that_returns_a_part_of_the_state():
+    hooks = {"opener": lambda self: Showing, "commands": lambda self, count: [*map(str, range(count))]}
+    kit = type("Kit", (StateMachineConformance,), hooks | {"queries": lambda self: [None]})
+    assert {result.outcome for result in run_kit(kit, only=lambda name: "every_promise" in name)} == {"passed"}

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import copy
 import random
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from typing import Any, TypeAlias
 
 import msgspec
@@ -146,9 +147,12 @@ async def answers(machine: RaftStateMachine, queries: Sequence[Any]) -> list[Any
     found = []
     for query in queries:
         try:
-            found.append(await settled(machine.query_in_steps(query)))
+            answer = await settled(machine.query_in_steps(query))
         except CommandRejected as refusal:
-            found.append(comparable(refusal))
+            answer = comparable(refusal)
+        with suppress(TypeError):  # such as a memoryview
+            answer = copy.deepcopy(answer)  # it may be a part of the state, which later commands change
+        found.append(answer)
     return found
 
 
