@@ -145,6 +145,11 @@ def test_the_network_keeps_the_contract(installed: Callable[[str, str], str]) ->
     assert _failures(testing.NetworkConformance, url="demotcp://127.0.0.1:0") == []
 
 
+def test_the_network_is_short() -> None:
+    sources = [text for path, text in render("network", check_name("wire")).items() if str(path).endswith(".py")]
+    assert 0 < sum(len([line for line in text.splitlines() if line.strip()]) for text in sources) <= 120
+
+
 def test_the_network_refuses_a_public_address_unless_insecure_is_set(installed: Callable[[str, str], str]) -> None:
     from raftkit_core.clock import SystemClock
     from raftkit_core.errors import ConfigError

@@ -2,7 +2,10 @@
 
 import asyncio
 import importlib
+import re
 import sys
+import tarfile
+from pathlib import Path
 
 import pytest
 from wrong.scaffolds import MISTAKES
@@ -18,13 +21,29 @@ SAMPLE = {
     "entries are written before the vote",
     "data and position in two transactions",
     "probes are not passed on",
+    "a message has no limit",
 }
 NAMES = check_name("planted")
 
 
+def scaffold(kind):
+    """The "own network" is the scaffold of 0.1.17. It has the whole protocol, and so room for many more mistakes."""
+    if kind != "own network":
+        return render(kind, NAMES)
+
+    def renamed(text):
+        return re.sub(r"(?<!network\.)\bwire\b|(?<=raftkit_)wire", NAMES.name, text).replace("Wire", NAMES.cls)
+
+    with tarfile.open(Path(__file__).parents[2] / "released/0.1.17/programs.tar.gz") as archive:
+        files = {each.name.partition("raftkit-wire/")[2]: each for each in archive if each.isfile()}
+        return {
+            renamed(name): renamed(archive.extractfile(each).read().decode()) for name, each in files.items() if name
+        }
+
+
 def planted(kind, edits):
     """Return the files of a scaffold with ``edits`` in its source."""
-    files = render(kind, NAMES)
+    files = scaffold(kind)
     for old, new in zip(edits[::2], edits[1::2], strict=True):
         [path] = [path for path, text in files.items() if path.startswith("src/") for _ in range(text.count(old))]
         files[path] = files[path].replace(old, new)
@@ -95,7 +114,7 @@ def test_a_released_scaffold_that_does_not_sync_at_open_is_told_so_without_faili
     ("kind", "name", "hook"),
     [
         ("state-machine", "synchronous is OFF", "python_files"),
-        ("network", "attach is not passed on", "client_api_option"),
+        ("own network", "attach is not passed on", "client_api_option"),
     ],
 )
 def test_a_mistake_cannot_hide_behind_a_missing_hook_unless_that_is_waived(kind, name, hook, kit_of):
@@ -107,6 +126,17 @@ def test_a_mistake_cannot_hide_behind_a_missing_hook_unless_that_is_waived(kind,
     assert f'name "{hook}" in waived_hooks' in result.text
     kit.waived_hooks = (hook,)
     assert run_kit(kit, only=lambda case: mistake.case in case)[0].is_not_shown
+
+
+@pytest.mark.process
+@pytest.mark.filterwarnings("ignore::ResourceWarning")
+def test_a_leaked_socket_fails_one_case_that_can_be_waived(kit_of):
+    kit = kit_of(planted("network", MISTAKES["network"]["a connection closes gracefully"].edits))
+    [failed] = [each for each in run_kit(kit, only=lambda case: "are_stuck" in case) if each.outcome != "passed"]
+    assert (failed.outcome, failed.case[:7]) == ("failed", "test_t7")
+    assert 'waived_hooks = ("stuck_sockets",)' in failed.text
+    kit.waived_hooks = ("stuck_sockets",)
+    assert run_kit(kit, only=lambda case: case == failed.case)[0].is_not_shown
 
 
 def test_a_strict_kit_needs_a_power_loss_even_without_python_files(kit_of):
@@ -122,7 +152,7 @@ def test_a_strict_kit_needs_a_power_loss_even_without_python_files(kit_of):
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("kind", MISTAKES)
 def test_a_scaffold_passes_every_case_and_lacks_no_hook(kind, kit_of):
-    results = run_kit(kit_of(render(kind, NAMES)))
+    results = run_kit(kit_of(scaffold(kind)))
     assert [result for result in results if result.outcome == "failed"] == []
     assert [result for result in results if result.is_not_shown and "\n " in result.text] == [], "a hook is missing"
 

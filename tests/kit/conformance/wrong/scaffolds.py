@@ -433,7 +433,7 @@ MACHINE = {
     "a new folder is not synced": found_by("m5_a_folder_that", "make_durable_folder(self.path.parent)", MKDIR),
 }
 
-NETWORK = {
+OWN_NETWORK = {
     "probes are not passed on": found_by(
         "t9_the_client_api_follows", "self._client_api.answer_probes(node_id)", "nullcontext()"
     ),
@@ -560,14 +560,14 @@ NETWORK = {
         "                connection.redial = lambda: _connect(address, name, service.group)\n                return PlantedLink(",
     ),
     "a link closes gracefully": found_by(
-        "t3_heartbeats_and_votes_pass",
+        "t7_closing_releases_sockets",
         "self._writer.transport.abort()\n            self._task",
         "self._writer.close()\n            self._task",
         "finally:\n            self._writer.transport.abort()",
         "finally:\n            self._writer.close()",
     ),
     "a served connection closes gracefully": found_by(
-        "t3_heartbeats_and_votes_pass",
+        "t7_closing_releases_sockets",
         "[task]\n            writer.transport.abort()",
         "[task]\n            writer.close()",
     ),
@@ -660,4 +660,27 @@ NETWORK = {
     ),
 }
 
-MISTAKES = {"storage": STORAGE, "state-machine": MACHINE, "network": NETWORK}
+NETWORK = {
+    "a message has no limit": found_by("t7_a_frame_without", "if length > max_bytes:", "if False:"),
+    "a length is read in one piece": found_by(
+        "t2_messages_that_arrive", "readexactly(LENGTH_BYTES)", "read(LENGTH_BYTES)"
+    ),
+    "a send never waits": found_by(
+        "t6_a_snapshot_is_read_only", "if self._writer.transport.get_write_buffer_size()", "if False"
+    ),
+    "a connection closes gracefully": found_by(
+        "t7_closing_releases_sockets", "self._writer.transport.abort()", "self._writer.close()"
+    ),
+    "two nodes share a port": found_by(
+        "t7_an_address_that_is_taken",
+        "(connected, address.host, address.port,",
+        "(connected, address.host, address.port, reuse_port=True,",
+    ),
+    "connecting blocks the event loop": found_by(
+        "t1_hello_says",
+        "open_connection(address.host, address.port,",
+        "open_connection(sock=__import__('socket').create_connection((address.host, address.port), 5),",
+    ),
+}
+
+MISTAKES = {"storage": STORAGE, "state-machine": MACHINE, "network": NETWORK, "own network": OWN_NETWORK}

@@ -45,8 +45,11 @@ from raftkit_core.types.membership import Node
 from raftkit_core.types.messages import ForwardRequest, ForwardResponse, VoteRequest
 
 ENDINGS = ["reset", "close", "garbage"]
+LARGE_KINDS = ["append", "snapshot", "response"]
+STUCK_SOCKETS = "stuck_sockets"
+"""The name in ``waived_hooks`` for a library that keeps a closed socket until its peer reads or resets it."""
 STRANGERS = 600
-"""More than the 512 connections that the scaffold takes."""
+"""More connections without a handshake than a transport is likely to keep."""
 FORWARD = ForwardRequest("write", b"body", 5)
 KINDS = {
     "forward": "forward",
@@ -121,36 +124,68 @@ class NetworkConnectionCases(NetworkServingCases):
             await p.net.install_snapshot(request, BytesSource(request.meta, content), LONG)
             assert same_bytes(bytes(p.service.snapshot_bytes["aa-01"]), content)
 
-    @pytest.mark.process
-    @pytest.mark.parametrize("kind", ["append", "snapshot", "response"])
-    async def test_t3_heartbeats_and_votes_pass_megabytes_that_are_stuck_on_their_way(self, kind: str) -> None:
-        """Closing must not wait for them either (T7)."""
+    async def _get_stuck(self, p: Pair, relay: Relay, kind: str) -> asyncio.Future[Any]:
+        """Begin a call of one of the ``LARGE_KINDS``, and return when the relay has stopped its megabytes."""
         content = os.urandom(24 * MIB)
         request = announced(content)
-        async with self.pair() as p:  # a library may set up something for the whole process
-            await _connect(p)
-        before = resources(self.folder)
+        relay.stalls_after = MIB // 4
+        p.service.reactions["forward"] = lambda request: ForwardResponse(content)
+        if kind == "snapshot":
+            call: Awaitable[object] = p.net.install_snapshot(request, BytesSource(request.meta, content), 3 * LONG)
+        elif kind == "append":
+            call = p.net.append_entries(append(1, content), 3 * LONG)
+        else:
+            call = p.net.forward(FORWARD, 3 * LONG)
+        stuck = asyncio.gather(call, return_exceptions=True)
+        await until(lambda: relay.stalled, "the large message is sent")
+        return stuck
+
+    @pytest.mark.process
+    @pytest.mark.parametrize("kind", LARGE_KINDS)
+    async def test_t3_heartbeats_and_votes_pass_megabytes_that_are_stuck_on_their_way(self, kind: str) -> None:
         async with self._relayed() as (p, relay):
-            relay.stalls_after = MIB // 4
-            p.service.reactions["forward"] = lambda request: ForwardResponse(content)
-            if kind == "snapshot":
-                call: Awaitable[object] = p.net.install_snapshot(request, BytesSource(request.meta, content), 3 * LONG)
-            elif kind == "append":
-                call = p.net.append_entries(append(1, content), 3 * LONG)
-            else:
-                call = p.net.forward(FORWARD, 3 * LONG)
-            stuck = asyncio.gather(call, return_exceptions=True)
-            await until(lambda: relay.stalled, "the large message is sent")
+            stuck = await self._get_stuck(p, relay, kind)
             for _ in range(3):
                 await p.net.heartbeat(BEAT, LONG / 2)
                 await p.net.vote(VoteRequest(VOTE, None), LONG / 2)
                 await p.net.pre_vote(VoteRequest(VOTE, None), LONG / 2)
+            relay.end("reset")
+            await stuck
+
+    @pytest.mark.process
+    @pytest.mark.parametrize("kind", LARGE_KINDS)
+    async def test_t7_closing_does_not_wait_for_megabytes_that_are_stuck(self, kind: str) -> None:
+        async with self._relayed() as (p, relay):
+            stuck = await self._get_stuck(p, relay, kind)
             async with within(LONG, "close returns and fails the stuck call"):
                 await p.source.close()
                 await p.target.close()
                 assert isinstance((await stuck)[0], RPCError)
-            own = tuple(f"(descriptor {number})" for number in relay.descriptors())
-            await check_released(self.folder, before | {each for each in resources(self.folder) if each.endswith(own)})
+
+    @pytest.mark.process
+    async def test_t7_closing_releases_sockets_whose_bytes_are_stuck(self) -> None:
+        if STUCK_SOCKETS in self.waived_hooks:
+            not_shown("that close releases a socket whose peer does not read, which is waived")
+        async with self.pair() as p:  # a library may set up something for the whole process
+            await _connect(p)
+        before = resources(self.folder)
+        for kind in LARGE_KINDS:
+            async with self._relayed() as (p, relay):
+                stuck = await self._get_stuck(p, relay, kind)
+                async with within(LONG, "close returns and fails the stuck call"):
+                    await p.source.close()
+                    await p.target.close()
+                    await stuck
+                own = tuple(f"(descriptor {number})" for number in relay.descriptors())
+                try:
+                    await check_released(
+                        self.folder, before | {it for it in resources(self.folder) if it.endswith(own)}
+                    )
+                except AssertionError as leak:
+                    raise AssertionError(
+                        f"a stuck {kind} keeps its socket: {leak}. Abort the connection in close; if the library"
+                        f' cannot, set waived_hooks = ("{STUCK_SOCKETS}",)'
+                    ) from None
 
     @pytest.mark.process
     async def test_t4_calls_on_half_open_connections_end_in_time(self) -> None:

@@ -1,0 +1,57 @@
+"""A FastAPI application whose three instances replicate keys over their own port. See docs/extend/asgi.md."""
+
+import os
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+from asgi_transport import PATH, RaftEndpoint
+from fastapi import FastAPI, HTTPException, Request
+from fastapi.responses import JSONResponse
+
+from raftkit_core import Node, open_raft
+from raftkit_core.errors import RaftError
+
+NODE = os.environ["NODE"]
+URLS = dict(member.split("=", 1) for member in os.environ["MEMBERS"].split(","))
+
+endpoint = RaftEndpoint(os.environ["RAFT_SECRET"])
+
+
+def node_at(url: str) -> Node:
+    peer, _, client = url.partition("?client=")
+    return Node(peer, client or None)
+
+
+@asynccontextmanager
+async def lifespan(app: FastAPI) -> AsyncIterator[None]:
+    async with open_raft(
+        NODE,
+        network=endpoint.transport(URLS[NODE]),
+        storage="segments:log",
+        data_dir=f"data/{NODE}",
+        initial_cluster={name: node_at(url) for name, url in URLS.items()},
+    ) as app.state.raft:
+        yield  # do not wait for a leader here: the server accepts peers only after this line
+
+
+app = FastAPI(lifespan=lifespan)
+app.mount(PATH, endpoint)
+
+
+@app.exception_handler(RaftError)
+async def raft_error(request: Request, error: RaftError) -> JSONResponse:
+    return JSONResponse({"detail": error.message}, 503)
+
+
+@app.put("/notes/{key}")
+async def put_note(key: str, request: Request) -> int:
+    written = await app.state.raft.kv_put(key, await request.body())
+    return int(written.revision)
+
+
+@app.get("/notes/{key}")
+async def get_note(key: str) -> str:
+    found = await app.state.raft.kv_get(key)
+    if found is None:
+        raise HTTPException(404)
+    return str(found.value.decode(errors="replace"))

@@ -1,0 +1,125 @@
+"""Carries Raft on an application's own port: each connection is a WebSocket to ``/_raft/`` of a peer's ASGI server.
+
+A peer proves its id with a token that it derives from a secret of the cluster. Whoever has the secret can act as any
+node, and whoever reads a token can act as that node. So use ``?tls=true`` on a network that you do not trust.
+"""
+
+from __future__ import annotations
+
+import hmac
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
+from typing import Any
+
+from websockets.asyncio.client import ClientConnection, connect
+from websockets.exceptions import WebSocketException
+
+from raftkit_core.errors import ConfigError
+from raftkit_core.plugins import AdapterUrl
+from raftkit_core.plugins.transport import MessageConnection, MessageTransport
+from raftkit_core.types.adapter import AdapterContext
+from raftkit_core.types.ids import MAX_FRAME_BYTES
+
+PATH = "/_raft"
+Accept = Callable[[MessageConnection], Awaitable[None]]
+
+
+class Dialled(MessageConnection):
+    def __init__(self, socket: ClientConnection) -> None:
+        self._socket = socket
+
+    async def send(self, message: bytes) -> None:
+        await self._socket.send(message)
+
+    async def receive(self, max_bytes: int) -> bytes:
+        return await self._socket.recv(decode=False)
+
+    async def close(self) -> None:
+        self._socket.transport.abort()
+
+
+class Accepted(MessageConnection):
+    def __init__(self, peer_id: str, receive: Any, send: Any) -> None:
+        self.peer_id = peer_id
+        self._receive, self._send = receive, send
+
+    async def send(self, message: bytes) -> None:
+        try:
+            await self._send({"type": "websocket.send", "bytes": message})
+        except RuntimeError as error:  # older servers say so that the WebSocket is closed
+            raise EOFError(str(error)) from error
+
+    async def receive(self, max_bytes: int) -> bytes:
+        message: bytes | None = (await self._receive()).get("bytes")
+        if message is None:
+            raise EOFError("the WebSocket is closed")
+        return message
+
+    async def close(self) -> None:
+        """The server closes the WebSocket when the application returns."""
+
+
+class RaftEndpoint:
+    """The ASGI application to mount at ``PATH``. It refuses all peers until a node runs on its ``transport``."""
+
+    def __init__(self, secret: str) -> None:
+        if len(secret) < 16:
+            raise ConfigError("the secret is too short", hint="make one with: openssl rand -hex 32")
+        self._secret = secret.encode()
+        self.accept: Accept | None = None
+
+    def token_of(self, node_id: str) -> str:
+        return f"Bearer {node_id}:{hmac.digest(self._secret, node_id.encode(), 'sha256').hex()}"
+
+    def transport(self, url: str) -> Callable[[AdapterContext], AsgiTransport]:
+        """Return the value for ``open_raft(network=…)``. ``url`` is ``asgi://HOST:PORT`` of this application."""
+        return lambda context: AsgiTransport(url, context, self)
+
+    async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
+        if scope["type"] != "websocket":
+            await send({"type": "http.response.start", "status": 404})
+            await send({"type": "http.response.body"})
+            return
+        await receive()
+        token = dict(scope["headers"]).get(b"authorization", b"")
+        peer_id = token.decode("latin-1").removeprefix("Bearer ").partition(":")[0]
+        accept = self.accept
+        if accept is None or not hmac.compare_digest(token, self.token_of(peer_id).encode()):
+            await send({"type": "websocket.close"})  # the server responds with 403
+            return
+        with suppress(OSError):
+            await send({"type": "websocket.accept"})
+            await accept(Accepted(peer_id, receive, send))
+
+
+class AsgiTransport(MessageTransport):
+    class Options(MessageTransport.Options, frozen=True, kw_only=True):
+        tls: bool = False
+
+    options: Options
+    authenticates = True
+    library_errors = (WebSocketException,)
+
+    def __init__(self, url: str, context: AdapterContext, endpoint: RaftEndpoint) -> None:
+        super().__init__(url, context)
+        self._endpoint = endpoint
+
+    async def dial(self, address: AdapterUrl) -> MessageConnection:
+        socket = await connect(
+            f"{'wss' if self.options.tls else 'ws'}://{address.address}{PATH}/",
+            additional_headers={"Authorization": self._endpoint.token_of(self.context.node_id)},
+            max_size=MAX_FRAME_BYTES,
+            compression=None,
+            ping_interval=None,  # raftkit notices a dead connection itself
+            proxy=None,
+        )
+        return Dialled(socket)
+
+    @asynccontextmanager
+    async def listen(self, address: AdapterUrl, accept: Accept) -> AsyncIterator[int]:
+        """The application's server has the socket."""
+        self._endpoint.accept = accept
+        try:
+            yield address.port or 0
+        finally:
+            self._endpoint.accept = None

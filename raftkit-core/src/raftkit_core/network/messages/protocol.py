@@ -1,0 +1,35 @@
+"""The messages on a connection. The first is the *greeting*, ``raftkit/1 KIND GROUP\\n``, which names its kind.
+
+- ``control`` and ``data``: the frames of :mod:`raftkit_core.network.wire`, beginning with the handshake (hello).
+- ``snapshot``: the ticket from the data connection, the chunks, and an empty message. The receiver sends an empty
+  message every second while it installs, and then the response frame.
+- ``announce``: an announcement, answered by the pair of a response and an error, of which one is None.
+
+After a last response, the accepting side waits until the caller closes. So a connection needs no graceful close.
+"""
+
+from __future__ import annotations
+
+from raftkit_core.network.wire import CONTROL_KINDS, DATA_KINDS, FrameError
+from raftkit_core.types.ids import MAX_FRAME_BYTES
+
+CONTROL, DATA, SNAPSHOT, ANNOUNCE = "control", "data", "snapshot", "announce"
+SMALL_BYTES = 64 * 1024
+"""The limit of a message from a stranger, and of a control frame: a heartbeat must not wait behind a large one."""
+CHUNK_BYTES = 1024 * 1024
+CHANNELS = {CONTROL: (CONTROL_KINDS, SMALL_BYTES), DATA: (DATA_KINDS, MAX_FRAME_BYTES)}
+"""The kinds of frames and their size limit, for each kind of connection that carries calls."""
+GREETING_BYTES = 256
+_MAGIC = "raftkit/1"
+
+
+def greeting(kind: str, group: str) -> bytes:
+    return f"{_MAGIC} {kind} {group}\n".encode()
+
+
+def read_greeting(message: bytes) -> tuple[str, str]:
+    """Return the kind and the group. Raises: FrameError."""
+    match bytes(message).decode(errors="replace").removesuffix("\n").split(" ", 2):
+        case [magic, kind, group] if magic == _MAGIC and kind in (*CHANNELS, SNAPSHOT, ANNOUNCE):
+            return kind, group
+    raise FrameError("this is not a peer of a raftkit node")
