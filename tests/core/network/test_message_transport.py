@@ -4,7 +4,7 @@ scaffold, in ``test_plugin_templates``."""
 import asyncio
 import errno
 import socket
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, nullcontext
 
 import pytest
 
@@ -12,6 +12,7 @@ from raftkit_core.clock import SystemClock
 from raftkit_core.errors import (
     AccessDenied,
     AddressInUse,
+    BrokenPlugin,
     ConfigError,
     NetworkError,
     RaftError,
@@ -147,6 +148,33 @@ async def test_an_undeclared_error_of_the_library_is_logged_once(caplog):
                 await announce(caller, "q://nowhere:3")
         assert caplog.text.count("Queues has raised KeyError") == 1
         assert "library_errors" in caplog.text
+
+
+async def test_a_marker_for_the_end_is_named_and_not_read_for_ever(monkeypatch, caplog):
+    monkeypatch.setattr(End, "receive", lambda self, max_bytes: self.incoming.get())
+    async with pair() as (caller, server):
+        await server.stop_serving("default")
+        await server.close()
+        with pytest.raises(Unreachable, match="must return bytes or raise EOFError, but gave NoneType"):
+            await announce(caller)
+    assert "library_errors" not in caplog.text
+
+
+async def test_a_dial_that_gives_no_connection_is_named(monkeypatch, caplog):
+    monkeypatch.setattr(Queues, "dial", lambda self, address: asyncio.sleep(0))
+    async with pair() as (caller, _):
+        with pytest.raises(Unreachable, match="dial must give a MessageConnection, not NoneType"):
+            await announce(caller)
+    assert "library_errors" not in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("listening", "named"), [(7, "needs @asynccontextmanager"), (nullcontext(), "must yield its port")]
+)
+async def test_a_wrong_listen_is_named(monkeypatch, listening, named):
+    monkeypatch.setattr(Queues, "listen", lambda *_: listening)
+    with pytest.raises(BrokenPlugin, match=named):
+        await Queues("q://one:1", "n1", {}).serve("default", RecordingService("n1"))
 
 
 async def test_a_taken_address_is_named():

@@ -14,7 +14,7 @@ from typing import ClassVar
 
 import msgspec
 
-from raftkit_core.errors import AddressInUse, BadAdapterUrl, ConfigError, RaftError, Unreachable
+from raftkit_core.errors import AddressInUse, BadAdapterUrl, BrokenPlugin, ConfigError, RaftError, Unreachable
 from raftkit_core.network.interface import RaftNetwork, RaftNetworkFactory, RaftService
 from raftkit_core.network.messages.accepting import Acceptor
 from raftkit_core.network.messages.calling import MessageNetwork, announce
@@ -151,10 +151,16 @@ class MessageTransport(RaftNetworkFactory):
 
     async def __dial(self, address: AdapterUrl) -> QueuedConnection:
         try:
-            return QueuedConnection(await self.dial(address), self.__errors, address.text)
+            return QueuedConnection(self.__connection(await self.dial(address), "dial"), self.__errors, address.text)
         except Exception as error:
-            reason = error.message if isinstance(error, RaftError) else self.__errors.text_of(error)
-            raise Unreachable(f"cannot connect to {address}: {reason}") from error
+            raise Unreachable(f"cannot connect to {address}: {self.__errors.text_of(error)}") from error
+
+    def __connection(self, given: object, method: str) -> MessageConnection:
+        if not isinstance(given, MessageConnection):
+            raise BrokenPlugin(
+                f"{type(self).__name__}.{method} must give a MessageConnection, not {type(given).__name__}"
+            )
+        return given
 
     def connect(self, target: NodeId, node: Node, service: RaftService) -> RaftNetwork:
         network = MessageNetwork(target, partial(self.__dial, self.__peer_address(node.peer)), service, self.__encoder)
@@ -191,7 +197,10 @@ class MessageTransport(RaftNetworkFactory):
     async def __start_listening(self) -> None:
         address, listener = self.__listen, AsyncExitStack()
         try:
-            port = await listener.enter_async_context(self.listen(address, self.__accept))
+            listening: object = self.listen(address, self.__accept)
+            if not isinstance(listening, AbstractAsyncContextManager):
+                raise BrokenPlugin(f"{type(self).__name__}.listen needs @asynccontextmanager, and must yield its port")
+            port = await listener.enter_async_context(listening)
         except RaftError:
             raise
         except Exception as error:
@@ -199,11 +208,15 @@ class MessageTransport(RaftNetworkFactory):
                 hint = f"stop what listens on port {address.port}, or choose another"
                 raise AddressInUse(f"{address} is in use", hint=hint) from error
             raise ConfigError(f"cannot listen on {address}: {self.__errors.text_of(error)}") from error
+        if not isinstance(port, int):
+            await listener.aclose()
+            raise BrokenPlugin(f"{type(self).__name__}.listen must yield its port, not {type(port).__name__}")
         self.__listener = listener
         if self.__advertised.port == 0:
             self.__advertised = self.__at(address.host, port)
 
     async def __accept(self, connection: MessageConnection) -> None:
+        connection = self.__connection(connection, "listen")
         await self.__acceptor.accept(QueuedConnection(connection, self.__errors, connection.peer_id or "a peer"))
 
     async def stop_serving(self, group: str) -> None:

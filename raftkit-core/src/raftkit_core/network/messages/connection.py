@@ -9,7 +9,7 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Awaitable, Callable
 
-from raftkit_core.errors import NetworkError
+from raftkit_core.errors import BrokenPlugin, NetworkError, RaftError
 from raftkit_core.util.timeouts import bounded
 
 log = logging.getLogger("raftkit_core.network.messages")
@@ -49,15 +49,23 @@ class ErrorTranslator:
 
     def __init__(self, name: str, declared: tuple[type[BaseException], ...]) -> None:
         self._name = name
-        self._expected: tuple[type[BaseException], ...] = (EOFError, OSError, *declared)
+        self._expected: tuple[type[BaseException], ...] = (EOFError, OSError, RaftError, *declared)
         self._logged: set[type] = set()
 
     def text_of(self, error: Exception) -> str:
-        if not isinstance(error, self._expected) and type(error) not in self._logged:
-            self._logged.add(type(error))
+        if isinstance(error, BrokenPlugin):
+            self._log_once(error, error.message)
+        elif not isinstance(error, self._expected):
             advice = "if that only means that a connection has ended, add its class to library_errors"
-            log.error("%s has raised %s; %s", self._name, type(error).__name__, advice, exc_info=error)
+            self._log_once(error, f"{self._name} has raised {type(error).__name__}; {advice}")
+        if isinstance(error, RaftError):
+            return error.message
         return " ".join(str(getattr(error, "strerror", None) or error).split())[:300] or type(error).__name__
+
+    def _log_once(self, error: Exception, text: str) -> None:
+        if type(error) not in self._logged:
+            self._logged.add(type(error))
+            log.error("%s", text, exc_info=error)
 
 
 class QueuedConnection:
@@ -129,7 +137,12 @@ class QueuedConnection:
     async def receive(self, max_bytes: int) -> bytes:
         """Raises: NetworkError."""
         try:
-            message = await self._connection.receive(max_bytes)
+            message: object = await self._connection.receive(max_bytes)
+            if not isinstance(message, bytes):  # such as a library's marker for the end, which would come for ever
+                name = type(self._connection).__name__
+                raise BrokenPlugin(
+                    f"{name}.receive must return bytes or raise EOFError, but gave {type(message).__name__}"
+                )
             if len(message) > max_bytes:
                 raise EOFError(f"a message has {len(message)} bytes, the limit is {max_bytes}")
         except Exception as error:

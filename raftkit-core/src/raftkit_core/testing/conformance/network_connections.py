@@ -145,10 +145,13 @@ class NetworkConnectionCases(NetworkServingCases):
     async def test_t3_heartbeats_and_votes_pass_megabytes_that_are_stuck_on_their_way(self, kind: str) -> None:
         async with self._relayed() as (p, relay):
             stuck = await self._get_stuck(p, relay, kind)
-            for _ in range(3):
-                await p.net.heartbeat(BEAT, LONG / 2)
-                await p.net.vote(VoteRequest(VOTE, None), LONG / 2)
-                await p.net.pre_vote(VoteRequest(VOTE, None), LONG / 2)
+            try:
+                for _ in range(3):
+                    await p.net.heartbeat(BEAT, LONG / 2)
+                    await p.net.vote(VoteRequest(VOTE, None), LONG / 2)
+                    await p.net.pre_vote(VoteRequest(VOTE, None), LONG / 2)
+            except RPCError as error:
+                raise AssertionError(f"{error}. Does it share a socket with the stuck {kind}?") from error
             relay.end("reset")
             await stuck
 
