@@ -1,10 +1,16 @@
 """Operators see indexes, their duplicates and their left-out records: before a deploy, and on a real node."""
 
+import json
 import sys
+from dataclasses import dataclass, field
+from datetime import date
+from decimal import Decimal
 from functools import partial
 from importlib import import_module
 
 import pytest
+
+from raftkit_core import Replicated, command, index
 
 pytestmark = pytest.mark.slow
 
@@ -66,3 +72,46 @@ def test_check_deploy_builds_the_new_indexes(old, new, status, raftkit, serving,
         done = raftkit("--timeout", "30s", "check", "deploy", f"club:{new}", endpoint=url)
     assert_shows_the_indexes(done)
     assert (done.exit_code, "Building the indexes took " in done.stdout) == (status, True)
+
+
+@dataclass
+class Booking:
+    guest: str
+    day: date
+    price: Decimal | None
+    note: str = ""
+
+
+class Hotel(Replicated, run_on="leader"):
+    bookings: dict[tuple[str, int], Booking] = field(default_factory=dict)
+    by_guest = index(bookings, lambda b: (b.guest, b.day))
+    by_price = index(bookings, lambda b: b.price)
+
+    @command
+    def fill(self) -> None:
+        self.bookings = {("a", day): Booking("ann", date(2030, 1, day), None) for day in range(1, 26)}
+        self.bookings["b", 1] = Booking("7", date(2030, 1, 1), Decimal("2.50"))
+        self.bookings["c", 1] = Booking("cy", date(2030, 1, 1), Decimal(7), "x" * 70_000)
+
+
+def test_state_get_looks_records_up_by_an_index(raftkit, serving):
+    def get(*words):
+        return json.loads(run("state", "get", *words).stdout)
+
+    with serving(Hotel) as url:
+        run = partial(raftkit, "--timeout", "30s", endpoint=url)
+        run("call", "fill")
+        record = {"guest": "7", "day": "2030-01-01", "price": "2.50", "note": ""}
+        for words in ("by_guest", "7"), ("by_guest", '"7"', "2030-01-01"), ("by_price", "2.5"):
+            assert get(*words) == {"count": 1, "records": [{"key": ["b", 1], "value": record}]}
+        many = get("by_price", "null")
+        assert (many["count"], [each["key"][1] for each in many["records"]]) == (25, [*range(1, 21)])
+        assert get("by_price", "7") == {"count": 1, "records": [{"key": ["c", 1]}]}
+        for words, said in (
+            (("get", "by_guest", "nobody"), "has no value"),
+            (("get", "by_price", "1e999999999"), "has no value"),
+            (("get", "by_price", "2.5", "guest"), "raftkit state get bookings KEY FIELD"),
+            (("delete", "by_price", "2.5", "--yes"), "no attribute 'by_price'"),
+        ):
+            done = run("state", *words)
+            assert (done.exit_code > 0, said in done.stderr) == (True, True), done.stderr

@@ -6,6 +6,7 @@ from copy import deepcopy
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from functools import reduce
+from itertools import islice
 from random import Random
 from typing import NamedTuple
 
@@ -123,14 +124,33 @@ def compare(app, dice, names):
         table = tables[SPECS[name].table]
         pairs, _ = scan(tables, SPECS[name])
         expect(wholes[name], [(key, table[key]) for _, key in pairs], name)
-        rows, keys = narrowed(at(app, name), pairs, dice)
+        rows, pairs = narrowed(at(app, name), pairs, dice)
+        keys = [key for _, key in pairs]
+        compare_keys(rows.keys(), keys, KEYS[SPECS[name].table], dice)
+        if pairs and pairs[0][0]:
+            expect([*rows.counts().items()], [*Counter(values[0] for values, _ in pairs).items()], f"counts of {name}")
         expect((len(rows), rows.first()), (len(keys), table[keys[0]] if keys else None), f"a range of {name}")
         limit = dice.randint(1, 6)
         cursor = None
         for start in range(0, max(len(keys), 1), limit):
+            if cursor:
+                previous, earlier = rows.page(limit + 1, before=cursor)
+                expect(list(previous.keys()), keys[max(start - limit - 1, 0) : start], f"a previous page of {name}")
+                rest = list(rows.page(1000, before=earlier)[0].keys()) if earlier else []
+                expect(rest, keys[: max(start - limit - 1, 0)], f"the pages in front of that of {name}")
             page, cursor = rows.page(limit, cursor)
+            if behind := page.cursor():
+                expect(list(rows.page(1000, behind)[0].keys()), keys[start + limit :], f"behind a page of {name}")
             expected = keys[start : start + limit], start + limit < len(keys)
             expect((list(page.keys()), cursor is not None), expected, f"a page of {name}")
+
+
+def compare_keys(found, keys, possible, dice):
+    taken = list(islice(found, dice.randint(0, 2)))
+    asked = [*dice.sample(possible, 4), "other", None]
+    answers = len(found), bool(found), [key in found for key in asked]
+    expect(answers, (len(keys), bool(keys), [key in keys for key in asked]), "keys")
+    expect([*taken, *found], keys, "keys after questions")
 
 
 def narrowed(rows, pairs, dice):
@@ -145,8 +165,7 @@ def narrowed(rows, pairs, dice):
             bound = dice.choice(comparable)[0][0]
             rows = rows.range(**{word: bound})
             pairs = [(values, key) for values, key in comparable if getattr(values[0], f"__{test}__")(bound)]
-    keys = [key for _, key in pairs]
-    return (rows.descending(), keys[::-1]) if dice.random() < 0.5 else (rows, keys)
+    return (rows.descending(), pairs[::-1]) if dice.random() < 0.5 else (rows, pairs)
 
 
 def new_record(name, dice):
@@ -184,7 +203,7 @@ def change(app, dice, held):
             table.clear()
             table.update(kept)
     elif action == "loop" and isinstance(app, Indexed):
-        change_in_a_loop(app, dice)
+        dice.choice([change_in_a_loop, change_a_page])(app, dice)
     else:
         table[key] = new_record(name, dice)
 
@@ -200,6 +219,24 @@ def change_in_a_loop(app, dice):
         if dice.random() < 0.05 and len(visited) < len(expected):
             del app.posts[expected.pop()]
     expect(visited, expected, "a loop")
+
+
+def change_a_page(app, dice):
+    """The page and its keys keep what changes, and lose what is deleted until its key is back."""
+    found = [key for _, key in scan(tables_of(app), SPECS["best"])[0]][:4]
+    page, _ = app.best.page(4)
+    keys, deleted = page.keys(), {}
+    for key in dice.choices(found, k=3) if found else ():
+        if key in deleted:
+            app.posts[key] = deleted.pop(key)
+        elif dice.random() < 0.5:
+            deleted[key] = app.posts.pop(key)
+        else:
+            app.posts[key].score = dice.randint(-11, 12)
+        left = [each for each in found if each not in deleted]
+        expect((list(page), len(page)), ([app.posts[each] for each in left], len(left)), "a changed page")
+        expect((len(keys), key in keys), (len(left), key in left), "the keys of a changed page")
+        expect(len(app.best), len(app.posts), "the index beside a page")
 
 
 class Box(Part, run_on="leader"):

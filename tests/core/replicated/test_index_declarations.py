@@ -15,7 +15,7 @@ import pytest
 
 from raftkit_core import Part, Replicated, command, index
 from raftkit_core.errors import ConfigError
-from raftkit_core.replicated.indexing.formulas import FUNCTIONS, MEMBERS
+from raftkit_core.replicated.indexing.formulas import FUNCTIONS, MEMBERS, instructions_of
 from raftkit_core.testing import rehearse
 
 LIMIT = 3
@@ -87,10 +87,45 @@ def closing_over(value):
     return lambda o: (o.email, value)
 
 
+EVERY_NAME = [
+    lambda o: (
+        abs(-LIMIT),
+        all(o.tags),
+        any(o.tags),
+        bool(o.due),
+        float(len(o.tags)),
+        int("7"),
+        isinstance(o.due, date),
+    ),
+    lambda o: (max(o.tags), min(o.tags), round(Decimal("2.55"), 1), sorted(o.tags)[0], sum(o.sizes.values())),
+    lambda o: (str(o.made), str(o.role), str(o.made - o.made), tuple(o.tags), date(2030, 1, 1), datetime(2030, 1, 1)),
+    lambda o: (
+        o.email.casefold().lower().upper().strip().lstrip().rstrip(),
+        o.email.split("@")[0],
+        o.email.rsplit()[0],
+    ),
+    lambda o: (o.email.partition("@"), o.email.rpartition("@"), o.email.startswith("A"), o.email.endswith(("a", "g"))),
+    lambda o: (o.email.removeprefix("A").removesuffix("g").replace("x", "y"), ",".join(o.tags), o.email[1:-1]),
+    lambda o: (o.extra.get("colour"), tuple(o.extra.keys()), tuple(o.extra.items()), o.role.name, o.role.value),
+    lambda o: (o.made.date(), o.made.year, o.made.month, o.made.day, o.made.hour, o.made.minute, o.made.weekday()),
+    lambda o: (timedelta(hours=LIMIT).days, timedelta(1).total_seconds(), 7 // 2 % 3**2, ~LIMIT & 6 | 1 << 2),
+    lambda o: (f"{o.made:%Y-%m}", f"{o.made.date():%G-W%V}", f"{o.made:%z %Z}", f"{o.made!r}", f"{o.email!a:>20}"),
+    lambda o: (f"{Decimal(1234):,.2f}", f"{LIMIT:n}", f"{o.role}", "%s/%03d" % (o.email, LIMIT)),  # noqa: UP031
+    lambda o: tuple(f"{o.made:%d}{tag}" for tag in o.tags if tag not in {"b"} and not o.due),
+    lambda o: (len({tag for tag in o.tags}), {tag: len(tag) for tag in o.tags}["a"], 0 < len(o.tags) <= LIMIT),  # noqa: C416
+]
+
+
+def test_those_lambdas_use_all_that_the_reference_allows():
+    names = {each.argval for by in EVERY_NAME for each in instructions_of(by.__code__) if isinstance(each.argval, str)}
+    assert names >= {*(each.__name__ for each in FUNCTIONS), *MEMBERS}
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "by",
     [
+        *EVERY_NAME,
         lambda o: (o.email.lower().partition("@")[2], o.status.upper(), o.made.date().year),
         lambda o: (o.status in OPEN, len(o.tags) > LIMIT, o.role is Role.HOST, o.role.name, Role.GUEST.value),
         lambda o: sum(line.price for line in o.lines),

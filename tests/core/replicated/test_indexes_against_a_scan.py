@@ -17,9 +17,10 @@ from working_copies import Leader, machine_of, no_checkpoints, restored
 from raftkit_core import NotUnique, read_backup
 from raftkit_core.errors import CommandRejected, RaftError
 from raftkit_core.kv import ordered_keys
-from raftkit_core.replicated.indexes import Rows
+from raftkit_core.replicated.indexes import _Range
 from raftkit_core.replicated.indexing import content, upkeep
 from raftkit_core.replicated.indexing.drafts import Draft
+from raftkit_core.replicated.indexing.reading import IndexReader
 from raftkit_core.replicated.leader import index_edits
 from raftkit_core.replicated.leader.machine import LeaderMachine
 from raftkit_core.replicated.running import frozen
@@ -210,9 +211,9 @@ async def test_indexes_equal_a_scan(seed, monkeypatch, tmp_path):
 PLANTED = {
     "a draft outlives its command": (upkeep.Indexes.begin_call, "self._drafts.clear()", "pass"),
     "a draft changes the kept index": (Draft._move, "self.entries.fork()", "self.entries"),
-    "a draft misses a second change": (Draft._follow, "values == seen.get(key)", "key in seen"),
+    "a draft misses a second change": (Draft._look_at, "values == seen.get(key)", "key in seen"),
     "a draft misses an assigned dict": (upkeep.Indexes.draft, "None if is_assigned else", ""),
-    "a loop follows its own changes": (Rows.keys, "draft.entries.fork()", "draft.entries"),
+    "a loop follows its own changes": (IndexReader.view, "draft.entries.fork()", "draft.entries"),
     "a fork changes shared lists": (ordered_keys.OrderedKeys.fork, "self.parts()", "self._lists.copy()"),
     "a large edit is not undone": (upkeep.Indexes._prepare_many, ".fork()", ""),
     "an assigned dict is not checked": (upkeep.Indexes._prepare_whole, "may_refuse and", "False and"),
@@ -223,7 +224,9 @@ PLANTED = {
     "a short effect is missed": (LeaderMachine._applying, "in_long_form(effect, state)", "effect"),
     "a long query reads newer records": (SharedView.record_in, ".get(key, value)", ".get(None, value)"),
     "a rehearsal keeps old entries": (upkeep.Indexes.note, "edit.old[key] = old", "pass"),
-    "a page repeats a record": (Rows._split, "position + END, END", "position, END"),
+    "a page repeats a record": (_Range.split, "position + END, END", "position, END"),
+    "a page loses changed records": (IndexReader.fixed_to, "not self.may_change", "True"),
+    "a draft misses a key that is back": (Draft._follow, "size != self._committed_size", "False"),
 }
 
 

@@ -384,3 +384,29 @@ async def test_the_page_shows_the_code_reaches_nested_keys_and_indents_records()
         await page.size(360, 800)
         await page.until(FITS, "a page that fits the window")
         await picture(page, "nested-narrow.png", {})
+
+
+class Members(Replicated, run_on="leader"):
+    mails: dict[int, str] = {7: "ann@example.org", 8: "bob@example.org"}  # noqa: RUF012
+    by_mail = index(mails, lambda mail: mail)
+
+    @command
+    def leave(self, id: int) -> None:
+        del self.mails[id]
+
+
+async def test_the_page_looks_a_record_up_by_an_index() -> None:
+    (url,) = free_urls(1)
+    node = open_raft("n1", storage="memory:", network=url, state_machine=Members, initial_cluster={"n1": Node(url)})
+    async with ui.browser() as page, node as raft:
+        await raft.wait(60).any_leader()
+        await page.open(f"{url}/ui")
+        await page.until("return !document.getElementById('data').hidden", "the section")
+        await page.run("document.querySelector('#data summary').click()")
+        await page.until("return !document.getElementById('data-form').hidden", "the form")
+        await page.run("document.getElementById('data-attribute').value = 'by_mail'")
+        await page.run("document.getElementById('data-key').value = 'bob@example.org'")
+        await page.run("document.querySelector('#data button').click()")
+        await page.until("return document.getElementById('data-value').textContent", "the record")
+        found = {"count": 1, "records": [{"key": 8, "value": "bob@example.org"}]}
+        assert json.loads(await page.text("#data-value")) == found

@@ -39,7 +39,11 @@ class Blog(Replicated, run_on="leader"):
         self.by_status.of(("live", now))
         self.by_due.of(None)
         self.by_due.range(below=now)
-        self.by_id.range(above=3)
+        self.by_id.range(above=3, below=None)
+        assert_type(self.by_tag.counts(), dict[str, int])
+        assert_type(self.by_author.counts(), dict[str, int])
+        assert_type(len(found.keys()) + (3 in found.keys()), int)  # noqa: SIM118
+        self.by_id.page(20, before=self.by_id.cursor())
 
     def wrong(self, now: datetime) -> None:
         index(self.posts, lambda p: p.autor)  # type: ignore[attr-defined]

@@ -96,9 +96,11 @@ def get(invocation: Invocation, path: tuple[str, ...], file: Path | None) -> Non
     """Print a value as JSON.
 
     Each KEY is a key of a dict, a field of a record or a position in a list. Write a key that is no text as JSON.
+    With an index in place of ATTR, each KEY is one of its values, and it prints the first 20 records that have them.
 
     \b
     raftkit state get bookings 5
+    raftkit state get by_guest ann
     raftkit state get bookings 5 price --from monday.snapshot
     """
     if (value := _value(invocation, path, file)) is UNSET:

@@ -14,6 +14,7 @@ from raftkit_core.config import ReadPolicy
 from raftkit_core.errors import BadRequest, Compacted, LevelTooLow, Overloaded, WaitTimeout
 from raftkit_core.replicated.editing.layouts import encoded_layout
 from raftkit_core.replicated.encoding.snapshot_frames import chunks_of
+from raftkit_core.replicated.leader.index_look_up import look_up_by_index
 from raftkit_core.replicated.leader.machine import LeaderMachine
 from raftkit_core.replicated.leader.paths import look_up, prepare_preview, require_attributes
 from raftkit_core.replicated.rows import end_frame, layout_frame
@@ -89,8 +90,11 @@ class DataService:
         return StateSizes(sizes, state.indexes.stats(), state.indexes.examples(state.root))
 
     async def get(self, path: Sequence[str], timeout: float) -> StateValue:
-        """Raises: NotFound for an unknown attribute; RequestTooLarge."""
-        return look_up(await self._state(timeout), path)
+        """``path`` begins with an attribute or an index. Raises: NotFound for an unknown one; RequestTooLarge."""
+        state = await self._state(timeout)
+        if path and state.indexes is not None and path[0] in state.indexes.contents:
+            return look_up_by_index(state, state.indexes.contents[path[0]], path[1:])
+        return look_up(state, path)
 
     async def frames(self, machine: str, attributes: Sequence[str], timeout: float) -> AsyncGenerator[bytes, None]:
         """Yield the bytes of an export. Raises: NotFound, Overloaded."""

@@ -553,10 +553,12 @@ async function askData(url, options = {}) {
 
 async function showAttributes() {
   if (!$("data").open) return;
-  const sizes = Object.entries((await askData("v1/state"))?.attributes || {});
+  const found = await askData("v1/state");
+  const sizes = Object.entries(found?.attributes || {});
+  const byIndex = (found?.indexes || []).map((each) => make("option", {value: each.name, text: `${each.name} (index)`}));
   $("data-sizes").replaceChildren(...sizes.map(([text, size]) => (
     make("tr", {}, make("th", {scope: "row", text}), make("td", {text: count(size)})))));
-  $("data-attribute").replaceChildren(...sizes.map(([text]) => make("option", {text})));
+  $("data-attribute").replaceChildren(...sizes.map(([text]) => make("option", {text})), ...byIndex);
   $("data-form").hidden = !sizes.length;
 }
 

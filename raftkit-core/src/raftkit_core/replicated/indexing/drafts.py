@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from contextvars import Context
-from itertools import chain
+from itertools import chain, islice
 from threading import Lock
 from typing import Any
 
@@ -26,26 +26,60 @@ class Draft:
         self._values: dict[Any, Any] = {}
         self._entries_by_key: dict[Any, set[bytes]] = {}
         """These two have what the last look has found for each key."""
+        self._present: dict[Any, Any] = {}
+        """The committed record of each key that the command has touched, and that the last look found in the dict."""
+        self._touched_count = 0
+        self._touched_committed = 0
+        """The number of touched keys at the last look, and of those that the dict had before the command."""
+        self._committed_size: int | None = None
         self._keys: dict[bytes, Any] = {}
         """The keys by their JSON. A new key gets its declared type only at the end of the command."""
         self._lock = Lock()
         """The command may read in threads of its own."""
+
+    @classmethod
+    def scan(cls, definition: Definition, state: Any) -> Draft:
+        """Index a state that keeps no indexes."""
+        scan = cls(definition, None)
+        scan.follow(dict(state.get(definition.table).items()), getattr(state, "interrupter", None))
+        return scan
 
     def key_of(self, entry: bytes) -> Any:
         key = self._keys.get(key_json(entry), ABSENT)
         return self._definition.key_of(entry) if key is ABSENT else key
 
     def follow(self, table: Any, interrupter: Interrupter | None) -> None:
-        """Nothing reports a change in place, so this looks at each record that the command has read or written."""
+        """Nothing reports a change in place, so this looks at each record that the command has read or written, and
+        has not deleted."""
         with self._lock:
             Context().run(self._follow, table, interrupter)
 
     def _follow(self, table: Any, interrupter: Interrupter | None) -> None:
+        if self.kept is None:
+            self._look_at(dict.fromkeys(chain(self._present, table), ABSENT), table, interrupter)
+            return
+        before = table.before
+        # A call only ever appends to ``before``.
+        touched = {key: before[key] for key in islice(reversed(before), len(before) - self._touched_count)}
+        self._look_at(self._present | touched, table, interrupter)
+        self._touched_count += len(touched)
+        self._touched_committed += sum(each is not ABSENT for each in touched.values())
+        # With no key uncounted, this is the committed size. It grows if a deleted key has come back.
+        size = len(table) - len(self._present) + self._touched_committed
+        if self._committed_size is None:
+            self._committed_size = size
+        elif size != self._committed_size:
+            self._look_at(before, table, interrupter)
+
+    def _look_at(self, before: dict[Any, Any], table: Any, interrupter: Interrupter | None) -> None:
+        """``before`` has the committed record of each key to look at."""
         seen = self._values
         values_of = self._definition.values_of
-        before = dict.fromkeys(chain(seen, table), ABSENT) if self.kept is None else table.before
-        for key in before:
-            record = _get(table, key, ABSENT)
+        for key, committed in before.items():
+            if (record := _get(table, key, ABSENT)) is ABSENT:
+                self._present.pop(key, None)
+            else:
+                self._present[key] = committed
             try:
                 values = () if record is ABSENT else values_of(key, record)
                 if values == seen.get(key):
@@ -55,7 +89,7 @@ class Draft:
                 values = None
             if interrupter is not None:
                 interrupter.check()
-            self._move(key, before[key], record)
+            self._move(key, committed, record)
             seen[key] = values
 
     def _move(self, key: Any, committed: Any, record: Any) -> None:

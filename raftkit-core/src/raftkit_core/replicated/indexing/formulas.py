@@ -54,17 +54,26 @@ def formula(function: Any, info: Any) -> Formula:
         raise ConfigError("needs a lambda with one parameter", hint="write it like lambda user: user.email")
     code = function.__code__
     known = vars(builtins) | function.__globals__
-    names = {each.argval: known.get(each.argval, _UNDEFINED) for each in _instructions(code) if _is_global(each)}
+    names = {each.argval: known.get(each.argval, _UNDEFINED) for each in instructions_of(code) if _is_global(each)}
     cells = dict(zip(code.co_freevars, map(_content, function.__closure__ or ()), strict=True))
     for name, value in (names | cells).items():
         _check_name(name, value, info, is_global=name in names)
     _check_readable("the records", info, (DefaultDictType,))
     _check_attributes(code, info, [each for each in (names | cells).values() if isinstance(each, EnumType)])
+    # Formatting a date imports ``time``, and Python finds ``__import__`` through the caller's globals.
+    names["__builtins__"] = builtins
     return FunctionType(code, names, closure=tuple(map(CellType, cells.values())))
 
 
+def without_imports(function: Formula) -> Formula:
+    """Return the formula of release 0.1.17, which raises where it formats a date."""
+    assert isinstance(function, FunctionType), "formula() has made it"
+    names = {name: value for name, value in function.__globals__.items() if name != "__builtins__"}
+    return FunctionType(function.__code__, names, closure=function.__closure__)
+
+
 def attributes_in(function: Formula) -> set[str]:
-    return {each.argval for each in _instructions(function.__code__) if _is_attribute(each)}
+    return {each.argval for each in instructions_of(function.__code__) if _is_attribute(each)}
 
 
 def fields_of(info: Any) -> dict[str, Any]:
@@ -76,11 +85,11 @@ def fields_of(info: Any) -> dict[str, Any]:
 # --- instructions -----------------------------------------------------------------------------------------------------
 
 
-def _instructions(code: CodeType) -> Iterator[dis.Instruction]:
+def instructions_of(code: CodeType) -> Iterator[dis.Instruction]:
     yield from (each for each in dis.get_instructions(code) if each.opname != "EXTENDED_ARG")
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
-            yield from _instructions(constant)
+            yield from instructions_of(constant)
 
 
 def _is_global(instruction: dis.Instruction) -> bool:
@@ -100,7 +109,7 @@ def _variables(instruction: dis.Instruction, verb: str) -> tuple[str, ...]:
 
 def _is_rebound(name: str, code: CodeType) -> bool:
     """Whether a comprehension or an inner lambda has a variable with the ``name`` of the parameter."""
-    for each in _instructions(code):
+    for each in instructions_of(code):
         stored = _variables(each, "STORE")[: each.opname.count("STORE")]
         if name in stored or (isinstance(each.argval, CodeType) and name in each.argval.co_varnames):
             return True
@@ -148,7 +157,7 @@ def _check_attributes(code: CodeType, info: Any, enums: list[EnumType]) -> None:
     parameter = code.co_varnames[0]
     record = [] if _is_rebound(parameter, code) else members_of(info)
     owners: list[Any] = []
-    for each in _instructions(code):
+    for each in instructions_of(code):
         if not _is_attribute(each):
             owners = record if _variables(each, "LOAD")[-1:] == (parameter,) else []
         elif owners:

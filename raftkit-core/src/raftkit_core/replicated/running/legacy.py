@@ -563,6 +563,10 @@ class LegacyState(Unguarded):
             for name, each in schema.attributes.items()
         }
 
+    @property
+    def is_command(self) -> bool:
+        return self._journal.is_open
+
     def get(self, name: str) -> Any:
         value, attribute = self._held[name], self._attributes[name]
         if isinstance(attribute, CopiedAttribute):
