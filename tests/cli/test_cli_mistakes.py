@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gzip
 import logging
 import signal
 from pathlib import Path
@@ -41,6 +42,14 @@ def test_the_hint_for_an_invalid_certificate_names_no_node_flags(raftkit: Any) -
     Path("n1.pem").write_text("nothing")
     for name in ("n1.pem", "n2.pem"):
         assert "raftkit certs dev" in raftkit.json("certs", "show", name, code=9)["error"]["hint"]
+
+
+@pytest.mark.parametrize("words", ["snapshot inspect saved.gz", "storage restore saved.gz --id n2"])
+def test_a_compressed_backup_is_called_that(raftkit: Any, words: str) -> None:
+    Path("saved.gz").write_bytes(gzip.compress(b"raftkit-snapshot/1\n"))
+    error = raftkit.json(*words.split(), code=10)["error"]
+    assert error["message"] == "saved.gz: it is compressed with gzip"
+    assert error["hint"].startswith("unpack it first: gzip -dc < saved.gz > ")
 
 
 @pytest.mark.slow

@@ -15,12 +15,13 @@ import contextlib
 import errno
 import hashlib
 import os
+import shlex
 import struct
 import zlib
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from types import TracebackType
-from typing import IO, TypeVar
+from typing import IO, Literal, TypeVar
 
 import msgspec
 
@@ -43,6 +44,7 @@ HEADER, ENTRIES, SNAPSHOT, END = b"H", b"L", b"B", b"E"
 _FRAME = struct.Struct(">cII")
 _CHECKED = struct.Struct(">cI")
 _ORDER = {HEADER: 0, ENTRIES: 1, SNAPSHOT: 2, END: 3}
+_COMPRESSORS = {b"\x1f\x8b": "gzip", b"\x28\xb5\x2f\xfd": "zstd", b"\xfd7zXZ\0": "xz", b"BZh": "bzip2"}
 
 
 class BackupHeader(msgspec.Struct, frozen=True, kw_only=True):
@@ -215,6 +217,7 @@ class BackupFile:
             if magic.startswith(b"raftkit-snapshot/"):
                 hint = "give a file of raftkit storage backup; this one has no log, and is for snapshot restore"
                 raise _damaged(self.path, "this is a snapshot, not a backup of a store", hint=hint)
+            refuse_compressed(self.path, magic, "backup")
             if magic != MAGIC:
                 raise _damaged(self.path, f"it starts with {magic!r}: not a raftkit backup, or from another version")
             digest.update(magic)
@@ -255,6 +258,14 @@ def _decode(path: Path, payload: bytes, kind: type[T]) -> T:
         return msgspec.msgpack.decode(payload, type=kind)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
         raise _damaged(path, f"a section that cannot be read: {error}") from error
+
+
+def refuse_compressed(path: Path, start: bytes, subject: Literal["backup", "snapshot"]) -> None:
+    """Raises: StorageCorrupt if ``start``, the first bytes of the file, are those of a compressed file."""
+    for magic, program in _COMPRESSORS.items():
+        if start.startswith(magic):
+            hint = f"unpack it first: {program} -dc < {shlex.quote(str(path))} > unpacked.{subject}"
+            raise StorageCorrupt(f"{path}: it is compressed with {program}", subject=subject, verb="read", hint=hint)
 
 
 def _damaged(

@@ -10,7 +10,7 @@ import msgspec
 
 from raftkit_core.errors import IdentityError, StorageCorrupt
 from raftkit_core.offline.archive import MAGIC as BACKUP
-from raftkit_core.offline.archive import translated
+from raftkit_core.offline.archive import refuse_compressed, translated
 from raftkit_core.offline.move import UNFINISHED, finish
 from raftkit_core.offline.store import Progress, ProgressListener, no_progress, open_target, write_log
 from raftkit_core.storage.interface import LogBatch, RaftLogStorage, RaftSnapshotStorage
@@ -86,6 +86,7 @@ def inspect(path: Path, *, progress: ProgressListener = no_progress) -> SavedSna
             elif start == BACKUP:
                 message = "this is a backup of a store, not a snapshot"
                 hint = "give a file of raftkit snapshot save or rewind; this one is for storage restore and for rewind"
+        refuse_compressed(path, start, "snapshot")
         raise StorageCorrupt(f"{path}: {message}", subject="snapshot", verb="read", hint=hint) from error
 
 
