@@ -208,6 +208,36 @@ def test_an_added_node_gets_a_class_that_only_some_folders_name_with_a_warning(r
     assert load_node_file("n3/raftkit.toml").state_machine == "import:shop:Shop"
 
 
+@pytest.mark.parametrize(
+    ("name", "hint"),
+    [
+        ("shop.rules:Shop", "import:shop.rules:Shop"),
+        ("shop.py:Shop", "import:MODULE:CLASS"),
+        ("Shop", "import:MODULE:CLASS"),
+        ("import:shop", "import:package.module:Name"),
+        ("import:app/shop.py:Shop", "import:package.module:Name"),
+        ("app/shop.py:Shop", "import:MODULE:CLASS"),
+    ],
+)
+def test_a_state_machine_that_no_node_could_run_creates_no_files(raftkit: Any, name: str, hint: str) -> None:
+    before = set(Path().iterdir())
+    assert hint in raftkit.json("node", "init", "n1=10.0.0.1", "--state-machine", name, code=9)["error"]["hint"]
+    assert set(Path().iterdir()) == before
+
+
+@pytest.mark.parametrize(("name", "warns"), [("kv", False), ("sqlite-kv:kv.db", False), ("rocks:data", True)])
+@pytest.mark.slow
+def test_a_state_machine_that_only_the_nodes_may_have_gets_a_warning(raftkit: Any, name: str, warns: bool) -> None:
+    assert ("Warning" in raftkit("node", "init", "n1=10.0.0.1", "--state-machine", name).stderr) is warns
+
+
+@pytest.mark.slow
+def test_a_plugin_among_the_wheels_may_provide_any_name(raftkit: Any, with_wheels: tuple[str, ...]) -> None:
+    with zipfile.ZipFile("dist/rocks-1.0-py3-none-any.whl", "w") as wheel:
+        wheel.writestr("rocks-1.0.dist-info/entry_points.txt", "[raftkit]\nrocks = rocks\n")
+    assert "Warning" in raftkit(*with_wheels, "dist", "--state-machine", "rocks:Data").stderr
+
+
 @pytest.fixture
 def with_wheels(raftkit: Any) -> tuple[str, ...]:
     write_own_wheels(Path("dist"))

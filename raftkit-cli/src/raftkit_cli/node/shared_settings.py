@@ -22,8 +22,12 @@ class SharedSettings(NamedTuple):
     doubts: list[str]
 
     @property
+    def machine(self) -> str:
+        return str(self.sections.get("state_machine", {}).get("name", "kv"))
+
+    @property
     def shown_machine(self) -> str:
-        return AdapterUrl("", text=self.sections.get("state_machine", {}).get("name", "kv")).masked()
+        return AdapterUrl("", text=self.machine).masked()
 
     def lines(self, section: str) -> str:
         return "".join(f"{key} = {_toml(value)}\n" for key, value in self.sections.get(section, {}).items())

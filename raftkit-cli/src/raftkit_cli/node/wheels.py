@@ -2,14 +2,21 @@
 
 from __future__ import annotations
 
+import re
 import zipfile
 from collections.abc import Sequence
 from pathlib import Path
 
-from raftkit_core.errors import ConfigError
+from raftkit_core.errors import BadAdapterUrl, BrokenPlugin, ConfigError, DuplicateScheme, UnknownScheme
+from raftkit_core.plugins.importing import import_target
+from raftkit_core.plugins.manager import LoadedPlugins
+from raftkit_core.plugins.url import AdapterUrl
 
 _OWN_PACKAGES = ("raftkit-core", "raftkit-sqlite", "raftkit-redis", "raftkit-http", "raftkit-cli")
 """install.sh asks for all of them, and pip would take a missing one from the package index."""
+_CLASS_HINT = "for a class write --state-machine import:"
+_CLASS = re.compile(r"([\w.]+[:.])?[A-Z]\w*")
+"""A class without ``import:``, such as ``shop:Shop``, ``shop.Shop`` or ``Shop``."""
 
 
 def find_wheels(paths: Sequence[Path]) -> list[Path]:
@@ -18,7 +25,7 @@ def find_wheels(paths: Sequence[Path]) -> list[Path]:
     for path in paths:
         for wheel in sorted(path.glob("*.whl")) if path.is_dir() else [path]:
             _files_in(wheel)
-            package = wheel.name.partition("-")[0].lower().replace("_", "-")
+            package = _package_of(wheel)
             if not wheels.setdefault(package, wheel).samefile(wheel):
                 raise ConfigError(
                     f"{package} has two wheels: {wheels[package]} and {wheel}",
@@ -33,11 +40,46 @@ def find_wheels(paths: Sequence[Path]) -> list[Path]:
     return list(wheels.values())
 
 
-def doubts_about_class(wheels: Sequence[Path], state_machine: str) -> list[str]:
-    """A warning if no wheel has the module of the class. That is no error, because a dependency may have it."""
-    if not wheels or not state_machine.startswith("import:"):
+def doubts_about_machine(wheels: Sequence[Path], state_machine: str, plugins: LoadedPlugins) -> list[str]:
+    """Return a warning if the nodes may lack the state machine. That is no error, because a dependency may have it.
+
+    Raises: BadAdapterUrl, ConfigError if no node could run it.
+    """
+    try:
+        url = AdapterUrl.parse(state_machine)
+    except BadAdapterUrl as error:
+        error.hint = f"{_CLASS_HINT}MODULE:CLASS"
+        raise
+    if url.scheme == "import":
+        return _doubts_about_module(wheels, import_target(url)[0])
+    try:
+        plugins.find("state_machine", url.scheme)
+    except (BrokenPlugin, DuplicateScheme):
+        pass  # the nodes have their own installation
+    except UnknownScheme as error:
+        if _CLASS.fullmatch(state_machine) and not any(map(_has_plugin, wheels)):
+            name = state_machine if re.fullmatch(r"[\w.]+(?<!\.py):\w+", state_machine) else "MODULE:CLASS"
+            raise ConfigError(error.message, hint=_CLASS_HINT + name) from None
+        return [f"{error.message}. The nodes start only if one of their plugins provides it; {error.hint}"]
+    return []
+
+
+def _has_plugin(wheel: Path) -> bool:
+    """Whether the wheel has a plugin other than raftkit's own."""
+    if _package_of(wheel) in _OWN_PACKAGES:
+        return False
+    with zipfile.ZipFile(wheel) as archive:
+        lists = (name for name in archive.namelist() if name.endswith(".dist-info/entry_points.txt"))
+        return any(b"[raftkit" in archive.read(name) for name in lists)
+
+
+def _package_of(wheel: Path) -> str:
+    return wheel.name.partition("-")[0].lower().replace("_", "-")
+
+
+def _doubts_about_module(wheels: Sequence[Path], module: str) -> list[str]:
+    if not wheels:
         return []
-    module = state_machine.split(":")[1]
     path = module.replace(".", "/")
     if any(name.startswith((f"{path}.", f"{path}/")) for wheel in wheels for name in _files_in(wheel)):
         return []

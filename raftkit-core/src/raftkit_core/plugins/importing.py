@@ -33,10 +33,16 @@ def make_imported(url: AdapterUrl, context: AdapterContext, interface: type[Any]
 
 def imported(url: AdapterUrl) -> Any:
     """The object that an ``import:`` URL names. Raises: BadAdapterUrl, BrokenPlugin."""
+    module_name, attribute = import_target(url)
+    return _attribute_of(_import(module_name, url), attribute, url)
+
+
+def import_target(url: AdapterUrl) -> tuple[str, str]:
+    """Return the names of the module and the attribute in an ``import:`` URL. Raises: BadAdapterUrl."""
     module_name, separator, attribute = url.path.partition(":")
     if not separator or not all(part.isidentifier() for part in f"{module_name}.{attribute}".split(".")):
         raise BadAdapterUrl(f"{url} names no object", hint="write import:package.module:Name")
-    return _attribute_of(_import(module_name, url), attribute, url)
+    return module_name, attribute
 
 
 def make_given(found: Any, name: str, arguments: Mapping[str, Any], interface: type[Any]) -> Any:
