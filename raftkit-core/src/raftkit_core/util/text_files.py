@@ -21,6 +21,7 @@ LINES_BYTES_MAX = 1024 * 1024 * 1024
 """Limit for a file that is read line by line, such as a recorded history of client operations."""
 LINE_BYTES_MAX = 16 * 1024 * 1024
 
+_PIECE_BYTES = 1024 * 1024
 _MARKS = ((codecs.BOM_UTF8, "utf-8"), (codecs.BOM_UTF16_LE, "utf-16-le"), (codecs.BOM_UTF16_BE, "utf-16-be"))
 
 
@@ -33,10 +34,13 @@ class TooLarge(ValueError):
 
 def read_stream(stream: BinaryIO, limit_bytes: int) -> bytes:
     """Read a buffered stream to its end. Raises: OSError; TooLarge as soon as it exceeds the limit."""
-    data = stream.read(limit_bytes + 1)
-    if len(data) > limit_bytes:
-        raise TooLarge(limit_bytes)
-    return data
+    data = io.BytesIO()
+    while True:  # in pieces, because read() reserves the size that it is asked for
+        size = min(_PIECE_BYTES, limit_bytes + 1 - data.tell())
+        if data.write(stream.read(size)) < size:
+            return data.getvalue()
+        if data.tell() > limit_bytes:
+            raise TooLarge(limit_bytes)
 
 
 def read_bytes(path: Path, limit_bytes: int = FILE_BYTES_MAX) -> bytes:
