@@ -1,6 +1,8 @@
 """The table of ``docs/reference/limits.md``. Its figures come from the constants and default settings that enforce
 them."""
 
+from raftkit_cli.remote.csv_rows import ROW_CELLS_MAX
+from raftkit_cli.remote.row_values import ROW_VALUES_MAX
 from raftkit_core import Config, Replicated, query
 from raftkit_core.admin import tokens
 from raftkit_core.kv import watch
@@ -202,6 +204,11 @@ FILES = [
         "the input of `call --each` and `check history`, the state of `sim --long`",
         f"{size(text_files.LINES_BYTES_MAX)}, and {size(text_files.LINE_BYTES_MAX)} for a line",
         "it is refused",
+    ),
+    (
+        "a row of `call --each`",
+        f"{ROW_VALUES_MAX:,} values in JSON; {ROW_CELLS_MAX:,} cells and {size(text_files.LINE_BYTES_MAX)} in CSV",
+        "the input is refused",
     ),
 ]
 

@@ -170,6 +170,10 @@ class Number(str):
     """A number with a fraction or an exponent, as it was written."""
 
 
+def format_of(choice: Schema) -> str:
+    return str(choice.get("format") or choice.get("x-format", ""))
+
+
 def with_numbers(
     data: Any,
     choices: Sequence[Schema],

@@ -2,20 +2,27 @@
 
 from __future__ import annotations
 
-import base64
 import csv
+import io
 import re
+import shlex
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import chain, dropwhile
 from typing import Any, BinaryIO, NamedTuple
 
-from raftkit_cli.remote.arguments import Number, Schema, choices_at, kind_of, may_describe, parse_json
-from raftkit_core.util.text_files import LINE_BYTES_MAX, lines_of
+from raftkit_cli.remote.arguments import Number, Schema, choices_at, format_of, kind_of, may_describe, parse_json
+from raftkit_cli.remote.row_values import Doubts, check_size
+from raftkit_core.util.text_files import LINE_BYTES_MAX, TooLarge, lines_of
 
+ROW_CELLS_MAX = 65_536
 _DELIMITERS = ",;\t|"
 _TRUTH = dict.fromkeys(("true", "t", "yes", "1"), True) | dict.fromkeys(("false", "f", "no", "0"), False)
 _NUMBER = re.compile(r"[-+]?(\d+\.?\d*|\.\d+)([eE][-+]?\d+)?", re.ASCII)
 _THOUSANDS = re.compile(r"[-+]?[1-9]\d{0,2}[.,]\d{3}")
+_CODE = re.compile(r"\+|-?0\d")
+"""How a phone number or a postal code may begin, which would lose that as a number."""
+_SKIP_SPACES = "add --skip-spaces to skip the spaces after each delimiter"
 _TIMES = {"date": r"\d{4}-\d\d-\d\d", "date-time": r"\d{4}-\d\d-\d\d", "time": r"\d?\d:\d\d"}
 """How such a value must begin. pydantic would read a spreadsheet's serial number as seconds since 1970."""
 _WANTED = {
@@ -32,6 +39,11 @@ _WANTED = {
 }
 
 
+class CsvOptions(NamedTuple):
+    skips_spaces: bool = False
+    skipped_columns: Sequence[str] = ()
+
+
 class _Cell(NamedTuple):
     text: str
     is_quoted: bool
@@ -40,11 +52,15 @@ class _Cell(NamedTuple):
 class CsvRows:
     """Reads records of one of the types ``choices``. All errors are ValueErrors."""
 
-    def __init__(self, choices: Sequence[Schema], definitions: Mapping[str, Schema]) -> None:
+    def __init__(
+        self, choices: Sequence[Schema], definitions: Mapping[str, Schema], options: CsvOptions, doubts: Doubts
+    ) -> None:
         self._records = [each for each in choices if "properties" in each]
         if not self._records:
             raise ValueError("CSV needs rows with named fields, such as dataclasses")
         self._definitions = definitions
+        self._options = options
+        self._doubts = doubts
         self._delimiter = ","
         self._quotes_all = False
         """Whether the writer quotes without need, so that its quotes do not tell an empty text from NULL."""
@@ -53,9 +69,10 @@ class CsvRows:
         """Yield each row from the line ``first`` on as JSON-like data, after the number of its first line."""
         names = None
         for number, cells in self._split(stream):
+            self._doubts.place = f"line {number}"
             try:
                 if names is None:
-                    names = self._names([cell.text.rstrip() for cell in cells])
+                    names = self._names(cells)
                     header = cells
                     self._quotes_all = all(cell.is_quoted for cell in header)
                 elif cells == header:
@@ -71,47 +88,63 @@ class CsvRows:
         if (header := next(lines, None)) is None:
             return
         self._delimiter = max(_DELIMITERS, key=header[1].count)
-        taken: dict[int, str] = {}
-        """The lines of the current row, by their numbers."""
-        texts = (taken.setdefault(*line) for line in chain([header], lines))
+        skips_spaces = self._options.skips_spaces
+        source = _RowSource(self._delimiter, skips_spaces)
+        texts = (source.add(*line) for line in chain([header], lines))
         csv.field_size_limit(LINE_BYTES_MAX)
         try:
-            for row in csv.reader(texts, delimiter=self._delimiter, strict=True):
-                cells = list(_cells(row, "".join(taken.values())))
+            for row in csv.reader(texts, delimiter=self._delimiter, skipinitialspace=skips_spaces, strict=True):
+                cells = list(_cells(row, source.take(), skips_spaces))
                 if any(map(str.strip, row)) or (len(cells) == 1 and cells[0].is_quoted):
-                    yield min(taken), cells
-                taken.clear()
+                    yield source.first_line, cells
         except csv.Error as error:
-            raise ValueError(f"line {min(taken)}: it is not valid CSV ({error}); check its quotes") from None
+            raise ValueError(f"line {source.first_line}: it is not valid CSV ({error}); check its quotes") from None
 
-    def _names(self, header: list[str]) -> list[str]:
-        """Return the field of each column; "" for a column without a name."""
+    def _names(self, header: list[_Cell]) -> list[str | None]:
+        """Return the field of each column; "" for a column without a name, and None for one that is skipped."""
         fields = list(dict.fromkeys(name for each in self._records for name in each["properties"]))
         by_case = {_folded(name): name for name in fields}
-        names = [text if text in fields else by_case.get(_folded(text), text) for text in header]
-        takes_others = any(each.get("additionalProperties") for each in self._records) and set(names) & set(fields)
-        for name in filter(None, names):
+        texts = [cell.text.rstrip() for cell in header]
+        if spaced := [text for text, cell in zip(texts, header, strict=True) if text and _follows_space(cell)]:
+            raise ValueError(f"the header has a space before {spaced[0].lstrip()[:60]!r}; {_SKIP_SPACES}")
+        skipped = {_folded(name): name for name in self._options.skipped_columns}
+        if missing := sorted(skipped.keys() - map(_folded, texts)):
+            raise ValueError(f"the header has no column {skipped[missing[0]]!r} to skip")
+        names = [
+            None if _folded(text) in skipped else text if text in fields else by_case.get(_folded(text), text)
+            for text in texts
+        ]
+        counts = Counter(filter(None, names))
+        takes_others = any(each.get("additionalProperties") for each in self._records) and counts.keys() & fields
+        for name, count in counts.items():
             if name not in fields and not takes_others:
-                raise ValueError(f"the header has {name[:60]!r}, which is none of the fields {', '.join(fields)}")
-            if names.count(name) > 1:
+                raise ValueError(
+                    f"the header has {name[:60]!r}, which is none of the fields {', '.join(fields)}; {_skip(name)}"
+                )
+            if count > 1:
                 raise ValueError(f"the header has {name[:60]!r} twice")
         return names
 
-    def _row(self, names: list[str], cells: list[_Cell]) -> dict[str, Any]:
+    def _row(self, names: list[str | None], cells: list[_Cell]) -> dict[str, Any]:
         if len(cells) != len(names):
             found = f"only the cell {cells[0].text[:60]!r}" if len(cells) == 1 else f"{len(cells)} cells"
-            raise ValueError(f"it has {found}, and the header has {len(names)}")
+            advice = f"; a quote follows a space, so {_SKIP_SPACES}" if any(map(_has_late_quote, cells)) else ""
+            raise ValueError(f"it has {found}, and the header has {len(names)}{advice}")
+        named = {}
+        for name, cell in zip(names, cells, strict=True):
+            if name:
+                named[name] = cell
+            elif name is not None and cell.text:
+                raise ValueError(f"{cell.text[:60]!r} is in a column without a name; {_skip(name)}")
         records = self._records
         if len(records) > 1:
-            texts = {name: cell.text for name, cell in zip(names, cells, strict=True)}
+            texts = {name: cell.text for name, cell in named.items()}
             records = [each for each in records if may_describe(each, texts)] or records
         row: dict[str, Any] = {}
-        for name, cell in zip(names, cells, strict=True):
+        for name, cell in named.items():
             choices = choices_at(name, records, self._definitions)
-            if cell.text and not name:
-                raise ValueError(f"{cell.text[:60]!r} is in a column without a name")
             if cell.text:
-                row[name] = self._value(name, cell.text, choices or [{}])
+                row[name] = self._cell_value(name, cell, choices or [{}])
                 continue
             may_be_none = any(kind_of(each) in ("null", "any") for each in choices)
             if any(map(_may_be_empty, choices)) and ((cell.is_quoted and not self._quotes_all) or not may_be_none):
@@ -122,11 +155,29 @@ class CsvRows:
                 raise ValueError(f"{name} is empty, and has no default")
         return row
 
+    def _cell_value(self, name: str, cell: _Cell, choices: Sequence[Schema]) -> Any:
+        advice = f"; {_SKIP_SPACES}" if _follows_space(cell) else ""
+        try:
+            value = self._value(name, cell.text, choices)
+        except ValueError as error:
+            raise ValueError(f"{error}{advice if _has_late_quote(cell) or cell.text.isspace() else ''}") from None
+        if type(value) is not str or value != cell.text or cell.is_quoted:
+            return value
+        if advice and not any(_may_begin_with_space(each, value) for each in choices):
+            raise ValueError(f"{name} is {value[:60]!r}, with a space before it{advice}")
+        if _has_late_quote(cell):
+            self._doubts.add(name, value, f"with its space and quotes{advice}")
+        elif value in ("NULL", "\\N") and any(kind_of(each) == "null" for each in choices):
+            self._doubts.add(name, value, "which is stored as text; only an empty cell is None")
+        return value
+
     def _value(self, name: str, text: str, choices: Sequence[Schema]) -> Any:
-        """If both text and another type fit, the other type wins."""
+        """If both text and another type fit, the other type wins, unless a number would lose a leading 0 or +."""
         kinds = set(map(kind_of, choices))
         word = text.strip()
         if kinds & {"integer", "number", "decimal"}:
+            if _CODE.match(word) and any(map(_is_free_text, choices)):
+                return text
             if self._delimiter == ";":  # spreadsheets choose it where the decimal mark is a comma
                 if _THOUSANDS.fullmatch(word):
                     raise ValueError(f"{name}: {word!r} may have a thousands separator; write more or fewer decimals")
@@ -141,16 +192,17 @@ class CsvRows:
             return _TRUTH[word.lower()]
         if {"[": "array", "{": "object"}.get(word[:1]) in kinds:
             try:
+                check_size(word)
                 return parse_json(text, Number)
             except ValueError as error:
                 raise ValueError(f"{name}: {error}") from None
         for choice in (each for each in choices if kind_of(each) in ("string", "any")):
-            if (start := _TIMES.get(_format_of(choice))) is None:
-                is_hex = choice.get("contentEncoding") == "base64" and word.startswith("\\x")  # PostgreSQL's bytea
-                return base64.b64encode(bytes.fromhex(word[2:])).decode() if is_hex else text
+            if (start := _TIMES.get(format_of(choice))) is None:
+                is_hex = choice.get("contentEncoding") == "base64" and word.startswith("\\x")
+                return word if is_hex else text
             if re.match(start, word):
                 return _with_full_time(word)
-        wanted = dict.fromkeys(_WANTED.get(_format_of(each)) or _WANTED[kind_of(each)] for each in choices)
+        wanted = dict.fromkeys(_WANTED.get(format_of(each)) or _WANTED[kind_of(each)] for each in choices)
         advice = f"; in PostgreSQL, select to_json({name}) as {name}" if "array" in kinds and word[:1] == "{" else ""
         raise ValueError(f"{name} must be {' or '.join(wanted)}, not {text[:60]!r}{advice}")
 
@@ -159,10 +211,64 @@ def _folded(name: str) -> str:
     return name.casefold().replace(" ", "_")
 
 
-def _cells(row: list[str], source: str) -> Iterator[_Cell]:
+def _skip(column: str) -> str:
+    return f"to leave it out, add --skip-column {shlex.quote(column[:60])}"
+
+
+def _follows_space(cell: _Cell) -> bool:
+    return cell.text.startswith(" ") and not cell.is_quoted
+
+
+def _has_late_quote(cell: _Cell) -> bool:
+    """Whether a quote follows the spaces at the start, where it is an ordinary character."""
+    return _follows_space(cell) and cell.text.lstrip(" ").startswith('"')
+
+
+class _RowSource:
+    """Collects the lines of a row, and refuses a row above the limits before it is split into cells."""
+
+    def __init__(self, delimiter: str, skips_spaces: bool) -> None:
+        self.first_line = 0
+        spaces = " *+" if skips_spaces else ""
+        self._cell = re.compile(rf'(?:{spaces}"(?:[^"]++|"")*+"?)?+[^{delimiter}]*+[{delimiter}]')
+        self._text = io.StringIO(newline="")
+        self._bytes = 0
+        self._delimiters = 0
+
+    def add(self, number: int, line: str) -> str:
+        """Return ``line``. Raises: ValueError."""
+        if not self._bytes:
+            self.first_line = number
+        # A row continues on the next line only within quotes.
+        self._count_delimiters(f'"{line}' if self._bytes else line)
+        self._bytes += len(line.encode())
+        if self._bytes > LINE_BYTES_MAX:
+            raise ValueError(f"line {self.first_line}: {TooLarge(LINE_BYTES_MAX, 'its row')}; check its quotes")
+        self._text.write(line)
+        return line
+
+    def _count_delimiters(self, line: str) -> None:
+        position = 0
+        while cell := self._cell.match(line, position):
+            position = cell.end()
+            self._delimiters += 1
+            if self._delimiters >= ROW_CELLS_MAX:
+                raise ValueError(f"line {self.first_line}: it has more than the limit of {ROW_CELLS_MAX:,} cells")
+
+    def take(self) -> str:
+        """Return the text of the row, and begin the next one."""
+        text = self._text.getvalue()
+        self._text = io.StringIO(newline="")
+        self._bytes = self._delimiters = 0
+        return text
+
+
+def _cells(row: list[str], source: str, skips_spaces: bool) -> Iterator[_Cell]:
     """Find the quotes in the ``source`` of a row. PostgreSQL writes NULL as nothing, and an empty text as ``""``."""
     position = 0
     for text in row:
+        while skips_spaces and source.startswith(" ", position):
+            position += 1
         is_quoted = source.startswith('"', position)
         yield _Cell(text, is_quoted)
         position += len(text) + 1 + (2 + text.count('"') if is_quoted else 0)
@@ -175,9 +281,16 @@ def _with_full_time(word: str) -> str:
     return re.sub(r"(:[\d.]+[-+]\d\d)$", r"\1:00", word)
 
 
-def _format_of(choice: Schema) -> str:
-    return str(choice.get("format") or choice.get("x-format", ""))
+def _may_begin_with_space(choice: Schema, text: str) -> bool:
+    """Enums, UUIDs, durations and base64 never fit with a space, and the node's error would not say why."""
+    if kind_of(choice) not in ("string", "any") or "contentEncoding" in choice:
+        return False
+    return choice.get("const", text) == text and format_of(choice) not in ("uuid", "duration")
+
+
+def _is_free_text(choice: Schema) -> bool:
+    return _may_be_empty(choice) and not choice.keys() & {"const", "contentEncoding"}
 
 
 def _may_be_empty(choice: Schema) -> bool:
-    return kind_of(choice) in ("string", "any") and not _format_of(choice) and not choice.get("const")
+    return kind_of(choice) in ("string", "any") and not format_of(choice) and not choice.get("const")

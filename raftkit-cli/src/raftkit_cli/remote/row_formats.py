@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from itertools import count
 from typing import Any, BinaryIO, NamedTuple
 
@@ -11,7 +12,8 @@ import msgspec
 
 from raftkit_cli.invocation.failures import CliError
 from raftkit_cli.remote.arguments import Number, Schema, json_decoder, parse_json, with_numbers
-from raftkit_cli.remote.csv_rows import CsvRows
+from raftkit_cli.remote.csv_rows import CsvOptions, CsvRows
+from raftkit_cli.remote.row_values import ROW_VALUES_MAX, Doubts, RowValues, check_size
 from raftkit_core.util.text_files import LINES_BYTES_MAX, decode_text, lines_of, read_stream
 
 FORMATS_HINT = "give one JSON value on each line, or a JSON array with --format json, or CSV with --format csv"
@@ -28,7 +30,15 @@ class Row(NamedTuple):
 class RowReader:
     """Reads rows of one of the types ``choices``."""
 
-    def __init__(self, row_format: str, choices: Sequence[Schema], definitions: Mapping[str, Schema]) -> None:
+    def __init__(
+        self,
+        row_format: str,
+        choices: Sequence[Schema],
+        definitions: Mapping[str, Schema],
+        csv: CsvOptions | None = None,
+    ) -> None:
+        self.doubts = Doubts()
+        self._csv = csv or CsvOptions()
         self._format = row_format
         self._choices = choices
         self._definitions = definitions
@@ -38,12 +48,15 @@ class RowReader:
         """Yield the rows from the line ``first`` on. Raises: CliError."""
         try:
             if self._format == "csv":
-                found = CsvRows(self._choices, self._definitions).read(stream, first)
+                found = CsvRows(self._choices, self._definitions, self._csv, self.doubts).read(stream, first)
             else:
                 found = (_array if self._format == "json" else _lines)(stream, first)
+            values = RowValues(self._choices, self._definitions, self.doubts)
             for number, data in found:
+                self.doubts.place = f"{self.unit} {number}"
                 try:
-                    yield Row(number, msgspec.json.encode(with_numbers(data, self._choices, self._definitions)))
+                    typed = with_numbers(values.checked(data), self._choices, self._definitions)
+                    yield Row(number, msgspec.json.encode(typed))
                 except (ValueError, RecursionError) as error:
                     raise ValueError(f"{self.unit} {number}: {error}") from None
         except ValueError as error:
@@ -55,7 +68,8 @@ def _lines(stream: BinaryIO, first: int) -> Iterator[tuple[int, Any]]:
     for number, line in lines_of(stream):
         if number >= first:
             try:
-                yield number, parse_json(line.strip(), Number)
+                check_size(text := line.strip())
+                yield number, parse_json(text, Number)
             except ValueError as error:
                 raise ValueError(f"line {number}: {error}".replace(": line 1 ", ": ")) from None
 
@@ -70,13 +84,14 @@ def _array(stream: BinaryIO, first: int) -> Iterator[tuple[int, Any]]:
         raise ValueError("it is no JSON array, which begins with [")
     if (following := _next_character(text, mark.end()))[0] == "]":
         mark = following
+    array = _Array(text)
     for number in count(1):
         if mark[0] == "]":
             break
         try:
-            data, end = json_decoder(Number).raw_decode(text, _next_character(text, mark.end()).start())
-        except (ValueError, RecursionError) as error:
-            raise ValueError(f"row {number}: it is not valid JSON ({error})") from None
+            data, end = array.row_at(_next_character(text, mark.end()).start())
+        except ValueError as error:
+            raise ValueError(f"row {number}: {error}") from None
         mark = _next_character(text, end)
         if mark[0] not in (",", "]"):
             raise ValueError(f"row {number} is followed by neither a comma nor ]")
@@ -84,6 +99,31 @@ def _array(stream: BinaryIO, first: int) -> Iterator[tuple[int, Any]]:
             yield number, data
     if _next_character(text, mark.end())[0]:
         raise ValueError("it goes on after the end of the array")
+
+
+class _Array:
+    """Decodes rows from a window of the text that is too short for a row above the limit. So only the rows that do not
+    end within the window need their values counted."""
+
+    def __init__(self, text: str) -> None:
+        self._text = text
+        self._window = ""
+        self._offset = 0
+
+    def row_at(self, start: int) -> tuple[Any, int]:
+        """Return the row that begins at ``start``, and the position after it. Raises: ValueError."""
+        decode = json_decoder(Number).raw_decode
+        with suppress(ValueError, RecursionError):
+            data, end = decode(self._window, start - self._offset)
+            if _next_character(self._window, end)[0] in (",", "]"):  # else the window may have cut a number
+                return data, self._offset + end
+        check_size(self._text, start)
+        try:
+            data, end = decode(self._text, start)
+        except (ValueError, RecursionError) as error:
+            raise ValueError(f"it is not valid JSON ({error})") from None
+        self._offset, self._window = end, self._text[end : end + ROW_VALUES_MAX]
+        return data, end
 
 
 def _next_character(text: str, position: int) -> re.Match[str]:

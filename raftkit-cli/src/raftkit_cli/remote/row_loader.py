@@ -27,6 +27,7 @@ from raftkit_cli.remote.arguments import (
     signature,
 )
 from raftkit_cli.remote.client import FOREVER_S, with_client
+from raftkit_cli.remote.csv_rows import CsvOptions
 from raftkit_cli.remote.row_formats import FORMATS_HINT, Row, RowReader
 from raftkit_core.errors import BadCommand, BadRequest, CommandRejected, RaftError
 from raftkit_core.offline.store import Progress
@@ -53,6 +54,7 @@ class RowLoader:
         words: Sequence[str],
         definitions: Mapping[str, Schema],
         row_format: str = "jsonl",
+        csv: CsvOptions | None = None,
     ) -> None:
         if method.kind != "command":
             raise CliError("USAGE", f"--each needs a command, and {signature(method)} is a query")
@@ -65,7 +67,7 @@ class RowLoader:
         choices = [each for each in choices_of(schema, definitions) if each.get("type") != "null"]
         self._takes_batches = all(each.get("type") == "array" and "prefixItems" not in each for each in choices)
         row_choices = choices_at(0, choices, definitions) if self._takes_batches else choices
-        self._reader = RowReader(row_format, row_choices, definitions)
+        self._reader = RowReader(row_format, row_choices, definitions, csv)
         self._invocation = invocation
         self._method = method.name
         self._parameter = parameter
@@ -82,6 +84,8 @@ class RowLoader:
             for row in self._reader.rows(sys.stdin.buffer, first_line):
                 spool.write(b"%d %b\n" % row)
                 self._count += 1
+            for warning in self._reader.doubts.warnings():
+                invocation.out.warn(warning)
             if not self._count:
                 invocation.out.warn(f"the input has no rows from {self._reader.unit} {first_line} on")
             with_client(invocation, partial(self._check, spool), limit_s=FOREVER_S)
