@@ -42,15 +42,25 @@ async def send_in_pieces(
         sent.force_close()
     with IgnoreDisconnect():
         await sent.prepare(request)
-        if isinstance(body, bytes):
-            await checkpoint()
-            await _write(sent, body)
-        elif request.method != hdrs.METH_HEAD:
-            async with aclosing(body.pieces()) as pieces:
-                async for piece in pieces:
-                    await _write(sent, piece)
+        if wants_body(request):
+            await _write_body(sent, body)
         await sent.write_eof()
     return sent
+
+
+def wants_body(request: web.Request) -> bool:
+    """False for HEAD. aiohttp omits the body of a ``Response`` then, but sends all that is written to a stream."""
+    return request.method != hdrs.METH_HEAD
+
+
+async def _write_body(response: web.StreamResponse, body: bytes | Encoding) -> None:
+    if isinstance(body, bytes):
+        await checkpoint()
+        await _write(response, body)
+    else:
+        async with aclosing(body.pieces()) as pieces:
+            async for piece in pieces:
+                await _write(response, piece)
 
 
 async def _write(response: web.StreamResponse, data: bytes) -> None:

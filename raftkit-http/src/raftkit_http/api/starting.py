@@ -75,7 +75,7 @@ def _response(request: web.Request, node_id: NodeId) -> web.Response:
     from raftkit_http.api.envelope import failure, success
     from raftkit_http.protocol.schema import HealthAnswer
 
-    if (request.method, request.path) == ("GET", "/livez"):
+    if request.method in ("GET", "HEAD") and request.path == "/livez":
         response = success(request, "health", HealthAnswer(node=node_id, alive=True))
     else:
         # Use the error that a client also gets for a closed port, so that clients of all releases ask another node.

@@ -10,6 +10,7 @@ from aiohttp import web
 
 from raftkit_core.errors import NotFound
 from raftkit_http.api.middleware import Call
+from raftkit_http.api.sending import wants_body
 from raftkit_http.routes.declare import Routes
 
 CHUNK_TIMEOUT = 60.0
@@ -50,10 +51,11 @@ async def get_snapshot(call: Call) -> web.StreamResponse:
         response.content_length = meta.size_bytes
         await response.prepare(call.request)
         call.begun = response
-        async with aclosing(source.open(0)) as chunks:  # type: ignore[type-var]
-            async for chunk in chunks:
-                async with asyncio.timeout(CHUNK_TIMEOUT):
-                    await response.write(chunk)
+        if wants_body(call.request):
+            async with aclosing(source.open(0)) as chunks:  # type: ignore[type-var]
+                async for chunk in chunks:
+                    async with asyncio.timeout(CHUNK_TIMEOUT):
+                        await response.write(chunk)
         await response.write_eof()
         return response
     finally:
