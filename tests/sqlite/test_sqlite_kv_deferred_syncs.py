@@ -1,5 +1,6 @@
 """With deferred syncs, ``sqlite-kv`` accepts any loss after its last sync, and refuses damage before it."""
 
+import asyncio
 import shutil
 import sqlite3
 from contextlib import asynccontextmanager, closing
@@ -9,7 +10,7 @@ import pytest
 from raftkit_core.errors import StorageCorrupt
 from raftkit_core.testing.conformance.log_case import context
 from raftkit_core.testing.conformance.machine_case import apply, batch_of
-from raftkit_core.types.kv import Get, Put
+from raftkit_core.types.kv import Get, ListKeys, Put
 from raftkit_sqlite import SqliteKvOptions, SqliteKvStateMachine
 
 pytestmark = pytest.mark.slow
@@ -113,3 +114,47 @@ async def test_closing_syncs_even_while_another_program_reads(tmp_path, monkeypa
             monkeypatch.setattr("raftkit_sqlite.file_session.sync_data", syncs.append)
             await machine.close()
     assert len(syncs) == 1
+
+
+@asynccontextmanager
+async def overlapping_lists(machine):
+    async def read():
+        while not is_over:
+            assert len(await machine.query(ListKeys("k"))) == 3
+
+    is_over = False
+    async with asyncio.TaskGroup() as readers:
+        for _ in range(8):
+            readers.create_task(read())
+        try:
+            yield
+        finally:
+            is_over = True
+
+
+@pytest.mark.parametrize("syncs", ["every batch", "deferred", "asked for often"])
+async def test_overlapping_lists_do_not_let_the_write_ahead_log_grow(tmp_path, monkeypatch, syncs):
+    monkeypatch.setattr("raftkit_sqlite.kv_gate.WAIT_SECONDS", 60)
+    async with opened(tmp_path, SqliteKvOptions(wal_autocheckpoint=200)) as machine:
+        sync = None if syncs == "every batch" else machine.defer_syncs()
+        await put(machine, (1, 2, 3))
+        async with overlapping_lists(machine):
+            for first in range(4, 304, 10):
+                await put(machine, range(first, first + 10), 5000)
+                if syncs == "asked for often":
+                    await sync()
+        assert (tmp_path / "kv.db-wal").stat().st_size < 500 * FRAME
+        shutil.copytree(tmp_path, crashed := tmp_path / "crashed", ignore=shutil.ignore_patterns("*-shm", "crashed"))
+    async with opened(crashed) as machine:
+        assert (await machine.applied_state()).applied.index == 303
+
+
+async def test_a_long_query_delays_the_others_only_for_a_while(tmp_path, monkeypatch):
+    monkeypatch.setattr("raftkit_sqlite.kv_gate.WAIT_SECONDS", 0.01)
+    async with opened(tmp_path, SqliteKvOptions(wal_autocheckpoint=50)) as machine:
+        machine.defer_syncs()
+        await put(machine, (1, 2, 3))
+        async with machine._query_view() as long:
+            await put(machine, range(4, 30), 5000)
+            assert [each.revision for each in await machine.query(ListKeys("k"))] == [27, 28, 29]
+            assert [each.revision for each in await long.list_keys(ListKeys("k"))] == [3, 1, 2]

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import sqlite3
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -29,6 +30,7 @@ from raftkit_core.types.log_id import index_of
 from raftkit_core.types.snapshot import SnapshotMeta
 from raftkit_core.util.digest import digest_of
 from raftkit_sqlite.database import Database
+from raftkit_sqlite.kv_gate import QueryGate
 from raftkit_sqlite.kv_rows import Rows
 from raftkit_sqlite.kv_session import KvSession, SqliteKvOptions, table_of
 from raftkit_sqlite.kv_views import Readers, View
@@ -50,6 +52,7 @@ class SqliteKvStateMachine(KvMachineBase):
         self._store: KvSession | None = None
         self._database: Database | None = None
         self._readers: Readers | None = None
+        self._gate: QueryGate | None = None
         self._key_connection: sqlite3.Connection | None = None
         """Connection for single keys, used in the event loop: a read takes about 10 µs, a thread switch 100 µs."""
         self._opening: asyncio.Task[None] | None = None
@@ -79,7 +82,7 @@ class SqliteKvStateMachine(KvMachineBase):
     async def _open(self, context: AdapterContext) -> None:
         store = KvSession(self._path, self.options, context)
         self._database = await Database.open(store.connect, store.lock.release)
-        self._store = store
+        self._store, self._gate = store, QueryGate(store, self._database)
         self._readers = Readers(self._path, inspects=context.read_only)
         try:
             self._key_connection = self._readers.take()
@@ -97,7 +100,9 @@ class SqliteKvStateMachine(KvMachineBase):
         if self._opening is not None and not self._opening.done():
             await asyncio.wait([self._opening])
         readers, store, database = self._readers, self._store, self._database
-        self._readers = self._store = self._database = self._key_connection = None
+        if self._gate is not None:
+            self._gate.is_closed = True
+        self._readers = self._store = self._database = self._key_connection = self._gate = None
         try:
             if readers is not None:
                 # Close the readers first: SQLite removes the write-ahead log when the last connection closes.
@@ -135,7 +140,7 @@ class SqliteKvStateMachine(KvMachineBase):
 
     async def _sync(self) -> None:
         store, database = self._opened()
-        await database.run(store.sync)
+        await database.run(store.sync_for_node)
 
     # --- Reading ----------------------------------------------------------------------------------------------------
 
@@ -161,22 +166,31 @@ class SqliteKvStateMachine(KvMachineBase):
 
     async def _answer(self, query: RecordQuery) -> Any:
         store, _ = self._opened()
-        view = self.snapshot()
-        try:
+        async with self._query_view() as view:
             # A batch or a restore may have been committed a moment ago, so only the view knows what it shows.
             position = view.read_now(store.read_position)
             view.generation, view.index = position.generation, max(index_of(position.applied), 0)
             view.counts = store.counts.get(position.generation)
             return await answer(view, query, view.index)
-        finally:
-            await view.aclose()
 
     async def _list(self, query: ListKeys) -> list[KeyValue]:
-        view = self.snapshot()
-        try:
+        async with self._query_view() as view:
             return await view.list_keys(query)
+
+    @asynccontextmanager
+    async def _query_view(self) -> AsyncIterator[View]:
+        self._opened()
+        gate = self._gate
+        assert gate is not None, "opened with the store"
+        await gate.enter()
+        try:
+            view = self.snapshot()
+            try:
+                yield view
+            finally:
+                await view.aclose()
         finally:
-            await view.aclose()
+            gate.leave()
 
     def snapshot(self) -> View:
         """Return a view, a reader of the state as it is now, which yields chunks of at most 256 KiB. The write-ahead

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Any
 from zlib import crc32
@@ -37,6 +38,7 @@ from raftkit_sqlite.kv_counts import RangeCounts
 from raftkit_sqlite.kv_rows import Rows
 from raftkit_sqlite.records import meta_checksum
 from raftkit_sqlite.translate import corrupt
+from raftkit_sqlite.wal import SyncedFrames, WalLength
 
 BUSY_MS = 1000
 """How long a write waits for another program's lock on the file, such as a backup, before the node stops."""
@@ -49,7 +51,8 @@ _SUBJECT = "state machine"
 class SqliteKvOptions(msgspec.Struct, frozen=True):
     """Options of a ``sqlite-kv:`` URL.
 
-    ``wal_autocheckpoint``: pages (4 KiB) of the write-ahead log after which a write also checkpoints. ``quick_check``:
+    ``wal_autocheckpoint``: pages (4 KiB) of the write-ahead log after which a write also checkpoints. The ``-wal``
+    file stays within about twice that size, except while a snapshot or another long read is running. ``quick_check``:
     read the whole file at open, and check its structure and its index (about 8 s per GiB).
     """
 
@@ -122,6 +125,10 @@ class KvSession(FileSession):
         """Whether batches are durable only after :meth:`sync`. The event loop sets it."""
         self._is_deferring = False
         """Whether the connection has the settings for that."""
+        self._long_wal: str | None = None
+        """The salts of a long write-ahead log, from its checkpoint until the next batch, which should restart it."""
+        self.is_wal_held = False
+        """Whether readers have prevented that restart. The event loop resets it, and calls :meth:`free_wal`."""
 
     # --- Opening ----------------------------------------------------------------------------------------------------
 
@@ -234,9 +241,46 @@ class KvSession(FileSession):
         self.position = after
         # SQLite does not tell how long its write-ahead log is. A changed row takes about two pages, one in the index.
         self._written_bytes += 2 * _PAGE_BYTES * (connection.total_changes - changes)
-        if self._is_deferring and self._written_bytes >= self._options.wal_autocheckpoint * _PAGE_BYTES:
-            self.sync(connection)
+        if self._long_wal is not None:
+            with suppress(OSError):
+                self.is_wal_held = WalLength.of(self._wal).salts == self._long_wal
+            self._long_wal = None
+        if self._written_bytes >= self._options.wal_autocheckpoint * _PAGE_BYTES:
+            self.checkpoint(connection)
         return results
+
+    def checkpoint(self, connection: sqlite3.Connection) -> None:
+        """Sync and checkpoint. The next batch notices if readers keep a long log from restarting. Raises:
+        StorageError."""
+        self._note_checkpoint(self._sync_and_copy(connection))
+
+    def sync_for_node(self, connection: sqlite3.Connection) -> None:
+        """As :meth:`checkpoint`, when the node asks for a :meth:`sync`."""
+        self._note_checkpoint(self.sync(connection))
+
+    def _note_checkpoint(self, wal: SyncedFrames) -> None:
+        self._long_wal = wal.salts if 2 * wal.count >= self._options.wal_autocheckpoint else None
+
+    def free_wal(self, connection: sqlite3.Connection) -> None:
+        """Checkpoint while no query runs. Later readers need only the database file, so the next batch restarts the
+        log. If a snapshot prevents that, nothing is tried before the next :meth:`checkpoint`. Raises: StorageError."""
+        if self.failure is None:
+            self._sync_and_copy(connection)
+        self._long_wal, self.is_wal_held = None, False
+
+    def _sync_and_copy(self, connection: sqlite3.Connection) -> SyncedFrames:
+        if self._is_deferring:
+            return self.sync(connection)
+        self._require_alive()
+        self._written_bytes = 0
+        try:
+            (_, frames, _) = connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
+        except sqlite3.Error as error:
+            self._housekeeping_failed(connection, error)
+        else:
+            with suppress(OSError):
+                return SyncedFrames(frames, WalLength.of(self._wal).salts)
+        return SyncedFrames()
 
     def _defer(self, connection: sqlite3.Connection, wanted: bool) -> None:
         """Turn deferred syncs on or off. Checkpoints then run in :meth:`sync`, because SQLite ignores the errors of its
