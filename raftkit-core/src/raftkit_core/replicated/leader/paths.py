@@ -13,6 +13,7 @@ from msgspec import UNSET
 from raftkit_core.errors import CommandRejected, NotFound, PreconditionFailed, RaftError, RequestTooLarge
 from raftkit_core.replicated.editing.layouts import Conversion, encoded_layout
 from raftkit_core.replicated.editing.omitted_fields import places_of
+from raftkit_core.replicated.encoding.copying import Shape
 from raftkit_core.replicated.encoding.json_form import decoded, encoded, joined, shown, value_at
 from raftkit_core.replicated.encoding.readers import Reader
 from raftkit_core.replicated.encoding.refusals import refusal_of
@@ -30,6 +31,8 @@ from raftkit_core.types.data import CorrectionPreview, CorrectState, PreviewCorr
 
 MAX_VALUE_BYTES = 64 * 1024
 """The stored size of the largest record or collection that is converted to JSON in one step."""
+_HEADER_BYTES = 32
+"""The most that each further part of a large collection repeats."""
 
 
 def look_up(state: State, path: Sequence[str]) -> StateValue:
@@ -56,6 +59,7 @@ def correct(state: State, correction: CorrectState, lock: AbstractContextManager
         if (value := target.corrected(correction)) is UNSET:
             del target.container[target.key]
         else:
+            _require_within_limit(state, target.container.entries.value_at(target.key), value)
             state.losses.remember(value)  # so that its validators do not run again
             target.container[target.key] = value
         all_steps(state.commit())
@@ -101,6 +105,8 @@ class Target:
                 indexes.note(self.container.path, self.key, self._old_record(ABSENT), value)
                 all_steps(indexes.prepare(indexes.noted, [], may_refuse=True))
             record = self._shape.encode(value)
+            if len(record) > MAX_VALUE_BYTES and not isinstance(value, dict):  # `correct` checks the rest
+                raise _too_large()
             data = decoded(record)
             refreshed = self.json_of(data, ()) if draft.has_refreshed else None
             return CorrectionPreview(self.json_of(data, self.fields), refreshed, record)
@@ -194,6 +200,20 @@ def _key(container: StateDict, word: str) -> Any:
     return min(keys, key=lambda key: (key not in container, type(key) is str))
 
 
+def _require_within_limit(state: State, shape: Shape, value: Any) -> None:
+    """Refuse a new value that :func:`_read` would refuse. A larger dict can be corrected one key at a time."""
+    if len(state.encode({0: value})) > MAX_VALUE_BYTES:
+        if not isinstance(value, dict) or (entries := shape.tracked.get(type(value))) is None:
+            raise _too_large()
+        for each in value.values():
+            _require_within_limit(state, entries.value, each)
+
+
+def _too_large() -> CommandRejected:
+    message = f"the corrected record would take more than {MAX_VALUE_BYTES} bytes; nothing was written"
+    return CommandRejected(message, hint="store it with a command of your own")
+
+
 def _read(state: State, container: StateDict, key: Any) -> tuple[Any, str]:
     """Return a committed value as untyped data, and a checksum that is the same on all nodes."""
     if (value := dict.get(container, key, UNSET)) is UNSET:
@@ -204,8 +224,8 @@ def _read(state: State, container: StateDict, key: Any) -> tuple[Any, str]:
         parts = parts_of(value, lambda items: state.encode({0: items}))
     else:
         parts = View(container, state.encode).parts_of_items([(0, value)])
-    for part in parts:
-        if (size_bytes := size_bytes + len(part)) > MAX_VALUE_BYTES:
+    for number, part in enumerate(parts):
+        if (size_bytes := size_bytes + len(part)) > MAX_VALUE_BYTES + number * _HEADER_BYTES:
             hint = "name a key if it is a dict; otherwise read it with raftkit state export, and change it in a command"
             raise RequestTooLarge(f"this value takes more than {MAX_VALUE_BYTES} bytes", hint=hint)
         joined(found, decoded(part))
