@@ -11,14 +11,14 @@ from typing import Any
 import aiohttp
 import pytest
 
-from raftkit_core.errors import Compacted, NotFound, Unreachable
+from raftkit_core.errors import Compacted, NotFound, RaftError, Unreachable
 from raftkit_core.kv.watch import ChangeRing
 from raftkit_core.testing.ports import free_urls
 from raftkit_core.types.kv import Delete, KvEvent, Put
 from raftkit_http.api.middleware import ApiLimits
 from raftkit_http.client.base import HttpClusterClient
-from raftkit_http.client.exchange import MAX_ANSWER_BYTES, Lost
 from raftkit_http.client.watch import SseDecoder
+from raftkit_http.protocol.schema import MAX_ANSWER_BYTES
 
 
 async def events(response: aiohttp.ClientResponse) -> AsyncIterator[tuple[str, Any]]:
@@ -262,5 +262,5 @@ def test_events_are_decoded_from_chunks_of_any_size_with_a_size_limit() -> None:
     assert whole == [("put", b"{}"), ("message", b""), ("x", b"1")]
     decoder = SseDecoder()
     assert [event for at in range(len(text)) for event in decoder.feed(text[at : at + 1])] == whole
-    with pytest.raises(Lost, match="larger"):
+    with pytest.raises(RaftError, match="that a client accepts"):
         list(decoder.feed(b"x" * (MAX_ANSWER_BYTES + 1)))

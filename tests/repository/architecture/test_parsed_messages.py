@@ -44,6 +44,10 @@ MESSAGES = {
         ("raftkit_http/api/decode.py", "unknown query parameter {}"),
     ],
     "an older node lacks a group": [("raftkit_http/client/exchange.py", "no group ")],  # made before 0.1.16
+    "a URL is too long": [
+        ("raftkit_http/client/exchange.py", "a line is too long"),
+        ("raftkit_http/server/app.py", "a line is too long*"),
+    ],
     "errors in the words of etcd": [
         ("raftkit_http/etcd/failures.py", "the If may change the key "),
         ("raftkit_http/etcd/failures.py", r"(a list of )?the If has \d+ "),

@@ -32,18 +32,18 @@ from raftkit_core.errors import (
     NotFound,
     QuorumNotEnough,
     RaftError,
+    RequestTooLarge,
     from_info,
 )
 from raftkit_http.client.credentials import Credentials
 from raftkit_http.client.resolver import DetachedResolver
 from raftkit_http.protocol.certificates import why_refused
+from raftkit_http.protocol.printable import clean
 from raftkit_http.protocol.results import MSGPACK, RESULTS_HEADER
-from raftkit_http.protocol.schema import FAILOVER_HEADER, GROUP_HEADER, JSON_TYPE, REQUEST_ID_HEADER
+from raftkit_http.protocol.schema import FAILOVER_HEADER, GROUP_HEADER, JSON_TYPE, MAX_ANSWER_BYTES, REQUEST_ID_HEADER
 
 T = TypeVar("T")
 
-MAX_ANSWER_BYTES = 40 * 1024 * 1024
-"""Size limit of a response. It is enough for the content of one log entry of 16 MiB in JSON."""
 STREAM_FROM_BYTES = 256 * 1024
 CONNECT_SECONDS = 2.0
 CALLS_MAX = 100
@@ -84,6 +84,14 @@ class QueueTimeout(NotSent):
 
 class Lost(Exception):
     """There is no usable response. The request may have had an effect."""
+
+
+class Oversized(Lost):
+    """A node has served the request, but its response exceeds ``MAX_ANSWER_BYTES``. So would that of another node."""
+
+    def __init__(self, size: int | None) -> None:
+        super().__init__(f"the answer is larger than {MAX_ANSWER_BYTES} bytes")
+        self.size = size
 
 
 class Outgoing(msgspec.Struct, frozen=True, kw_only=True):
@@ -383,6 +391,8 @@ async def _read(response: aiohttp.ClientResponse) -> bytes:
                 break
     if max(announced, size) > MAX_ANSWER_BYTES:
         response.close()
+        if response.status == 200 and REQUEST_ID_HEADER in response.headers:  # it comes from a node
+            raise Oversized(response.content_length)
         raise Lost(f"the answer is larger than {MAX_ANSWER_BYTES} bytes")
     return b"".join(chunks)
 
@@ -402,11 +412,26 @@ def decode_answer(response: aiohttp.ClientResponse, body: bytes, into: type[T]) 
     else:
         failure = None
     status = response.status
+    if (refusal := _refusal_of_size(status, body)) is not None:
+        return Answer(None, refusal)
     reason = f"HTTP {status}, which is no answer of a raftkit node"
     # After a redirect or a 4xx error the request had no effect. After any other status it may have had one.
     if 300 <= status < 500 and status != 408:
         raise NotSent(reason) from failure
     raise Lost(reason) from failure
+
+
+def _refusal_of_size(status: int, body: bytes) -> RequestTooLarge | None:
+    """Recognise a request that a proxy, or the HTTP parser of a node, has refused for its size."""
+    if status in (413, 414):
+        message = f"the {'body' if status == 413 else 'URL'} of the request is too large for a proxy (HTTP {status})"
+        return RequestTooLarge(message, hint="send less, or raise the limit of the proxy")
+    text = body[:200].decode(errors="replace").strip()
+    # parsed message: made in server/app.py
+    if status == 400 and text.startswith("a line is too long"):
+        hint = "the URL contains the prefix of a list, and the query of a watch with its arguments"
+        return RequestTooLarge(clean(text), hint=hint)
+    return None
 
 
 def not_sent(error: BaseException) -> NotSent:

@@ -16,9 +16,9 @@ from typing import Protocol
 import aiohttp
 from aiohttp import WSMsgType
 
-from raftkit_http.client.exchange import BROKE, MAX_ANSWER_BYTES, NotSent, authenticated
+from raftkit_http.client.exchange import BROKE, NotSent, authenticated
 from raftkit_http.protocol.frames import DIRECT_HEADERS, FrameProtocol
-from raftkit_http.protocol.schema import ALL_ANSWERED
+from raftkit_http.protocol.schema import ALL_ANSWERED, MAX_ANSWER_BYTES
 
 FRAMES_HEADER = "Raftkit-Frames"
 CLOSE_SECONDS = 1.0

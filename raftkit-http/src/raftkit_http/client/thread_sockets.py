@@ -22,7 +22,6 @@ from raftkit_http.client.endpoints import WARM_SECONDS
 from raftkit_http.client.exchange import (
     BROKE,
     CONNECT_SECONDS,
-    MAX_ANSWER_BYTES,
     MISDIRECTED,
     OF_ONE_NODE,
     Answer,
@@ -37,6 +36,7 @@ from raftkit_http.client.queue import Kind
 from raftkit_http.client.request_frames import PROBE_FRAME, PROBE_ID, answers_of, decode_reply, encode_frame
 from raftkit_http.client.transport import DATA_SOCKET
 from raftkit_http.protocol.frames import LENGTH_BYTES
+from raftkit_http.protocol.schema import MAX_ANSWER_BYTES
 
 T = TypeVar("T")
 

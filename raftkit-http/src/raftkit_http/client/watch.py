@@ -31,7 +31,6 @@ from raftkit_core.types.kv import KvEvent
 from raftkit_http.client.endpoints import Endpoints
 from raftkit_http.client.exchange import (
     CONNECT_SECONDS,
-    MAX_ANSWER_BYTES,
     Lost,
     NotSent,
     answer_of,
@@ -42,8 +41,15 @@ from raftkit_http.client.exchange import (
     retire_connections,
 )
 from raftkit_http.client.retry import share_of
-from raftkit_http.protocol.results import json_result
-from raftkit_http.protocol.schema import CLUSTER_HEADER, PROGRESS_HEADER, KvEventBody, QueryEventBody, Revision
+from raftkit_http.protocol.results import json_result, too_large
+from raftkit_http.protocol.schema import (
+    CLUSTER_HEADER,
+    MAX_ANSWER_BYTES,
+    PROGRESS_HEADER,
+    KvEventBody,
+    QueryEventBody,
+    Revision,
+)
 
 SILENCE_SECONDS = 35.0
 """A watch switches to another node if its node sends nothing for this many seconds.
@@ -83,7 +89,7 @@ class SseDecoder:
         return not self._buffer
 
     def feed(self, data: bytes) -> Iterator[tuple[str, bytes]]:
-        """Return the events that ``data`` completes. Raises: Lost if an event is too large."""
+        """Return the events that ``data`` completes. Raises: RaftError if an event is too large."""
         self._buffer += data
         while (end := self._buffer.find(b"\n\n", max(self._scanned - 1, 0))) >= 0:
             block = bytes(self._buffer[:end])
@@ -100,7 +106,7 @@ class SseDecoder:
             yield name, payload
         self._scanned = len(self._buffer)
         if self._scanned > MAX_ANSWER_BYTES:
-            raise Lost(f"an event is larger than {MAX_ANSWER_BYTES} bytes")
+            raise too_large(None, is_write=False)
 
 
 def read_event(name: str, payload: bytes) -> Event | Progress | RaftError | None:

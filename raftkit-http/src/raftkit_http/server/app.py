@@ -164,6 +164,7 @@ class _QuietHandler(web.RequestHandler):
             return super().handle_error(request, status, exc, message)
         text = "this is not a valid HTTP request"
         if isinstance(exc, LineTooLong):
+            # parsed message: read in client/exchange.py
             text = f"a line is too long: a URL may have {URL_BYTES_MAX} bytes, a header {HEADER_LINE_BYTES_MAX}"
         response = web.Response(status=400, text=f"{text}\n")
         response.force_close()
