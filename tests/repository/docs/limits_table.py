@@ -20,12 +20,18 @@ from raftkit_core.types import autopilot, ids, keys, kv, locks, membership, sess
 from raftkit_core.util import text_files
 from raftkit_http.api.decode import MAX_JSON_DEPTH
 from raftkit_http.api.middleware import SMALL_BODY_BYTES, ApiLimits
-from raftkit_http.client.exchange import MAX_ANSWER_BYTES
 from raftkit_http.client.retry import TIMEOUT_SECONDS_MAX
 from raftkit_http.etcd.keys import MAX_RANGE_KEYS
-from raftkit_http.protocol.schema import FRAMED_QUERY_BYTES, FRAMED_RESULT_BYTES, MAX_LIST_BYTES, MAX_LIST_KEYS
+from raftkit_http.protocol.schema import (
+    FRAMED_QUERY_BYTES,
+    FRAMED_RESULT_BYTES,
+    MAX_ANSWER_BYTES,
+    MAX_LIST_BYTES,
+    MAX_LIST_KEYS,
+)
 from raftkit_http.routes.frames import MAX_IN_FRAME
 from raftkit_http.server import listener
+from raftkit_http.server.app import URL_BYTES_MAX
 
 API = ApiLimits()
 SIZES = {"GiB": 2**30, "MiB": 2**20, "KiB": 2**10, "bytes": 1}
@@ -83,7 +89,8 @@ REQUESTS = [
         size(keys.MAX_BYTES_AT_ONCE),
         "`OVERLOADED` for the further writes",
     ),
-    ("a response that a Python client accepts", size(MAX_ANSWER_BYTES), "the call fails"),
+    ("a response that a Python client accepts", size(MAX_ANSWER_BYTES), "`RAFT_ERROR`, without a retry"),
+    ("a URL, with the query and arguments of a watch", size(URL_BYTES_MAX), "400"),
     ("the timeout of an HTTP request", duration(API.max_timeout * 1000), "it is shortened"),
     ("the timeout of a client's call, with its retries", duration(TIMEOUT_SECONDS_MAX * 1000), "it is shortened"),
 ]
@@ -102,12 +109,21 @@ CLASSES = [
     ("exports from a node at a time", data.MAX_EXPORTS, "`OVERLOADED`"),
     ("a pause in the download of an export", duration(API.watch_write_seconds * 1000), "the export breaks off"),
     ("the changes that a node keeps for the feed", setting("feed_bytes", size), "`COMPACTED` for older ones"),
-    ("a record that `raftkit state` corrects", size(paths.MAX_VALUE_BYTES), "use a command of your own"),
+    (
+        "a record that `raftkit state` corrects, before and after",
+        size(paths.MAX_VALUE_BYTES),
+        "use a command of your own",
+    ),
 ]
 
 TIMERS = [
     ("pending timers, with expiring keys and delayed or taken jobs", timers.MAX_TIMERS, "`COMMAND_REJECTED`"),
-    ("a timer's encoded key and arguments", size(timers.MAX_TIMER_BYTES), "`COMMAND_REJECTED`"),
+    (
+        'a timer\'s encoded key and arguments; with a record among them and `run_on="leader"`, the arguments'
+        " count twice",
+        size(timers.MAX_TIMER_BYTES),
+        "`COMMAND_REJECTED`",
+    ),
     ("a timer's delay", duration(MAX_DELAY_MS), "`COMMAND_REJECTED`"),
     ("failed timers", timers.MAX_FAILED_TIMERS, "a further one that raises is logged and lost"),
     ("timers that `failed_timers` lists", failed_timers.LISTED_MAX, "the others are left out"),
