@@ -17,7 +17,7 @@ from working_copies import Leader, machine_of, no_checkpoints, restored
 from raftkit_core import NotUnique, read_backup
 from raftkit_core.errors import CommandRejected, RaftError
 from raftkit_core.kv import ordered_keys
-from raftkit_core.replicated.indexes import _Range
+from raftkit_core.replicated.indexes import Rows
 from raftkit_core.replicated.indexing import content, upkeep
 from raftkit_core.replicated.indexing.drafts import Draft
 from raftkit_core.replicated.indexing.reading import IndexReader
@@ -224,7 +224,11 @@ PLANTED = {
     "a short effect is missed": (LeaderMachine._applying, "in_long_form(effect, state)", "effect"),
     "a long query reads newer records": (SharedView.record_in, ".get(key, value)", ".get(None, value)"),
     "a rehearsal keeps old entries": (upkeep.Indexes.note, "edit.old[key] = old", "pass"),
-    "a page repeats a record": (_Range.split, "position + END, END", "position, END"),
+    "a page repeats a record": (
+        Rows.page,
+        "split(index.position_in(after))[1]",
+        "within(index.position_in(after), END)",
+    ),
     "a page loses changed records": (IndexReader.fixed_to, "not self.may_change", "True"),
     "a draft misses a key that is back": (Draft._follow, "size != self._committed_size", "False"),
 }

@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 import pytest
 from seeding import seeds
+from working_copies import Leader, no_checkpoints
 
 from raftkit_core import Replicated, Rows, command, index, query
 from raftkit_core.errors import BadCursor
@@ -50,6 +51,11 @@ class Job:
     price: Decimal = Decimal("1.50")
 
 
+@pytest.fixture(autouse=True)
+def _without_checkpoints(monkeypatch):
+    no_checkpoints(monkeypatch)
+
+
 def run(code, jobs=None, *, as_command=True, since=1, **lambdas):
     """Return ``code(app)``, which runs as a method. ``app.tried`` is an index with the ``lambdas``."""
     found = []
@@ -70,7 +76,7 @@ def run(code, jobs=None, *, as_command=True, since=1, **lambdas):
         def read(self) -> None:
             found.append(code(self))
 
-    app = rehearse(Jobs, level=1)
+    app = Leader(Jobs).app if since == 1 else rehearse(Jobs, level=1)
     app.fill().result()
     (app.change if as_command else app.read)().result()
     return found[0]
@@ -123,7 +129,7 @@ def outcome(operation, value):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(6))
-def test_rows_and_their_keys_act_as_lists_or_raise(seed):
+async def test_rows_and_their_keys_act_as_lists_or_raise(seed):
     def compare(app):
         for _ in range(12):
             rows, model = app.tried, sorted(app.jobs.items(), key=lambda it: (it[1].owner, it[1].rank, it[0]))
@@ -174,7 +180,7 @@ ITEMS = [
 
 
 @pytest.mark.parametrize(("lambdas", "items"), ITEMS)
-def test_a_surplus_item_raises_and_none_is_open_where_no_value_is_none(lambdas, items):
+async def test_a_surplus_item_raises_and_none_is_open_where_no_value_is_none(lambdas, items):
     """``?`` is an item that may be None, as far as the import can tell."""
 
     def ask(app):
@@ -212,12 +218,12 @@ def test_a_surplus_item_raises_and_none_is_open_where_no_value_is_none(lambdas, 
         {"each": lambda j: [j.owner, (j.owner, j.rank)]},
     ],
 )
-def test_no_value_that_a_lambda_returns_is_a_surplus(lambdas):
+async def test_no_value_that_a_lambda_returns_is_a_surplus(lambdas):
     value = lambdas["by"](Job()) if "by" in lambdas else list(lambdas["each"](Job()))[-1]
     assert run(lambda app: value in app.tried, **lambdas)
 
 
-def test_of_after_range_is_not_taken_for_the_next_item():
+async def test_of_after_range_is_not_taken_for_the_next_item():
     assert run(lambda app: len(app.tried.range(at_least="a").of("ann").of(0))) == 1
     with pytest.raises(TypeError, match="the same item"):
         run(lambda app: app.tried.range(at_least="a").of(0))
@@ -233,11 +239,11 @@ def test_of_after_range_is_not_taken_for_the_next_item():
         (lambda j: date(2026, 1, j.rank + 1), date(2026, 1, 1)),
     ],
 )
-def test_counts_have_the_values_as_the_lambda_returns_them(by, value):
+async def test_counts_have_the_values_as_the_lambda_returns_them(by, value):
     assert repr(run(lambda app: app.tried.counts(), {1: Job(), 2: Job()}, by=by)) == repr({value: 2})
 
 
-def test_the_counts_of_a_changed_page_raise():
+async def test_the_counts_of_a_changed_page_raise():
     def count(app):
         page, _ = app.tried.page(5)
         page.first().owner = "bob"
@@ -247,7 +253,7 @@ def test_the_counts_of_a_changed_page_raise():
         run(count)
 
 
-def test_a_poller_gets_each_record_once_and_two_cursors_are_refused():
+async def test_a_poller_gets_each_record_once_and_two_cursors_are_refused():
     def poll(app):
         seen, after = [], None
         for new in [], [5], [], [6, 7, 8], []:
@@ -265,7 +271,7 @@ def test_a_poller_gets_each_record_once_and_two_cursors_are_refused():
 # --- costs ------------------------------------------------------------------------------------------------------------
 
 
-def test_a_cascade_looks_at_each_record_a_few_times(monkeypatch):
+async def test_a_cascade_looks_at_each_record_a_few_times(monkeypatch):
     def cascade(app):
         table = app.jobs
         for rank in range(50):

@@ -18,6 +18,8 @@ MAY = {
     "plugins/trace.py": {"time"},  # how long hooks took, for people
     "admin/tokens.py": {"datetime", "time"},  # waits for a lock, and checks expiry dates
     "util/token_secrets.py": {"secrets"},
+    "network/messages/accepting.py": {"secrets"},  # a ticket that no stranger may guess; the simulator has no sockets
+    "replicated/leader/index_look_up.py": {"datetime", "uuid"},  # types of the state
     "node/raft.py": {"random"},  # the default of an argument
     "replicated/encoding/copier.py": {"datetime"},
     "replicated/encoding/datatypes.py": {"datetime", "uuid"},  # types of the state
