@@ -116,7 +116,8 @@ def _by_instructions(formula: Formula, record_type: Any) -> Items:
     constants += [*formula.__globals__.values(), *(cell.cell_contents for cell in formula.__closure__ or ())]
     names = {each.argval for each in instructions if isinstance(each.argval, str)}
     types = list(_types_read(record_type, names))
-    constants += [member for kind in constants if isinstance(kind, EnumType) for member in kind.__members__.values()]
+    enums: list[Any] = [each for each in constants if isinstance(each, EnumType)]
+    constants += [member for kind in enums for member in kind]
     constants += [each for group in constants if isinstance(group, frozenset) for each in group]
     values = [getattr(each, "_value_", each) for each in constants]
     is_optional = (
