@@ -107,9 +107,8 @@ def test_state_get_looks_records_up_by_an_index(raftkit, serving):
         many = get("by_price", "null")
         assert (many["count"], [each["key"][1] for each in many["records"]]) == (25, [*range(1, 21)])
         assert get("by_price", "7") == {"count": 1, "records": [{"key": ["c", 1]}]}
+        assert get("by_guest", "nobody") == get("by_price", "1e999999999") == {"count": 0, "records": []}
         for words, said in (
-            (("get", "by_guest", "nobody"), "has no value"),
-            (("get", "by_price", "1e999999999"), "has no value"),
             (("get", "by_price", "2.5", "guest"), "raftkit state get bookings KEY FIELD"),
             (("delete", "by_price", "2.5", "--yes"), "no attribute 'by_price'"),
         ):

@@ -154,6 +154,7 @@ def test_a_formula_is_accepted_and_finds_its_record(by):
         (lambda o: sum(hash(tag) for tag in o.tags), "hash, which is no constant", "keep it in a field"),
         (closing_over([]), "value, which is no constant", "keep it in a field"),
         (lambda o: o.made < datetime.now(), ".now", "keep it in a field"),
+        (lambda o: o.made.strftime("%Y"), ".strftime", "f-string"),
         (lambda o: o.tags.pop(), ".pop", "keep it in a field"),
         (lambda o: o.email.year, ".year", "keep it in a field"),
         (lambda o: o.price, ".price, which is a property or method of Order", "write its expression"),

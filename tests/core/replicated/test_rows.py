@@ -187,7 +187,7 @@ async def test_a_surplus_item_raises_and_none_is_open_where_no_value_is_none(lam
         for at, item in enumerate(items):
             rows = app.tried.of((0,) * at)
             if item == "?":
-                with pytest.raises(TypeError, match=r"may be None themselves.*pass \.\.\."):
+                with pytest.raises(TypeError, match=r"may return None itself.*pass \.\.\."):
                     rows.range(at_least=None)
             else:
                 assert len(rows.range(at_least=None, below=None)) == len(rows)
@@ -221,6 +221,13 @@ async def test_a_surplus_item_raises_and_none_is_open_where_no_value_is_none(lam
 async def test_no_value_that_a_lambda_returns_is_a_surplus(lambdas):
     value = lambdas["by"](Job()) if "by" in lambdas else list(lambdas["each"](Job()))[-1]
     assert run(lambda app: value in app.tried, **lambdas)
+
+
+async def test_a_key_is_not_taken_for_a_value_of_another_kind():
+    by = {"by": lambda j: (j.rank, j.owner)}
+    assert run(lambda app: (2 in app.tried.of(0), "bob" in app.tried.of(0), 1 in app.tried), **by) == (False,) * 3
+    with pytest.raises(TypeError, match=r"1 is a key: write key in rows\.keys"):
+        run(lambda app: 1 in app.tried.of(0), **by)
 
 
 async def test_of_after_range_is_not_taken_for_the_next_item():

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from contextvars import Context
-from itertools import chain, islice
+from itertools import islice
 from threading import Lock
 from typing import Any
 
@@ -56,12 +56,12 @@ class Draft:
 
     def _follow(self, table: Any, interrupter: Interrupter | None) -> None:
         if self.kept is None:
-            self._look_at(dict.fromkeys(chain(self._present, table), ABSENT), table, interrupter)
+            self._look_at(dict.fromkeys(table, ABSENT), table, interrupter)
             return
         before = table.before
         # A call only ever appends to ``before``.
         touched = {key: before[key] for key in islice(reversed(before), len(before) - self._touched_count)}
-        self._look_at(self._present | touched, table, interrupter)
+        self._look_at(touched, table, interrupter)
         self._touched_count += len(touched)
         self._touched_committed += sum(each is not ABSENT for each in touched.values())
         # With no key uncounted, this is the committed size. It grows if a deleted key has come back.
@@ -71,15 +71,15 @@ class Draft:
         elif size != self._committed_size:
             self._look_at(before, table, interrupter)
 
-    def _look_at(self, before: dict[Any, Any], table: Any, interrupter: Interrupter | None) -> None:
-        """``before`` has the committed record of each key to look at."""
+    def _look_at(self, more: dict[Any, Any], table: Any, interrupter: Interrupter | None) -> None:
+        """``more`` has the committed record of each key to look at, besides those that were present."""
+        self._present.update(more)
+        gone = []
         seen = self._values
         values_of = self._definition.values_of
-        for key, committed in before.items():
+        for key in self._present:
             if (record := _get(table, key, ABSENT)) is ABSENT:
-                self._present.pop(key, None)
-            else:
-                self._present[key] = committed
+                gone.append(key)
             try:
                 values = () if record is ABSENT else values_of(key, record)
                 if values == seen.get(key):
@@ -89,8 +89,10 @@ class Draft:
                 values = None
             if interrupter is not None:
                 interrupter.check()
-            self._move(key, committed, record)
+            self._move(key, self._present[key], record)
             seen[key] = values
+        for key in gone:
+            del self._present[key]
 
     def _move(self, key: Any, committed: Any, record: Any) -> None:
         old = self._entries_by_key[key] if key in self._entries_by_key else self._entries_of(key, committed)

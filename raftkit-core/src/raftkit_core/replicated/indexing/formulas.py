@@ -205,7 +205,9 @@ def _has_member(info: Any, name: str) -> bool:
 
 
 def _not_allowed(name: str) -> ConfigError:
-    return ConfigError(f"uses .{name}, which is no field or function that an index can use", hint=_KEEP_IN_A_FIELD)
+    is_format = name in ("strftime", "isoformat", "format")
+    hint = 'write an f-string, as in f"{order.made:%Y-%m}"' if is_format else _KEEP_IN_A_FIELD
+    return ConfigError(f"uses .{name}, which is no field or function that an index can use", hint=hint)
 
 
 def _check_readable(what: str, info: Any, unfit: tuple[type, ...]) -> None:

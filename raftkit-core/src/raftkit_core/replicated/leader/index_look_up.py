@@ -7,7 +7,6 @@ from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from itertools import islice
-from typing import Any
 from uuid import UUID
 
 import msgspec
@@ -22,7 +21,8 @@ from raftkit_core.replicated.running.state import State
 from raftkit_core.types.data import StateValue
 
 MAX_RECORDS = 20
-_KINDS = (str, Decimal, bool, None, datetime, date, time, timedelta, UUID, bytes)
+_CONSTANTS = {"null": None, "none": None, "true": True, "false": False}
+_KINDS = (str, Decimal, datetime, date, time, timedelta, UUID, bytes)
 
 
 def look_up_by_index(state: State, content: Content, words: Sequence[str]) -> StateValue:
@@ -32,8 +32,8 @@ def look_up_by_index(state: State, content: Content, words: Sequence[str]) -> St
         hint = f"for a field of a record, use its key: raftkit state get {index.table} KEY FIELD"
         raise NotFound(f"the index {index.name} takes at most {index.items.most} of these values", hint=hint)
     for word in words:
-        if not (prefix := next(filter(content.count, [prefix + each for each in _readings(word)]), b"")):
-            return StateValue(None, "")
+        readings = [prefix + each for each in _readings(word)]
+        prefix = next(filter(content.count, readings), readings[0])
     records: list[dict[str, msgspec.Raw]] = []
     size_bytes = 0
     for entry in islice(content.entries.between(prefix, prefix + END), MAX_RECORDS):
@@ -53,11 +53,15 @@ def look_up_by_index(state: State, content: Content, words: Sequence[str]) -> St
 
 def _readings(word: str) -> Iterator[bytes]:
     """The ordered forms of the values that an export would show as ``word``, with or without its quotes."""
-    texts: list[Any] = [word]
-    if len(word) <= MAX_KEY_JSON:
-        with suppress(ValueError, msgspec.MsgspecError, RecursionError):
-            texts.append(msgspec.json.decode(word, type=str | bool | None))
+    if word.lower() in _CONSTANTS:
+        yield ordered(_CONSTANTS[word.lower()])
+    yield ordered(word)
+    if len(word) > MAX_KEY_JSON:
+        return
+    texts = [word]
+    with suppress(ValueError, msgspec.MsgspecError):
+        texts.append(msgspec.json.decode(word, type=str))
     for text in texts:
-        for kind in _KINDS if len(word) <= MAX_KEY_JSON else (str,):
+        for kind in _KINDS:
             with suppress(ValueError, ArithmeticError, msgspec.MsgspecError):
                 yield ordered(msgspec.convert(text, kind))
