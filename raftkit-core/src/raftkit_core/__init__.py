@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from raftkit_core.plugins.manager import load_plugins
     from raftkit_core.replicated.base import Replicated
     from raftkit_core.replicated.indexes import Rows, index
+    from raftkit_core.replicated.indexing.reading import RowKeys
     from raftkit_core.replicated.methods import command, query
     from raftkit_core.replicated.parts import Part
     from raftkit_core.replicated.procedures import procedure
@@ -76,6 +77,7 @@ __all__ = [
     "ReplaceAllNodes",
     "ReplaceAllVoters",
     "Replicated",
+    "RowKeys",
     "Rows",
     "ServerState",
     "ServiceHost",
@@ -114,6 +116,7 @@ _find, __dir__ = lazy_names(
         ".plugins.manager": "load_plugins",
         ".replicated.base": "Replicated",
         ".replicated.indexes": "Rows index",
+        ".replicated.indexing.reading": "RowKeys",
         ".replicated.methods": "command query",
         ".replicated.parts": "Part",
         ".replicated.procedures": "procedure",
