@@ -197,7 +197,7 @@ async def test_only_documented_query_parameters_are_accepted(key: Key, api_node:
         if parameter["in"] == "query":
             assert "schema" in parameter, f"{parameter['name']} is not described"
     async with api_node(raft) as node:
-        together = [name for name in query_of(operation) if name != "query"]  # a watch has a prefix or a query
+        together = [name for name in query_of(operation) if not name.startswith("query")]  # a prefix or a query
         status, _, content = await call(node, key, *together)
         assert status in (200, 409), content
         async with node.http.request(key[0], node.url + url_of(key) + "&nonsense=1") as response:

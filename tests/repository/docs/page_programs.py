@@ -57,9 +57,8 @@ asyncio.run(main())
 
 def run_beside_a_node(program: str, folder: Path) -> None:
     """Run ``program``, a client of port 7401, against a node that runs the state machine that the program uses."""
-    node, program = with_free_ports(
-        NODE.replace("MACHINE", "Inventory" if "Inventory" in program else '"kv"') + "# ---\n" + program
-    ).split("# ---\n")
+    machine = "Inventory" if "Inventory" in program else '"import:rooms:Rooms"' if "Rooms" in program else '"kv"'
+    node, program = with_free_ports(NODE.replace("MACHINE", machine) + "# ---\n" + program).split("# ---\n")
     words, options = command(node, folder)
     with subprocess.Popen(words, stdout=subprocess.PIPE, **options) as serving:
         try:

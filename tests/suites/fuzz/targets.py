@@ -19,11 +19,21 @@ from raftkit_cli.remote.key_files import BadItem, read_items
 from raftkit_core import Replicated, command
 from raftkit_core.admin.tokens import parse_tokens
 from raftkit_core.config_file import parse_node_file
-from raftkit_core.errors import BadAdapterUrl, BadCommand, BadRequest, ConfigError, ErrorInfo, PluginError, StorageError
+from raftkit_core.errors import (
+    BadAdapterUrl,
+    BadCommand,
+    BadRequest,
+    ConfigError,
+    ErrorInfo,
+    PluginError,
+    RaftError,
+    StorageError,
+)
 from raftkit_core.kv.format import encode_state
 from raftkit_core.kv.memory import KvStateMachine
 from raftkit_core.locks.state import LOCK_RECORD, LockRecord, LockTable
 from raftkit_core.network import wire
+from raftkit_core.network.messages import accepting, calling, protocol
 from raftkit_core.network.wire import ANSWER_TYPES, REQUEST_TYPES, FrameError, Kind
 from raftkit_core.plugins.url import AdapterUrl
 from raftkit_core.replicated.machine import machine_type
@@ -31,6 +41,7 @@ from raftkit_core.sessions.state import Sessions
 from raftkit_core.storage.snapshot_format import SnapshotDecoder, _decode_header
 from raftkit_core.system.commands import OpenSession, decode_system_command, encode_system_command
 from raftkit_core.testing.conformance.machine_case import batch_of
+from raftkit_core.types.autopilot import Announcement, AnnounceResponse
 from raftkit_core.types.entry import (
     MEMBERSHIP,
     NORMAL,
@@ -530,4 +541,25 @@ def _configuration() -> dict[str, Target]:
     }
 
 
-TARGETS: dict[str, Target] = {**_wire(), **_entries(), **_http(), **_configuration()}
+def _messages() -> dict[str, Target]:
+    """What a ``MessageTransport`` reads besides frames."""
+    node = Node("wire://n1:1")
+    joining = Announcement(intent="join", cluster="c", cluster_id=None, group="g", node_id="n1", node=node, start="")
+    responses = [(AnnounceResponse(node_id="n2", node=node), None)]
+    return {
+        "messages.greeting": Target(protocol.read_greeting, [protocol.greeting("data", "g")], (FrameError,), None),
+        "messages.announcement": Target(
+            lambda data: accepting._decoded(data, Announcement), [_encode(joining)], (FrameError,)
+        ),
+        "messages.offer": Target(
+            lambda data: accepting._decoded(data, wire.SnapshotOffer),
+            [_encode(wire.SnapshotOffer(offset=5, ticket="t"))],
+            (FrameError,),
+        ),
+        "messages.announce_response": Target(
+            lambda data: calling._announce_response(data, "n2"), map(_encode, responses), (RaftError,)
+        ),
+    }
+
+
+TARGETS: dict[str, Target] = {**_wire(), **_messages(), **_entries(), **_http(), **_configuration()}

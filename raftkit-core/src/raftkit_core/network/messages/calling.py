@@ -203,12 +203,21 @@ async def announce(dial: Dial, address: str, announcement: Announcement, timeout
         async with asyncio.timeout(timeout), _opened(dial, ANNOUNCE, announcement.group, None) as connection:
             connection.send(msgspec.msgpack.encode(announcement))
             body = await connection.receive(SMALL_BYTES)
-        response, refusal = msgspec.msgpack.decode(body, type=tuple[AnnounceResponse | None, ErrorInfo | None])
-    except (NetworkError, TimeoutError, *DECODE_ERRORS) as error:
+    except (NetworkError, TimeoutError) as error:
         raise Unreachable(f"{address} did not answer an announcement: {str(error) or 'timeout'}") from error
-    if response is None:
-        raise Unreachable(f"{address} has sent an empty response") if refusal is None else from_info(refusal)
+    response = _announce_response(body, address)
     if connection.peer_id not in (None, response.node_id):
         raise AccessDenied(f"{address} has the credentials of {connection.peer_id}, but answers as {response.node_id}")
-    answer: AnnounceResponse = response
-    return answer
+    return response
+
+
+def _announce_response(body: bytes, address: str) -> AnnounceResponse:
+    """Raises: Unreachable; the receiver's error."""
+    response: AnnounceResponse | None
+    try:
+        response, refusal = msgspec.msgpack.decode(body, type=tuple[AnnounceResponse | None, ErrorInfo | None])
+    except DECODE_ERRORS as error:
+        raise Unreachable(f"{address} has sent an invalid response to an announcement: {error}") from error
+    if response is None:
+        raise Unreachable(f"{address} has sent an empty response") if refusal is None else from_info(refusal)
+    return response

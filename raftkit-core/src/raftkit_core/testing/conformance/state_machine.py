@@ -276,7 +276,7 @@ class StateMachineConformance(
             assert await apply_all(other, rest) == await apply_all(machine, rest)
             assert await fingerprint(other) == await fingerprint(machine)
 
-    async def test_m4_a_restored_state_has_the_types_that_it_had(self) -> None:
+    async def test_m4_after_a_restore_the_state_has_the_types_that_it_had(self) -> None:
         async with self.opened(self.opener()) as machine, self.opened(self.opener()) as other:
             if not isinstance(machine, SimpleStateMachine) or not isinstance(other, SimpleStateMachine):
                 pytest.skip("only for a SimpleStateMachine")
