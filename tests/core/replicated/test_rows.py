@@ -147,6 +147,7 @@ async def test_rows_and_their_keys_act_as_lists_or_raise(seed):
                 if as_command and model:
                     model[0][1].rank += 5
                     app.jobs[dice.randrange(20, 99)] = Job()
+                    model = [(key, app.jobs[key]) for key, _ in model]  # it may have replaced one of them
                     del app.jobs[model.pop()[0]]
             assert isinstance(rows, Rows)
             for operations, given, at in (ON_RECORDS, lambda it=rows: it, 1), (ON_KEYS, rows.keys, 0):
