@@ -138,7 +138,8 @@ class QueuedConnection:
         """Raises: NetworkError."""
         try:
             message: object = await self._connection.receive(max_bytes)
-            if not isinstance(message, bytes):  # such as a library's marker for the end, which would come for ever
+            # A library's marker for the end would come for ever.
+            if not isinstance(message, bytes | bytearray | memoryview):
                 name = type(self._connection).__name__
                 raise BrokenPlugin(
                     f"{name}.receive must return bytes or raise EOFError, but gave {type(message).__name__}"
@@ -147,7 +148,7 @@ class QueuedConnection:
                 raise EOFError(f"a message has {len(message)} bytes, the limit is {max_bytes}")
         except Exception as error:
             raise self._broken(error) from error
-        return message
+        return bytes(message)
 
     def stop_sending(self) -> None:
         """Drop what is queued, and all later messages."""
