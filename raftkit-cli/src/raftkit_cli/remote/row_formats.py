@@ -122,7 +122,8 @@ class _Array:
             data, end = decode(self._text, start)
         except (ValueError, RecursionError) as error:
             raise ValueError(f"it is not valid JSON ({error})") from None
-        self._offset, self._window = end, self._text[end : end + ROW_VALUES_MAX]
+        self._offset = end
+        self._window = self._text[end : end + ROW_VALUES_MAX]
         return data, end
 
 

@@ -142,7 +142,9 @@ def _is_printed_float(text: str) -> bool:
     """Whether ``text`` is a short number with the rounding error of a float, such as 19.989999999999998436."""
     if len(text) < 17 or not math.isfinite(number := float(text)) or not number:
         return False
-    written, binary, short = Decimal(text), Decimal(number), Decimal(f"{number:.15g}")
+    written = Decimal(text)
+    binary = Decimal(number)
+    short = Decimal(f"{number:.15g}")
     if written == short or binary == short or len(short.normalize().as_tuple().digits) > 12:
         return False
     digits = min(len(written.as_tuple().digits), 18)  # SQLite's further digits are not exact

@@ -66,7 +66,8 @@ class MessageTransport(RaftNetworkFactory):
                 f"whoever reaches {url.host} could act as a peer: this transport has neither TLS nor a token",
                 hint="listen on 127.0.0.1, or add ?insecure=true on a network that you trust",
             )
-        advertise, client = self.options.advertise, self.options.client
+        advertise = self.options.advertise
+        client = self.options.client
         self.__advertised = self.__listen if advertise is None else self.__peer_address(advertise)
         self.__client_api = None if client is None else load_plugins().network(client, context)
         self.__errors = ErrorTranslator(type(self).__name__, self.library_errors)
@@ -195,7 +196,8 @@ class MessageTransport(RaftNetworkFactory):
                 await self.__client_api.serve(group, service)
 
     async def __start_listening(self) -> None:
-        address, listener = self.__listen, AsyncExitStack()
+        address = self.__listen
+        listener = AsyncExitStack()
         try:
             listening: object = self.listen(address, self.__accept)
             if not isinstance(listening, AbstractAsyncContextManager):

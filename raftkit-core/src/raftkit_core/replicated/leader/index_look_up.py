@@ -27,7 +27,8 @@ _KINDS = (str, Decimal, datetime, date, time, timedelta, UUID, bytes)
 
 def look_up_by_index(state: State, content: Content, words: Sequence[str]) -> StateValue:
     """Return the number of records with the values ``words``, and the first ones. Raises: NotFound."""
-    index, prefix = content.definition, b""
+    index = content.definition
+    prefix = b""
     if index.items.most is not None and len(words) > index.items.most:
         hint = f"for a field of a record, use its key: raftkit state get {index.table} KEY FIELD"
         raise NotFound(f"the index {index.name} takes at most {index.items.most} of these values", hint=hint)
