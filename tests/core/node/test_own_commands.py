@@ -117,7 +117,7 @@ class Echo(SimpleStateMachine):
         return len(self.commands)
 
     def set_state(self, state):
-        raise NotImplementedError
+        raise NotImplementedError  # these tests restore no snapshot
 
 
 class JsonCodec:
