@@ -120,6 +120,13 @@ def no_quorum_of_grants(world: World) -> None:
     world.leads("n2", 2)
 
 
+def leads_with_a_vote_that_was_never_saved(world: World) -> None:
+    world.write("n3", ("vote", vote(2, "n2")))
+    world.grants("n3", 2, "n2", log_id(1, 3))
+    world.write("n2", ("vote", vote(3, "n3")))
+    world.leads("n2", 2)
+
+
 def vote_falls(world: World) -> None:
     world.write("n1", ("vote", vote(0)))
 
@@ -363,6 +370,7 @@ PLANTED: list[tuple[str, Callable[[World], None]]] = [
     ("S5", saves_as_committed_what_nobody_told_it),
     ("S5", goes_by_an_old_membership),
     ("S2", is_elected_by_an_old_membership),
+    ("S2", leads_with_a_vote_that_was_never_saved),
     ("S5", commits_of_an_earlier_leader),
     ("S6", commits_another_entry),
     ("S7", leads_without_what_is_committed),
@@ -413,6 +421,16 @@ def test_in_single_term_mode_a_term_has_one_leader() -> None:
         world.grants(node, 1, "n2", log_id(1, 3))
     world.leads("n2", 1)
     assert "S1" in world.broken
+
+
+def test_the_first_message_of_a_leader_may_leave_after_it_was_deposed() -> None:
+    world = World()
+    for node in ("n2", "n3"):
+        world.write(node, ("vote", vote(2, "n2")))
+    world.grants("n3", 2, "n2", log_id(1, 3))
+    world.elect("n3", 3)
+    world.leads("n2", 2)
+    assert world.broken == []
 
 
 def test_correct_events_are_accepted() -> None:

@@ -43,6 +43,9 @@ class DiskRules(CommitRules, DiskObserver):
             self.breach("S3", disk.node_id, f"its vote falls from {disk.vote} to {vote}")
         if vote.committed and vote.node_id != member_of(disk.node_id) and vote.leader_id not in self.leaders:
             self.breach("S4", disk.node_id, f"holds {vote} for granted, which nobody won")
+        held = disk.held_vote.leader_id
+        if held.node_id == member_of(disk.node_id) and held != vote.leader_id:
+            self._former_campaigns[disk.node_id, held] = self._effective(disk.node_id)
         self._trace.event("disk", disk.node_id, ("vote", str(vote)))
 
     def disk_truncate(self, disk: SimDisk, since: int) -> None:
@@ -331,7 +334,7 @@ class WireRules(CommitRules):
     def _established(self, node: NodeId, vote: Vote) -> None:
         """Check ``node`` when it sends its first message as leader. ``vote`` is its election's term and node id.
 
-        S1: no other node has won that election. S2: a quorum voted for the node, and its own vote is on its disk. S7:
+        S1: no other node has won that election. S2: a quorum voted for the node, and it has saved its own vote. S7:
         the node has all entries that earlier leaders committed.
         """
         leader_id = vote.leader_id
@@ -346,10 +349,11 @@ class WireRules(CommitRules):
             if others:
                 self.breach("S1", node, f"term {leader_id.term} has leaders {leader_id} and {others[0]}")
         disk = self._disks[node]
-        if disk.held_vote.leader_id != leader_id:
-            self.breach("S2", node, f"leads under {vote} while its disk holds {disk.vote}")
+        # The message may have waited for a connection until the next leader has deposed the node.
+        if disk.held_vote.leader_id != leader_id and (node, leader_id) not in self._former_campaigns:
+            self.breach("S2", node, f"leads under {vote}, which its disk has never held; it holds {disk.vote}")
         voters = [*self.grants.get(leader_id, {}), member_of(node)]
-        members = self._effective(node)
+        members = self._former_campaigns.get((node, leader_id)) or self._effective(node)
         if not members.is_quorum(voters):
             self.breach("S2", node, f"leads with the votes of {sorted(voters)} only, of {members.configs}")
         purged = index_of(disk.last_purged)

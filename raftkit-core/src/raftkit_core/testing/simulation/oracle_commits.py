@@ -64,6 +64,8 @@ class OracleRecords:
 
         If the disk's crash count (``life``) is higher now, the node has restarted and is no longer that leader.
         """
+        self._former_campaigns: dict[tuple[NodeId, LeaderId], Membership] = {}
+        """The membership that a process had when a greater vote replaced its own on its disk."""
         self.grants: dict[LeaderId, dict[NodeId, None]] = {}
         self.chain: dict[LogId, tuple[LogId | None, int]] = {}
         self.committed: dict[int, Entry] = {}
