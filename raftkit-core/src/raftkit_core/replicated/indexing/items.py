@@ -112,7 +112,8 @@ def _by_instructions(formula: Formula, record_type: Any) -> Items:
     """Count the items of the tuples that the formula writes out, unless it can get a tuple in another way."""
     assert isinstance(formula, FunctionType), "formula() has made it"
     instructions = list(instructions_of(formula.__code__))
-    constants = [each.argval for each in instructions if "CONST" in each.opname]
+    # Python 3.15 has a table of common constants, and gives their number as the value.
+    constants = [None if each.argrepr == "None" else each.argval for each in instructions if "CONST" in each.opname]
     constants += [*formula.__globals__.values(), *(cell.cell_contents for cell in formula.__closure__ or ())]
     names = {each.argval for each in instructions if isinstance(each.argval, str)}
     types = list(_types_read(record_type, names))
@@ -130,12 +131,13 @@ def _by_instructions(formula: Formula, record_type: Any) -> Items:
         or any("TO_TUPLE" in f"{each.opname} {each.argrepr}" for each in instructions)
     ):
         return Items(None, (is_optional,))
-    sizes = [
-        each.argval
-        for each, following in pairwise(instructions)
+    # Python 3.15 repeats the end of a formula in each branch, so a place in the source counts once.
+    sizes = {
+        each.positions if each.positions and each.positions.col_offset else number: each.argval
+        for number, (each, following) in enumerate(pairwise(instructions))
         if each.opname == "BUILD_TUPLE" and not isinstance(following.argval, CodeType)  # that one is a closure
-    ]
-    return Items(max(sum(sizes), 1), (is_optional,))
+    }
+    return Items(max(sum(sizes.values()), 1), (is_optional,))
 
 
 def _types_read(record_type: Any, names: set[str]) -> Iterator[Any]:
