@@ -26,7 +26,7 @@ NATIVE = {
     for path in (SOURCE / "raftkit_core" / "engine").rglob("*.py")
     if path.stem != "__init__"
 } - STRUCTS
-DEFAULT = "(quick or slow)"
+ORDINARY = ("--part", "default", "--part", "slow")
 
 WHERE = """
 import importlib, json, sys
@@ -92,7 +92,7 @@ def test_every_typed_module_of_the_engine_runs_as_native_code(native_python: Pat
 
 
 def test_the_engine_tests_pass_on_the_compiled_wheel(native_python: Path) -> None:
-    words = ("-m", "pytest", "-q", "-n", "0", "-p", "no:cacheprovider", "-m", DEFAULT)
+    words = ("-m", "pytest", "-q", "-n", "0", "-p", "no:cacheprovider", *ORDINARY)
     listed = run(sys.executable, *words, "--collect-only", "tests/core/engine")
     said = run(native_python, *words, "tests/core/engine").strip().splitlines()[-1]
     assert " passed" in said
@@ -102,7 +102,7 @@ def test_the_engine_tests_pass_on_the_compiled_wheel(native_python: Path) -> Non
 @pytest.mark.parametrize("suite", ["network", "state_machine", "runtime"])
 def test_the_other_tests_pass_on_the_compiled_wheel(native_python: Path, suite: str) -> None:
     """Tests marked ``interpreted`` are left out, because they patch engine code and compiled code cannot be patched."""
-    words = ("-m", "pytest", "-q", "-n", "2", "-p", "no:cacheprovider", "-m", f"not interpreted and {DEFAULT}")
+    words = ("-m", "pytest", "-q", "-n", "2", "-p", "no:cacheprovider", "-m", "not interpreted", *ORDINARY)
     assert " passed" in run(native_python, *words, f"tests/core/{suite}")
 
 
