@@ -157,6 +157,7 @@ def test_a_former_leader_waits_a_whole_timeout_before_it_campaigns() -> None:
     """The former leader's election timer ran out long ago. If it campaigned at once, it would disturb its successor."""
     engine = leading()
     answer(engine, "n2", HigherVote(store_of("n2"), vote(3, "n3")), now=30.0)
+    flush(engine)
     engine.handle_tick(30.1)
     assert engine.take_commands() == []
     engine.handle_tick(30.6)

@@ -204,7 +204,7 @@ def test_a_joint_entry_needs_a_quorum_of_both_configurations() -> None:
     change_to(engine, AddVoterIds(("n2", "n3")))
     engine.take_commands()
     assert flush(engine) == [], "the old configuration alone is no quorum any more"
-    at = log_id(2, "n1", 2)
+    at = log_id(1, "n1", 2)
     assert acked(engine, "n2", 2)[0] == Commit(2, at)
     assert engine.state.membership.is_settled
 

@@ -49,10 +49,10 @@ def test_a_read_before_the_blank_is_committed_waits_for_the_blank() -> None:
     """A new leader knows the commit index only once an entry of its own is committed. So the read's log id is at least
     that of the blank entry (Raft paper, section 8)."""
     engine = leading(membership("n1", learners="n2"))
-    assert read(engine, 10.1) == [Respond(0, 7, log_id(2, "n1", 1))]
+    assert read(engine, 10.1) == [Respond(0, 7, log_id(1, "n1", 1))]
     engine.handle_client_write([b"x"], 10.1)
     flush(engine, 10.1)
-    assert read(engine, 10.1) == [Respond(0, 7, log_id(2, "n1", 2))]
+    assert read(engine, 10.1) == [Respond(0, 7, log_id(1, "n1", 2))]
 
 
 def test_an_unanswered_round_is_repeated_until_the_read_times_out() -> None:

@@ -190,12 +190,3 @@ def test_v3_a_quorum_serves_while_the_other_nodes_stay_broken() -> None:
             assert report.violation is None, f"seed {seed}: {report.violation}"
             assert report.coverage[f"ending.{scenario.ending}"] == 1
     assert len(endings) == 3
-
-
-def test_a_learner_with_a_later_log_is_no_part_of_the_quorum_that_must_suffice(monkeypatch) -> None:
-    """In this seed, n3 has begun to promote n2, and then only n2 has got the entries of the next leader."""
-    from raftkit_core.testing.selftest.engines import run
-
-    assert run.run_seed(65102524).violation is None
-    monkeypatch.setattr(run, "_learners_ahead", lambda *_: set())
-    assert "n2 learner" in str(run.run_seed(65102524).violation)

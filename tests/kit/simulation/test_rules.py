@@ -45,5 +45,7 @@ def test_recovery_checks_its_rules() -> None:
 
 
 def test_a_violation_says_what_its_rule_means() -> None:
-    assert InvariantBroken("S19 at n1: a learner campaigns").__notes__ == ["S19 (only voters campaign)"]
+    assert InvariantBroken("S19 at n1: a learner campaigns").__notes__ == [
+        "S19 (only voters campaign, and members that a candidate may need)"
+    ]
     assert explained("crash") == "crash (an error was not handled)"

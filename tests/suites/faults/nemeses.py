@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import random
 import signal
+import subprocess
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -83,6 +85,17 @@ def fuse_disks(folder: Path, count: int) -> Iterator[dict[str, FuseDisk]]:
             name: stack.enter_context(FuseDisk(folder / f"{name}-below", folder / f"{name}-disk"))
             for name in (f"n{number}" for number in range(1, count + 1))
         }
+
+
+@contextlib.contextmanager
+def slow_syncs(pid: int, milliseconds: int) -> Iterator[None]:
+    """Delay each sync of the process. A slow ``FuseDisk`` would also delay every other call meanwhile."""
+    delay = f"inject=fsync,fdatasync:delay_exit={milliseconds * 1000}"
+    with subprocess.Popen(["strace", "-qqf", "-o", os.devnull, "-e", delay, "-p", str(pid)]) as tracer:
+        try:
+            yield
+        finally:
+            tracer.terminate()
 
 
 class PowerCuts:

@@ -1,6 +1,8 @@
 """Real nodes serve during a fault that does not end, and what their clients saw is linearizable."""
 
 import json
+import os
+import shutil
 import subprocess
 import sys
 from contextlib import contextmanager
@@ -8,7 +10,7 @@ from contextlib import contextmanager
 import fuse_disk
 import pytest
 from namespaces import HUB
-from nemeses import fuse_disks
+from nemeses import fuse_disks, slow_syncs
 from nodes import RealCluster, trial
 from waiting import eventually, until
 
@@ -105,3 +107,18 @@ async def test_nodes_with_slow_syncs_elect_a_leader(tmp_path):
         with RealCluster(tmp_path, folders=folders, settings="") as cluster:
             cluster.start()
             await trial(cluster, slow_failover, seed=71, keep=tmp_path)
+
+
+@pytest.mark.skipif(not shutil.which("strace") or os.geteuid(), reason="needs strace, and root to attach it")
+async def test_a_leader_with_slow_syncs_gives_way(tmp_path):
+    async def slow_leader(cluster, chance):
+        leader = cluster.nodes[await eventually(cluster.leader)]
+        with slow_syncs(leader.process.pid, 500):
+            reason = "has given up its leadership: its disk needs"
+            await cluster.until(lambda: reason in leader.log.read_text(), "a transfer")
+            await cluster.progress(200)
+            assert await cluster.leader() != leader.id
+
+    with RealCluster(tmp_path, settings="") as cluster:
+        cluster.start()
+        await trial(cluster, slow_leader, seed=82, keep=tmp_path)

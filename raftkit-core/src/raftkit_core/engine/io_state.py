@@ -106,6 +106,11 @@ class IoState:
                 flushed = log_id
         self.flushed_log_id = flushed
 
+    def discount(self, seconds: float, now: float) -> None:
+        """Take ``seconds`` off the time for which pending writes have made no progress."""
+        if (since := self.idle_since()) is not None:
+            self.finished_at = min(now, since + seconds)
+
     def idle_since(self) -> float | None:
         """The time since which pending writes have made no progress; None if no write is pending. Used to detect a
         stalled storage."""

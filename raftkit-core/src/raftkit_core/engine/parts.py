@@ -62,6 +62,7 @@ class EngineParts:
         "periods",
         "resignation",
         "seen_greater_log",
+        "seen_older_log",
         "snapshot_wanted",
         "state",
         "term_hint",
@@ -88,6 +89,8 @@ class EngineParts:
         self.seen_greater_log = False
         """Whether the last campaign found a node with a longer log. If so, this node waits longer before its next
         campaign."""
+        self.seen_older_log = False
+        """Whether this node has refused a candidate with an older log since it last led or heard a leader."""
         self.term_hint = 0
         """The greatest term in a refused pre-vote; the next campaign starts above it."""
         self.installing: SnapshotMeta | None = None
@@ -112,6 +115,12 @@ class EngineParts:
     @property
     def is_voter(self) -> bool:
         return self.view.is_voter
+
+    @property
+    def is_saving_vote(self) -> bool:
+        """Whether the last vote is not flushed yet. A further vote would wait behind it, so this node could neither win
+        a new term nor help another node to. If its disk hangs, such terms would only end the campaigns of others."""
+        return self.state.io.flushed_io < self.state.vote_io
 
     def accepts(self, vote: Vote) -> bool:
         """Whether ``vote`` (a term and its candidate or leader) is at least as high as this node's. Every message from

@@ -48,6 +48,10 @@ class CatchUp:
         while awaited and awaited[0][0] <= applied_index:
             self._current_at = awaited.popleft()[1]
 
+    def discount(self, seconds: float, now: float) -> None:
+        """Take ``seconds`` off the time for which the state machine has made no progress."""
+        self._progress_at = min(now, self._progress_at + seconds)
+
     def is_behind(self, now: float) -> bool:
         self.observe(now)
         return self.was_behind(now)

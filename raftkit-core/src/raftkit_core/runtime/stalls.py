@@ -232,7 +232,8 @@ class StallDetector:
             self._has_reported = False
             return
         milliseconds = seconds * 1000
-        self._log("", f"the event loop was blocked for {milliseconds:.0f} ms: look for blocking code in this process")
+        advice = "look for blocking code in this process, or for a pause of the process or its machine"
+        self._log("", f"the event loop was blocked for {milliseconds:.0f} ms: {advice}")
 
     def _report(self, name: str, seconds: float, text: str) -> None:
         self._log(name, text)

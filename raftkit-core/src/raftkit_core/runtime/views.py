@@ -13,6 +13,7 @@ from raftkit_core.config import Config
 from raftkit_core.engine.engine import Engine
 from raftkit_core.kv.watch import ChangeRing
 from raftkit_core.network.reply import Reply
+from raftkit_core.runtime.disk_speed import DiskSpeed
 from raftkit_core.runtime.engine_view import EngineView
 from raftkit_core.runtime.inbox import Inbox, Request
 from raftkit_core.runtime.leader_contact import LeaderContact
@@ -72,6 +73,7 @@ class StateView(Protocol):
     clock: Clock
     leading: Leading
     contact: LeaderContact
+    disk_speed: DiskSpeed
     stalls: StallDetector
     tick_enabled: bool
     fatal: BaseException | None

@@ -1,14 +1,15 @@
-"""Finds out why a leader does not serve, reports that, and hands over if its own state machine hangs.
+"""Finds out why a leader does not serve, and reports that. It transfers the leadership if its own state machine hangs,
+or its disk is much slower than the others'.
 
-The engine steps down by itself if the log hangs, or if no entries reach a quorum. After any of the three, the node is
-on probation: elections may still choose it, but priorities and autopilot do not.
+The engine steps down by itself if the log hangs, or if no entries reach a quorum. After any of these, the node is on
+probation: elections may still choose it, but priorities and autopilot do not.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 
 from raftkit_core.errors import ConfigError, RaftError
@@ -37,6 +38,11 @@ ASK_SECONDS = 1.0
 PROBATION_SECONDS = 60.0
 PROBATION_GROWTH = 4
 PROBATION_SECONDS_MAX = 4 * 3600.0
+PROBATION_HALF_LIFE_SECONDS = 600.0
+"""The next probation halves in each such time without a fault. It must grow at all because a node may seem sound
+between rare writes, and so outlast the back-off of ``LeaderPreference``."""
+SLOW_DISK_RATIO = 5
+"""A disk is much slower than another if its writes take so many times as long, and over a heartbeat interval."""
 
 
 class LeaderFaults:
@@ -59,7 +65,11 @@ class LeaderFaults:
         self._known_members: Membership | None = None
         self._resigned_period = 0
         self._probation_until = float("-inf")
-        self._next_probation = PROBATION_SECONDS
+        self._probation_seconds = 0.0
+        self._disk = core.disk_speed
+        self._judged_sample_at = float("-inf")
+        self._recovered_below: float | None = None
+        """After giving way for its disk, the node stays on probation until its writes take less than this."""
         host.run(self._run, "leader-faults")
 
     @property
@@ -83,7 +93,7 @@ class LeaderFaults:
 
     @property
     def is_on_probation(self) -> bool:
-        return self._host.now() < self._probation_until
+        return self._host.now() < self._probation_until or self._recovered_below is not None
 
     def _position(self) -> tuple[int, int]:
         return self._engine.period, index_of(self._engine.committed)
@@ -93,11 +103,14 @@ class LeaderFaults:
             await asyncio.sleep(in_step(PAUSE_SECONDS * self._engine.config.timeout_factor))
             self._follow_commits()
             self._follow_resignations()
+            self._follow_recovery()
             self._prepare_for_elections()
             fault = self.fault
             self._report(fault)
             if fault == HANGING:
-                await self._give_way()
+                await self._give_way_if_hanging()
+            else:
+                await self._give_way_if_slow()
 
     def _follow_commits(self) -> None:
         engine = self._engine
@@ -114,6 +127,10 @@ class LeaderFaults:
             self._begin_probation(reason)
         if self.is_on_probation and self._engine.known_leader not in (None, self._link.probed_leader):
             self._core.contact.doubt.set()  # a wrong MTU shows in a follower's probes for as long as it lasts
+
+    def _follow_recovery(self) -> None:
+        if self._recovered_below is not None and (self._disk.usual_minimum or 0.0) < self._recovered_below:
+            self._recovered_below = None
 
     def _prepare_for_elections(self) -> None:
         """Name all voters to the transport, so that it can look up their addresses before a campaign needs them."""
@@ -139,34 +156,77 @@ class LeaderFaults:
             self._announce(logging.WARNING, describe_leader_fault(fault, self._engine.known_leader))
 
     def _begin_probation(self, reason: str) -> None:
-        self._probation_until = self._host.now() + self._next_probation
-        self._next_probation = min(PROBATION_GROWTH * self._next_probation, PROBATION_SECONDS_MAX)
+        now = self._host.now()
+        half_lives = max(0.0, now - self._probation_until) / PROBATION_HALF_LIFE_SECONDS
+        grown = PROBATION_GROWTH * self._probation_seconds * 0.5**half_lives
+        self._probation_seconds = min(max(grown, PROBATION_SECONDS), PROBATION_SECONDS_MAX)
+        self._probation_until = now + self._probation_seconds
         self._announce(logging.WARNING, f"has given up its leadership: {reason}")
 
     def _announce(self, level: int, message: str) -> None:
         log.log(level, "node %s %s", self._host.node_id, message)
         self._events.add("leader", message)
 
-    async def _give_way(self) -> None:
-        """Hand over to a sound voter that has promptly applied what this node is still applying. So a command that is
-        slow on all nodes moves nothing."""
+    async def _give_way_if_hanging(self) -> None:
+        """Transfer to a voter that has promptly applied what this node is still applying. So a command that is slow on
+        all nodes moves nothing."""
         period, index = self._position()
+        able = await self._sound_voters(index)
+        await asyncio.sleep(self._catch_up.limit / 2)  # a short hang is not worth a transfer
+        await self._give_way(able, period, "its state machine hangs", lambda: self._core.worker.applied_index < index)
+
+    async def _give_way_if_slow(self) -> None:
+        """Transfer if voters with much faster disks are a quorum; otherwise every commit would still wait for a slow
+        one. Most of this node's writes are compared with the mean of theirs, so disks that jitter alike move nothing.
+        """
+        engine, own = self._engine, self._disk.usual_minimum
+        has_written = self._disk.sampled_at > self._judged_sample_at
+        self._judged_sample_at = self._disk.sampled_at
+        if not engine.is_leader or not has_written or own is None or own <= engine.config.heartbeat_interval:
+            return
+        period, index = self._position()
+        faster = {
+            voter: report
+            for voter, report in (await self._sound_voters(index)).items()
+            if report.write_seconds is not None and SLOW_DISK_RATIO * report.write_seconds < own
+        }
+        if not engine.effective.is_quorum(faster):
+            return
+        theirs = max(report.write_seconds or 0.0 for report in faster.values())
+        reason = f"its disk needs {own * 1000:.0f} ms for a write, and the others' need {theirs * 1000:.0f} ms"
+        if await self._give_way(faster, period, reason):
+            self._recovered_below = max(engine.config.heartbeat_interval, SLOW_DISK_RATIO * theirs) / 2
+
+    async def _sound_voters(self, index: int) -> dict[NodeId, StateReport]:
+        """The reports of the other voters that are sound, and have promptly applied the entry at ``index``."""
         voters = [each for each in self._engine.effective.voter_ids if each != self._host.node_id]
         reports = await asyncio.gather(*(self._report_of(each, index) for each in voters))
-        able = [
-            (bool(flaws(report.vitals, as_leader=True)), -self._priority(voter), voter)
+        return {
+            voter: report
             for voter, report in zip(voters, reports, strict=True)
             if report is not None and report.index >= index
             if not flaws(report.vitals) and not report.vitals.applies_slowly
-        ]
-        await asyncio.sleep(self._catch_up.limit / 2)  # a short hang is not worth a handover
-        for _, _, voter in sorted(able):
-            if self._engine.period != period or self._core.worker.applied_index >= index:
-                return
+        }
+
+    async def _give_way(
+        self, able: Mapping[NodeId, StateReport], period: int, reason: str, lasts: Callable[[], bool] = lambda: True
+    ) -> bool:
+        """Try the ``able`` voters, best first, while the fault ``lasts``. Return whether one was asked to take over."""
+
+        def rank(voter: NodeId) -> tuple[bool, int, NodeId]:
+            return bool(flaws(able[voter].vitals, as_leader=True)), -self._priority(voter), voter
+
+        was_asked = False
+        for voter in sorted(able, key=rank):
+            if self._engine.period != period or not lasts():
+                break
             with suppress(RaftError):
                 timeout = 2 * self._engine.config.election_timeout_max
                 await self._host.ask(self._host.node_id, TransferLeader(voter), timeout)
-                self._begin_probation("its state machine hangs")
+                was_asked = True
+        if was_asked:
+            self._begin_probation(reason)
+        return was_asked
 
     def _priority(self, voter: NodeId) -> int:
         node = self._engine.effective.nodes.get(voter)

@@ -215,8 +215,11 @@ INTERIM_TIMEOUTS = 3
 
 
 def _is_interim(core: LeaderView, now: float) -> bool:
+    """Whether this leader is about to transfer its leadership, so that a job would only be cancelled."""
     members = core.engine.effective
     config = core.engine.config
+    if not members.is_voter(config.id):
+        return True
     if not members.preferred_to(config.id) or members.nodes[config.id].priority > 0:
         return False
     since = core.leading.follow(now)

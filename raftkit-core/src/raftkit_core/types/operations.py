@@ -177,13 +177,15 @@ class CompareState(msgspec.Struct, frozen=True, array_like=True, tag="compare_st
 
 class StateReport(msgspec.Struct, frozen=True, array_like=True):
     """Response to :class:`CompareState`. ``index`` is lower than requested if the node lags. ``digest`` is the latest
-    hash of the node's whole state, as (log index, hash). Nodes of 0.1.14 send no ``vitals``."""
+    hash of the node's whole state, as (log index, hash). ``write_seconds`` is the mean time of its recent log writes.
+    Nodes of 0.1.14 send no ``vitals``, and nodes before 0.1.18 no ``write_seconds``."""
 
     index: int
     outcome_hash: int | None
     digest: tuple[int, str] | None
     alarms: list[Divergence]
     vitals: Vitals = Vitals()
+    write_seconds: float | None = None
 
 
 class MeasureSpace(msgspec.Struct, frozen=True, array_like=True, tag="measure_space"):

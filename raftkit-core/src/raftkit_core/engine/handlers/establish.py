@@ -17,6 +17,7 @@ from raftkit_core.engine.parts import EngineParts
 from raftkit_core.types.entry import BLANK
 from raftkit_core.types.ids import NodeId
 from raftkit_core.types.log_id import LogId, log_id_lt
+from raftkit_core.types.membership import Membership
 from raftkit_core.types.messages import VoteRequest, VoteResponse
 from raftkit_core.types.vote import LeaderId, Vote
 
@@ -37,15 +38,12 @@ class EstablishHandler:
         self._replication = replication
 
     def may_campaign(self, now: float) -> bool:
-        """Whether this node may campaign. It must be a voter, still have the data (store id) with which it joined, have
-        no other leader's lease to respect, and not be installing a snapshot.
-
-        A removed voter may campaign until its removal is committed: the remaining voters may need entries that only it
-        holds (Raft dissertation, section 4.2.2).
-        """
+        """Whether this node may campaign. It must be eligible, still have the data (store id) with which it joined,
+        have no other leader's lease to respect, and be neither saving a vote nor installing a snapshot."""
         parts = self._parts
-        is_voter = parts.is_voter or self._was_voter()
-        if parts.leader is not None or not is_voter or parts.needs_rejoin or parts.installing is not None:
+        if parts.leader is not None or parts.needs_rejoin or parts.installing is not None or parts.is_saving_vote:
+            return False
+        if not self.is_eligible():
             return False
         if now >= parts.state.hold_until:
             return True
@@ -53,11 +51,33 @@ class EstablishHandler:
         # node, it must wait: that leader may have made it the only voter and may still serve reads under its lease.
         return parts.effective.voter_ids == (parts.config.id,) and parts.state.vote.node_id == parts.config.id
 
-    def _was_voter(self) -> bool:
-        """Whether this node is a voter in the committed membership, and that membership records no other store id (the
-        id of a node's stored data) for it."""
-        config, committed = self._parts.config, self._parts.state.membership.committed.membership
-        return committed.is_voter(config.id) and committed.nodes[config.id].store_id in (None, config.store_id)
+    def is_eligible(self) -> bool:
+        """Whether this node's place in the membership lets it campaign. That of a voter does. There are two exceptions
+        for other nodes, because they may hold entries without which no voter can win:
+
+        - A removed voter, until its removal is committed (Raft dissertation, section 4.2.2).
+        - A member without a vote that has refused an older log, until it hears a leader. Candidates ask only their
+          voters, so that candidate holds a promotion of this node which a later leader has abandoned. It cannot win
+          without this node, and may itself refuse every other voter.
+
+        Both are safe, because no safety argument depends on who campaigns. A winner needs a quorum of the last
+        membership in its log, and its own vote counts only where that membership has it as a voter. Each voter compares
+        the logs as for any candidate, so the winner holds all committed entries. It then leads as a removed or demoted
+        leader does: it commits its first entry without counting itself, and transfers the leadership.
+        """
+        parts = self._parts
+        if parts.is_voter:
+            return True
+        committed = parts.state.membership.committed.membership
+        if committed.is_voter(parts.config.id) and self._is_member_of(committed):
+            return True
+        return parts.seen_older_log and (self._is_member_of(parts.effective) or self._is_member_of(committed))
+
+    def _is_member_of(self, membership: Membership) -> bool:
+        """Whether ``membership`` has this node, and records no other store id (the id of its stored data) for it."""
+        config = self._parts.config
+        node = membership.nodes.get(config.id)
+        return node is not None and node.store_id in (None, config.store_id)
 
     def campaign(self, now: float) -> None:
         """Start a campaign, with a pre-vote first if that is enabled and there are other voters."""
@@ -158,6 +178,7 @@ class EstablishHandler:
         assert parts.leader is None, "a leader does not campaign"
         parts.candidate = None
         parts.seen_greater_log = False
+        parts.seen_older_log = False
         parts.periods += 1
         vote = candidate.vote.as_committed()
         vote_io = self._vote.save(vote, now)

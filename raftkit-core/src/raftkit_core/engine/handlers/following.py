@@ -75,6 +75,7 @@ class FollowingHandler:
             state.hold_until = until
         parts.redraw_election_timeout(now)
         parts.seen_greater_log = False
+        parts.seen_older_log = False
         if lease_ms > state.largest_lease_ms:
             state.largest_lease_ms = lease_ms
             state.lease_io = state.io.submit(now)

@@ -98,7 +98,7 @@ class VoteHandler:
             self._is_no_candidate(request, store_id)
             or self._withholds(request, now)
             or (self.leads_with_quorum(now) and not self._is_transferring_to(request))
-            or log_id_lt(request.last_log_id, mine)
+            or self._refuses_log(request, mine)
         )
         if refused or not self.update_vote(request.vote, now):
             response = VoteResponse(parts.config.store_id, state.vote, False, mine)
@@ -128,6 +128,13 @@ class VoteHandler:
             or request.vote.committed
         )
 
+    def _refuses_log(self, request: VoteRequest, mine: LogId | None) -> bool:
+        """Whether the candidate's log is older than ``mine``. That is noted, because it lets a learner campaign."""
+        is_older = log_id_lt(request.last_log_id, mine)
+        if is_older:
+            self._parts.seen_older_log = True
+        return is_older
+
     def _withholds(self, request: VoteRequest, now: float) -> bool:
         """Whether this node must refuse the vote because it has acknowledged a leader's lease. The lease does not apply
         to a candidate to which that same leader is transferring leadership."""
@@ -146,15 +153,16 @@ class VoteHandler:
         )
 
     def handle_pre_vote_request(self, request: VoteRequest, store_id: str, request_id: RequestId, now: float) -> None:
-        """Answer whether this node would grant the vote; changes nothing."""
+        """Answer whether this node would grant the vote in time; its own vote does not change."""
         parts = self._parts
         mine = self.compared_log_id()
         granted = not (
             self._is_no_candidate(request, store_id)
             or now < parts.state.hold_until
             or self.leads_with_quorum(now)
-            or log_id_lt(request.last_log_id, mine)
+            or self._refuses_log(request, mine)
             or not parts.accepts(request.vote)
+            or parts.is_saving_vote
         )
         vote = request.vote if granted else parts.state.vote
         parts.output.push(Respond(0, request_id, VoteResponse(parts.config.store_id, vote, granted, mine)))

@@ -171,7 +171,8 @@ class Member:
                 async with asyncio.timeout(timeout / 2):
                     await worker.wait_applied(request.index)
         index, received = min(request.index, worker.applied_index), self._of_present_stores(self._received)
-        return StateReport(index, worker.history.hash_at(index), self._digest, received, self.vitals())
+        outcome_hash = worker.history.hash_at(index)
+        return StateReport(index, outcome_hash, self._digest, received, self.vitals(), self._core.disk_speed.mean)
 
     async def _take_digest(self, index: int) -> None:
         core, machine = self._core, self._core.worker.machine

@@ -219,7 +219,9 @@ class WireRules(CommitRules):
                     self.breach("S26", src, f"believes that {dst} holds {message.prev_log_id}, it said {acked}")
         elif kind is Kind.VOTE:
             self._candidate_speaks(src, disk, message)
+            self._offered_logs.setdefault(dst, set()).add(message.last_log_id)
         elif kind is Kind.PRE_VOTE:
+            self._offered_logs.setdefault(dst, set()).add(message.last_log_id)
             self._trace.seen("prevote.asked")
         elif kind is Kind.INSTALL_SNAPSHOT:
             self._leader_speaks(src, disk, message.vote)
@@ -250,7 +252,9 @@ class WireRules(CommitRules):
         # Earlier memberships count too: one that removes this node may have arrived while the vote request waited for a
         # connection.
         me = member_of(src)
-        if not self._effective(src).is_voter(me) and not any(members.is_voter(me) for members in known):
+        known.append(self._effective(src))
+        has_refused = any(log_id_lt(each, message.last_log_id) for each in self._offered_logs.get(src, ()))
+        if not any(members.is_voter(me) or (has_refused and me in members.nodes) for members in known):
             self.breach("S19", src, "campaigns without being a voter")
         self._check_alive(src, disk, "campaigns")
 

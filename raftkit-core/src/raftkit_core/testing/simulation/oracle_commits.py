@@ -66,6 +66,8 @@ class OracleRecords:
         """
         self._former_campaigns: dict[tuple[NodeId, LeaderId], Membership] = {}
         """The membership that a process had when a greater vote replaced its own on its disk."""
+        self._offered_logs: dict[NodeId, set[LogId | None]] = {}
+        """For each process, the last log ids of the candidates that have asked it for a vote or a pre-vote."""
         self.grants: dict[LeaderId, dict[NodeId, None]] = {}
         self.chain: dict[LogId, tuple[LogId | None, int]] = {}
         self.committed: dict[int, Entry] = {}

@@ -50,7 +50,7 @@ _ALL = (
     _rule("S16", "log storage gets one write at a time, in order", "tests/core/runtime/test_log_writer.py", "oracle"),
     _rule("S17", "acknowledged entries are removed only under a greater leader", "oracle", "ring"),
     _rule("S18", "memberships change one at a time, in steps that share a configuration", "oracle", "ring"),
-    _rule("S19", "only voters campaign", "oracle", "ring"),
+    _rule("S19", "only voters campaign, and members that a candidate may need", "oracle", "ring"),
     _rule(
         "S20",
         "a leader that is no voter is not counted, and steps down when its removal or demotion is committed",
@@ -145,6 +145,7 @@ _ALL = (
     _rule("V18", "despite a lasting fault of one voter, the others serve and keep their term", "ending", "ring"),
     _rule("V19", "narrow links, slow followers and uniformly slow nodes depose no leader", "ending", "ring"),
     _rule("V20", "every member names a node whose state differs within five seconds", "ending"),
+    _rule("V21", "a node neither asks for pre-votes nor grants one while its last vote is not on its disk", "ring"),
     _rule("V30", "after the faults every timer fires", "oracle"),
     _rule("V31", "a cluster without timers and clients writes nothing", "oracle"),
     _rule("V32", "a watch of the time goes on in an idle cluster, also one that continues at another node", "oracle"),

@@ -92,6 +92,7 @@ class HarnessCommands:
                 self.harness.seen["campaign"] += 1
                 self._requests.send_vote(each, command)
             case SendPreVote():
+                self.harness.invariants.furthering(each, command.request)
                 self._requests.send_vote(each, command)
             case Replicate():
                 self.harness.invariants.leading(each, command.vote)
@@ -161,13 +162,13 @@ class HarnessCommands:
     def _check_response(self, each: HarnessNode, engine: Engine, command: Respond, asked: Asked) -> None:
         invariants, request = self.harness.invariants, asked.request
         match command.response:
-            case VoteResponse(granted=granted):
+            case VoteResponse(granted=granted, last_log_id=last_log_id):
                 if granted and not asked.is_pre_vote:
                     invariants.granting(each, request, asked)
                 elif granted:
                     invariants.willing(each, request, asked.held)
                 elif not granted:
-                    invariants.refusing(each, request, asked)
+                    invariants.refusing(each, request, asked, last_log_id)
                     self._count_refusal(engine, request, asked)
             case Success(matching=matching):
                 assert command.under is not None

@@ -7,6 +7,7 @@ from raftkit_core.engine.leader import Leader
 from raftkit_core.engine.parts import EngineParts
 from raftkit_core.engine.progress import ProgressEntry
 from raftkit_core.runtime.catch_up import CatchUp
+from raftkit_core.runtime.disk_speed import DiskSpeed
 from raftkit_core.services.leader_faults import LeaderFaults
 from raftkit_core.testing.selftest.mutants.mutant import Patch, instead_of, mutant
 from raftkit_core.types.messages import AppendEntriesResponse
@@ -39,7 +40,7 @@ def _(self: ReplicationHandler, entry: ProgressEntry, response: AppendEntriesRes
 
 
 @mutant("hanging-leader-stays", "liveness", "runtime", profile="lasting")
-@instead_of(LeaderFaults, "_give_way")
+@instead_of(LeaderFaults, "_give_way_if_hanging")
 async def _(self: LeaderFaults) -> None:
     """A leader stays although its state machine hangs."""
 
@@ -49,3 +50,21 @@ async def _(self: LeaderFaults) -> None:
 def _(self: CatchUp, now: float) -> bool:
     """A slow leader hands over to a voter that is just as slow."""
     return False
+
+
+@mutant("slow-disk-stays", "liveness", "runtime", profile="lasting")
+@instead_of(LeaderFaults, "_give_way_if_slow")
+async def _(self: LeaderFaults) -> None:
+    """A leader stays although its disk is much slower than the others'."""
+
+
+@mutant("slow-disks-depose", "liveness", "runtime", profile="lasting")
+def _(patch: Patch) -> None:
+    """A leader with a slow disk transfers the leadership to a voter whose disk is just as slow."""
+    patch.set(DiskSpeed, "mean", 0.0)
+
+
+@mutant("hung-voter-furthers-terms", "liveness", "engine")
+def _(patch: Patch) -> None:
+    """A node campaigns and grants pre-votes although its disk has not even finished its last vote."""
+    patch.set(EngineParts, "is_saving_vote", False)

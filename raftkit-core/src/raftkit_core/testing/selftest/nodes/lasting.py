@@ -22,12 +22,16 @@ RECOVERY_SECONDS = 20.0
 """Time in which calls may fail and terms may begin."""
 SLOW_ELECTION_SECONDS = 60.0
 """The same time if the election has to wait for slow disks."""
+SLOW_DISK_SECONDS = 90.0
+"""The same time if one disk is slow, which shows only after a number of writes."""
 STEADY_SECONDS = 30.0
 CALL_SECONDS = 5.0
 SLOW_CALL_SECONDS = 60.0
 """The timeout of a call if the fault slows the sound voters too."""
 FRAME_BYTES = 1400
 LARGE_BYTES = 3000
+NARROW_LINKS = ((4000, LARGE_BYTES), (10_000, 25_000))
+"""Bytes per second, and the size of a large value. In the second pair, an entry outlasts the timeout of an append."""
 FOR_EVER = 1e6
 
 
@@ -62,6 +66,8 @@ class LastingFault:
         else:
             victim = self._random.choice(self._followers)
             recovery = RECOVERY_SECONDS
+        if self._kind == "slow_disk":
+            recovery = SLOW_DISK_SECONDS
         if self._kind == "wrong_clock":
             await self._end_sessions()
         sim.trace.event("fault", victim or "", ("lasting", self._kind))
@@ -93,6 +99,8 @@ class LastingFault:
         await asyncio.wait(calling)
         if self._term(sound) != term:
             return f"term {self._term(sound)} has begun after {recovery:g} s"
+        if self._kind == "slow_disk" and sim.leader_now() not in sound:
+            return "the node with the slow disk leads"
         late = (f"a call has failed at {began:.1f} s: {text}" for began, text in self._failures if began >= steady_from)
         return next(late, None)
 
@@ -168,8 +176,7 @@ class LastingFault:
         self._call_seconds = SLOW_CALL_SECONDS
         match self._kind:
             case "narrow_links":
-                sim.hub.weather.bandwidth = 10_000
-                self._large_bytes = 25_000  # an entry then takes longer than the timeout of an append
+                sim.hub.weather.bandwidth, self._large_bytes = self._random.choice(NARROW_LINKS)
             case "slow_followers":
                 self._slow_disks(self._followers, self._random.uniform(0.5, 3.0))
             case "slow_disks":
