@@ -105,10 +105,12 @@ async def test_a_program_hands_over_a_hundred_groups_together(programs, form):
         second = programs.urls[1:2]
         clients = [await stack.enter_async_context(Client(second, group=each, discover=False)) for each in groups]
         for client in clients:
-            while (await client.status()).leader != "n1":
-                with suppress(RaftError):
+            while True:
+                with suppress(RaftError):  # on a busy machine, a full garbage collection can cause an election
                     await client.transfer_leader("n1")
-            await client.kv_put("k", b"")  # forwarded, after which a leader lingers for a heartbeat when it stops
+                    await client.kv_put("k", b"")  # forwarded, so the leader lingers for a heartbeat when it stops
+                    if (await client.status()).leader == "n1":
+                        break
         began = time.monotonic()
         await programs.stop("n1")
         seconds = time.monotonic() - began

@@ -156,7 +156,7 @@ async def kill_batch(folder: Path, addresses: list[str], first: int, count: int)
             killed = await asyncio.to_thread(raftkit, folder, "local", "kill", victim, *place)
             seconds = await asyncio.wait_for(writers.served_since(time.monotonic()), SETTLE_SECONDS)
             await asyncio.sleep(chance.uniform(0.0, 0.5))
-            await asyncio.to_thread(raftkit, folder, "local", "restart", victim, *place)
+            await asyncio.to_thread(raftkit, folder, "local", "restart", victim, "--wait", "50s", *place)
             rounds.append({"kill": number, "victim": victim, "seconds": round(seconds, 3)})
             say(f"kill {number + 1}: {victim}, next served write after {seconds:.2f} s")
             assert killed["ok"]
