@@ -66,6 +66,16 @@ class Credentials:
     def tls(self) -> ssl.SSLContext | None:
         return self._system_tls if self._ca_file is None else self._ca_file.content()
 
+    def tls_for(self, url: str) -> ssl.SSLContext | None:
+        """The context for a connection to ``url``; None if that has no TLS. A client that was given only ``http:``
+        addresses may discover members with TLS. It never uses aiohttp's own context, which the command line leaves
+        without CAs."""
+        if not url.startswith(("https:", "wss:")):
+            return None
+        if self._ca_file is None and self._system_tls is None:
+            self._system_tls = ca_context(None)
+        return self.tls()
+
     def headers(self) -> dict[str, str]:
         token = self.token()
         return self._group | ({} if token is None else {"Authorization": _Secret(f"Bearer {token}")})

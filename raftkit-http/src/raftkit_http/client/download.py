@@ -88,7 +88,7 @@ async def _begin(session: aiohttp.ClientSession, endpoint: str, path: str) -> An
     try:
         async with asyncio.timeout(STALL_SECONDS):
             response = await session.get(
-                endpoint + path, allow_redirects=False, timeout=limits, **authenticated(session, {})
+                endpoint + path, allow_redirects=False, timeout=limits, **authenticated(session, endpoint, {})
             )
             if response.status == 200:
                 return Answer(response, None)

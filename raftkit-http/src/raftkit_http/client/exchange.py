@@ -251,10 +251,10 @@ def credentials_of(session: aiohttp.ClientSession) -> Credentials:
     return session.connector.credentials
 
 
-def authenticated(session: aiohttp.ClientSession, headers: dict[str, str]) -> dict[str, Any]:
-    """Return aiohttp's options for a request with ``headers``, the current token and the current CAs."""
+def authenticated(session: aiohttp.ClientSession, url: str, headers: dict[str, str]) -> dict[str, Any]:
+    """Return aiohttp's options for a request to ``url`` with ``headers``, the current token and the current CAs."""
     credentials = credentials_of(session)
-    return {"headers": headers | credentials.headers(), "ssl": credentials.tls() or True}
+    return {"headers": headers | credentials.headers(), "ssl": credentials.tls_for(url) or True}
 
 
 def make_session(credentials: Credentials | None) -> aiohttp.ClientSession:
@@ -353,7 +353,7 @@ async def _exchange(
                 data=_streamed(outgoing.body),
                 allow_redirects=False,
                 timeout=limits,
-                **authenticated(session, headers),
+                **authenticated(session, url, headers),
             ) as response,
         ):
             if response.headers.get(REQUEST_ID_HEADER, sent_id) != sent_id:  # nodes before 0.1.16 do not repeat it

@@ -65,7 +65,7 @@ def is_direct(header: Callable[[str], str | None]) -> bool:
 
 async def open_link(session: aiohttp.ClientSession, url: str, received: Received, lost: Callable[[], None]) -> Link:
     """Open the direct connection, or else a WebSocket. Raises: NotSent, NoUpgrade, aiohttp.ClientError, OSError."""
-    response = await session.get(url, read_until_eof=False, **authenticated(session, upgrade_headers()))
+    response = await session.get(url, read_until_eof=False, **authenticated(session, url, upgrade_headers()))
     is_upgraded = response.status == HTTPStatus.SWITCHING_PROTOCOLS
     if is_upgraded and is_direct(response.headers.get):
         return DirectLink(response, received, lost)
@@ -75,7 +75,7 @@ async def open_link(session: aiohttp.ClientSession, url: str, received: Received
     try:
         timeout = aiohttp.ClientWSTimeout(ws_close=CLOSE_SECONDS)
         socket = await session.ws_connect(
-            url, max_msg_size=MAX_ANSWER_BYTES, timeout=timeout, **authenticated(session, {})
+            url, max_msg_size=MAX_ANSWER_BYTES, timeout=timeout, **authenticated(session, url, {})
         )
     except aiohttp.WSServerHandshakeError as refusal:
         raise refusal_of(refusal.status) from refusal

@@ -52,7 +52,7 @@ class PatientQuery:
     async def _is_running(self, endpoint: str) -> bool:
         if self._session.closed:
             return False
-        options = authenticated(self._session, dict(self._header))
+        options = authenticated(self._session, endpoint, dict(self._header))
         try:
             async with self._session.get(f"{endpoint}/livez", allow_redirects=False, **options) as response:
                 return QUERY_HEADER in response.headers

@@ -205,9 +205,8 @@ class ThreadSocket:
         if self._is_interrupted:
             raise NotSent("the client is closed")
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        if url.scheme == "https":
+        if (context := self._credentials.tls_for(endpoint)) is not None:
             self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
-            context = self._credentials.tls() or ssl.create_default_context()
             self._tls = context.wrap_bio(self._incoming, self._outgoing, server_hostname=host.rstrip("."))
             self._run_tls(self._tls.do_handshake, deadline)
         self._token = self._credentials.token()

@@ -257,7 +257,7 @@ class Follower:
                     params=params,
                     allow_redirects=False,
                     timeout=limits,
-                    **authenticated(self._session, headers),
+                    **authenticated(self._session, endpoint, headers),
                 )
             async with answering as response:
                 if response.status != 200 or response.content_type != "text/event-stream":
