@@ -105,3 +105,55 @@ def test_a_single_voter_reads_without_messages() -> None:
     noop = engine.state.last_log_id
     assert read(engine, 99.0) == [Respond(0, 7, noop)]
     assert read(engine, 99.0, by_lease=True) == [Respond(0, 7, noop)]
+
+
+# --- whom a round asks ------------------------------------------------------------------------------------------------
+
+
+def asked(commands) -> list[str]:
+    return [peer for each in commands if isinstance(each, ConfirmRead) for peer, _ in each.peers]
+
+
+def confirmed_by(engine: Engine, *quick: str) -> Engine:
+    engine.handle_tick(10.0)
+    engine.take_commands()
+    (first,) = read(engine, 10.01)
+    responses = [each for peer in quick for each in heard(engine, peer, seq=first.seq, sent_at=10.01)]
+    assert responses == [Respond(0, 7, NOOP)]
+    return engine
+
+
+@pytest.mark.parametrize(
+    ("members", "quick", "others"),
+    [
+        (membership("n1 n2 n3"), ["n3"], ["n2"]),
+        (membership("n1 n2 n3 n4 n5"), ["n2", "n5"], ["n3", "n4"]),
+        (membership("n1 n2 n3", "n1 n4 n5"), ["n2", "n4"], ["n3", "n5"]),
+    ],
+)
+def test_a_round_asks_only_the_quickest_quorum_and_the_next_tick_asks_the_others(members, quick, others) -> None:
+    engine = confirmed_by(leading(members), *quick)
+    assert asked(read(engine, 10.011)) == quick
+    engine.handle_tick(10.02)
+    (rest,) = engine.take_commands()
+    assert asked([rest]) == others
+    responses = [each for peer in others for each in heard(engine, peer, seq=rest.seq, sent_at=10.02)]
+    assert responses == [Respond(0, 7, NOOP)]
+    assert asked(read(engine, 10.021)) == others
+
+
+def test_heartbeats_leave_nobody_out() -> None:
+    engine = confirmed_by(leading(), "n3")
+    engine.handle_trigger_heartbeat(10.011)
+    (heartbeat,) = engine.take_commands()
+    assert [peer for peer, _ in heartbeat.peers] == ["n2", "n3"]
+
+
+def test_nobody_is_left_out_while_ticks_are_off() -> None:
+    engine = confirmed_by(leading(), "n3")
+    read(engine, 10.011)
+    engine.config.enable_tick = False
+    engine.handle_ticks_off(10.012)
+    (rest,) = engine.take_commands()
+    assert heard(engine, "n2", seq=rest.seq, sent_at=10.012) == [Respond(0, 7, NOOP)]
+    assert asked(read(engine, 10.013)) == ["n2", "n3"]

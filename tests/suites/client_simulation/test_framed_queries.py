@@ -7,7 +7,7 @@ import pytest
 from raftkit_core.errors import QuorumNotEnough
 from raftkit_core.replicated.machine import machine_maker
 from raftkit_http import Client
-from raftkit_http.routes import frames, websocket
+from raftkit_http.routes import direct, frames, websocket
 from suites.client_simulation.machines import Workshop
 from suites.client_simulation.test_client_guarantees import simulate
 
@@ -79,6 +79,37 @@ def test_a_query_that_reads_the_time_of_an_idle_cluster_gets_the_current_one():
     simulate(scene, 1, WORKSHOP)
 
 
+@pytest.mark.parametrize("consistency", ["linearizable", "lease"])
+def test_a_lone_query_at_the_leader_needs_no_task(monkeypatch, consistency):
+    async def scene(world, leader):
+        async with CountingClient([leader.url], discover=False) as client:
+            workshop = Workshop(client, consistency=consistency)
+            await client.warm_up(workshop.length)
+            monkeypatch.setattr(frames.FrameServer, "_queries", None)
+            for total in range(1, 4):
+                await workshop.append("entry")
+                assert await workshop.length() == total
+            assert client.posts == 0
+
+    simulate(scene, 3, WORKSHOP)
+
+
+@pytest.mark.parametrize("is_direct", [True, False])
+def test_a_query_is_counted_once_even_if_it_reads_the_time(monkeypatch, is_direct):
+    async def scene(world, leader):
+        async with CountingClient([leader.url], discover=False) as client:
+            workshop = Workshop(client)
+            for _ in range(5):
+                await asyncio.sleep(1)
+                await workshop.length()
+                await workshop.has_passed(0)
+            calls = {each.name: each.calls for each in (await client.status()).methods}
+            assert (calls["length"], calls["has_passed"]) == (5, 5)
+
+    monkeypatch.setattr(websocket, "is_direct", lambda request: is_direct)
+    simulate(scene, 3, WORKSHOP)
+
+
 @pytest.mark.parametrize("members", [1, 3])
 def test_a_dead_connection_costs_one_query_a_third_of_its_timeout(members):
     async def scene(world, _):
@@ -114,5 +145,6 @@ def test_a_node_that_refuses_queries_in_frames_is_seldom_asked_again(monkeypatch
             assert client.posts == 50
             assert 1 <= len(refused) <= 5
 
-    monkeypatch.setattr(frames, "has_queries", lambda frame: refused.add(frame.id))
+    for module in frames, direct:
+        monkeypatch.setattr(module, "has_queries", lambda frame: refused.add(frame.id))
     simulate(scene, 1, WORKSHOP)

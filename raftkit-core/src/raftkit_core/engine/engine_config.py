@@ -11,13 +11,14 @@ from raftkit_core.types.ids import NodeId
 
 
 class EngineConfig:
-    """Settings of one engine; ``enable_heartbeat`` and ``enable_elect`` may change at run time."""
+    """Settings of one engine; ``enable_tick``, ``enable_heartbeat`` and ``enable_elect`` may change at run time."""
 
     __slots__ = (
         "election_timeout_max",
         "election_timeout_min",
         "enable_elect",
         "enable_heartbeat",
+        "enable_tick",
         "heartbeat_interval",
         "history_bytes",
         "id",
@@ -77,5 +78,6 @@ class EngineConfig:
         self.snapshot_log_bytes_to_keep = config.max_in_snapshot_log_bytes_to_keep
         self.history_bytes = config.history_bytes
         self.purge_batch_size = config.purge_batch_size
+        self.enable_tick = config.enable_tick
         self.enable_heartbeat = config.enable_heartbeat
         self.enable_elect = config.enable_elect

@@ -75,7 +75,6 @@ class StateView(Protocol):
     contact: LeaderContact
     disk_speed: DiskSpeed
     stalls: StallDetector
-    tick_enabled: bool
     fatal: BaseException | None
     isolated: Divergence | None
     found_wrong: Callable[[NodeId], Divergence | None]
@@ -84,6 +83,8 @@ class StateView(Protocol):
     def engine(self) -> EngineView: ...
     @property
     def worker(self) -> WorkerView: ...
+    @property
+    def tick_enabled(self) -> bool: ...
     @property
     def leads_alone(self) -> bool: ...
     def in_contact(self) -> list[NodeId]: ...

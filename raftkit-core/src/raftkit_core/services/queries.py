@@ -86,6 +86,7 @@ class _History:
     loop_seconds: float = LOOP_SECONDS
     copies_much: bool = False
     reads_time: bool | None = None
+    has_ever_read_time: bool = False
 
 
 class _Place(Enum):
@@ -152,6 +153,11 @@ class Queries:
         """Whether the method's last run in the event loop has used up ``LOOP_SECONDS``."""
         return self._histories[query.method.name].was_long
 
+    def is_quick(self, query: PreparedQuery) -> bool:
+        """Whether nothing that is known of the method keeps it from running in the event loop at once."""
+        history = self._histories[query.method.name]
+        return not (history.was_long or history.has_ever_read_time or self._needs_thread(history))
+
     async def answer(self, query: Any, deadline: float, refresh_time: Callable[[], Awaitable[None]] | None) -> Any:
         """Run ``query``. If it reads the time, await ``refresh_time`` and run it again.
 
@@ -168,12 +174,15 @@ class Queries:
             raise result
         return result
 
-    def in_loop(self, query: PreparedQuery) -> Any:
-        """Return the result of ``query``, or its ``RaftError``. Raises: Interrupted if it cannot run here now."""
+    def in_loop(self, query: PreparedQuery, *, may_read_time: bool) -> Any:
+        """Return the result of ``query``, or its ``RaftError``; None if it has read the time although it may not.
+
+        Raises: Interrupted if it cannot run here now.
+        """
         history = self._histories[query.method.name]
         if self._needs_thread(history):
             raise Interrupted
-        return self._in_loop(query, history)
+        return self._in_loop(query, history, may_read_time)
 
     def close(self) -> None:
         """Forget the queries whose threads still run. The event loop may close before they count as stuck."""
@@ -217,24 +226,26 @@ class Queries:
                     return await self._in_thread(request)
                 continue
             try:
-                result = self._in_loop(call.query, call.history)
+                result = self._in_loop(call.query, call.history, call.refresh_time is None)
             except Interrupted:
                 call.was_interrupted = True
                 continue
             call.has_read_time = self.machine.has_read_time
             return result
 
-    def _in_loop(self, query: PreparedQuery, history: _History) -> Any:
+    def _in_loop(self, query: PreparedQuery, history: _History, may_read_time: bool) -> Any:
         interrupter = LoopInterrupter(self._now, history.loop_seconds)
         COLLECTOR.begin_query(interrupter)
         try:
-            return self.machine.answer(query.call(), interrupter if self._has_threads else None)
+            limit = interrupter if self._has_threads else None
+            return self.machine.answer(query.call(), limit, may_read_time=may_read_time)
         except RaftError as error:
             return error
         finally:
             seconds = self._now() - interrupter.began
             COLLECTOR.end_query(interrupter)
             history.was_long = seconds > LOOP_SECONDS
+            history.has_ever_read_time |= self.machine.has_read_time
             if seconds > STALL_SECONDS:
                 self._core.stalls.blocking_query(self.machine, query.method.name, seconds)
                 history.owed_runs = PROVING_RUNS

@@ -55,7 +55,7 @@ class ShortQueries:
         if self._queries.was_long(query):
             raise NeedsRead
         try:
-            return self._queries.in_loop(query)
+            return self._queries.in_loop(query, may_read_time=self._refresh_time is None)
         except Interrupted:
             raise NeedsRead from None
 

@@ -156,7 +156,7 @@ class WatchedQueries:
         """Raises: BadCommand, Interrupted."""
         prepared = watched.prepared = watched.prepared or PreparedQuery(self._machine, watched.query)
         try:
-            result = watched.context.run(self._queries.in_loop, prepared)
+            result = watched.context.run(self._queries.in_loop, prepared, may_read_time=True)
         except Interrupted:
             watched.is_long = True
             watched.reads_time |= bool(self._queries.reads_time(prepared))

@@ -10,6 +10,7 @@ from raftkit_core.engine.engine import Engine
 from raftkit_core.engine.handlers import replication
 from raftkit_core.engine.handlers.replication import ReplicationHandler
 from raftkit_core.engine.handlers.transfer import TransferHandler
+from raftkit_core.engine.leader import Leader
 from raftkit_core.testing.selftest.mutants.mutant import Original, Patch, around, instead_of, mutant
 from raftkit_core.types.log_id import LogId
 
@@ -165,3 +166,12 @@ def _(original: Original[None], self: Engine, now: float) -> None:
     assert leader is not None
     leader.read_round_at = now
     original(self, now)
+
+
+@mutant("left-out-voters-confirm", "safety", "engine")
+@around(ReplicationHandler, "send_read_round")
+def _(original: Original[None], self: ReplicationHandler, leader: Leader, now: float) -> None:
+    """A voter that a read round leaves out counts as if it had answered."""
+    original(self, leader, now)
+    for voter in leader.left_out:
+        leader.acked_seq[voter] = leader.read_round_seq
