@@ -10,6 +10,7 @@ import re
 import resource
 import shutil
 import sys
+import sysconfig
 import time
 from collections.abc import Awaitable, Callable
 from importlib.metadata import version
@@ -66,6 +67,7 @@ CASES: dict[str, Callable[[Pace], Awaitable[list[Row]]]] = {
 }
 ONE_LOG_AT_A_TIME = ("choices", "operating", "lock-queue", "large-state", "many-keys", "groups")
 """These cases use the segment log. The others do not depend on the log, or let both logs take turns."""
+NOT_OPTIMISED = "not optimised"
 RUNS_MAX = {"previous-release": 3, "previous-release-choices": 3, "previous-release-sizes": 3}
 """One run of these takes minutes, and no page has their figures."""
 
@@ -82,6 +84,10 @@ def main() -> None:
         parser.error("needs `apt-get install etcd-server nghttp2-client`, and `uv run --group bench`")
     if "postgres" in (arguments.case or CASES) and not (postgres.programs() and find_spec("asyncpg")):
         parser.error("the case postgres needs `apt-get install postgresql`, and `uv run --group bench`")
+    if arguments.write and _python_build() == NOT_OPTIMISED:
+        parser.error(
+            "the peers are optimised builds, so figures need such a Python too: uv run --python /usr/bin/python3"
+        )
     _, most_files = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))  # for 1,000 clients or groups
 
@@ -98,8 +104,8 @@ def main() -> None:
             rows[name] += [replace(row, who=row.who + ON_SQLITE) for row in on_sqlite]
         tell(f"--- {name}: {time.monotonic() - began:.0f} s")
         if arguments.write:
-            results.update(conditions, name, rows[name], order=CASES)
-    sys.stdout.write(results.render(conditions, {name: results.cells(each) for name, each in rows.items()}))
+            results.update(name, results.section(conditions, rows[name]), order=CASES)
+    sys.stdout.write(results.render({name: results.section(conditions, each) for name, each in rows.items()}))
 
 
 def _measure(name: str, pace: Pace) -> list[Row]:
@@ -114,12 +120,21 @@ def _measure(name: str, pace: Pace) -> list[Row]:
         return run(CASES[name](pace))
 
 
+def _python_build() -> str:
+    """Every Python process of a benchmark runs on this interpreter: nodes, clients and peers."""
+    if Path(sys.base_prefix, "conda-meta").is_dir():
+        return "conda-forge's build"
+    if sys.base_prefix == "/usr" and Path("/etc/debian_version").exists():
+        return "Debian's build"  # its sysconfig describes the shared library, and not the optimised program
+    return "optimised" if "--enable-optimizations" in sysconfig.get_config_var("CONFIG_ARGS") else NOT_OPTIMISED
+
+
 def _conditions(pace: Pace) -> str:
     info = Path("/proc/cpuinfo").read_text()
     model = re.search(r"^model name\s*: (.+)", info, re.MULTILINE)
     return (
-        f"raftkit {version('raftkit-core')} on CPython {platform.python_version()}, etcd {etcd.version()},"
-        f" PySyncObj {version('pysyncobj')}. Servers and clients share {os.cpu_count()} cores"
+        f"raftkit {version('raftkit-core')} on CPython {platform.python_version()} ({_python_build()}),"
+        f" etcd {etcd.version()}, PySyncObj {version('pysyncobj')}. Servers and clients share {os.cpu_count()} cores"
         f" ({model[1] if model else platform.machine()}). {time.strftime('%Y-%m-%d')}, {pace.description}."
     )
 

@@ -30,35 +30,50 @@ class Line(msgspec.Struct, frozen=True):
     latency: str
     cpu: str
 
+    @property
+    def bounds(self) -> tuple[float, float]:
+        """The lowest and the highest run."""
+        values = [float(each.replace(",", "")) for each in (self.spread or self.median).split(" to ")]
+        return values[0], values[-1]
+
+
+class Section(msgspec.Struct, frozen=True):
+    """The rows of one case, and the machine, programs and date of their run."""
+
+    conditions: str
+    lines: list[Line]
+
 
 def table(header: tuple[str, ...], lines: list[tuple[str, ...]]) -> str:
     first, *others = (f"| {' | '.join(cells)} |\n" for cells in (header, *lines))
     return "".join([first, "|---" * len(header) + "|\n", *others])
 
 
-def cells(rows: list[Row]) -> list[tuple[str, ...]]:
-    return [_cells(row) for row in rows]
+def section(conditions: str, rows: list[Row]) -> Section:
+    return Section(conditions, [Line(*_cells(row)) for row in rows])
 
 
-def render(conditions: str, cases: dict[str, list[tuple[str, ...]]]) -> str:
-    sections = [f"## {name}\n\n{table(COLUMNS, lines)}" for name, lines in cases.items()]
-    return "\n".join([HEAD, f"{conditions}\n", *sections])
+def render(sections: dict[str, Section]) -> str:
+    texts = [
+        f"## {name}\n\n{each.conditions}\n\n{table(COLUMNS, list(map(msgspec.structs.astuple, each.lines)))}"
+        for name, each in sections.items()
+    ]
+    return "\n".join([HEAD, *texts])
 
 
-def update(conditions: str, case: str, rows: list[Row], order: Iterable[str]) -> None:
+def update(case: str, section: Section, order: Iterable[str]) -> None:
     """Replace the section of ``case``, so that an interrupted run keeps what it has measured."""
-    cases = {name: list(map(msgspec.structs.astuple, lines)) for name, lines in read()[1].items()} | {case: cells(rows)}
-    FILE.write_text(render(conditions, {name: cases[name] for name in order if name in cases}))
+    sections = read() | {case: section}
+    FILE.write_text(render({name: sections[name] for name in order if name in sections}))
 
 
-def read() -> tuple[str, dict[str, list[Line]]]:
-    """The conditions of the run, and the rows of each case."""
-    conditions, *sections = re.split(r"^## ", FILE.read_text().removeprefix(HEAD), flags=re.MULTILINE)
-    cases = {}
-    for section in sections:
-        name, _blank, _header, _rule, *lines = section.strip().split("\n")
-        cases[name] = [Line(*(cell.strip() for cell in line.split("|")[1:-1])) for line in lines]
-    return conditions.strip(), cases
+def read() -> dict[str, Section]:
+    sections = {}
+    for text in re.split(r"^## ", FILE.read_text(), flags=re.MULTILINE)[1:]:
+        name, conditions, rows = text.strip().split("\n\n")
+        lines = [Line(*(cell.strip() for cell in line.split("|")[1:-1])) for line in rows.split("\n")[2:]]
+        sections[name] = Section(conditions, lines)
+    return sections
 
 
 def _cells(row: Row) -> tuple[str, ...]:

@@ -30,6 +30,7 @@ CALLERS = 64
 LOADS = {f"{CALLERS} outstanding": CALLERS, "one at a time": 1}
 FORMS = {"transactions": WithTransactions, "functions": WithFunctions}
 SALE = "a sale"
+BY_LEASE = "a look-up with `lease`"
 SETTLE_SECONDS = 0.05
 """The third server may finish its work after the callers have their results. That work counts too."""
 BOOKINGS_OF_A_CUSTOMER = 4
@@ -42,6 +43,8 @@ class Side:
     replicas: list[Any]
     """A caller at each server, which reads only that server's data."""
     cpu_seconds: Callable[[], float]
+    by_lease: Any = None
+    """raftkit's caller for reads that ask no quorum. PostgreSQL's reads never do."""
     tidy: Callable[[], Awaitable[None]] | None = None
     seats: dict[int, str] = field(default_factory=dict)
     numbers: Iterator[int] = field(default_factory=count)
@@ -65,6 +68,9 @@ class Side:
             booking = random.choice(bookings)
             self._expect(await caller.booking(booking), booking, "paid")
 
+        async def look_up_by_lease(caller: Any, _: object) -> None:
+            await look_up(self.by_lease or caller, None)
+
         async def ticket(caller: Any, _: object) -> None:
             sent.append((await caller.ticket()).id)
 
@@ -75,10 +81,11 @@ class Side:
         steps["a look-up"] = await self._measure(callers, look_up, _for_seconds(seconds))
         steps["a ticket"] = await self._measure(callers, ticket, held)
         assert sorted(sent) == sorted(held), f"{self.name} has not sent each ticket once"
+        by_lease = await self._measure(callers, look_up_by_lease, _for_seconds(seconds))
         if self.tidy is not None:
             await self.tidy()
         rate = 1 / sum(1 / step.value for step in steps.values())
-        return {SALE: Sample(rate, cpu_us=sum(step.cpu_us for step in steps.values()))} | steps
+        return {SALE: Sample(rate, cpu_us=sum(step.cpu_us for step in steps.values()))} | steps | {BY_LEASE: by_lease}
 
     def _expect(self, found: Any, booking: int, status: str) -> None:
         expected = (booking, self.seats[booking], status, tutorial.PRICE)
@@ -123,7 +130,9 @@ async def _on_raftkit(stack: AsyncExitStack) -> Side:
     for url in servers.urls.values():
         alone = await stack.enter_async_context(Client([url], discover=False, timeout=30))
         replicas.append(OnRaftkit(tutorial.Office(alone, consistency="stale")))
-    return Side("raftkit", [OnRaftkit(tutorial.Office(client))] * CALLERS, replicas, partial(cpu_seconds, servers.pids))
+    callers = [OnRaftkit(tutorial.Office(client))] * CALLERS
+    by_lease = OnRaftkit(tutorial.Office(client, consistency="lease"))
+    return Side("raftkit", callers, replicas, partial(cpu_seconds, servers.pids), by_lease)
 
 
 async def _on_postgres(cluster: Postgres, form: str) -> Side:
@@ -131,7 +140,7 @@ async def _on_postgres(cluster: Postgres, form: str) -> Side:
     callers = [FORMS[form](await cluster.connect(cluster.ports[0], form)) for _ in range(CALLERS)]
     replicas = [FORMS[form](await cluster.connect(port, form)) for port in cluster.ports]
     name = f"PostgreSQL {cluster.admin.get_server_version().major}, {form}"
-    return Side(name, callers, replicas, cluster.cpu_seconds, partial(cluster.tidy, form))
+    return Side(name, callers, replicas, cluster.cpu_seconds, tidy=partial(cluster.tidy, form))
 
 
 async def sales(pace: Pace) -> list[Row]:

@@ -1,4 +1,4 @@
-"""CPU time relative to the previous release for the README's figures, a look-up in a class, and many watchers."""
+"""CPU time relative to the previous release for the README's figures, a lone read of a key, and many watchers."""
 
 from __future__ import annotations
 
@@ -9,16 +9,17 @@ import tempfile
 from contextlib import AsyncExitStack
 from functools import partial
 from pathlib import Path
+from uuid import uuid4
 
 from raftkit_http import Client
 
 from ..bench_against_commit import extract
-from ..box_office import office_servers, tutorial
+from ..box_office import OnRaftkit, office_servers, tutorial
 from ..cluster import Program, answer_requests, raftkit_servers, running
 from ..measure import SEGMENTS, Pace, Row, closed_loop, share_of_a_core
 from ..shop import DATACLASSES, MODELS
 from ..shop_node import shop_nodes
-from .beside_etcd import HEADLINES
+from .beside_etcd import ALONE, HEADLINES
 from .classes import call_in_leader
 from .previous_release import COMMIT, Costs, compare, previous_release, ratios, request
 from .records import CALLERS, PAY
@@ -28,9 +29,9 @@ from .watches_and_ranges import watching
 async def headlines(pace: Pace) -> list[Row]:
     with tempfile.TemporaryDirectory(prefix="raftkit-bench-") as folder:
         previous = previous_release(Path(folder))
-        examples = extract(COMMIT, ("docs/examples",), Path(folder)) / "docs/examples"
+        examples = extract(COMMIT, ("docs/examples",), Path(folder)) / "docs/examples/boxoffice/src"
         rows = []
-        for side in _keys, _commands, partial(_look_ups, examples), _watchers:
+        for side in _keys, _commands, partial(_sales, examples), _watchers:
             rows += ratios([await compare(partial(side, pace), previous, pace) for _ in range(pace.runs)])
     return rows
 
@@ -38,8 +39,11 @@ async def headlines(pace: Pace) -> list[Row]:
 async def _keys(_pace: Pace, stack: AsyncExitStack, environment: dict[str, str]) -> Costs:
     (callers,) = await stack.enter_async_context(running(Program("cases.previous_release", environment)))
     servers = await stack.enter_async_context(raftkit_servers("--storage", SEGMENTS, environment=environment))
-    costs = {what: partial(request, callers, servers, what) for what in HEADLINES}
-    return costs | {"an idle node": lambda seconds: share_of_a_core(servers.pids, 4 * seconds)}
+    costs = {
+        what: partial(request, callers, servers, what) for what in (*HEADLINES, f"linearizable reads: {ALONE.name}")
+    }
+    # A resting node may not wake at all in a shorter time.
+    return costs | {"an idle node": lambda seconds: share_of_a_core(servers.pids, max(4 * seconds, 0.5))}
 
 
 async def _commands(pace: Pace, stack: AsyncExitStack, environment: dict[str, str]) -> Costs:
@@ -56,19 +60,21 @@ async def _commands(pace: Pace, stack: AsyncExitStack, environment: dict[str, st
     }
 
 
-async def _look_ups(examples: Path, pace: Pace, stack: AsyncExitStack, environment: dict[str, str]) -> Costs:
+async def _sales(examples: Path, pace: Pace, stack: AsyncExitStack, environment: dict[str, str]) -> Costs:
     """Both releases run the class of the previous one."""
     environment = {"PYTHONPATH": os.pathsep.join([str(examples), *environment.values()])}
     (callers,) = await stack.enter_async_context(running(Program("cases.previous_release_headlines", environment)))
     servers = await stack.enter_async_context(office_servers(environment))
     await callers.ask("book", url=await servers.leader(), count=pace.many)
 
-    async def look_up(outstanding: int, seconds: float) -> float:
-        return await callers.ask("look_up", outstanding=outstanding, seconds=seconds, pids=servers.pids)
+    async def repeat(what: str, outstanding: int, seconds: float) -> float:
+        return await callers.ask(what, outstanding=outstanding, seconds=seconds, pids=servers.pids)
 
     return {
-        f"a look-up: {CALLERS} outstanding": partial(look_up, CALLERS),
-        "a look-up: one at a time": partial(look_up, 1),
+        f"a sale: {CALLERS} outstanding": partial(repeat, "sell", CALLERS),
+        "a sale: one at a time": partial(repeat, "sell", 1),
+        f"a look-up: {CALLERS} outstanding": partial(repeat, "look_up", CALLERS),
+        "a look-up: one at a time": partial(repeat, "look_up", 1),
     }
 
 
@@ -87,8 +93,19 @@ class Customers:
     """The program with the client of one release. It is killed in the end."""
 
     async def book(self, url: str, count: int) -> None:
-        self._office = tutorial.Office(await Client([url], timeout=60).__aenter__())
+        self._office = tutorial.Office(await Client([url], timeout=60, retry_writes=True).__aenter__())
         self._bookings = await asyncio.gather(*(self._office.hold(name, name, name) for name in map(str, range(count))))
+
+    async def sell(self, outstanding: int, seconds: float, pids: list[int]) -> float:
+        async def sale() -> None:
+            name = uuid4().hex
+            booking = await office.hold(name, name, name)
+            await office.pay(booking.id)
+            await office.booking(booking.id)
+            await office.ticket()
+
+        office = OnRaftkit(self._office)
+        return (await closed_loop([sale] * outstanding, seconds, pids, warm_up_calls=1)).cpu_us
 
     async def look_up(self, outstanding: int, seconds: float, pids: list[int]) -> float:
         callers = [lambda: self._office.booking(random.choice(self._bookings).id)] * outstanding

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import sys
+from collections import defaultdict
 from collections.abc import Callable
 from functools import partial
 from itertools import groupby
@@ -18,11 +19,32 @@ from benchmarks.results import Line, read, table
 
 
 def _lines(*cases: str) -> list[Line]:
-    return [line for case in cases for line in read()[1][case]]
+    return [line for case in cases for line in read()[case].lines]
+
+
+def _differ(first: tuple[float, float], second: tuple[float, float]) -> bool:
+    """Whether all runs of one side lie above all runs of the other. A smaller difference counts as noise."""
+    return first[0] > second[1] or second[0] > first[1]
 
 
 def _rate(line: Line, ours: Line) -> str:
+    if not _differ(line.bounds, ours.bounds):
+        return f"{line.median} (within noise)"
     return f"{line.median} (**{_ratio(ours.median, line.median)}**)"
+
+
+def _with_noise(header: tuple[str, ...], rows: list[tuple[str, ...]], noisy: list[str]) -> str:
+    listed = "".join(f"- {each}\n" for each in noisy)
+    return table(header, rows) + (f"\nNo difference beyond the noise:\n\n{listed}" if noisy else "")
+
+
+def conditions() -> str:
+    cases = defaultdict(list)
+    for name, section in read().items():
+        cases[section.conditions].append(f"`{name}`")
+    if len(cases) == 1:
+        return next(iter(cases))
+    return "".join(f"- {', '.join(names)}: {text}\n" for text, names in cases.items())
 
 
 def beside_etcd(*, brief: bool = False) -> str:
@@ -62,9 +84,9 @@ def sales() -> str:
 
 def headlines() -> str:
     found = {line.what: line.median for line in _lines("operating") if line.who == RAFTKIT}
-    conditions = re.sub(r", PySyncObj [\d.]*\d", "", read()[0])
+    of_the_run = re.sub(r", PySyncObj [\d.]*\d", "", read()["writes"].conditions)
     return (
-        f"{beside_etcd(brief=True)}\n{conditions}\n\n"
+        f"{beside_etcd(brief=True)}\n{of_the_run}\n\n"
         f"After the leader is killed, a client writes again in {found[FAILOVER]} s."
         f" An idle node uses {found[IDLE]} % of a core."
     )
@@ -82,16 +104,21 @@ def _ratio(cell: str, base: str) -> str:
 
 def choices() -> str:
     """The first line of each load has the default settings."""
-    rows = []
+    rows, noisy = [], []
     for what, (base, *others) in groupby(_lines("choices"), lambda line: line.what):
-        rows += [(what, each.who, _ratio(each.median, base.median), _ratio(each.cpu, base.cpu)) for each in others]
-    return table(("what", "how", "rate", "server CPU per operation"), rows)
+        for each in others:
+            if _differ(each.bounds, base.bounds):
+                rows.append((what, each.who, _ratio(each.median, base.median), _ratio(each.cpu, base.cpu)))
+            else:
+                noisy.append(f"{what}, {each.who}")
+    return _with_noise(("what", "how", "rate", "server CPU per operation"), rows, noisy)
 
 
 def beside_previous_release() -> str:
     lines = _lines("previous-release-headlines")
-    header = ("what", lines[0].unit, "lowest to highest")
-    return table(header, [(line.what, line.median, line.spread) for line in lines])
+    rows = [(line.what, line.median, line.spread) for line in lines if _differ(line.bounds, (1, 1))]
+    noisy = [line.what for line in lines if not _differ(line.bounds, (1, 1))]
+    return _with_noise(("what", lines[0].unit, "lowest to highest"), rows, noisy)
 
 
 def sizing() -> str:
@@ -141,7 +168,7 @@ def containers() -> str:
 PARTS: dict[str, Callable[[], str]] = {
     "realistic_command": realistic_command,
     "headlines": headlines,
-    "conditions": lambda: read()[0],
+    "conditions": conditions,
     "etcd_rates": beside_etcd,
     "records": partial(rates, "records"),
     "postgres": beside_postgres,
