@@ -104,6 +104,8 @@ class HarnessCommands:
                 if command.period == engine.period:
                     self.harness.invariants.leading(each, command.vote)
                     self._requests.heartbeat(each, command)
+                    if isinstance(command, ConfirmRead):
+                        self._count_read_round(engine, command)
             case SendTransferLeader():
                 self.harness.seen["hand-over asked for"] += 1
                 self.harness.invariants.transferring(each)
@@ -198,6 +200,12 @@ class HarnessCommands:
     def _promise(self, each: HarnessNode, asked: Asked) -> None:
         lease_s = max(asked.request.lease_ms, self.harness.config.leader_lease_ms) / 1000
         self.harness.invariants.followed(each, asked.request.vote.leader_id, asked.arrived_at + lease_s, asked.at)
+
+    def _count_read_round(self, engine: Engine, command: ConfirmRead) -> None:
+        members = engine.effective
+        if len(command.peers) < len(members.voter_ids) - 1:
+            kind = "a joint membership" if members.is_joint else f"{len(members.voter_ids)} voters"
+            self.harness.seen[f"read round asks only some of {kind}"] += 1
 
     def _count_refusal(self, engine: Engine, request: VoteRequest, asked: Asked) -> None:
         kind = "pre-vote" if asked.is_pre_vote else "vote"
