@@ -11,6 +11,8 @@ from raftkit_core.errors import StorageError
 from raftkit_core.storage.interface import LogBatch
 from raftkit_core.types.identity import StoreIdentity
 from raftkit_core.types.vote import LeaderId, Vote
+from raftkit_redis.doctor import judge
+from raftkit_redis.options import RedisOptions
 from raftkit_redis.server_check import ServerFacts
 
 
@@ -254,3 +256,12 @@ async def test_the_error_for_an_unreachable_server_names_host_and_port(store: An
     error = await refusal(store)
     assert "no connection to Redis at redis://127.0.0.1:1/0" in error.message
     assert "start the server" in str(error.hint)
+
+
+@pytest.mark.parametrize(
+    ("save", "stops", "level"), [("3600 1", "yes", "warning"), ("3600 1", "no", "ok"), ("", "yes", "ok")]
+)
+def test_the_doctor_warns_of_a_server_that_stops_for_a_failed_save(save: str, stops: str, level: str) -> None:
+    config = {"appendfsync": "always", "save": save, "stop-writes-on-bgsave-error": stops}
+    facts = ServerFacts("", "7.2.0", "Redis", "standalone", "master", 0, False, True, True, True, config=config)
+    assert judge(facts, RedisOptions("localhost", 6379, 0, "prefix", "default")).level == level

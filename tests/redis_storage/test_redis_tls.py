@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import ssl
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -75,3 +75,20 @@ async def test_a_ca_file_that_cannot_be_used_is_named(
         with pytest.raises(StorageError, match=f"{ca} cannot be used: .*{cause}"):
             async with store.opened():
                 pass
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_own_ca", [True, False])
+async def test_the_cas_of_the_system_are_trusted_only_without_ca(
+    redis_server, store, tmp_path, monkeypatch, has_own_ca
+):
+    own, public = trustme.CA(), trustme.CA()
+    own.cert_pem.write_to_path(str(tmp_path / "own.pem"))
+    public.cert_pem.write_to_path(str(tmp_path / "public.pem"))
+    monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "public.pem"))
+    url = store.url(*[f"ca={tmp_path / 'own.pem'}"] * has_own_ca).replace("redis://127.0.0.1", "rediss://localhost")
+    async with tls_proxy(redis_server.port, public, "localhost") as port:
+        monkeypatch.setattr(store, "url", lambda *_: url.replace(f":{store.port}/", f":{port}/"))
+        with pytest.raises(StorageError, match="certificate") if has_own_ca else nullcontext():
+            async with store.opened() as log:
+                await log.write(LogBatch(vote=Vote(LeaderId(1, "n1"))))

@@ -40,6 +40,13 @@ def judge(facts: ServerFacts, options: RedisOptions) -> DoctorFinding:
     """Say what the server's settings cost. Raises: StorageError if a node would refuse them."""
     check_server(facts, options)
     where = f"{facts.product} {facts.version} at {options.server}"
+    if facts.fsync_always and facts.stops_for_a_failed_save:
+        return DoctorFinding(
+            "warning",
+            f"{where} also saves RDB files, which raftkit does not need; if one save fails, as for lack of memory, it"
+            " refuses all writes and the node stops",
+            change_setting("save", '""') + "; to keep those files, set stop-writes-on-bgsave-error no instead",
+        )
     if facts.fsync_always:
         return DoctorFinding("ok", f"{where}: {facts.durability}")
     if options.durability == "relaxed":

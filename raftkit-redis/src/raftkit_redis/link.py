@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import ssl
 from collections.abc import Iterator, Sequence
 from typing import Any
 
@@ -27,6 +28,18 @@ _SEND_BYTES = 1024 * 1024
 """A larger request is sent in pieces of about this size, because encoding it at once would block the event loop."""
 _ARGUMENT_BYTES = 100
 """What an argument counts for besides its own bytes, so that a piece has at most about 10,000."""
+
+
+class _TlsConnection(SSLConnection):
+    """redis-py takes no TLS context, and its own always trusts the system's CAs too. So this replaces a method that it
+    does not document. Should that method go, connections would still have TLS, and the tests of ``ca`` would fail."""
+
+    def __init__(self, context: ssl.SSLContext, **arguments: Any) -> None:
+        super().__init__(ssl_check_hostname=True, **arguments)
+        self._own_context = context
+
+    def _connection_arguments(self) -> dict[str, Any]:
+        return {"host": self.host, "port": self.port, "ssl": self._own_context}
 
 
 class RedisLink:
@@ -78,13 +91,7 @@ class RedisLink:
             "decode_responses": False,
         }
         if options.tls:
-            arguments |= {
-                "ssl_ca_data": options.read_certificates(),
-                "ssl_certfile": options.cert,
-                "ssl_keyfile": options.key,
-            }
-            arguments["ssl_check_hostname"] = True  # not the default before redis-py 6
-            connection: Any = SSLConnection(**arguments)
+            connection: Any = _TlsConnection(options.tls_context(), **arguments)
         else:
             connection = Connection(**arguments)
         self._connection = connection

@@ -171,6 +171,18 @@ class RedisOptions:
                 ) from None
         return self.password
 
+    def tls_context(self) -> ssl.SSLContext:
+        """A context that trusts only the CAs in the file ``ca``, or the system's if there is none. The files are read
+        again for every connection. Raises: as :meth:`read_certificates`."""
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        if (certificates := self.read_certificates()) is None:
+            context.load_default_certs()
+        else:
+            context.load_verify_locations(cadata=certificates)
+        if self.cert:
+            context.load_cert_chain(self.cert, self.key, password="")  # without one, OpenSSL might prompt
+        return context
+
     def read_certificates(self) -> str | None:
         """Return the certificates in the file ``ca``, or None to use those that the system trusts. The file is read
         again for every connection.

@@ -24,7 +24,7 @@ from raftkit_redis.options import RedisOptions
 logger = logging.getLogger("raftkit.redis")
 
 _FILE_KEYS = ("appendonly", "appendfsync", "no-appendfsync-on-rewrite")
-_CONFIG_KEYS = (*_FILE_KEYS, "maxmemory-policy", "proto-max-bulk-len")
+_CONFIG_KEYS = (*_FILE_KEYS, "maxmemory-policy", "proto-max-bulk-len", "save", "stop-writes-on-bgsave-error")
 
 _WAITAOF_SINCE = {("Redis", 7, 2): 0, ("Redis", 7, 4): 3, ("Valkey", 7, 2): 0}
 """The first patch release in which ``WAITAOF`` really waits for the flush under ``appendfsync everysec``, by (product,
@@ -61,6 +61,11 @@ class ServerFacts:
     def pauses_fsync(self) -> bool:
         """Whether the server does not flush during a background save or rewrite."""
         return self.config.get("no-appendfsync-on-rewrite", "no") != "no"
+
+    @property
+    def stops_for_a_failed_save(self) -> bool:
+        """Whether the server saves RDB files by itself, and refuses all writes after one such save has failed."""
+        return bool(self.config.get("save")) and self.config.get("stop-writes-on-bgsave-error") == "yes"
 
     @property
     def can_wait_for_fsync(self) -> bool:
