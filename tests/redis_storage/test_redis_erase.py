@@ -99,3 +99,50 @@ def test_erasing_a_retired_log_keeps_the_state_that_the_node_uses(redis_server: 
     assert node.keys() == state != []
     node.storage = new
     assert "state_machine" in node.erase("--yes")["data"]["locations"]
+
+
+def command(*words: str) -> dict[str, Any]:
+    found: dict[str, Any] = json.loads(CliRunner().invoke(cli, ["--json", "storage", *words, "--yes"]).stdout)
+    return found["data"]
+
+
+def settings_file(node: RedisNode) -> str:
+    path = node.folder / "raftkit.toml"
+    path.write_text(
+        f'[node]\nid = "n1"\ndata_dir = "{node.folder}"\n[storage]\nurl = "{node.storage}"\n'
+        f'[state_machine]\nname = "{node.machine}"\n'
+    )
+    return f"--config={path}"
+
+
+@pytest.mark.parametrize("log", [True, False])
+def test_a_state_is_erased_with_its_log(redis_server: Any, store: Any, log: bool) -> None:
+    node = RedisNode(redis_server, store, log=log)
+    node.fill()
+    assert command("erase", settings_file(node))["kept"] is None
+    assert node.keys() == []
+
+
+def test_a_state_without_its_log_stays_until_it_is_named(redis_server: Any, store: Any) -> None:
+    node = RedisNode(redis_server, store)
+    node.fill()
+    outdated = settings_file(node)
+    command("migrate", outdated, f"--from={node.storage}", "--to=segments:log")
+    state = sorted(redis_server.command("KEYS", f"{{{node.prefix}}}:kv:*"))
+    for _ in range(2):
+        assert node.prefix in command("erase", outdated)["kept"]
+        assert node.keys() == state != []
+    command("erase", outdated, f"--state-machine={node.machine}")
+    assert node.keys() == []
+
+
+def test_a_named_state_is_erased_if_the_node_lives_on_another(redis_server: Any, store: Any) -> None:
+    old, new = RedisNode(redis_server, store), RedisNode(redis_server, store)
+    old.fill()
+    shutil.rmtree(old.folder)
+    new.prefix += "-new"
+    new.storage, new.machine = (url.replace(old.prefix, new.prefix) for url in (old.storage, old.machine))
+    new.fill()
+    live = new.keys()
+    command("erase", settings_file(new), f"--storage={old.storage}", f"--state-machine={old.machine}")
+    assert (old.keys(), new.keys()) == ([], live)
