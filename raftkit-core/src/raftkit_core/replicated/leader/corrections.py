@@ -23,16 +23,16 @@ from raftkit_core.replicated.encoding.records import RecordType, record_type, se
 from raftkit_core.replicated.encoding.round_trip import Losses, unknown_field
 from raftkit_core.replicated.encoding.rules import Rules
 from raftkit_core.replicated.encoding.stored_form import encode
-from raftkit_core.replicated.encoding.values import ENCODING_ERRORS, children, comparable, deep_copy, keys_in
+from raftkit_core.replicated.encoding.values import ENCODING_ERRORS, UserValue, children, comparable, deep_copy, keys_in
 
 _ANY = inspect.AnyType()
 _SEQUENCES = (list, tuple, deque)
 
 
-def keys_of(word: str, key_type: Any) -> list[Any]:
+def keys_of(word: str, key_type: inspect.Type) -> list[UserValue]:
     """Return the keys of this type that ``word`` is as text and as JSON."""
     kind: Any = python_type(inspect.FrozenSetType(key_type))
-    keys: list[Any] = []
+    keys: list[UserValue] = []
     with suppress(Exception):
         keys += convert([word], kind)
     with suppress(Exception):
@@ -47,7 +47,7 @@ class Draft:
     The methods return the record as it would be committed. They raise CommandRejected, or what a validator raises.
     """
 
-    def __init__(self, shape: Shape, old: Any, fields: Sequence[str]) -> None:
+    def __init__(self, shape: Shape, old: UserValue, fields: Sequence[str]) -> None:
         self._shape = shape
         self._old = old
         self._path = fields
@@ -55,7 +55,7 @@ class Draft:
         self.has_refreshed = False
         """Whether the record's code has changed further fields."""
 
-    def with_input(self, data: Any) -> Any:
+    def with_input(self, data: UserValue) -> UserValue:
         """Put JSON-like ``data`` at the path. UNSET removes a key."""
         slots = self._slots(self._old)
         if data is not UNSET:
@@ -65,7 +65,7 @@ class Draft:
             raise CommandRejected("a field of a record or an item of a list cannot be deleted", hint=hint)
         return self._with(slots, UNSET)
 
-    def with_saved(self, record: Any) -> Any:
+    def with_saved(self, record: UserValue) -> UserValue:
         """Take the value at the path from an earlier version of the record."""
         source = self._slots(record)[-1]
         if source.value is UNSET:
@@ -75,7 +75,7 @@ class Draft:
             raise CommandRejected("the record's code would change this value", hint="put back the whole record")
         return result
 
-    def _slots(self, record: Any) -> list[_Slot]:
+    def _slots(self, record: UserValue) -> list[_Slot]:
         """Follow the path through a copy of ``record``. The first slot has the record itself."""
         held = {} if record is UNSET else {0: self._shape.copy(record, is_for_query=False)}
         slots: list[_Slot] = [_Key(held, 0, self._shape.info)]
@@ -89,7 +89,7 @@ class Draft:
             slots.append(self._slot(holder, members_of(slots[-1].info), word))
         return slots
 
-    def _slot(self, holder: Any, members: list[Any], word: str) -> _Slot:
+    def _slot(self, holder: UserValue, members: list[Any], word: str) -> _Slot:
         if (record := record_type(type(holder))) is not None:
             for info in (each for each in members if class_of(getattr(each, "cls", None)) is record.kind):
                 for at, field in enumerate(info.fields, int(record.tag is not None)):
@@ -107,8 +107,9 @@ class Draft:
             keys = keys or keys_of(word, getattr(info, "key_type", inspect.StrType()))
             if not keys:
                 raise CommandRejected(f"{word!r:.80} does not have the type of the keys")
-            declared = {field.name: field.type for field in getattr(info, "fields", ())}
-            return _Key(holder, keys[0], declared.get(word) or getattr(info, "value_type", _ANY))
+            declared: dict[str, inspect.Type] = {field.name: field.type for field in getattr(info, "fields", ())}
+            value_type: inspect.Type = getattr(info, "value_type", _ANY)
+            return _Key(holder, keys[0], declared.get(word, value_type))
         if isinstance(holder, _SEQUENCES) and (position := position_in(holder, word)) is not None:
             types = [each.item_type for each in members if hasattr(each, "item_type")]
             types += [each.item_types[position] for each in members if hasattr(each, "item_types")]
@@ -121,7 +122,7 @@ class Draft:
             raise CommandRejected(f"the key before {word!r:.80} does not exist", hint=hint)
         raise CommandRejected("the path leads to no dict or record", hint="check its keys, or set the whole value")
 
-    def _with(self, slots: list[_Slot], value: Any, *, is_given: bool = True) -> Any:
+    def _with(self, slots: list[_Slot], value: UserValue, *, is_given: bool = True) -> UserValue:
         self._losses.remember(value)  # so that its validators do not run again
         slots[-1].mark(is_given and value is not UNSET)
         for slot in reversed(slots[1:]):
@@ -138,26 +139,26 @@ class _Slot:
     is_given = True
     """False for a field of a model that was never set."""
 
-    def __init__(self, holder: Any, key: Any, info: Any) -> None:
+    def __init__(self, holder: UserValue, key: UserValue, info: inspect.Type) -> None:
         self.holder = holder
         self.key = key
         self.info = info
 
     @property
-    def value(self) -> Any:
+    def value(self) -> UserValue:
         return self.holder[self.key]
 
     def mark(self, is_given: bool) -> None:
         """Change :attr:`is_given`, where the holder keeps that."""
 
-    def put(self, value: Any) -> Any:
+    def put(self, value: UserValue) -> UserValue:
         """Return the holder with ``value``."""
         if isinstance(self.holder, tuple):
             return (*self.holder[: self.key], value, *self.holder[self.key + 1 :])
         self.holder[self.key] = value
         return self.holder
 
-    def read(self, data: Any) -> Any:
+    def read(self, data: UserValue) -> UserValue:
         """Give new input its type, and validate it."""
         if self.value is not UNSET and isinstance(data, dict | list) and not self._survives_json():
             hint = "set single fields, take it from a backup with --from, or change it in a command of your own"
@@ -175,7 +176,7 @@ class _Slot:
             return True
         return _has_same_classes(self.value, again)
 
-    def _validated(self, data: Any) -> Any:
+    def _validated(self, data: UserValue) -> UserValue:
         kinds = tuple(map(python_type, members_of(self.info)))
         is_union_of_models = len(kinds) > 1 and all(map(models.is_model, kinds))
         return convert(data, models.union_of(kinds) if is_union_of_models else python_type(self.info))
@@ -185,10 +186,10 @@ class _Items(_Slot):
     """All items of a deque with a ``maxlen``."""
 
     @property
-    def value(self) -> Any:
+    def value(self) -> UserValue:
         return deque(self.holder)
 
-    def put(self, value: Any) -> Any:
+    def put(self, value: UserValue) -> UserValue:
         return deque(value, self.holder.maxlen)
 
 
@@ -196,10 +197,10 @@ class _Key(_Slot):
     may_be_deleted = True
 
     @property
-    def value(self) -> Any:
+    def value(self) -> UserValue:
         return self.holder.get(self.key, UNSET)
 
-    def put(self, value: Any) -> Any:
+    def put(self, value: UserValue) -> UserValue:
         if value is not UNSET:
             return super().put(value)
         del self.holder[self.key]
@@ -207,7 +208,9 @@ class _Key(_Slot):
 
 
 class _Field(_Slot):
-    def __init__(self, holder: Any, key: str, info: Any, record: RecordType, is_optional: bool = False) -> None:
+    def __init__(
+        self, holder: UserValue, key: str, info: inspect.Type, record: RecordType, is_optional: bool = False
+    ) -> None:
         super().__init__(holder, key, info)
         self._record = record
         self._is_extra = key not in record.fields.values()
@@ -215,14 +218,14 @@ class _Field(_Slot):
         self.is_given = not record.is_model or key in models.given_fields(holder)
 
     @property
-    def value(self) -> Any:
+    def value(self) -> UserValue:
         return models.extras_of(self.holder).get(self.key, UNSET) if self._is_extra else getattr(self.holder, self.key)
 
     def mark(self, is_given: bool) -> None:
         if self._record.is_model:
             (set.add if is_given else set.discard)(models.given_fields(self.holder), self.key)
 
-    def put(self, value: Any) -> Any:
+    def put(self, value: UserValue) -> UserValue:
         if isinstance(self.holder, tuple):
             return self.holder._replace(**{self.key: value})  # type: ignore[attr-defined]
         if self._is_extra:
@@ -231,7 +234,7 @@ class _Field(_Slot):
             set_attribute(self.holder, self.key, value)
         return self.holder
 
-    def _validated(self, data: Any) -> Any:
+    def _validated(self, data: UserValue) -> UserValue:
         value = data
         with suppress(*ENCODING_ERRORS if self._record.is_model else ()):  # pydantic reads more types, or reports it
             value = super()._validated(data)
@@ -242,7 +245,7 @@ class _Field(_Slot):
         is_stamp = not isinstance(result, str | bytes) and comparable(result) != comparable(self._after_code(value))
         return value if is_stamp else result
 
-    def _after_code(self, value: Any) -> Any:
+    def _after_code(self, value: UserValue) -> UserValue:
         """Return what the record's code makes of ``value`` in this field."""
         spare = _Field(deep_copy(self.holder), self.key, self.info, self._record)
         spare.mark(True)
@@ -253,11 +256,11 @@ class _Field(_Slot):
         return getattr(holder, self.key)
 
 
-def _as_json(value: Any) -> Any:
+def _as_json(value: UserValue) -> UserValue:
     return shown(decoded(encode(value)))
 
 
-def _has_same_classes(old: Any, new: Any) -> bool:
+def _has_same_classes(old: UserValue, new: UserValue) -> bool:
     if not children(old) and not keys_in(old):
         return type(old) is type(new) or bool(old == new)
     if type(old) is not type(new) or set(map(type, keys_in(old))) != set(map(type, keys_in(new))):

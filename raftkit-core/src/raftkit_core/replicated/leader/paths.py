@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
-from typing import Any
 
 import msgspec
 from msgspec import UNSET
@@ -19,7 +18,7 @@ from raftkit_core.replicated.encoding.readers import Reader
 from raftkit_core.replicated.encoding.refusals import refusal_of
 from raftkit_core.replicated.encoding.rules import Rules
 from raftkit_core.replicated.encoding.snapshot_frames import parts_of
-from raftkit_core.replicated.encoding.values import ENCODING_ERRORS
+from raftkit_core.replicated.encoding.values import ENCODING_ERRORS, UserValue
 from raftkit_core.replicated.indexing.upkeep import Indexes
 from raftkit_core.replicated.leader.corrections import Draft, keys_of
 from raftkit_core.replicated.running.state import State, all_steps
@@ -50,7 +49,7 @@ def prepare_preview(state: State, request: PreviewCorrection) -> Callable[[], Co
     return partial(Target(state, request.path).preview, request, indexes)
 
 
-def correct(state: State, correction: CorrectState, lock: AbstractContextManager[Any]) -> None:
+def correct(state: State, correction: CorrectState, lock: AbstractContextManager[object]) -> None:
     """Run ``correction`` as a command on a working copy. Raises: CommandRejected; the caller must then roll back."""
     with _as_refusal():
         state.begin(True)
@@ -71,7 +70,7 @@ class Target:
     Only the constructor reads the state. It raises NotFound or RequestTooLarge.
     """
 
-    def __init__(self, state: State, path: Sequence[str], lock: AbstractContextManager[Any] | None = None) -> None:
+    def __init__(self, state: State, path: Sequence[str], lock: AbstractContextManager[object] | None = None) -> None:
         self.container, self.key, self.fields = _locate(state, path)
         with lock or nullcontext():
             self.old, self.check = _read(state, self.container, self.key)
@@ -82,7 +81,7 @@ class Target:
         for _ in self.container.path:
             self._place = self._place.inner()
 
-    def json_of(self, record: Any, fields: Sequence[str]) -> str | None:
+    def json_of(self, record: UserValue, fields: Sequence[str]) -> str | None:
         value = value_at(self._place.whole(record), fields)
         return None if value is UNSET else msgspec.json.encode(shown(value)).decode()
 
@@ -111,7 +110,7 @@ class Target:
             refreshed = self.json_of(data, ()) if draft.has_refreshed else None
             return CorrectionPreview(self.json_of(data, self.fields), refreshed, record)
 
-    def corrected(self, correction: CorrectState) -> Any:
+    def corrected(self, correction: CorrectState) -> UserValue:
         """Return the new record as a command would assign it; UNSET to remove it."""
         if correction.record is None:
             value = self._with_json(self._draft(self.fields), correction.json)
@@ -122,17 +121,17 @@ class Target:
     def _draft(self, fields: Sequence[str]) -> Draft:
         return Draft(self._shape, self._old_record(UNSET), fields)
 
-    def _old_record(self, default: Any) -> Any:
+    def _old_record(self, default: object) -> UserValue:
         return default if self.old is UNSET else self._shape.decode(encoded(self.old))[0]
 
-    def _with_json(self, draft: Draft, text: str | None) -> Any:
+    def _with_json(self, draft: Draft, text: str | None) -> UserValue:
         if text is not None or self.fields:
             return draft.with_input(UNSET if text is None else msgspec.json.decode(text))
         if not self.container.path:
             raise CommandRejected("an attribute cannot be deleted", hint="set it to an empty value")
         return UNSET
 
-    def _converted(self, saved: bytes, layout: bytes) -> Any:
+    def _converted(self, saved: bytes, layout: bytes) -> UserValue:
         """Read a record of a backup as a restore would."""
         own = encoded_layout(self._schema)
         try:
@@ -161,7 +160,7 @@ def _as_refusal() -> Iterator[None]:
 def _refuse_recipes(schema: Schema, attribute: str) -> None:
     """The private attributes of raftkit's recipes must agree with each other and with their timers."""
     *parts, name = attribute.split(".")
-    kind: Any = schema.owner
+    kind: type = schema.owner
     for part in parts:
         kind = getattr(kind, part).kind
     for base in kind.__mro__ if name.startswith("_") else ():
@@ -174,7 +173,7 @@ def _refuse_recipes(schema: Schema, attribute: str) -> None:
             )
 
 
-def _locate(state: State, path: Sequence[str]) -> tuple[StateDict, Any, Sequence[str]]:
+def _locate(state: State, path: Sequence[str]) -> tuple[StateDict, UserValue, Sequence[str]]:
     """Return the innermost dict on ``path`` that tracks its keys, the key in it, and the rest of the path."""
     require_attributes(path[:1] or [""], list(state.shapes))
     container: StateDict = state.root
@@ -191,7 +190,7 @@ def require_attributes(names: Sequence[str], known: Sequence[str]) -> None:
             raise NotFound(f"the class has no attribute {name!r:.80}", hint=f"it has {', '.join(known)}")
 
 
-def _key(container: StateDict, word: str) -> Any:
+def _key(container: StateDict, word: str) -> UserValue:
     """Read ``word`` as text and as JSON. A key that exists is preferred, and then one that is no text."""
     keys = keys_of(word, container.entries.key_type)
     if not keys:
@@ -200,7 +199,7 @@ def _key(container: StateDict, word: str) -> Any:
     return min(keys, key=lambda key: (key not in container, type(key) is str))
 
 
-def _require_within_limit(state: State, shape: Shape, value: Any) -> None:
+def _require_within_limit(state: State, shape: Shape, value: UserValue) -> None:
     """Refuse a new value that :func:`_read` would refuse. A larger dict can be corrected one key at a time."""
     if len(state.encode({0: value})) > MAX_VALUE_BYTES:
         if not isinstance(value, dict) or (entries := shape.tracked.get(type(value))) is None:
@@ -214,16 +213,16 @@ def _too_large() -> CommandRejected:
     return CommandRejected(message, hint="store it with a command of your own")
 
 
-def _read(state: State, container: StateDict, key: Any) -> tuple[Any, str]:
+def _read(state: State, container: StateDict, key: UserValue) -> tuple[UserValue, str]:
     """Return a committed value as untyped data, and a checksum that is the same on all nodes."""
     if (value := dict.get(container, key, UNSET)) is UNSET:
         return UNSET, ""
-    found = dict[int, Any]()
+    found = dict[int, UserValue]()
     size_bytes = 0
     if isinstance(value, list):  # a view would encode all of it in one step
         parts = parts_of(value, lambda items: state.encode({0: items}))
     else:
-        parts = View(container, state.encode).parts_of_items([(0, value)])
+        parts = View(state.encode).parts_of_items([(0, value)])
     for number, part in enumerate(parts):
         if (size_bytes := size_bytes + len(part)) > MAX_VALUE_BYTES + number * _HEADER_BYTES:
             hint = "name a key if it is a dict; otherwise read it with raftkit state export, and change it in a command"

@@ -3,21 +3,24 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from itertools import count
 from operator import index as as_int
-from typing import Any, Self, SupportsIndex
+from typing import Any, Self, SupportsIndex, TypeVarTuple, final
 
 from raftkit_core.replicated.encoding.copying import Entries
-from raftkit_core.replicated.encoding.values import PLAIN, Tracked
-from raftkit_core.replicated.tracking.containers import ABSENT, Transaction
+from raftkit_core.replicated.encoding.values import PLAIN, UserValue
+from raftkit_core.replicated.tracking.containers import ABSENT, Container, StatePath, Transaction
 from raftkit_core.replicated.tracking.interrupter import interruptible
+
+Arguments = TypeVarTuple("Arguments")
 
 _get, _set = deque.__getitem__, deque.__setitem__
 
 
-class StateDeque(deque[Any], Tracked):
+@final
+class StateDeque(deque[UserValue], Container):
     """A deque of the state. Like a ``LendingDict``, it gives a method a copy of each mutable item that it reads.
 
     Changes are recorded by *position*. The committed items have the positions from 0 to ``committed_length - 1``, and
@@ -26,44 +29,38 @@ class StateDeque(deque[Any], Tracked):
 
     __slots__ = ("before", "committed_length", "entries", "first", "path", "seed", "transaction")
 
-    transaction: Transaction
-    entries: Entries
-    path: tuple[Any, ...]
-    seed: int
-    before: dict[int, Any]
+    before: dict[int, UserValue]
     """The committed item at each position that the current call has touched; ABSENT if there was none."""
     first: int
     """The position of the leftmost item."""
     committed_length: int
 
-    def __new__(cls, *args: Any, **kwargs: Any) -> Any:
+    def __new__(cls, *args: UserValue, **kwargs: UserValue) -> Any:
         """Return a plain deque. ``copy()``, ``+`` and ``*`` make their results with ``type(self)(…)``."""
         return deque(*args, **kwargs)
 
     @classmethod
-    def empty(
-        cls, transaction: Transaction, entries: Entries, path: tuple[Any, ...], seed: int, maxlen: int | None
-    ) -> Self:
+    def empty(cls, transaction: Transaction, entries: Entries, path: StatePath, seed: int, maxlen: int | None) -> Self:
         self = deque.__new__(cls)
         deque.__init__(self, (), maxlen)
         self.transaction, self.entries, self.path, self.seed = transaction, entries, path, seed
         self.commit()
         return self
 
-    def load(self, items: Iterable[Any]) -> None:
+    def load(self, items: Iterable[UserValue]) -> None:
         """Append committed items from a snapshot."""
         deque.extend(self, items)
         self.commit()
 
     # --- the changes from which all others are made -------------------------------------------------------------------
 
-    def _touch(self, index: int, old: Any) -> None:
+    def _touch(self, index: int, old: UserValue) -> None:
         if not self.before:
             self.transaction.keep_for_views(self)
             self.transaction.enlist(self)
         self.before.setdefault(self.first + index, old)
 
-    def _record(self, index: int, old: Any, undo: Any, *arguments: Any) -> None:
+    def _record(self, index: int, old: UserValue, undo: Callable[[*Arguments], object], *arguments: *Arguments) -> None:
         """Record a change at ``index`` that is about to be made. ``undo(*arguments)`` takes it back."""
         transaction = self.transaction
         transaction.check_change()
@@ -71,7 +68,7 @@ class StateDeque(deque[Any], Tracked):
         if transaction.savepoints:
             transaction.undo_steps.append(partial(undo, *arguments))
 
-    def _push(self, item: Any, is_left: bool) -> None:
+    def _push(self, item: UserValue, is_left: bool) -> None:
         if len(self) == self.maxlen:
             if not self:
                 return
@@ -85,7 +82,7 @@ class StateDeque(deque[Any], Tracked):
         self._record(index, old, self._add_end, old, is_left)
         self._remove_end(is_left)
 
-    def _add_end(self, item: Any, is_left: bool) -> None:
+    def _add_end(self, item: UserValue, is_left: bool) -> None:
         (deque.appendleft if is_left else deque.append)(self, item)
         self.first -= is_left
 
@@ -93,17 +90,17 @@ class StateDeque(deque[Any], Tracked):
         (deque.popleft if is_left else deque.pop)(self)
         self.first += is_left
 
-    def __setitem__(self, index: SupportsIndex, item: Any) -> None:  # type: ignore[override]
+    def __setitem__(self, index: SupportsIndex, item: UserValue) -> None:  # type: ignore[override]
         old = _get(self, index)
         self._record(as_int(index) % len(self), old, _set, self, index, old)
         _set(self, index, item)
 
     # --- reads --------------------------------------------------------------------------------------------------------
 
-    def _lent(self, index: int, item: Any) -> Any:
+    def _lent(self, index: int, item: UserValue) -> UserValue:
         """Return ``item``, which is at ``index``, in a form that a method may change."""
         transaction = self.transaction
-        if type(item) in PLAIN or isinstance(item, Tracked):
+        if type(item) in PLAIN or isinstance(item, Container):
             return item
         if not transaction.is_open:
             return transaction.lend_outside(self.entries.value, item)
@@ -116,28 +113,28 @@ class StateDeque(deque[Any], Tracked):
             savepoint.add(item)
         return item
 
-    def __getitem__(self, index: SupportsIndex) -> Any:  # type: ignore[override]
+    def __getitem__(self, index: SupportsIndex) -> UserValue:  # type: ignore[override]
         item = _get(self, index)
         return self._lent(as_int(index) % len(self), item)
 
-    def __iter__(self) -> Iterator[Any]:
+    def __iter__(self) -> Iterator[UserValue]:
         items = interruptible(self, deque.__iter__(self))
         return items if self.entries.value.is_immutable else map(self._lent, count(), items)
 
-    def __reversed__(self) -> Iterator[Any]:
+    def __reversed__(self) -> Iterator[UserValue]:
         items = interruptible(self, deque.__reversed__(self))
         return items if self.entries.value.is_immutable else map(self._lent, count(len(self) - 1, -1), items)
 
-    def _compared(self) -> deque[Any]:
+    def _compared(self) -> deque[UserValue]:
         return deque(self) if self.entries.value.is_compared_as_copy else self
 
     def __contains__(self, item: object) -> bool:
         return deque.__contains__(self._compared(), item)
 
-    def index(self, item: Any, /, *bounds: int) -> int:
+    def index(self, item: UserValue, /, *bounds: int) -> int:
         return deque.index(self._compared(), item, *bounds)
 
-    def count(self, item: Any, /) -> int:
+    def count(self, item: UserValue, /) -> int:
         return deque.count(self._compared(), item)
 
     def __eq__(self, other: object) -> bool:
@@ -149,40 +146,40 @@ class StateDeque(deque[Any], Tracked):
     def __repr__(self) -> str:
         return repr(deque(deque.__iter__(self), self.maxlen))
 
-    def __reduce_ex__(self, protocol: Any) -> Any:
+    def __reduce_ex__(self, protocol: SupportsIndex) -> tuple[object, ...]:
         """``copy.deepcopy`` makes a plain deque."""
         return deque, ((), self.maxlen), None, iter(self)
 
     # --- the other changes --------------------------------------------------------------------------------------------
 
-    def append(self, item: Any, /) -> None:
+    def append(self, item: UserValue, /) -> None:
         self._push(item, False)
 
-    def appendleft(self, item: Any, /) -> None:
+    def appendleft(self, item: UserValue, /) -> None:
         self._push(item, True)
 
-    def pop(self) -> Any:  # type: ignore[override]
+    def pop(self) -> UserValue:  # type: ignore[override]
         return self._take(False)
 
-    def popleft(self) -> Any:
+    def popleft(self) -> UserValue:
         return self._take(True)
 
-    def _take(self, is_left: bool) -> Any:
+    def _take(self, is_left: bool) -> UserValue:
         if not self:
             raise IndexError("pop from an empty deque")
         item = self[0 if is_left else -1]
         self._drop(is_left)
         return item
 
-    def extend(self, items: Iterable[Any], /) -> None:
+    def extend(self, items: Iterable[UserValue], /) -> None:
         for item in list(items) if items is self else items:
             self._push(item, False)
 
-    def extendleft(self, items: Iterable[Any], /) -> None:
+    def extendleft(self, items: Iterable[UserValue], /) -> None:
         for item in list(items) if items is self else items:
             self._push(item, True)
 
-    def __iadd__(self, items: Iterable[Any], /) -> Self:
+    def __iadd__(self, items: Iterable[UserValue], /) -> Self:
         self.extend(items)
         return self
 
@@ -207,7 +204,7 @@ class StateDeque(deque[Any], Tracked):
         self.clear()
         self.extendleft(items)
 
-    def insert(self, index: int, item: Any, /) -> None:
+    def insert(self, index: int, item: UserValue, /) -> None:
         if len(self) == self.maxlen:
             raise IndexError("deque already at its maximum size")
         at = slice(index).indices(len(self))[1]
@@ -218,10 +215,10 @@ class StateDeque(deque[Any], Tracked):
         at = as_int(index) % len(self)
         self._replace(at, at + 1, [])
 
-    def remove(self, item: Any, /) -> None:
+    def remove(self, item: UserValue, /) -> None:
         del self[self.index(item)]
 
-    def _replace(self, start: int, end: int, items: list[Any]) -> None:
+    def _replace(self, start: int, end: int, items: list[UserValue]) -> None:
         """Replace the items from ``start`` to ``end`` by ``items``, working from the nearer end of the deque."""
         is_left = start < len(self) - end
         aside = [self._take(is_left) for _ in range(start if is_left else len(self) - end)]
@@ -232,12 +229,12 @@ class StateDeque(deque[Any], Tracked):
 
     # --- the end of a call --------------------------------------------------------------------------------------------
 
-    def item_at(self, position: int) -> Any:
+    def item_at(self, position: int) -> UserValue:
         """Return the item that is at ``position`` now; ABSENT if there is none."""
         index = position - self.first
         return _get(self, index) if 0 <= index < len(self) else ABSENT
 
-    def replace_items(self, items: dict[int, Any]) -> None:
+    def replace_items(self, items: dict[int, UserValue]) -> None:
         """Store ``items`` at their positions, without recording a change."""
         for position, item in items.items():
             _set(self, position - self.first, item)
@@ -259,7 +256,7 @@ class StateDeque(deque[Any], Tracked):
     def commit(self) -> None:
         self.before, self.first, self.committed_length = {}, 0, len(self)
 
-    def committed(self) -> tuple[list[Any], None]:
+    def committed(self) -> tuple[list[UserValue], None]:
         """Return the committed items, and None in place of the list of values that a dict returns."""
         items = list(deque.__iter__(self))
         if not self.before:  # only now: see StateDict.committed

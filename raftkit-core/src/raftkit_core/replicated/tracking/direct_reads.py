@@ -12,12 +12,13 @@ import sys
 import types
 from collections.abc import Callable, Iterable, Iterator
 from functools import cached_property, partial
-from types import BuiltinFunctionType, CodeType, FrameType, FunctionType, MethodType, ModuleType
+from types import BuiltinFunctionType, CellType, CodeType, FrameType, FunctionType, MethodType, ModuleType
 from typing import Any, NamedTuple
 
 import msgspec
 
 from raftkit_core.replicated.encoding import models
+from raftkit_core.replicated.encoding.values import UserValue
 from raftkit_core.replicated.tracking.cached_methods import CACHED_FUNCTION, CachedMethod
 from raftkit_core.replicated.tracking.containers import LendingDict
 from raftkit_core.replicated.tracking.deques import StateDeque
@@ -33,7 +34,7 @@ _ENCODERS = (
 )
 
 
-def may_read_directly(function: Callable[..., Any], classes: Iterable[type]) -> bool:
+def may_read_directly(function: object, classes: Iterable[type]) -> bool:
     """Whether the names in ``function`` lead to such C code. The bare name ``convert`` counts only where it may be that
     of msgspec, because applications have such functions of their own, and the profiler makes them 3 to 11 times
     slower."""
@@ -41,17 +42,17 @@ def may_read_directly(function: Callable[..., Any], classes: Iterable[type]) -> 
     return reach.is_found or "convert" in reach.imported_names or {"msgspec", "convert"} <= reach.names
 
 
-def may_encode_directly(function: Callable[..., Any], classes: Iterable[type]) -> bool:
+def may_encode_directly(function: object, classes: Iterable[type]) -> bool:
     """Whether they lead to an encoder that bypasses a dict's methods. It passes on no committed value."""
     reach = _follow_names(_is_encoder, function, classes)
     return reach.is_found or not reach.names.isdisjoint({"to_builtins", "orjson", "ujson", "dump_json", "dump_python"})
 
 
-def _is_converter(thing: Any) -> bool:
+def _is_converter(thing: object) -> bool:
     return thing is msgspec.convert or models.reads_dicts_directly(thing)
 
 
-def _is_encoder(thing: Any) -> bool:
+def _is_encoder(thing: object) -> bool:
     if any(thing is each or type(thing) is each for each in _ENCODERS):
         return True
     if type(thing) is not BuiltinFunctionType:
@@ -67,12 +68,12 @@ class _Reach(NamedTuple):
     """The names in those functions that import something when they run. They cannot be followed."""
 
 
-def _follow_names(is_wanted: Callable[[Any], bool], function: Callable[..., Any], classes: Iterable[type]) -> _Reach:
+def _follow_names(is_wanted: Callable[[object], bool], function: object, classes: Iterable[type]) -> _Reach:
     """Follow the names in ``function``. An attribute may be one of any class or module that was named on the way, or
     of one of the ``classes``."""
-    names, owners = set[str](), list[Any](classes)
+    names, owners = set[str](), list[object](classes)
     imported = set[str]()
-    pending, seen = list[Any]([function]), set[int]()
+    pending, seen = list[object]([function]), set[int]()
     while pending:
         for each in map(_unwrapped, pending):
             if id(each) in seen:
@@ -101,7 +102,7 @@ _IMPLICIT = ("__init__", "__call__")
 _LAZY_IMPORT = getattr(types, "LazyImportType", None)  # since Python 3.15
 
 
-def _unwrapped(thing: Any) -> Any:
+def _unwrapped(thing: Any) -> object:
     kind = type(thing)  # isinstance() would wake a lazy object
     if issubclass(kind, property):
         return _unwrapped(thing.fget)
@@ -114,7 +115,7 @@ def _unwrapped(thing: Any) -> Any:
     return thing.function if kind.__module__ == "raftkit_core.replicated.methods" else thing
 
 
-def _content(cell: Any) -> Any:
+def _content(cell: CellType) -> object:
     try:
         return cell.cell_contents
     except ValueError:  # the variable has no value yet
@@ -137,16 +138,16 @@ def _has_import(code: CodeType) -> bool:
     return has_own or any(_has_import(each) for each in code.co_consts if isinstance(each, CodeType))
 
 
-def run_guarded(function: Callable[..., Any], *args: Any) -> Any:
+def run_guarded(function: Callable[..., UserValue], *args: object) -> UserValue:
     """Call ``function``. Before C code may read one of the state's dicts, give that dict copies of its values."""
     return beside_profilers(_run_guarded, function, *args)
 
 
-def _run_guarded(function: Callable[..., Any], *args: Any) -> Any:
+def _run_guarded(function: Callable[..., UserValue], *args: object) -> UserValue:
     outer = hook if isinstance(hook := sys.getprofile(), FunctionType) else None
     handed_out: dict[int, LendingDict] = {}
 
-    def on_event(frame: FrameType, event: str, subject: Any) -> None:
+    def on_event(frame: FrameType, event: str, subject: object) -> None:
         if event == "return" and isinstance(subject, LendingDict):
             handed_out[id(subject)] = subject
         elif event == "c_call" and (subject is msgspec.convert or models.is_direct_reader(subject)):

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import operator
-from collections.abc import Callable, ItemsView, Iterator, KeysView, Set, ValuesView
+from collections.abc import Callable, ItemsView, Iterable, Iterator, KeysView, Reversible, Set, Sized, ValuesView
 from itertools import chain, islice
 from threading import get_ident
 from types import MappingProxyType
-from typing import Any
+from typing import Any, Protocol, TypeVar
+
+from raftkit_core.replicated.encoding.values import UserValue
+
+T = TypeVar("T")
 
 FIRST_ITEMS = 16
 MOST_ITEMS = 256
@@ -41,7 +45,7 @@ class Interrupter:
             self._raised_times += 1
             raise Interrupted
 
-    def batches(self, items: Iterator[Any], count: int) -> Iterator[Iterator[Any]]:
+    def batches(self, items: Iterator[T], count: int) -> Iterator[Iterator[T]]:
         size = FIRST_ITEMS
         while count > 0:
             yield islice(items, size)
@@ -71,7 +75,27 @@ class LoopInterrupter(Interrupter):
             self._until = self._now() + self._half
 
 
-def interruptible(container: Any, items: Iterator[Any]) -> Iterator[Any]:
+class _Transaction(Protocol):
+    """What this module needs of ``containers.Transaction``. That module imports this one."""
+
+    interrupter: Interrupter | None
+
+    @property
+    def is_command(self) -> bool: ...
+
+
+class _Container(Sized, Protocol):
+    @property
+    def transaction(self) -> _Transaction: ...
+
+
+class _Dict(_Container, Protocol):
+    def keys(self) -> Iterable[UserValue]: ...
+
+    def __getitem__(self, key: UserValue, /) -> UserValue: ...
+
+
+def interruptible(container: _Container, items: Iterator[T]) -> Iterator[T]:
     """Return the ``items`` of ``container``, with checks between them. No Python code runs for a single item."""
     if (interrupter := container.transaction.interrupter) is None:
         return items
@@ -79,21 +103,27 @@ def interruptible(container: Any, items: Iterator[Any]) -> Iterator[Any]:
     return items if len(container) <= FIRST_ITEMS else chain.from_iterable(interrupter.batches(items, len(container)))
 
 
+class _NativeView(Reversible[UserValue], Protocol):
+    """The keys, values or items of a built-in dict."""
+
+    def __contains__(self, item: UserValue, /) -> bool: ...
+
+
 class _InterruptibleView:
     """Stands in for a view of a dict in a method that can be interrupted."""
 
-    def __init__(self, source: Any, native: Any) -> None:
+    def __init__(self, source: _Dict, native: _NativeView) -> None:
         self._mapping = source
         self._native = native
 
     @property
-    def mapping(self) -> MappingProxyType[Any, Any]:
+    def mapping(self) -> MappingProxyType[UserValue, UserValue]:
         return MappingProxyType(self._mapping)
 
-    def __iter__(self) -> Iterator[Any]:
+    def __iter__(self) -> Iterator[UserValue]:
         return interruptible(self._mapping, iter(self._native))
 
-    def __reversed__(self) -> Iterator[Any]:
+    def __reversed__(self) -> Iterator[UserValue]:
         return interruptible(self._mapping, reversed(self._native))
 
     def __contains__(self, item: object) -> bool:
@@ -103,17 +133,17 @@ class _InterruptibleView:
         return repr(self._native)
 
 
-def _on_natives(operation: Callable[[Any, Any], Any]) -> Any:
+def _on_natives(operation: Callable[[Any, Any], T]) -> Callable[[_InterruptibleView, object], T]:
     return lambda view, other: operation(
         view._native, other._native if isinstance(other, _InterruptibleView) else other
     )
 
 
-def _native_in_commands(name: str) -> Any:
+def _native_in_commands(name: str) -> Callable[[_InterruptibleView, object], object]:
     """An operator of ``collections.abc`` can be interrupted, but is too slow for a call that has a time limit."""
     native = _on_natives(lambda view, other: getattr(view, name)(other))
 
-    def operation(view: Any, other: Any) -> Any:
+    def operation(view: _InterruptibleView, other: object) -> object:
         result = native(view, other) if view._mapping.transaction.is_command else NotImplemented
         return getattr(Set, name)(view, other) if result is NotImplemented else result
 
@@ -131,10 +161,10 @@ for _name in ("sub", "rsub", "or", "ror", "xor", "rxor", "eq", "le", "lt", "ge",
     setattr(_InterruptibleSetView, f"__{_name}__", _native_in_commands(f"__{_name}__"))
 
 
-class InterruptibleKeys(_InterruptibleSetView, KeysView[Any]): ...
+class InterruptibleKeys(_InterruptibleSetView, KeysView[UserValue]): ...
 
 
-class InterruptibleItems(_InterruptibleSetView, ItemsView[Any, Any]): ...
+class InterruptibleItems(_InterruptibleSetView, ItemsView[UserValue, UserValue]): ...
 
 
-class InterruptibleValues(_InterruptibleView, ValuesView[Any]): ...
+class InterruptibleValues(_InterruptibleView, ValuesView[UserValue]): ...

@@ -6,15 +6,13 @@ operators of sets read its storage directly. Another thread gets copies that the
 
 from __future__ import annotations
 
-from typing import Any
-
 from raftkit_core.replicated.encoding import stored_form
 from raftkit_core.replicated.encoding.round_trip import Losses
-from raftkit_core.replicated.encoding.values import Backup, comparable, deep_copy
-from raftkit_core.replicated.tracking.containers import StateDict, StateSet, stored_key
+from raftkit_core.replicated.encoding.values import Backup, UserValue, comparable, deep_copy
+from raftkit_core.replicated.tracking.containers import Container, StateDict, StateSet, stored_key
 
 
-def is_lent_whole(container: Any) -> bool:
+def is_lent_whole(container: Container) -> bool:
     return isinstance(container, StateSet) and container.entries.has_mutable_keys
 
 
@@ -23,25 +21,25 @@ class Loans:
 
     def __init__(self, losses: Losses) -> None:
         self._losses = losses
-        self._keys: dict[int, tuple[StateDict, Any, Any]] = {}
+        self._keys: dict[int, tuple[StateDict, UserValue, UserValue]] = {}
         """A dict, a key that it holds, and the method's copy of that key, by the id of the key."""
-        self._sets: list[tuple[StateDict, Any]] = []
+        self._sets: list[tuple[StateDict, UserValue]] = []
         self._of_threads = Backup(with_keys=True)
 
-    def lend_key(self, container: StateDict, key: Any) -> Any:
+    def lend_key(self, container: StateDict, key: UserValue) -> UserValue:
         if id(key) not in self._keys:
             self._keys[id(key)] = container, key, deep_copy(key)
         return self._keys[id(key)][2]
 
-    def take_key(self, container: StateDict, given: Any) -> Any:
+    def take_key(self, container: StateDict, given: UserValue) -> UserValue:
         key = self._copy(given)
         self._keys[id(key)] = container, key, given
         return key
 
-    def lend_set(self, parent: StateDict, key: Any) -> None:
+    def lend_set(self, parent: StateDict, key: UserValue) -> None:
         self._sets.append((parent, stored_key(parent, key)))
 
-    def lend_to_thread(self, value: Any) -> None:
+    def lend_to_thread(self, value: UserValue) -> None:
         self._of_threads.add(value)
 
     def settle(self, owner: str) -> None:
@@ -61,7 +59,7 @@ class Loans:
                 )
             container.added = [self._copy(lent) if each == key else each for each in container.added]
 
-    def _return_set(self, parent: StateDict, key: Any) -> None:
+    def _return_set(self, parent: StateDict, key: UserValue) -> None:
         """Put the set ``parent[key]`` back in the place of its copy, and give it the items in which the two differ."""
         own = parent.before.get(key)
         lent = dict.get(parent, key)
@@ -73,11 +71,11 @@ class Loans:
             own.difference_update(item for content, item in old.items() if content not in new)
             own.update(self._copy(item) for content, item in new.items() if content not in old)
 
-    def _copy(self, given: Any) -> Any:
+    def _copy(self, given: UserValue) -> UserValue:
         copied = deep_copy(given)
         self._losses.remember_copy(given, copied)
         return copied
 
 
-def _by_content(items: set[Any]) -> dict[tuple[Any, ...], Any]:
+def _by_content(items: set[UserValue]) -> dict[tuple[type, bytes, int], UserValue]:
     return {(type(each), stored_form.encode(each), len(getattr(each, "__dict__", ()))): each for each in items}

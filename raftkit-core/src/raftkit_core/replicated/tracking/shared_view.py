@@ -14,7 +14,7 @@ Both may copy a container at the same time. The first finished copy counts, and 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from functools import cache
 from itertools import islice
@@ -22,8 +22,8 @@ from math import inf
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
-from raftkit_core.replicated.encoding.values import Tracked
-from raftkit_core.replicated.tracking.containers import ABSENT, Container, StateDict
+from raftkit_core.replicated.encoding.values import UserValue
+from raftkit_core.replicated.tracking.containers import ABSENT, Container, StateDict, StatePath
 from raftkit_core.replicated.tracking.deques import StateDeque
 
 STEP_ITEMS = 4096
@@ -38,13 +38,13 @@ class _Former(NamedTuple):
     """What a dict was like before the assignments since the view's moment."""
 
     length: int
-    values: dict[Any, Any]
+    values: dict[UserValue, UserValue]
 
 
 class _Content(NamedTuple):
-    keys: list[Any]
-    values: list[Any]
-    order: list[Any] | None
+    keys: list[UserValue]
+    values: list[UserValue]
+    order: list[UserValue] | None
     """See ``StateDict.order_to_restore``."""
 
 
@@ -72,18 +72,18 @@ class SharedView:
         self._root = root
         self._owner = root.transaction
         self._copies: dict[int, Any] = {id(live_root): root}
-        self._leaves: list[list[Any]] = []
+        self._leaves: list[list[_Leaf]] = []
         self._formers: dict[int, _Former] = {}
         self._before_removals: dict[int, _Content] = {}
-        self._changed: dict[str, dict[int, tuple[Any, ...]]] = {name: {} for name in dict.keys(root)}
+        self._changed: dict[str, dict[int, StatePath]] = {name: {} for name in dict.keys(root)}
         """For each attribute, the paths of the nested containers that have changed."""
         self._reached: set[str] = set()
-        self._former_records: dict[int, dict[Any, Any]] = {id(dict.get(root, name)): {} for name in indexed}
+        self._former_records: dict[int, dict[UserValue, UserValue]] = {id(dict.get(root, name)): {} for name in indexed}
         """For each ``indexed`` attribute, the value that each key had when its first change was announced."""
 
     # --- for the writer -----------------------------------------------------------------------------------------------
 
-    def keep(self, live: Container, keys: Iterable[Any] | None = None) -> None:
+    def keep(self, live: Container, keys: Iterable[UserValue] | None = None) -> None:
         """Save what ``live`` is about to lose. If it is a dict, ``keys`` says that only these will be assigned."""
         if self._former_records and isinstance(live, StateDict) and id(live) in self._former_records:
             for key in keys or ():
@@ -112,7 +112,7 @@ class SharedView:
         for path in self._changed[name].copy().values():
             self._detach(path)
 
-    def copies_of_leaves(self, values: list[Any]) -> list[Any] | None:
+    def copies_of_leaves(self, values: list[UserValue]) -> Sequence[StateDict] | None:
         """Copy some ``values`` of one dict, several times as fast as with :meth:`copy_of`. Returns None unless all are
         small dicts of immutable things, and none has changed."""
         owner = self._owner
@@ -139,7 +139,7 @@ class SharedView:
         self._leaves.append(copies)
         return copies
 
-    def record_in(self, live: StateDict, key: Any) -> Any:
+    def record_in(self, live: StateDict, key: UserValue) -> UserValue:
         """Read an indexed attribute without copying it. It must have had ``key`` at the view's moment. Returns ABSENT
         if the key has been removed without being announced, so that only :meth:`copy_of` has its value."""
         value = dict.get(live, key, ABSENT)  # first, because changes go on meanwhile
@@ -157,13 +157,12 @@ class SharedView:
 
     # --- for both -----------------------------------------------------------------------------------------------------
 
-    def _detach(self, path: tuple[Any, ...], most_items: float = inf) -> None:
-        parent: Any = self._root
+    def _detach(self, path: StatePath, most_items: float = inf) -> None:
+        parent: Container = self._root
         for key in path:
-            child: Any = dict.get(parent, key) if isinstance(parent, StateDict) else None
-            if not isinstance(child, Tracked):
+            if not isinstance(parent, StateDict) or not isinstance(child := dict.get(parent, key), Container):
                 return
-            if child.transaction is not self._owner:  # type: ignore[attr-defined]
+            if child.transaction is not self._owner:
                 if isinstance(child, dict) and len(child) > most_items:
                     return
                 child = self.copy_of(child)
@@ -225,7 +224,7 @@ def _content_of(live: StateDict) -> _Content:
     return _Content([*dict.keys(live)], [*dict.values(live)], live.order_to_restore())
 
 
-def _add_items(own: StateDict, keys: list[Any], values: list[Any]) -> None:
+def _add_items(own: StateDict, keys: list[UserValue], values: list[UserValue]) -> None:
     items = zip(keys, values)  # noqa: B905 - new keys at the end may have come or gone between the two lists
     if len(keys) > STEP_ITEMS:
         for _ in range(len(keys) // STEP_ITEMS):
@@ -233,7 +232,7 @@ def _add_items(own: StateDict, keys: list[Any], values: list[Any]) -> None:
     dict.update(own, items)
 
 
-def _clone_table(live: Any, own: Any) -> bool:
+def _clone_table(live: StateDict, own: StateDict) -> bool:
     """Fill ``own`` five to ten times as fast as item by item. Returns False if it is not possible now.
 
     CPython copies a table as a block only from a dict that has the built-in ``__iter__``. So ``live`` has such a class
@@ -242,7 +241,7 @@ def _clone_table(live: Any, own: Any) -> bool:
     """
     if live.may_have_gaps and len(live) > REHASHED_ITEMS:
         return False
-    kind: Any = type(own)
+    kind = type(own)
     native = _with_native_iteration(kind)
     with live.transaction.cloning:
         if live.transaction.is_in_use:
@@ -262,6 +261,6 @@ def _clone_table(live: Any, own: Any) -> bool:
 
 
 @cache
-def _with_native_iteration(kind: Any) -> type:
+def _with_native_iteration(kind: type[StateDict]) -> type[StateDict]:
     members = {"__slots__": (), "__iter__": dict.__iter__, "__ior__": dict.__ior__, "empty": kind.empty}
     return type(kind.__name__, (kind,), members)

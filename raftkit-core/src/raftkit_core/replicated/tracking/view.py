@@ -5,14 +5,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import groupby, islice
-from typing import Any
 
 import msgspec
 
 from raftkit_core.replicated.encoding.datatypes import deque_data
 from raftkit_core.replicated.encoding.snapshot_frames import frame, parts_of
-from raftkit_core.replicated.encoding.values import are_plain
-from raftkit_core.replicated.tracking.containers import Container, StateDict, StateSet
+from raftkit_core.replicated.encoding.values import UserValue, are_plain
+from raftkit_core.replicated.tracking.containers import Container, Contents, StateDict, StateSet
 from raftkit_core.replicated.tracking.deques import StateDeque
 from raftkit_core.state_machine.nesting import with_stack_headroom
 
@@ -28,11 +27,10 @@ class View:
     """A copy-on-write view of the state. Before a command changes a container, the view saves a shallow copy of it. A
     shallow copy is enough because committed values are never changed in place."""
 
-    def __init__(self, root: StateDict, encode: Callable[[Any], bytes]) -> None:
-        self.root = root
+    def __init__(self, encode: Callable[[UserValue], bytes]) -> None:
         self._encode = encode
-        self._kept: dict[int, tuple[Container, tuple[list[Any], list[Any] | None]]] = {}
-        self._lost_orders: dict[int, Iterator[Any] | None] = {}
+        self._kept: dict[int, tuple[Container, Contents]] = {}
+        self._lost_orders: dict[int, Iterator[UserValue] | None] = {}
 
     def keep(self, container: Container) -> None:
         """Save the committed content of ``container``, which is about to change."""
@@ -47,11 +45,11 @@ class View:
             self.keep(container)
         if (order := self._lost_orders.pop(id(container), None)) is None:
             return
-        items, unsorted = self._items(container), dict[Any, Any]()
+        items, unsorted = self._items(container), dict[UserValue, UserValue]()
         while step := dict(islice(items, SORTED_IN_A_STEP)):
             unsorted |= step
             yield
-        keys, values = list[Any](), list[Any]()
+        keys, values = list[UserValue](), list[UserValue]()
         while newest := list(islice(order, SORTED_IN_A_STEP)):
             for key in newest:
                 if key in unsorted:
@@ -62,11 +60,11 @@ class View:
         values.reverse()
         self._kept[id(container)] = container, (keys, values)
 
-    def content(self, container: Container) -> tuple[list[Any], list[Any] | None]:
+    def content(self, container: Container) -> Contents:
         kept = self._kept.get(id(container))
         return container.committed() if kept is None else kept[1]
 
-    def plain(self, value: Any) -> Any:
+    def plain(self, value: UserValue) -> UserValue:
         """Return ``value`` as it was when this view was created, with ordinary dicts and lists in place of the
         change-tracking containers."""
         if not isinstance(value, _CONTAINERS):
@@ -79,17 +77,17 @@ class View:
             return deque_data(keys, getattr(value, "maxlen", None))
         return dict(zip(keys, values if are_plain(values) else map(self.plain, values), strict=True))
 
-    def frames(self, names: Sequence[str] = ()) -> Iterator[bytes]:
-        for name, value in self._items(self.root):
+    def frames(self, root: StateDict, names: Sequence[str] = ()) -> Iterator[bytes]:
+        for name, value in self._items(root):
             if names and name not in names:
                 continue
-            if isinstance(value, list) and not self.root.entries.value_at(name).has_length_limit:
+            if isinstance(value, list) and not root.entries.value_at(name).has_length_limit:
                 parts = parts_of(value, self._encode)
             else:
                 parts = self._parts(value)
             yield from (frame(name, part) for part in parts)
 
-    def _parts(self, value: Any) -> Iterator[bytes]:
+    def _parts(self, value: UserValue) -> Iterator[bytes]:
         """Encode ``value`` in one or more parts, each of which fits its type."""
         if not isinstance(value, _CONTAINERS) or value.entries.has_length_limit:
             yield with_stack_headroom(self._encode, self.plain(value))
@@ -105,7 +103,7 @@ class View:
             return parts_of(self._items(container), self._encode_items)
         return self.parts_of_items(self._items(container))
 
-    def parts_of_items(self, all_items: Iterable[tuple[Any, Any]]) -> Iterator[bytes]:
+    def parts_of_items(self, all_items: Iterable[tuple[UserValue, UserValue]]) -> Iterator[bytes]:
         """Encode keys and values as several dicts. A large container is split, and has its key in each of its parts."""
         for is_large, items in groupby(all_items, lambda item: self._is_large(item[1])):
             if is_large:
@@ -117,7 +115,7 @@ class View:
         kept = self._kept.get(id(container))
         return len(container if kept is None else kept[1][0])
 
-    def _is_large(self, value: Any) -> bool:
+    def _is_large(self, value: UserValue) -> bool:
         """Whether ``value`` is a container with more than ``SMALL_ITEMS`` items, or holds one."""
         if not isinstance(value, _CONTAINERS):
             return False
@@ -125,10 +123,10 @@ class View:
             return True
         return bool(value.entries.value.tracked) and any(map(self._is_large, self.content(value)[1] or ()))
 
-    def _items(self, container: StateDict) -> Iterator[tuple[Any, Any]]:
+    def _items(self, container: StateDict) -> Iterator[tuple[UserValue, UserValue]]:
         keys, values = self.content(container)
         return zip(keys, values or (), strict=True)
 
-    def _encode_items(self, items: list[tuple[Any, Any]]) -> bytes:
+    def _encode_items(self, items: list[tuple[UserValue, UserValue]]) -> bytes:
         part = dict(items)
         return self._encode(part if are_plain(part.values()) else {key: self.plain(value) for key, value in items})
