@@ -85,7 +85,7 @@ def state_hash(machine):
 
 async def check(seed, monkeypatch, has_added=False):
     random = Random(seed)
-    monkeypatch.setattr(state, "SORTED_AT_ONCE", random.choice((0, 1000)))
+    monkeypatch.setattr(state, "EAGER_REORDER_KEYS", random.choice((0, 1000)))
     kind, root, firsts = random_class(random, has_added)
     monkeypatch.setattr(view, "SMALL_ITEMS", seed % 3)  # so that snapshots split small containers too
     monkeypatch.setattr(snapshot_frames, "FIRST_ITEMS", 1 + seed % 4)

@@ -192,7 +192,7 @@ def prepared_dice(seed, monkeypatch):
     monkeypatch.setattr(Report, "differences", [])
     monkeypatch.setattr(Report, "meanwhile", None)
     monkeypatch.setattr(ordered_keys, "_SPLIT_COUNT", dice.choice((2, 6, 2048)))
-    monkeypatch.setattr(upkeep, "STEP_ITEMS", dice.choice((1, 3, 256)))
+    monkeypatch.setattr(upkeep, "INDEX_STEP_ITEMS", dice.choice((1, 3, 256)))
     monkeypatch.setattr(upkeep, "MOVES_AT_ONCE", dice.choice((0, 5, 8192)))
     monkeypatch.setattr(content, "SORTED_AT_ONCE", dice.choice((2, 5, 8192)))
     monkeypatch.setattr(frozen, "LOOKED_UP_SHARE", dice.choice((0.3, 100, 100)))

@@ -10,10 +10,10 @@ from working_copies import Leader, machine_of, no_checkpoints
 
 from raftkit_core import Config, NotUnique, Replicated, command, index, query
 from raftkit_core.errors import BadCommand, ConfigError
-from raftkit_core.replicated.encoding.values import STEP_ITEMS
+from raftkit_core.replicated.encoding.values import CALL_STEP_ITEMS
 from raftkit_core.testing import rehearse
 
-sizes = pytest.mark.parametrize("count", [STEP_ITEMS, STEP_ITEMS + 1, 3 * STEP_ITEMS])
+sizes = pytest.mark.parametrize("count", [CALL_STEP_ITEMS, CALL_STEP_ITEMS + 1, 3 * CALL_STEP_ITEMS])
 
 
 def edit(rows, keys):

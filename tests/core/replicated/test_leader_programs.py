@@ -48,11 +48,11 @@ def check_containers(seed, monkeypatch):
     kind, root, firsts = random_class(random, seed % 2)
     kind, model = on_leader(kind), Model(root, firsts)
     for module, name, values in (  # so that small containers take the ways of large ones too
-        (state, "SORTED_AT_ONCE", (0, 1000)),
+        (state, "EAGER_REORDER_KEYS", (0, 1000)),
         (view, "SMALL_ITEMS", (0, 1, 64)),
         (snapshot_frames, "FIRST_ITEMS", (1, 3, 256)),
         (effects, "FIRST_ITEMS", (0, 256)),
-        (working_copy, "STEP_ITEMS", (2, 1000, 1000)),
+        (working_copy, "COPY_STEP_ITEMS", (2, 1000, 1000)),
         (working_copy, "KEPT_COPIES", (0, 0, 2)),
     ):
         monkeypatch.setattr(module, name, random.choice(values))

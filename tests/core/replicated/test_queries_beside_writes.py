@@ -249,7 +249,7 @@ def compare(seed, monkeypatch):
     """Yield what queries have read, together with what they should have."""
     dice = Random(seed)
     monkeypatch.setitem(WORK, "scribble", scribble)
-    monkeypatch.setattr(state, "SORTED_AT_ONCE", dice.choice((0, 0, 1000)))
+    monkeypatch.setattr(state, "EAGER_REORDER_KEYS", dice.choice((0, 0, 1000)))
     monkeypatch.setattr(shared_view, "CLONED_ITEMS", dice.choice((0, 64)))
     monkeypatch.setattr(shared_view, "STEP_ITEMS", dice.choice((2, 4096)))
     node = Node(LeaderStore if seed % 2 else Store)
@@ -271,7 +271,7 @@ def test_a_query_reads_the_state_of_its_first_moment(seed, monkeypatch):
 
 @pytest.mark.parametrize("seed", seeds(6))
 def test_a_query_sees_nothing_of_an_update_in_batches(seed, monkeypatch):
-    monkeypatch.setattr(containers, "STEP_ITEMS", 4)
+    monkeypatch.setattr(containers, "CALL_STEP_ITEMS", 4)
     node = Node(Store)
     node.write(lambda app: app.amounts.update(dict.fromkeys(range(10), 1)))
     run = node.freeze(lambda app: [f"{key}={amount}" for key, amount in app.amounts.items()])
@@ -341,8 +341,8 @@ def keep_only(is_kept, keep=shared_view.SharedView.keep):
     return lambda view, live, keys=None: is_kept(live, keys) and keep(view, live, keys)
 
 
-def leave_new_keys(own, former, take_back=shared_view._take_back):
-    take_back(own, former._replace(length=len(own)))
+def leave_new_keys(own, former, undo=shared_view._undo_assignments):
+    undo(own, former._replace(length=len(own)))
 
 
 BUGS = {
@@ -354,7 +354,7 @@ BUGS = {
     ),
     "sets are not saved": (shared_view.SharedView, "keep", keep_only(lambda live, _: not isinstance(live, set))),
     "a scan's loans are not saved": (shared_view.SharedView, "keep", keep_only(lambda _, keys: type(keys) is not list)),
-    "new keys stay": (shared_view, "_take_back", leave_new_keys),
+    "new keys stay": (shared_view, "_undo_assignments", leave_new_keys),
     "nothing is detached": (shared_view.SharedView, "_detach", ignore),
     "a lost order stays lost": (containers.StateDict, "restore_later", ignore),
     "another thread gets live containers": (frozen._FrozenState, "lend_outside", state.State.lend_outside),

@@ -18,8 +18,8 @@ from raftkit_core.replicated.encoding.rules import Rules
 from raftkit_core.replicated.encoding.stored_form import MARK, Mark
 from raftkit_core.replicated.encoding.values import (
     ATOMS,
+    CALL_STEP_ITEMS,
     PLAIN,
-    STEP_ITEMS,
     Tracked,
     are_plain,
     children,
@@ -81,7 +81,7 @@ class Losses(Reading):
         """:meth:`remember` in short steps."""
         self._remember_loans()
         for count, each in enumerate(objects_in(value, {}, with_keys=self.keeps_fields), 1):
-            if not count % STEP_ITEMS:
+            if not count % CALL_STEP_ITEMS:
                 yield
             self._remember_as(each, each)
 

@@ -26,7 +26,7 @@ from raftkit_core.replicated.encoding.stored_form import encode
 from raftkit_core.replicated.encoding.values import ENCODING_ERRORS, UserValue, children, comparable, deep_copy, keys_in
 
 _ANY = inspect.AnyType()
-_SEQUENCES = (list, tuple, deque)
+_POSITIONAL_TYPES = (list, tuple, deque)
 
 
 def keys_of(word: str, key_type: inspect.Type) -> list[UserValue]:
@@ -110,11 +110,11 @@ class Draft:
             declared: dict[str, inspect.Type] = {field.name: field.type for field in getattr(info, "fields", ())}
             value_type: inspect.Type = getattr(info, "value_type", _ANY)
             return _Key(holder, keys[0], declared.get(word, value_type))
-        if isinstance(holder, _SEQUENCES) and (position := position_in(holder, word)) is not None:
+        if isinstance(holder, _POSITIONAL_TYPES) and (position := position_in(holder, word)) is not None:
             types = [each.item_type for each in members if hasattr(each, "item_type")]
             types += [each.item_types[position] for each in members if hasattr(each, "item_types")]
             return _Slot(holder, position, inspect.UnionType(tuple(types)) if types else _ANY)
-        if isinstance(holder, _SEQUENCES):
+        if isinstance(holder, _POSITIONAL_TYPES):
             hint = "positions count from 0; to add an item, set the whole list"
             raise CommandRejected(f"a list of length {len(holder)} has no position {word!r:.80}", hint=hint)
         if holder is UNSET:

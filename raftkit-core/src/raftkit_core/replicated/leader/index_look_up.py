@@ -21,8 +21,8 @@ from raftkit_core.replicated.running.state import State
 from raftkit_core.types.data import StateValue
 
 MAX_RECORDS = 20
-_CONSTANTS = {"null": None, "none": None, "true": True, "false": False}
-_KINDS = (str, Decimal, datetime, date, time, timedelta, UUID, bytes)
+_LITERALS = {"null": None, "none": None, "true": True, "false": False}
+_VALUE_TYPES = (str, Decimal, datetime, date, time, timedelta, UUID, bytes)
 
 
 def look_up_by_index(state: State, content: Content, words: Sequence[str]) -> StateValue:
@@ -33,8 +33,8 @@ def look_up_by_index(state: State, content: Content, words: Sequence[str]) -> St
         hint = f"for a field of a record, use its key: raftkit state get {index.table} KEY FIELD"
         raise NotFound(f"the index {index.name} takes at most {index.items.most} of these values", hint=hint)
     for word in words:
-        readings = [prefix + each for each in _readings(word)]
-        prefix = next(filter(content.count, readings), readings[0])
+        candidates = [prefix + each for each in _encodings_of(word)]
+        prefix = next(filter(content.count, candidates), candidates[0])
     records: list[dict[str, msgspec.Raw]] = []
     size_bytes = 0
     for entry in islice(content.entries.between(prefix, prefix + END), MAX_RECORDS):
@@ -52,10 +52,10 @@ def look_up_by_index(state: State, content: Content, words: Sequence[str]) -> St
     return StateValue(msgspec.json.encode({"count": content.count(prefix), "records": records}).decode(), "")
 
 
-def _readings(word: str) -> Iterator[bytes]:
+def _encodings_of(word: str) -> Iterator[bytes]:
     """The ordered forms of the values that an export would show as ``word``, with or without its quotes."""
-    if word.lower() in _CONSTANTS:
-        yield ordered(_CONSTANTS[word.lower()])
+    if word.lower() in _LITERALS:
+        yield ordered(_LITERALS[word.lower()])
     yield ordered(word)
     if len(word) > MAX_KEY_JSON:
         return
@@ -63,6 +63,6 @@ def _readings(word: str) -> Iterator[bytes]:
     with suppress(ValueError, msgspec.MsgspecError):
         texts.append(msgspec.json.decode(word, type=str))
     for text in texts:
-        for kind in _KINDS:
+        for kind in _VALUE_TYPES:
             with suppress(ValueError, ArithmeticError, msgspec.MsgspecError):
                 yield ordered(msgspec.convert(text, kind))

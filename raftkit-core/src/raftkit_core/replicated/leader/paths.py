@@ -30,7 +30,7 @@ from raftkit_core.types.data import CorrectionPreview, CorrectState, PreviewCorr
 
 MAX_VALUE_BYTES = 64 * 1024
 """The stored size of the largest record or collection that is converted to JSON in one step."""
-_HEADER_BYTES = 32
+_PART_HEADER_BYTES = 32
 """The most that each further part of a large collection repeats."""
 
 
@@ -224,7 +224,7 @@ def _read(state: State, container: StateDict, key: UserValue) -> tuple[UserValue
     else:
         parts = View(state.encode).parts_of_items([(0, value)])
     for number, part in enumerate(parts):
-        if (size_bytes := size_bytes + len(part)) > MAX_VALUE_BYTES + number * _HEADER_BYTES:
+        if (size_bytes := size_bytes + len(part)) > MAX_VALUE_BYTES + number * _PART_HEADER_BYTES:
             hint = "name a key if it is a dict; otherwise read it with raftkit state export, and change it in a command"
             raise RequestTooLarge(f"this value takes more than {MAX_VALUE_BYTES} bytes", hint=hint)
         joined(found, decoded(part))

@@ -9,7 +9,7 @@ from operator import itemgetter
 
 from msgspec.msgpack import decode, encode
 
-OVERHEAD_BYTES = 180
+BATCH_OVERHEAD_BYTES = 180
 """The memory that Python needs for a batch besides its bytes."""
 
 
@@ -36,10 +36,10 @@ class RecentEffects:
         table = encode((indexes, [*map(len, effects)]))
         joined = b"".join(effects)
         self._batches.append((indexes[-1], table, joined))
-        self._size_bytes += OVERHEAD_BYTES + len(table) + len(joined)
+        self._size_bytes += BATCH_OVERHEAD_BYTES + len(table) + len(joined)
         while self._size_bytes > self.limit_bytes:
             self.floor, table, joined = self._batches.popleft()
-            self._size_bytes -= OVERHEAD_BYTES + len(table) + len(joined)
+            self._size_bytes -= BATCH_OVERHEAD_BYTES + len(table) + len(joined)
 
     def after(self, seen: int) -> Iterator[tuple[int, bytes]]:
         for position in range(bisect_right(self._batches, seen, key=itemgetter(0)), len(self._batches)):

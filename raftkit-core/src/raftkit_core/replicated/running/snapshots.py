@@ -27,7 +27,7 @@ from raftkit_core.util.checkpoint import checkpoint
 log = logging.getLogger("raftkit")
 
 HEADER_FRAME = "<header>"  # stored format
-HASHES_IN_A_STEP = 32
+LOAD_STEP_HASHES = 32
 
 
 class Header(msgspec.Struct, omit_defaults=True):  # stored format
@@ -108,7 +108,7 @@ async def load_snapshot(
     state.misfits = {name for name, misfit in loader.loaded.items() if misfit}
     state.unassigned = state.at_first_values() - (set() if header is None else loader.loaded.keys())
     hashes = state.hashes()
-    while step := list(islice(hashes, HASHES_IN_A_STEP)):
+    while step := list(islice(hashes, LOAD_STEP_HASHES)):
         state.hash += sum(step)
         await checkpoint()
     for _ in state.build_indexes():

@@ -13,7 +13,7 @@ from raftkit_core.replicated.encoding.values import UserValue
 
 T = TypeVar("T")
 
-FIRST_ITEMS = 16
+FIRST_CHECK_ITEMS = 16
 MOST_ITEMS = 256
 """The numbers of items between two checks, at the beginning of an iteration and later."""
 CAUGHT_TIMES = 3
@@ -46,7 +46,7 @@ class Interrupter:
             raise Interrupted
 
     def batches(self, items: Iterator[T], count: int) -> Iterator[Iterator[T]]:
-        size = FIRST_ITEMS
+        size = FIRST_CHECK_ITEMS
         while count > 0:
             yield islice(items, size)
             self.check()
@@ -100,7 +100,11 @@ def interruptible(container: _Container, items: Iterator[T]) -> Iterator[T]:
     if (interrupter := container.transaction.interrupter) is None:
         return items
     interrupter.check()
-    return items if len(container) <= FIRST_ITEMS else chain.from_iterable(interrupter.batches(items, len(container)))
+    return (
+        items
+        if len(container) <= FIRST_CHECK_ITEMS
+        else chain.from_iterable(interrupter.batches(items, len(container)))
+    )
 
 
 class _NativeView(Reversible[UserValue], Protocol):

@@ -24,7 +24,7 @@ class StateCounter(Counter[UserValue], StateDict):
         return Counter, (dict(self),)
 
 
-class _StandIn(LendingDict):
+class _DictSubclassProxy(LendingDict):
     """Stands in for a subclass of dict that is written in C, and that therefore cannot be a base class here."""
 
     __slots__ = ()
@@ -42,7 +42,7 @@ class _StandIn(LendingDict):
         return self.copy().__reduce__()
 
 
-class StateDefaultDict(_StandIn):
+class StateDefaultDict(_DictSubclassProxy):
     __slots__ = ()
 
     def __new__(cls, /, *args: UserValue, **kwargs: UserValue) -> Any:
@@ -56,7 +56,7 @@ class StateDefaultDict(_StandIn):
         return defaultdict(self.default_factory, self.items())
 
 
-class StateOrderedDict(_StandIn):
+class StateOrderedDict(_DictSubclassProxy):
     __slots__ = ()
 
     def __new__(cls, /, *args: UserValue, **kwargs: UserValue) -> Any:

@@ -34,7 +34,7 @@ REHASHED_ITEMS = 250_000
 """A table with gaps cannot be copied as a block. If it has more items, one step would hold up the event loop."""
 
 
-class _Former(NamedTuple):
+class _UndoLog(NamedTuple):
     """What a dict was like before the assignments since the view's moment."""
 
     length: int
@@ -73,21 +73,21 @@ class SharedView:
         self._owner = root.transaction
         self._copies: dict[int, Any] = {id(live_root): root}
         self._leaves: list[list[_Leaf]] = []
-        self._formers: dict[int, _Former] = {}
+        self._undo_logs: dict[int, _UndoLog] = {}
         self._before_removals: dict[int, _Content] = {}
         self._changed: dict[str, dict[int, StatePath]] = {name: {} for name in dict.keys(root)}
         """For each attribute, the paths of the nested containers that have changed."""
         self._reached: set[str] = set()
-        self._former_records: dict[int, dict[UserValue, UserValue]] = {id(dict.get(root, name)): {} for name in indexed}
+        self._old_records: dict[int, dict[UserValue, UserValue]] = {id(dict.get(root, name)): {} for name in indexed}
         """For each ``indexed`` attribute, the value that each key had when its first change was announced."""
 
     # --- for the writer -----------------------------------------------------------------------------------------------
 
     def keep(self, live: Container, keys: Iterable[UserValue] | None = None) -> None:
         """Save what ``live`` is about to lose. If it is a dict, ``keys`` says that only these will be assigned."""
-        if self._former_records and isinstance(live, StateDict) and id(live) in self._former_records:
+        if self._old_records and isinstance(live, StateDict) and id(live) in self._old_records:
             for key in keys or ():
-                self._former_records[id(live)].setdefault(key, dict.get(live, key, ABSENT))
+                self._old_records[id(live)].setdefault(key, dict.get(live, key, ABSENT))
         path = live.path
         if len(path) > 1 and id(live) not in self._changed[path[0]]:
             self._changed[path[0]][id(live)] = path
@@ -100,9 +100,9 @@ class SharedView:
         elif keys is None:
             self._before_removals[id(live)] = _content_of(live)
         else:
-            former = self._formers.setdefault(id(live), _Former(len(live), {}))
+            undo_log = self._undo_logs.setdefault(id(live), _UndoLog(len(live), {}))
             for key in keys:
-                former.values.setdefault(key, dict.get(live, key, ABSENT))
+                undo_log.values.setdefault(key, dict.get(live, key, ABSENT))
 
     # --- for the reader -----------------------------------------------------------------------------------------------
 
@@ -143,7 +143,7 @@ class SharedView:
         """Read an indexed attribute without copying it. It must have had ``key`` at the view's moment. Returns ABSENT
         if the key has been removed without being announced, so that only :meth:`copy_of` has its value."""
         value = dict.get(live, key, ABSENT)  # first, because changes go on meanwhile
-        return self._former_records[id(live)].get(key, value)
+        return self._old_records[id(live)].get(key, value)
 
     def close(self) -> None:
         """Free the copies one by one, because the event loop would have to wait for all at once."""
@@ -204,18 +204,18 @@ class SharedView:
             dict.clear(own)
             _add_items(own, saved.keys, saved.values)
             order = saved.order
-        if number in self._formers:
-            _take_back(own, self._formers[number])
+        if number in self._undo_logs:
+            _undo_assignments(own, self._undo_logs[number])
         if order is not None:
             own.restore_later(order)
             if own.entries.value.tracked:  # sorting it later could undo what the writer detaches
                 own.in_order()
 
 
-def _take_back(own: StateDict, former: _Former) -> None:
-    while len(own) > former.length:
+def _undo_assignments(own: StateDict, undo_log: _UndoLog) -> None:
+    while len(own) > undo_log.length:
         dict.popitem(own)
-    for key, value in former.values.copy().items():
+    for key, value in undo_log.values.copy().items():
         if key in own:
             dict.__setitem__(own, key, value)
 

@@ -18,7 +18,7 @@ from raftkit_core.state_machine.nesting import with_stack_headroom
 SMALL_ITEMS = 64
 """A container in a dict gets frames of its own if it has more items than this."""
 
-SORTED_IN_A_STEP = 8192
+REORDER_STEP_KEYS = 8192
 
 _CONTAINERS = (StateDict, StateSet, StateDeque)
 
@@ -46,11 +46,11 @@ class View:
         if (order := self._lost_orders.pop(id(container), None)) is None:
             return
         items, unsorted = self._items(container), dict[UserValue, UserValue]()
-        while step := dict(islice(items, SORTED_IN_A_STEP)):
+        while step := dict(islice(items, REORDER_STEP_KEYS)):
             unsorted |= step
             yield
         keys, values = list[UserValue](), list[UserValue]()
-        while newest := list(islice(order, SORTED_IN_A_STEP)):
+        while newest := list(islice(order, REORDER_STEP_KEYS)):
             for key in newest:
                 if key in unsorted:
                     keys.append(key)
