@@ -2,7 +2,8 @@
 
 - ``working_copy`` runs a command on the leader's copy of the state, and records its changes as an *effect*.
 - ``effects`` has the format of an effect in the log, and makes its changes on every node.
-- ``recent_effects`` keeps the latest effects for the feed, and ``paths`` looks up and corrects single values.
+- ``recent_effects`` keeps the latest effects for the change feed.
+- ``paths`` looks up and corrects single values, and ``index_look_up`` finds records by a secondary index.
 - ``corrections`` computes the record that a correction leaves.
 - ``index_edits`` finds what an effect does to the dicts that have indexes.
 - ``machine`` is the state machine that uses them.

@@ -191,7 +191,7 @@ def require_attributes(names: Sequence[str], known: Sequence[str]) -> None:
 
 
 def _key(container: StateDict, word: str) -> UserValue:
-    """Read ``word`` as text and as JSON. A key that exists is preferred, and then one that is no text."""
+    """Read ``word`` as text and as JSON. A key that exists is preferred, and then one that is not text."""
     keys = keys_of(word, container.entries.key_type)
     if not keys:
         hint = f"see the keys: raftkit state export {container.path[0]}"

@@ -1,4 +1,4 @@
-"""The effects that a node has applied last, still encoded. The feed of changes reads them."""
+"""The effects that a node has applied last, still encoded. The change feed reads them."""
 
 from __future__ import annotations
 

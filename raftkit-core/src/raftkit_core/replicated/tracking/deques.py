@@ -61,7 +61,7 @@ class StateDeque(deque[UserValue], Container):
         self.before.setdefault(self.first + index, old)
 
     def _record(self, index: int, old: UserValue, undo: Callable[[*Arguments], object], *arguments: *Arguments) -> None:
-        """Record a change at ``index`` that is about to be made. ``undo(*arguments)`` takes it back."""
+        """Record a change at ``index`` that is about to be made. ``undo(*arguments)`` undoes it."""
         transaction = self.transaction
         transaction.check_change()
         self._touch(index, old)

@@ -144,6 +144,20 @@ def run_guarded(function: Callable[..., UserValue], *args: object) -> UserValue:
 
 
 def _run_guarded(function: Callable[..., UserValue], *args: object) -> UserValue:
+    """Run ``function`` under a profiler, which sees each dict that is returned to it and each call of C code.
+
+    The profiler does not see the arguments of such a call. Lending the values of every dict that the method has used
+    would be safe, but ``convert(self.orders[key], …)`` would then copy all orders. So it skips the dicts that only
+    raftkit refers to, which cannot be arguments. raftkit's references are:
+
+    - one from the parent dict, and one from ``handed_out``;
+    - one from the transaction's list of touched containers, if ``before`` has entries;
+    - ``own_references``, which counts the copy in the view of a query in a thread.
+
+    Any further reference only causes a needless copy. But the sum must never count one that does not exist, or the
+    method could get committed values. What a local variable and the argument of ``getrefcount`` add depends on the
+    version of Python, so it is measured on ``local``.
+    """
     outer = hook if isinstance(hook := sys.getprofile(), FunctionType) else None
     handed_out: dict[int, LendingDict] = {}
 
@@ -151,11 +165,8 @@ def _run_guarded(function: Callable[..., UserValue], *args: object) -> UserValue
         if event == "return" and isinstance(subject, LendingDict):
             handed_out[id(subject)] = subject
         elif event == "c_call" and (subject is msgspec.convert or models.is_direct_reader(subject)):
-            local = object()  # whether the argument of getrefcount() counts depends on the version of Python
+            local = object()
             for each in handed_out.values():
-                # The profiler does not see the arguments. But a dict that the method no longer holds is not among
-                # them, and copying it would cost its size. Beyond the references of a local variable, it has those
-                # from its parent, from handed_out and, once it is touched, from the transaction.
                 if (
                     sys.getrefcount(each)
                     > sys.getrefcount(local) + 2 + bool(each.before) + each.transaction.own_references

@@ -22,7 +22,7 @@ CAUGHT_SECONDS = 0.1
 
 
 class Interrupted(BaseException):
-    """It is no ``Exception``, so that the method's own handlers let it pass."""
+    """It is not an ``Exception``, so that the method's own handlers let it pass."""
 
 
 class Interrupter:

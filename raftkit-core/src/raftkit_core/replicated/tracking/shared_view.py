@@ -1,14 +1,25 @@
 """The state of one moment, for a query in another thread. It consists of real dicts, sets and deques.
 
-The query's thread (the *reader*) copies a live container when it reaches it. The copy of a dict still holds the live
-containers below it. The event loop (the *writer*) announces each change before it makes it:
+The event loop (the *writer*) creates the view between two calls, and then goes on changing the *live* containers. The
+query's thread (the *reader*) copies a live container when it first reaches it, and the query reads only such copies.
+They are shallow, which is enough because committed values are never changed in place.
 
-- For an assignment in a dict, it saves only the key's former value. Before a removal, it saves the keys and values
-  as two lists, which is quick. It copies a set or deque.
-- C code can read a dict without calling its methods. So the writer also *detaches* a nested container: it puts copies
-  of that and of its parents in their places. If the reader has not reached that attribute yet, the reader does so.
+The invariant: **before a live container changes, the view has all it needs to rebuild that container as it was.** So
+the writer calls :meth:`SharedView.keep` before each change, which saves:
 
-Both may copy a container at the same time. The first finished copy counts, and the change has not begun by then.
+- before an assignment in a dict, the key's old value and the dict's old length, in an *undo log*;
+- before a removal or reordering in a dict, its keys and values as two lists, which is quicker than a copy;
+- before any change of a set or deque, a copy.
+
+The reader takes no lock against these changes. It copies the live dict *first*, and looks at what was saved
+*afterwards*. Any change that got into the copy was saved before it was made, so the reader finds it and undoes it. Both
+threads may copy a set or deque at once. The first finished copy counts, and the change has not begun by then.
+
+The copy of a dict still holds the live containers below it, until its ``__getitem__`` replaces them. C code can bypass
+that method. So before a nested container changes, the writer also *detaches* it: it puts copies of it and of its
+parents in their places in the view. If the reader has not reached that attribute yet, the reader does so on arrival.
+
+``docs/decisions/8-long-queries.md`` lists what this assumes of CPython, and the rejected alternatives.
 """
 
 from __future__ import annotations
@@ -38,10 +49,14 @@ class _UndoLog(NamedTuple):
     """What a dict was like before the assignments since the view's moment."""
 
     length: int
+    """New keys are appended, so all keys beyond this length are new."""
     values: dict[UserValue, UserValue]
+    """The value of each assigned key before its first assignment; ABSENT for a new key."""
 
 
 class _Content(NamedTuple):
+    """A dict just before its first removal. Earlier assignments are in it, so its undo log still applies."""
+
     keys: list[UserValue]
     values: list[UserValue]
     order: list[UserValue] | None
@@ -72,7 +87,9 @@ class SharedView:
         self._root = root
         self._owner = root.transaction
         self._copies: dict[int, Any] = {id(live_root): root}
+        """The finished copies, by the id of the live container. Later changes of that container need no saving."""
         self._leaves: list[list[_Leaf]] = []
+        """The results of :meth:`copies_of_leaves`, so that :meth:`close` can free them in steps."""
         self._undo_logs: dict[int, _UndoLog] = {}
         self._before_removals: dict[int, _Content] = {}
         self._changed: dict[str, dict[int, StatePath]] = {name: {} for name in dict.keys(root)}
@@ -113,8 +130,12 @@ class SharedView:
             self._detach(path)
 
     def copies_of_leaves(self, values: list[UserValue]) -> Sequence[StateDict] | None:
-        """Copy some ``values`` of one dict, several times as fast as with :meth:`copy_of`. Returns None unless all are
-        small dicts of immutable things, and none has changed."""
+        """A faster :meth:`copy_of` for a scan over some ``values`` of one dict. Returns None unless all are small
+        dicts of immutable things, and none has changed.
+
+        It needs no undo log: the writer lists a nested container in ``_changed`` before it changes it, and that list is
+        checked after the copying. Without this path, a scan of such dicts takes 5.8 times the CPU time.
+        """
         owner = self._owner
         new = dict.__new__
         update = dict.update
@@ -142,7 +163,7 @@ class SharedView:
     def record_in(self, live: StateDict, key: UserValue) -> UserValue:
         """Read an indexed attribute without copying it. It must have had ``key`` at the view's moment. Returns ABSENT
         if the key has been removed without being announced, so that only :meth:`copy_of` has its value."""
-        value = dict.get(live, key, ABSENT)  # first, because changes go on meanwhile
+        value = dict.get(live, key, ABSENT)  # first: if this is a new value, the old one has been saved by now
         return self._old_records[id(live)].get(key, value)
 
     def close(self) -> None:
@@ -158,6 +179,8 @@ class SharedView:
     # --- for both -----------------------------------------------------------------------------------------------------
 
     def _detach(self, path: StatePath, most_items: float = inf) -> None:
+        """Replace the live containers on ``path`` by copies. Stop at a dict with more than ``most_items``, whose copy
+        would block the event loop; the reader still gets the old content through :meth:`copy_of`."""
         parent: Container = self._root
         for key in path:
             if not isinstance(parent, StateDict) or not isinstance(child := dict.get(parent, key), Container):
@@ -233,11 +256,21 @@ def _add_items(own: StateDict, keys: list[UserValue], values: list[UserValue]) -
 
 
 def _clone_table(live: StateDict, own: StateDict) -> bool:
-    """Fill ``own`` five to ten times as fast as item by item. Returns False if it is not possible now.
+    """Copy the hash table of ``live`` into the empty ``own``. Returns False if that is not possible now.
 
-    CPython copies a table as a block only from a dict that has the built-in ``__iter__``. So ``live`` has such a class
-    for a moment, in which no method may use it. The statements of that moment make no call, after which CPython would
-    switch threads; so readers outside a method do not meet that class either.
+    Without this path, a query in a thread that looks up a key of a large dict takes 266 ms instead of 25.
+
+    CPython copies a table as a block only from a dict whose class has the built-in ``__iter__``. ``StateDict``
+    overrides that, so ``live`` briefly gets a subclass that restores it. Other code must not iterate over ``live``
+    meanwhile, because it would get committed values instead of copies. Two things prevent that:
+
+    - No method runs. ``State.begin`` first marks the state as in use, and then waits for the lock ``cloning``. So
+      either this function sees the mark and gives up, or the method waits until the class is back.
+    - Code outside a method gets no turn. CPython switches threads only at calls and at backward jumps, and there are
+      none between the two changes of class. That is why the copy is written as ``|=``, and ``own`` changes class too.
+
+    The exception is a key whose ``__eq__`` is written in Python, so it must not wait. If a write gets in there, the
+    copy either fails, or the caller undoes that write like any other.
     """
     if live.may_have_gaps and len(live) > REHASHED_ITEMS:
         return False
@@ -262,5 +295,7 @@ def _clone_table(live: StateDict, own: StateDict) -> bool:
 
 @cache
 def _with_native_iteration(kind: type[StateDict]) -> type[StateDict]:
+    """Return the subclass for :func:`_clone_table`. It adds no slots, so that ``__class__`` can be assigned. Its
+    ``empty`` makes a dict of the original class, because a working copy may copy the live dict meanwhile."""
     members = {"__slots__": (), "__iter__": dict.__iter__, "__ior__": dict.__ior__, "empty": kind.empty}
     return type(kind.__name__, (kind,), members)
