@@ -19,7 +19,8 @@ The copy of a dict still holds the live containers below it, until its ``__getit
 that method. So before a nested container changes, the writer also *detaches* it: it puts copies of it and of its
 parents in their places in the view. If the reader has not reached that attribute yet, the reader does so on arrival.
 
-``docs/decisions/8-long-queries.md`` lists what this assumes of CPython, and the rejected alternatives.
+This relies on the GIL, which makes a single operation on a built-in container atomic, and on the insertion order of
+dicts. The design decision on long queries has all assumptions, and the rejected alternatives.
 """
 
 from __future__ import annotations
