@@ -1,20 +1,32 @@
 """The state of one moment, for a query in another thread. It consists of real dicts, sets and deques.
 
-The query's thread (the *reader*) copies a live container when it reaches it. The copy of a dict still holds the live
-containers below it. The event loop (the *writer*) announces each change before it makes it:
+The event loop (the *writer*) creates the view between two calls, and then goes on changing the *live* containers. The
+query's thread (the *reader*) copies a live container when it first reaches it, and the query reads only such copies.
+They are shallow, which is enough because committed values are never changed in place.
 
-- For an assignment in a dict, it saves only the key's former value. Before a removal, it saves the keys and values
-  as two lists, which is quick. It copies a set or deque.
-- C code can read a dict without calling its methods. So the writer also *detaches* a nested container: it puts copies
-  of that and of its parents in their places. If the reader has not reached that attribute yet, the reader does so.
+The invariant: **before a live container changes, the view has all it needs to rebuild that container as it was.** So
+the writer calls :meth:`SharedView.keep` before each change, which saves:
 
-Both may copy a container at the same time. The first finished copy counts, and the change has not begun by then.
+- before an assignment in a dict, the key's old value and the dict's old length, in an *undo log*;
+- before a removal or reordering in a dict, its keys and values as two lists, which is quicker than a copy;
+- before any change of a set or deque, a copy.
+
+The reader takes no lock against these changes. It copies the live dict *first*, and looks at what was saved
+*afterwards*. Any change that got into the copy was saved before it was made, so the reader finds it and undoes it. Both
+threads may copy a set or deque at once. The first finished copy counts, and the change has not begun by then.
+
+The copy of a dict still holds the live containers below it, until its ``__getitem__`` replaces them. C code can bypass
+that method. So before a nested container changes, the writer also *detaches* it: it puts copies of it and of its
+parents in their places in the view. If the reader has not reached that attribute yet, the reader does so on arrival.
+
+This relies on the GIL, which makes a single operation on a built-in container atomic, and on the insertion order of
+dicts. The design decision on long queries has all assumptions, and the rejected alternatives.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from functools import cache
 from itertools import islice
@@ -22,8 +34,8 @@ from math import inf
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
-from raftkit_core.replicated.encoding.values import Tracked
-from raftkit_core.replicated.tracking.containers import ABSENT, Container, StateDict
+from raftkit_core.replicated.encoding.values import UserValue
+from raftkit_core.replicated.tracking.containers import ABSENT, Container, StateDict, StatePath
 from raftkit_core.replicated.tracking.deques import StateDeque
 
 STEP_ITEMS = 4096
@@ -34,17 +46,21 @@ REHASHED_ITEMS = 250_000
 """A table with gaps cannot be copied as a block. If it has more items, one step would hold up the event loop."""
 
 
-class _Former(NamedTuple):
+class _UndoLog(NamedTuple):
     """What a dict was like before the assignments since the view's moment."""
 
     length: int
-    values: dict[Any, Any]
+    """New keys are appended, so all keys beyond this length are new."""
+    values: dict[UserValue, UserValue]
+    """The value of each assigned key before its first assignment; ABSENT for a new key."""
 
 
 class _Content(NamedTuple):
-    keys: list[Any]
-    values: list[Any]
-    order: list[Any] | None
+    """A dict just before its first removal. Earlier assignments are in it, so its undo log still applies."""
+
+    keys: list[UserValue]
+    values: list[UserValue]
+    order: list[UserValue] | None
     """See ``StateDict.order_to_restore``."""
 
 
@@ -72,22 +88,24 @@ class SharedView:
         self._root = root
         self._owner = root.transaction
         self._copies: dict[int, Any] = {id(live_root): root}
-        self._leaves: list[list[Any]] = []
-        self._formers: dict[int, _Former] = {}
+        """The finished copies, by the id of the live container. Later changes of that container need no saving."""
+        self._leaves: list[list[_Leaf]] = []
+        """The results of :meth:`copies_of_leaves`, so that :meth:`close` can free them in steps."""
+        self._undo_logs: dict[int, _UndoLog] = {}
         self._before_removals: dict[int, _Content] = {}
-        self._changed: dict[str, dict[int, tuple[Any, ...]]] = {name: {} for name in dict.keys(root)}
+        self._changed: dict[str, dict[int, StatePath]] = {name: {} for name in dict.keys(root)}
         """For each attribute, the paths of the nested containers that have changed."""
         self._reached: set[str] = set()
-        self._former_records: dict[int, dict[Any, Any]] = {id(dict.get(root, name)): {} for name in indexed}
+        self._old_records: dict[int, dict[UserValue, UserValue]] = {id(dict.get(root, name)): {} for name in indexed}
         """For each ``indexed`` attribute, the value that each key had when its first change was announced."""
 
     # --- for the writer -----------------------------------------------------------------------------------------------
 
-    def keep(self, live: Container, keys: Iterable[Any] | None = None) -> None:
+    def keep(self, live: Container, keys: Iterable[UserValue] | None = None) -> None:
         """Save what ``live`` is about to lose. If it is a dict, ``keys`` says that only these will be assigned."""
-        if self._former_records and isinstance(live, StateDict) and id(live) in self._former_records:
+        if self._old_records and isinstance(live, StateDict) and id(live) in self._old_records:
             for key in keys or ():
-                self._former_records[id(live)].setdefault(key, dict.get(live, key, ABSENT))
+                self._old_records[id(live)].setdefault(key, dict.get(live, key, ABSENT))
         path = live.path
         if len(path) > 1 and id(live) not in self._changed[path[0]]:
             self._changed[path[0]][id(live)] = path
@@ -100,9 +118,9 @@ class SharedView:
         elif keys is None:
             self._before_removals[id(live)] = _content_of(live)
         else:
-            former = self._formers.setdefault(id(live), _Former(len(live), {}))
+            undo_log = self._undo_logs.setdefault(id(live), _UndoLog(len(live), {}))
             for key in keys:
-                former.values.setdefault(key, dict.get(live, key, ABSENT))
+                undo_log.values.setdefault(key, dict.get(live, key, ABSENT))
 
     # --- for the reader -----------------------------------------------------------------------------------------------
 
@@ -112,9 +130,13 @@ class SharedView:
         for path in self._changed[name].copy().values():
             self._detach(path)
 
-    def copies_of_leaves(self, values: list[Any]) -> list[Any] | None:
-        """Copy some ``values`` of one dict, several times as fast as with :meth:`copy_of`. Returns None unless all are
-        small dicts of immutable things, and none has changed."""
+    def copies_of_leaves(self, values: list[UserValue]) -> Sequence[StateDict] | None:
+        """A faster :meth:`copy_of` for a scan over some ``values`` of one dict. Returns None unless all are small
+        dicts of immutable things, and none has changed.
+
+        It needs no undo log: the writer lists a nested container in ``_changed`` before it changes it, and that list is
+        checked after the copying. Without this path, a scan of such dicts takes 5.8 times the CPU time.
+        """
         owner = self._owner
         new = dict.__new__
         update = dict.update
@@ -139,11 +161,11 @@ class SharedView:
         self._leaves.append(copies)
         return copies
 
-    def record_in(self, live: StateDict, key: Any) -> Any:
+    def record_in(self, live: StateDict, key: UserValue) -> UserValue:
         """Read an indexed attribute without copying it. It must have had ``key`` at the view's moment. Returns ABSENT
         if the key has been removed without being announced, so that only :meth:`copy_of` has its value."""
-        value = dict.get(live, key, ABSENT)  # first, because changes go on meanwhile
-        return self._former_records[id(live)].get(key, value)
+        value = dict.get(live, key, ABSENT)  # first: if this is a new value, the old one has been saved by now
+        return self._old_records[id(live)].get(key, value)
 
     def close(self) -> None:
         """Free the copies one by one, because the event loop would have to wait for all at once."""
@@ -157,13 +179,14 @@ class SharedView:
 
     # --- for both -----------------------------------------------------------------------------------------------------
 
-    def _detach(self, path: tuple[Any, ...], most_items: float = inf) -> None:
-        parent: Any = self._root
+    def _detach(self, path: StatePath, most_items: float = inf) -> None:
+        """Replace the live containers on ``path`` by copies. Stop at a dict with more than ``most_items``, whose copy
+        would block the event loop; the reader still gets the old content through :meth:`copy_of`."""
+        parent: Container = self._root
         for key in path:
-            child: Any = dict.get(parent, key) if isinstance(parent, StateDict) else None
-            if not isinstance(child, Tracked):
+            if not isinstance(parent, StateDict) or not isinstance(child := dict.get(parent, key), Container):
                 return
-            if child.transaction is not self._owner:  # type: ignore[attr-defined]
+            if child.transaction is not self._owner:
                 if isinstance(child, dict) and len(child) > most_items:
                     return
                 child = self.copy_of(child)
@@ -205,18 +228,18 @@ class SharedView:
             dict.clear(own)
             _add_items(own, saved.keys, saved.values)
             order = saved.order
-        if number in self._formers:
-            _take_back(own, self._formers[number])
+        if number in self._undo_logs:
+            _undo_assignments(own, self._undo_logs[number])
         if order is not None:
             own.restore_later(order)
             if own.entries.value.tracked:  # sorting it later could undo what the writer detaches
                 own.in_order()
 
 
-def _take_back(own: StateDict, former: _Former) -> None:
-    while len(own) > former.length:
+def _undo_assignments(own: StateDict, undo_log: _UndoLog) -> None:
+    while len(own) > undo_log.length:
         dict.popitem(own)
-    for key, value in former.values.copy().items():
+    for key, value in undo_log.values.copy().items():
         if key in own:
             dict.__setitem__(own, key, value)
 
@@ -225,7 +248,7 @@ def _content_of(live: StateDict) -> _Content:
     return _Content([*dict.keys(live)], [*dict.values(live)], live.order_to_restore())
 
 
-def _add_items(own: StateDict, keys: list[Any], values: list[Any]) -> None:
+def _add_items(own: StateDict, keys: list[UserValue], values: list[UserValue]) -> None:
     items = zip(keys, values)  # noqa: B905 - new keys at the end may have come or gone between the two lists
     if len(keys) > STEP_ITEMS:
         for _ in range(len(keys) // STEP_ITEMS):
@@ -233,16 +256,26 @@ def _add_items(own: StateDict, keys: list[Any], values: list[Any]) -> None:
     dict.update(own, items)
 
 
-def _clone_table(live: Any, own: Any) -> bool:
-    """Fill ``own`` five to ten times as fast as item by item. Returns False if it is not possible now.
+def _clone_table(live: StateDict, own: StateDict) -> bool:
+    """Copy the hash table of ``live`` into the empty ``own``. Returns False if that is not possible now.
 
-    CPython copies a table as a block only from a dict that has the built-in ``__iter__``. So ``live`` has such a class
-    for a moment, in which no method may use it. The statements of that moment make no call, after which CPython would
-    switch threads; so readers outside a method do not meet that class either.
+    Without this path, a query in a thread that looks up a key of a large dict takes 266 ms instead of 25.
+
+    CPython copies a table as a block only from a dict whose class has the built-in ``__iter__``. ``StateDict``
+    overrides that, so ``live`` briefly gets a subclass that restores it. Other code must not iterate over ``live``
+    meanwhile, because it would get committed values instead of copies. Two things prevent that:
+
+    - No method runs. ``State.begin`` first marks the state as in use, and then waits for the lock ``cloning``. So
+      either this function sees the mark and gives up, or the method waits until the class is back.
+    - Code outside a method gets no turn. CPython switches threads only at calls and at backward jumps, and there are
+      none between the two changes of class. That is why the copy is written as ``|=``, and ``own`` changes class too.
+
+    The exception is a key whose ``__eq__`` is written in Python, so it must not wait. If a write gets in there, the
+    copy either fails, or the caller undoes that write like any other.
     """
     if live.may_have_gaps and len(live) > REHASHED_ITEMS:
         return False
-    kind: Any = type(own)
+    kind = type(own)
     native = _with_native_iteration(kind)
     with live.transaction.cloning:
         if live.transaction.is_in_use:
@@ -262,6 +295,8 @@ def _clone_table(live: Any, own: Any) -> bool:
 
 
 @cache
-def _with_native_iteration(kind: Any) -> type:
+def _with_native_iteration(kind: type[StateDict]) -> type[StateDict]:
+    """Return the subclass for :func:`_clone_table`. It adds no slots, so that ``__class__`` can be assigned. Its
+    ``empty`` makes a dict of the original class, because a working copy may copy the live dict meanwhile."""
     members = {"__slots__": (), "__iter__": dict.__iter__, "__ior__": dict.__ior__, "empty": kind.empty}
     return type(kind.__name__, (kind,), members)
