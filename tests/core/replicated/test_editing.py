@@ -6,7 +6,7 @@ import pytest
 
 from raftkit_core import Config, Replicated, SnapshotPolicy, command, query
 from raftkit_core.errors import BadRequest, Diverged, NotApplied, Overloaded, RaftError, Stopped, WaitTimeout
-from raftkit_core.services.edits import STOP_SNAPSHOT_SECONDS
+from raftkit_core.services.classes.edits import STOP_SNAPSHOT_SECONDS
 from raftkit_core.storage.memory import MemorySnapshotStorage
 from raftkit_core.system.levels import ClusterLevels
 from raftkit_core.testing.cluster import memory_cluster

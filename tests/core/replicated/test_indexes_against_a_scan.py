@@ -16,7 +16,6 @@ from working_copies import Leader, machine_of, no_checkpoints, restored
 
 from raftkit_core import NotUnique, read_backup
 from raftkit_core.errors import CommandRejected, RaftError
-from raftkit_core.kv import ordered_keys
 from raftkit_core.replicated.indexes import Rows
 from raftkit_core.replicated.indexing import content, upkeep
 from raftkit_core.replicated.indexing.drafts import Draft
@@ -31,6 +30,7 @@ from raftkit_core.state_machine.effects import INTERRUPTED
 from raftkit_core.testing import rehearse
 from raftkit_core.testing.cluster import memory_cluster
 from raftkit_core.types.data import CorrectState
+from raftkit_core.util import ordered_keys
 
 pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 

@@ -22,8 +22,8 @@ from raftkit_core.errors import CommandRejected, Fatal, LevelMismatch, OutcomeUn
 from raftkit_core.replicated.editing import sources
 from raftkit_core.replicated.running.machine import ReplicatedMachine
 from raftkit_core.runtime.replay_check import ReplayCheck
+from raftkit_core.state_machine.classes import Code
 from raftkit_core.storage import receipts
-from raftkit_core.system.outcomes import Code
 from raftkit_core.types.operations import OpenSession
 from raftkit_core.types.session import SessionSerial
 

@@ -10,7 +10,7 @@ from tills import call, followers, running
 
 from raftkit_core import Replicated, command, query
 from raftkit_core.errors import NoSpace, Overloaded
-from raftkit_core.services.edits import PrepareEdit
+from raftkit_core.services.classes.edits import PrepareEdit
 from raftkit_core.types.session import SessionSerial
 
 

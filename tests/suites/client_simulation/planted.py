@@ -15,8 +15,8 @@ import pytest
 
 import raftkit_http.client.watch
 from raftkit_core.engine.log_times import LogTimes
+from raftkit_core.services.classes.watched_queries import WatchedQueries
 from raftkit_core.services.leases import LeaseService
-from raftkit_core.services.watched_queries import WatchedQueries
 from raftkit_core.system.machine import SystemMachine
 from raftkit_core.types.keys import LeaseStatus
 from raftkit_http.client.retry import Attempt

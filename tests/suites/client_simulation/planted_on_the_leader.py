@@ -8,9 +8,9 @@ from raftkit_core.replicated.leader.machine import LeaderMachine
 from raftkit_core.replicated.leader.working_copy import WorkingCopy, _WorkingTimers
 from raftkit_core.replicated.schema import Method
 from raftkit_core.runtime.effect_entries import EffectEntries
-from raftkit_core.services.leader_runs.copy_keeper import CopyKeeper
-from raftkit_core.services.leader_runs.runner import LeaderRuns
-from raftkit_core.services.leader_runs.session_forecast import SessionForecast
+from raftkit_core.services.classes.leader_runs.copy_keeper import CopyKeeper
+from raftkit_core.services.classes.leader_runs.runner import LeaderRuns
+from raftkit_core.services.classes.leader_runs.session_forecast import SessionForecast
 
 
 def around(owner, name):

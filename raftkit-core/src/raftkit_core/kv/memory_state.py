@@ -10,12 +10,12 @@ from weakref import WeakSet
 from raftkit_core.kv.apply import Update
 from raftkit_core.kv.changes import BatchChanges
 from raftkit_core.kv.format import DETAILS_BYTES, ROW_BYTES, encode_lease, encoded_size
-from raftkit_core.kv.ordered_keys import OrderedKeys, count_between, key_before, keys_from
 from raftkit_core.kv.ranges import text_bounds
 from raftkit_core.kv.view import KvView
 from raftkit_core.types.keys import RECORDS_LEVEL, KeyRange, KeyRecord, Lease
 from raftkit_core.types.kv import Put
 from raftkit_core.util.checkpoint import checkpoint
+from raftkit_core.util.ordered_keys import OrderedKeys, count_between, key_before, keys_from
 
 
 class MemoryState:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Generic, TypeVar
 
-from raftkit_core.kv.ordered_keys import K, keys_from
+from raftkit_core.util.ordered_keys import K, keys_from
 
 V = TypeVar("V")
 

@@ -20,7 +20,6 @@ from raftkit_core.kv.memory import KvStateMachine
 from raftkit_core.network.interface import RaftNetworkFactory
 from raftkit_core.network.shared import shared_networks
 from raftkit_core.replicated.leader.machine import LeaderMachine
-from raftkit_core.replicated.running.machine import ReplicatedMachine
 from raftkit_core.runtime.events import EventLog
 from raftkit_core.runtime.index_jump import may_jump, publish_ahead
 from raftkit_core.runtime.log_writer import LogWriter
@@ -32,11 +31,11 @@ from raftkit_core.runtime.replay_check import ReplayCheck
 from raftkit_core.runtime.stalls import StallDetector
 from raftkit_core.runtime.state_machine_worker import StateMachineWorker
 from raftkit_core.runtime.stored_commands import check_stored_commands
+from raftkit_core.services.classes.leader_runs.runner import LeaderRuns
 from raftkit_core.services.divergence.initial_state import record_initial_digest
-from raftkit_core.services.leader_runs.runner import LeaderRuns
 from raftkit_core.services.peer_rpc import PeerService
 from raftkit_core.services.store_identity import Identity
-from raftkit_core.state_machine.effects import effect_machine
+from raftkit_core.state_machine.classes import ClassMachine
 from raftkit_core.state_machine.interface import RaftStateMachine
 from raftkit_core.storage.interface import RaftLogStorage, RaftSnapshotStorage
 from raftkit_core.storage.memory import MemoryLogStorage
@@ -44,7 +43,6 @@ from raftkit_core.storage.read_back import CheckedHandle
 from raftkit_core.storage.receipts import ReceiptFile
 from raftkit_core.system.levels import ClusterLevels, check_stored_levels
 from raftkit_core.system.machine import SystemMachine
-from raftkit_core.system.outcomes import HashingMachine
 from raftkit_core.types.adapter import AdapterContext
 from raftkit_core.types.identity import STORE_FORMAT, StoreIdentity
 from raftkit_core.types.ids import NodeId
@@ -145,7 +143,7 @@ async def open_identity(
     for what, (stored, wanted) in expected.items():
         if stored != wanted:
             hint = f"start it with {what} {stored!r}, or give the node a data folder of its own"
-            if what == "state machine" and isinstance(machine, HashingMachine):
+            if what == "state machine" and isinstance(machine, ClassMachine):
                 line = f'class {type(machine).__name__}(Replicated, name="{stored}")'
                 hint = f"if this is the same class, write {line}; otherwise give the node a data folder of its own"
             if identity.cluster_id is None:
@@ -177,7 +175,7 @@ def _retired_hint(retired: str, node_id: str) -> str:
 
 def _discard_state(machine: RaftStateMachine) -> None:
     """Free a state that is about to be restored again. A restore keeps the former state until it has succeeded."""
-    if isinstance(machine, KvStateMachine | ReplicatedMachine):
+    if isinstance(machine, KvStateMachine | ClassMachine):
         machine._discard_state()
 
 
@@ -212,8 +210,9 @@ async def assemble(
     live_identity = Identity(storage, identity, start=f"{entropy.getrandbits(64):016x}")
     writer = LogWriter(storage, live_identity.save_lease, stalls, config.sync_wait_ms)
     system = SystemMachine()
-    if isinstance(machine, LeaderMachine):
-        machine.recent.limit_bytes = config.feed_bytes  # before the replay, whose effects belong to the feed too
+    on_leader = machine if isinstance(machine, LeaderMachine) else None
+    if on_leader is not None:
+        on_leader.recent.limit_bytes = config.feed_bytes  # before the replay, whose effects belong to the feed too
     await check_stored_commands(identity, storage, snapshots, machine)
     replay_check = None
     if data_dir is not None and not isinstance(storage, MemoryLogStorage):  # no other process replays such a log
@@ -273,7 +272,6 @@ async def assemble(
         is_held=config.hold_levels,
     )
     service = PeerService(identity=live_identity, levels=levels, snapshots=snapshots)
-    effects = effect_machine(machine)
     core = RaftCore(
         config=config,
         engine=engine,
@@ -286,7 +284,7 @@ async def assemble(
         instruments=instruments,
         stalls=stalls,
         retire=live_identity.retire,
-        make_stage=lambda core: None if effects is None else LeaderRuns(core, engine, effects, levels),
+        make_stage=lambda core: None if on_leader is None else LeaderRuns(core, engine, on_leader, levels),
     )
     service.attach(core)
     return NodeParts(core, live_identity, levels, service, events)

@@ -20,18 +20,19 @@ from raftkit_core.runtime.raft_core import RaftCore
 from raftkit_core.services.autopilot.announcer import Announcer, JoinSettings
 from raftkit_core.services.autopilot.driver import Autopilot
 from raftkit_core.services.autopilot.health import HealthTracker
+from raftkit_core.services.classes.data import DataService
+from raftkit_core.services.classes.edits import EditService
+from raftkit_core.services.classes.leader_runs.timer_guard import TimerGuard
+from raftkit_core.services.classes.leader_runs.type_recording import TypeRecording
+from raftkit_core.services.classes.reads import ClassReads
 from raftkit_core.services.client_address import ClientAddress
-from raftkit_core.services.data import DataService
 from raftkit_core.services.divergence.comparison import Comparison
 from raftkit_core.services.divergence.confirmation import Confirmation
 from raftkit_core.services.divergence.member import Member
-from raftkit_core.services.edits import EditService
 from raftkit_core.services.forwarding import Forwarder
 from raftkit_core.services.host import PluginHost, Service, ServiceHost
 from raftkit_core.services.jobs import Jobs, checked
 from raftkit_core.services.leader_faults import LeaderFaults
-from raftkit_core.services.leader_runs.timer_guard import TimerGuard
-from raftkit_core.services.leader_runs.type_recording import TypeRecording
 from raftkit_core.services.leadership import LeadershipTerm, hold_leadership
 from raftkit_core.services.leases import LeaseService
 from raftkit_core.services.level_raising import LevelRaising
@@ -59,6 +60,8 @@ class Services(NamedTuple):
     jobs: Jobs
     forwarder: Forwarder
     reads: LinearizableReads
+    class_reads: ClassReads | None
+    """None unless the machine is a replicated class."""
     sessions: SessionService
     writes: Writes
     view: NodeView
@@ -83,12 +86,15 @@ def build_services(
     core, identity, levels, peer, events = parts
     network = adapters.network
     machine = adapters.machine
-    if isinstance(machine, ReplicatedMachine) and not isinstance(core.clock, SystemClock):
-        machine.monitor.now = asyncio.get_running_loop().time  # a test's clock need not work in other threads
     # The host is made of these, so they register their operations with its forwarder.
     jobs = Jobs(core)
     forwarder = Forwarder(core)
     reads = LinearizableReads(core)
+    class_reads = None
+    if isinstance(machine, ReplicatedMachine):
+        if not isinstance(core.clock, SystemClock):
+            machine.monitor.now = asyncio.get_running_loop().time  # a test's clock need not work in other threads
+        class_reads = ClassReads(core, machine, reads)
     sessions = SessionService(core, forwarder, reads, identity)
     envelopes = Envelopes(machine, levels, sessions, core.config)
     writes = Writes(core, machine, envelopes, forwarder, reads)
@@ -138,6 +144,7 @@ def build_services(
         jobs=jobs,
         forwarder=forwarder,
         reads=reads,
+        class_reads=class_reads,
         sessions=sessions,
         writes=writes,
         view=view,

@@ -13,10 +13,11 @@ from collections import deque
 from zlib import crc32
 
 from raftkit_core.errors import ReplayDiffers
+from raftkit_core.state_machine.classes import ClassMachine, Code
 from raftkit_core.state_machine.interface import RaftStateMachine
-from raftkit_core.state_machine.levels import SAME_VALUES, EditableMachine
+from raftkit_core.state_machine.levels import SAME_VALUES
 from raftkit_core.storage.receipts import Receipt, ReceiptFile
-from raftkit_core.system.outcomes import RUN_ON_ADVICE, Code, HashingMachine, OutcomeHistory, runs_on_every_node
+from raftkit_core.system.outcomes import OutcomeHistory, run_on_advice
 from raftkit_core.types.divergence import REPLAY, Divergence
 from raftkit_core.types.ids import NodeId
 
@@ -44,7 +45,7 @@ class ReplayCheck:
         self._node_id = node_id
         self._file = file
         self._machine = machine
-        self._code = machine.code() if isinstance(machine, HashingMachine) else Code()
+        self._code = machine.code() if isinstance(machine, ClassMachine) else Code()
         self._accepted = accepted
         self._last_index = last_index
         receipts, unfinished = file.read()
@@ -54,7 +55,7 @@ class ReplayCheck:
         self._suspects: range | None = None
         self._matched = -1
         self.alarm: Divergence | None = None
-        self._changed_values = ", ".join(machine.changed_values) if isinstance(machine, EditableMachine) else ""
+        self._changed_values = ", ".join(machine.changed_values) if isinstance(machine, ClassMachine) else ""
         if self._changed_values and receipts and receipts[-1].code_hash == self._code.hash:
             text = "%s: the initial value or default of %s has changed, although the source has not; %s"
             log.warning(text, machine.name, self._changed_values, SAME_VALUES)
@@ -124,7 +125,7 @@ class ReplayCheck:
         # code. It is void once the receipts are discarded.
         acceptance = f"code-{crc32(b'%d %d %d' % receipt):08x}"
         # In 0.1.14, receipts and the value of the setting had ``machine.code_hash``, which covers fewer modules.
-        if not isinstance(machine, HashingMachine) or self._accepted in (acceptance, f"code-{machine.code_hash:08x}"):
+        if not isinstance(machine, ClassMachine) or self._accepted in (acceptance, f"code-{machine.code_hash:08x}"):
             log.warning("%s; it goes on with the new outcome", found)
             self._forget()
         elif receipt.code_hash in (self._code.hash, machine.code_hash):
@@ -132,7 +133,7 @@ class ReplayCheck:
                 "the code of %s is unchanged, so a command depends on something outside the state, such as the clock or"
                 " uuid4(), perhaps in the default of a field; raftkit_core.testing.rehearse names the method%s",
                 machine.name,
-                f"; {RUN_ON_ADVICE}" if runs_on_every_node(machine) else "",
+                run_on_advice(machine),
             )
             self.alarm = found
             self._expected.clear()

@@ -17,14 +17,14 @@ from raftkit_core.engine.commands import ReplicateSnapshot
 from raftkit_core.errors import Fatal, StorageCorrupt, StorageError, StorageFull
 from raftkit_core.runtime.replication import ReplicationStream
 from raftkit_core.runtime.stalls import Busy, StallDetector, timed_chunks
-from raftkit_core.state_machine.effects import effect_machine
+from raftkit_core.state_machine.classes import ClassMachine
+from raftkit_core.state_machine.effects import EffectMachine
 from raftkit_core.state_machine.interface import RaftStateMachine
 from raftkit_core.state_machine.levels import Levels
 from raftkit_core.storage.guard import lacks_files
 from raftkit_core.storage.interface import RaftSnapshotStorage
 from raftkit_core.storage.snapshot_format import SnapshotHeader, encode_snapshot, read_snapshot
 from raftkit_core.system.machine import SYSTEM_MACHINE, SystemMachine
-from raftkit_core.system.outcomes import HashingMachine
 from raftkit_core.types.ids import NodeId
 from raftkit_core.types.log_id import LogId, index_of
 from raftkit_core.types.membership import StoredMembership
@@ -247,11 +247,11 @@ async def restore(
 def prepare_restore(machine: RaftStateMachine, system: SystemMachine) -> None:
     """Give ``machine`` the levels and the recorded types of a snapshot. Raises: LevelMismatch if it lacks them."""
     Levels.of(machine).check(system.level(machine.name))
-    if (effects := effect_machine(machine)) is not None:
-        effects.check_stored_types(system.stored_types)
-        effects.snapshot_types = system.stored_types
-        effects.last_effect = system.last_effect
-    if isinstance(machine, HashingMachine):
+    if isinstance(machine, EffectMachine):
+        machine.check_stored_types(system.stored_types)
+        machine.snapshot_types = system.stored_types
+        machine.last_effect = system.last_effect
+    if isinstance(machine, ClassMachine):
         machine.system_level = system.level(SYSTEM_MACHINE)
         machine.cluster_level = system.level(machine.name)
 

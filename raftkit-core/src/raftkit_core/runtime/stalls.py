@@ -20,7 +20,7 @@ from raftkit_core.instrument import Instruments
 from raftkit_core.network.reply import Reply
 from raftkit_core.runtime.plugin_errors import PluginErrors
 from raftkit_core.runtime.stats import NodeStats
-from raftkit_core.state_machine.levels import EditableMachine
+from raftkit_core.state_machine.classes import ClassMachine
 from raftkit_core.util.thread_future import ThreadFuture
 
 T = TypeVar("T")
@@ -259,7 +259,7 @@ def _must_be_awaited(result: object) -> bool:
 
 
 def _is_work_on_a_class(plugin: object, method: str) -> bool:
-    return isinstance(plugin, EditableMachine) and method in _WORK_ON_A_CLASS
+    return isinstance(plugin, ClassMachine) and method in _WORK_ON_A_CLASS
 
 
 def _subject(plugin: object, method: str) -> str:

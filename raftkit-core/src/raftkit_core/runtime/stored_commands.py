@@ -6,8 +6,8 @@ import asyncio
 
 from raftkit_core.runtime.log_writer import read_stored
 from raftkit_core.runtime.recovery import SCAN_BYTES
+from raftkit_core.state_machine.classes import ClassMachine
 from raftkit_core.state_machine.interface import RaftStateMachine
-from raftkit_core.state_machine.levels import EditableMachine
 from raftkit_core.storage.interface import RaftLogStorage, RaftSnapshotStorage
 from raftkit_core.types.decoding import DECODE_ERRORS
 from raftkit_core.types.entry import NORMAL, Entry, decode_envelope
@@ -23,7 +23,7 @@ async def check_stored_commands(
     """Check the entries after the snapshot, if the commands of ``machine`` have changed since the node last ran.
     Raises: LevelMismatch, StorageError."""
     stored = (identity.levels or {}).get(machine.name)
-    if not isinstance(machine, EditableMachine) or stored is None or not stored.layout:
+    if not isinstance(machine, ClassMachine) or stored is None or not stored.layout:
         return
     if (check := machine.check_edit(stored.layout, stored.level)) is None:
         return

@@ -19,11 +19,11 @@ from raftkit_core.runtime.views import LogView
 from raftkit_core.services.controls import Trigger
 from raftkit_core.services.host import ServiceHost
 from raftkit_core.services.store_identity import Identity
-from raftkit_core.state_machine.effects import effect_machine
+from raftkit_core.state_machine.classes import ClassMachine
+from raftkit_core.state_machine.effects import EffectMachine
 from raftkit_core.system.commands import RaiseLevel
 from raftkit_core.system.levels import ClusterLevels
 from raftkit_core.system.machine import SYSTEM_MACHINE, system_payload
-from raftkit_core.system.outcomes import HashingMachine
 from raftkit_core.types.ids import NodeId
 from raftkit_core.types.log_id import LogId, index_of, next_index
 from raftkit_core.types.operations import LevelsPrepared, PrepareLevels
@@ -70,7 +70,7 @@ class LevelRaising:
     async def _close(self) -> None:
         """For a replicated class, do what a program that ran for less than a heartbeat interval has left undone. Other
         state machines may hang, and must not delay the stop."""
-        if not isinstance(self._core.worker.machine, HashingMachine):
+        if not isinstance(self._core.worker.machine, ClassMachine):
             return
         await self.catch_up_alone(RAISE_SECONDS)
         core, node = self._core, f"node {self._core.engine.config.id}"
@@ -92,7 +92,7 @@ class LevelRaising:
         """Whether this node is its cluster's only member, and a feature version may rise now, or the replay of a
         replicated class is unfinished, so that it may still refuse the code."""
         worker = self._core.worker
-        is_replaying = isinstance(worker.machine, HashingMachine) and worker.applied_index < self._found_last
+        is_replaying = isinstance(worker.machine, ClassMachine) and worker.applied_index < self._found_last
         return self._core.leads_alone and (is_replaying or bool(self._due(self._levels.next())))
 
     async def catch_up_alone(self, timeout: float = START_SECONDS) -> None:
@@ -126,9 +126,11 @@ class LevelRaising:
         this process started, or its stored types are recorded. Saving them earlier could lock out the older release
         that the cluster still needs."""
         core = self._core
-        effects = effect_machine(self._core.worker.machine)
+        machine = core.worker.machine
         has_committed = index_of(core.engine.state.committed) > index_of(self._found)
-        is_recorded = effects is not None and effects.stored_types == core.worker.system.stored_types != {}
+        is_recorded = (
+            isinstance(machine, EffectMachine) and machine.stored_types == core.worker.system.stored_types != {}
+        )
         return core.fatal is None and (has_committed or is_recorded) and not self._levels.are_stored
 
     async def record(self) -> None:
@@ -152,7 +154,7 @@ class LevelRaising:
         machines are left out until ``SETTLING_SECONDS`` have passed, unless a caller needs the new version."""
         levels, now = self._levels, self._core.clock.monotonic()
         machine = self._core.worker.machine
-        if isinstance(machine, HashingMachine) and machine.wanted_system_level > machine.system_level:
+        if isinstance(machine, ClassMachine) and machine.wanted_system_level > machine.system_level:
             levels.needed.add(SYSTEM_MACHINE)
         self._known_since = {name: self._known_since.get(name, now) for name in raised if name in levels.built_in}
         settling = {name for name, since in self._known_since.items() if now - since < SETTLING_SECONDS} - levels.needed

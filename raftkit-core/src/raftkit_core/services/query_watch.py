@@ -4,25 +4,60 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Any
+from contextvars import copy_context
+from typing import Any, Protocol
 from weakref import WeakKeyDictionary
+
+import msgspec
 
 from raftkit_core.config import ReadPolicy
 from raftkit_core.errors import Overloaded
 from raftkit_core.runtime.views import WorkerView
 from raftkit_core.services.queries import LOOP_SECONDS, ThreadUse, thread_use
-from raftkit_core.services.watched_queries import PAUSE_PER_SECOND, PAUSE_SECONDS, Watched, WatchedQueries, comparable
 from raftkit_core.types.response import QueryAnswer
 from raftkit_core.util.checkpoint import checkpoint
 
 CHECK_SECONDS = 1.0
 """An idle watch checks this often that its node still hears a leader."""
+PAUSE_SECONDS = 0.05
+"""Minimum pause between two runs of a watched query, in seconds."""
+PAUSE_PER_SECOND = 9
+"""The pause after a check of all queries is at least this many times as long as the check, so that checks take at most
+a tenth of the node's time."""
 RUN_SECONDS = 300.0
 """The timeout for one run of a watched query of a class."""
 RUNS_PER_SECOND = 1000
 """How many queries a node runs for all watches that are not checked together. Any entry may change their results."""
 
 _next_turn: WeakKeyDictionary[WorkerView, float] = WeakKeyDictionary()
+
+
+class Watched:
+    """What is known about the result of one watched query."""
+
+    def __init__(self, query: Any, policy: ReadPolicy, next_index: int) -> None:
+        self.query = query
+        self.is_stale = policy is ReadPolicy.STALE
+        self.next_index = next_index
+        """The first log index that may have changed the result."""
+        self.last: bytes | None = None
+        """The last returned result, encoded by :func:`comparable`."""
+        self.reads_time = False
+        self.prepared: Any = None
+        """The decoded query, which :class:`SharedWatches` keeps between its checks."""
+        self.is_long = False
+        """Whether the query has needed a thread. The watch then runs it itself, and compares the results."""
+        self.context = copy_context()
+
+
+class SharedWatches(Protocol):
+    """Checks all watched queries of a node together. The caller of each method bounds its time."""
+
+    async def reached(self, watched: Watched) -> None:
+        """Return when the entry ``watched.next_index`` is applied."""
+
+    async def changed(self, watched: Watched) -> None:
+        """Return when the query has another result than ``watched.last``, or raises, or the node has stopped."""
 
 
 class QueryWatch:
@@ -40,7 +75,7 @@ class QueryWatch:
         policy: ReadPolicy,
         from_revision: int = 0,
         check_contact: Callable[[], None] = lambda: None,
-        shared: tuple[WatchedQueries, Any] | None = None,
+        shared: tuple[SharedWatches, Any] | None = None,
     ) -> None:
         """``shared`` is the object that checks the node's watched queries together, and this watch's query. Without it,
         the watch runs its query after every applied batch."""
@@ -131,6 +166,14 @@ class QueryWatch:
             if encoded != watched.last:
                 watched.last = encoded
                 return [QueryAnswer(revision=applied, result=result)]
+
+
+def comparable(result: Any) -> bytes:
+    """Encode ``result`` so that equal results give equal bytes."""
+    try:
+        return msgspec.msgpack.encode(result, order="deterministic")
+    except TypeError:  # The result has dict keys that are not strings, which msgspec cannot sort.
+        return msgspec.msgpack.encode(result)
 
 
 __all__ = ["QueryWatch"]

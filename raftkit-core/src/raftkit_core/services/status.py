@@ -21,7 +21,6 @@ from raftkit_core.admin.status import (
     StorageStatus,
 )
 from raftkit_core.errors import RaftError, Stopped
-from raftkit_core.replicated.running.machine import ReplicatedMachine
 from raftkit_core.runtime.events import EventLog
 from raftkit_core.runtime.metrics import Wait, Watch, Watchers
 from raftkit_core.runtime.views import PeersView, QueueView, WriteLimitView
@@ -32,6 +31,7 @@ from raftkit_core.services.host import ServiceHost
 from raftkit_core.services.jobs import Jobs
 from raftkit_core.services.peer_rpc import PeerService
 from raftkit_core.services.store_identity import Identity
+from raftkit_core.state_machine.classes import ClassMachine
 from raftkit_core.storage.interface import RaftLogStorage, StorageInfo
 from raftkit_core.system.levels import ClusterLevels
 from raftkit_core.types.adapter import plugin_version_of
@@ -303,6 +303,7 @@ class StatusService:
             m, snapshot, time_ms = read_state()
         membership, identity, vitals = m.membership.membership, view.identity.current, self._member.vitals()
         is_piloting = core.engine.is_leader and core.fatal is None and self._autopilot.store.policy is not None
+        class_machine = machine if isinstance(machine, ClassMachine) else None
         return NodeStatus(
             id=m.id,
             cluster=identity.cluster,
@@ -362,10 +363,10 @@ class StatusService:
             vitals=vitals,
             commands_paused=core.write_limit.pause is not None,
             tokens_fingerprint=self.tokens_fingerprint(),
-            failed_timers=len(machine.timers.failed) if isinstance(machine, ReplicatedMachine) else 0,
-            methods=machine.monitor.stats() if isinstance(machine, ReplicatedMachine) else [],
-            indexes=machine.index_stats() if isinstance(machine, ReplicatedMachine) else [],
-            code=machine.release if isinstance(machine, ReplicatedMachine) else "",
+            failed_timers=0 if class_machine is None else class_machine.count_failed_timers(),
+            methods=[] if class_machine is None else class_machine.method_stats(),
+            indexes=[] if class_machine is None else class_machine.index_stats(),
+            code="" if class_machine is None else class_machine.release,
             joining=view.announcer.joining,
             autopilot=self._autopilot.status() if is_piloting else None,
         )

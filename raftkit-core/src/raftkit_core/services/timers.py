@@ -8,9 +8,9 @@ from __future__ import annotations
 import asyncio
 
 from raftkit_core.errors import NoSpace, RaftError
+from raftkit_core.services.classes.leader_runs.timer_guard import TimerGuard
 from raftkit_core.services.cluster_time import TICK_SECONDS, TICK_TIMEOUT
 from raftkit_core.services.host import ServiceHost
-from raftkit_core.services.leader_runs.timer_guard import TimerGuard
 from raftkit_core.services.leadership import Leadership
 from raftkit_core.state_machine.interface import RaftStateMachine
 from raftkit_core.util.checkpoint import checkpoint

@@ -6,12 +6,12 @@ The log then carries each command's *effect*: its changes, and its result or ref
 
 from __future__ import annotations
 
-from abc import ABC, abstractmethod
+from abc import abstractmethod
 from collections.abc import Mapping
-from math import inf
 from typing import Any, ClassVar, Protocol
 
 from raftkit_core.errors import CommandRejected
+from raftkit_core.state_machine.classes import ClassMachine
 from raftkit_core.types.ids import MAX_ENTRY_BYTES
 
 MAX_EFFECT_BYTES = 8 * 1024 * 1024
@@ -69,12 +69,11 @@ class WorkingCopy(Protocol):
         command to iterate over them would otherwise pay it. This may be called in another thread."""
 
 
-class EffectMachine(ABC):
-    """A state machine that can run its commands on the leader only."""
+class EffectMachine(ClassMachine):
+    """The state machine of a class with ``run_on="leader"``."""
 
-    name: ClassVar[str]
-    leader_runs_from: ClassVar[float] = inf
-    """The machine's level from which it does so. The methods below are called only if this is finite."""
+    leader_runs_from: ClassVar[int]
+    """The machine's level from which only the leader runs the commands."""
     last_effect = 0
     """The node sets this before a restore: the index of the last effect in the snapshot, or 0."""
     large_call_bytes = 64 * 1024
@@ -86,9 +85,18 @@ class EffectMachine(ABC):
     recorded types depend on them. The node sets it, and saves it with the machine's layout."""
 
     @property
+    @abstractmethod
+    def runs_on_leader(self) -> bool:
+        """Whether the cluster has reached ``leader_runs_from``."""
+
+    @property
+    @abstractmethod
     def has_outdated_snapshot(self) -> bool:
         """Whether the state comes from a snapshot that was prepared for an edit, and the code has been edited."""
-        return False
+
+    @abstractmethod
+    def repeated_bytes(self, body: bytes) -> int:
+        """The bytes of an encoded call that do not count towards ``max_entry_bytes``."""
 
     @property
     @abstractmethod
@@ -107,8 +115,3 @@ class EffectMachine(ABC):
     def decode_effect(self, effect: bytes) -> Any:
         """Return the value that reaches ``apply`` as a command. This must not fail, nor take long for a large effect:
         ``apply`` does such work in steps."""
-
-
-def effect_machine(machine: object) -> EffectMachine | None:
-    """Return ``machine`` if only the leader runs its commands at some level."""
-    return machine if isinstance(machine, EffectMachine) and machine.leader_runs_from < inf else None

@@ -12,7 +12,6 @@ from __future__ import annotations
 import copy
 import hashlib
 import re
-from abc import ABC, abstractmethod
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from datetime import date, datetime, time, timedelta
@@ -29,7 +28,8 @@ import msgspec
 from msgspec import inspect
 
 from raftkit_core.errors import ConfigError, LevelMismatch
-from raftkit_core.state_machine.effects import effect_machine
+from raftkit_core.state_machine.classes import ClassMachine
+from raftkit_core.state_machine.effects import EffectMachine
 from raftkit_core.state_machine.interface import RaftStateMachine
 
 Description: TypeAlias = dict[str, str]
@@ -47,32 +47,6 @@ class Difference(NamedTuple):
     hint: str
     is_addition: bool = False
     """Whether the running code only adds to the stored schema, and changes or removes nothing."""
-
-
-class EditableMachine(ABC):
-    """A state machine whose edited code is compared with the stored data, and not with the stored schema. It checks a
-    snapshot when it restores it."""
-
-    has_other_hash = False
-    """Whether the last restore has given another state than the one whose hash the snapshot carries."""
-    source_hash = 0
-    """Identifies the source of a class whose commands run on the leader; 0 if it is unknown."""
-    changed_values: Sequence[str] = ()
-    """The attributes and fields whose initial value or default is another when the commands are replayed."""
-
-    def declared_values(self) -> Mapping[str, int]:
-        """Return a checksum of each initial value and default that still matters, by its attribute or field."""
-        return {}
-
-    @property
-    @abstractmethod
-    def layout(self) -> bytes:
-        """What later code needs to know of this code, to check the commands in the log."""
-
-    @abstractmethod
-    def check_edit(self, layout: bytes, level: int) -> Callable[[bytes, str], None] | None:
-        """Check this code against a store at ``level`` that code with ``layout`` has written. If commands have changed,
-        return a function that checks the body of one, and is told where that is stored. Both raise LevelMismatch."""
 
 
 SAME_VALUES = (
@@ -173,9 +147,9 @@ class Levels:
         optional = getattr(machine.codec, "optional_types", ())
         type_info = getattr(machine.codec, "type_info", inspect.type_info)
         levels = cls(machine.name, types, machine.new_in, machine.oldest_level, optional, type_info)
-        levels._is_editable = isinstance(machine, EditableMachine)
-        if (effects := effect_machine(machine)) is not None:
-            levels.leader_runs_from = effects.leader_runs_from
+        levels._is_editable = isinstance(machine, ClassMachine)
+        if isinstance(machine, EffectMachine):
+            levels.leader_runs_from = machine.leader_runs_from
         return levels
 
     @property

@@ -17,9 +17,10 @@ import msgspec
 
 from raftkit_core.errors import BadCommand, LevelMismatch, LevelTooLow
 from raftkit_core.kv.codec import KvCodec, is_kv_command, no_keys
-from raftkit_core.state_machine.effects import effect_machine
+from raftkit_core.state_machine.classes import ClassMachine
+from raftkit_core.state_machine.effects import EffectMachine
 from raftkit_core.state_machine.interface import MsgspecCodec, RaftStateMachine
-from raftkit_core.state_machine.levels import RUNS_ON_LEADER, SAME_VALUES, EditableMachine, Levels
+from raftkit_core.state_machine.levels import RUNS_ON_LEADER, SAME_VALUES, Levels
 from raftkit_core.system.commands import RaiseLevel
 from raftkit_core.system.machine import (
     EFFECTS_LEVEL,
@@ -73,12 +74,12 @@ def check_stored_levels(identity: StoreIdentity, machine: RaftStateMachine) -> N
         if stored is not None:
             levels.check(stored.level)
             _check_where_commands_run(levels, stored)
-            if stored.layout and isinstance(machine, EditableMachine):
+            if stored.layout and isinstance(machine, ClassMachine):
                 continue
             difference = _compared(levels, identity.levels or {}).difference(stored.places, stored.level)
             if difference is not None and not difference.is_addition:
                 later = "; more edits are possible once the earlier code has reached level 5 of system/1"
-                hint = difference.hint + later * isinstance(machine, EditableMachine)
+                hint = difference.hint + later * isinstance(machine, ClassMachine)
                 raise LevelMismatch(f"{levels.name}: {difference.what}", hint=hint)
 
 
@@ -150,11 +151,11 @@ class ClusterLevels:
         self._known = {name: _fingerprints(levels) for name, levels in self._codes.items()}
         self._detailed = {name: _fingerprints(levels.with_annotated_types()) for name, levels in self._codes.items()}
         self._state_machine = machine
-        effects = effect_machine(machine)
+        effects = machine if isinstance(machine, EffectMachine) else None
         self._stored_types = {} if effects is None else {machine.name: types_summary(effects.stored_types)}
-        self._editable = machine if isinstance(machine, EditableMachine) else None
-        self._source = 0 if self._editable is None else self._editable.source_hash
-        declared = {} if self._editable is None else self._editable.declared_values()
+        self._class = machine if isinstance(machine, ClassMachine) else None
+        self._source = 0 if self._class is None else self._class.source_hash
+        declared = {} if self._class is None else self._class.declared_values()
         self._values = {crc32(name.encode()): each for name, each in islice(declared.items(), VALUES_MAX)}
         self.built_in = (SYSTEM_MACHINE, machine.name) if _has_kv_levels(machine) else (SYSTEM_MACHINE,)
         """The state machines whose feature versions raftkit itself defines. The cluster enables a new version of these
@@ -206,7 +207,7 @@ class ClusterLevels:
         is_detailed, stored = self._system.level(SYSTEM_MACHINE) >= VALUES_LEVEL, {}
         for name, levels in self._codes.items():
             level, layout = self._system.level(name), b""
-            if is_detailed and levels is self._machine and isinstance(self._state_machine, EditableMachine):
+            if is_detailed and levels is self._machine and isinstance(self._state_machine, ClassMachine):
                 layout = self._state_machine.layout
             places = (levels.with_annotated_types() if is_detailed else levels).description(level)
             stored[name] = StoredLevel(level, places, layout)
@@ -370,9 +371,9 @@ class ClusterLevels:
 
     def _values_unlike(self, peer: NodeId) -> list[str]:
         theirs = self._heard.get(peer, {}).get(self._machine.name, OLDER).values
-        if self._editable is None or not theirs or theirs == self._values:
+        if self._class is None or not theirs or theirs == self._values:
             return []
-        own = self._editable.declared_values()
+        own = self._class.declared_values()
         return [name for name, each in own.items() if theirs.get(crc32(name.encode()), each) != each]
 
     def is_at_fault(self, peer: NodeId) -> bool:

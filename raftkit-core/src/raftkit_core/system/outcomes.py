@@ -9,12 +9,12 @@ seem to differ.
 from __future__ import annotations
 
 import struct
-from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
-from typing import Any, ClassVar, NamedTuple
+from typing import Any
 from zlib import crc32
 
 from raftkit_core.kv.changes import Overwritten
+from raftkit_core.state_machine.classes import ClassMachine
 from raftkit_core.state_machine.effects import EffectMachine
 from raftkit_core.state_machine.interface import RaftStateMachine
 from raftkit_core.types.keys import DeleteResult, IfResult, RangeResult
@@ -42,57 +42,10 @@ HISTORY_ENTRIES = 128 * 1024
 OutcomeReader = Callable[[Sequence[Any]], Sequence[int]]
 
 
-class Code(NamedTuple):
-    """What the source files of a replicated class say about it."""
-
-    hash: int = 0
-    """Changes with any of the files, and with the minor version of Python."""
-    draws_ids: bool = False
-    """Whether a command may call ``new_id``."""
-
-
-class HashingMachine(ABC):
-    """An in-memory state machine that hashes the changes that each command makes, so that nodes can compare them. The
-    adapter that runs an application's class as a state machine implements this interface."""
-
-    code_hash: ClassVar[int] = 0
-    """A hash of the modules that define the application's class."""
-    system_level = 5
-    """The feature version that the cluster has enabled for raftkit's built-in system machine. The node sets it before a
-    restore, and before it calls :meth:`reset` or :meth:`enter_level`. Without a node, it is the newest."""
-    wanted_system_level = 1
-    """The highest feature version of the system machine for lack of which a command was refused. The leader enables it
-    without the usual delay."""
-    outcomes: Sequence[int] = ()
-    """For each command of the last applied batch, a number that summarizes what it did. Nodes compare a hash of these
-    numbers."""
-    log_index = time_ms = 0
-    """Index and cluster time of the last applied entry; the node updates them after each batch, for queries."""
-    has_read_time = False
-    """Whether the last query has read ``time_ms``, so that its result may change without a command."""
-
-    @abstractmethod
-    def code(self) -> Code:
-        """Read the source files on which the commands may depend."""
-
-    @abstractmethod
-    async def settled(self) -> None:
-        """Wait while a command is applied in steps. A read in between would have to finish it in one long step."""
-
-    @abstractmethod
-    def reset(self) -> None:
-        """Reset the machine to its state before the first entry."""
-
-    @abstractmethod
-    async def enter_level(self) -> int:
-        """Handle an entry that enabled a new feature version. Returns a hash of the whole state, which nodes compare as
-        the outcome of that entry."""
-
-
 def outcome_reader(machine: RaftStateMachine) -> OutcomeReader:
     """Return a function that turns the results of the batch that ``machine`` has just applied into one number per
     command. Nodes compare a hash of these numbers to detect that their states differ."""
-    if isinstance(machine, HashingMachine):
+    if isinstance(machine, ClassMachine):
         return lambda results: machine.outcomes
     if machine.name == KV_MACHINE:
         return _kv_outcomes
@@ -160,6 +113,7 @@ RUN_ON_ADVICE = (
 )
 
 
-def runs_on_every_node(machine: object) -> bool:
-    """Whether ``machine`` is a replicated class without ``run_on="leader"``, to which ``RUN_ON_ADVICE`` applies."""
-    return isinstance(machine, HashingMachine) and not isinstance(machine, EffectMachine)
+def run_on_advice(machine: RaftStateMachine) -> str:
+    """Return the end of a message about different outcomes; empty unless every node runs the commands of a class."""
+    runs_on_every_node = isinstance(machine, ClassMachine) and not isinstance(machine, EffectMachine)
+    return f"; {RUN_ON_ADVICE}" if runs_on_every_node else ""

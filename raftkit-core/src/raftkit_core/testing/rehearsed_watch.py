@@ -8,7 +8,7 @@ from typing import Any
 
 from raftkit_core.replicated.running.machine import ReplicatedMachine
 from raftkit_core.services.cluster_time import TICK_SECONDS
-from raftkit_core.services.watched_queries import comparable
+from raftkit_core.services.query_watch import comparable
 
 MAX_STEPS = 10_000
 """Without a timeout, a watch gives up after moving the clock this often without a new result."""

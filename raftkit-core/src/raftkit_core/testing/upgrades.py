@@ -18,9 +18,9 @@ from raftkit_core.replicated.machine import machine_maker
 from raftkit_core.replicated.running.machine import ReplicatedMachine
 from raftkit_core.replicated.tracking.containers import StateDict, StateSet
 from raftkit_core.replicated.tracking.timers import Timer
+from raftkit_core.state_machine.classes import ClassMachine
 from raftkit_core.state_machine.interface import AppliedEntry, RaftStateMachine
 from raftkit_core.state_machine.levels import Levels
-from raftkit_core.system.outcomes import HashingMachine
 from raftkit_core.testing.conformance.machine_case import (
     MadeBatch,
     apply,
@@ -174,7 +174,7 @@ async def _opened(make: Make, level: int | None = None) -> RaftStateMachine[Any,
     machine = make()
     await machine.open(AdapterContext("n1", clock=SystemClock()))
     machine.cluster_level = level or Levels.of(machine).newest
-    if isinstance(machine, HashingMachine):
+    if isinstance(machine, ClassMachine):
         machine.reset()
     return machine
 

@@ -13,7 +13,7 @@ from tills import Till, call, everywhere, followers, in_flight, install, last_in
 from raftkit_core import Config, Replicated, command, query
 from raftkit_core.errors import LevelMismatch, NotApplied, Overloaded, RaftError, SerialReused
 from raftkit_core.replicated.schema import encode_call
-from raftkit_core.services.leader_runs.runner import LeaderRuns
+from raftkit_core.services.classes.leader_runs.runner import LeaderRuns
 from raftkit_core.system.commands import RaiseLevel
 from raftkit_core.system.machine import system_payload
 from raftkit_core.testing.cluster import memory_cluster, outcome

@@ -10,7 +10,7 @@ from tills import Till, everywhere, running
 from raftkit_core import command, query
 from raftkit_core.errors import BadCommand, CommandRejected
 from raftkit_core.replicated.leader import working_copy
-from raftkit_core.services.leader_runs import runner
+from raftkit_core.services.classes.leader_runs import runner
 
 pytestmark = pytest.mark.virtual_time
 

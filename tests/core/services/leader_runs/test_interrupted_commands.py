@@ -12,7 +12,7 @@ from raftkit_core import Replicated, command, query
 from raftkit_core.errors import CommandRejected
 from raftkit_core.replicated.leader.working_copy import _WorkingState
 from raftkit_core.replicated.running import frozen
-from raftkit_core.services.leader_runs.slow_methods import QUICK_RUNS
+from raftkit_core.services.classes.leader_runs.slow_methods import QUICK_RUNS
 
 pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 

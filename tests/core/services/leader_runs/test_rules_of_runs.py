@@ -25,9 +25,9 @@ from raftkit_core.errors import (
     Stopped,
 )
 from raftkit_core.runtime.write_limit import Limit
-from raftkit_core.services.leader_runs import held_calls
-from raftkit_core.services.leader_runs.session_forecast import SessionForecast
-from raftkit_core.services.leader_runs.slow_methods import QUICK_RUNS
+from raftkit_core.services.classes.leader_runs import held_calls
+from raftkit_core.services.classes.leader_runs.session_forecast import SessionForecast
+from raftkit_core.services.classes.leader_runs.slow_methods import QUICK_RUNS
 from raftkit_core.sessions.state import Limits
 from raftkit_core.state_machine.effects import MAX_EFFECT_BYTES
 from raftkit_core.testing.cluster import outcome

@@ -14,8 +14,8 @@ from raftkit_core import command
 from raftkit_core.admin.health import ClusterStatus, verdict
 from raftkit_core.errors import CommandRejected
 from raftkit_core.replicated.tracking import timers
-from raftkit_core.services.leader_runs import runner
-from raftkit_core.services.leader_runs.slow_methods import QUICK_RUNS
+from raftkit_core.services.classes.leader_runs import runner
+from raftkit_core.services.classes.leader_runs.slow_methods import QUICK_RUNS
 from raftkit_core.state_machine.effects import MAX_EFFECT_BYTES
 
 pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]

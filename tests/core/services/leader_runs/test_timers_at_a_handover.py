@@ -8,7 +8,7 @@ import pytest
 from raftkit_core import Replicated, command, query
 from raftkit_core.errors import TransferFailed
 from raftkit_core.replicated.tracking.timers import Fire
-from raftkit_core.services.leader_runs.timer_guard import TimerGuard
+from raftkit_core.services.classes.leader_runs.timer_guard import TimerGuard
 from raftkit_core.testing.cluster import memory_cluster
 
 pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]

@@ -24,7 +24,7 @@ from pathlib import Path
 from zipimport import zipimporter
 
 from raftkit_core.replicated.schema import Schema
-from raftkit_core.system.outcomes import Code
+from raftkit_core.state_machine.classes import Code
 
 _LIBRARY_FOLDERS = frozenset(("site-packages", "dist-packages"))
 _LEFT_OUT = sys.stdlib_module_names | {f"raftkit_{each}" for each in ("core", "http", "sqlite", "redis", "cli")}

@@ -8,10 +8,10 @@ from itertools import islice
 from threading import Lock
 from typing import Any
 
-from raftkit_core.kv.ordered_keys import OrderedKeys
 from raftkit_core.replicated.indexing.definition import Definition, key_json, row_of
 from raftkit_core.replicated.tracking.containers import ABSENT
 from raftkit_core.replicated.tracking.interrupter import Interrupter
+from raftkit_core.util.ordered_keys import OrderedKeys
 
 _get = dict.get
 

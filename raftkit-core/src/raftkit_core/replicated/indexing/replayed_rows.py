@@ -12,10 +12,10 @@ from itertools import islice
 from typing import Any
 
 from raftkit_core.errors import BadCursor
-from raftkit_core.kv.ordered_keys import OrderedKeys
 from raftkit_core.replicated.indexing.definition import Definition, position_of
 from raftkit_core.replicated.indexing.drafts import Draft
 from raftkit_core.replicated.indexing.ordering import END, NAN, NONE, ordered
+from raftkit_core.util.ordered_keys import OrderedKeys
 
 
 class Rows:

@@ -1,4 +1,4 @@
-"""What a class with ``run_on="leader"`` adds. ``services/leader_runs`` decides when its commands run.
+"""What a class with ``run_on="leader"`` adds. ``services/classes/leader_runs`` decides when its commands run.
 
 - ``working_copy`` runs a command on the leader's copy of the state, and records its changes as an *effect*.
 - ``effects`` has the format of an effect in the log, and makes its changes on every node.

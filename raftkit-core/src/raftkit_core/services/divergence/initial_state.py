@@ -10,8 +10,8 @@ from collections.abc import Awaitable
 
 from raftkit_core.runtime.stalls import StallDetector
 from raftkit_core.services.store_identity import Identity
+from raftkit_core.state_machine.classes import ClassMachine
 from raftkit_core.state_machine.interface import RaftStateMachine
-from raftkit_core.system.outcomes import HashingMachine
 from raftkit_core.types.kv import KV_MACHINE
 from raftkit_core.util.timeouts import within
 
@@ -22,7 +22,7 @@ TOO_LARGE = "too large"
 
 async def record_initial_digest(machine: RaftStateMachine, identity: Identity, stalls: StallDetector) -> None:
     """Call this at the start of a node that has no entry yet. Raises: StorageError."""
-    if machine.name == KV_MACHINE or isinstance(machine, HashingMachine):
+    if machine.name == KV_MACHINE or isinstance(machine, ClassMachine):
         return  # keys begin empty, and classes compare their initial values in the handshake
     try:
         taken = stalls.timed(machine, "digest", machine.digest_in_steps)

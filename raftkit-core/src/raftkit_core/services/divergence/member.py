@@ -18,8 +18,9 @@ from raftkit_core.services.jobs import Jobs
 from raftkit_core.services.leader_faults import LeaderFaults
 from raftkit_core.services.space import SpaceMonitor
 from raftkit_core.services.store_identity import Identity
+from raftkit_core.state_machine.classes import ClassMachine
 from raftkit_core.state_machine.interface import RaftStateMachine
-from raftkit_core.system.outcomes import RUN_ON_ADVICE, HashingMachine, runs_on_every_node
+from raftkit_core.system.outcomes import run_on_advice
 from raftkit_core.types.divergence import REPLAY, Divergence, one_for_each_node
 from raftkit_core.types.ids import NodeId
 from raftkit_core.types.kv import KV_MACHINE
@@ -220,7 +221,7 @@ class Member:
         core, worker = self._core, self._core.worker
         own = one_for_each_node(each for each in self.alarms if each.node == self._id and each.check != REPLAY)
         outvoted = [each for each in own if each.is_minority]
-        is_trusted = worker.machine.name == KV_MACHINE or isinstance(worker.machine, HashingMachine)
+        is_trusted = worker.machine.name == KV_MACHINE or isinstance(worker.machine, ClassMachine)
         reasons = {"auto": outvoted * is_trusted, "alarm": [], "isolate": own}[core.config.on_divergence]
         core.set_isolated(reasons[0] if reasons else None)
         if worker.replay_check is not None:
@@ -231,7 +232,7 @@ class Member:
         alarms = one_for_each_node(self.alarms)
         for alarm in alarms:
             if alarm not in self._announced:
-                advice = f"; {RUN_ON_ADVICE}" if runs_on_every_node(self._core.worker.machine) else ""
+                advice = run_on_advice(self._core.worker.machine)
                 log.error("node %s: %s%s", self._id, alarm, advice)
                 self._events.add("divergence", f"sees that {alarm}")
         for node in sorted({each.node for each in self._announced} - {each.node for each in alarms}):

@@ -13,7 +13,7 @@ import pytest
 
 from raftkit_core.errors import CommandRejected
 from raftkit_core.plugins import load_plugins
-from raftkit_core.state_machine.effects import EffectMachine, effect_machine
+from raftkit_core.state_machine.effects import EffectMachine
 from raftkit_core.state_machine.interface import AppliedEntry, AppliedState, NoneRefused, RaftStateMachine
 from raftkit_core.testing.conformance.kit import ConformanceKit, changed, not_shown, settled, within
 from raftkit_core.types.adapter import AdapterContext
@@ -100,8 +100,8 @@ def meta_at(index: int, membership: StoredMembership | None = None) -> SnapshotM
 async def apply(machine: RaftStateMachine, batch: MadeBatch) -> Sequence[Any]:
     """Apply ``batch`` and return its results. The machine's ``apply`` may return them at once or as an awaitable."""
     async with within(WRITE_S, "apply returns"):
-        if (effects := effect_machine(machine)) is not None and machine.cluster_level >= effects.leader_runs_from:
-            batch = await _with_effects(effects, batch)
+        if isinstance(machine, EffectMachine) and machine.cluster_level >= machine.leader_runs_from:
+            batch = await _with_effects(machine, batch)
         done: Sequence[Any] = await settled(machine.apply(batch))
     if isinstance(done, NoneRefused):
         assert not any(isinstance(result, Exception) for result in done), "M2: a refusal among results without refusals"

@@ -26,7 +26,7 @@ from raftkit_core.plugins.hookspecs import hookimpl
 from raftkit_core.plugins.manager import LoadedPlugins
 from raftkit_core.plugins.registry import NetworkRegistry, StateMachineRegistry, StorageRegistry
 from raftkit_core.services.host import Service
-from raftkit_core.state_machine.effects import effect_machine
+from raftkit_core.state_machine.effects import EffectMachine
 from raftkit_core.state_machine.interface import RaftStateMachine
 from raftkit_core.state_machine.levels import Levels
 from raftkit_core.storage.interface import RaftLogStorage, RaftSnapshotStorage
@@ -270,7 +270,8 @@ class SimProcesses:
 
     def _make_machine(self, node_id: NodeId) -> RaftStateMachine:
         machine = self.releases.get(member_of(node_id), self._machine)(self.sim.disk(node_id))
-        oracle, effects = self.sim.oracle, effect_machine(machine)
+        oracle = self.sim.oracle
+        effects = machine if isinstance(machine, EffectMachine) else None
         types = {} if effects is None else effects.stored_types
         oracle.levels.started(node_id, Levels.of(machine), is_held=self.sim.config.hold_levels, types=types)
         if effects is not None:

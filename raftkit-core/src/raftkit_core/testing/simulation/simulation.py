@@ -17,7 +17,7 @@ from raftkit_core.errors import ConfigError, Fatal, LogReversion, QuorumNotEnoug
 from raftkit_core.kv.memory import KvStateMachine
 from raftkit_core.replicated.machine import MachineChoice, machine_maker
 from raftkit_core.services.host import Service
-from raftkit_core.services.watched_queries import comparable
+from raftkit_core.services.query_watch import comparable
 from raftkit_core.state_machine.interface import RaftStateMachine
 from raftkit_core.storage.interface import RaftLogStorage
 from raftkit_core.testing.linearizability import DurableWrite, Report

@@ -9,9 +9,9 @@ from raftkit_core.engine.log_times import LogTimes
 from raftkit_core.replicated.running.machine import Fired, ReplicatedMachine
 from raftkit_core.replicated.tracking.timers import Fire, Timer, Timers
 from raftkit_core.services import reads
+from raftkit_core.services.classes.watched_queries import WatchedQueries
 from raftkit_core.services.leadership import Leadership
 from raftkit_core.services.timers import TimerService
-from raftkit_core.services.watched_queries import WatchedQueries
 from raftkit_core.testing.selftest.mutants.mutant import Patch, mutant
 from raftkit_core.types.log_id import index_of
 

@@ -9,7 +9,7 @@ from typing import Any
 from raftkit_core.errors import BadCommand, RaftError
 from raftkit_core.replicated.running.machine import PreparedQuery
 from raftkit_core.replicated.tracking.interrupter import Interrupted
-from raftkit_core.services.queries import Queries
+from raftkit_core.services.classes.queries import Queries
 
 
 class NeedsRead(Exception):

@@ -32,10 +32,10 @@ from raftkit_core.services.controls import Trigger
 from raftkit_core.services.divergence.member import Member
 from raftkit_core.services.host import ServiceHost
 from raftkit_core.services.level_raising import LevelRaising
-from raftkit_core.state_machine.effects import effect_machine
+from raftkit_core.state_machine.classes import ClassMachine
+from raftkit_core.state_machine.effects import EffectMachine
 from raftkit_core.system.commands import RecordTypes
 from raftkit_core.system.machine import EFFECTS_LEVEL, SYSTEM_MACHINE, system_payload
-from raftkit_core.system.outcomes import HashingMachine
 from raftkit_core.types.ids import NodeId
 from raftkit_core.types.log_id import index_of
 from raftkit_core.types.operations import CommandsPaused, EditPrepared, PauseCommands, PrepareEdit
@@ -76,7 +76,7 @@ class EditService:
         if (
             not core.leads_alone
             or core.worker.is_prepared_for_edit
-            or not isinstance(core.worker.machine, HashingMachine)
+            or not isinstance(core.worker.machine, ClassMachine)
             or not core.worker.system.hashes_outcomes  # under the rules of 0.1.13, a snapshot may lose values
             or isinstance(core.config.snapshot_policy, Never)
             or core.config.history_bytes  # going back begins with a stop, which must not purge the log
@@ -97,7 +97,7 @@ class EditService:
         """If the leader runs the commands, let the stored data decide which edits are possible, and not the recorded
         types. The next leader that accepts commands records its own."""
         worker = self._core.worker
-        if effect_machine(worker.machine) and worker.system.level(SYSTEM_MACHINE) >= EFFECTS_LEVEL:
+        if isinstance(worker.machine, EffectMachine) and worker.system.level(SYSTEM_MACHINE) >= EFFECTS_LEVEL:
             await self._core.propose(system_payload(RecordTypes({})), timeout)
 
     # --- the leader ---------------------------------------------------------------------------------------------------
@@ -109,7 +109,7 @@ class EditService:
         member. The commands are then resumed, unless an earlier request has paused them.
         """
         core, engine = self._core, self._core.engine
-        if not isinstance(core.worker.machine, HashingMachine):
+        if not isinstance(core.worker.machine, ClassMachine):
             raise BadRequest(f"the cluster runs {core.worker.machine.name}, which is no replicated class")
         if not engine.is_leader:
             raise ForwardToLeader(f"{self._id} does not lead", leader=engine.known_leader)
@@ -202,8 +202,8 @@ class EditService:
             raise NoSpace(f"the disk of {self._id} has no space for a snapshot", retryable=False)
         await self._raising.record()
         await self._build_snapshot(index)
-        if (effects := effect_machine(core.worker.machine)) is not None:
-            effects.keeps_values = bool(core.worker.system.stored_types)
+        if isinstance(machine := core.worker.machine, EffectMachine):
+            machine.keeps_values = bool(core.worker.system.stored_types)
             await self._raising.record()
         await core.external(lambda engine, now: engine.handle_trigger_purge(index, now))
         # A long log is purged in steps. After the first one, a new member gets the snapshot.

@@ -8,44 +8,20 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from contextvars import copy_context
 from math import inf
 from typing import Any
-
-import msgspec
 
 from raftkit_core.config import ReadPolicy
 from raftkit_core.errors import RaftError
 from raftkit_core.replicated.running.machine import PreparedQuery
 from raftkit_core.replicated.tracking.interrupter import Interrupted
 from raftkit_core.runtime.views import StateView
+from raftkit_core.services.classes.queries import Queries
 from raftkit_core.services.cluster_time import TICK_SECONDS
-from raftkit_core.services.queries import Queries
+from raftkit_core.services.query_watch import PAUSE_PER_SECOND, PAUSE_SECONDS, Watched, comparable
 from raftkit_core.util.checkpoint import checkpoint
 
-PAUSE_SECONDS = 0.05
-"""Minimum pause between two runs of a watched query, in seconds."""
 STEP_SECONDS = 0.001
-PAUSE_PER_SECOND = 9
-"""The pause after a check of all queries is at least this many times as long as the check, so that checks take at most
-a tenth of the node's time."""
-
-
-class Watched:
-    """What is known about the result of one watched query."""
-
-    def __init__(self, query: Any, policy: ReadPolicy, next_index: int) -> None:
-        self.query = query
-        self.is_stale = policy is ReadPolicy.STALE
-        self.next_index = next_index
-        """The first log index that may have changed the result."""
-        self.last: bytes | None = None
-        """The last returned result, encoded by :func:`comparable`."""
-        self.reads_time = False
-        self.prepared: PreparedQuery | None = None
-        self.is_long = False
-        """Whether the query has needed a thread. The watch then runs it itself, and compares the results."""
-        self.context = copy_context()
 
 
 class WatchedQueries:
@@ -169,11 +145,3 @@ class WatchedQueries:
         woken = self._waiting.get(watched)
         if woken is not None and not woken.done():
             woken.set_result(None)
-
-
-def comparable(result: Any) -> bytes:
-    """Encode ``result`` so that equal results give equal bytes."""
-    try:
-        return msgspec.msgpack.encode(result, order="deterministic")
-    except TypeError:  # The result has dict keys that are not strings, which msgspec cannot sort.
-        return msgspec.msgpack.encode(result)

@@ -13,8 +13,8 @@ from typing import Any
 from raftkit_core.network.reply import Reply
 from raftkit_core.replicated.running.machine import PreparedQuery
 from raftkit_core.replicated.tracking.interrupter import Interrupted
-from raftkit_core.services.queries import Queries
-from raftkit_core.services.short_queries import NeedsRead
+from raftkit_core.services.classes.queries import Queries
+from raftkit_core.services.classes.short_queries import NeedsRead
 
 
 class NeedsTask(Exception):

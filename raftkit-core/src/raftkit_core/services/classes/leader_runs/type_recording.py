@@ -19,7 +19,7 @@ from raftkit_core.services.controls import Trigger
 from raftkit_core.services.host import ServiceHost
 from raftkit_core.services.level_raising import LevelRaising
 from raftkit_core.services.membership import MembershipChanges
-from raftkit_core.state_machine.effects import effect_machine
+from raftkit_core.state_machine.effects import EffectMachine
 from raftkit_core.system.commands import RecordTypes
 from raftkit_core.system.levels import ClusterLevels
 from raftkit_core.system.machine import EFFECTS_LEVEL, SYSTEM_MACHINE, system_payload
@@ -52,8 +52,8 @@ class TypeRecording:
         self._events = events
         self._failed: Counter[NodeId] = Counter()
         self._reported: str | None = None
-        if (effects := effect_machine(core.worker.machine)) is not None:
-            self._effects = effects
+        if isinstance(machine := core.worker.machine, EffectMachine):
+            self._effects = machine
             host.run(self._run, "stored-types")  # not only while leading: it must learn how a handover has ended
 
     async def _run(self) -> None:

@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkit_core.kv import ordered_keys
-from raftkit_core.kv.ordered_keys import OrderedKeys
+from raftkit_core.util import ordered_keys
+from raftkit_core.util.ordered_keys import OrderedKeys
 
 
 @pytest.mark.slow
