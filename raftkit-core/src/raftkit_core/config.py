@@ -187,31 +187,10 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     This affects the whole process. In ``raftkit node run`` the default is true."""
 
     def __post_init__(self) -> None:
-        for name in _POSITIVE:
-            self._require_int(name, minimum=1)
-        for name in (
-            "max_in_snapshot_log_to_keep",
-            "max_in_snapshot_log_bytes_to_keep",
-            "history_bytes",
-            "feed_bytes",
-            "disk_reserve_bytes",
-            "max_state_bytes",
-            "max_leases",
-            "replication_lag_threshold",
-            "sync_wait_ms",
-        ):
-            self._require_int(name, minimum=0)
-        for name in (
-            "single_term_leader",
-            "pre_vote",
-            "enable_tick",
-            "enable_heartbeat",
-            "enable_elect",
-            "hold_levels",
-            "freeze_gc",
-        ):
-            if type(getattr(self, name)) is not bool:
-                raise ConfigError(f"{name} must be true or false, not {getattr(self, name)!r}")
+        for name in _INTEGERS:
+            self._require_int(name, minimum=0 if name in _MAY_BE_ZERO else 1)
+        for name in _SWITCHES:
+            self._require_bool(name)
         if type(self.cluster) is not str or not 1 <= len(self.cluster) <= 63 or not self.cluster.isprintable():
             raise ConfigError(f"cluster must be 1 to 63 printable characters, not {self.cluster!r}")
         if self.on_divergence not in ("auto", "isolate", "alarm"):
@@ -237,6 +216,12 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         if type(value) is not int or value < minimum:
             raise ConfigError(f"{name} must be an integer of at least {minimum}, not {value!r}")
 
+    def _require_bool(self, name: str) -> None:
+        value = getattr(self, name)
+        is_released_form = name == "query_threads" and type(value) is int and value in (0, 1)
+        if type(value) is not bool and not is_released_form:
+            raise ConfigError(f"{name} must be true or false, not {value!r}")
+
     def _validate_timing(self) -> None:
         """Check that 2 × heartbeat ≤ leader_lease ≤ election_timeout_min < election_timeout_max."""
         if 2 * self.heartbeat_interval_ms > self.leader_lease_ms:
@@ -256,25 +241,19 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
             )
 
 
-_POSITIVE = (
-    "heartbeat_interval_ms",
-    "election_timeout_min_ms",
-    "election_timeout_max_ms",
-    "leader_lease_ms",
-    "max_payload_entries",
-    "max_payload_bytes",
-    "max_inflight",
-    "max_entry_bytes",
-    "max_request_values",
-    "max_request_objects",
-    "max_unsent_bytes",
-    "max_uncommitted_bytes",
-    "max_unflushed_bytes",
-    "snapshot_chunk_bytes",
-    "purge_batch_size",
-    "install_snapshot_timeout_ms",
-    "storage_stall_timeout_ms",
-)
+_INTEGERS = [name for name, annotation in Config.__annotations__.items() if annotation == "int"]
+_SWITCHES = [name for name, annotation in Config.__annotations__.items() if annotation == "bool"]
+_MAY_BE_ZERO = {
+    "max_in_snapshot_log_to_keep",
+    "max_in_snapshot_log_bytes_to_keep",
+    "history_bytes",
+    "feed_bytes",
+    "disk_reserve_bytes",
+    "max_state_bytes",
+    "max_leases",
+    "replication_lag_threshold",
+    "sync_wait_ms",
+}
 
 
 __all__ = ["AnyReadPolicy", "ReadPolicy", "chosen_policy", "read_policy"]

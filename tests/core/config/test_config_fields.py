@@ -47,6 +47,19 @@ def test_a_switch_is_true_or_false(name: str) -> None:
         Config(**{name: 1})  # type: ignore[arg-type]
 
 
+@pytest.mark.parametrize("name", Config.__struct_fields__)
+def test_no_setting_goes_unchecked(name: str) -> None:
+    with pytest.raises(ConfigError, match=name):
+        Config(**{name: None})  # type: ignore[arg-type]
+
+
+def test_query_threads_takes_0_and_1_but_no_text() -> None:
+    assert [bool(Config(query_threads=each).query_threads) for each in (0, 1)] == [False, True]  # type: ignore[arg-type]
+    for value in ("false", 2, 1.0):
+        with pytest.raises(ConfigError, match="query_threads must be true or false"):
+            Config(query_threads=value)  # type: ignore[arg-type]
+
+
 @pytest.mark.claim("api-validate-errors", "api-configerror")
 @pytest.mark.parametrize(
     ("settings", "message"),

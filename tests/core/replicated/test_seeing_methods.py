@@ -4,6 +4,7 @@ import asyncio
 import decimal
 import functools
 import json
+import threading
 import typing
 from contextvars import ContextVar
 
@@ -14,10 +15,12 @@ from tills import running
 
 from raftkit_core import Replicated, command, query
 from raftkit_core.errors import CommandRejected, ConfigError
+from raftkit_core.services.classes.leader_runs.slow_methods import QUICK_RUNS
 from raftkit_core.testing import rehearse
 
 pytestmark = pytest.mark.virtual_time
 USER = ContextVar("user", default="nobody")
+LOOPS = []
 
 
 class SoldOut(LookupError):
@@ -92,6 +95,44 @@ async def test_refusals_are_counted_and_stay_quiet(kind, caplog):
         await fail(kind(raft).refuse, range(4))
         assert (await counts(raft))["refuse"] == (4, 4, 0)
         assert "refuse()" not in caplog.text
+
+
+class Desk(Replicated):
+    count: int = 0
+
+    @command
+    def add(self) -> bool:
+        self.count += 1
+        return threading.current_thread() is threading.main_thread()
+
+    @query
+    def report(self, tenths: int) -> bool:
+        LOOPS[-1]._virtual_now += tenths / 10
+        sum(self.count for _ in range(1000))
+        return threading.current_thread() is threading.main_thread()
+
+
+@both_forms(Desk)
+async def test_the_statistics_say_where_a_method_runs(kind):
+    async def places():
+        return {each.name: each.runs_in for each in (await raft.status()).methods}
+
+    LOOPS[:] = [asyncio.get_running_loop()]
+    async with running(1, kind) as (_, raft):
+        desk = kind(raft)
+        assert await places() == {"add": "", "report": ""}
+        is_in_loop = await desk.add()
+        assert is_in_loop == (kind.__raftkit__.leader_runs_from is None)
+        assert (await places())["add"] == ("loop" if is_in_loop else "thread")
+        for _ in range(QUICK_RUNS):
+            await desk.add()
+        await desk.report(0)
+        assert [await desk.add(), await desk.report(0)] == [True, True]
+        assert await places() == {"add": "loop", "report": "loop"}
+        assert not await desk.report(1)
+        assert await places() == {"add": "loop", "report": "thread"}
+        assert await desk.report(0)
+        assert await places() == {"add": "loop", "report": "loop"}
 
 
 @both_forms(Office)

@@ -265,6 +265,7 @@ async def test_the_page_and_the_metrics_show_the_methods_and_indexes() -> None:
         await page.until("return !document.getElementById('methods').hidden", "the methods")
         cells = await page.run("return [...document.querySelectorAll('#method-rows tr > *')].map(e => e.textContent)")
         assert cells[:4] == ["divide command", "2", "0", "1"]
+        assert cells[-2] in ("loop", "thread")
         assert cells[-1].startswith("ZeroDivisionError at test_ui_in_chromium.py:")
         cells = await page.run("return [...document.querySelectorAll('#index-rows tr > *')].map(e => e.innerText)")
         assert cells == ["by_share on owners", "3", "2", "1", "n1"]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from prometheus_client import generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 
 from raftkit_core.admin.status import MemberStatus, NodeStatus, PeerStatus, StorageStatus
@@ -13,8 +14,8 @@ from raftkit_core.types.soundness import Vitals
 from raftkit_http.api.metrics import ApiMetrics, Measured
 
 
-def served() -> list[tuple[str, str, str, str]]:
-    """Return the name, type, labels and description of each metric."""
+def full_metrics() -> ApiMetrics:
+    """Return the metrics of a node that has a value for each."""
     figures = NodeStats()
     figures.called("append_entries", "n2", 0.01, True)
     figures.called("append_entries", "n2", 0.01, False)
@@ -42,7 +43,13 @@ def served() -> list[tuple[str, str, str, str]]:
         methods=[MethodStats(name="add", kind="command")],
         autopilot=AutopilotStatus(leader="n1", policy=AutopilotPolicy()),
     )
-    text = metrics.expose(status, Measured(NodeCounters(), figures, False, 0, 0)).decode()
+    metrics.update(status, Measured(NodeCounters(), figures, False, 0, 0))
+    return metrics
+
+
+def served() -> list[tuple[str, str, str, str]]:
+    """Return the name, type, labels and description of each metric."""
+    text = generate_latest(full_metrics().registry).decode()
     found = []
     for family in text_string_to_metric_families(text):
         # The process_ metrics exist only on Linux.

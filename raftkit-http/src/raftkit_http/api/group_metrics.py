@@ -1,33 +1,69 @@
-"""The metrics of all groups at an address, as one page with the label ``group``."""
+"""The metrics of all groups at an address, as one page with the label ``group``.
+
+Prometheus's own writer formats a whole metric at once, which would block the event loop if there are many groups. So
+this module formats the samples of one group in each step, in the same text format.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
-from prometheus_client import CollectorRegistry, generate_latest
+from prometheus_client import CollectorRegistry
+from prometheus_client.core import Metric, Sample
+from prometheus_client.utils import floatToGoString
 
 from raftkit_core.util.checkpoint import checkpoint
 
+_format_number: Callable[[float], str] = floatToGoString
 _OF_THE_PROCESS = ("process_", "raftkit_certificate_", "raftkit_token_")
 
 
 async def expose_groups(registries: Mapping[str, CollectorRegistry]) -> bytes:
-    """Merge the groups' pages, one in each step of the event loop. The text format wants all lines of a metric
-    together, below one description. The metrics of the process appear once, without the label."""
-    metrics: dict[str, dict[str, None]] = {}
+    """Return the page for the groups' registries. The metrics of the process appear once, without the label."""
+    page = _Page()
     for position, (group, registry) in enumerate(registries.items()):
         await checkpoint(line="metrics")
-        label = 'group="{}"'.format(group.replace("\\", r"\\").replace('"', r"\"").replace("\n", r"\n"))
-        for line in generate_latest(registry).decode().removesuffix("\n").split("\n"):
-            if line.startswith("#"):
-                lines = metrics.setdefault(line.split()[2], {})
-                lines[line] = None
-            elif not line.startswith(_OF_THE_PROCESS):
-                lines[_labelled(line, label)] = None
+        for family in registry.collect():
+            if not family.name.startswith(_OF_THE_PROCESS):
+                page.add(family, {"group": group})
             elif position == 0:
-                lines[line] = None
-    return "".join("\n".join(lines) + "\n" for lines in metrics.values()).encode()
+                page.add(family, {})
+    return page.text().encode()
 
 
-def _labelled(sample: str, label: str) -> str:
-    return sample.replace("{", f"{{{label},", 1) if "{" in sample else sample.replace(" ", f"{{{label}}} ", 1)
+class _Page:
+    """The text format wants all lines of a metric together, below one description."""
+
+    def __init__(self) -> None:
+        self._lines: dict[str, list[str]] = {}
+
+    def add(self, family: Metric, labels: Mapping[str, str]) -> None:
+        name = f"{family.name}_total" if family.type == "counter" else family.name
+        lines = self._lines_of(name, family.type, family.documentation)
+        created = f"{family.name}_created"  # the format has no such sample, so it is a gauge of its own
+        for sample in family.samples:
+            section = self._lines_of(created, "gauge", family.documentation) if sample.name == created else lines
+            section.append(_line(sample, labels))
+
+    def text(self) -> str:
+        return "".join(map("".join, self._lines.values()))
+
+    def _lines_of(self, name: str, kind: str, help_text: str) -> list[str]:
+        if name not in self._lines:
+            self._lines[name] = [f"# HELP {name} {_escaped(help_text)}\n# TYPE {name} {kind}\n"]
+        return self._lines[name]
+
+
+def _line(sample: Sample, first_labels: Mapping[str, str]) -> str:
+    pairs = [*first_labels.items(), *sorted(sample.labels.items())]
+    labels = ",".join(f"{name}={_quoted(value)}" for name, value in pairs)
+    value = _format_number(sample.value)
+    return f"{sample.name}{{{labels}}} {value}\n" if labels else f"{sample.name} {value}\n"
+
+
+def _escaped(text: str) -> str:
+    return text.replace("\\", r"\\").replace("\n", r"\n")
+
+
+def _quoted(value: str) -> str:
+    return '"' + _escaped(value).replace('"', r"\"") + '"'

@@ -362,8 +362,9 @@ function methods(cluster) {
     const runs = all.filter((each) => each.name === name);
     const sum = (field) => runs.reduce((total, each) => total + each[field], 0);
     const troubles = new Set(runs.map((each) => (each.stuck ? `stuck on ${each.node}` : each.last_failure)).filter(Boolean));
+    const places = new Set(runs.map((each) => each.runs_in).filter(Boolean));
     const cells = [count(sum("calls")), count(sum("refusals")), count(sum("failures")), time(sum("seconds") / (sum("calls") || 1)),
-      time(Math.max(...runs.map((each) => each.longest_seconds))), [...troubles].join("; ") || "–"];
+      time(Math.max(...runs.map((each) => each.longest_seconds))), [...places].sort().join(", ") || "–", [...troubles].join("; ") || "–"];
     const title = make("th", {scope: "row"}, `${name} `, make("span", {class: "term", text: runs[0].kind}));
     return make("tr", {}, title, ...cells.map((text) => make("td", {text})));
   });

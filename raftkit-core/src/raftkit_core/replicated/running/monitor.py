@@ -44,6 +44,12 @@ class MethodMonitor:
         self._logged: dict[tuple[str, str], tuple[float, int]] = {}
         """For each method and failure, the time of its last traceback, and the number left out since."""
         self._stuck: list[tuple[str, MethodThread[Any]]] = []
+        self._uses_thread: dict[str, Callable[[str], bool]] = {}
+
+    def watch_threads(self, kind: str, uses_thread: Callable[[str], bool]) -> None:
+        """``uses_thread`` tells by its name whether a method of ``kind``, "command" or "query", now runs in a thread.
+        It is asked only for the statistics, so a call costs nothing more."""
+        self._uses_thread[kind] = uses_thread
 
     def ran(self, name: str, began: float) -> None:
         stats = self._stats[name]
@@ -89,7 +95,16 @@ class MethodMonitor:
 
     def stats(self) -> list[MethodStats]:
         stuck = [name for name, thread in self._stuck if not thread.done()]
-        return [replace(each, stuck=stuck.count(each.name), buckets=each.buckets[:]) for each in self._stats.values()]
+        return [
+            replace(each, stuck=stuck.count(each.name), buckets=each.buckets[:], runs_in=self._runs_in(each))
+            for each in self._stats.values()
+        ]
+
+    def _runs_in(self, stats: MethodStats) -> str:
+        if not stats.calls:
+            return ""
+        uses_thread = self._uses_thread.get(stats.kind)
+        return "thread" if uses_thread is not None and uses_thread(stats.name) else "loop"
 
 
 def _location(stack: list[tuple[FrameType, int]]) -> str:

@@ -18,7 +18,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 from raftkit_core.errors import Overloaded, RaftError, WaitTimeout
 from raftkit_core.replicated.running.frozen import FrozenRun
@@ -30,6 +30,8 @@ from raftkit_core.services.queries import LOOP_SECONDS, QueryCaller, query_calle
 from raftkit_core.util.checkpoint import checkpoint
 from raftkit_core.util.collector import COLLECTOR
 from raftkit_core.util.method_threads import MethodThread, with_short_turns
+
+T = TypeVar("T")
 
 LOOP_SECONDS_MAX = 0.1
 PATIENCE_SECONDS = 0.005
@@ -55,6 +57,8 @@ class _History:
     """The number of runs in which it must still show that it can be interrupted."""
     was_long: bool = False
     """Whether its last run in the event loop has used up ``LOOP_SECONDS``."""
+    was_interrupted: bool = False
+    """Whether that run had to begin again in a thread."""
     loop_seconds: float = LOOP_SECONDS
     copies_much: bool = False
     reads_time: bool | None = None
@@ -70,15 +74,28 @@ class _Place(Enum):
 
 
 @dataclass(eq=False, slots=True)
+class QueryTime:
+    """Whether queries may use the cluster time that this node has applied. In an idle cluster, it stands still."""
+
+    refresh: Callable[[], Awaitable[None]] | None
+    """None once the time is current enough."""
+    was_read: bool = False
+    """Whether the last run has read the time."""
+
+    async def make_current(self) -> None:
+        if self.refresh is not None:
+            await self.refresh()
+            self.refresh = None
+
+
+@dataclass(eq=False, slots=True)
 class _Call:
     query: PreparedQuery
     history: _History
     deadline: float
-    refresh_time: Callable[[], Awaitable[None]] | None
-    """None once the time is current enough."""
+    time: QueryTime
     caller: QueryCaller
     was_interrupted: bool = False
-    has_read_time: bool = False
 
 
 @dataclass(eq=False)
@@ -116,6 +133,7 @@ class Queries:
         self._histories: defaultdict[str, _History] = defaultdict(_History)
         self._waiting: list[_Request] = []
         self._running: list[_Request] = []
+        machine.monitor.watch_threads("query", self._uses_thread)
 
     def reads_time(self, query: PreparedQuery) -> bool | None:
         """Whether the method has read the time in its last run in a thread; None before the first."""
@@ -136,12 +154,18 @@ class Queries:
         Raises: BadCommand, Overloaded, WaitTimeout, Stopped; what the query raises.
         """
         prepared = await self.machine.prepare_one_query(query)
-        call = _Call(prepared, self._histories[prepared.method.name], deadline, refresh_time, query_caller.get())
-        result = await self._run(call)
-        if call.has_read_time and call.refresh_time is not None:
-            await self._refresh_time(call)
+        time = QueryTime(refresh_time)
+        call = _Call(prepared, self._histories[prepared.method.name], deadline, time, query_caller.get())
+        return await self.with_current_time(time, self._run, call)
+
+    async def with_current_time(self, time: QueryTime, run: Callable[[T], Awaitable[Any]], query: T) -> Any:
+        """Return the result of ``run(query)``, or raise it if it is an error. If that run has read an outdated time,
+        refresh the time and run the query again."""
+        result = await run(query)
+        if time.was_read and time.refresh is not None:
+            await time.make_current()
             await self._until_readable()
-            result = await self._run(call)
+            result = await run(query)
         if isinstance(result, RaftError):
             raise result
         return result
@@ -173,6 +197,11 @@ class Queries:
         is_beside_command = self.machine.has_command_thread() and not history.copies_much
         return (was_interrupted or history.owed_runs > 0 or is_beside_command) and self._has_threads
 
+    def _uses_thread(self, name: str) -> bool:
+        """Whether the method begins in a thread, or has moved to one in its last call."""
+        history = self._histories[name]
+        return self._needs_thread(history, history.was_interrupted)
+
     def _has_room(self, request: _Request) -> bool:
         is_first = all(each.call.history is not request.call.history for each in self._running)
         return is_first or request.fits_beside(self._running, THREADS)
@@ -198,11 +227,11 @@ class Queries:
                     return await self._in_thread(request)
                 continue
             try:
-                result = self._in_loop(call.query, call.history, call.refresh_time is None)
+                result = self._in_loop(call.query, call.history, call.time.refresh is None)
             except Interrupted:
                 call.was_interrupted = True
                 continue
-            call.has_read_time = self.machine.has_read_time
+            call.time.was_read = self.machine.has_read_time
             return result
 
     def _in_loop(self, query: PreparedQuery, history: _History, may_read_time: bool) -> Any:
@@ -217,6 +246,7 @@ class Queries:
             seconds = self._now() - interrupter.began
             COLLECTOR.end_query(interrupter)
             history.was_long = seconds > LOOP_SECONDS
+            history.was_interrupted = interrupter.is_over
             history.has_ever_read_time |= self.machine.has_read_time
             if seconds > STALL_SECONDS:
                 self._core.stalls.blocking_query(self.machine, query.method.name, seconds)
@@ -225,7 +255,7 @@ class Queries:
     async def _in_thread(self, request: _Request) -> Any:
         call = request.call
         began = self._now()
-        run = FrozenRun(self.machine, call.query, may_read_time=call.refresh_time is None)
+        run = FrozenRun(self.machine, call.query, may_read_time=call.time.refresh is None)
         request.run = run
         thread = MethodThread(partial(with_short_turns, run.run), "raftkit-query")
         try:
@@ -243,7 +273,7 @@ class Queries:
             if (seconds := self._now() - began) > STALL_SECONDS:
                 self._core.stalls.slow_query(call.query.method.name, seconds)
         self._release(request)
-        call.has_read_time = run.has_read_time
+        call.time.was_read = run.has_read_time
         if (use := thread_use.get()) is not None:
             use.seconds += seconds
             use.has_read_time = run.has_read_time
@@ -282,7 +312,7 @@ class Queries:
                 await self._until_readable()
                 return None
             if call.history.reads_time:  # before the run, or it would run twice
-                await self._refresh_time(call)
+                await call.time.make_current()
             await self._take_turn()
         except BaseException:
             self._release(request)
@@ -328,11 +358,6 @@ class Queries:
     async def _until_readable(self) -> None:
         await self.machine.settled()
         self._core.check_readable()
-
-    async def _refresh_time(self, call: _Call) -> None:
-        if call.refresh_time is not None:
-            await call.refresh_time()
-            call.refresh_time = None
 
     async def _wait(self, call: _Call, event: asyncio.Event) -> None:
         """Wait for ``event``, at most for ``POLL_SECONDS``. Raises: whatever ends ``call``."""

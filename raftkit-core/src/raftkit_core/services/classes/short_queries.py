@@ -6,10 +6,10 @@ from base64 import b64encode
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from raftkit_core.errors import BadCommand, RaftError
+from raftkit_core.errors import BadCommand
 from raftkit_core.replicated.running.machine import PreparedQuery
 from raftkit_core.replicated.tracking.interrupter import Interrupted
-from raftkit_core.services.classes.queries import Queries
+from raftkit_core.services.classes.queries import Queries, QueryTime
 
 
 class NeedsRead(Exception):
@@ -25,8 +25,7 @@ class ShortQueries:
         self._queries = queries
         self._machine = queries.machine
         self._check_readable = check_readable
-        self._refresh_time = refresh_time
-        """None once the cluster time is current enough."""
+        self._time = QueryTime(refresh_time)
         self.now: Callable[[], float] = queries.machine.monitor.now
         """The clock for timing the queries. That of uvloop stands still within an iteration."""
 
@@ -40,24 +39,20 @@ class ShortQueries:
         except BadCommand:
             raise NeedsRead from None
         check_method(query.method.name)
-        result = await self._run(query)
-        if self._machine.has_read_time and self._refresh_time is not None:
-            await self._refresh_time()
-            self._refresh_time = None
-            result = await self._run(query)
-        if isinstance(result, RaftError):
-            raise result
-        return result
+        return await self._queries.with_current_time(self._time, self._run, query)
 
     async def _run(self, query: PreparedQuery) -> Any:
-        await self._machine.settled()
+        if not self._machine.is_settled:
+            await self._machine.settled()
         self._check_readable()
         if self._queries.was_long(query):
             raise NeedsRead
         try:
-            return self._queries.in_loop(query, may_read_time=self._refresh_time is None)
+            result = self._queries.in_loop(query, may_read_time=self._time.refresh is None)
         except Interrupted:
             raise NeedsRead from None
+        self._time.was_read = self._machine.has_read_time
+        return result
 
 
 __all__ = ["NeedsRead", "ShortQueries"]
