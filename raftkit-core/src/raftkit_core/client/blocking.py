@@ -20,7 +20,7 @@ T = TypeVar("T")
 
 
 class Blocking:
-    """Base class of the blocking wrappers of asynchronous objects."""
+    """Base class of the blocking wrappers of asynchronous objects. A subclass implements ``_run``."""
 
     def _run(self, call: Callable[[Any], Coroutine[Any, Any, T]]) -> T:
         """Run ``call(wrapped)`` in the event loop of the wrapped object, and wait for its result."""
@@ -54,7 +54,8 @@ class SyncWriteCalls(Blocking):
 
 
 class SyncCalls(SyncWriteCalls, SyncLockClient):
-    """The calls that ``SyncRaft`` and ``SyncClient`` share."""
+    """The calls that ``SyncRaft`` and ``SyncClient`` share. A subclass implements ``_run``, and also ``_iterated`` for
+    ``export`` and ``changes``, and ``_running`` for locks."""
 
     query = blocking(ReadCalls.query)
     kv_range = blocking(KeyCalls.kv_range)
@@ -63,6 +64,7 @@ class SyncCalls(SyncWriteCalls, SyncLockClient):
     lease_list = blocking(KeyCalls.lease_list)
 
     def _iterated(self, call: Callable[[Any], AsyncIterator[T]]) -> Generator[T, None, None]:
+        """Iterate over ``call(wrapped)`` in the event loop of the wrapped object."""
         raise NotImplementedError
 
     def export(self, kind: type | None = None, *, attributes: Sequence[str] = ()) -> Generator[ChangeSet, None, None]:

@@ -26,13 +26,16 @@ STEP_BYTES = 4 * 1024
 
 class DataCalls:
     """Provides ``export`` and ``changes``. With the replicated class as ``kind``, keys and values have their declared
-    types; without it, they are JSON-like data. A client needs the role ``backup``."""
+    types; without it, they are JSON-like data. A client needs the role ``backup``.
+
+    A subclass implements ``_frames`` for ``export``, and ``_effects`` for ``changes``."""
 
     def _frames(self, machine: str, attributes: Sequence[str]) -> AsyncGenerator[bytes, None]:
-        """``machine`` is the name that the state machine must have, unless it is empty."""
+        """Yield the encoded state. ``machine`` is the name that the state machine must have, unless it is empty."""
         raise NotImplementedError
 
     def _effects(self, machine: str, cluster: str, after: int | None, follow: bool) -> EffectSource:
+        """Return the source of the effects after the log index ``after``, or of those from now on."""
         raise NotImplementedError
 
     async def export(

@@ -243,7 +243,7 @@ def close_locks(thread: LoopThread, keeper: LockKeeper) -> None:
 
 
 class SyncLockClient:
-    """The calls of ``LockClient``, blocking."""
+    """The calls of ``LockClient``, blocking. A subclass implements ``_running``."""
 
     @contextmanager
     def _running(self) -> Iterator[tuple[LockClient, LoopThread]]:

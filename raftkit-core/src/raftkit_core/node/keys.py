@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from abc import ABC, abstractmethod
 from typing import Any
 
 from raftkit_core.client.calls import KeyCalls
@@ -30,15 +31,16 @@ from raftkit_core.types.keys import (
 from raftkit_core.types.operations import InspectLease, KeepLease
 
 
-class RaftKeys(KeyCalls):
+class RaftKeys(KeyCalls, ABC):
     """Ranges, leases and watches of records, on any node. Every method raises ``CommandRejected`` if the state machine
     does not support level 3 of ``kv/1``."""
 
     _core: RaftCore
     _services: Services
 
+    @abstractmethod
     async def _query(self, query: Any, consistency: ReadPolicy, timeout: float | None) -> Any:
-        raise NotImplementedError
+        """Return the machine's result for ``query``."""
 
     def _require_records(self) -> ChangeRing:
         worker = self._core.worker
