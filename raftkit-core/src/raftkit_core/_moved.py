@@ -215,6 +215,7 @@ MOVED = {
     "raftkit_core.replicated.machine:Fired": "raftkit_core.replicated.running.machine:Fired",
     "raftkit_core.runtime.stats:NodeFigures": "raftkit_core.runtime.stats:NodeStats",
     "raftkit_core.services.status:Surveyor": "raftkit_core.services.status:StatusService",
+    "raftkit_core.system.outcomes:HashingMachine": "raftkit_core.state_machine.classes:ClassMachine",
     "raftkit_core.testing.simulation.sim_network:RPCError": "raftkit_core.errors:RPCError",
     "raftkit_core.types.locks:PlaceName": "raftkit_core.types.locks:LockName",
     "raftkit_core.types.operations:EnterPlace": "raftkit_core.types.operations:AcquireLock",
