@@ -106,16 +106,18 @@ class Desk(Replicated):
         return threading.current_thread() is threading.main_thread()
 
     @query
-    def report(self, tenths: int) -> bool:
-        LOOPS[-1]._virtual_now += tenths / 10
-        sum(self.count for _ in range(1000))
-        return threading.current_thread() is threading.main_thread()
+    def report(self, is_long: bool) -> bool:
+        is_in_loop = threading.current_thread() is threading.main_thread()
+        for _ in range(100 if is_long and is_in_loop else 0):
+            LOOPS[-1]._virtual_now += 0.004
+            _ = self.count
+        return is_in_loop
 
 
 @both_forms(Desk)
 async def test_the_statistics_say_where_a_method_runs(kind):
     async def places():
-        return {each.name: each.runs_in for each in (await raft.status()).methods}
+        return {each.name: each.runs_in for each in (await raft.status()).methods if each.name in ("add", "report")}
 
     LOOPS[:] = [asyncio.get_running_loop()]
     async with running(1, kind) as (_, raft):
@@ -126,12 +128,12 @@ async def test_the_statistics_say_where_a_method_runs(kind):
         assert (await places())["add"] == ("loop" if is_in_loop else "thread")
         for _ in range(QUICK_RUNS):
             await desk.add()
-        await desk.report(0)
-        assert [await desk.add(), await desk.report(0)] == [True, True]
+        await desk.report(False)
+        assert [await desk.add(), await desk.report(False)] == [True, True]
         assert await places() == {"add": "loop", "report": "loop"}
-        assert not await desk.report(1)
+        assert not await desk.report(True)
         assert await places() == {"add": "loop", "report": "thread"}
-        assert await desk.report(0)
+        assert await desk.report(False)
         assert await places() == {"add": "loop", "report": "loop"}
 
 
