@@ -12,11 +12,11 @@ from math import inf
 from pathlib import Path
 from traceback import walk_stack, walk_tb
 from types import FrameType
-from typing import Any
 
 from msgspec.structs import replace
 
 from raftkit_core.replicated.encoding.refusals import application_frames, is_unexpected
+from raftkit_core.replicated.encoding.values import UserValue
 from raftkit_core.replicated.schema import Method, Schema
 from raftkit_core.types.metrics import METHOD_BOUNDS, MethodStats
 from raftkit_core.util.method_threads import MethodThread
@@ -43,7 +43,7 @@ class MethodMonitor:
         }
         self._logged: dict[tuple[str, str], tuple[float, int]] = {}
         """For each method and failure, the time of its last traceback, and the number left out since."""
-        self._stuck: list[tuple[str, MethodThread[Any]]] = []
+        self._stuck: list[tuple[str, MethodThread[UserValue]]] = []
         self._uses_thread: dict[str, Callable[[str], bool]] = {}
 
     def watch_threads(self, kind: str, uses_thread: Callable[[str], bool]) -> None:
@@ -85,7 +85,7 @@ class MethodMonitor:
         with suppress(Exception):  # formatting a user's exception may itself raise
             log.log(level, "%s", text, exc_info=error)
 
-    def abandoned(self, name: str, thread: MethodThread[Any]) -> None:
+    def abandoned(self, name: str, thread: MethodThread[UserValue]) -> None:
         """Record a run for which nobody waits any more. It is stuck until its thread ends."""
         self._stuck = [each for each in self._stuck if not each[1].done()]
         if (frame := thread.frame()) is not None:
