@@ -70,7 +70,8 @@ class ClientWrites:
         """Number of consecutive single writes that arrived while no other write was waiting."""
 
     def arrive_singly(self) -> bool:
-        """Whether writes come one at a time, so that waiting for more to join is useless."""
+        """Whether writes come one at a time, so that waiting for more to join is useless. They are then appended at
+        once. Without that, an embedded writer costs at least 12 % more, by a noisy measurement."""
         return self._single_writes > 1 and not self._waiting.writers
 
     def gathering_left(self, now: float) -> float:

@@ -1,0 +1,58 @@
+"""The shortcuts of a lone caller are taken. Each only saves time, so no other test would miss it."""
+
+import pytest
+
+from raftkit_core import Node, Raft, open_raft
+from raftkit_core.testing.ports import free_urls
+from raftkit_http import Client
+from raftkit_http.client import pipeline
+from raftkit_http.client.transport import DataPath
+
+CALLS = 10
+
+
+async def write(client):
+    await client.kv_put("key", b"value")
+
+
+async def read(client):
+    await client.kv_get("key")
+
+
+async def lock(client):
+    async with client.lock("name"):
+        pass
+
+
+@pytest.mark.parametrize(
+    ("owner", "name", "call", "uses"),
+    [
+        (Raft, "write_at_once", write, 1),
+        (Raft, "confirm_at_once", read, 1),
+        (Raft, "lock_at_once", lock, 2),
+        (DataPath, "try_first", write, 1),
+        (DataPath, "try_first", read, 1),
+        (pipeline._Connection, "send_alone", write, 1),
+    ],
+)
+async def test_a_lone_client_takes_the_shortcut(owner, name, call, uses, monkeypatch):
+    results = []
+    original = getattr(owner, name)
+
+    def counted(*arguments):
+        results.append(original(*arguments))
+        return results[-1]
+
+    async def awaited(*arguments):
+        results.append(await original(*arguments))
+        return results[-1]
+
+    (url,) = free_urls(1)
+    node = open_raft("n1", storage="memory:", network=url, state_machine="kv", initial_cluster={"n1": Node(url)})
+    async with node, Client([url]) as client:
+        for _ in range(CALLS):
+            await call(client)
+        monkeypatch.setattr(owner, name, awaited if name == "try_first" else counted)
+        for _ in range(CALLS):
+            await call(client)
+    assert sum(each is not None and each is not False for each in results) == uses * CALLS
