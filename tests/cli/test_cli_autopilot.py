@@ -26,8 +26,8 @@ DISCOVER = ("cluster", "init", "--discover", "fake://db", "--expect", "3")
 
 @pytest.fixture(autouse=True)
 def _no_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftkit_cli.remote.discovery.POLL_S", 0.001)
-    monkeypatch.setattr("raftkit_cli.subcommands.autopilot.POLL_S", 0.001)
+    monkeypatch.setattr("raftkit_cli.remote.discovery.DISCOVERY_POLL_S", 0.001)
+    monkeypatch.setattr("raftkit_cli.subcommands.autopilot.AUTOPILOT_POLL_S", 0.001)
 
 
 def found(node_id: str, peer: str | None = None, tags: dict[str, str] | None = None, **fields: Any) -> DiscoveredNode:

@@ -23,7 +23,7 @@ def served(raftkit, keeper, monkeypatch):
     monkeypatch.setattr(backups, "COMPARISON_SECONDS", 0)
     monkeypatch.setattr(backups, "CATCH_UP_SECONDS", 0.1)
     for module in (backups, snapshot_source):
-        monkeypatch.setattr(module, "POLL_SECONDS", 0.005)
+        monkeypatch.setattr(module, "SNAPSHOT_POLL_SECONDS", 0.005)
     keeper.make("n1", snapshot=Path("state.snapshot"))
     raftkit.cluster.serve_snapshot(Path("state.snapshot"))
     Path("backups").mkdir()
@@ -64,7 +64,7 @@ def test_a_sound_node_is_preferred_to_the_one_that_answered(raftkit, served, vit
 
 @pytest.mark.parametrize("fields", [{"applied": 0}, {"snapshot": None}])
 def test_another_node_is_asked_if_one_that_seems_sound_is_stuck(raftkit, served, fields, monkeypatch):
-    monkeypatch.setattr(backups, "PATIENCE_SECONDS", 0.2)
+    monkeypatch.setattr(backups, "NEXT_SOURCE_SECONDS", 0.2)
     report(served, "n1", **fields)
     assert save(raftkit)["data"]["node"] == "n2"
 

@@ -57,8 +57,8 @@ def test_lines_for_a_closed_pipe_are_counted():
 
 def test_the_last_line_before_a_crash_is_written():
     program = (
-        "import os, sys; from raftkit_cli.node import streams; streams.WAIT_SECONDS = 30; streams.unblock_streams();"
-        "print('last words', file=sys.stderr); os._exit(1)"
+        "import os, sys; from raftkit_cli.node import streams; streams.WRITER_WAIT_SECONDS = 30;"
+        "streams.unblock_streams(); print('last words', file=sys.stderr); os._exit(1)"
     )
     assert subprocess.run([sys.executable, "-c", program], capture_output=True, check=False).stderr == b"last words\n"
 

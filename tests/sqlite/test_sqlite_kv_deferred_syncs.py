@@ -134,7 +134,7 @@ async def overlapping_lists(machine):
 
 @pytest.mark.parametrize("syncs", ["every batch", "deferred", "asked for often"])
 async def test_overlapping_lists_do_not_let_the_write_ahead_log_grow(tmp_path, monkeypatch, syncs):
-    monkeypatch.setattr("raftkit_sqlite.kv_gate.WAIT_SECONDS", 60)
+    monkeypatch.setattr("raftkit_sqlite.kv_gate.GATE_WAIT_SECONDS", 60)
     async with opened(tmp_path, SqliteKvOptions(wal_autocheckpoint=200)) as machine:
         sync = None if syncs == "every batch" else machine.defer_syncs()
         await put(machine, (1, 2, 3))
@@ -150,7 +150,7 @@ async def test_overlapping_lists_do_not_let_the_write_ahead_log_grow(tmp_path, m
 
 
 async def test_a_long_query_delays_the_others_only_for_a_while(tmp_path, monkeypatch):
-    monkeypatch.setattr("raftkit_sqlite.kv_gate.WAIT_SECONDS", 0.01)
+    monkeypatch.setattr("raftkit_sqlite.kv_gate.GATE_WAIT_SECONDS", 0.01)
     async with opened(tmp_path, SqliteKvOptions(wal_autocheckpoint=50)) as machine:
         machine.defer_syncs()
         await put(machine, (1, 2, 3))

@@ -43,8 +43,8 @@ from raftkit_core.util.loop_thread import LastingExecutor
 
 SYNC_INTERVAL_S = 0.1
 SLOT_BYTES = 1024
-_MAGIC = b"rkw1"
-_HEADER_BYTES = len(_MAGIC) + 4 + 4
+_MARK_MAGIC = b"rkw1"
+_MARK_HEADER_BYTES = len(_MARK_MAGIC) + 4 + 4
 
 _encoder = msgspec.msgpack.Encoder()
 
@@ -246,17 +246,17 @@ def lost_writes(message: str) -> StoreLostWrites:
 
 def _make_slot(count: int, record: Record) -> bytes:
     body = count.to_bytes(8, "big") + _encoder.encode(record)
-    if len(body) + _HEADER_BYTES > SLOT_BYTES:
+    if len(body) + _MARK_HEADER_BYTES > SLOT_BYTES:
         raise ValueError(f"a witness record of {len(body)} bytes does not fit into its slot")
-    return _MAGIC + len(body).to_bytes(4, "big") + zlib.crc32(body).to_bytes(4, "big") + body
+    return _MARK_MAGIC + len(body).to_bytes(4, "big") + zlib.crc32(body).to_bytes(4, "big") + body
 
 
 def _read_slot(data: bytes, slot: int) -> tuple[int, Record] | None:
     part = data[slot * SLOT_BYTES : (slot + 1) * SLOT_BYTES]
-    if not part.startswith(_MAGIC):
+    if not part.startswith(_MARK_MAGIC):
         return None
     length, checksum = int.from_bytes(part[4:8], "big"), int.from_bytes(part[8:12], "big")
-    body = part[_HEADER_BYTES : _HEADER_BYTES + length]
+    body = part[_MARK_HEADER_BYTES : _MARK_HEADER_BYTES + length]
     if len(body) != length or length < 8 or zlib.crc32(body) != checksum:
         return None
     try:

@@ -119,7 +119,7 @@ class RedisKvStateMachine(KvMachineBase):
                     machine=KV_MACHINE,
                 )
                 await connection.change_identity(codec.encode_identity(identity))
-            state = await self._ask(kv_scripts.STATE, [connection.names.records], [])
+            state = await self._ask(kv_scripts.KV_STATE, [connection.names.records], [])
             self._applied = index_of(codec.decode_log_id("applied", state[2]))
             self._generation = int(state[4])
             self._generations = {self._generation, *map(int, bytes(state[5]).split(b","))}
@@ -143,7 +143,7 @@ class RedisKvStateMachine(KvMachineBase):
 
     async def applied_state(self) -> AppliedState:
         """Raises: StorageError or a subclass."""
-        state = await self._ask(kv_scripts.STATE, [self._opened().names.records], [])
+        state = await self._ask(kv_scripts.KV_STATE, [self._opened().names.records], [])
         membership = codec.decode_membership(state[3])
         records = state[6].items() if isinstance(state[6], dict) else zip(state[6][::2], state[6][1::2], strict=True)
         found = {key: codec.decode_record(key, blob) for key, blob in records}

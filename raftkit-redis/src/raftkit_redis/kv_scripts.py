@@ -40,7 +40,7 @@ end
 )
 # Common start of the scripts that write. A retry of a change that was made (its response was lost) returns OK.
 
-PEEK = Script(
+KV_PEEK = Script(
     "kv-peek",
     """
 local kind = redis.call('TYPE', KEYS[1]).ok
@@ -56,7 +56,7 @@ return answer
 """,
 )
 
-CLAIM = Script(
+KV_CLAIM = Script(
     "kv-claim",
     """
 -- owner, holder, owner seen, identity seen, format
@@ -72,7 +72,7 @@ end
     + TAKEN,
 )
 
-STATE = Script(
+KV_STATE = Script(
     "kv-state",
     OWNED
     + """

@@ -52,8 +52,8 @@ class KvSession(FencedSession):
     applies those entries again from its log.
     """
 
-    peek = kv_scripts.PEEK
-    claim = kv_scripts.CLAIM
+    peek = kv_scripts.KV_PEEK
+    claim = kv_scripts.KV_CLAIM
     role = ":kv"
     newest_format = codec.KV_LEVEL_3_FORMAT
 

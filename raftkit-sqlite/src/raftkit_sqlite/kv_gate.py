@@ -12,7 +12,7 @@ import asyncio
 from raftkit_sqlite.database import Database
 from raftkit_sqlite.kv_session import KvSession
 
-WAIT_SECONDS = 1.0
+GATE_WAIT_SECONDS = 1.0
 """How long new queries wait for the running ones. After that the log grows until the next checkpoint."""
 
 
@@ -44,7 +44,7 @@ class QueryGate:
 
     async def _free_wal(self) -> None:
         try:
-            async with asyncio.timeout(WAIT_SECONDS):
+            async with asyncio.timeout(GATE_WAIT_SECONDS):
                 await self._is_idle.wait()
         except TimeoutError:
             self._store.is_wal_held = False

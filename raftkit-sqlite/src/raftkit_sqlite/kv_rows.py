@@ -17,7 +17,7 @@ from raftkit_core.kv.table import CELLS_BYTES, KvTable, Page, Span, TableRow
 from raftkit_sqlite.translate import corrupt
 
 _SUBJECT = "state machine"
-_HEAD = struct.Struct(">QI")
+_ROW_HEAD = struct.Struct(">QI")
 _KEYS_AT_ONCE = 64
 """Number of keys that one statement looks up."""
 _SMALL_BYTES = 64 * 1024
@@ -139,7 +139,7 @@ class Rows(KvTable):
 
 
 def row_checksum(key: bytes, value: bytes, revision: int) -> int:
-    return crc32(value, crc32(key, crc32(_HEAD.pack(revision, len(key)))))
+    return crc32(value, crc32(key, crc32(_ROW_HEAD.pack(revision, len(key)))))
 
 
 def check_row(path: Path, key: bytes, value: bytes, revision: int, crc: int) -> None:

@@ -135,7 +135,7 @@ class KvSession(FileSession):
     def _first_rows(self) -> Sequence[tuple[str, bytes, int]]:
         store, position = schema.encode(self._store), schema.encode(Position())
         return [
-            (schema.STORE, store, meta_checksum(schema.STORE, store, 0)),
+            (schema.STORE_ROW, store, meta_checksum(schema.STORE_ROW, store, 0)),
             (_POSITION, position, meta_checksum(_POSITION, position, self._crc_start)),
         ]
 
@@ -150,7 +150,7 @@ class KvSession(FileSession):
         }
 
     def _load(self, connection: sqlite3.Connection) -> None:
-        store = self._meta(connection, schema.STORE, _store_decoder, subject="identity", start=0)
+        store = self._meta(connection, schema.STORE_ROW, _store_decoder, subject="identity", start=0)
         if store != self._store:
             self._adopt(connection, store)
         if self._options.quick_check:

@@ -27,7 +27,7 @@ SCRATCH_SUFFIX = ".new"
 
 SQLITE_MIN = (3, 37)
 """Needed for STRICT tables."""
-_MAGIC = b"SQLite format 3\0"
+_DATABASE_MAGIC = b"SQLite format 3\0"
 SYNCHRONOUS = {"full": 2, "relaxed": 1}
 
 META_TABLE = """CREATE TABLE meta (
@@ -62,7 +62,7 @@ LOG = FileForm(0x72667431, 1, _LOG_TABLES, "sqlite:n1.db")
 PLACEHOLDER_FORMAT = 1000
 """The format of the file that a segment log puts in the place of the default database, so that no release opens it."""
 
-_OURS = {0x72667431: "a raftkit log", 0x72666B31: "the state of a raftkit sqlite-kv machine"}
+_APPLICATION_IDS = {0x72667431: "a raftkit log", 0x72666B31: "the state of a raftkit sqlite-kv machine"}
 
 
 class StoreRecord(msgspec.Struct, frozen=True):
@@ -81,7 +81,7 @@ class Bounds(msgspec.Struct, frozen=True, array_like=True):
     last: LogId | None = None
 
 
-STORE, VOTE, BOUNDS = "store", "vote", "bounds"
+STORE_ROW, VOTE_ROW, BOUNDS_ROW = "store", "vote", "bounds"
 store_decoder = msgspec.msgpack.Decoder(StoreRecord)
 vote_decoder = msgspec.msgpack.Decoder(Vote | None)
 bounds_decoder = msgspec.msgpack.Decoder(Bounds)
@@ -120,13 +120,13 @@ def check_header(path: Path, form: FileForm = LOG) -> bool:
                 path, subject="store", verb="open", what=f"{wal.name} exists, but the database itself does not"
             )
         return False
-    if len(header) < 100 or not header.startswith(_MAGIC):
+    if len(header) < 100 or not header.startswith(_DATABASE_MAGIC):
         raise corrupt(path, subject="store", verb="open", what="it is not a SQLite database, or its header is damaged")
     application_id = int.from_bytes(header[68:72], "big")
     if application_id != form.application_id:
         other = f"is a SQLite database of another program (application id {application_id:#x})"
-        if application_id in _OURS:
-            other = f"holds {_OURS[application_id]}"
+        if application_id in _APPLICATION_IDS:
+            other = f"holds {_APPLICATION_IDS[application_id]}"
         raise IdentityError(f"{path} {other}", hint=f"give the node its own file, for example {form.example}")
     check_format(path, int.from_bytes(header[60:64], "big"), form)
     return True
@@ -152,10 +152,10 @@ def check_format(path: Path, found: int, form: FileForm = LOG) -> None:
 def meta_rows(node_id: NodeId, group: str) -> list[tuple[str, bytes, int]]:
     """The ``meta`` rows of an empty store. All rows exist from the start, so a missing row means that the file is
     damaged."""
-    rows = {STORE: encode(StoreRecord(node_id, group)), VOTE: encode(None), BOUNDS: encode(Bounds())}
+    rows = {STORE_ROW: encode(StoreRecord(node_id, group)), VOTE_ROW: encode(None), BOUNDS_ROW: encode(Bounds())}
     start = place(node_id, group)
     # The checksum of the `store` row cannot depend on the owning node, because the owner is read from that row.
-    return [(key, value, meta_checksum(key, value, 0 if key == STORE else start)) for key, value in rows.items()]
+    return [(key, value, meta_checksum(key, value, 0 if key == STORE_ROW else start)) for key, value in rows.items()]
 
 
 def create(path: Path, form: FileForm, meta: Sequence[tuple[str, bytes, int]]) -> None:

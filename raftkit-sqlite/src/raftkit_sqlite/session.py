@@ -55,14 +55,14 @@ class Session(FileSession):
     # --- Reading ----------------------------------------------------------------------------------------------------
 
     def _load(self, connection: sqlite3.Connection) -> None:
-        store = self._meta(connection, schema.STORE, schema.store_decoder, subject="identity", start=0)
+        store = self._meta(connection, schema.STORE_ROW, schema.store_decoder, subject="identity", start=0)
         self._check_owner(connection, store)
         if self._options.quick_check:
             answer = [str(row[0]) for row in connection.execute("PRAGMA quick_check(3)")]
             if answer != ["ok"]:
                 raise corrupt(self._path, subject="store", verb="open", what="; ".join(answer))
-        vote = self._meta(connection, schema.VOTE, schema.vote_decoder, subject="vote", start=self._crc_start)
-        bounds = self._meta(connection, schema.BOUNDS, schema.bounds_decoder, subject="log", start=self._crc_start)
+        vote = self._meta(connection, schema.VOTE_ROW, schema.vote_decoder, subject="vote", start=self._crc_start)
+        bounds = self._meta(connection, schema.BOUNDS_ROW, schema.bounds_decoder, subject="log", start=self._crc_start)
         state = LogState(vote=vote, committed=bounds.committed, last_purged=bounds.purged, last_log_id=bounds.last)
         self._check_ends(connection, state)
         self.identity, self.state = store.identity, state
@@ -188,7 +188,7 @@ class Session(FileSession):
         self._require_alive()
         record = schema.encode(schema.StoreRecord(self.node_id, self.group, identity))
         self._transaction(
-            connection, lambda: self._save_meta(connection, schema.STORE, record, start=0), subject="identity"
+            connection, lambda: self._save_meta(connection, schema.STORE_ROW, record, start=0), subject="identity"
         )
         self.identity = identity
 
@@ -221,7 +221,7 @@ class Session(FileSession):
     def _write_parts(self, connection: sqlite3.Connection, batch: LogBatch, after: LogState) -> None:
         before = self.state
         if batch.vote is not None:
-            self._save_meta(connection, schema.VOTE, schema.encode(batch.vote), start=self._crc_start)
+            self._save_meta(connection, schema.VOTE_ROW, schema.encode(batch.vote), start=self._crc_start)
         if batch.truncate_since is not None and batch.truncate_since <= index_of(before.last_log_id):
             connection.execute("DELETE FROM log WHERE idx >= ?", (batch.truncate_since,))
         if after.last_purged != before.last_purged:
@@ -230,7 +230,7 @@ class Session(FileSession):
             _insert(connection, rows_of(batch.entries, self._crc_start))
         bounds = schema.Bounds(after.committed, after.last_purged, after.last_log_id)
         if bounds != schema.Bounds(before.committed, before.last_purged, before.last_log_id):
-            self._save_meta(connection, schema.BOUNDS, schema.encode(bounds), start=self._crc_start)
+            self._save_meta(connection, schema.BOUNDS_ROW, schema.encode(bounds), start=self._crc_start)
 
 
 def _insert(connection: sqlite3.Connection, rows: Sequence[EntryRow]) -> None:

@@ -30,9 +30,9 @@ Sums: TypeAlias = tuple[int, int]
 KEPT_BYTES = 64 * 1024 * 1024
 """``journal_size_limit``: when SQLite restarts a longer log, it shortens the file to this size."""
 
-_HEADER_BYTES = 32
+_WAL_HEADER_BYTES = 32
 _FRAME_HEADER_BYTES = 24
-_MAGIC = 0x377F0682  # its lowest bit: checksums are over big-endian words
+_WAL_MAGIC = 0x377F0682  # its lowest bit: checksums are over big-endian words
 _MASK = 0xFFFFFFFF
 _SECTOR_BYTES = 512
 
@@ -47,7 +47,7 @@ class WalLength(msgspec.Struct, frozen=True):
     def of(cls, path: Path) -> WalLength:
         """Raises: OSError."""
         with path.open("rb", buffering=0) as file:
-            return cls(salts=file.read(_HEADER_BYTES)[16:24].hex(), size=file.seek(0, os.SEEK_END))
+            return cls(salts=file.read(_WAL_HEADER_BYTES)[16:24].hex(), size=file.seek(0, os.SEEK_END))
 
     def is_cut_from(self, earlier: WalLength) -> bool:
         """Whether the write-ahead log was cut short since ``earlier``. SQLite itself shortens the file only when it
@@ -66,7 +66,7 @@ def has_commit(path: Path) -> bool:
     """Whether SQLite will find a whole transaction in the write-ahead log ``path``. Raises: OSError."""
     with suppress(FileNotFoundError), path.open("rb") as file:
         # Only a commit has the size of the database.
-        return any(any(frame[4:8]) for frame in _intact_frames(file, file.read(_HEADER_BYTES)))
+        return any(any(frame[4:8]) for frame in _intact_frames(file, file.read(_WAL_HEADER_BYTES)))
     return False
 
 
@@ -77,7 +77,7 @@ def damage_in_synced(path: Path, synced: SyncedFrames) -> str | None:
     Raises: OSError.
     """
     with suppress(FileNotFoundError), path.open("rb") as file:
-        header = file.read(_HEADER_BYTES)
+        header = file.read(_WAL_HEADER_BYTES)
         if synced.count > 0 and (header[16:24].hex() == synced.salts or not _is_header(header)):
             intact = sum(1 for _ in islice(_intact_frames(file, header), synced.count))
             if intact < synced.count:
@@ -86,10 +86,13 @@ def damage_in_synced(path: Path, synced: SyncedFrames) -> str | None:
 
 
 def _is_header(header: bytes) -> bool:
-    if len(header) < _HEADER_BYTES:
+    if len(header) < _WAL_HEADER_BYTES:
         return False
     magic, *_, first, second = struct.unpack(">8I", header)
-    return bool(magic & ~1 == _MAGIC) and _checksum(">" if magic & 1 else "<", (0, 0), header[:24]) == (first, second)
+    return bool(magic & ~1 == _WAL_MAGIC) and _checksum(">" if magic & 1 else "<", (0, 0), header[:24]) == (
+        first,
+        second,
+    )
 
 
 def _intact_frames(file: BinaryIO, header: bytes) -> Iterator[bytes]:
@@ -121,13 +124,13 @@ def damage_in(path: Path, on_torn: Callable[[], None] = lambda: None) -> str | N
 
 
 def _damage(file: BinaryIO, on_torn: Callable[[], None]) -> str | None:
-    header = file.read(_HEADER_BYTES)
-    if len(header) < _HEADER_BYTES:
+    header = file.read(_WAL_HEADER_BYTES)
+    if len(header) < _WAL_HEADER_BYTES:
         return None  # a crash before the first frame
     magic, _, page_bytes, _, *salts, first, second = struct.unpack(">8I", header)
     order = ">" if magic & 1 else "<"
     sums = _checksum(order, (0, 0), header[:24])
-    if magic & ~1 != _MAGIC or sums != (first, second):
+    if magic & ~1 != _WAL_MAGIC or sums != (first, second):
         return "its header is damaged" if file.read(_FRAME_HEADER_BYTES) else None
     damaged = 0
     is_committed = is_torn = False

@@ -40,7 +40,7 @@ def test_concurrent_token_creations_and_revocations_all_take_effect(tmp_path: Pa
 def test_a_writer_times_out_on_the_file_lock_and_readers_do_not_wait(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(tokens_module, "LOCK_SECONDS", 0.05)
+    monkeypatch.setattr(tokens_module, "FILE_LOCK_TIMEOUT", 0.05)
     path = tmp_path / "tokens"
     new_token(path, "ops", "admin")
     with changing(path):

@@ -7,7 +7,7 @@ import pytest
 
 from raftkit_core.testing.selftest.engines.harness import EngineHarness
 from raftkit_core.testing.selftest.engines.run import run, run_seed
-from raftkit_core.testing.selftest.engines.scenario import PROFILES, EngineScenario, plan
+from raftkit_core.testing.selftest.engines.scenario import ENGINE_PROFILES, EngineScenario, plan
 from raftkit_core.testing.simulation.script import NO_FAULTS, EngineAction
 from raftkit_core.types.log_id import index_of
 
@@ -38,7 +38,7 @@ def test_a_seed_that_once_failed_passes(seed: int, profile: str) -> None:
     assert run_seed(seed, profile).violation is None
 
 
-@pytest.mark.parametrize("profile", PROFILES)
+@pytest.mark.parametrize("profile", ENGINE_PROFILES)
 def test_every_simulation_profile_runs_operations_without_a_violation(profile: str) -> None:
     reports = [run_seed(seed, profile, seconds=5.0) for seed in range(3)]
     assert all(report.violation is None for report in reports)

@@ -202,7 +202,7 @@ def test_sigterm_ends_a_program_whose_thread_goes_on_and_does_not_release_its_lo
         "SyncRaft",
         f"""
         import raftkit_core.locks.client
-        raftkit_core.locks.client.CLOSE_SECONDS = 0.2
+        raftkit_core.locks.client.HOLDERS_END_SECONDS = 0.2
         def work():
             with SyncClient([URL], lock_ttl=300).lock("job"), client.lock("job"):
                 print("begins")

@@ -109,7 +109,7 @@ async def groups(raft, url, folder):
 
 async def soak(kind, rounds, folder):
     collector.SLOW_SECONDS = 0
-    services.SWEEP_SECONDS = 0.02 if kind is connections else 3600
+    services.FROZEN_SWEEP_SECONDS = 0.02 if kind is connections else 3600
     url = "memory:soak/n1" if kind is restores else f"http://127.0.0.1:{free_ports(1)[0]}"
     blocks = []
     async with opened("n1", url, folder / "n1") as raft:

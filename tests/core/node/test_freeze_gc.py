@@ -165,7 +165,7 @@ async def test_a_leader_hands_over_only_if_a_sweep_is_due(monkeypatch, is_due):
     def sweep(_):
         leaders_at_sweeps.extend(name for name in ("n1", "n2", "n3") if cluster.raft(name).is_leader)
 
-    monkeypatch.setattr(services, "SWEEP_SECONDS", 20.0)
+    monkeypatch.setattr(services, "FROZEN_SWEEP_SECONDS", 20.0)
     monkeypatch.setattr(Collector, "attach", lambda *_, freeze: None)
     monkeypatch.setattr(Collector, "is_sweep_due", is_due)
     monkeypatch.setattr(Collector, "sweep_if_due", sweep)

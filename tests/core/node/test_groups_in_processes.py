@@ -13,14 +13,14 @@ import grouped
 import pytest
 
 from raftkit_core.errors import RaftError
-from raftkit_core.node.sigterm import LIMIT_SECONDS
+from raftkit_core.node.sigterm import SIGTERM_LIMIT_SECONDS
 from raftkit_core.testing.ports import free_urls
 from raftkit_http import Client
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(240)]
 
 NODES = ("n1", "n2", "n3")
-HANDOVER_SECONDS = float(os.environ.get("RAFTKIT_HANDOVER_SECONDS", LIMIT_SECONDS / 2))
+HANDOVER_SECONDS = float(os.environ.get("RAFTKIT_HANDOVER_SECONDS", SIGTERM_LIMIT_SECONDS / 2))
 """Groups that close in turn need more than the default. On a quiet machine, a quarter of the limit must do."""
 
 

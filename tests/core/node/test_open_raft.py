@@ -470,7 +470,7 @@ async def test_groups_of_one_node_do_not_share_a_folder(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 async def test_the_limit_on_peer_connections_grows_with_the_number_of_groups(monkeypatch) -> None:
-    monkeypatch.setattr(accept, "CONNECTIONS_MAX", 4)
+    monkeypatch.setattr(accept, "PEER_CONNECTIONS_MAX", 4)
     members = dict(zip(("n1", "n2"), map(Node, free_urls(2)), strict=True))
     async with AsyncExitStack() as stack:
         for group in "abcdef":

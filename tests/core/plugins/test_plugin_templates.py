@@ -22,20 +22,20 @@ from click.testing import CliRunner
 
 from raftkit_cli.invocation.failures import CliError
 from raftkit_cli.main import cli
-from raftkit_cli.plugins.scaffold import KINDS, check_name, render, write_package
+from raftkit_cli.plugins.scaffold import SCAFFOLD_KINDS, check_name, render, write_package
 from raftkit_core import AutopilotPolicy, Node, __version__, open_raft, testing
 from raftkit_core.testing.ports import free_ports
 from raftkit_core.testing.run_kit import run_kit, summary
 
 
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", SCAFFOLD_KINDS)
 def test_a_new_plugin_admits_no_earlier_release_than_the_one_that_wrote_it(kind: str) -> None:
     project = tomllib.loads(render(kind, check_name("new"))["pyproject.toml"])["project"]
     required = project["dependencies"] + project["optional-dependencies"]["test"]
     assert {each.partition("~=")[2] for each in required if each.startswith("raftkit")} == {__version__}
 
 
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", SCAFFOLD_KINDS)
 def test_every_file_is_complete_and_compiles(kind: str) -> None:
     rendered = render(kind, check_name("two-words"))
     for path, text in rendered.items():
@@ -50,7 +50,7 @@ def test_every_file_is_complete_and_compiles(kind: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", SCAFFOLD_KINDS)
 def test_the_generated_code_passes_ruff(kind: str, tmp_path: Path) -> None:
     write_package(tmp_path / "new", render(kind, check_name("tidy")))
     command = [

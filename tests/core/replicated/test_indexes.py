@@ -385,7 +385,7 @@ async def test_a_query_in_a_thread_copies_only_the_records_that_it_reads(monkeyp
         return frozen.FrozenRun(leader.machine, PreparedQuery(leader.machine, query), may_read_time=True)
 
     no_checkpoints(monkeypatch)
-    monkeypatch.setattr(frozen, "LARGE_ITEMS", 100)
+    monkeypatch.setattr(frozen, "COSTLY_COPY_ITEMS", 100)
     leader = Leader(Sorted)
     leader.app.fill(500).result()
     assert freeze({"type": "is_shared"}).run() is True

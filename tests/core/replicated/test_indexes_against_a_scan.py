@@ -26,7 +26,7 @@ from raftkit_core.replicated.running import frozen
 from raftkit_core.replicated.running.machine import PreparedQuery
 from raftkit_core.replicated.tracking.interrupter import Interrupter
 from raftkit_core.replicated.tracking.shared_view import SharedView
-from raftkit_core.state_machine.effects import INTERRUPTED
+from raftkit_core.state_machine.effects import INTERRUPTED_EFFECT
 from raftkit_core.testing import rehearse
 from raftkit_core.testing.cluster import memory_cluster
 from raftkit_core.types.data import CorrectState
@@ -90,7 +90,7 @@ class Machines:
         effect = copy.run(work, 1, 1, Countdown(self.dice.randrange(self.dice.choice((10, 200)))))
         copy.undo()
         copy.restore_order()
-        if effect == INTERRUPTED:
+        if effect == INTERRUPTED_EFFECT:
             self.leader.keep(self.leader.run(work))
 
     def fail_over(self):

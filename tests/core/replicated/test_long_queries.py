@@ -207,7 +207,7 @@ async def test_a_method_with_expensive_copies_stays_longer_in_the_loop(copy_seco
     async with books() as (app, _):
         monkeypatch.setattr(SharedView, "copy_of", copy_of)
         monkeypatch.setattr(frozen, "thread_time", World.loop.time)
-        monkeypatch.setattr(queries, "PATIENCE_SECONDS", 1)
+        monkeypatch.setattr(queries, "QUERY_BLOCK_SECONDS", 1)
         found = [await ask(app, partial(work, ms)) for ms in (1, 18, 45, 95, 105)]
         assert found == [repr(place == "L") for place in places]
 

@@ -13,7 +13,7 @@ from raftkit_core import Replicated, command
 from raftkit_core.kv.memory import KvStateMachine
 from raftkit_core.replicated.machine import machine_type
 from raftkit_core.runtime.stalls import StallDetector
-from raftkit_core.runtime.state_machine_worker import APPLY_ENTRIES, APPLY_SECONDS
+from raftkit_core.runtime.state_machine_worker import APPLY_BATCH_SECONDS, APPLY_ENTRIES
 from raftkit_core.state_machine.simple import SimpleStateMachine
 from raftkit_core.testing.cluster import memory_cluster
 from raftkit_core.types.kv import Put
@@ -83,7 +83,7 @@ async def test_slow_commands_behind_quick_ones_end_their_batch_in_time(in_sessio
         await asyncio.sleep(1)
         for of_node in batches:
             assert sum(count for _, count in of_node) == 300
-            assert max(seconds for seconds, _ in of_node) < APPLY_SECONDS + 0.0021
+            assert max(seconds for seconds, _ in of_node) < APPLY_BATCH_SECONDS + 0.0021
         workers = [cluster.raft(name)._core.worker for name in ("n1", "n2", "n3")]
         assert len({(*each.machine.seen, each.system.outcome_hash, each.system.time_ms) for each in workers}) == 1
 
@@ -95,7 +95,7 @@ async def test_slow_timers_behind_quick_ones_end_their_batch_in_time() -> None:
         await Orders(raft).schedule([0.0] * 300 + [0.02] * 50)
         await asyncio.sleep(10)
         assert await Orders(raft).place(0.0) == 351
-        assert max(seconds for seconds, _ in batches) < APPLY_SECONDS + 0.021
+        assert max(seconds for seconds, _ in batches) < APPLY_BATCH_SECONDS + 0.021
 
 
 async def test_batches_of_a_machine_that_takes_whole_batches_follow_its_speed() -> None:
@@ -111,7 +111,7 @@ async def test_batches_of_a_machine_that_takes_whole_batches_follow_its_speed() 
         await raft.client_write(Put("k", b""))
         batches = note_batches(raft)
         await asyncio.gather(*(raft.client_write(Put("k", b""), timeout=60) for _ in range(100)))
-        assert max(seconds for seconds, _ in batches) < APPLY_SECONDS + 0.001
+        assert max(seconds for seconds, _ in batches) < APPLY_BATCH_SECONDS + 0.001
         Slow.seconds = 0
         await asyncio.gather(*(raft.client_write(Put("k", b"")) for _ in range(3000)))
         assert max(count for _, count in batches) == APPLY_ENTRIES

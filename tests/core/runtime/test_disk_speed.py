@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftkit_core.runtime.disk_speed import IDLE_SECONDS, SAMPLES, WRITE_BYTES, DiskSpeed
+from raftkit_core.runtime.disk_speed import SAMPLE_WRITE_BYTES, SAMPLES, SAMPLES_EXPIRE_SECONDS, DiskSpeed
 from raftkit_core.runtime.stats import Durations
 
 
@@ -28,14 +28,14 @@ def test_the_usual_minimum_is_high_only_if_three_quarters_are_slow(slow, minimum
 
 
 def test_a_burst_of_large_writes_is_no_slow_disk():
-    assert after([0.2] * SAMPLES, size_bytes=4 * WRITE_BYTES).usual_minimum == pytest.approx(0.05)
+    assert after([0.2] * SAMPLES, size_bytes=4 * SAMPLE_WRITE_BYTES).usual_minimum == pytest.approx(0.05)
 
 
 def test_a_busy_event_loop_is_no_slow_disk():
     assert after([0.21] * SAMPLES, loop_delay=0.2).usual_minimum == pytest.approx(0.01)
 
 
-@pytest.mark.parametrize(("idle_seconds", "mean"), [(IDLE_SECONDS, 1.0), (IDLE_SECONDS + 1, None)])
+@pytest.mark.parametrize(("idle_seconds", "mean"), [(SAMPLES_EXPIRE_SECONDS, 1.0), (SAMPLES_EXPIRE_SECONDS + 1, None)])
 def test_old_samples_are_forgotten(idle_seconds, mean):
     disk = after([1.0] * SAMPLES)
     disk.sample(disk.sampled_at + idle_seconds, 0, is_disturbed=False)

@@ -53,7 +53,7 @@ async def test_a_read_between_writes_keeps_its_position_in_the_queue() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("waiting", "value", "appends"),
-    [(BUSY_ENTRIES, b"v", 1), (BUSY_ENTRIES - 1, b"v", 2), (BUSY_ENTRIES, bytes(inbox.SMALL_BYTES), 2)],
+    [(BUSY_ENTRIES, b"v", 1), (BUSY_ENTRIES - 1, b"v", 2), (BUSY_ENTRIES, bytes(inbox.FULL_BATCH_BYTES), 2)],
     ids=["many wait", "few wait", "large"],
 )
 async def test_small_writes_gather_for_a_moment_while_many_wait_for_a_quorum(waiting, value, appends) -> None:

@@ -31,7 +31,7 @@ def waits_for(durations, limit=0.002):
 
 
 def test_one_slow_sync_changes_nothing_but_several_pause_the_waits_until_the_disk_is_fast_again(monkeypatch):
-    monkeypatch.setattr(sync_wait, "PAUSE_SECONDS", 0.45)
+    monkeypatch.setattr(sync_wait, "SYNC_WAIT_PAUSE_SECONDS", 0.45)
     monkeypatch.setattr(sync_wait, "SLOW_WAITS", 3)
     assert waits_for([0.005, 0.005, 0.0002] * 3) == "w" * 9, "a busy processor makes only some waits long"
     assert waits_for([0.0015] * 5) == "www--"
@@ -68,7 +68,7 @@ def blocks(monkeypatch):
         block(future, seconds if seen.is_real else 60)
 
     monkeypatch.setattr(ThreadFuture, "block", counted)
-    monkeypatch.setattr(sync_wait, "PAUSE_SECONDS", 0)
+    monkeypatch.setattr(sync_wait, "SYNC_WAIT_PAUSE_SECONDS", 0)
     return seen
 
 

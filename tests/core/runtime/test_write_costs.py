@@ -13,7 +13,7 @@ import pytest
 
 from raftkit_core import Raft
 from raftkit_core.engine.engine import Engine
-from raftkit_core.runtime.command_runner import APPLY_SECONDS, UNWATCHED_APPLY_SECONDS
+from raftkit_core.runtime.command_runner import APPLY_DELAY_SECONDS, UNWATCHED_APPLY_SECONDS
 from raftkit_core.storage.memory import MemoryLogStorage
 from raftkit_core.testing.cluster import MemoryCluster, memory_cluster
 from raftkit_core.testing.inside import Inside
@@ -119,7 +119,7 @@ async def test_a_follower_answers_every_append_and_applies_several_together(monk
         for number in range(5):
             await leader.client_write(Put("k", b"%d" % number))
         assert seen == ["answer"] * 5
-        await asyncio.sleep(2 * APPLY_SECONDS)
+        await asyncio.sleep(2 * APPLY_DELAY_SECONDS)
         assert seen[:6] == [*["answer"] * 5, "apply 4"], "the fifth was not known to be committed yet"
 
 
@@ -140,7 +140,7 @@ async def test_a_busy_follower_applies_less_often_unless_somebody_watches(is_wat
             behind.append((await leader.client_write(Put("k", b"v"))).log_id.index - worker.applied_index)
             await asyncio.sleep(0.001)
         watching.cancel()
-        milliseconds = 1000 * (APPLY_SECONDS if is_watched else UNWATCHED_APPLY_SECONDS)
+        milliseconds = 1000 * (APPLY_DELAY_SECONDS if is_watched else UNWATCHED_APPLY_SECONDS)
         assert milliseconds <= max(behind) <= milliseconds + 2
 
 
@@ -162,7 +162,7 @@ async def test_a_reader_that_waits_for_an_entry_has_it_applied_at_once() -> None
         # this append tells the followers that the previous write is committed
         await leader.client_write(Put("k", b"3"))
         await later
-        assert loop.time() - before < APPLY_SECONDS
+        assert loop.time() - before < APPLY_DELAY_SECONDS
 
 
 async def test_a_leader_applies_at_once_without_waiting_writers() -> None:

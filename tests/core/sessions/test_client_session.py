@@ -23,7 +23,7 @@ from raftkit_core.errors import (
     SessionFull,
     Stopped,
 )
-from raftkit_core.sessions.client import WINDOW, ClientSession, Serials
+from raftkit_core.sessions.client import SERIAL_WINDOW, ClientSession, Serials
 from raftkit_core.sessions.retry import LAST_WAIT_SECONDS, Attempts
 from raftkit_core.sessions.state import MAX_RESULTS
 from raftkit_core.testing.cluster import outcome
@@ -141,19 +141,19 @@ async def test_each_write_takes_the_next_sequence_number_and_acknowledges_finish
 
 @pytest.mark.virtual_time
 async def test_sequence_numbers_stay_within_the_window_of_remembered_results() -> None:
-    assert MAX_RESULTS >= 2 * WINDOW
+    assert MAX_RESULTS >= 2 * SERIAL_WINDOW
     async with Fake(ttl_ms=60_000) as session:
         session.gate.clear()
         slow = asyncio.ensure_future(session.write("slow", timeout=60))
         await asyncio.sleep(0)
-        for _ in range(WINDOW - 1):
+        for _ in range(SERIAL_WINDOW - 1):
             await session.write("fast")
         assert isinstance(await outcome(session.write("fast", timeout=1)), Overloaded)
         waiting = asyncio.ensure_future(session.write("fast", timeout=30))
         await asyncio.sleep(1)
         assert not waiting.done()
         session.gate.set()
-        assert await waiting == WINDOW + 1
+        assert await waiting == SERIAL_WINDOW + 1
         await slow
 
 
@@ -206,7 +206,7 @@ async def test_waiting_for_the_write_window_ends_with_the_session() -> None:
     session.gate.clear()
     slow = asyncio.ensure_future(session.write("slow", timeout=60))
     await asyncio.sleep(0)
-    for _ in range(WINDOW - 1):
+    for _ in range(SERIAL_WINDOW - 1):
         await session.write("fast")
     waiting = asyncio.ensure_future(outcome(session.write("fast", timeout=60)))
     await asyncio.sleep(0)
@@ -260,10 +260,10 @@ async def test_a_busy_writer_does_not_overtake_one_that_waits_for_the_window() -
             await session.write("slow")
 
         session.gate.clear()
-        writes = asyncio.gather(*(twice() for _ in range(WINDOW)), session.write("waiting"))
+        writes = asyncio.gather(*(twice() for _ in range(SERIAL_WINDOW)), session.write("waiting"))
         await asyncio.sleep(0.1)
         session.gate.set()
-        assert (await writes)[-1] == WINDOW + 1
+        assert (await writes)[-1] == SERIAL_WINDOW + 1
 
 
 @pytest.mark.virtual_time

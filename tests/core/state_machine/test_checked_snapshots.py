@@ -12,7 +12,7 @@ from raftkit_core.admin.health import ClusterStatus, verdict
 from raftkit_core.errors import RaftError, StorageError
 from raftkit_core.state_machine import checked_snapshots
 from raftkit_core.state_machine.simple import SimpleStateMachine
-from raftkit_core.state_machine.state_parts import LARGE_ITEMS
+from raftkit_core.state_machine.state_parts import PIECEWISE_ITEMS
 from raftkit_core.testing import StateMachineConformance
 from raftkit_core.testing.cluster import memory_cluster
 from raftkit_core.testing.run_kit import run_kit
@@ -64,7 +64,7 @@ def tampered():
     return ledger
 
 
-MANY = range(LARGE_ITEMS + 5)
+MANY = range(PIECEWISE_ITEMS + 5)
 UNRESTORABLE = [
     ({"queue": deque()}, Any, "deque at $.queue"),
     (Hall({}, {"a secret": [object()]}), Hall, "object at $.taken[...][...]"),
@@ -114,7 +114,7 @@ async def test_a_large_state_is_decoded_in_small_pieces(monkeypatch):
     monkeypatch.setattr(
         checked_snapshots, "decode_state", lambda data, kind: sizes.append(len(data)) or decode(data, kind)
     )
-    state = {"a": {str(n): Seat(n) for n in range(3 * LARGE_ITEMS)}, "b": {}}
+    state = {"a": {str(n): Seat(n) for n in range(3 * PIECEWISE_ITEMS)}, "b": {}}
     whole = len(await snapshot_of(holding(state, dict[str, dict[str, Seat]])()))
     assert max(sizes) < whole / 20
     assert whole <= sum(sizes) < 1.1 * whole

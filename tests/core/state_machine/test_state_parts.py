@@ -8,9 +8,9 @@ from typing import Any
 import msgspec
 import pytest
 
-from raftkit_core.state_machine.state_parts import LARGE_ITEMS, PART_BYTES, encoded_parts
+from raftkit_core.state_machine.state_parts import PART_BYTES, PIECEWISE_ITEMS, encoded_parts
 
-COUNT = LARGE_ITEMS + 5
+COUNT = PIECEWISE_ITEMS + 5
 NAMES = [f"name{number}é" for number in range(COUNT)]
 Random(1).shuffle(NAMES)
 

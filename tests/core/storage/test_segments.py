@@ -226,7 +226,7 @@ def test_a_log_without_an_identity_belongs_to_the_first_node_that_writes(tmp_pat
 
 def test_a_newer_format_is_refused(tmp_path, monkeypatch):
     with monkeypatch.context() as patch:
-        patch.setattr(manifest, "FORMAT", 2)
+        patch.setattr(manifest, "MANIFEST_FORMAT", 2)
         write_sample(tmp_path, is_closed=True)
     with pytest.raises(IdentityError, match="a newer version wrote it"):
         store_in(tmp_path).open()

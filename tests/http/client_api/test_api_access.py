@@ -32,7 +32,7 @@ from raftkit_http.api.groups import GroupApis
 from raftkit_http.api.redact import without_paths
 from raftkit_http.routes.table import routes, served_routes
 from raftkit_http.routes.websocket import PostPath
-from raftkit_http.server.access import ADDRESSES_MAX, FAILURES_BURST, Access, FailureLimit, host_of
+from raftkit_http.server.access import FAILED_ADDRESSES_MAX, FAILURES_BURST, Access, FailureLimit, host_of
 
 ROLES = ("read", "write", "admin")
 
@@ -304,9 +304,9 @@ def test_the_failure_limit_recovers_over_time_and_tracks_a_bounded_number_of_add
     assert limit.take("b", 0.0)
     assert limit.take("a", 1.5)
     assert not limit.take("a", 1.5)
-    for number in range(ADDRESSES_MAX + 10):
+    for number in range(FAILED_ADDRESSES_MAX + 10):
         limit.take(f"x{number}", 2.0)
-    assert len(limit._left) == ADDRESSES_MAX
+    assert len(limit._left) == FAILED_ADDRESSES_MAX
 
 
 @pytest.mark.claim("threat-T26")

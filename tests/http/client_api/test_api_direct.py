@@ -161,7 +161,7 @@ async def test_the_answer_to_the_offer_is_a_valid_websocket_handshake(api_node):
 @pytest.mark.real_io
 @pytest.mark.parametrize("window", [3, 256])
 async def test_writes_with_and_without_a_task_keep_their_order(connected, window):
-    kinds = [PUT, DeleteRange("other"), PUT, PUT, Put("k", bytes(direct.SMALL_BYTES)), *[PUT] * 95]
+    kinds = [PUT, DeleteRange("other"), PUT, PUT, Put("k", bytes(direct.WITHOUT_TASK_BYTES)), *[PUT] * 95]
     async with connected(limits=ApiLimits(max_socket_window=window)) as (node, connection):
         await connection.send(*(writes(command, number=number) for number, command in enumerate(kinds * 2)))
         answers = sorted([msgspec.msgpack.decode(await connection.receive()) for _ in kinds * 2])
@@ -266,7 +266,7 @@ async def test_a_closing_node_waits_for_a_read(connected):
 @pytest.mark.slow
 @pytest.mark.real_io
 async def test_a_client_that_does_not_read_occupies_little_memory(connected):
-    count, size = 400, direct.SMALL_BYTES - 100
+    count, size = 400, direct.WITHOUT_TASK_BYTES - 100
     async with connected() as (node, connection):
         await node.raft.kv_put("k", bytes(size))
         await connection.send(*[reads("k")] * count)
@@ -275,7 +275,7 @@ async def test_a_client_that_does_not_read_occupies_little_memory(connected):
         while not sending.is_full:
             await node.http.get(f"{node.url}/livez")
         for _ in range(count):
-            assert sending.unsent_bytes + node.api.unsent.used_bytes < 4 * frames.UNSENT_BYTES
+            assert sending.unsent_bytes + node.api.unsent.used_bytes < 4 * frames.CLIENT_UNSENT_BYTES
             assert len(await connection.receive()) > size
 
 

@@ -267,7 +267,7 @@ async def test_a_slow_body_ends_at_its_deadline(api_node: Any, monkeypatch: pyte
 async def test_a_change_that_outlives_its_deadline_is_an_unknown_outcome_and_a_read_is_not(
     api_node: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftkit_http.api.middleware.GRACE_SECONDS", 0.01)
+    monkeypatch.setattr("raftkit_http.api.middleware.DEADLINE_GRACE_SECONDS", 0.01)
     async with api_node() as node:
         node.raft.hold = asyncio.Event()
         status, write = await node.ask("PUT", "/v1/kv/k?timeout_ms=20", data=b"v")

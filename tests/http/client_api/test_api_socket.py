@@ -144,13 +144,13 @@ async def test_a_close_is_answered_while_the_window_is_full_and_cancels_waiting_
         assert len(node.raft.written) == 2
 
 
-@pytest.mark.parametrize("bound", ["max_socket_waiting", "WINDOW_BYTES"])
+@pytest.mark.parametrize("bound", ["max_socket_waiting", "SOCKET_WINDOW_BYTES"])
 async def test_requests_beyond_a_full_window_are_refused_with_a_definite_outcome(
     api_node: Any, monkeypatch: pytest.MonkeyPatch, bound: str
 ) -> None:
     limits = {"max_socket_waiting": 3} if bound == "max_socket_waiting" else {}
     if not limits:
-        monkeypatch.setattr(socket_module, "WINDOW_BYTES", 3 * len(put(0)))
+        monkeypatch.setattr(socket_module, "SOCKET_WINDOW_BYTES", 3 * len(put(0)))
     async with full_window(api_node, **limits) as (node, socket):
         for number in (5, 6):
             await socket.send_bytes(put(number))

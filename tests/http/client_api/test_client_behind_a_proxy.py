@@ -127,7 +127,7 @@ async def test_a_silent_node_counts_as_unreachable_and_is_retried(
     api_node: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(pipeline, "HANDSHAKE_SECONDS", 0.05)
-    monkeypatch.setattr(pipeline, "ASKED_SECONDS", 0.05)
+    monkeypatch.setattr(pipeline, "LIVENESS_PROBE_TIMEOUT", 0.05)
     monkeypatch.setattr(pipeline, "CONNECT_SECONDS", 0.15)
     async with api_node() as node, proxy(node.url, None) as between:
         between.is_silent = True
@@ -137,7 +137,7 @@ async def test_a_silent_node_counts_as_unreachable_and_is_retried(
             assert not node.raft.written
 
 
-@pytest.mark.parametrize(("status", "pause"), [(400, "REFUSED_SECONDS"), (502, "RECONNECT_SECONDS")])
+@pytest.mark.parametrize(("status", "pause"), [(400, "UPGRADE_RETRY_SECONDS"), (502, "RECONNECT_SECONDS")])
 async def test_a_websocket_is_tried_again_after_a_while(api_node, monkeypatch, status, pause):
     monkeypatch.setattr(pipeline, pause, 0.0)
     async with api_node() as node, proxy(node.url, status) as between, Client([between.url], discover=False) as client:
@@ -159,7 +159,7 @@ async def test_a_lost_response_behind_a_proxy_is_an_unknown_outcome(api_node: An
 async def test_a_lock_is_taken_soon_although_the_response_with_its_grant_vanishes(
     api_node: Any, tmp_path: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(transport, "POLL_SECONDS", 0.5)
+    monkeypatch.setattr(transport, "LONG_POLL_SECONDS_MAX", 0.5)
 
     async def take(client: Client) -> int:
         async with asyncio.timeout(15), client.lock("a") as held:

@@ -102,7 +102,7 @@ def test_a_request_has_no_task_and_no_timer(api_node, monkeypatch):
                 for _ in range(100):
                     await client.kv_put("k", b"v")
                     await client.kv_get("k")
-            return len(tasks) + len(made) - 2 * (loop.time() - began) / pipeline.TICK_SECONDS
+            return len(tasks) + len(made) - 2 * (loop.time() - began) / pipeline.PIPELINE_TICK_SECONDS
 
     with nodes_in_a_thread(api_node) as (node, _):
         assert asyncio.run(count(node.url)) < 20
@@ -111,7 +111,7 @@ def test_a_request_has_no_task_and_no_timer(api_node, monkeypatch):
 @pytest.mark.parametrize("is_blocking", [False, True])
 async def test_a_call_does_not_wait_long_for_a_node_that_has_vanished(api_node, monkeypatch, is_blocking):
     for module in pipeline, thread_sockets:
-        monkeypatch.setattr(module, "PING_SECONDS", 0.05)
+        monkeypatch.setattr(module, "PROBE_AFTER_SECONDS", 0.05)
     async with api_node() as node, proxy(node.url) as front:
         opening = warm_client(front.url, timeout=600) if is_blocking else Client([front.url], timeout=600)
         async with opening as client:
@@ -258,7 +258,7 @@ async def test_a_forked_child_closes_its_copy_of_the_socket(api_node):
 
 async def test_an_idle_socket_is_closed_and_greenlets_use_none(api_node, monkeypatch):
     async with api_node() as node, warm_client(node.url) as client:
-        monkeypatch.setattr(thread_sockets, "IDLE_SECONDS", 0.0)
+        monkeypatch.setattr(thread_sockets, "PIPELINE_IDLE_SECONDS", 0.0)
         client._connection.caller._sockets.close_idle()
         monkeypatch.setitem(sys.modules, "gevent.monkey", SimpleNamespace(is_module_patched="socket".__eq__))
         await asyncio.to_thread(client.kv_put, "k", b"v")

@@ -187,7 +187,7 @@ async def test_a_read_with_a_lost_response_is_retried_at_the_next_node(api_node:
 async def test_a_silent_node_is_detected_before_a_change_is_sent(
     api_node: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftkit_http.client.retry.PROBE_SECONDS", 0.05)
+    monkeypatch.setattr("raftkit_http.client.retry.ENDPOINT_PROBE_SECONDS", 0.05)
     async with silent() as stopped, api_node() as node, HttpClusterClient([stopped, node.url]) as client:
         await client.kv_put("k", b"v")
     assert len(node.raft.written) == 1

@@ -78,7 +78,7 @@ def counted_posts(monkeypatch):
     post = PatientQuery.exchange
     monkeypatch.setattr(PatientQuery, "exchange", lambda *arguments: SEEN.update(["posts"]) or post(*arguments))
     monkeypatch.setattr(framed_queries, "OPENING_SECONDS", 30)
-    monkeypatch.setattr(framed_queries, "PAUSE_SECONDS", 0)
+    monkeypatch.setattr(framed_queries, "DECLINED_SECONDS", 0)
     monkeypatch.setattr("raftkit_core.replicated.running.monitor.monotonic", lambda: SEEN["seconds"])
 
 

@@ -105,7 +105,7 @@ async def test_an_abandoned_write_does_not_affect_other_writes_on_its_connection
 async def test_an_unsent_write_moves_to_a_new_connection_if_the_old_one_goes_silent(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(pipeline, "WINDOW", 1)
+    monkeypatch.setattr(pipeline, "IN_FLIGHT_REQUESTS_MAX", 1)
     async with (
         cluster(tmp_path) as nodes,
         proxy(nodes.urls["n1"]) as before,

@@ -18,7 +18,7 @@ from raftkit_core.locks import client as places
 from raftkit_core.types.kv import Put
 from raftkit_http import Client, SyncClient
 from raftkit_http.api.middleware import ApiLimits
-from raftkit_http.client.exchange import CALLS_MAX
+from raftkit_http.client.exchange import CONCURRENT_REQUESTS_MAX
 
 pytestmark = pytest.mark.slow
 
@@ -265,7 +265,10 @@ async def test_many_watches_leave_connections_for_other_calls(tmp_path: Path) ->
         Client([nodes.urls["n1"]]) as client,
         AsyncExitStack() as stack,
     ):
-        watches = [await stack.enter_async_context(aclosing(client.watch_members("web"))) for _ in range(CALLS_MAX)]
+        watches = [
+            await stack.enter_async_context(aclosing(client.watch_members("web")))
+            for _ in range(CONCURRENT_REQUESTS_MAX)
+        ]
         for watch in watches:
             assert await anext(watch) == []
         following = asyncio.gather(*(anext(watch) for watch in watches))
@@ -311,7 +314,7 @@ async def _until_one_waits(raft: Any) -> None:
 async def test_a_waiter_at_a_silent_node_learns_of_its_grant_from_another(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(places, "WAIT_SECONDS", 60.0)
+    monkeypatch.setattr(places, "GRANT_POLL_TIMEOUT", 60.0)
     async with (
         cluster(tmp_path, machine="kv") as nodes,
         proxy(nodes.urls["n1"]) as first,
@@ -351,7 +354,7 @@ async def test_a_waiting_lock_request_does_not_count_as_running(tmp_path: Path, 
 
 @pytest.mark.real_io
 async def test_wait_ms_extends_the_default_timeout_and_reports_a_shorter_one(tmp_path, api_node, monkeypatch):
-    monkeypatch.setattr("raftkit_http.api.middleware.GRACE_SECONDS", 0.05)
+    monkeypatch.setattr("raftkit_http.api.middleware.DEADLINE_GRACE_SECONDS", 0.05)
     async with cluster(tmp_path, machine="kv") as nodes:
         raft = nodes.rafts["n1"]
         async with api_node(raft, ApiLimits(default_timeout=0.5)) as node, raft.open_session() as session:

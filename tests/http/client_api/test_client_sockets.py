@@ -95,7 +95,7 @@ async def test_a_bad_body_is_refused_and_the_socket_stays_open(api_node: Any, op
 async def test_an_idle_socket_is_closed_and_the_next_write_opens_another(
     api_node: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(pipeline, "IDLE_SECONDS", 0.01)
+    monkeypatch.setattr(pipeline, "PIPELINE_IDLE_SECONDS", 0.01)
     async with api_node() as node, Client([node.url]) as client:
         for revision in (1, 2):
             assert (await client.kv_put("k", b"v")).revision == revision
@@ -104,10 +104,10 @@ async def test_an_idle_socket_is_closed_and_the_next_write_opens_another(
 
 
 async def test_a_socket_that_waits_for_an_answer_is_not_idle(api_node: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pipeline, "IDLE_SECONDS", 0.2)
+    monkeypatch.setattr(pipeline, "PIPELINE_IDLE_SECONDS", 0.2)
     async with api_node() as node, proxy(node.url) as front, Client([front.url], discover=False) as client:
         await client.kv_put("k", b"v")
-        await asyncio.sleep(1.5 * pipeline.TICK_SECONDS)
+        await asyncio.sleep(1.5 * pipeline.PIPELINE_TICK_SECONDS)
         front.frozen.clear()
         asyncio.get_running_loop().call_later(0.4, front.frozen.set)
         assert (await client.kv_put("k", b"v")).revision == 2
@@ -117,7 +117,7 @@ async def test_a_socket_that_waits_for_an_answer_is_not_idle(api_node: Any, monk
 async def test_a_socket_that_waits_for_a_lock_is_not_closed_as_silent_or_idle(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, posted: list[str]
 ) -> None:
-    monkeypatch.setattr(pipeline, "IDLE_SECONDS", 0.01)
+    monkeypatch.setattr(pipeline, "PIPELINE_IDLE_SECONDS", 0.01)
     async with cluster(tmp_path, machine="kv") as nodes, Client([nodes.urls["n1"]]) as client:
 
         async def work() -> None:

@@ -187,7 +187,7 @@ async def test_a_garbage_collected_client_ends_its_thread(tmp_path: Path) -> Non
 
 
 async def test_a_watch_that_no_node_begins_to_answer_ends_with_the_client_s_timeout(monkeypatch) -> None:
-    monkeypatch.setattr("raftkit_http.client.watch.SILENCE_SECONDS", 86_400)  # only for a node that has answered
+    monkeypatch.setattr("raftkit_http.client.watch.WATCH_SILENCE_SECONDS", 86_400)  # only for a node that has answered
 
     def program(urls: list[str]) -> None:
         with SyncClient(urls, timeout=0.5) as client, pytest.raises(Unreachable, match="no node serves the watch"):

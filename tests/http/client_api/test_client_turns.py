@@ -56,7 +56,7 @@ async def until_asked(made: Node) -> None:
 
 
 async def test_waiting_calls_go_before_new_ones(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(exchanges, "CALLS_MAX", 1)
+    monkeypatch.setattr(exchanges, "CONCURRENT_REQUESTS_MAX", 1)
     async with node() as made, make_session(None) as session:
 
         async def caller(number: int) -> None:
@@ -68,7 +68,7 @@ async def test_waiting_calls_go_before_new_ones(monkeypatch: pytest.MonkeyPatch)
 
 
 async def test_a_call_that_times_out_in_the_queue_was_not_sent(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(exchanges, "CALLS_MAX", 1)
+    monkeypatch.setattr(exchanges, "CONCURRENT_REQUESTS_MAX", 1)
     async with node() as made, make_session(None) as session:
         made.gate = asyncio.Event()
         first = asyncio.ensure_future(ask(session, made, "first"))
@@ -86,7 +86,7 @@ async def test_a_call_that_times_out_in_the_queue_was_not_sent(monkeypatch: pyte
 
 
 async def test_closing_the_client_ends_waiting_calls(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(exchanges, "CALLS_MAX", 1)
+    monkeypatch.setattr(exchanges, "CONCURRENT_REQUESTS_MAX", 1)
     async with node() as made:
         made.gate = asyncio.Event()
         session = make_session(None)

@@ -66,7 +66,7 @@ async def test_a_call_that_begins_after_its_deadline_fails_as_overloaded() -> No
 
 @pytest.mark.slow
 async def test_a_call_that_gets_no_slot_fails_as_not_applied(api_node: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pipeline, "WINDOW", 1)
+    monkeypatch.setattr(pipeline, "IN_FLIGHT_REQUESTS_MAX", 1)
     async with api_node() as node, Client([node.url], timeout=0.3) as client:
         await client.kv_put("a", b"1")
         node.raft.hold = asyncio.Event()

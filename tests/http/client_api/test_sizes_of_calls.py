@@ -102,7 +102,7 @@ async def test_only_the_results_that_do_not_fit_into_a_frame_fail(small_limit, r
 
 @pytest.mark.parametrize("retry_writes", [False, True])
 async def test_a_posted_command_with_too_large_a_result_is_reported_as_applied(small_limit, retry_writes, monkeypatch):
-    monkeypatch.setattr("raftkit_http.client.pipeline.MAX_FRAME_BYTES", 0)
+    monkeypatch.setattr("raftkit_http.client.pipeline.MAX_FRAMED_REQUEST_BYTES", 0)
     async with served(retry_writes=retry_writes) as (raft, client):
         with pytest.raises(RaftError, match="was applied, but the response takes") as raised:
             await Archive(client).take(100_000)

@@ -76,7 +76,7 @@ async def test_idle_groups_share_their_frames(sent):
 
 
 async def test_many_heartbeats_are_split_over_frames(sent, monkeypatch):
-    monkeypatch.setattr(heartbeats, "BODY_BYTES_MAX", 200)
+    monkeypatch.setattr(heartbeats, "COMBINED_BYTES_MAX", 200)
     async with groups() as pairs:
         sent.clear()
         await confirm(pairs)

@@ -219,7 +219,7 @@ async def test_the_frame_deadline_applies_to_each_frame_separately(monkeypatch: 
 
 @pytest.mark.claim("threat-T7")
 async def test_connections_without_a_hello_are_evicted_for_one_with_a_hello(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(peers, "CONNECTIONS_MAX", 3)
+    monkeypatch.setattr(peers, "PEER_CONNECTIONS_MAX", 3)
     async with pair() as p, raw_peer(p, "control") as known:
         await greet(known, p)
         async with raw_peer(p, "control") as first, raw_peer(p, "control"), raw_peer(p, "control") as last:

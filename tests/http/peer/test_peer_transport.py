@@ -298,7 +298,7 @@ async def test_heartbeats_do_not_wait_for_a_large_append_in_flight() -> None:
 
 @pytest.mark.claim("threat-T6")
 async def test_more_than_the_bound_of_pending_calls_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(calls, "CALLS_MAX", 3)
+    monkeypatch.setattr(calls, "PENDING_CALLS_MAX", 3)
     async with pair() as p:
         p.service.reactions["append_entries"] = lambda request: asyncio.get_running_loop().create_future()
         waiting = [asyncio.ensure_future(p.net.append_entries(append(index), 30)) for index in range(4)]
@@ -312,7 +312,7 @@ async def test_more_than_the_bound_of_pending_calls_is_refused(monkeypatch: pyte
 async def test_the_maximum_of_pending_calls_does_not_block_other_requests() -> None:
     """A leader without a quorum owes responses to a thousand forwarded writes. The entries that would resolve them, and
     the hello that probes the connection, arrive on the same connection."""
-    assert serving.REQUESTS_MAX > calls.CALLS_MAX
+    assert serving.REQUESTS_MAX > calls.PENDING_CALLS_MAX
     assert serving.REQUEST_BYTES_MAX > calls.CALL_BYTES_MAX
     async with pair() as p:
         gate = asyncio.get_running_loop().create_future()

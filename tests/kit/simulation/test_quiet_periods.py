@@ -6,14 +6,14 @@ import msgspec
 import pytest
 
 from raftkit_core.testing.selftest.harnesses import HARNESSES
-from raftkit_core.testing.selftest.nodes.run import OPERATIONS
+from raftkit_core.testing.selftest.nodes.run import CLIENT_OPERATIONS
 from raftkit_core.testing.selftest.regressions import REGRESSIONS
 from raftkit_core.testing.selftest.shrink import shrink
 from raftkit_core.testing.simulation.quiet_periods import has_quiet_periods, with_quiet_periods
 from raftkit_core.testing.simulation.script import EngineAction
 
 QUIET_SEEDS = [seed for seed in range(130) if has_quiet_periods(seed)]
-REQUESTS = OPERATIONS | {"write", "read", "lease_read"}
+REQUESTS = CLIENT_OPERATIONS | {"write", "read", "lease_read"}
 
 
 def longest_pause(scenario):

@@ -208,7 +208,8 @@ NODES = [
 FILES = [
     (
         "a node's `tokens`",
-        f"{size(tokens.FILE_BYTES_MAX)} and {tokens.TOKENS_MAX:,} tokens, each with {tokens.PREFIXES_MAX} prefixes",
+        f"{size(tokens.TOKENS_FILE_BYTES_MAX)} and {tokens.TOKENS_MAX:,} tokens,"
+        f" each with {tokens.PREFIXES_MAX} prefixes",
         "a running node keeps its former tokens",
     ),
     (

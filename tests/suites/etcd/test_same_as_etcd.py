@@ -94,7 +94,7 @@ def test_the_requests_reach_every_outcome(etcd_says: Expected) -> None:
 
 
 def _less_means_greater(patch: pytest.MonkeyPatch) -> None:
-    patch.setitem(keys._OPERATORS, "LESS", ">")
+    patch.setitem(keys._OPERATOR_OF_ETCD, "LESS", ">")
 
 
 def _events_lack_the_lease(patch: pytest.MonkeyPatch) -> None:

@@ -9,7 +9,7 @@ from sending import begin, post, session
 from served_node import served
 
 from raftkit_core.types.kv import Put
-from raftkit_http.api.deferred import PIECE_BYTES, Encoding, deferred, deferred_list
+from raftkit_http.api.deferred import ENCODE_PIECE_BYTES, Encoding, deferred, deferred_list
 
 pytestmark = pytest.mark.slow
 
@@ -25,7 +25,7 @@ async def test_deferred_parts_are_encoded_like_plain_ones(codec, count):
     pieces = [piece async for piece in encoding.pieces()]
     assert b"".join(pieces) == encoding.at_once() == await encoding.in_steps()
     assert codec.decode(encoding.at_once()) == [keys, {"a": "B"}, None]
-    assert max(map(len, pieces)) < PIECE_BYTES
+    assert max(map(len, pieces)) < ENCODE_PIECE_BYTES
 
 
 async def pass_time(url):

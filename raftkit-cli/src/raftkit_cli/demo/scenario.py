@@ -21,11 +21,11 @@ from raftkit_core.admin.client import ClusterClient
 from raftkit_core.admin.status import NodeStatus
 from raftkit_core.errors import RaftError
 
-KEYS = 200
-POLL_S = 0.03
+DEMO_KEY_COUNT = 200
+DEMO_POLL_S = 0.03
 REQUEST_S = 3.0
 """Timeout of one request in seconds: longer than an election, so that most writes need no retry."""
-STEP_S = 20.0
+STEP_TIMEOUT_S = 20.0
 """Timeout of one step in seconds. The demo as a whole has a deadline too."""
 
 
@@ -64,17 +64,17 @@ class Scenario:
             writer = Writer(client, report, self._check, uuid.uuid4().hex)
             if self._commands:
                 writer, report.reads_back = SampleWriter(client, report, self._check, self._commands), False
-            half = KEYS // 2
+            half = DEMO_KEY_COUNT // 2
             await self._write(writer, range(half))
             self._print_step(
                 f"writes 1 to {half} acknowledged   p50 {report.percentile_ms(0.5)} ms"
                 f"   p99 {report.percentile_ms(0.99)} ms"
             )
             killed = await self._fail_over(client, writer, half)
-            await self._write(writer, range(half + 2, KEYS))
+            await self._write(writer, range(half + 2, DEMO_KEY_COUNT))
             self._print_step(
-                f"writes {half + 1} to {KEYS} acknowledged   {report.unknown} with unknown outcome on the way,"
-                " each repeated (harmless in this demo)"
+                f"writes {half + 1} to {DEMO_KEY_COUNT} acknowledged   {report.unknown} with unknown outcome"
+                " on the way, each repeated (harmless in this demo)"
             )
             if self._is_durable and killed not in self._alive:
                 await self._restart(client, killed)
@@ -94,12 +94,12 @@ class Scenario:
             folder.start(node, tied=self._is_tied)
             self._alive.append(node)
             self._invocation.out.note(f"  {node.id}  {folder.cluster.url(node)}  pid {node.pid}")
-        served = await until_served(client, folder, self._alive, wait_s=STEP_S)
+        served = await until_served(client, folder, self._alive, wait_s=STEP_TIMEOUT_S)
         report.first_leader, report.election_s = served.leader, time.monotonic() - began
         self._print_step(f"{served.leader} elected LEADER, term {served.term}: it serves")
 
     async def _write(self, writer: Writer, numbers: range) -> None:
-        self._report.keys = KEYS if self._report.reads_back else 0
+        self._report.keys = DEMO_KEY_COUNT if self._report.reads_back else 0
         for number in numbers:
             await writer.write(number)
 
@@ -134,8 +134,8 @@ class Scenario:
         return leader
 
     async def _leader(self, client: ClusterClient, *, not_this: str | None = None) -> str:
-        """Wait for a leader. Raises: CliError if there is none within :data:`STEP_S`."""
-        deadline = time.monotonic() + STEP_S
+        """Wait for a leader. Raises: CliError if there is none within :data:`STEP_TIMEOUT_S`."""
+        deadline = time.monotonic() + STEP_TIMEOUT_S
         while time.monotonic() < deadline:
             self._check()
             try:
@@ -145,18 +145,18 @@ class Scenario:
             if status is not None and status.leader not in (None, not_this):
                 assert status.leader is not None  # for the type checker
                 return status.leader
-            await asyncio.sleep(POLL_S)
-        raise CliError("DEMO_FAILED", f"nobody led within {STEP_S:g} s")
+            await asyncio.sleep(DEMO_POLL_S)
+        raise CliError("DEMO_FAILED", f"nobody led within {STEP_TIMEOUT_S:g} s")
 
     async def _restart(self, client: ClusterClient, node: LocalNode) -> None:
         folder, report = self._folder, self._report
         began = time.monotonic()
         folder.start(node, tied=self._is_tied)
         self._alive.append(node)
-        await until_answers(client, folder, node, wait_s=STEP_S)
+        await until_answers(client, folder, node, wait_s=STEP_TIMEOUT_S)
         answered_s = time.monotonic() - began
         report.is_restarted = True
-        deadline = began + STEP_S
+        deadline = began + STEP_TIMEOUT_S
         while True:
             answers = await self._answers(client, digest=False)
             goal = max(answer.committed or 0 for answer in answers)
@@ -166,9 +166,10 @@ class Scenario:
             self._check()
             if time.monotonic() >= deadline:
                 raise CliError(
-                    "DEMO_FAILED", f"{node.id} has applied {own.applied} of {goal} after {STEP_S:g} s of catching up"
+                    "DEMO_FAILED",
+                    f"{node.id} has applied {own.applied} of {goal} after {STEP_TIMEOUT_S:g} s of catching up",
                 )
-            await asyncio.sleep(POLL_S)
+            await asyncio.sleep(DEMO_POLL_S)
         report.catch_up_s = time.monotonic() - began
         self._print_step(
             f"restarted {node.id}: answers after {answered_s:.2f} s, caught up to {own.applied} after"
@@ -186,13 +187,13 @@ class Scenario:
                 f"{len(report.lost)} acknowledged writes are missing: {', '.join(report.lost[:5])}",
                 hint="this must not happen: please report it with the folder and the logs",
             )
-        if report.acknowledged != KEYS:
-            raise CliError("DEMO_FAILED", f"{report.acknowledged} of {KEYS} writes were acknowledged")
+        if report.acknowledged != DEMO_KEY_COUNT:
+            raise CliError("DEMO_FAILED", f"{report.acknowledged} of {DEMO_KEY_COUNT} writes were acknowledged")
 
     async def _compare(self, client: ClusterClient) -> None:
         """Check that all running nodes have the same state at the same applied index."""
         report = self._report
-        deadline = time.monotonic() + STEP_S
+        deadline = time.monotonic() + STEP_TIMEOUT_S
         while True:
             self._check()
             answers = await self._answers(client, digest=True)
@@ -205,7 +206,7 @@ class Scenario:
                 raise CliError(
                     "DEMO_FAILED", f"the nodes did not come to one applied index: {sorted(map(str, indexes))}"
                 )
-            await asyncio.sleep(POLL_S)
+            await asyncio.sleep(DEMO_POLL_S)
         if not any(report.digests.values()):
             raise CliError("DEMO_FAILED", "the state machine gives no digest, so the nodes' states cannot be compared")
         if not report.digests_equal:

@@ -10,8 +10,8 @@ from raftkit_cli.invocation.failures import CliError
 from raftkit_core.admin.client import ClusterClient
 from raftkit_core.errors import OutcomeUnknown, RaftError, Unreachable
 
-PREFIX = "demo/"
-RETRY_S = 0.02
+DEMO_PREFIX = "demo/"
+WRITE_RETRY_S = 0.02
 
 
 class Writer:
@@ -47,7 +47,7 @@ class Writer:
             return
 
     def _item(self, number: int) -> tuple[str, bytes]:
-        return f"{PREFIX}{number:04}", f"value {number} of {self._nonce}".encode()
+        return f"{DEMO_PREFIX}{number:04}", f"value {number} of {self._nonce}".encode()
 
     async def _send(self, number: int) -> None:
         key, value = self._item(number)
@@ -64,7 +64,7 @@ class Writer:
         if not error.retryable:
             raise CliError("DEMO_FAILED", f"write {number + 1} failed: {error.message} [{error.code}]")
         self._report.refused += 1
-        await asyncio.sleep(RETRY_S)
+        await asyncio.sleep(WRITE_RETRY_S)
 
     async def _has_taken_effect(self, number: int) -> bool:
         """Whether the key has the value. Repeats the read until it succeeds, or the demo reaches its deadline."""
@@ -78,7 +78,7 @@ class Writer:
                         "DEMO_FAILED", f"reading {key} back failed: {error.message} [{error.code}]"
                     ) from error
                 self._check()
-                await asyncio.sleep(RETRY_S)
+                await asyncio.sleep(WRITE_RETRY_S)
             else:
                 return found is not None and found.value == value
 
@@ -86,13 +86,13 @@ class Writer:
         """Acknowledged keys that do not have their value in a linearizable read."""
         while True:
             try:
-                listed = await self._client.kv_list(PREFIX, limit=10 * len(self.acknowledged) + 100)
+                listed = await self._client.kv_list(DEMO_PREFIX, limit=10 * len(self.acknowledged) + 100)
                 break
             except RaftError as error:
                 if not error.retryable:
                     raise _unreadable("the keys", error) from error
                 self._check()
-                await asyncio.sleep(RETRY_S)
+                await asyncio.sleep(WRITE_RETRY_S)
         found = {item.key: item.value for item in listed}
         return [key for key, value in self.acknowledged.items() if found.get(key) != value]
 

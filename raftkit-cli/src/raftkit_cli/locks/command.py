@@ -17,7 +17,7 @@ from contextlib import suppress
 from raftkit_cli.locks import supervisor
 from raftkit_cli.locks.supervisor import HAS_PROC, KILLED_S, descendants, send
 
-STEP_S = 0.05
+DEADLINE_STEP_S = 0.05
 """A new deadline is sent to the supervisor process only if it is at least this many seconds later than the previous
 one."""
 
@@ -68,7 +68,7 @@ class LockedCommand:
     @property
     def is_running(self) -> bool:
         """Whether the command or one of its descendants runs."""
-        if self._channel is None and time.monotonic() >= self.deadline - STEP_S:
+        if self._channel is None and time.monotonic() >= self.deadline - DEADLINE_STEP_S:
             self._process.kill()
         return self._process.poll() is None
 
@@ -92,7 +92,7 @@ class LockedCommand:
 
     def allow(self, deadline: float) -> None:
         """Let the command run until ``deadline``."""
-        if deadline >= self.deadline + STEP_S:
+        if deadline >= self.deadline + DEADLINE_STEP_S:
             self.deadline = deadline
             self._send_message("deadline", deadline)
 

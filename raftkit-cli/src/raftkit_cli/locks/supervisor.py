@@ -30,7 +30,7 @@ import sys
 import time
 from contextlib import suppress
 
-POLL_S = 0.02
+REAP_POLL_S = 0.02
 KILLED_S = 5.0
 ECHO_S = 0.5
 """Seconds within which a signal counts as a duplicate. A signal to the whole process group, such as Ctrl-C, reaches the
@@ -120,10 +120,10 @@ class Supervisor:
         self._pid = process.pid
         self._report("started", self._pid)
         sources = [woken, self._channel]
-        while self._reap() and (left := self._deadline - time.monotonic()) > POLL_S:
+        while self._reap() and (left := self._deadline - time.monotonic()) > REAP_POLL_S:
             if left <= self._margin:
                 self._end()
-            pause = POLL_S if self._is_ending or self._has_exited else left - self._margin
+            pause = REAP_POLL_S if self._is_ending or self._has_exited else left - self._margin
             for source in select.select(sources, [], [], pause)[0]:
                 if source == woken:
                     os.read(woken, 4096)
@@ -134,7 +134,7 @@ class Supervisor:
         while self._reap() and time.monotonic() < until:
             self._end()
             self._signal_all(signal.SIGKILL)
-            time.sleep(POLL_S / 4)
+            time.sleep(REAP_POLL_S / 4)
 
     def _catch_signals(self) -> int:
         """Install signal handlers, and return a file descriptor that becomes readable when a signal arrives.

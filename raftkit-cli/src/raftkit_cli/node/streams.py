@@ -20,7 +20,7 @@ log = logging.getLogger("raftkit.node")
 
 BUFFER_BYTES = 1024 * 1024
 """Capacity of each stream's buffer. Lines that do not fit are dropped."""
-WAIT_SECONDS = 0.05
+WRITER_WAIT_SECONDS = 0.05
 """Time in each second that writers may spend waiting until their lines are written. While the reader keeps up, a line
 is therefore out before the node goes on, and a crash does not lose it."""
 EXIT_SECONDS = 2.0
@@ -73,7 +73,7 @@ class DroppingWriter(io.BufferedIOBase):
         began = time.monotonic()
         if int(began) != self._second:
             self._second, self._waited = int(began), 0.0
-        self.drain(WAIT_SECONDS - self._waited)
+        self.drain(WRITER_WAIT_SECONDS - self._waited)
         self._waited += time.monotonic() - began
 
     def drain(self, seconds: float) -> None:

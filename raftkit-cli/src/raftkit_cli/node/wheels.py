@@ -12,7 +12,7 @@ from raftkit_core.plugins.importing import import_target
 from raftkit_core.plugins.manager import LoadedPlugins
 from raftkit_core.plugins.url import AdapterUrl
 
-_OWN_PACKAGES = ("raftkit-core", "raftkit-sqlite", "raftkit-redis", "raftkit-http", "raftkit-cli")
+_OWN_WHEELS = ("raftkit-core", "raftkit-sqlite", "raftkit-redis", "raftkit-http", "raftkit-cli")
 """install.sh asks for all of them, and pip would take a missing one from the package index."""
 _CLASS_HINT = "for a class write --state-machine import:"
 _CLASS = re.compile(r"([\w.]+[:.])?[A-Z]\w*")
@@ -31,7 +31,7 @@ def find_wheels(paths: Sequence[Path]) -> list[Path]:
                     f"{package} has two wheels: {wheels[package]} and {wheel}",
                     hint="keep only the release that the nodes are to run",
                 )
-    if paths and (missing := [package for package in _OWN_PACKAGES if package not in wheels]):
+    if paths and (missing := [package for package in _OWN_WHEELS if package not in wheels]):
         folders = " ".join(f"./{package}" for package in missing)
         raise ConfigError(
             f"--wheels has no wheel of {', '.join(missing)}",
@@ -66,7 +66,7 @@ def doubts_about_machine(wheels: Sequence[Path], state_machine: str, plugins: Lo
 
 def _has_plugin(wheel: Path) -> bool:
     """Whether the wheel has a plugin other than raftkit's own."""
-    if _package_of(wheel) in _OWN_PACKAGES:
+    if _package_of(wheel) in _OWN_WHEELS:
         return False
     with zipfile.ZipFile(wheel) as archive:
         lists = (name for name in archive.namelist() if name.endswith(".dist-info/entry_points.txt"))

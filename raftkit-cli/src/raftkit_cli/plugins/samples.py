@@ -10,7 +10,7 @@ import msgspec
 from raftkit_cli.invocation.failures import CliError
 from raftkit_core.util.text_files import read_text
 
-_HINT = "write one JSON command on each line, as POST /v1/write takes them"
+_SAMPLES_HINT = "write one JSON command on each line, as POST /v1/write takes them"
 
 
 def read_commands(path: Path) -> list[Any]:
@@ -18,13 +18,13 @@ def read_commands(path: Path) -> list[Any]:
     try:
         lines = read_text(path).split("\n")
     except (OSError, ValueError) as error:
-        raise CliError("USAGE", f"{path} cannot be read: {error}", hint=_HINT) from error
+        raise CliError("USAGE", f"{path} cannot be read: {error}", hint=_SAMPLES_HINT) from error
     commands = []
     for number, line in enumerate(lines, 1):
         try:
             commands += [msgspec.json.decode(line)] if line.strip() else []
         except (msgspec.DecodeError, RecursionError) as error:
-            raise CliError("USAGE", f"{path}, line {number}: {error}", hint=_HINT) from error
+            raise CliError("USAGE", f"{path}, line {number}: {error}", hint=_SAMPLES_HINT) from error
     if not commands:
-        raise CliError("USAGE", f"{path} has no commands", hint=_HINT)
+        raise CliError("USAGE", f"{path} has no commands", hint=_SAMPLES_HINT)
     return commands

@@ -30,7 +30,7 @@ _JSON_TYPES: dict[type, str] = {
     list: "array",
     dict: "object",
 }
-_CONSTANTS = {"true": True, "false": False, "null": None, "none": None}
+_KEYWORD_VALUES = {"true": True, "false": False, "null": None, "none": None}
 _EXAMPLES = {"array": "'[…]'", "object": "'{…}'"}
 
 
@@ -126,8 +126,8 @@ def _value(text: str, choices: Sequence[Schema]) -> Any:
 
 def _scalar(text: str) -> Any:
     """Parse a number, a truth value or null. Raises: ValueError."""
-    if text.lower() in _CONSTANTS:
-        return _CONSTANTS[text.lower()]
+    if text.lower() in _KEYWORD_VALUES:
+        return _KEYWORD_VALUES[text.lower()]
     with suppress(ValueError):
         return int(text)
     return _finite(text)

@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 
 from raftkit_cli.invocation.failures import CliError
 from raftkit_cli.remote.cluster_status import PER_NODE_S, collect_status
-from raftkit_cli.remote.snapshot_source import POLL_SECONDS, Source
+from raftkit_cli.remote.snapshot_source import SNAPSHOT_POLL_SECONDS, Source
 from raftkit_core.admin.client import ClusterClient
 from raftkit_core.admin.health import ClusterStatus
 from raftkit_core.admin.status import NodeStatus
@@ -26,7 +26,7 @@ from raftkit_core.types.log_id import index_of
 CATCH_UP_SECONDS = 5.0
 """Seconds to wait for a node to apply the leader's last entry, before the leader is looked up again. A new leader may
 have overwritten that entry."""
-PATIENCE_SECONDS = 60.0
+NEXT_SOURCE_SECONDS = 60.0
 """If a node has not written its snapshot after this time, the next node is asked as well."""
 COMPARISON_SECONDS = 2.5
 """Time in which the leader compares what the members have applied, and raises the alarm if it differs."""
@@ -76,7 +76,7 @@ class Backup:
                 errors[node] = error
                 return None
 
-        patience = min(PATIENCE_SECONDS, self.wait_s / (len(candidates) + 1))
+        patience = min(NEXT_SOURCE_SECONDS, self.wait_s / (len(candidates) + 1))
         async with aclosing(_staggered([partial(prepare, node) for node in candidates], patience)) as sources:
             async for source in sources:
                 try:
@@ -195,7 +195,7 @@ class Backup:
                 return cluster
             if elapsed >= self.timeout_s:
                 raise _outdated("no leader answers" if leader is None else f"the leader {leader.id} reaches no quorum")
-            await asyncio.sleep(POLL_SECONDS)
+            await asyncio.sleep(SNAPSHOT_POLL_SECONDS)
 
     async def _look(self) -> ClusterStatus:
         """Collect the members' statuses by way of one node, since the others may be out of this host's reach. If that
@@ -235,7 +235,7 @@ async def locate(
         return None
 
     addresses = list(dict.fromkeys([*advertised, *endpoints]))
-    async with aclosing(_staggered([partial(ask, address) for address in addresses], POLL_SECONDS)) as sources:
+    async with aclosing(_staggered([partial(ask, address) for address in addresses], SNAPSHOT_POLL_SECONDS)) as sources:
         async for source in sources:
             return source
     if isinstance(failure := errors[addresses[0]], Unreachable) and "--cacert" not in (failure.hint or ""):

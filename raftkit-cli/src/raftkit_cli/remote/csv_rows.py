@@ -23,9 +23,9 @@ _THOUSANDS = re.compile(r"[-+]?[1-9]\d{0,2}[.,]\d{3}")
 _CODE = re.compile(r"\+|-?0\d")
 """How a phone number or a postal code may begin, which would lose that as a number."""
 _SKIP_SPACES = "add --skip-spaces to skip the spaces after each delimiter"
-_TIMES = {"date": r"\d{4}-\d\d-\d\d", "date-time": r"\d{4}-\d\d-\d\d", "time": r"\d?\d:\d\d"}
+_TIME_PATTERNS = {"date": r"\d{4}-\d\d-\d\d", "date-time": r"\d{4}-\d\d-\d\d", "time": r"\d?\d:\d\d"}
 """How such a value must begin. pydantic would read a spreadsheet's serial number as seconds since 1970."""
-_WANTED = {
+_WANTED_CELLS = {
     "integer": "a whole number such as 1234",
     "number": "a number such as 1234.5",
     "decimal": "a number such as 1234.5",
@@ -197,12 +197,12 @@ class CsvRows:
             except ValueError as error:
                 raise ValueError(f"{name}: {error}") from None
         for choice in (each for each in choices if kind_of(each) in ("string", "any")):
-            if (start := _TIMES.get(format_of(choice))) is None:
+            if (start := _TIME_PATTERNS.get(format_of(choice))) is None:
                 is_hex = choice.get("contentEncoding") == "base64" and word.startswith("\\x")
                 return word if is_hex else text
             if re.match(start, word):
                 return _with_full_time(word)
-        wanted = dict.fromkeys(_WANTED.get(format_of(each)) or _WANTED[kind_of(each)] for each in choices)
+        wanted = dict.fromkeys(_WANTED_CELLS.get(format_of(each)) or _WANTED_CELLS[kind_of(each)] for each in choices)
         advice = f"; in PostgreSQL, select to_json({name}) as {name}" if "array" in kinds and word[:1] == "{" else ""
         raise ValueError(f"{name} must be {' or '.join(wanted)}, not {text[:60]!r}{advice}")
 

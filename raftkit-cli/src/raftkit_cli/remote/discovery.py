@@ -12,7 +12,7 @@ from raftkit_core.errors import ConfigError, RaftError
 from raftkit_core.types.autopilot import DiscoveredNode
 from raftkit_core.types.membership import Node
 
-POLL_S = 0.5
+DISCOVERY_POLL_S = 0.5
 POLL_FACTOR_MAX = 8
 """While nothing changes, the pause doubles up to this multiple, because every request is a line in the audit log."""
 
@@ -79,7 +79,7 @@ class Discovery:
         if obstacle != self._reported:
             self._report(f"waiting: {obstacle}" + (f"; {hint}" if reports_hint else ""))
             self._reported, self._factor = obstacle, 1
-        await asyncio.sleep(min(POLL_S * self._factor, self._deadline - time.monotonic()))
+        await asyncio.sleep(min(DISCOVERY_POLL_S * self._factor, self._deadline - time.monotonic()))
         self._factor = min(2 * self._factor, POLL_FACTOR_MAX)
 
 

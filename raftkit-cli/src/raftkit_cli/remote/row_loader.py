@@ -35,7 +35,7 @@ from raftkit_core.sessions.client import WRITE_TIMEOUT
 from raftkit_core.types.methods import MethodInfo, NamedCall
 
 BATCH_ROWS = 1024
-BATCH_BYTES = 256 * 1024
+LOAD_BATCH_BYTES = 256 * 1024
 BATCH_SECONDS = 0.2
 """Batches grow only while they are quicker than this, because other writes wait behind them."""
 
@@ -158,7 +158,7 @@ class RowLoader:
 def _read_batch(spool: IO[bytes], position: int, size: int) -> list[Row]:
     spool.seek(position)
     batch: list[Row] = []
-    while len(batch) < size and spool.tell() - position < BATCH_BYTES and (line := spool.readline()):
+    while len(batch) < size and spool.tell() - position < LOAD_BATCH_BYTES and (line := spool.readline()):
         number, _, json = line.rstrip().partition(b" ")
         batch.append(Row(int(number), json))
     return batch

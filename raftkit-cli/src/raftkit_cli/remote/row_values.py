@@ -13,7 +13,7 @@ from raftkit_cli.remote.arguments import Number, Schema, choices_at, format_of, 
 
 ROW_VALUES_MAX = 1_000_000
 """Limit for the values in a row of JSON, or in a cell with JSON. It is checked before they take memory."""
-_TOKEN = re.compile(r'"(?:[^"\\]++|\\.)*+"?|[][{},]')
+_JSON_TOKEN = re.compile(r'"(?:[^"\\]++|\\.)*+"?|[][{},]')
 _DIGITS = re.compile(r"[-+]?\d+(\.\d*)?", re.ASCII)
 _HEXADECIMAL = re.compile(r"0x[0-9a-fA-F]{6,}|(?=.*\d)([0-9a-f]{16,}|[0-9A-F]{16,})", re.ASCII)
 _UNIX_SECONDS = (365 * 86400, 1e10)
@@ -42,7 +42,7 @@ def check_size(text: str, start: int = 0) -> None:
     if len(text) - start <= ROW_VALUES_MAX or text[start] not in "[{":
         return
     depth = values = 0
-    for token in _TOKEN.finditer(text, start):
+    for token in _JSON_TOKEN.finditer(text, start):
         mark = text[token.start()]
         depth += (mark in "[{") - (mark in "]}")
         values += mark in "[{,"

@@ -9,7 +9,7 @@ from raftkit_core.admin.client import ClusterClient
 from raftkit_core.admin.status import NodeStatus
 from raftkit_core.errors import Unreachable
 
-POLL_SECONDS = 0.1
+SNAPSHOT_POLL_SECONDS = 0.1
 TRIES = 24
 """Requests after which an address is given up if only other nodes answer there."""
 TRIGGER_SECONDS = 2.0
@@ -38,7 +38,7 @@ class Source:
         raise Unreachable(f"{node} is not the node that answers at {address}", outcome="not_applied")
 
     async def refresh(self) -> None:
-        await asyncio.sleep(POLL_SECONDS)
+        await asyncio.sleep(SNAPSHOT_POLL_SECONDS)
         again = await self.at(self._client, self.address, self.status.id, self.status.cluster_id)
         self.status, self._is_balanced = again.status, self._is_balanced or again._is_balanced
 

@@ -23,7 +23,7 @@ from raftkit_cli.invocation.plugins import check_schemes, has_keys
 from raftkit_cli.plugins.samples import read_commands
 from raftkit_core.defaults import NEW_CLUSTER_STORAGE
 
-CONTEXT = "demo"
+DEMO_CONTEXT = "demo"
 TAIL_LINES = 12
 
 
@@ -138,7 +138,7 @@ def demo(
     report.seconds = time.monotonic() - began
     if keep is not None:
         report.endpoints = cluster.endpoints
-        remember_local(invocation.out, CONTEXT, endpoints=cluster.endpoints, directory=path)
+        remember_local(invocation.out, DEMO_CONTEXT, endpoints=cluster.endpoints, directory=path)
     _pass(invocation, folder, report, is_kept=keep is not None)
 
 

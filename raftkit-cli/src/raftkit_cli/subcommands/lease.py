@@ -15,7 +15,7 @@ from raftkit_core.admin.client import ClusterClient
 from raftkit_core.errors import RaftError
 from raftkit_core.types.keys import LeaseStatus
 
-RETRY_S = 0.5
+KEEPALIVE_RETRY_S = 0.5
 """The longest pause before a keep-alive that has failed is sent again."""
 
 _id = click.argument("lease_id", metavar="ID", type=LEASE_ID)
@@ -77,13 +77,17 @@ def keep_alive(invocation: Invocation, lease_id: int, once: bool) -> None:
         while not once:
             await asyncio.sleep(pause)
             try:
-                show(await calls.lease_keep_alive(lease_id, timeout=min(invocation.timeout_s, max(interval, RETRY_S))))
+                show(
+                    await calls.lease_keep_alive(
+                        lease_id, timeout=min(invocation.timeout_s, max(interval, KEEPALIVE_RETRY_S))
+                    )
+                )
                 pause = interval
             except RaftError as error:
                 if not error.retryable and error.outcome != "unknown":
                     raise
                 out.note(f"not renewed, trying again: {error.message}")
-                pause = min(interval, RETRY_S)
+                pause = min(interval, KEEPALIVE_RETRY_S)
 
     invocation.is_endless = not once
     with_client(invocation, work, limit_s=None if once else FOREVER_S)

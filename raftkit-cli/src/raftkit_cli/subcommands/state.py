@@ -27,8 +27,10 @@ from raftkit_core.types.data import CorrectionPreview, CorrectState, PreviewCorr
 T = TypeVar("T")
 
 _encode_lines = msgspec.json.Encoder().encode_lines
-_FILE = click.Path(dir_okay=False, path_type=Path)
-_from_option = click.option("--from", "file", type=_FILE, help="Read a file of raftkit snapshot save, not the cluster.")
+_DATA_FILE = click.Path(dir_okay=False, path_type=Path)
+_from_option = click.option(
+    "--from", "file", type=_DATA_FILE, help="Read a file of raftkit snapshot save, not the cluster."
+)
 _dry_run_option = click.option("--dry-run", is_flag=True, help="Show the old and the new value, and change nothing.")
 _path_argument = click.argument("path", metavar="ATTR [KEY]...", nargs=-1, required=True)
 
@@ -165,7 +167,7 @@ def export(invocation: Invocation, attributes: tuple[str, ...], file: Path | Non
 @state.command("changes")
 @click.option("--after", metavar="CLUSTER:INDEX", help="Begin after this cursor, from a change or an export.")
 @click.option("--no-follow", is_flag=True, help="End at the present. Without --after, list all that a node keeps.")
-@click.option("--from", "file", type=_FILE, help="Read the log in a file of raftkit storage backup.")
+@click.option("--from", "file", type=_DATA_FILE, help="Read the log in a file of raftkit storage backup.")
 @pass_invocation
 def changes(invocation: Invocation, after: str | None, no_follow: bool, file: Path | None) -> None:
     """Print what each command changes, as lines of JSON.
@@ -198,7 +200,7 @@ def changes(invocation: Invocation, after: str | None, no_follow: bool, file: Pa
 @state.command("set")
 @click.argument("path", metavar="ATTR [KEY]...", nargs=-1)
 @click.argument("value", metavar="[JSON]")  # with --from, it is the last word of the path
-@click.option("--from", "file", type=_FILE, help="In place of JSON, put back the value in this backup, as it was.")
+@click.option("--from", "file", type=_DATA_FILE, help="In place of JSON, put back the value in this backup, as it was.")
 @_dry_run_option
 @pass_invocation
 def set_value(invocation: Invocation, path: tuple[str, ...], value: str, file: Path | None, dry_run: bool) -> None:

@@ -49,25 +49,25 @@ ROTATION = "#since-0.1.16"
 PREFIXES_MAX = 32
 PREFIX_BYTES_MAX = 512
 TOKENS_MAX = 1000
-FILE_BYTES_MAX = 1024 * 1024
+TOKENS_FILE_BYTES_MAX = 1024 * 1024
 SECRET_CHARS_MAX = 512
 """Longer secrets are refused without hashing."""
 NO_TOKENS = "# no tokens: nobody has access\n"
 """Written when the last token is revoked. The file must not be left empty, because an empty file is taken for a
 truncated copy."""
-LOCK_SECONDS = 10.0
+FILE_LOCK_TIMEOUT = 10.0
 """Maximum time to wait for other processes that change the file."""
 LOCK_POLL_SECONDS = 0.02
 """Interval between attempts to lock the file, since flock has no timeout. Only CLI commands wait here, never a node's
 event loop."""
 
-_NAME = r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}"
+_TOKEN_NAME = r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}"
 _LINE = re.compile(
-    rf"(?P<name>{_NAME})\s+(?P<role>read|write|admin|monitor|backup)"
+    rf"(?P<name>{_TOKEN_NAME})\s+(?P<role>read|write|admin|monitor|backup)"
     r"\s+sha256:(?P<hash>[0-9a-f]{64})(?P<options>\s+(?:prefix|expires)=.*)?"
 )
 _ROTATION_LINE = re.compile(
-    rf"\s*{re.escape(ROTATION)}\s+(?P<name>{_NAME})\s+sha256:(?P<new>[0-9a-f]{{64}})"
+    rf"\s*{re.escape(ROTATION)}\s+(?P<name>{_TOKEN_NAME})\s+sha256:(?P<new>[0-9a-f]{{64}})"
     r"\s+replaces=sha256:(?P<old>[0-9a-f]{64})(?:\s+expires=(?P<expires>\S+))?\s*"
 )
 
@@ -244,7 +244,7 @@ def read_changed_tokens(path: Path) -> TokenTable:
 
 def _read(path: Path) -> str:
     try:
-        data = read_bytes(path, FILE_BYTES_MAX)
+        data = read_bytes(path, TOKENS_FILE_BYTES_MAX)
     except OSError as error:
         raise ConfigError(
             f"the tokens file {path} cannot be read: {error.strerror or error}", hint="raftkit token new makes one"
@@ -265,7 +265,7 @@ def new_token(
     Raises: ConfigError: the name is invalid or taken, the prefixes are invalid, or the file cannot be read or written.
     """
     secret = new_secret()
-    if not re.fullmatch(_NAME, name):
+    if not re.fullmatch(_TOKEN_NAME, name):
         raise ConfigError(f"{name[:80]!r} is no name for a token", hint="use 1 to 63 of A-Z a-z 0-9 . _ -")
     try:
         line = _line_of(Token(name, role, sha256(secret.encode()).digest(), _checked(prefixes, role), expires))
@@ -383,11 +383,11 @@ def changing(path: Path) -> Iterator[None]:
     except OSError as error:
         raise ConfigError(f"the folder {path.parent} cannot be opened: {error.strerror or error}") from None
     try:
-        give_up_at = time.monotonic() + LOCK_SECONDS
+        give_up_at = time.monotonic() + FILE_LOCK_TIMEOUT
         while not _locked(folder):
             if time.monotonic() >= give_up_at:
                 raise ConfigError(
-                    f"another process has been changing {path} for {LOCK_SECONDS:g} s",
+                    f"another process has been changing {path} for {FILE_LOCK_TIMEOUT:g} s",
                     hint=f"see who: fuser -v {path.parent}",
                 )
             time.sleep(LOCK_POLL_SECONDS)

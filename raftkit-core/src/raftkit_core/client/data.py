@@ -20,7 +20,7 @@ T = TypeVar("T")
 EffectSource: TypeAlias = Callable[[], AsyncGenerator[list[AppliedEffect], None]]
 """Yields batches of effects. After an error, another call continues behind the last batch."""
 
-STEP_BYTES = 4 * 1024
+CONVERT_IN_LOOP_BYTES = 4 * 1024
 """More data than this is converted to rows in a thread, because the reader's event loop may also run a node."""
 
 
@@ -114,7 +114,7 @@ async def stored_at(source: DataCalls, path: Sequence[str]) -> tuple[Any, bytes]
 
 async def _converted(convert: Callable[[Any], T], data: Any, size_bytes: int) -> T:
     await checkpoint(line="watches")
-    return await start_in_thread(convert, data) if size_bytes > STEP_BYTES else convert(data)
+    return await start_in_thread(convert, data) if size_bytes > CONVERT_IN_LOOP_BYTES else convert(data)
 
 
 def _name_of(kind: Any) -> str:

@@ -18,7 +18,7 @@ from raftkit_core.types.membership import Membership, StoredMembership
 from raftkit_core.types.snapshot import SnapshotMeta
 from raftkit_core.types.vote import Vote, vote_ge
 
-PATIENCE = (1, 1, 1, 2, 4)
+TIMEOUT_FACTORS = (1, 1, 1, 2, 4)
 """The least factor on the timeouts of an election, by the number of terms since the last commit. A failover takes one
 term, or two after a split vote. Greater factors would delay the recovery from network faults."""
 PATIENT_WRITES = 3
@@ -181,7 +181,7 @@ class EngineParts:
             return 1
         write_seconds = min(state.io.write_seconds, self.config.storage_stall_timeout)
         for_own_disk = 1 + int(PATIENT_WRITES * write_seconds / self._least_timeout)
-        return max(PATIENCE[min(terms, len(PATIENCE) - 1)], for_own_disk)
+        return max(TIMEOUT_FACTORS[min(terms, len(TIMEOUT_FACTORS) - 1)], for_own_disk)
 
     def known_leader(self) -> NodeId | None:
         """The leader as far as this node knows: itself if it leads, otherwise the other node that its saved vote

@@ -14,7 +14,7 @@ from msgspec import UNSET, UnsetType
 
 from raftkit_core.errors import CommandRejected, LeaseNotFound, PreconditionFailed, TooManyKeys
 from raftkit_core.kv.changes import BatchChanges, KvResults, record_after
-from raftkit_core.kv.draft import BOUNDS, Budget, Draft
+from raftkit_core.kv.draft import BOUNDS_TEXT, Budget, Draft
 from raftkit_core.kv.ranges import Selection
 from raftkit_core.kv.rules import Cells, commands_in, decide, decide_all, named_keys, parts_of, shown
 from raftkit_core.kv.store import KvReader
@@ -332,7 +332,7 @@ def lease_not_found(lease_id: int) -> LeaseNotFound:
 
 def _too_many() -> TooManyKeys:
     return TooManyKeys(
-        f"the command would touch more than {BOUNDS}; nothing was changed",
+        f"the command would touch more than {BOUNDS_TEXT}; nothing was changed",
         hint="use smaller ranges, or delete in batches by giving a limit",
     )
 

@@ -50,7 +50,7 @@ _PUT_RECORD_TAG = b"put_record"
 _TAGGED_RESULT = msgspec.msgpack.encode("type")
 """What follows the first byte of a result of level 3."""
 _SHORTEST_BYTES = len(msgspec.msgpack.encode(Put("k", b"")))
-_SINGLE = frozenset((Put, Delete, CompareAndSet))
+_SINGLE_KEY_COMMANDS = frozenset((Put, Delete, CompareAndSet))
 _PART_COST = 4
 """How many plain commands one comparison or operation of level 3 counts for in a batch."""
 _VALUE_COST = 64
@@ -122,7 +122,7 @@ class KvCodec(MsgspecCodec):
             if isinstance(command, KvCommand | RecordCommand):
                 name_wrong_field(command, BadCommand)
             raise
-        if type(command) not in _SINGLE:
+        if type(command) not in _SINGLE_KEY_COMMANDS:
             check_selections(command, BadCommand)
         check_command(decoded)
         return body, decoded
@@ -132,7 +132,7 @@ class KvCodec(MsgspecCodec):
             command = self._command.decode(body)
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
             raise BadCommand(f"the command cannot be decoded: {error}") from error
-        if type(command) not in _SINGLE or len(command.key) > _CERTAINLY_SHORT:
+        if type(command) not in _SINGLE_KEY_COMMANDS or len(command.key) > _CERTAINLY_SHORT:
             check_command(command)
         return command
 

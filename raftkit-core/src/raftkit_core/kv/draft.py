@@ -14,11 +14,11 @@ from raftkit_core.kv.ranges import text_bounds
 from raftkit_core.kv.store import KvReader, size_of
 from raftkit_core.types.keys import MAX_BYTES_AT_ONCE, MAX_KEYS_AT_ONCE, KeyChange, KeyRange, KeyRecord, Lease
 
-FIRST_PAGE_KEYS, PAGE_KEYS = 16, 2000
+FIRST_PAGE_KEYS, SCAN_PAGE_KEYS = 16, 2000
 """The pages of a scan grow, because it may end at its first key."""
 SMALL_VALUE_BYTES = 4096
 """Values up to this size are always kept, since a batch of them takes little memory."""
-BOUNDS = f"{MAX_KEYS_AT_ONCE} keys or {MAX_BYTES_AT_ONCE >> 20} MiB"
+BOUNDS_TEXT = f"{MAX_KEYS_AT_ONCE} keys or {MAX_BYTES_AT_ONCE >> 20} MiB"
 
 
 class Budget:
@@ -145,7 +145,7 @@ class Draft:
         page_keys = FIRST_PAGE_KEYS
         while low < high:
             page = await self._reader.scan(keys, min(page_keys, limit - len(found) + FIRST_PAGE_KEYS))
-            page_keys = min(4 * page_keys, PAGE_KEYS)
+            page_keys = min(4 * page_keys, SCAN_PAGE_KEYS)
             await self._load_leases(page)
             end = bisect_left(created, page[-1].key) if page else len(created)
             unchanged = {stored.key: stored for stored in page if stored.key not in self.stored}
@@ -172,7 +172,7 @@ class Draft:
         stored = [key for keys in await self._reader.lease_keys(list(rank)) for key in keys] if rank else []
         missing = [key for key in stored if key not in self.records]
         while missing:
-            del missing[: await self._load(missing[:PAGE_KEYS], keeps_values=True)]
+            del missing[: await self._load(missing[:SCAN_PAGE_KEYS], keeps_values=True)]
         records = map(self.records.__getitem__, dict.fromkeys([*stored, *self.stored]) if rank else ())
         attached = sorted([each for each in records if each is not None and each.lease in rank], key=attrgetter("key"))
         return sorted(attached, key=lambda each: rank[each.lease])
@@ -230,7 +230,7 @@ class Draft:
         for lease_id in self._leases_before:
             lease = self.leases[lease_id]
             if lease is not None and (lease.key_count > MAX_KEYS_AT_ONCE or lease.size_bytes > MAX_BYTES_AT_ONCE):
-                raise TooManyKeys(f"the lease {lease_id} would hold more than {BOUNDS}", hint="use several leases")
+                raise TooManyKeys(f"the lease {lease_id} would hold more than {BOUNDS_TEXT}", hint="use several leases")
             if lease is not None and lease.is_implicit and not lease.key_count:
                 self.leases[lease_id] = None
         for lease_id, before in self._leases_before.items():

@@ -43,13 +43,13 @@ the event loop for about 15 ms."""
 Row = tuple[str, bytes, int]
 """Key, value, revision."""
 
-_HEAD = struct.Struct(">IIQ")
-ROW_BYTES = _HEAD.size
+_ITEM_HEAD = struct.Struct(">IIQ")
+ROW_BYTES = _ITEM_HEAD.size
 """Size of a row's header in bytes."""
 _LEASE_KIND, _DETAILS_KIND, _OWNER_KIND = 1, 2, 3
-_LEASE = struct.Struct(">IIQQII?")
+_LEASE_HEAD = struct.Struct(">IIQQII?")
 _DETAILS = struct.Struct(">IIQQQ")
-LEASE_BYTES = _LEASE.size
+LEASE_BYTES = _LEASE_HEAD.size
 DETAILS_BYTES = _DETAILS.size
 
 
@@ -65,15 +65,15 @@ def encoded_size(record: KeyRecord) -> int:
 
 def encode_lease(lease: Lease) -> bytes:
     """Return the bytes of ``lease`` in the stream."""
-    row = _LEASE.pack(0, _LEASE_KIND, lease.id, lease.ttl_ms, lease.key_count, lease.size_bytes, lease.is_implicit)
+    row = _LEASE_HEAD.pack(0, _LEASE_KIND, lease.id, lease.ttl_ms, lease.key_count, lease.size_bytes, lease.is_implicit)
     if not lease.owner:
         return row
     owner = lease.owner.encode()
-    return _HEAD.pack(0, _OWNER_KIND, len(owner)) + owner + row
+    return _ITEM_HEAD.pack(0, _OWNER_KIND, len(owner)) + owner + row
 
 
 def _decode_lease(row: bytes) -> Lease:
-    fields = _LEASE.unpack(row[-LEASE_BYTES:])
+    fields = _LEASE_HEAD.unpack(row[-LEASE_BYTES:])
     if fields[:2] != (0, _LEASE_KIND):
         raise _corrupt("an owner is not followed by its lease")
     try:
@@ -94,7 +94,7 @@ def encode_state(items: Iterable[Lease | KeyRecord]) -> Iterator[bytes]:
                 pending.append(_DETAILS.pack(0, _DETAILS_KIND, item.create_revision, item.version, item.lease))
                 size += DETAILS_BYTES
             encoded, value = item.key.encode(), item.value
-            pending += (_HEAD.pack(len(encoded), len(value), item.revision), encoded, value)
+            pending += (_ITEM_HEAD.pack(len(encoded), len(value), item.revision), encoded, value)
             size += ROW_BYTES + len(encoded) + len(value)
         elif isinstance(item, Lease):
             pending.append(encode_lease(item))
@@ -126,7 +126,7 @@ class _Decoder:
         data = self._buffer + chunk
         position = 0
         while len(data) - position >= ROW_BYTES:
-            key_size, value_size, revision = _HEAD.unpack_from(data, position)
+            key_size, value_size, revision = _ITEM_HEAD.unpack_from(data, position)
             start = position + ROW_BYTES
             if not key_size and value_size in (_LEASE_KIND, _DETAILS_KIND):
                 end = position + (LEASE_BYTES if value_size == _LEASE_KIND else DETAILS_BYTES)

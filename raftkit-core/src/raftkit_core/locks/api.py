@@ -11,7 +11,7 @@ from types import TracebackType
 from typing import Literal, Self, TypeVar, overload
 
 from raftkit_core.errors import BadRequest, ConfigError, RaftError, WaitTimeout
-from raftkit_core.locks.client import PAUSE_SECONDS, Held, LockKeeper, LockRequest
+from raftkit_core.locks.client import LOCK_RETRY_SECONDS, Held, LockKeeper, LockRequest
 from raftkit_core.locks.exit_guard import guard, guarded_exit
 from raftkit_core.types.locks import (
     ELECTION,
@@ -256,7 +256,7 @@ class LockClient:
             except RaftError as error:
                 if keeper.calls.is_final(error):
                     raise
-                await asyncio.sleep(PAUSE_SECONDS)
+                await asyncio.sleep(LOCK_RETRY_SECONDS)
             if current.holders != former.holders:
                 yield [list(current.holders)]
 

@@ -39,17 +39,17 @@ log = logging.getLogger("raftkit")
 
 SESSION_SECONDS = 15.0
 """Default time to live of a client's session: the longest time that a dead client keeps its locks."""
-WAIT_SECONDS = 25.0
+GRANT_POLL_TIMEOUT = 25.0
 """Long-poll timeout while waiting for a grant; shorter than the idle timeout of proxies."""
-PAUSE_SECONDS = 0.2
+LOCK_RETRY_SECONDS = 0.2
 """Pause after a failed request."""
 SETTLE_SECONDS = 0.005
 """Interval at which a lock's release checks whether the holder's writes have finished."""
-POLL_SECONDS = 1.0
+SESSION_POLL_SECONDS = 1.0
 """Longest time until a client notices that the cluster has ended its session early."""
-CLOSE_SECONDS = 10.0
+HOLDERS_END_SECONDS = 10.0
 """How long ``close`` waits for ``with`` blocks to end. The locks of unfinished blocks expire with the session."""
-RETRY_SECONDS = 1.0
+CLOSE_RETRY_SECONDS = 1.0
 """Pause between attempts to close a session during an outage."""
 
 
@@ -308,7 +308,7 @@ class LockKeeper:
                     if isinstance(error, OutcomeUnknown):
                         raise self._unreachable() from error
                     raise
-                await asyncio.sleep(min(PAUSE_SECONDS, until - now()))
+                await asyncio.sleep(min(LOCK_RETRY_SECONDS, until - now()))
             self._withdraw(request)
         raise Stopped(f"the request for {enter.name} was withdrawn", outcome="not_applied")
 
@@ -332,7 +332,7 @@ class LockKeeper:
         def sending(serial: int) -> None:
             request.place = session, serial
 
-        timeout = min(self.timeout, max(limit - asyncio.get_running_loop().time(), PAUSE_SECONDS))
+        timeout = min(self.timeout, max(limit - asyncio.get_running_loop().time(), LOCK_RETRY_SECONDS))
         entered: Entered = await session.write(enter, timeout=timeout, on_serial=sending)
         if entered.token is None or request.place is None:
             request.place = None  # the cluster did not queue the request, so there is nothing to release
@@ -365,14 +365,14 @@ class LockKeeper:
         """Long-poll for grants while a lock request waits. One poll covers all requests of the session."""
         while poll.is_needed:
             poll.was_late = poll.session.was_late
-            seconds = poll.session.coalesced(WAIT_SECONDS)
+            seconds = poll.session.coalesced(GRANT_POLL_TIMEOUT)
             try:
                 poll.add_grants(await self.calls.granted(poll.session.ref, poll.after, seconds))
             except RaftError as error:
                 if self.calls.is_final(error):
                     poll.end(error)
                 else:
-                    await asyncio.sleep(PAUSE_SECONDS)
+                    await asyncio.sleep(LOCK_RETRY_SECONDS)
         if self._poll is poll:
             self._poll = None
 
@@ -418,7 +418,7 @@ class LockKeeper:
             except RaftError as error:
                 if self.calls.is_final(error):
                     return self._retire(session)
-                await asyncio.sleep(PAUSE_SECONDS)
+                await asyncio.sleep(LOCK_RETRY_SECONDS)
 
     async def _register_again(self, request: LockRequest) -> None:
         while not request.is_ended and not self._is_closed:
@@ -426,11 +426,11 @@ class LockKeeper:
                 await self.enter(request)
                 return
             self._withdraw(request)
-            await asyncio.sleep(PAUSE_SECONDS)
+            await asyncio.sleep(LOCK_RETRY_SECONDS)
 
     async def close(self, waits_for: Callable[[object], bool] | None = None) -> None:
         """Notify all ``with`` blocks that their locks are lost, wait until they have ended, then close the session. If
-        a block does not end within ``CLOSE_SECONDS``, the session expires instead.
+        a block does not end within ``HOLDERS_END_SECONDS``, the session expires instead.
 
         ``waits_for(caller)`` returns whether to wait for the block of that task or thread. By default, every block
         except that of the current task is waited for.
@@ -452,7 +452,7 @@ class LockKeeper:
             self._retire(self._session)
         try:
             with suppress(TimeoutError):
-                async with asyncio.timeout(CLOSE_SECONDS):
+                async with asyncio.timeout(HOLDERS_END_SECONDS):
                     for request in awaited:
                         await request.released.wait()
             for session, closing in self._retired.items():
@@ -480,7 +480,7 @@ class LockKeeper:
             if self._opening is None or self._opening.done():
                 self._opening = self._spawn(self._open_session())
             opening = self._opening
-            left = max(limit - asyncio.get_running_loop().time(), PAUSE_SECONDS)
+            left = max(limit - asyncio.get_running_loop().time(), LOCK_RETRY_SECONDS)
             await asyncio.wait([opening], timeout=None if left == inf else left)
             if not opening.done():
                 raise self._unreachable()
@@ -510,7 +510,9 @@ class LockKeeper:
         if left <= 0:
             self._retire(session)
             return
-        self._timer = asyncio.get_running_loop().call_later(min(left, session.coalesced(POLL_SECONDS)), self._look)
+        self._timer = asyncio.get_running_loop().call_later(
+            min(left, session.coalesced(SESSION_POLL_SECONDS)), self._look
+        )
         # Late keep-alives suggest that the node that is polled for grants may never respond, which would stall the wait
         # queue, so restart the poll. Do so only when `was_late` changes: an overloaded cluster, where every keep-alive
         # is late, must not get more requests.
@@ -549,7 +551,7 @@ class LockKeeper:
                 await request.released.wait()
         await session.close(timeout=self.timeout)
         while session.is_close_pending and not self._is_closed:
-            await asyncio.sleep(RETRY_SECONDS)
+            await asyncio.sleep(CLOSE_RETRY_SECONDS)
             await session.send_close(self.timeout)
         del self._retired[session]
 

@@ -53,7 +53,7 @@ from raftkit_core.types.ids import MAX_FRAME_BYTES, NodeId
 from raftkit_core.types.messages import HelloResponse
 from raftkit_core.util.deadlines import Deadlines
 
-CALLS_MAX = 4096
+PENDING_CALLS_MAX = 4096
 """Limit of pending calls on one channel."""
 CALL_BYTES_MAX = 2 * MAX_FRAME_BYTES
 """Limit for the total size of the pending requests on one channel. A frame of the maximum size fits into it."""
@@ -236,7 +236,7 @@ class CallLane:
             link is None
             or size > self._body_bytes_max
             or bytes_pending > CALL_BYTES_MAX
-            or len(calls) >= CALLS_MAX
+            or len(calls) >= PENDING_CALLS_MAX
             or link.unsent_bytes
         ) and (refusal := self._refusal(size, link)) is not None:
             call.set_exception(refusal)
@@ -491,7 +491,7 @@ class CallLane:
             return Unreachable(f"the {self.name} to {self.target} is closed")
         if size > self._body_bytes_max:
             return PayloadTooLarge(f"a message of {size} bytes is too large for the {self.name} to {self.target}")
-        if len(self._calls) >= CALLS_MAX or (self._calls and self._call_bytes + size > CALL_BYTES_MAX):
+        if len(self._calls) >= PENDING_CALLS_MAX or (self._calls and self._call_bytes + size > CALL_BYTES_MAX):
             return PeerBusy(f"{len(self._calls)} calls to {self.target} are pending already")
         if link is not None and (unsent := link.unsent_bytes) and unsent + size > CALL_BYTES_MAX:
             # The unsent bytes include requests whose callers have given up. Without this limit, those requests would

@@ -18,7 +18,7 @@ from raftkit_core.node.threads import GroupAddress, address_of
 from raftkit_core.util.cancel_scope import CancelScope
 from raftkit_core.util.tasks import to_its_end
 
-GRACE_SECONDS = 1.0
+CANCEL_DELAY_SECONDS = 1.0
 """Seconds between the failure of a node and the cancellation of its ``async with`` block. In this time the code in the
 block can handle the failure itself."""
 
@@ -130,7 +130,7 @@ class _Block:
 
     async def _watch(self) -> None:
         await self._raft.stopped()
-        await asyncio.sleep(GRACE_SECONDS)
+        await asyncio.sleep(CANCEL_DELAY_SECONDS)
         if not self._raft.is_stopping:
             self._failure = self._raft._core.stop_error()
             self._cancel_scope.request()

@@ -163,11 +163,11 @@ def build_services(
     )
 
 
-SWEEP_SECONDS = 3600.0
+FROZEN_SWEEP_SECONDS = 3600.0
 """About how often a node with ``freeze_gc`` checks whether the frozen objects need a collection."""
-ANSWER_SECONDS = 0.01
+DRAIN_POLL_SECONDS = 0.01
 """How often a stopping node checks whether all callers have their response."""
-HANDOVERS_MAX = 12
+CONCURRENT_TRANSFERS_MAX = 12
 """Groups at one address that transfer their leadership at a time. Each new leader must connect to its peers, and if a
 hundred did so at once, most would lose their election."""
 HANDOVER_WAIT_SECONDS = 3.0
@@ -217,7 +217,7 @@ async def _sweep_frozen_objects(core: RaftCore, members: MembershipChanges, netw
     """Free frozen garbage. Nodes do so at different times, and a leader hands over first, because the pause is long."""
     dice = Random(core.engine.config.id)
     while True:
-        await asyncio.sleep(SWEEP_SECONDS * dice.uniform(0.5, 1.5))
+        await asyncio.sleep(FROZEN_SWEEP_SECONDS * dice.uniform(0.5, 1.5))
         if COLLECTOR.is_sweep_due:
             if await _transfer_leadership(core, members, network):
                 await asyncio.sleep(core.config.election_timeout_max_ms / 1000)  # clients move to the new leader
@@ -229,7 +229,7 @@ async def _transfer_leadership(core: RaftCore, members: MembershipChanges, netwo
     with suppress(RaftError):
         others = [voter for voter in core.engine.effective.voter_ids if voter != core.engine.config.id]
         if others and core.fatal is None and core.engine.is_leader:
-            semaphore = _handovers.setdefault(id(network), asyncio.Semaphore(HANDOVERS_MAX))
+            semaphore = _handovers.setdefault(id(network), asyncio.Semaphore(CONCURRENT_TRANSFERS_MAX))
             async with AsyncExitStack() as stack:
                 with suppress(TimeoutError):
                     async with asyncio.timeout(HANDOVER_WAIT_SECONDS):
@@ -256,6 +256,6 @@ async def _finish_writes(core: RaftCore, forwarder: Forwarder) -> None:
         if loop.time() - began >= max(core.config.election_timeout_max_ms / 1000, WRITE_TIMEOUT if may_finish else 0):
             break
         waited = True
-        await asyncio.sleep(ANSWER_SECONDS)
+        await asyncio.sleep(DRAIN_POLL_SECONDS)
     if waited and core.fatal is None:
-        await asyncio.sleep(ANSWER_SECONDS)  # let the responses be sent
+        await asyncio.sleep(DRAIN_POLL_SECONDS)  # let the responses be sent

@@ -19,7 +19,7 @@ from raftkit_core.types.autopilot import LEAVE_SECONDS
 from raftkit_core.util.loop_thread import close_all, do_other_threads_run
 
 EXIT_STATUS = 128 + signal.SIGTERM
-LIMIT_SECONDS = 20.0
+SIGTERM_LIMIT_SECONDS = 20.0
 """The process ends at the latest this long after SIGTERM, plus the time to leave if a node has ``join``."""
 THREADS_SECONDS = 2.0
 """Seconds that other threads get to finish after the main thread has ended and all nodes are closed."""
@@ -72,7 +72,7 @@ class _Sigterm:
         if not self._ends or os.getpid() != self._process:
             signal.raise_signal(signal.SIGTERM)
         self._is_received = True
-        _end_after(self._leave_seconds + LIMIT_SECONDS)
+        _end_after(self._leave_seconds + SIGTERM_LIMIT_SECONDS)
         # The main thread has ended, and Python is waiting for the other threads.
         if not threading.main_thread().is_alive():
             self.main_thread_ended()

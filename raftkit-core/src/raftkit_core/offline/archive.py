@@ -36,14 +36,14 @@ from raftkit_core.util.durable_files import open_file, sync_file, sync_folder
 
 T = TypeVar("T")
 
-MAGIC = b"raftkit-backup/1\n"
-MAX_SECTION_BYTES = MAX_ENTRY_BYTES + 4 * 1024 * 1024
+BACKUP_MAGIC = b"raftkit-backup/1\n"
+MAX_BACKUP_SECTION_BYTES = MAX_ENTRY_BYTES + 4 * 1024 * 1024
 """Large enough for one entry of the maximum size."""
-HEADER, ENTRIES, SNAPSHOT, END = b"H", b"L", b"B", b"E"
+HEADER_SECTION, ENTRIES_SECTION, SNAPSHOT_SECTION, END_SECTION = b"H", b"L", b"B", b"E"
 
 _FRAME = struct.Struct(">cII")
 _CHECKED = struct.Struct(">cI")
-_ORDER = {HEADER: 0, ENTRIES: 1, SNAPSHOT: 2, END: 3}
+_BACKUP_ORDER = {HEADER_SECTION: 0, ENTRIES_SECTION: 1, SNAPSHOT_SECTION: 2, END_SECTION: 3}
 _COMPRESSORS = {b"\x1f\x8b": "gzip", b"\x28\xb5\x2f\xfd": "zstd", b"\xfd7zXZ\0": "xz", b"BZh": "bzip2"}
 
 
@@ -149,16 +149,16 @@ class BackupWriter:
         self._file = file
         # As plain dicts, so that the bytes do not depend on the number of fields that are not set.
         plain = msgspec.to_builtins(header, builtin_types=(bytes,), order="deterministic")
-        file.write(MAGIC + section(HEADER, msgspec.msgpack.encode(plain)))
+        file.write(BACKUP_MAGIC + section(HEADER_SECTION, msgspec.msgpack.encode(plain)))
 
     def entries(self, entries: Sequence[Entry]) -> None:
-        self._file.write(section(ENTRIES, msgspec.msgpack.encode(entries)))
+        self._file.write(section(ENTRIES_SECTION, msgspec.msgpack.encode(entries)))
 
     def snapshot(self, data: bytes) -> None:
-        self._file.write(section(SNAPSHOT, data))
+        self._file.write(section(SNAPSHOT_SECTION, data))
 
     def end(self) -> None:
-        self._file.write(section(END, self._file.running_digest()))
+        self._file.write(section(END_SECTION, self._file.running_digest()))
 
 
 class BackupFile:
@@ -178,12 +178,12 @@ class BackupFile:
         expected = next_index(self.header.state.last_purged)
         snapshot = hashlib.sha256()
         for kind, payload in self._sections():
-            if kind == ENTRIES:
+            if kind == ENTRIES_SECTION:
                 for entry in _decode(self.path, payload, list[Entry]):
                     if entry.index != expected:
                         raise _damaged(self.path, f"entry {entry.log_id} in the place of entry {expected}")
                     expected += 1
-            elif kind == SNAPSHOT:
+            elif kind == SNAPSHOT_SECTION:
                 snapshot.update(payload)
         if expected != next_index(self.header.state.last_log_id):
             raise _damaged(
@@ -195,17 +195,17 @@ class BackupFile:
 
     def entries(self) -> Iterator[list[Entry]]:
         for kind, payload in self._sections():
-            if kind == ENTRIES:
+            if kind == ENTRIES_SECTION:
                 yield _decode(self.path, payload, list[Entry])
 
     def snapshot(self) -> Iterator[bytes]:
         for kind, payload in self._sections():
-            if kind == SNAPSHOT:
+            if kind == SNAPSHOT_SECTION:
                 yield payload
 
     def _read_header(self) -> BackupHeader:
         for kind, payload in self._sections():
-            if kind == HEADER:
+            if kind == HEADER_SECTION:
                 return _decode(self.path, payload, BackupHeader)
         raise _damaged(self.path, "it has no header")
 
@@ -213,34 +213,38 @@ class BackupFile:
         """All sections, each with its checksum checked; the digest of the file is checked at the end."""
         digest = hashlib.sha256()
         with translated(self.path, "read"), self.path.open("rb") as handle:
-            magic = handle.read(len(MAGIC))
+            magic = handle.read(len(BACKUP_MAGIC))
             if magic.startswith(b"raftkit-snapshot/"):
                 hint = "give a file of raftkit storage backup; this one has no log, and is for snapshot restore"
                 raise _damaged(self.path, "this is a snapshot, not a backup of a store", hint=hint)
             refuse_compressed(self.path, magic, "backup")
-            if magic != MAGIC:
+            if magic != BACKUP_MAGIC:
                 raise _damaged(self.path, f"it starts with {magic!r}: not a raftkit backup, or from another version")
             digest.update(magic)
             last: bytes | None = None
             while frame := handle.read(_FRAME.size):
                 position = handle.tell() - len(frame)
-                if len(frame) < _FRAME.size or last == END:
+                if len(frame) < _FRAME.size or last == END_SECTION:
                     raise _damaged(self.path, f"bytes that are no section at {position}")
                 kind, length, checksum = _FRAME.unpack(frame)
-                if kind not in _ORDER or length > MAX_SECTION_BYTES or (last is None) != (kind == HEADER):
+                if (
+                    kind not in _BACKUP_ORDER
+                    or length > MAX_BACKUP_SECTION_BYTES
+                    or (last is None) != (kind == HEADER_SECTION)
+                ):
                     raise _damaged(self.path, f"no section at byte {position}")
-                if last is not None and (_ORDER[kind], kind) < (_ORDER[last], last):
+                if last is not None and (_BACKUP_ORDER[kind], kind) < (_BACKUP_ORDER[last], last):
                     raise _damaged(self.path, f"a section out of order at byte {position}")
                 payload = handle.read(length)
                 if len(payload) < length or _checksum(kind, payload) != checksum:
                     raise _damaged(self.path, f"the section at byte {position} does not match its checksum")
-                if kind == END and payload != digest.digest():
+                if kind == END_SECTION and payload != digest.digest():
                     raise _damaged(self.path, "its sha256 does not match its content")
                 digest.update(frame)
                 digest.update(payload)
                 last = kind
                 yield kind, payload
-            if last != END:
+            if last != END_SECTION:
                 raise _damaged(self.path, "it is cut off before its last section")
             self.size_bytes, self.sha256 = handle.tell(), digest.hexdigest()
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import msgspec
 
 from raftkit_core.errors import IdentityError, StorageCorrupt
-from raftkit_core.offline.archive import MAGIC as BACKUP
+from raftkit_core.offline.archive import BACKUP_MAGIC as BACKUP
 from raftkit_core.offline.archive import refuse_compressed, translated
 from raftkit_core.offline.move import UNFINISHED, finish
 from raftkit_core.offline.store import Progress, ProgressListener, no_progress, open_target, write_log
@@ -22,7 +22,7 @@ from raftkit_core.types.membership import Membership, Node, StoredMembership
 from raftkit_core.types.snapshot import SnapshotMeta
 from raftkit_core.types.vote import Vote
 
-PIECE_BYTES = 1024 * 1024
+SEED_READ_BYTES = 1024 * 1024
 
 
 class SavedSnapshot(msgspec.Struct, frozen=True, kw_only=True):
@@ -64,7 +64,7 @@ class SnapshotCheck:
 
 def pieces(path: Path) -> Iterator[bytes]:
     with translated(path, "read"), path.open("rb") as handle:
-        while data := handle.read(PIECE_BYTES):
+        while data := handle.read(SEED_READ_BYTES):
             yield data
 
 

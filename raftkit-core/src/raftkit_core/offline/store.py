@@ -20,7 +20,7 @@ from raftkit_core.types.identity import StoreIdentity
 from raftkit_core.types.log_id import LogId, index_of
 from raftkit_core.types.membership import StoredMembership
 
-READ_BYTES = 1024 * 1024
+STORE_READ_BYTES = 1024 * 1024
 
 
 class Progress(msgspec.Struct, frozen=True):
@@ -155,7 +155,7 @@ async def open_target(
 async def walk_log(log: RaftLogStorage, first: int, last: int) -> AsyncIterator[list[Entry]]:
     """The entries ``first`` to ``last``, in batches. Raises: StorageError, StorageCorrupt."""
     while first <= last:
-        entries = await log.read(first, last + 1, READ_BYTES)
+        entries = await log.read(first, last + 1, STORE_READ_BYTES)
         if not entries or entries[0].index != first:
             raise StorageError(f"entry {first} is missing from the log", subject="log", verb="read")
         yield entries

@@ -9,7 +9,7 @@ import re
 import msgspec
 
 from raftkit_core.errors import RaftError, StorageCorrupt, StorageError, StorageLocked
-from raftkit_core.offline.store import READ_BYTES, Progress, ProgressListener, no_progress, no_store
+from raftkit_core.offline.store import STORE_READ_BYTES, Progress, ProgressListener, no_progress, no_store
 from raftkit_core.storage.interface import LogState, RaftLogStorage, RaftSnapshotStorage
 from raftkit_core.storage.snapshot_format import SnapshotDecoder, SnapshotHeader, check_fits
 from raftkit_core.types.adapter import AdapterContext
@@ -19,7 +19,7 @@ from raftkit_core.types.log_id import LogId, index_of, next_index
 from raftkit_core.types.snapshot import SnapshotMeta
 
 FINDINGS_KEPT = 100
-READ_ENTRIES = 4096
+VERIFY_READ_ENTRIES = 4096
 _HEX = re.compile(r"[0-9a-f]{32}\Z")
 
 
@@ -120,10 +120,10 @@ async def _check_log(log: RaftLogStorage, state: LogState, report: StoreReport, 
     before: LogId | None = state.last_purged
     time_ms = 0
     index = first
-    count = READ_ENTRIES
+    count = VERIFY_READ_ENTRIES
     while index <= last:
         try:
-            entries = await log.read(index, min(index + count, last + 1), READ_BYTES)
+            entries = await log.read(index, min(index + count, last + 1), STORE_READ_BYTES)
             if not entries:
                 raise StorageError(f"entry {index} is missing from the log", subject="log", verb="read")
         except StorageLocked:
@@ -136,7 +136,7 @@ async def _check_log(log: RaftLogStorage, state: LogState, report: StoreReport, 
                 before = None
             count = max(count // 8, 1)
             continue
-        count = min(2 * count, READ_ENTRIES)
+        count = min(2 * count, VERIFY_READ_ENTRIES)
         for entry in entries:
             if entry.index != index:
                 report.found("log", f"entry {index}", f"entry {entry.log_id} is in its place")

@@ -9,7 +9,7 @@ from __future__ import annotations
 from raftkit_core.plugins.registry import PUBLISHED
 from raftkit_core.util.upgrade_hints import INSTALL_PREFIX
 
-_OURS = {"raftkit-cli", *(name for by_scheme in PUBLISHED.values() for name in by_scheme.values())}
+_OWN_DISTRIBUTIONS = {"raftkit-cli", *(name for by_scheme in PUBLISHED.values() for name in by_scheme.values())}
 
 
 def install_hint(*distributions: str) -> str:
@@ -19,7 +19,11 @@ def install_hint(*distributions: str) -> str:
 
 def reinstall_hint(distribution: str) -> str:
     """Return a hint on how to reinstall a broken package, which may be one of raftkit's or a third party's."""
-    return install_hint(distribution) if distribution in _OURS else f"reinstall {distribution} from where you got it"
+    return (
+        install_hint(distribution)
+        if distribution in _OWN_DISTRIBUTIONS
+        else f"reinstall {distribution} from where you got it"
+    )
 
 
 def merged_install_hints(hints: list[str]) -> str | None:

@@ -77,7 +77,7 @@ ClientFactory: TypeAlias = "Callable[[list[str], Mapping[str, Any]], ClusterClie
 StateMachineFactory: TypeAlias = "Callable[[AdapterUrl, AdapterContext], RaftStateMachine]"
 StateMachineFactoryOfContext: TypeAlias = "Callable[[AdapterContext], RaftStateMachine]"
 
-_NAME = re.compile(r"[a-z][a-z0-9+._-]*\Z")
+_SCHEME_NAME = re.compile(r"[a-z][a-z0-9+._-]*\Z")
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,7 +104,7 @@ class AdapterRegistry:
         self.registrations: list[Registration] = []
 
     def _add(self, kind: Kind, scheme: str, factory: Any, *, paired: bool = False) -> None:
-        if not _NAME.match(scheme):
+        if not _SCHEME_NAME.match(scheme):
             raise PluginError(
                 f"plugin {self.plugin} registers {scheme!r} as a {KINDS[kind]}, which no URL can name",
                 hint="use a lower-case letter, then letters, digits or one of + . _ -",

@@ -23,7 +23,7 @@ _SECRET_OPTION = re.compile(r"((?:password|passwd|secret|token|api_?key)=)[^&]*"
 
 _SECRET_VALUE = re.compile(r"[?&](?:\w*(?:password|passwd|secret|token|api_?key))=[^&\s]", re.IGNORECASE)
 
-MASK = "***"
+REDACTED = "***"
 
 EXAMPLES = "memory:  sqlite:///abs/path.db  sqlite:rel.db  redis://host:6379/0?prefix=n1  http://127.0.0.1:7401"
 
@@ -95,7 +95,7 @@ class AdapterUrl:
 
     def masked(self) -> str:
         """``text`` with passwords and secret options replaced by ``***``, for logs and errors."""
-        return _SECRET_OPTION.sub(rf"\g<1>{MASK}", _USERINFO.sub(rf"\1:{MASK}@", self.text))
+        return _SECRET_OPTION.sub(rf"\g<1>{REDACTED}", _USERINFO.sub(rf"\1:{REDACTED}@", self.text))
 
     def __str__(self) -> str:
         return self.masked()
@@ -242,7 +242,7 @@ def _parse_options(text: str, query: str) -> dict[str, str]:
 def _masked(text: str) -> str:
     """Hide the secrets in a URL that could not be parsed: the values of secret options, and everything between ``://``
     and the last ``@``, which may contain a password."""
-    return _SECRET_OPTION.sub(rf"\g<1>{MASK}", _ANYTHING_BEFORE_AT.sub(f"://{MASK}@", text))
+    return _SECRET_OPTION.sub(rf"\g<1>{REDACTED}", _ANYTHING_BEFORE_AT.sub(f"://{REDACTED}@", text))
 
 
 def _scheme_hint(text: str) -> str:

@@ -11,9 +11,9 @@ from collections import deque
 from raftkit_core.runtime.stats import Durations
 
 SAMPLES = 16
-IDLE_SECONDS = 300.0
+SAMPLES_EXPIRE_SECONDS = 300.0
 """After so long without a write, the samples say nothing about the disk any more."""
-WRITE_BYTES = 1024 * 1024
+SAMPLE_WRITE_BYTES = 1024 * 1024
 """A larger write counts as several."""
 
 
@@ -34,13 +34,13 @@ class DiskSpeed:
 
     def sample(self, now: float, appended_bytes: int, *, is_disturbed: bool) -> None:
         """Take the writes since the last call as one sample. ``appended_bytes`` is the total since the start."""
-        if now - self.sampled_at > IDLE_SECONDS:
+        if now - self.sampled_at > SAMPLES_EXPIRE_SECONDS:
             self._samples.clear()
         count, sum_seconds = self._writes.count, self._writes.sum_seconds
         if count == self._count:
             return
         if not is_disturbed:
-            writes = max(count - self._count, (appended_bytes - self._appended_bytes) / WRITE_BYTES)
+            writes = max(count - self._count, (appended_bytes - self._appended_bytes) / SAMPLE_WRITE_BYTES)
             self._samples.append(max(0.0, (sum_seconds - self._sum_seconds) / writes - self._loop_delay))
             self.sampled_at = now
         self._count = count

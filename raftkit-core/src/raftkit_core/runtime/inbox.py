@@ -27,7 +27,7 @@ MAX_QUEUED_BYTES = 128 * 1024 * 1024
 default ``max_uncommitted_bytes``, so that a burst of writes is limited by that setting, not by the queue."""
 MAX_JOINED = 256
 """Limit of single writes joined into one request, so that processing the request blocks the event loop only briefly."""
-SMALL_BYTES = 64 * 1024
+FULL_BATCH_BYTES = 64 * 1024
 """Writes of this total size are worth an append of their own, so they wait for no further ones."""
 
 
@@ -158,7 +158,7 @@ class Inbox:
 
     def open_write(self) -> ClientWrite | None:
         """The batch that single writes may still join, if it is the only queued request and is small."""
-        return self._open if len(self.requests) == 1 and self.write_bytes < SMALL_BYTES else None
+        return self._open if len(self.requests) == 1 and self.write_bytes < FULL_BATCH_BYTES else None
 
     def check_capacity(self) -> None:
         """Raise ``Overloaded`` if ``MAX_QUEUED`` requests are queued."""

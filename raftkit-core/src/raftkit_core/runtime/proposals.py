@@ -19,7 +19,7 @@ from raftkit_core.runtime.write_limit import WriteLimit
 from raftkit_core.types.log_id import LogId, index_of
 from raftkit_core.types.response import ClientWriteResponse
 
-LATE_SECONDS = 0.05
+DEADLINE_CHECK_SECONDS = 0.05
 """Check the deadlines of writes only if they have waited longer than this to be proposed."""
 QUEUED_AFTER_IMMEDIATE = 1000
 """After a write has finished synchronously, this many single writes go through the queue, so that their caller yields
@@ -99,7 +99,7 @@ class ClientWrites:
     def append(self, writes: Sequence[ClientWrite], now: float) -> None:
         """Propose ``writes`` as one append. If the engine refuses the append with ``Overloaded``, propose the writes
         one by one. Any other error refuses all of them."""
-        if now - writes[0].since > LATE_SECONDS:
+        if now - writes[0].since > DEADLINE_CHECK_SECONDS:
             writes = [timely for write in writes if (timely := _in_time(write, now)) is not None]
             if not writes:
                 return

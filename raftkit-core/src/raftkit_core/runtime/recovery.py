@@ -45,7 +45,7 @@ SCAN_BYTES = 1024 * 1024
 SHORT_RANGE_ENTRIES = 512
 SHORT_RANGE_BYTES = 64 * 1024
 FIRST_STEP_ENTRIES = 32
-STEP_SECONDS = 0.02
+REPLAY_STEP_SECONDS = 0.02
 """How long one batch of the replay at startup should take. The batch size is adjusted to meet this."""
 
 
@@ -191,7 +191,7 @@ class _Replay:
             began, start = now(), worker.applied_index + 1 - first
             await worker.replay(entries[start : min(start + self._step_entries, last + 1 - first)])
             await asyncio.sleep(0)  # yielding also refreshes uvloop's cached time
-            if now() - began < STEP_SECONDS:
+            if now() - began < REPLAY_STEP_SECONDS:
                 self._step_entries = min(2 * self._step_entries, APPLY_ENTRIES)
             # Smaller steps would not help a durable machine: it syncs each batch, however small.
             elif not worker.machine.durable:

@@ -29,7 +29,7 @@ from raftkit_core.types.ids import NodeId
 from raftkit_core.types.log_id import LogId, index_of
 from raftkit_core.types.messages import AppendEntriesRequest, AppendEntriesResponse, Busy, HeartbeatRequest, Success
 
-RETRY_SECONDS = 0.02
+REPLICATION_RETRY_SECONDS = 0.02
 """Minimum pause after a failure, so that a broken connection causes no busy loop."""
 HINT_LASTS = 10
 """For how many successful requests a stream keeps its requests small, before it tries larger ones again. Requests are
@@ -201,7 +201,7 @@ class ReplicationStream:
             # The entries were purged during the read. Report a failure, so that the engine sends a snapshot instead.
             # That is unnecessary if the command is no longer queued.
             if self._queue and self._queue[0][0] is command:
-                self._fail_epoch(command.epoch, RETRY_SECONDS)
+                self._fail_epoch(command.epoch, REPLICATION_RETRY_SECONDS)
         elif error is not None and lacks_files(error):
             self._peers.failed(self.target, error)
             self._fail_epoch(command.epoch, self._next_delay())
@@ -269,7 +269,7 @@ class ReplicationStream:
             self._fail_epoch(epoch, 0.0)
         elif isinstance(error, NetworkError | RPCTimeout):
             self._shrink(epoch, count)
-            self._fail_epoch(epoch, RETRY_SECONDS)
+            self._fail_epoch(epoch, REPLICATION_RETRY_SECONDS)
         else:
             self._fail_epoch(epoch, self._next_delay())
 
@@ -286,7 +286,7 @@ class ReplicationStream:
     def _next_delay(self) -> float:
         if self._backoff is None:
             self._backoff = self.network.backoff()
-        return max(RETRY_SECONDS, next(self._backoff, 0.5))
+        return max(REPLICATION_RETRY_SECONDS, next(self._backoff, 0.5))
 
     def _fail_epoch(self, epoch: int, delay: float) -> None:
         """Give up the replication attempt numbered ``epoch``: drop the queued commands, and tell the engine after

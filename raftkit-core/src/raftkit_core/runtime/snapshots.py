@@ -33,8 +33,8 @@ from raftkit_core.types.snapshot import SnapshotMeta, SnapshotSource
 
 log = logging.getLogger("raftkit.runtime")
 
-RETRY_SECONDS = 1.0
-RETRY_SECONDS_MAX = 30.0
+BUILD_RETRY_SECONDS = 1.0
+BUILD_RETRY_SECONDS_MAX = 30.0
 RETRY_SHARE = 1 / 10
 """At most this share of the time goes into builds that fail."""
 LOG_SPACE_BYTES = 4 * MIB
@@ -82,7 +82,7 @@ class SnapshotBuilder:
         """Why the last build failed. It quotes no exception of the state machine, whose text may contain data."""
         self.failures = 0
         self._pause: asyncio.TimerHandle | None = None
-        self._pause_seconds = RETRY_SECONDS
+        self._pause_seconds = BUILD_RETRY_SECONDS
 
     def begin(self, applied: LogId | None, membership: StoredMembership, has_space: Callable[[], bool]) -> None:
         """Capture the state machine's state at ``applied``, then write it as a snapshot in a background task. Call this
@@ -159,7 +159,7 @@ class SnapshotBuilder:
             log.warning("the node has a current snapshot again")
         self.published = last_log_id
         self.error = None
-        self._pause_seconds = RETRY_SECONDS
+        self._pause_seconds = BUILD_RETRY_SECONDS
 
     def _build_failed(self, error: BaseException) -> None:
         if isinstance(error, StorageCorrupt) or not isinstance(error, Exception):
@@ -172,7 +172,7 @@ class SnapshotBuilder:
         self.error = str(error) if is_of_storage else f"{type(error).__name__}, whose traceback is in its log"
         self.failures += 1
         seconds = max(self._pause_seconds, (self._stalls.now() - self._began) / RETRY_SHARE)
-        self._pause_seconds = min(2 * self._pause_seconds, RETRY_SECONDS_MAX)
+        self._pause_seconds = min(2 * self._pause_seconds, BUILD_RETRY_SECONDS_MAX)
         self._pause = asyncio.get_running_loop().call_later(seconds, self._pause_is_over)
         self._built(None)
 

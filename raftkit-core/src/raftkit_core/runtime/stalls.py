@@ -121,7 +121,7 @@ log = logging.getLogger("raftkit.runtime")
 
 STALL_SECONDS = 0.25
 """Plugin code that runs longer than this without a break delays heartbeats and is reported."""
-QUIET_SECONDS = 10.0
+WARNING_INTERVAL_SECONDS = 10.0
 """Minimum interval between warnings about one plugin method. Each warning says how many were skipped since the last."""
 _WORK_ON_A_CLASS = {
     "apply": "applying entries to",
@@ -242,7 +242,7 @@ class StallDetector:
     def _log(self, name: str, text: str) -> None:
         now = self.now()
         logged_at, more = self._logged.get(name, (float("-inf"), 0))
-        if now - logged_at < QUIET_SECONDS:
+        if now - logged_at < WARNING_INTERVAL_SECONDS:
             self._logged[name] = (logged_at, more + 1)
             return
         self._logged[name] = (now, 0)

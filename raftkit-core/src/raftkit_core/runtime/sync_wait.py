@@ -14,10 +14,10 @@ from raftkit_core.util.thread_future import ThreadFuture
 
 SLOW_SHARE = 0.5
 SLOW_WAITS = 32
-PAUSE_SECONDS = 1.0
+SYNC_WAIT_PAUSE_SECONDS = 1.0
 """After ``SLOW_WAITS`` waits in a row that took more than ``SLOW_SHARE`` of the time limit, nothing is waited for
-during ``PAUSE_SECONDS``. A slow disk makes every wait long. A busy processor makes only some long, and a pause would
-then cost the most, because the log's thread would compete with the event loop for the interpreter."""
+during ``SYNC_WAIT_PAUSE_SECONDS``. A slow disk makes every wait long. A busy processor makes only some long, and a
+pause would then cost the most, because the log's thread would compete with the event loop for the interpreter."""
 
 _of_loop: WeakKeyDictionary[asyncio.AbstractEventLoop, WeakSet[SyncWait]] = WeakKeyDictionary()
 
@@ -49,4 +49,4 @@ class SyncWait:
         is_quick = write.done() and self._now() - began <= SLOW_SHARE * self._limit_seconds
         self._slow_waits = 0 if is_quick else self._slow_waits + 1
         if self._slow_waits >= SLOW_WAITS:
-            self._paused_until = began + PAUSE_SECONDS
+            self._paused_until = began + SYNC_WAIT_PAUSE_SECONDS

@@ -14,7 +14,7 @@ from raftkit_core.types.operations import SetClientAddress
 
 log = logging.getLogger("raftkit.runtime")
 
-ASK_SECONDS = 5.0
+ADDRESS_REQUEST_SECONDS = 5.0
 """Timeout of a request to the leader. It is also the pause after a refusal, which comes from a leader whose release
 does not support the request."""
 
@@ -43,7 +43,9 @@ class ClientAddress:
                     *(node_id, known, address, node_id, address),
                 )
             logged = known
-            await asyncio.sleep(ASK_SECONDS)  # check again later: moving a member may remove its client address
+            await asyncio.sleep(
+                ADDRESS_REQUEST_SECONDS
+            )  # check again later: moving a member may remove its client address
 
     def _known(self) -> str | None:
         """Return this node's client address from the committed membership; None if it has none there."""
@@ -56,9 +58,9 @@ class ClientAddress:
         engine = self._core.engine
         if engine.known_leader is not None and engine.config.id in engine.effective.nodes:
             try:
-                await self._host.call(SetClientAddress(engine.config.id, address), ASK_SECONDS)
+                await self._host.call(SetClientAddress(engine.config.id, address), ADDRESS_REQUEST_SECONDS)
             except RaftError as error:
                 log.debug("the address for clients of %s is not in the membership yet: %s", engine.config.id, error)
                 if not error.retryable:
-                    return ASK_SECONDS
+                    return ADDRESS_REQUEST_SECONDS
         return self._core.config.heartbeat_interval_ms / 1000

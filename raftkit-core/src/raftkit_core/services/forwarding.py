@@ -48,17 +48,17 @@ _FORMER_NAMES: dict[object, str] = {"transfer_leader": "transfer"}
 """The tags that differ from the name under which every release forwards the operation."""
 _encoder = msgspec.msgpack.Encoder()
 
-RETRY_SECONDS = 0.05
-OVERDUE_SECONDS = 0.1
+FORWARD_RETRY_SECONDS = 0.05
+TRANSPORT_GRACE_SECONDS = 0.1
 """Grace period after the deadline in which a transport may end a call by itself."""
-ASKED_SECONDS = 5.0
-ATTEMPT_SECONDS = 1.0
+RECENTLY_ASKED_SECONDS = 5.0
+FORWARD_ATTEMPT_SECONDS = 1.0
 """Timeout of the first attempt at an operation that is safe to retry; it doubles with each retry."""
-ATTEMPT_SECONDS_MAX = 4.0
+FORWARD_ATTEMPT_SECONDS_MAX = 4.0
 OPERATION_SHARE = 1 / 64
 """The fraction of a ``checkpoint`` time slice that sending one operation counts for. So other asyncio tasks get to run
 after at most 64 operations."""
-PAUSE_SECONDS_MAX = 0.4
+FORWARD_BACKOFF_SECONDS_MAX = 0.4
 """Longest pause before the same leader is asked again."""
 
 
@@ -94,7 +94,7 @@ class LeaderWatch:
         if not self._is_polling:
             self._is_polling = True
             self._seen = self.leader()
-            loop.call_later(RETRY_SECONDS, self._poll, loop)
+            loop.call_later(FORWARD_RETRY_SECONDS, self._poll, loop)
         self._count += 1
         try:
             await asyncio.wait([future], timeout=seconds)
@@ -112,7 +112,7 @@ class LeaderWatch:
         for asked in list(self._waiting):
             if is_over or (leader is not None and (leader != asked or before is None)):
                 self._waiting.pop(asked).set_result(None)
-        loop.call_later(RETRY_SECONDS, self._poll, loop)
+        loop.call_later(FORWARD_RETRY_SECONDS, self._poll, loop)
 
 
 class Pauses:
@@ -124,7 +124,7 @@ class Pauses:
         self._core = core
         self._leaders = leaders
         self._deadline = deadline
-        self._seconds = RETRY_SECONDS
+        self._seconds = FORWARD_RETRY_SECONDS
         self._asked: Vote | None = None
         self._asked_at: float | None = None
         """When the current attempt began; None during a pause."""
@@ -136,22 +136,22 @@ class Pauses:
 
     async def doubt(self) -> None:
         """Return when the current attempt may never get a response, because another node leads now. A message may also
-        be lost, so return too when the attempt has taken half of its time, or ``ATTEMPT_SECONDS_MAX``."""
+        be lost, so return too when the attempt has taken half of its time, or ``FORWARD_ATTEMPT_SECONDS_MAX``."""
         now = asyncio.get_running_loop().time
-        longest = ATTEMPT_SECONDS_MAX * self._core.engine.config.timeout_factor
+        longest = FORWARD_ATTEMPT_SECONDS_MAX * self._core.engine.config.timeout_factor
         while True:
             if self._asked_at is not None and (leader := self._leaders.leader()) is not None:
                 patience = min((self._deadline - self._asked_at) / 2, longest)
                 if leader != self._asked or (now() - self._asked_at >= patience and not self._core.engine.is_leader):
                     return
-            await self._leaders.changed(self._asked, PAUSE_SECONDS_MAX)
+            await self._leaders.changed(self._asked, FORWARD_BACKOFF_SECONDS_MAX)
 
     async def wait(self) -> None:
         """Wait until a new leader is known, the back-off for the same leader has passed, or the deadline is near."""
         loop = asyncio.get_running_loop()
         self._asked_at = None
-        until, end = loop.time() + self._seconds, self._deadline - 2 * RETRY_SECONDS
-        await asyncio.sleep(RETRY_SECONDS)
+        until, end = loop.time() + self._seconds, self._deadline - 2 * FORWARD_RETRY_SECONDS
+        await asyncio.sleep(FORWARD_RETRY_SECONDS)
         while True:
             now, leader = loop.time(), self._leaders.leader()
             if self._core.fatal is not None or now >= end or self._core.contact.should_fail_over:
@@ -160,9 +160,11 @@ class Pauses:
                 break
             seconds = (end if leader is None else min(until, end)) - now
             await self._leaders.changed(
-                self._asked, min(seconds, PAUSE_SECONDS_MAX) if can_fail_over.get() else seconds
+                self._asked, min(seconds, FORWARD_BACKOFF_SECONDS_MAX) if can_fail_over.get() else seconds
             )
-        self._seconds = RETRY_SECONDS if leader != self._asked else min(2 * self._seconds, PAUSE_SECONDS_MAX)
+        self._seconds = (
+            FORWARD_RETRY_SECONDS if leader != self._asked else min(2 * self._seconds, FORWARD_BACKOFF_SECONDS_MAX)
+        )
         await checkpoint(OPERATION_SHARE)  # thousands of operations may resume at once; do not block the event loop
 
 
@@ -226,7 +228,7 @@ class Forwarder:
     @property
     def is_asked(self) -> bool:
         """Whether another node has forwarded an operation to this one in the last 5 s."""
-        return asyncio.get_running_loop().time() - self._served_at < ASKED_SECONDS
+        return asyncio.get_running_loop().time() - self._served_at < RECENTLY_ASKED_SECONDS
 
     def stop(self) -> None:
         """Forward no more operations. Callers get ``Stopped``, which tells them that nothing was sent, so that they can
@@ -258,7 +260,10 @@ class Forwarder:
                     # A new leader may be elected soon. Retry only if there is time for another attempt as long as this
                     # one: if the deadline cut an attempt off, the caller could not know whether the operation took
                     # effect.
-                    if 2 * loop.time() - began + RETRY_SECONDS >= deadline or self._core.contact.should_fail_over:
+                    if (
+                        2 * loop.time() - began + FORWARD_RETRY_SECONDS >= deadline
+                        or self._core.contact.should_fail_over
+                    ):
                         if half_done is not None:
                             raise half_done from None
                         raise self._no_leader(error) from error
@@ -301,12 +306,12 @@ class Forwarder:
         with self._reserve_bytes(first := make()):
             call = partial(self._call_again, make, deadline, run or self._handler(first).run, attempts)
             if attempts is None or not isinstance(first, Write):
-                return await call(pauses, ATTEMPT_SECONDS)
+                return await call(pauses, FORWARD_ATTEMPT_SECONDS)
             return await attempts.hedged(
                 call(pauses, inf),
-                ATTEMPT_SECONDS,
+                FORWARD_ATTEMPT_SECONDS,
                 pauses.doubt,
-                lambda: call(Pauses(self._core, self._leaders, deadline), ATTEMPT_SECONDS),
+                lambda: call(Pauses(self._core, self._leaders, deadline), FORWARD_ATTEMPT_SECONDS),
             )
 
     async def _call_again(
@@ -334,11 +339,11 @@ class Forwarder:
                     raise
                 if final_error is not None:
                     raise final_error from error
-                if loop.time() + RETRY_SECONDS >= deadline or self._core.contact.should_fail_over:
+                if loop.time() + FORWARD_RETRY_SECONDS >= deadline or self._core.contact.should_fail_over:
                     if isinstance(error, ForwardToLeader | QuorumNotEnough | Unreachable):
                         error = self._no_leader(error)
                     raise error if attempts is None else attempts.given_up(error)  # noqa: B904 - it has its own cause
-                if attempt_timeout < ATTEMPT_SECONDS_MAX:
+                if attempt_timeout < FORWARD_ATTEMPT_SECONDS_MAX:
                     attempt_timeout *= 2
             await pauses.wait()
 
@@ -408,7 +413,7 @@ class Forwarder:
         try:
             sent: Awaitable[ForwardResponse] = self._core.stalls.call(client, "forward", request, timeout)
             if not isinstance(sent, Reply):  # a Reply ends by its deadline, so it needs no task that watches it
-                sent = within(sent, timeout + OVERDUE_SECONDS, f"a call to {leader}")
+                sent = within(sent, timeout + TRANSPORT_GRACE_SECONDS, f"a call to {leader}")
             response = await sent
         except TimeoutError as error:
             raise OutcomeUnknown(f"{leader} did not answer in time") from error

@@ -25,7 +25,7 @@ from raftkit_core.errors import (
 from raftkit_core.replicated.schema import plain_call
 from raftkit_core.runtime.views import LeaderView
 from raftkit_core.runtime.write_limit import Quota
-from raftkit_core.services.forwarding import OVERDUE_SECONDS, Forwarder
+from raftkit_core.services.forwarding import TRANSPORT_GRACE_SECONDS, Forwarder
 from raftkit_core.services.jobs import Job, Jobs, checked
 from raftkit_core.services.leadership import Leadership, LeadershipTerm
 from raftkit_core.services.query_watch import QueryWatch
@@ -243,7 +243,7 @@ class PluginHost(ServiceHost):
         async def run(operation: Op, timeout: float) -> Any:
             operation = _as_received(operation, kind, BadRequest(f"the fields of {kind.__name__} have other types"))
             try:
-                async with asyncio.timeout(timeout + OVERDUE_SECONDS / 2):
+                async with asyncio.timeout(timeout + TRANSPORT_GRACE_SECONDS / 2):
                     value = await handler(operation, timeout)
             except RaftError:
                 raise

@@ -33,8 +33,8 @@ from raftkit_core.util.timeouts import in_step
 
 log = logging.getLogger("raftkit.runtime")
 
-PAUSE_SECONDS = 1.0
-ASK_SECONDS = 1.0
+FAULT_CHECK_SECONDS = 1.0
+VOTER_REPORT_TIMEOUT = 1.0
 PROBATION_SECONDS = 60.0
 PROBATION_GROWTH = 4
 PROBATION_SECONDS_MAX = 4 * 3600.0
@@ -100,7 +100,7 @@ class LeaderFaults:
 
     async def _run(self) -> None:
         while True:
-            await asyncio.sleep(in_step(PAUSE_SECONDS * self._engine.config.timeout_factor))
+            await asyncio.sleep(in_step(FAULT_CHECK_SECONDS * self._engine.config.timeout_factor))
             self._follow_commits()
             self._follow_resignations()
             self._follow_recovery()
@@ -234,7 +234,7 @@ class LeaderFaults:
 
     async def _report_of(self, voter: NodeId, index: int) -> StateReport | None:
         try:
-            timeout = ASK_SECONDS * self._engine.config.timeout_factor
+            timeout = VOTER_REPORT_TIMEOUT * self._engine.config.timeout_factor
             report: StateReport = await self._host.ask(voter, CompareState(index), timeout)
         except Exception:  # a network plugin may raise anything
             return None

@@ -14,7 +14,7 @@ from itertools import islice
 from raftkit_core.errors import ConfigError, NetworkError, RaftError, RPCTimeout, Unreachable
 from raftkit_core.network.interface import RaftNetwork
 from raftkit_core.runtime.views import PeersView
-from raftkit_core.services.forwarding import OVERDUE_SECONDS
+from raftkit_core.services.forwarding import TRANSPORT_GRACE_SECONDS
 from raftkit_core.services.host import ServiceHost
 from raftkit_core.types.ids import DEFAULT_GROUP, NodeId
 from raftkit_core.types.messages import ForwardRequest
@@ -24,11 +24,11 @@ from raftkit_core.util.timeouts import until_set, within
 
 PROBE = "probe"
 """No release has this operation, so every leader refuses it at once. That refusal is the wanted response."""
-LARGE_BYTES = 10_000
+LARGE_PROBE_BYTES = 10_000
 """More than a jumbo frame holds."""
 SMALL_SECONDS = 2.0
 LARGE_SECONDS = 5.0
-PAUSE_SECONDS = 1.0
+PROBE_PAUSE_SECONDS = 1.0
 ROUTINE_SECONDS = 60.0
 PROBES_KEPT = 4
 FAILURES_MIN = 2
@@ -72,11 +72,11 @@ class LeaderLink:
             self.probed_leader = leader
             self._results.clear()
         if engine.is_leader or leader not in engine.effective.nodes:
-            await asyncio.sleep(PAUSE_SECONDS)
+            await asyncio.sleep(PROBE_PAUSE_SECONDS)
             return
         result = await self._probe(leader)
         ended_at = self._core.clock.monotonic()
-        await asyncio.sleep(PAUSE_SECONDS * self._factor)
+        await asyncio.sleep(PROBE_PAUSE_SECONDS * self._factor)
         # A leader that has fallen silent is a matter for an election.
         if engine.known_leader == leader and (engine.state.last_contact or 0.0) > ended_at:
             self._results.append(result)
@@ -86,14 +86,14 @@ class LeaderLink:
         node = self._core.engine.effective.nodes[leader]
         with suppress(ConfigError), self._core.peers.separate(leader, node) as client:
             if await self._is_answered(client, 0, SMALL_SECONDS):
-                return None if await self._is_answered(client, LARGE_BYTES, LARGE_SECONDS) else SMALL_ONLY
+                return None if await self._is_answered(client, LARGE_PROBE_BYTES, LARGE_SECONDS) else SMALL_ONLY
         return CLOSED
 
     async def _is_answered(self, client: RaftNetwork, size_bytes: int, seconds: float) -> bool:
         timeout = seconds * self._factor
         request = ForwardRequest(PROBE, bytes(size_bytes), int(timeout * 1000))
         try:
-            await within(client.forward(request, timeout), timeout + OVERDUE_SECONDS, "a probe")
+            await within(client.forward(request, timeout), timeout + TRANSPORT_GRACE_SECONDS, "a probe")
         except RaftError as error:
             return not isinstance(error, Unreachable | NetworkError | RPCTimeout)
         except Exception as error:

@@ -209,7 +209,7 @@ class _Watcher:
 
 
 TOKENS_TIMEOUT = 5.0
-PAUSE_SECONDS = 0.05
+LEADERSHIP_RETRY_SECONDS = 0.05
 INTERIM_TIMEOUTS = 3
 """For this many election timeouts, a new leader with priority 0 expects to hand over, and begins no job."""
 
@@ -256,7 +256,7 @@ async def hold_leadership(
             if await are_tokens_raised(TOKENS_TIMEOUT):
                 break
         except (ForwardToLeader, QuorumNotEnough, NotApplied, OutcomeUnknown):
-            await asyncio.sleep(PAUSE_SECONDS)  # this node may have lost leadership: wait again
+            await asyncio.sleep(LEADERSHIP_RETRY_SECONDS)  # this node may have lost leadership: wait again
     held = LeadershipTerm(core, reads, writes)
     watcher = _Watcher(core, held)
     cancelled: asyncio.CancelledError | None = None

@@ -37,7 +37,7 @@ every member supports the next version, unless a caller needs it earlier. Until 
 upgrade can go back to its former release."""
 RAISE_SECONDS = 5.0
 """Timeout in seconds for each step of raising a feature version; a failed attempt is retried."""
-WAIT_SECONDS = 0.02
+LEVEL_POLL_SECONDS = 0.02
 START_SECONDS = 60.0
 """The longest time for which the start of a cluster's only member waits for its replay and its feature versions."""
 
@@ -104,7 +104,7 @@ class LevelRaising:
                 is_replayed = self._core.worker.applied_index >= self._found_last
                 if self._core.engine.is_leader and is_replayed and (raised := self._due(self._levels.next())):
                     await self._raise(raised, deadline - now())
-                await asyncio.sleep(WAIT_SECONDS)
+                await asyncio.sleep(LEVEL_POLL_SECONDS)
 
     async def _run(self) -> None:
         """Once per heartbeat interval, take the next step of raising the feature versions, until no step is left."""
@@ -181,7 +181,7 @@ class LevelRaising:
         while self._core.worker.system.level(SYSTEM_MACHINE) < level:
             self._levels.check_locks(level, must_be_reached=loop.time() >= deadline)
             self._levels.needed.add(SYSTEM_MACHINE)
-            await asyncio.sleep(WAIT_SECONDS)
+            await asyncio.sleep(LEVEL_POLL_SECONDS)
             self._core.check_running()
 
     async def _raise(self, raised: dict[str, int], apply_timeout: float) -> None:

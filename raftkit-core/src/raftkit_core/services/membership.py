@@ -34,7 +34,7 @@ from raftkit_core.network.interface import RaftNetworkFactory
 from raftkit_core.runtime.inbox import ClientWrite
 from raftkit_core.runtime.metrics import Wait
 from raftkit_core.runtime.views import QueueView
-from raftkit_core.services.forwarding import OVERDUE_SECONDS
+from raftkit_core.services.forwarding import TRANSPORT_GRACE_SECONDS
 from raftkit_core.services.host import ServiceHost
 from raftkit_core.services.peer_rpc import PeerService
 from raftkit_core.services.store_identity import Identity
@@ -203,7 +203,9 @@ class MembershipChanges:
         client = self._network.connect(node_id, node, self._service)
         limit = min(HELLO_TIMEOUT * self._core.engine.config.timeout_factor, timeout * 2 / 3)
         try:
-            hello: HelloResponse = await within(client.hello(limit), limit + OVERDUE_SECONDS, f"a hello to {node_id}")
+            hello: HelloResponse = await within(
+                client.hello(limit), limit + TRANSPORT_GRACE_SECONDS, f"a hello to {node_id}"
+            )
             return hello
         except IdentityError:
             raise

@@ -21,7 +21,7 @@ from raftkit_core.types.messages import HelloResponse
 
 log = logging.getLogger("raftkit.runtime")
 
-ANSWER_SECONDS = 2.0
+MEMBER_HELLO_TIMEOUT = 2.0
 """Seconds to wait for a member's response to the handshake before concluding that it is not at that address."""
 
 
@@ -85,7 +85,7 @@ class MovedCluster:
         """Send a handshake (hello) to each of ``nodes`` at its address, and return the responses of those that
         answer."""
         who_answers = self._core.peers.who_answers
-        timeout = ANSWER_SECONDS * self._core.engine.config.timeout_factor
+        timeout = MEMBER_HELLO_TIMEOUT * self._core.engine.config.timeout_factor
         hellos = await asyncio.gather(*(who_answers(node_id, node, timeout) for node_id, node in nodes.items()))
         return {node_id: response for node_id, response in zip(nodes, hellos, strict=True) if response is not None}
 

@@ -23,8 +23,8 @@ STABLE_SECONDS = 10.0
 """A voter must be sound for this long before it takes over, unless the leader's priority is 0."""
 PROVEN_SECONDS = 60.0
 """Until a voter has led for this long, each handover to it doubles the pause before the next."""
-PAUSE_SECONDS_MAX = 600.0
-IDLE_SECONDS = 2.0
+TRANSFER_BACKOFF_SECONDS_MAX = 600.0
+PRIORITY_CHECK_SECONDS = 2.0
 """How often a leader looks for a voter with a higher priority while there is none."""
 
 
@@ -65,7 +65,7 @@ class LeaderPreference:
                 if engine.vote == vote and engine.hears_leader(self._host.now()):
                     self._pauses.pop(vote.node_id, None)
             elif not engine.effective.preferred_to(me):
-                await until_set(changed, in_step(IDLE_SECONDS))
+                await until_set(changed, in_step(PRIORITY_CHECK_SECONDS))
             elif (target := self._target()) is not None:
                 await self._hand_over(target)
             else:
@@ -103,7 +103,7 @@ class LeaderPreference:
     async def _hand_over(self, target: NodeId) -> None:
         timeout = 2 * self._engine.config.election_timeout_max
         _, pause = self._pauses.get(target, (0.0, max(self._stable_after(target), timeout)))
-        self._pauses[target] = self._host.now(), min(2 * pause, PAUSE_SECONDS_MAX)
+        self._pauses[target] = self._host.now(), min(2 * pause, TRANSFER_BACKOFF_SECONDS_MAX)
         text = f"hands over to {target}, which has a higher priority"
         log.info("node %s %s", self._host.node_id, text)
         self._events.add("leader", text)

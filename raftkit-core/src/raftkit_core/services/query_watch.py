@@ -19,7 +19,7 @@ from raftkit_core.util.checkpoint import checkpoint
 
 CHECK_SECONDS = 1.0
 """An idle watch checks this often that its node still hears a leader."""
-PAUSE_SECONDS = 0.05
+WATCH_PAUSE_SECONDS = 0.05
 """Minimum pause between two runs of a watched query, in seconds."""
 PAUSE_PER_SECOND = 9
 """The pause after a check of all queries is at least this many times as long as the check, so that checks take at most
@@ -156,7 +156,7 @@ class QueryWatch:
             self._policy = ReadPolicy.STALE
             watched.next_index = applied + 1
             watched.prepared = None
-            self._pause_until = loop.time() + max(PAUSE_SECONDS, PAUSE_PER_SECOND * seconds)
+            self._pause_until = loop.time() + max(WATCH_PAUSE_SECONDS, PAUSE_PER_SECOND * seconds)
             if self._queries is None:
                 # Reserve the node's next free time, so that all such watches together keep to RUNS_PER_SECOND.
                 turn = max(_next_turn.get(self._worker, 0.0), loop.time()) + 1 / RUNS_PER_SECOND

@@ -34,7 +34,7 @@ from raftkit_core.types.skips import Skip, SkipReport
 
 log = logging.getLogger("raftkit.runtime")
 
-HELLO_SECONDS = 2.0
+SKIP_HELLO_TIMEOUT = 2.0
 
 
 class _View(LogView, PeersView, Protocol):
@@ -214,7 +214,7 @@ class Skips:
     async def _hellos(self, nodes: Mapping[NodeId, Node]) -> dict[NodeId, HelloResponse]:
         """Return the responses of the other nodes of this cluster. The transport has passed each to :meth:`hear`."""
         ask, cluster_id = self._core.peers.who_answers, self._identity.current.cluster_id
-        timeout = HELLO_SECONDS * self._core.engine.config.timeout_factor
+        timeout = SKIP_HELLO_TIMEOUT * self._core.engine.config.timeout_factor
         others = (ask(node_id, node, timeout) for node_id, node in nodes.items() if node_id != self._node_id)
         return {each.node_id: each for each in await asyncio.gather(*others) if each and each.cluster_id == cluster_id}
 

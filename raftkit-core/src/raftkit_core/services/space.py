@@ -30,12 +30,12 @@ from raftkit_core.util.timeouts import forget, seconds_for_bytes, until_set, wit
 
 log = logging.getLogger("raftkit.runtime")
 
-PAUSE_SECONDS = 1.0
-IDLE_SECONDS = 5.0
-IDLE_HEARTBEATS = 50
-"""An idle node with enough space measures it after ``IDLE_SECONDS``, or after this many heartbeat intervals if that is
-longer. So a longer heartbeat interval lowers the whole cost of an idle node."""
-PAUSE_SECONDS_MIN = 0.02
+MEASURE_PAUSE_SECONDS = 1.0
+IDLE_MEASURE_SECONDS = 5.0
+IDLE_MEASURE_HEARTBEATS = 50
+"""An idle node with enough space measures it after ``IDLE_MEASURE_SECONDS``, or after this many heartbeat intervals if
+that is longer. So a longer heartbeat interval lowers the whole cost of an idle node."""
+MEASURE_PAUSE_SECONDS_MIN = 0.02
 """Shortest pause between two measurements, used while writes fill the reported space quickly."""
 MEASURE_SECONDS = 0.5
 COMPACT_SECONDS = 2.0
@@ -229,10 +229,12 @@ class SpaceMonitor:
             await self._pause(seen)
 
     async def _pause(self, seen: LogId | None) -> None:
-        await asyncio.sleep(PAUSE_SECONDS_MIN)
-        await until_set(self._is_wanted, PAUSE_SECONDS)
+        await asyncio.sleep(MEASURE_PAUSE_SECONDS_MIN)
+        await until_set(self._is_wanted, MEASURE_PAUSE_SECONDS)
         if self._core.engine.state.log.last == seen and self._warning is None:
-            idle_seconds = max(IDLE_SECONDS, IDLE_HEARTBEATS * self._core.engine.config.heartbeat_interval)
+            idle_seconds = max(
+                IDLE_MEASURE_SECONDS, IDLE_MEASURE_HEARTBEATS * self._core.engine.config.heartbeat_interval
+            )
             with self._host.on_applied(lambda results: self._is_wanted.set()):
                 await until_set(self._is_wanted, idle_seconds - asyncio.get_running_loop().time() % idle_seconds)
 

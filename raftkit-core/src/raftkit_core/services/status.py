@@ -169,7 +169,7 @@ SURVEY_SECONDS = 1.5
 STORAGE_INFO_SECONDS = 0.5
 """Seconds after which the status is returned without the storage's size, so that a slow disk cannot block it."""
 
-DIGEST_SECONDS = 10.0
+STATUS_DIGEST_SECONDS = 10.0
 """Seconds after which the status is returned without the hash (digest) of the state machine's state."""
 
 
@@ -279,17 +279,19 @@ class StatusService:
         found = None
         if digest:
             try:
-                async with asyncio.timeout(DIGEST_SECONDS):
+                async with asyncio.timeout(STATUS_DIGEST_SECONDS):
                     await self._member.digesting.acquire()
                 try:
                     async with pause_for_digest(machine) as done:
-                        async with asyncio.timeout(DIGEST_SECONDS):
+                        async with asyncio.timeout(STATUS_DIGEST_SECONDS):
                             (m, snapshot, time_ms), taken = await core.worker.between_batches(
                                 lambda: (read_state(), core.stalls.timed(machine, "digest", machine.digest_in_steps)),
                                 until=done,
                             )
                         found = (
-                            await within(taken, DIGEST_SECONDS, "a digest") if isinstance(taken, Awaitable) else taken
+                            await within(taken, STATUS_DIGEST_SECONDS, "a digest")
+                            if isinstance(taken, Awaitable)
+                            else taken
                         )
                         core.stalls.errors.succeeded(machine, "digest")
                 finally:

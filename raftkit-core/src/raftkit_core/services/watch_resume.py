@@ -18,7 +18,7 @@ from raftkit_core.types.keys import Compare, ExpireLeases, Keys, Range, Revoke
 from raftkit_core.types.kv import KV_MACHINE, Put
 from raftkit_core.util.checkpoint import checkpoint
 
-STEP_BYTES = 256 * 1024
+RESUME_READ_BYTES = 256 * 1024
 
 _codec = KvCodec()
 
@@ -39,7 +39,7 @@ async def skip_unchanged(core: LogView, keys: Keys, revision: int) -> int:
         ):
             return revision
         try:
-            entries = await core.writer.read(start, min(ring.oldest, start + SCAN_ENTRIES), STEP_BYTES)
+            entries = await core.writer.read(start, min(ring.oldest, start + SCAN_ENTRIES), RESUME_READ_BYTES)
             if any(_may_change(entry, low, high) for entry in entries):
                 return revision
         # The entries were purged meanwhile or are unreadable, so a change cannot be ruled out.

@@ -35,19 +35,19 @@ from raftkit_core.types.session import MAX_HOST_CHARS, Owner, SessionRef, Sessio
 
 SessionT = TypeVar("SessionT", bound="ClientSession")
 
-WINDOW = 512
-"""Limits how far a session's writes may run ahead. Write number ``n + WINDOW`` waits until all writes up to number
-``n`` have finished. The cluster can remember twice this many results for each session."""
+SERIAL_WINDOW = 512
+"""Limits how far a session's writes may run ahead. Write number ``n + SERIAL_WINDOW`` waits until all writes up to
+number ``n`` have finished. The cluster can remember twice this many results for each session."""
 WRITE_TIMEOUT = 5.0
-RETRY_SECONDS = 0.1
-LATE_SECONDS = 0.5
+KEEPALIVE_RETRY_SECONDS = 0.1
+LATE_KEEPALIVE_SECONDS = 0.5
 """If a keep-alive takes longer than this, it was probably sent to a node that is silent or cut off."""
 BEATS = 32
 """A periodic timer may fire early by at most 1/BEATS of its interval: see :meth:`ClientSession.coalesced`."""
 RESULTS_LEFT = 8
 """Number of results that an idle session may leave unacknowledged. It is small because a cluster keeps at most 100,000
 results for up to 10,000 sessions."""
-IDLE_SECONDS = 1.0
+SESSION_IDLE_SECONDS = 1.0
 """A session without a write for this long is idle."""
 
 
@@ -274,13 +274,13 @@ class ClientSession(ABC):
     # --- inside -----------------------------------------------------------------------------------------------------
 
     async def _wait_for_window(self, timeout: float) -> None:
-        """Wait until the next write may start: its sequence number must be at most ``WINDOW`` above
+        """Wait until the next write may start: its sequence number must be at most ``SERIAL_WINDOW`` above
         ``acknowledged_floor``. This keeps the session below the number of results that the cluster remembers for it."""
-        if self._serials.ahead + self._woken < WINDOW:
+        if self._serials.ahead + self._woken < SERIAL_WINDOW:
             return
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout
-        while self._serials.ahead + self._woken >= WINDOW and not self._is_closed and self._ended is None:
+        while self._serials.ahead + self._woken >= SERIAL_WINDOW and not self._is_closed and self._ended is None:
             left = deadline - loop.time()
             if left <= 0:
                 raise Overloaded(f"{self._serials.ahead} writes of the session {self.id} wait for the oldest of them")
@@ -299,9 +299,9 @@ class ClientSession(ABC):
             self._woken -= 1
 
     def _wake(self) -> None:
-        """Wake as many waiting writes as fit into ``WINDOW``, or all of them if the session has ended."""
+        """Wake as many waiting writes as fit into ``SERIAL_WINDOW``, or all of them if the session has ended."""
         is_over = self._is_closed or self._ended is not None
-        while self._window_waiters and (is_over or self._serials.ahead + self._woken < WINDOW):
+        while self._window_waiters and (is_over or self._serials.ahead + self._woken < SERIAL_WINDOW):
             waiter = self._window_waiters.popleft()
             if not waiter.done():
                 waiter.set_result(None)
@@ -332,7 +332,7 @@ class ClientSession(ABC):
         """Let the cluster forget the results of an idle session: send its last write again. The cluster does not
         apply it twice, but takes it as an acknowledgement of all earlier writes."""
         while (last := self._last_done) is not None and self._ended is None and not self._is_closed:
-            await asyncio.sleep(IDLE_SECONDS)
+            await asyncio.sleep(SESSION_IDLE_SECONDS)
             if self._last_done is not last or self._serials.ahead:
                 continue
             if await self._send_again(*last) and self._last_done is last:
@@ -366,9 +366,9 @@ class ClientSession(ABC):
                 return
             except RaftError:
                 has_failed = True
-                delay = min(RETRY_SECONDS, interval)
+                delay = min(KEEPALIVE_RETRY_SECONDS, interval)
                 continue
-            self.was_late = has_failed or self._clock.monotonic() - sent_at > LATE_SECONDS
+            self.was_late = has_failed or self._clock.monotonic() - sent_at > LATE_KEEPALIVE_SECONDS
             has_failed = False
             self._valid_until = max(self._valid_until, sent_at + self._valid_seconds)
             delay = max(interval - (self._clock.monotonic() - sent_at), interval / 10)

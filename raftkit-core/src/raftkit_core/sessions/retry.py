@@ -18,7 +18,9 @@ T = TypeVar("T")
 
 LAST_WAIT_SECONDS = 10.0
 """How long a slow attempt is still awaited after its copy has failed for good."""
-_HINT = "it may still happen, and a new call is a second write; choose a timeout that outlasts an outage"
+_UNKNOWN_OUTCOME_HINT = (
+    "it may still happen, and a new call is a second write; choose a timeout that outlasts an outage"
+)
 
 
 def is_result(error: RaftError) -> bool:
@@ -59,7 +61,7 @@ class Attempts:
             return error
         last = error.message.removesuffix("; the request had no effect")  # true only of the last attempt
         why = self._lost.message if error is self._lost else f"{self._lost.message}; then {last}"
-        unknown = OutcomeUnknown(f"{self._what} may or may not have been applied: {why}", hint=_HINT)
+        unknown = OutcomeUnknown(f"{self._what} may or may not have been applied: {why}", hint=_UNKNOWN_OUTCOME_HINT)
         unknown.__cause__ = error
         return unknown
 
@@ -107,7 +109,7 @@ class Attempts:
         except TimeoutError:
             if not waiting.expired():
                 raise
-            failure: RaftError = OutcomeUnknown("an attempt got no response", hint=_HINT)
+            failure: RaftError = OutcomeUnknown("an attempt got no response", hint=_UNKNOWN_OUTCOME_HINT)
             self.failed(failure)
         except RaftError as error:
             if not is_copied or _is_conclusive(error):

@@ -20,7 +20,7 @@ MAX_DRAINING_BYTES = MAX_ENTRY_BYTES - 1024
 """Size limit of an effect that shrinks or moves a large value. It leaves room for the entry's envelope."""
 LARGE_EFFECT_BYTES = 32 * 1024
 """A larger effect is a batch of its own, so that ``apply`` can prepare it in steps and then make it visible at once."""
-INTERRUPTED = b""
+INTERRUPTED_EFFECT = b""
 """What an interrupted command gives in place of an effect."""
 
 
@@ -44,7 +44,7 @@ class WorkingCopy(Protocol):
 
     def run(self, command: Any, log_index: int, time_ms: int, interrupter: Any = None) -> bytes:
         """Run a decoded command, and return its effect, which is never empty. A refusal is an effect too. If
-        ``interrupter`` ends the command, return ``INTERRUPTED``; it must then be undone.
+        ``interrupter`` ends the command, return ``INTERRUPTED_EFFECT``; it must then be undone.
 
         This may be called in another thread. If it takes long, the event loop meanwhile applies entries, answers
         queries and builds snapshots, and the leader may drop the copy. None of that may harm the committed state or

@@ -73,7 +73,7 @@ class _Widening(NamedTuple):
     member: Any
 
 
-_NOTHING: Mapping[int, Sequence[Any]] = MappingProxyType({})
+_EMPTY_MAPPING: Mapping[int, Sequence[Any]] = MappingProxyType({})
 
 
 class Levels:
@@ -91,7 +91,7 @@ class Levels:
         self,
         name: str,
         types: Mapping[str, Any],
-        new_in: Mapping[int, Sequence[Any]] = _NOTHING,
+        new_in: Mapping[int, Sequence[Any]] = _EMPTY_MAPPING,
         oldest: int = 1,
         optional: Iterable[type] = (),
         type_info: Callable[[Any], Any] = inspect.type_info,
@@ -354,9 +354,9 @@ class Levels:
         if not self._new_fields:
             return value
         kind: Any = type(value)
-        if kind in _MAPPINGS:
+        if kind in _MAPPING_TYPES:
             return {self.as_read_at(level, key): self.as_read_at(level, each) for key, each in value.items()}
-        if kind in _COLLECTIONS:
+        if kind in _COLLECTION_TYPES:
             return kind(self.as_read_at(level, each) for each in value)
         if isinstance(value, deque):
             return deque((self.as_read_at(level, each) for each in value), value.maxlen)
@@ -423,10 +423,10 @@ def _class_of(info: Any) -> Any:
         return _class_of(info.type)
     kind = getattr(info, "cls", None) or getattr(info, "annotation", None)
     name = type(info).__name__.removesuffix("Type").removeprefix("Var").lower()
-    return _CLASSES.get(name, object) if kind is None else get_origin(kind) or kind
+    return _CLASS_BY_NAME.get(name, object) if kind is None else get_origin(kind) or kind
 
 
-_CLASSES: dict[str, type] = {"none": type(None)} | {
+_CLASS_BY_NAME: dict[str, type] = {"none": type(None)} | {
     each.__name__.lower(): each
     for each in (
         *(bool, int, float, str, bytes, bytearray, list, tuple, set, frozenset, dict),
@@ -568,8 +568,8 @@ _LIMITS = ("gt", "ge", "lt", "le", "multiple_of", "min_length", "max_length", "p
 
 
 _PLAIN = frozenset((bool, int, float, str, bytes, type(None)))
-_MAPPINGS = frozenset((dict, defaultdict, Counter, OrderedDict))
-_COLLECTIONS = frozenset((list, tuple, set, frozenset))
+_MAPPING_TYPES = frozenset((dict, defaultdict, Counter, OrderedDict))
+_COLLECTION_TYPES = frozenset((list, tuple, set, frozenset))
 
 
 def _parts(value: Any) -> Iterator[Any]:

@@ -112,7 +112,7 @@ def count_values(data: bytes, config: Config) -> tuple[int, int]:
             left -= 1
             head = data[at]
             if size := _SIZES[head]:
-                if head == _MARK[0] and data.startswith(_MARK, at):
+                if head == _MODEL_MARK[0] and data.startswith(_MODEL_MARK, at):
                     end, items = _end_of_mark(data, at + size, _MARK_ITEMS * values - skipped)
                     skipped += items
                     if end and left:
@@ -175,7 +175,7 @@ def _begin(data: bytes, at: int) -> tuple[int, int]:
     return 0, after + length + (0xC7 <= head <= 0xC9)  # an extension has a byte for its type
 
 
-_MARK: Final = b"\xb0<pydantic model>\x93"
+_MODEL_MARK: Final = b"\xb0<pydantic model>\x93"
 """How the mark begins that a replicated class stores with each model."""
 _MARK_ITEMS: Final = 5
 """Marks have at most this many items for each value that they describe. Beyond that, they count as data."""

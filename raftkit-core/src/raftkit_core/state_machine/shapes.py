@@ -23,7 +23,7 @@ Shape: TypeAlias = dict[str, set[type]]
 """The types at each path, such as ``$.rooms[...]``. Parents come first."""
 
 _KEY = "a key of "
-_SEQUENCES = (list, tuple, set, frozenset)
+_ITERABLE_TYPES = (list, tuple, set, frozenset)
 
 
 def field_names(kind: type) -> tuple[str, ...]:
@@ -61,7 +61,7 @@ def record_used_as_key(shape: Shape) -> str | None:
 def unstorable_value(state: Any) -> str | None:
     """Name the first value that MessagePack cannot hold, as in ``deque at $.queue``. A sample is searched first."""
     for path, kind, values in chain(_columns(state, SAMPLE_VALUES), _columns(state, 1000 * SAMPLE_VALUES)):
-        if not field_names(kind) and not issubclass(kind, (dict, *_SEQUENCES)):
+        if not field_names(kind) and not issubclass(kind, (dict, *_ITERABLE_TYPES)):
             try:
                 msgspec.msgpack.encode(values)
             except (TypeError, ValueError, OverflowError):
@@ -83,7 +83,7 @@ def _columns(state: Any, limit: int) -> Iterator[tuple[str, type, list[Any]]]:
             elif issubclass(kind, dict):
                 inner[f"{_KEY}{path}"] += alike
                 inner[f"{path}[...]"] += map(dict.values, alike)
-            elif issubclass(kind, _SEQUENCES):
+            elif issubclass(kind, _ITERABLE_TYPES):
                 inner[f"{path}[...]"] += alike
             else:
                 for name in field_names(kind):

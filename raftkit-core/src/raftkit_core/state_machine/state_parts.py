@@ -16,7 +16,7 @@ from raftkit_core.state_machine.nesting import with_stack_headroom
 from raftkit_core.state_machine.shapes import PLAIN_TYPES
 
 Order = Literal["deterministic"] | None
-LARGE_ITEMS = 10_000
+PIECEWISE_ITEMS = 10_000
 """A dict or list with at least this many items is encoded piece by piece, so that it does not block the event loop."""
 PART_ITEMS = 1024
 PART_BYTES = 1024 * 1024
@@ -101,7 +101,7 @@ def encoded_parts(state: Any, order: Order = None) -> Iterator[bytes]:
 
 def _placeholder_for(large: dict[bytes, _Large], order: Order, attempt: int, value: Any) -> Any:
     """Return a 16-byte placeholder if ``value`` is a large collection, which is then put into ``large``."""
-    if not isinstance(value, dict | list | set | frozenset) or len(value) < LARGE_ITEMS:
+    if not isinstance(value, dict | list | set | frozenset) or len(value) < PIECEWISE_ITEMS:
         return value
     is_map = isinstance(value, dict)
     items = value.values() if isinstance(value, dict) else value
@@ -123,7 +123,7 @@ def _with_placeholders(state: Any, placeholder_for: Callable[[Any], Any]) -> Any
     found = placeholder_for(state)
     if found is not state:
         return found
-    if type(state) is dict and len(state) < LARGE_ITEMS:
+    if type(state) is dict and len(state) < PIECEWISE_ITEMS:
         return {name: placeholder_for(value) for name, value in state.items()}
     if isinstance(state, msgspec.Struct):
         fields = {name: placeholder_for(getattr(state, name)) for name in state.__struct_fields__}

@@ -33,7 +33,7 @@ from raftkit_core.types.vote import Vote
 
 PIECE_BYTES = 1024 * 1024
 PIECE_ENTRIES = 1024
-LARGE_BYTES = 4 * PIECE_BYTES
+LARGE_SNAPSHOT_BYTES = 4 * PIECE_BYTES
 """Snapshots above this size are checked in a thread."""
 
 
@@ -318,7 +318,7 @@ def _end_of(entries: Sequence[Entry], first: int) -> int:
 async def _check(meta: SnapshotMeta, data: bytes | bytearray) -> SnapshotMeta:
     """Verify the snapshot ``data`` with :func:`_check_container`. A large snapshot is verified in a thread, so that the
     event loop is not blocked."""
-    if len(data) <= LARGE_BYTES:
+    if len(data) <= LARGE_SNAPSHOT_BYTES:
         return _check_container(meta, data)
     return await in_thread(_check_container, meta, data)
 

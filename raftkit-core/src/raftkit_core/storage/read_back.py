@@ -19,7 +19,7 @@ from raftkit_core.util.upgrade_hints import upgrade_hint
 
 logger = logging.getLogger("raftkit.runtime")
 
-_OURS = ("raftkit_core", "raftkit_sqlite", "raftkit_redis")
+_OWN_MODULES = ("raftkit_core", "raftkit_sqlite", "raftkit_redis")
 """In every release, the storages of these packages keep the identity as one encoded value."""
 _DISPENSABLE = ("settling", "skips")
 """A lost ``settling`` only delays a level, and a request to skip an entry checks for itself that ``skips`` is kept."""
@@ -27,7 +27,7 @@ _DISPENSABLE = ("settling", "skips")
 
 def set_maker(storage: RaftLogStorage, make: Callable[[], RaftLogStorage] | None) -> None:
     """Record how to make another handle on the store of ``storage``; None if the application holds this one."""
-    if type(storage).__module__.partition(".")[0] not in _OURS:
+    if type(storage).__module__.partition(".")[0] not in _OWN_MODULES:
         vars(storage)["_make_another"] = make
 
 

@@ -29,11 +29,11 @@ MAX_SECTION_BYTES = 1024 * 1024
 MAX_SYSTEM_BYTES = 256 * 1024 * 1024
 """Size limit for raftkit's own state in a snapshot (such as client sessions), because it is read into memory."""
 
-HEADER, SYSTEM, MACHINE, END = b"H", b"S", b"M", b"E"
+HEADER_TAG, SYSTEM_TAG, MACHINE_TAG, END_TAG = b"H", b"S", b"M", b"E"
 
 _FRAME = struct.Struct(">cII")
 _CHECKED = struct.Struct(">cI")
-_ORDER = {HEADER: 0, SYSTEM: 1, MACHINE: 2, END: 3}
+_ORDER = {HEADER_TAG: 0, SYSTEM_TAG: 1, MACHINE_TAG: 2, END_TAG: 3}
 _FEED_BYTES = MAX_SECTION_BYTES
 
 
@@ -106,19 +106,19 @@ async def encode_snapshot(header: SnapshotHeader, system: bytes, machine: AsyncI
     client sessions. ``machine`` yields the state machine's data; larger chunks of it are split."""
     check_snapshot_id(header.snapshot_id)
     digest = hashlib.sha256()
-    start = MAGIC + _section(HEADER, msgspec.msgpack.encode(header, order="deterministic"))
+    start = MAGIC + _section(HEADER_TAG, msgspec.msgpack.encode(header, order="deterministic"))
     digest.update(start)
     yield start
     for piece in _cut(system):
-        section = _section(SYSTEM, piece)
+        section = _section(SYSTEM_TAG, piece)
         digest.update(section)
         yield section
     async for chunk in machine:
         for piece in _cut(chunk):
-            section = _section(MACHINE, piece)
+            section = _section(MACHINE_TAG, piece)
             digest.update(section)
             yield section
-    yield _section(END, digest.digest())
+    yield _section(END_TAG, digest.digest())
 
 
 class SnapshotDecoder:
@@ -153,7 +153,7 @@ class SnapshotDecoder:
 
     def finish(self) -> SnapshotHeader:
         """Check that the whole snapshot has arrived, and return its header. Raises: StorageCorrupt."""
-        if self._last_kind != END or self.header is None or self._buffer:
+        if self._last_kind != END_TAG or self.header is None or self._buffer:
             raise _corrupt("cut off: it ends before its last section is complete")
         return self.header
 
@@ -184,7 +184,7 @@ class SnapshotDecoder:
 
     def _section_at(self, position: int) -> tuple[bytes, bytes] | None:
         available = len(self._buffer) - position
-        if self._last_kind == END:
+        if self._last_kind == END_TAG:
             if available:
                 raise _corrupt("bytes follow the last section")
             return None
@@ -203,19 +203,19 @@ class SnapshotDecoder:
 
     def _take_section(self, kind: bytes, payload: bytes, chunks: list[bytes]) -> None:
         last = -1 if self._last_kind is None else _ORDER[self._last_kind]
-        repeats = kind in (SYSTEM, MACHINE)
-        if (self._last_kind is None) != (kind == HEADER) or _ORDER[kind] < last + (not repeats):
+        repeats = kind in (SYSTEM_TAG, MACHINE_TAG)
+        if (self._last_kind is None) != (kind == HEADER_TAG) or _ORDER[kind] < last + (not repeats):
             raise _corrupt(f"a {kind.decode()} section after {(self._last_kind or b'nothing').decode()}")
         self._last_kind = kind
-        if kind == HEADER:
+        if kind == HEADER_TAG:
             self.header = _decode_header(payload)
-        elif kind == SYSTEM:
+        elif kind == SYSTEM_TAG:
             if len(self._system) + len(payload) > MAX_SYSTEM_BYTES:
                 raise _corrupt(f"a system section of more than {MAX_SYSTEM_BYTES} bytes")
             self._system += payload
         else:
             self.is_system_complete = True
-            if kind == MACHINE:
+            if kind == MACHINE_TAG:
                 chunks.append(payload)
             elif payload != self._digest.digest():
                 raise _corrupt("its sha256 does not fit its content")

@@ -48,7 +48,7 @@ OLDER = CodeLevels(1, {})
 _ALL_AT_ONCE = (
     "; or run raftkit cluster prepare-edit on the earlier code, stop all nodes, and start them with this code"
 )
-_SHARED: dict[tuple[str, int, int], Levels] = {}
+_SHARED_LEVELS: dict[tuple[str, int, int], Levels] = {}
 """The levels of the key-value machines in this process, by name, oldest level and newest level."""
 
 
@@ -57,7 +57,7 @@ def _levels_of(machine: RaftStateMachine) -> Levels:
     describing that schema would take half the time of opening each node."""
     levels = Levels.of(machine)
     if type(machine.codec) is KvCodec and _has_kv_levels(machine) and not hasattr(machine, "state_type"):
-        return _SHARED.setdefault((levels.name, levels.oldest, levels.newest), levels)
+        return _SHARED_LEVELS.setdefault((levels.name, levels.oldest, levels.newest), levels)
     return levels
 
 

@@ -10,7 +10,7 @@ from raftkit_core.replicated.running.machine import ReplicatedMachine
 from raftkit_core.services.cluster_time import TICK_SECONDS
 from raftkit_core.services.query_watch import comparable
 
-MAX_STEPS = 10_000
+MAX_CLOCK_ADVANCES = 10_000
 """Without a timeout, a watch gives up after moving the clock this often without a new result."""
 
 
@@ -38,7 +38,7 @@ class RehearsedWatch(Iterator[Any]):
             tick_ms = machine.time_ms + TICK_SECONDS * 1000 if machine.has_read_time else inf
             next_ms = min(machine.next_due_ms() or inf, tick_ms, self._deadline_ms)
             steps += 1
-            if self._deadline_ms == inf and (next_ms == inf or steps > MAX_STEPS):
+            if self._deadline_ms == inf and (next_ms == inf or steps > MAX_CLOCK_ADVANCES):
                 raise AssertionError("the wait would never end: no timer changes the result of the query")
             self._advance_to(int(next_ms))
         self._last = encoded

@@ -11,7 +11,7 @@ SCAN_OBJECTS = 500_000
 LARGE_RECORDS = SCAN_OBJECTS // 2
 STEP_OBJECTS = 10_000
 """The same number for a larger table. Its scan meets collections anyway, and many short ones cost no more."""
-NEVER = 2**30
+UNREACHED_THRESHOLD = 2**30
 """No collection visits their survivors again. It could come when all running scans have the most objects."""
 
 
@@ -30,7 +30,7 @@ class ScanCollections:
                 self._usual = young, older
                 gc.set_threshold(SCAN_OBJECTS)
             if self._usual is not None and records > LARGE_RECORDS:
-                gc.set_threshold(STEP_OBJECTS, NEVER)
+                gc.set_threshold(STEP_OBJECTS, UNREACHED_THRESHOLD)
 
     @property
     def is_active(self) -> bool:

@@ -37,7 +37,7 @@ BODY_SECONDS = 20.0
 
 DISCARD_SECONDS = 60.0
 """Seconds for reading and discarding the rest of a refused body."""
-CHUNK_BYTES = 64 * 1024
+BODY_CHUNK_BYTES = 64 * 1024
 CHUNK_SHARE = 1 / 4
 """Makes other asyncio tasks run after about every four discarded chunks. It is the ``share`` for ``checkpoint``."""
 
@@ -67,7 +67,7 @@ async def read_body(request: web.Request, limit_bytes: int) -> bytes:
         if length is not None and request.content.is_eof():  # the whole body has arrived already
             return request.content.read_nowait()
         async with asyncio.timeout(BODY_SECONDS):
-            async for chunk in request.content.iter_chunked(CHUNK_BYTES):
+            async for chunk in request.content.iter_chunked(BODY_CHUNK_BYTES):
                 size += len(chunk)
                 if size > limit_bytes:
                     raise _too_large(limit_bytes)
@@ -86,7 +86,7 @@ async def discard_body(request: web.Request, limit_bytes: int) -> None:
     size = 0
     with suppress(TimeoutError), IgnoreDisconnect():
         async with asyncio.timeout(DISCARD_SECONDS):
-            async for chunk in request.content.iter_chunked(CHUNK_BYTES):
+            async for chunk in request.content.iter_chunked(BODY_CHUNK_BYTES):
                 size += len(chunk)
                 if size > limit_bytes:
                     return

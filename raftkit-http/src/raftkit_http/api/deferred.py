@@ -14,12 +14,12 @@ import msgspec
 
 from raftkit_core.util.checkpoint import checkpoint
 
-PIECE_BYTES = 64 * 1024
+ENCODE_PIECE_BYTES = 64 * 1024
 """Other asyncio tasks may run after this many bytes were encoded. A smaller document is encoded at once."""
 ITEM_BYTES = 128
 """The size of an item without its key and its value."""
 
-_MARK = os.urandom(16)
+_DEFERRED_MARK = os.urandom(16)
 """Stands for a deferred part in the encoded rest of a document. It is never sent, so no stored value can contain it."""
 _json = msgspec.json.Encoder()
 _msgpack = msgspec.msgpack.Encoder()
@@ -60,13 +60,13 @@ class Encoding:
         self._rest = encode(document, enc_hook=self._defer) + end
         self.size = sum(part.size for part in self._parts) if self._parts else 0
         """About the memory that the deferred parts take."""
-        self.is_large = self.size > PIECE_BYTES
+        self.is_large = self.size > ENCODE_PIECE_BYTES
 
     def _defer(self, part: Any) -> msgspec.Raw:
         if not isinstance(part, _Deferred):
             raise TypeError(f"Encoding objects of type {type(part).__name__} is unsupported")
         self._parts.append(part)
-        return msgspec.Raw(_MARK)
+        return msgspec.Raw(_DEFERRED_MARK)
 
     def at_once(self) -> bytes:
         return b"".join(self._fragments()) if self._parts else self._rest
@@ -79,7 +79,7 @@ class Encoding:
         return whole
 
     async def pieces(self) -> AsyncGenerator[bytes]:
-        """Yield the encoding in pieces of about ``PIECE_BYTES``, and let other asyncio tasks run before each."""
+        """Yield the encoding in pieces of about ``ENCODE_PIECE_BYTES``, and let other asyncio tasks run before each."""
         fragments = self._fragments()
         while True:
             await checkpoint(line="values")
@@ -89,7 +89,7 @@ class Encoding:
 
     def _fragments(self) -> Iterator[bytes]:
         encode = _msgpack.encode if self._as_msgpack else _json.encode
-        first, *others = self._rest.split(_MARK)
+        first, *others = self._rest.split(_DEFERRED_MARK)
         yield first
         for part, after in zip(self._parts, others, strict=True):
             if not part.is_list:
@@ -109,6 +109,6 @@ def _piece_of(fragments: Iterator[bytes]) -> bytes:
     for fragment in fragments:
         taken.append(fragment)
         size += len(fragment) + ITEM_BYTES
-        if size >= PIECE_BYTES:
+        if size >= ENCODE_PIECE_BYTES:
             break
     return b"".join(taken)

@@ -80,7 +80,7 @@ ENCODE_STEP_BYTES = 256 * 1024
 WAIT_SHARE = 0.8
 """The fraction of its remaining time that a request may spend waiting for a lock, if the client has set a short
 deadline. The rest is left for responding."""
-GRACE_SECONDS = 1.0
+DEADLINE_GRACE_SECONDS = 1.0
 """Extra seconds after a request's deadline in which ``Raft`` may still return its own result or error. After that the
 handler is cancelled, and the client is told that its change may or may not have happened."""
 
@@ -212,8 +212,9 @@ class Call:
         return {} if GROUP_HEADER in self.request.headers else dict(sorted(self.api.groups.items()))
 
     def timeout(self) -> AbstractContextManager[None]:
-        """A context manager that cancels its block ``GRACE_SECONDS`` after the deadline. Raises: TimeoutError."""
-        self._timeout = self.api.timeouts.at(self._deadline + GRACE_SECONDS, self.api.loop)
+        """A context manager that cancels its block ``DEADLINE_GRACE_SECONDS`` after the deadline. Raises:
+        TimeoutError."""
+        self._timeout = self.api.timeouts.at(self._deadline + DEADLINE_GRACE_SECONDS, self.api.loop)
         return self._timeout
 
     def allow_wait(self, seconds: float) -> float:
@@ -223,7 +224,7 @@ class Call:
         and the default deadline is extended by ``seconds``.
         """
         if self._is_deadline_given:
-            return min(seconds, max(WAIT_SHARE * self.remaining, self.remaining - GRACE_SECONDS))
+            return min(seconds, max(WAIT_SHARE * self.remaining, self.remaining - DEADLINE_GRACE_SECONDS))
         self._deadline += seconds
         if self._timeout is not None:
             self._timeout.due += seconds

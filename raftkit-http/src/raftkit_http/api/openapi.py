@@ -113,7 +113,7 @@ OWN_QUERY: dict[tuple[Key, str], Json] = {
     },
 }
 
-HEADERS: dict[str, str] = {
+HEADER_DESCRIPTIONS: dict[str, str] = {
     "Raftkit-Owner": "PID@HOST of the client, for lists of sessions and locks. Default: its address.",
     "Raftkit-Session": "The session of the write; together with Raftkit-Serial.",
     "Raftkit-Serial": "The serial of the write in its session: the same when it is sent again.",
@@ -255,7 +255,9 @@ def _operation(route: Route, by_type: Mapping[Any, Json]) -> Json:
     for name in (*route.query, "timeout_ms"):
         parameters.append({"name": name, "in": "query", **OWN_QUERY.get((key, name), QUERY.get(name, {}))})
     for name in route.headers:
-        parameters.append({"name": name, "in": "header", "schema": {"type": "string"}, "description": HEADERS[name]})
+        parameters.append(
+            {"name": name, "in": "header", "schema": {"type": "string"}, "description": HEADER_DESCRIPTIONS[name]}
+        )
     described: Json = {
         "operationId": _operation_id(route),
         "summary": route.summary,

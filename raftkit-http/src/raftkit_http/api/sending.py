@@ -12,7 +12,7 @@ from raftkit_http.api.decode import discard_body
 from raftkit_http.api.deferred import Encoding
 from raftkit_http.api.disconnects import IgnoreDisconnect
 
-PIECE_BYTES = 256 * 1024
+SEND_PIECE_BYTES = 256 * 1024
 """A large response is written in pieces of this size, and other asyncio tasks may run between two pieces."""
 
 
@@ -64,10 +64,10 @@ async def _write_body(response: web.StreamResponse, body: bytes | Encoding) -> N
 
 
 async def _write(response: web.StreamResponse, data: bytes) -> None:
-    for start in range(0, len(data), PIECE_BYTES):
+    for start in range(0, len(data), SEND_PIECE_BYTES):
         if start:
             await checkpoint()
-        await response.write(memoryview(data)[start : start + PIECE_BYTES])
+        await response.write(memoryview(data)[start : start + SEND_PIECE_BYTES])
 
 
 async def refuse_body(request: web.Request, response: web.Response, limit_bytes: int) -> None:

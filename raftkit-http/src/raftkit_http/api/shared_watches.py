@@ -22,7 +22,7 @@ from raftkit_http.api.deferred import size_of
 SHARED_BYTES = 32 * 1024
 """Each stream sends larger changes itself, because they must count towards the limits on memory."""
 STEP_STREAMS = 128
-STEP_BYTES = 1024 * 1024
+FAN_OUT_STEP_BYTES = 1024 * 1024
 """Other asyncio tasks run after this many streams were served, or this many bytes were written."""
 CHECK_SECONDS = 1.0
 """The shared watch checks this often that its node can still serve."""
@@ -120,7 +120,7 @@ class SharedWatch:
             else:
                 self._wake(watch)
 
-        await self._in_steps(write_to, min(STEP_STREAMS, STEP_BYTES // (len(data) + 1)))
+        await self._in_steps(write_to, min(STEP_STREAMS, FAN_OUT_STEP_BYTES // (len(data) + 1)))
         self._settled = None
 
     async def _encoded(self, events: list[KvEvent]) -> list[bytes]:

@@ -26,10 +26,10 @@ from raftkit_http.client.exchange import (
 )
 from raftkit_http.client.retry import Attempt
 
-SNAPSHOT = "/v1/snapshot"
-CHUNK_BYTES = 256 * 1024
+SNAPSHOT_ROUTE = "/v1/snapshot"
+DOWNLOAD_CHUNK_BYTES = 256 * 1024
 SPOOLED_BYTES = 64 * 1024
-STALL_SECONDS = 60.0
+DOWNLOAD_READ_TIMEOUT = 60.0
 
 
 async def download(
@@ -37,7 +37,7 @@ async def download(
     endpoints: Endpoints,
     only: str | None,
     timeout: float,
-    path: str = SNAPSHOT,
+    path: str = SNAPSHOT_ROUTE,
 ) -> AsyncGenerator[bytes, None]:
     """Download from ``only``, or else from any node. A node must be reached within ``timeout`` seconds.
 
@@ -55,7 +55,9 @@ async def download(
         return answer
 
     async with await Attempt(endpoints, timeout, only=only).run(send) as response:
-        async for chunk in _checked(response, str(response.url.origin()), "snapshot" if path == SNAPSHOT else "export"):
+        async for chunk in _checked(
+            response, str(response.url.origin()), "snapshot" if path == SNAPSHOT_ROUTE else "export"
+        ):
             yield chunk
 
 
@@ -84,9 +86,9 @@ async def spooled(chunks: AsyncGenerator[bytes, None]) -> AsyncGenerator[bytes, 
 
 async def _begin(session: aiohttp.ClientSession, endpoint: str, path: str) -> Answer[aiohttp.ClientResponse]:
     """Return the response whose body is the download, or the node's error. Raises: NotSent, Lost."""
-    limits = aiohttp.ClientTimeout(total=None, connect=CONNECT_SECONDS, sock_read=STALL_SECONDS)
+    limits = aiohttp.ClientTimeout(total=None, connect=CONNECT_SECONDS, sock_read=DOWNLOAD_READ_TIMEOUT)
     try:
-        async with asyncio.timeout(STALL_SECONDS):
+        async with asyncio.timeout(DOWNLOAD_READ_TIMEOUT):
             response = await session.get(
                 endpoint + path, allow_redirects=False, timeout=limits, **authenticated(session, endpoint, {})
             )
@@ -107,7 +109,7 @@ async def _checked(response: aiohttp.ClientResponse, endpoint: str, what: str) -
     digest = hashlib.sha256()
     size = 0
     try:
-        async for chunk in response.content.iter_chunked(CHUNK_BYTES):
+        async for chunk in response.content.iter_chunked(DOWNLOAD_CHUNK_BYTES):
             digest.update(chunk)
             size += len(chunk)
             yield chunk

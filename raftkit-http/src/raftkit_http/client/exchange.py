@@ -46,9 +46,9 @@ T = TypeVar("T")
 
 STREAM_FROM_BYTES = 256 * 1024
 CONNECT_SECONDS = 2.0
-CALLS_MAX = 100
+CONCURRENT_REQUESTS_MAX = 100
 """Maximum number of concurrent requests of one client, each on its own connection. Further requests wait."""
-KEEPALIVE_SECONDS = 10.0
+POOL_IDLE_SECONDS = 10.0
 """Seconds that the client keeps an idle connection. This is shorter than the idle timeout of any server, so that a
 write is not sent on a connection that the server is closing (aiohttp issue 13283)."""
 
@@ -202,7 +202,7 @@ class Connections(aiohttp.TCPConnector):
     def __init__(self, credentials: Credentials, **options: Any) -> None:
         super().__init__(limit=0, resolver=DetachedResolver(), **options)
         self.credentials = credentials
-        self.slots = FifoSemaphore(CALLS_MAX)
+        self.slots = FifoSemaphore(CONCURRENT_REQUESTS_MAX)
         self.now = asyncio.get_running_loop().time
         self.retired_before: dict[tuple[str | None, int | None], float] = {}
         """For each host and port: a connection whose last request began before this time is not used again."""
@@ -262,7 +262,7 @@ def make_session(credentials: Credentials | None) -> aiohttp.ClientSession:
     trace = no_redirects()
     trace.on_request_end.append(_keep_to_group)
     return aiohttp.ClientSession(
-        connector=Connections(credentials or Credentials(), keepalive_timeout=KEEPALIVE_SECONDS),
+        connector=Connections(credentials or Credentials(), keepalive_timeout=POOL_IDLE_SECONDS),
         cookie_jar=aiohttp.DummyCookieJar(),
         headers=COMMON_HEADERS,
         auto_decompress=False,

@@ -23,8 +23,8 @@ from raftkit_http.client.retry import Tried, crowded, hedged, share_of
 from raftkit_http.client.transport import DataPath, purpose_of
 from raftkit_http.protocol.schema import FRAMED_QUERY_BYTES, FRAMED_RESULT_BYTES, QueryResult
 
-PAUSE_SECONDS = 0.1
-PAUSE_SECONDS_MAX = 5.0
+DECLINED_SECONDS = 0.1
+DECLINED_SECONDS_MAX = 5.0
 """A declined method goes by POST for this long. The pause doubles if it is soon declined again."""
 OPENING_SECONDS = 0.1
 """A query waits at most this long for a new connection, and a tenth of its timeout. Then it goes by POST."""
@@ -35,14 +35,14 @@ PostQuery = Callable[[Any, ReadPolicy, float, Tried | None], Awaitable[QueryResu
 @dataclass
 class _Method:
     has_small_result: bool = False
-    pause_seconds: float = PAUSE_SECONDS
+    pause_seconds: float = DECLINED_SECONDS
     paused_until: float = -inf
 
     def pause(self, now: float) -> None:
         if now < self.paused_until:
             return
         is_repeated = now < self.paused_until + self.pause_seconds
-        self.pause_seconds = min(2 * self.pause_seconds, PAUSE_SECONDS_MAX) if is_repeated else PAUSE_SECONDS
+        self.pause_seconds = min(2 * self.pause_seconds, DECLINED_SECONDS_MAX) if is_repeated else DECLINED_SECONDS
         self.paused_until = now + self.pause_seconds
 
 

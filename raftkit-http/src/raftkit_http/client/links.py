@@ -21,7 +21,7 @@ from raftkit_http.protocol.frames import DIRECT_HEADERS, FrameProtocol
 from raftkit_http.protocol.schema import ALL_ANSWERED, MAX_ANSWER_BYTES
 
 FRAMES_HEADER = "Raftkit-Frames"
-CLOSE_SECONDS = 1.0
+LINK_CLOSE_SECONDS = 1.0
 
 SocketAddress = tuple[str, int] | tuple[str, int, int, int]
 Received = Callable[[list[memoryview]], None]
@@ -73,7 +73,7 @@ async def open_link(session: aiohttp.ClientSession, url: str, received: Received
     if not is_upgraded:
         raise refusal_of(response.status)
     try:
-        timeout = aiohttp.ClientWSTimeout(ws_close=CLOSE_SECONDS)
+        timeout = aiohttp.ClientWSTimeout(ws_close=LINK_CLOSE_SECONDS)
         socket = await session.ws_connect(
             url, max_msg_size=MAX_ANSWER_BYTES, timeout=timeout, **authenticated(session, url, {})
         )

@@ -13,7 +13,7 @@ from raftkit_core.locks.client import LockCalls
 from raftkit_core.sessions.client import ClientSession
 from raftkit_core.types.locks import Enter, Granted, Line
 from raftkit_core.types.session import SessionRef, SessionSerial
-from raftkit_http.client.exchange import CALLS_MAX, Outgoing, Post, check_loop
+from raftkit_http.client.exchange import CONCURRENT_REQUESTS_MAX, Outgoing, Post, check_loop
 from raftkit_http.protocol.lock_schema import GrantedAnswer, LineAnswer, PlaceLeftAnswer
 
 T = TypeVar("T")
@@ -24,10 +24,10 @@ MARGIN_SECONDS = 5.0
 SHARES = 5
 """A long poll for granted locks gets a timeout of this many times its wait. The client divides a timeout among the
 nodes that it may try. With this factor, the first of three nodes still gets enough time for the whole wait."""
-WATCHES_MAX = CALLS_MAX // 2
+WATCHES_MAX = CONCURRENT_REQUESTS_MAX // 2
 """Maximum number of long polls with which one client watches locks for changes. Further locks are polled periodically
 instead, so that connections remain free for other calls."""
-POLL_SECONDS = 1.0
+UNWATCHED_POLL_SECONDS = 1.0
 
 
 @contextmanager
@@ -85,7 +85,7 @@ class HttpLockCalls(LockCalls):
         if after is None:
             return await self._line(name, "", timeout)
         if self._watches >= WATCHES_MAX:
-            await asyncio.sleep(POLL_SECONDS)
+            await asyncio.sleep(UNWATCHED_POLL_SECONDS)
             return await self._line(name, "", self._timeout)
         self._watches += 1
         try:

@@ -36,16 +36,16 @@ from raftkit_http.protocol.schema import SessionAnswer, WriteAnswer
 
 log = logging.getLogger("raftkit")
 
-FRESH_SECONDS = 10.0
+SESSION_FRESH_SECONDS = 10.0
 """A session takes new writes for this long after its last renewal."""
-RETRY_SECONDS_MAX = 60.0
+EXTRA_TTL_SECONDS_MAX = 60.0
 """The cluster keeps the session longer by the client's timeout, but by at most this. It need not outlast an outage of
 the cluster, because a new leader gives every session its full time to live."""
 LOOK_SECONDS = 1.0
 """The interval at which a session checks whether it is still needed."""
-REFUSED_SECONDS = 1.0
+SESSION_RETRY_SECONDS = 1.0
 """After the cluster has refused a session, writes go without one for this long."""
-CLOSE_SECONDS = 0.5
+SESSION_CLOSE_SECONDS = 0.5
 
 
 class RetriedWrites:
@@ -116,7 +116,7 @@ class RetriedWrites:
     async def _open(self, timeout: float) -> RaftError | None:
         """Open the next session. Returns the error if the cluster was not available."""
         client = self._client
-        ttl = FRESH_SECONDS + min(client._timeout, RETRY_SECONDS_MAX)
+        ttl = SESSION_FRESH_SECONDS + min(client._timeout, EXTRA_TTL_SECONDS_MAX)
         try:
             self._session = _OwnSession(client, *await client._ask_for_session(ttl, timeout))
         except RaftError as error:
@@ -128,7 +128,7 @@ class RetriedWrites:
     def _refused(self, error: RaftError) -> None:
         if isinstance(error, AccessDenied):  # the session belongs to an earlier token
             self._session = None
-        self._refused_until = self._now() + REFUSED_SECONDS
+        self._refused_until = self._now() + SESSION_RETRY_SECONDS
         if not self._has_warned:
             self._has_warned = True
             log.warning("writes are not retried while the cluster refuses their session: %s", error)
@@ -145,13 +145,13 @@ class _OwnSession(HttpSession):
     def is_fresh(self) -> bool:
         """Whether a new write has time for its retries before the session may expire."""
         is_over = self._is_closed or self._ended is not None
-        return not is_over and self._clock.monotonic() < self._renewed_at + FRESH_SECONDS
+        return not is_over and self._clock.monotonic() < self._renewed_at + SESSION_FRESH_SECONDS
 
     async def send(self, command: Any, timeout: float) -> WriteAnswer:
         answer: WriteAnswer = await ClientSession.write(self, command, timeout=timeout)
         return answer
 
-    async def close(self, *, timeout: float = CLOSE_SECONDS) -> None:
+    async def close(self, *, timeout: float = SESSION_CLOSE_SECONDS) -> None:
         await super().close(timeout=timeout)
 
     async def _send_write(self, command: Any, once: Callable[[], SessionSerial], timeout: float) -> WriteAnswer:

@@ -31,7 +31,7 @@ from raftkit_http.client.exchange import (
     request_id,
 )
 from raftkit_http.client.links import SocketAddress, is_direct, refusal_of, upgrade_headers
-from raftkit_http.client.pipeline import IDLE_SECONDS, PING_SECONDS
+from raftkit_http.client.pipeline import PIPELINE_IDLE_SECONDS, PROBE_AFTER_SECONDS
 from raftkit_http.client.queue import Kind
 from raftkit_http.client.request_frames import PROBE_FRAME, PROBE_ID, answers_of, decode_reply, encode_frame
 from raftkit_http.client.transport import DATA_SOCKET
@@ -83,7 +83,7 @@ class ThreadSockets:
             self._close_free(0.0)
 
     def close_idle(self) -> None:
-        self._close_free(IDLE_SECONDS)
+        self._close_free(PIPELINE_IDLE_SECONDS)
 
     def _close_free(self, idle_seconds: float) -> None:
         for each in self._all:
@@ -172,7 +172,9 @@ class ThreadSocket:
         is_probing = False
         while True:
             try:
-                frame = self._receive(min(deadline, monotonic() + (PING_SECONDS / 2 if is_probing else PING_SECONDS)))
+                frame = self._receive(
+                    min(deadline, monotonic() + (PROBE_AFTER_SECONDS / 2 if is_probing else PROBE_AFTER_SECONDS))
+                )
             except TimeoutError as error:
                 if is_probing or self._is_alarm(error) or monotonic() >= deadline:
                     raise

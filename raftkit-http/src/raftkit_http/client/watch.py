@@ -51,7 +51,7 @@ from raftkit_http.protocol.schema import (
     Revision,
 )
 
-SILENCE_SECONDS = 35.0
+WATCH_SILENCE_SECONDS = 35.0
 """A watch switches to another node if its node sends nothing for this many seconds.
 
 If the node announces the interval of its progress events, the watch waits ``SILENT_INTERVALS`` such intervals instead,
@@ -65,8 +65,8 @@ response."""
 IDLE_SECONDS_MIN = 0.5
 """A stream that is closed between two changes counts as served if it has lasted this long. A proxy may close idle
 streams before their second progress event."""
-BACKOFF_SECONDS = 0.1
-BACKOFF_SECONDS_MAX = 1.0
+WATCH_BACKOFF_SECONDS = 0.1
+WATCH_BACKOFF_SECONDS_MAX = 1.0
 
 Event = KvEvent | QueryEventBody | AppliedEffect
 
@@ -131,8 +131,8 @@ def read_event(name: str, payload: bytes) -> Event | Progress | RaftError | None
 def _silence_seconds(response: aiohttp.ClientResponse) -> float:
     text = response.headers.get(PROGRESS_HEADER, "")
     if not (text.isascii() and text.isdecimal() and len(text) < 10):
-        return SILENCE_SECONDS
-    return min(max(SILENT_INTERVALS * int(text) / 1000, SILENCE_SECONDS_MIN), SILENCE_SECONDS)
+        return WATCH_SILENCE_SECONDS
+    return min(max(SILENT_INTERVALS * int(text) / 1000, SILENCE_SECONDS_MIN), WATCH_SILENCE_SECONDS)
 
 
 async def _next_chunk(response: aiohttp.ClientResponse, seconds: float) -> bytes:
@@ -197,7 +197,7 @@ class Follower:
         Raises: Compacted; Unreachable after ``timeout`` seconds without service; any error that is not retryable.
         """
         check_loop(self._loop)
-        delay = BACKOFF_SECONDS
+        delay = WATCH_BACKOFF_SECONDS
         self._answered_at = self._now()
         while True:
             compacted: list[Compacted] = []
@@ -226,7 +226,7 @@ class Follower:
                     # order.
                     break
             if self._answered_at > started:
-                delay = BACKOFF_SECONDS
+                delay = WATCH_BACKOFF_SECONDS
                 self._answered_at = self._now()  # the timeout counts from the end of the stream
             elif compacted:
                 raise min(compacted, key=lambda error: error.oldest)
@@ -234,7 +234,7 @@ class Follower:
                 raise self._unreachable()
             left = self._answered_at + self._timeout - self._now()
             await asyncio.sleep(min(delay * (0.5 + random.random() / 2), left))
-            delay = min(delay * 2, BACKOFF_SECONDS_MAX)
+            delay = min(delay * 2, WATCH_BACKOFF_SECONDS_MAX)
 
     async def _stream(self, endpoint: str, seconds: float) -> AsyncGenerator[list[Event], None]:
         """Yield the changes that ``endpoint`` sends.

@@ -67,7 +67,12 @@ _COMPARE_TARGETS: dict[str, Field] = {
     "VALUE": "value",
     "LEASE": "lease",
 }
-_OPERATORS: dict[str, Literal["==", ">", "<", "!="]] = {"EQUAL": "==", "GREATER": ">", "LESS": "<", "NOT_EQUAL": "!="}
+_OPERATOR_OF_ETCD: dict[str, Literal["==", ">", "<", "!="]] = {
+    "EQUAL": "==",
+    "GREATER": ">",
+    "LESS": "<",
+    "NOT_EQUAL": "!=",
+}
 _RESPONSE_FIELDS = {
     RangeResult: "response_range",
     PutResult: "response_put",
@@ -207,7 +212,7 @@ def _if(request: TxnRequest) -> If:
 def _compare(request: Comparison) -> Compare:
     field = enum_value("target", request.target, _COMPARE_TARGETS)
     operand = request.mod_revision if field == "revision" else getattr(request, field)
-    operator = enum_value("result", request.result, _OPERATORS)
+    operator = enum_value("result", request.result, _OPERATOR_OF_ETCD)
     return Compare(keys_of(request.key, request.range_end), field, operator, operand)
 
 

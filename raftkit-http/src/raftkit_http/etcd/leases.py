@@ -14,7 +14,7 @@ from raftkit_http.api.deferred import deferred_list
 from raftkit_http.api.middleware import Call
 from raftkit_http.etcd.failures import Code, EtcdError, unsupported
 from raftkit_http.etcd.requests import Empty, GrantRequest, LeaseRequest, read_request
-from raftkit_http.etcd.responses import HEADERS, header, json_response, message, stream_result
+from raftkit_http.etcd.responses import ETCD_HEADERS, header, json_response, message, stream_result
 from raftkit_http.etcd.writing import write
 from raftkit_http.protocol.schema import JSON_TYPE, MAX_LIST_BYTES
 from raftkit_http.routes import rights
@@ -53,7 +53,7 @@ async def post_keep_alive(call: Call) -> web.Response:
     except LeaseNotFound:
         ttl = 0
     body = stream_result(message(header=header(call.raft), ID=request.id, TTL=ttl))
-    return web.Response(body=body, headers=HEADERS, content_type=JSON_TYPE)
+    return web.Response(body=body, headers=ETCD_HEADERS, content_type=JSON_TYPE)
 
 
 async def post_time_to_live(call: Call) -> web.Response:

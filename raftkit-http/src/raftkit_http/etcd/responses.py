@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 Message = dict[str, Any]
 
-HEADERS = {"Cache-Control": "no-store", "X-Content-Type-Options": "nosniff"}
+ETCD_HEADERS = {"Cache-Control": "no-store", "X-Content-Type-Options": "nosniff"}
 
 
 def message(**fields: Any) -> Message:
@@ -65,7 +65,7 @@ def header(raft: Raft, revision: int | None = None) -> Message:
 
 
 def json_response(document: Message, status: int = 200) -> web.Response:
-    return response_of(Encoding(document), status, HEADERS | {"Content-Type": JSON_TYPE})
+    return response_of(Encoding(document), status, ETCD_HEADERS | {"Content-Type": JSON_TYPE})
 
 
 def stream_result(result: Message) -> bytes:

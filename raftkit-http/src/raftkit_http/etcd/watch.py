@@ -20,7 +20,13 @@ from raftkit_core.kv.watch import RangeWatch
 from raftkit_core.types.keys import If, KeyChange, Keys
 from raftkit_http.api.deferred import ITEM_BYTES, Encoding, deferred_list
 from raftkit_http.api.middleware import Call
-from raftkit_http.api.streams import POLL_SECONDS, STREAM_HEADERS, WRITE_BYTES, Stream, require_watch_slot
+from raftkit_http.api.streams import (
+    DISCONNECT_POLL_SECONDS,
+    STREAM_HEADERS,
+    STREAM_WRITE_BYTES,
+    Stream,
+    require_watch_slot,
+)
 from raftkit_http.etcd.compaction import require_uncompacted
 from raftkit_http.etcd.contact import require_leader_if_asked
 from raftkit_http.etcd.failures import stream_failure, unsupported
@@ -112,7 +118,7 @@ class _Sender:
         call = self._call
         until = call.now() + call.api.limits.watch_progress_seconds
         while (left := until - call.now()) > 0:
-            changes = await watch.take(timeout=min(left, POLL_SECONDS))
+            changes = await watch.take(timeout=min(left, DISCONNECT_POLL_SECONDS))
             call.caller = call.api.access.require_current(call.caller)
             rights.require_keys(call, keys)
             if shown := [change for change in changes if _type_of(change) not in self._hidden]:
@@ -140,11 +146,11 @@ class _Sender:
         return size
 
     def _parts(self, changes: list[KeyChange]) -> Iterator[tuple[list[KeyChange], int]]:
-        """Split ``changes`` between revisions, into parts of about ``WRITE_BYTES``. Yield each with its size."""
+        """Split ``changes`` between revisions, into parts of about ``STREAM_WRITE_BYTES``. Yield each with its size."""
         part: list[KeyChange] = []
         size = 0
         for change in changes:
-            if size >= WRITE_BYTES and change.revision != part[-1].revision:
+            if size >= STREAM_WRITE_BYTES and change.revision != part[-1].revision:
                 yield part, size
                 part, size = [], 0
             part.append(change)

@@ -31,16 +31,16 @@ logger = logging.getLogger("raftkit_http.peers")
 
 CONTROL_FRAME_BYTES = 4096
 """Maximum frame size on the control channel: small, so that a heartbeat never waits behind a large frame."""
-CONNECTIONS_MAX = 512
+PEER_CONNECTIONS_MAX = 512
 """Maximum number of peer connections, many more than a cluster needs."""
 CONNECTIONS_PER_GROUP = 32
-"""Each further Raft group at the address raises ``CONNECTIONS_MAX`` by this much: two channels for 16 members."""
+"""Each further Raft group at the address raises ``PEER_CONNECTIONS_MAX`` by this much: two channels for 16 members."""
 CONNECTIONS_PER_PEER_MAX = 4
 """Maximum number of connections from one peer for one Raft group and one channel (control or data). A peer uses only
 one such connection. Any others are stale, or were opened only to exchange the hello, the first message."""
 HELLO_DEADLINE = 5.0
 """Seconds in which a new connection must send its hello, the first message, in which the peer identifies itself."""
-UNSENT_BYTES_MAX = 2 * MAX_FRAME_BYTES
+PEER_UNSENT_BYTES_MAX = 2 * MAX_FRAME_BYTES
 """Stop reading requests of a peer that has this many bytes of responses unread."""
 STOP_TIMEOUT = 2.0
 
@@ -122,7 +122,7 @@ class PeerEndpoint:
             return web.Response(status=403, text="peers must show a certificate\n")
         if request.headers.get("Raftkit-Frames") != UPGRADE_HEADERS["Raftkit-Frames"]:
             return web.Response(status=426, headers=UPGRADE_HEADERS, text="this is for the nodes of the cluster\n")
-        limit = CONNECTIONS_MAX + CONNECTIONS_PER_GROUP * max(len(self.services) - 1, 0)
+        limit = PEER_CONNECTIONS_MAX + CONNECTIONS_PER_GROUP * max(len(self.services) - 1, 0)
         if len(self._accepted) >= limit and not self._close_oldest_silent():
             return web.Response(status=503, text="too many peer connections\n")
         accepted = _Accepted(request, self)
@@ -250,13 +250,13 @@ class _Accepted:
 
     @property
     def _can_read(self) -> bool:
-        return self.served.has_room and self._frames.unsent_bytes <= UNSENT_BYTES_MAX
+        return self.served.has_room and self._frames.unsent_bytes <= PEER_UNSENT_BYTES_MAX
 
     async def _wait_until_can_read(self) -> None:
         """Resume reading once enough requests are finished and the peer has read the responses."""
         while not self._can_read and not self._frames.is_over:
             await self.served.wait_for_room()
-            if self._frames.unsent_bytes > UNSENT_BYTES_MAX:
+            if self._frames.unsent_bytes > PEER_UNSENT_BYTES_MAX:
                 await self._frames.writable()
         self._waiting = None
         if not self._frames.is_over:

@@ -38,14 +38,14 @@ from raftkit_http.protocol.printable import quoted
 from raftkit_http.protocol.settings import Address
 from raftkit_http.server.access import audit_log
 
-BODY_BYTES_MAX = 32 * 1024
-BODY_DEADLINE = 5.0
-HANDLER_TIMEOUT = 60.0
+ANNOUNCEMENT_BYTES_MAX = 32 * 1024
+ANNOUNCEMENT_READ_TIMEOUT = 5.0
+ANNOUNCEMENT_HANDLER_TIMEOUT = 60.0
 AUDITED_KEPT = 256
 """Number of outcomes that are remembered, so that a node that repeats its announcement is logged only once."""
 MEDIA_TYPE = "application/msgpack"
 
-_UNDECODABLE = (msgspec.MsgspecError, ValueError, RecursionError)
+_BAD_ANNOUNCEMENT_ERRORS = (msgspec.MsgspecError, ValueError, RecursionError)
 
 
 class AnnouncementReceiver:
@@ -85,9 +85,9 @@ class AnnouncementReceiver:
         if certified is not None and not certified:
             raise AccessDenied(f"announcing needs a certificate with the URI {NODE_URI}ID")
         try:
-            async with asyncio.timeout(BODY_DEADLINE):
+            async with asyncio.timeout(ANNOUNCEMENT_READ_TIMEOUT):
                 announcement = msgspec.msgpack.decode(await _read(request.content), type=Announcement)
-        except (*_UNDECODABLE, TimeoutError, OSError, aiohttp.ClientError):
+        except (*_BAD_ANNOUNCEMENT_ERRORS, TimeoutError, OSError, aiohttp.ClientError):
             raise BadRequest("this is no announcement") from None
         if certified is not None and announcement.node_id not in certified:
             named = ", ".join(sorted(certified))
@@ -105,7 +105,7 @@ class AnnouncementReceiver:
         task = asyncio.Task(service.announce(announcement))
         self._running[task] = service.group
         try:
-            await asyncio.wait([task], timeout=HANDLER_TIMEOUT)
+            await asyncio.wait([task], timeout=ANNOUNCEMENT_HANDLER_TIMEOUT)
         finally:
             del self._running[task]
             if task.cancel():
@@ -129,9 +129,9 @@ def _response(message: object, status: int) -> web.Response:
 async def _read(content: aiohttp.StreamReader) -> bytes:
     """Read a whole body. Raises: ValueError if it is too large."""
     body = b""
-    while chunk := await content.read(BODY_BYTES_MAX):
+    while chunk := await content.read(ANNOUNCEMENT_BYTES_MAX):
         body += chunk
-        if len(body) > BODY_BYTES_MAX:
+        if len(body) > ANNOUNCEMENT_BYTES_MAX:
             raise ValueError("the body is too large")
     return body
 
@@ -217,7 +217,7 @@ async def send_announcement(
     certified = None if tls is None else uri_ids(response.certificate)
     if certified is not None and not certified:
         raise AccessDenied(f"the certificate at {address.url} has no URI {NODE_URI}ID")
-    with suppress(*_UNDECODABLE):
+    with suppress(*_BAD_ANNOUNCEMENT_ERRORS):
         if response.status != 200:
             raise from_info(msgspec.msgpack.decode(body, type=ErrorInfo))
         decoded = msgspec.msgpack.decode(body, type=AnnounceResponse)

@@ -15,14 +15,14 @@ from raftkit_core.network.calls import Connection, Link
 from raftkit_core.network.wire import FrameError
 from raftkit_http.client.exchange import reason_of
 from raftkit_http.peer.heartbeats import TICKET_HEADER
-from raftkit_http.protocol.certificates import HINTS, NOT_TRUSTED, certified_ids
+from raftkit_http.protocol.certificates import CERTIFICATE_HINTS, NOT_TRUSTED, certified_ids
 from raftkit_http.protocol.frames import UPGRADE_HEADERS, FrameProtocol
 
 HELLO_ANSWER_BYTES_MAX = 64 * 1024
 """Maximum size of the peer's response to the hello, the first message, in which the nodes identify themselves. The
 limit is small because the peer is not trusted before that response."""
 DIALS_MAX = 16
-PROBE_SECONDS = 0.02
+PEER_PROBE_SECONDS = 0.02
 
 
 class DialGate:
@@ -38,7 +38,7 @@ class DialGate:
     def refusal(self) -> Unreachable | None:
         """The error of the last attempt, if that failed and another group has just begun a new one."""
         now = asyncio.get_running_loop().time()
-        if now - self._probed_at < PROBE_SECONDS:
+        if now - self._probed_at < PEER_PROBE_SECONDS:
             return self._failure
         self._probed_at = now
         return None
@@ -154,7 +154,7 @@ async def dial_frames(
         )
     except aiohttp.ClientSSLError as error:
         reason = reason_of(error)
-        hint = "one CA must have signed both certificates" if reason == NOT_TRUSTED else HINTS.get(reason)
+        hint = "one CA must have signed both certificates" if reason == NOT_TRUSTED else CERTIFICATE_HINTS.get(reason)
         raise Unreachable(f"no TLS with {name} at {url}: {reason}", hint=hint) from error
     except (aiohttp.ClientError, OSError) as error:
         # For a DNS error, show the error itself: the message of ``AllowedAddresses`` says more than ``reason_of``.

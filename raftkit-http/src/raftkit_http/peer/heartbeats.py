@@ -23,7 +23,7 @@ from raftkit_core.types.identity import PeerIdentity
 from raftkit_core.types.messages import AppendEntriesResponse, HeartbeatRequest
 
 TICKET_HEADER = "Raftkit-Ticket"
-BODY_BYTES_MAX = 3500
+COMBINED_BYTES_MAX = 3500
 """Maximum size of combined heartbeats. They and their responses must fit into a frame of the control channel."""
 
 
@@ -61,7 +61,7 @@ class HeartbeatCombiner:
                 _send_alone(each, each.timeout)
             return
         body = encode_request(Kind.HEARTBEATS, [(each.ticket, each.request) for each in heartbeats])
-        if len(body) > BODY_BYTES_MAX:
+        if len(body) > COMBINED_BYTES_MAX:
             self._send_together(heartbeats[::2])
             self._send_together(heartbeats[1::2])
             return

@@ -16,9 +16,9 @@ from raftkit_http.protocol.settings import IpNetwork, why_refused
 
 logger = logging.getLogger("raftkit_http.network")
 
-FRESH_SECONDS = 1.0
+LOOKUP_INTERVAL_SECONDS = 1.0
 """A known name is looked up at most this often."""
-PATIENCE_SECONDS = 0.1
+LOOKUP_WAIT_SECONDS = 0.1
 """How long a connection waits for the lookup of a known name."""
 REFRESH_SECONDS = 10.0
 """How often the names of all peers are looked up, also of those that this node has no reason to call."""
@@ -64,7 +64,7 @@ class LastKnownAddresses(AbstractResolver):
     ) -> list[ResolveResult]:
         name = self._refreshed(host, port)
         if name.lookup is not None:
-            left = name.asked_at + PATIENCE_SECONDS - asyncio.get_running_loop().time()
+            left = name.asked_at + LOOKUP_WAIT_SECONDS - asyncio.get_running_loop().time()
             await asyncio.wait([name.lookup], timeout=max(left, 0) if name.addresses else None)
         if not name.addresses:
             raise name.error or OSError("the HTTP transport is closed")
@@ -84,7 +84,7 @@ class LastKnownAddresses(AbstractResolver):
     def _refreshed(self, host: str, port: int) -> _Name:
         loop = asyncio.get_running_loop()
         name = self._names.setdefault((host, port), _Name())
-        is_fresh = bool(name.addresses) and loop.time() - name.asked_at < FRESH_SECONDS
+        is_fresh = bool(name.addresses) and loop.time() - name.asked_at < LOOKUP_INTERVAL_SECONDS
         if name.lookup is None and not is_fresh:
             name.asked_at = loop.time()
             name.lookup = asyncio.Task(self._look_up(name, host, port), name=f"resolve {host}")

@@ -49,7 +49,7 @@ would block other snapshots."""
 KEEPALIVE_INTERVAL = 1.0
 ANSWER_BYTES_MAX = 64 * 1024
 TICKETS_MAX = 64
-_NIL = b"\xc0"
+_ENCODED_NIL = b"\xc0"
 
 
 class _Announced:
@@ -145,7 +145,7 @@ class SnapshotReceiver:
             await asyncio.wait([install], timeout=KEEPALIVE_INTERVAL)
             is_slow = 0 < body.position - before < CHUNK_BYTES  # then buffers hide the progress from the sender
             if (body.is_read or is_slow) and connected and not install.done():
-                connected = await _write(request, response, _NIL)
+                connected = await _write(request, response, _ENCODED_NIL)
         if install.cancelled():
             raise web.HTTPServiceUnavailable(text="the node is stopping\n")
         error = install.exception()
@@ -279,7 +279,7 @@ async def _read_response(response: aiohttp.ClientResponse, name: str, progressed
     async for data in response.content.iter_any():
         progressed()
         answer += data
-        if answer and not answer.strip(_NIL):
+        if answer and not answer.strip(_ENCODED_NIL):
             answer.clear()  # discard the nil bytes that the receiver sends as keep-alives
         if len(answer) > ANSWER_BYTES_MAX:
             raise NetworkError(f"{name} sent more than {ANSWER_BYTES_MAX} bytes in answer to a snapshot")
@@ -288,7 +288,7 @@ async def _read_response(response: aiohttp.ClientResponse, name: str, progressed
 
 def _decoded(answer: bytes, name: str) -> InstallSnapshotResponse:
     try:
-        frame = decode_frame(answer.lstrip(_NIL))
+        frame = decode_frame(answer.lstrip(_ENCODED_NIL))
         if frame.kind == Kind.ERROR:
             raise remote_error(Kind.INSTALL_SNAPSHOT, name, frame.body)
         if frame.kind != Kind.ANSWER:

@@ -19,7 +19,7 @@ EXPIRED = "its certificate has expired"
 NOT_YET_VALID = "its certificate is not valid yet, or a clock is wrong"
 WRONG_NAME = "its certificate does not name the host that was called"
 WRONG_PURPOSE = "its certificate is not for servers"
-HINTS = {
+CERTIFICATE_HINTS = {
     NOT_TRUSTED: "name the file with the CA's certificate, as on the nodes: --cacert FILE, or ca= in Python",
     EXPIRED: "renew it at the node; raftkit certs dev ID does so for certificates that it made",
     NOT_YET_VALID: "compare the clocks of this machine and the node's",
@@ -49,7 +49,7 @@ def uri_ids(certificate: Mapping[str, Any] | None) -> frozenset[NodeId]:
 
 
 def why_refused(error: BaseException | None) -> str:
-    """Return why a certificate was refused with ``error``, as a key of ``HINTS``."""
+    """Return why a certificate was refused with ``error``, as a key of ``CERTIFICATE_HINTS``."""
     return _REASONS.get(getattr(error, "verify_code", 0), NOT_TRUSTED)
 
 

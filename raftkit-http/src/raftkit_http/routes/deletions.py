@@ -14,7 +14,7 @@ from raftkit_http.server.access import audit_log
 
 AUDITED = frozenset((DeleteRange, Revoke, ExpireLeases, If))
 """The types of the commands that may enter the audit log."""
-SHOWN = 8
+SHOWN_DELETIONS = 8
 """The number of deletions of one command that are named."""
 
 
@@ -26,7 +26,9 @@ def audit_deletions(call: Call, command: Any, outcome: Any) -> None:
     done = [(what, result) for part, result in _ran(command, outcome) if (what := _deletion(part))]
     if not done:
         return
-    named = ", ".join(what for what, _ in done[:SHOWN]) + (f" and {len(done) - SHOWN} more" if done[SHOWN:] else "")
+    named = ", ".join(what for what, _ in done[:SHOWN_DELETIONS]) + (
+        f" and {len(done) - SHOWN_DELETIONS} more" if done[SHOWN_DELETIONS:] else ""
+    )
     deleted = sum(result.deleted for _, result in done if isinstance(result, DeleteResult))
     end = f"{outcome.code}, outcome {outcome.outcome}" if isinstance(outcome, RaftError) else f"{deleted} deleted"
     audit_log.info("%s from %s: %s: %s", call.caller.name, call.host, named, end)

@@ -28,7 +28,7 @@ from raftkit_core.types.keys import (
     RecordCommand,
     Revoke,
 )
-from raftkit_http.api.deferred import ITEM_BYTES, PIECE_BYTES, deferred, deferred_list
+from raftkit_http.api.deferred import ENCODE_PIECE_BYTES, ITEM_BYTES, deferred, deferred_list
 from raftkit_http.api.envelope import success
 from raftkit_http.api.middleware import Call
 from raftkit_http.api.result_size import most_result_bytes
@@ -104,7 +104,7 @@ async def post_range(call: Call) -> web.Response:
         )
     call.require_response_budget()  # again, because many reads may have ended at the same moment
     size = sum([ITEM_BYTES + len(each.key) + len(each.value) for each in result.records])
-    if PACKED_HEADER in call.request.headers and size <= PIECE_BYTES:  # neither side converts each record then
+    if PACKED_HEADER in call.request.headers and size <= ENCODE_PIECE_BYTES:  # neither side converts each record then
         empty = _range_answer(query, replace(result, records=()))
         return success(call.request, "range", replace(empty, records_b64=msgpack.encode(result.records)))
     return success(call.request, "range", _range_answer(query, result))

@@ -13,7 +13,7 @@ from raftkit_http.api.middleware import Call
 from raftkit_http.api.sending import wants_body
 from raftkit_http.routes.declare import Routes
 
-CHUNK_TIMEOUT = 60.0
+CLIENT_READ_TIMEOUT = 60.0
 """Seconds in which a client must read a chunk."""
 
 route = Routes()
@@ -54,7 +54,7 @@ async def get_snapshot(call: Call) -> web.StreamResponse:
         if wants_body(call.request):
             async with aclosing(source.open(0)) as chunks:  # type: ignore[type-var]
                 async for chunk in chunks:
-                    async with asyncio.timeout(CHUNK_TIMEOUT):
+                    async with asyncio.timeout(CLIENT_READ_TIMEOUT):
                         await response.write(chunk)
         await response.write_eof()
         return response

@@ -38,7 +38,7 @@ RouteRole = Literal["open", "monitor", "backup", "read", "write", "admin"]
 FAILURES_BURST = 10
 """The number of wrong tokens that one address may send in a burst. After that, one per second is allowed."""
 FAILURES_PER_SECOND = 1.0
-ADDRESSES_MAX = 4096
+FAILED_ADDRESSES_MAX = 4096
 """How many addresses with failures are remembered; the oldest are forgotten."""
 EXPIRY_WARNING_SECONDS = 14 * 24 * 3600.0
 """The status names a token from this long before its expiry."""
@@ -314,7 +314,7 @@ class FailureLimit:
         left, since = self._left.pop(address, (float(FAILURES_BURST), now))
         left = min(float(FAILURES_BURST), left + (now - since) * FAILURES_PER_SECOND)
         self._left[address] = (max(left - 1.0, 0.0), now)
-        if len(self._left) > ADDRESSES_MAX:
+        if len(self._left) > FAILED_ADDRESSES_MAX:
             self._left.popitem(last=False)
         if left < 1.0:
             self.refused += 1

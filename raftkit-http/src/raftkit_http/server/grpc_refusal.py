@@ -12,10 +12,10 @@ HTTP2_PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 """The first bytes that an HTTP/2 client sends."""
 
 _FRAME_HEAD_BYTES = 9
-_HEADERS, _SETTINGS, _GOAWAY = 1, 4, 7
+_HEADERS_FRAME, _SETTINGS, _GOAWAY = 1, 4, 7
 _ACK = 1
 _END_STREAM_AND_HEADERS = 5
-_REFUSAL = {
+_REFUSAL_HEADERS = {
     b":status": b"200",
     b"content-type": b"application/grpc",
     b"grpc-status": b"12",
@@ -40,15 +40,15 @@ class GrpcRefusal(asyncio.Protocol):
         while not self._has_refused and len(self._received) >= self._next_frame + _FRAME_HEAD_BYTES:
             head = self._received[self._next_frame : self._next_frame + _FRAME_HEAD_BYTES]
             self._next_frame += _FRAME_HEAD_BYTES + int.from_bytes(head[:3])
-            if head[3] == _HEADERS:
+            if head[3] == _HEADERS_FRAME:
                 self._refuse(int.from_bytes(head[5:]))
 
     def _refuse(self, stream: int) -> None:
         self._has_refused = True
         # Each field is an uncompressed literal (RFC 7541, section 6.2.2), whose lengths must be below 127.
-        fields = b"".join(bytes([0, len(name), *name, len(value), *value]) for name, value in _REFUSAL.items())
+        fields = b"".join(bytes([0, len(name), *name, len(value), *value]) for name, value in _REFUSAL_HEADERS.items())
         no_further_calls = _frame(_GOAWAY, 0, 0, stream.to_bytes(4) + bytes(4))
-        self._transport.write(_frame(_HEADERS, _END_STREAM_AND_HEADERS, stream, fields) + no_further_calls)
+        self._transport.write(_frame(_HEADERS_FRAME, _END_STREAM_AND_HEADERS, stream, fields) + no_further_calls)
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._replaced.connection_lost(exc)

@@ -46,7 +46,7 @@ STALL_DEADLINE = 30.0
 """Close a connection if its client has read too little of a response for this many seconds."""
 ANSWER_RATE_MIN = 8 * 1024
 """Minimum average rate, in bytes per second, at which a client must read a large response."""
-UNSENT_BYTES_MAX = 128 * 1024
+SEND_BUFFER_BYTES = 128 * 1024
 """Size limit of the socket's send buffer. With a buffer of megabytes a slow reader would look like one that does not
 read, because the system reports progress only after a third of the buffer has been sent."""
 MESSAGE_DEADLINE = 20.0
@@ -352,7 +352,7 @@ class Listener:
         connection.setblocking(False)
         if _TCP_NOTSENT_LOWAT is not None:
             with contextlib.suppress(OSError):
-                connection.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, UNSENT_BYTES_MAX)
+                connection.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, SEND_BUFFER_BYTES)
         taking_over = _take_over(connection, accepted.handler, self._tls)
         accepted.opening = asyncio.Task(taking_over, name="open connection")
         accepted.opening.add_done_callback(lambda task: self._opened(accepted, task))

@@ -167,7 +167,7 @@ async def test_a_refused_command_ends_at_its_next_use_of_the_state(name):
 
 @pytest.mark.parametrize("is_large", [False, True])
 async def test_a_query_has_a_thread_beside_a_command_unless_it_would_copy_much(is_large, monkeypatch):
-    monkeypatch.setattr(frozen, "LARGE_ITEMS", SIZE - is_large)
+    monkeypatch.setattr(frozen, "COSTLY_COPY_ITEMS", SIZE - is_large)
     async with depot(lambda _: wait_for_the_gate()) as app:
         await app.content()
         call = asyncio.ensure_future(app.run())

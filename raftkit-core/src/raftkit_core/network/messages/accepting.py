@@ -20,8 +20,8 @@ from raftkit_core.network.messages.protocol import (
     ANNOUNCE,
     CHANNELS,
     CHUNK_BYTES,
+    CONTROL_BYTES_MAX,
     GREETING_BYTES,
-    SMALL_BYTES,
     SNAPSHOT,
     read_greeting,
 )
@@ -41,13 +41,13 @@ T = TypeVar("T")
 
 STRANGERS_MAX = 256
 """Limit of the connections without an accepted hello or ticket. A new one ends the oldest, so peers always get in."""
-CONNECTIONS_MAX = 8192
+ACCEPTED_CONNECTIONS_MAX = 8192
 HELLO_SECONDS = 5.0
 """The time in which a connection must show its hello, ticket or announcement, and close after its last response."""
-STALL_SECONDS = 60.0
+PEER_STALL_TIMEOUT = 60.0
 """The time for the next chunk of a snapshot, for the response to an announcement, and for a peer to read responses."""
-KEEPALIVE_SECONDS = 1.0
-UNSENT_BYTES = 1024 * 1024
+INSTALL_KEEPALIVE_SECONDS = 1.0
+UNSENT_RESPONSE_BYTES = 1024 * 1024
 """While so many bytes of responses wait, no further request is read."""
 TICKETS_MAX = 64
 
@@ -102,7 +102,7 @@ class Acceptor:
         accepted.task = asyncio.Task(self._serve(accepted))
         connection.on_send_error = accepted.task.cancel
         self._accepted[accepted] = self._strangers[accepted] = None
-        if self._is_closed or len(self._accepted) > CONNECTIONS_MAX:
+        if self._is_closed or len(self._accepted) > ACCEPTED_CONNECTIONS_MAX:
             accepted.task.cancel()
         elif len(self._strangers) > STRANGERS_MAX:
             del self._strangers[oldest := next(iter(self._strangers))]
@@ -145,7 +145,7 @@ class Acceptor:
         try:
             async with asyncio.timeout(HELLO_SECONDS):
                 kind, accepted.group = read_greeting(await connection.receive(GREETING_BYTES))
-                first = await connection.receive(SMALL_BYTES)
+                first = await connection.receive(CONTROL_BYTES_MAX)
             if kind == SNAPSHOT:
                 await self._take_snapshot(accepted, accepted.group, _decoded(first, SnapshotOffer))
             elif kind == ANNOUNCE:
@@ -154,7 +154,7 @@ class Acceptor:
                 await self._serve_calls(accepted, kind, accepted.group, first)
             async with asyncio.timeout(HELLO_SECONDS):  # closing now could lose the last response
                 while True:
-                    await connection.receive(CHUNK_BYTES if kind == SNAPSHOT else SMALL_BYTES)
+                    await connection.receive(CHUNK_BYTES if kind == SNAPSHOT else CONTROL_BYTES_MAX)
                     await asyncio.sleep(0)
         except (NetworkError, TimeoutError, FrameError) as error:
             log.debug("a connection has ended: %s", error)
@@ -194,8 +194,8 @@ class Acceptor:
             served.received(await connection.receive(max_bytes))
             if not served.has_room:
                 await served.wait_for_room()
-            if connection.unsent_bytes > UNSENT_BYTES:
-                async with asyncio.timeout(STALL_SECONDS):
+            if connection.unsent_bytes > UNSENT_RESPONSE_BYTES:
+                async with asyncio.timeout(PEER_STALL_TIMEOUT):
                     await connection.flush()
 
     def _issue_ticket(self, group: str, request: InstallSnapshotRequest, peer: PeerIdentity) -> str:
@@ -213,7 +213,7 @@ class Acceptor:
                 proof.check_id(announcement.node_id)
             if group not in self.services or announcement.group != group:
                 raise Unreachable(f"group {group!r} is not served here")
-            async with asyncio.timeout(STALL_SECONDS):
+            async with asyncio.timeout(PEER_STALL_TIMEOUT):
                 response = await self.services[group].announce(announcement)
             connection.send(msgspec.msgpack.encode((response, None)))
         except RaftError as error:
@@ -237,7 +237,7 @@ class Acceptor:
         install = asyncio.Task(service.install_snapshot(ticket.request, offer.offset, chunks, ticket.peer))
         install.add_done_callback(forget)
         try:
-            while not (await asyncio.wait([install], timeout=KEEPALIVE_SECONDS))[0]:
+            while not (await asyncio.wait([install], timeout=INSTALL_KEEPALIVE_SECONDS))[0]:
                 if is_read.is_set():
                     connection.send(b"")
         finally:
@@ -249,10 +249,10 @@ async def _chunks(connection: QueuedConnection, offset: int, size: int, is_read:
     """Raises: NetworkError if the connection breaks or stalls, or has more than ``size`` bytes."""
     while True:
         try:
-            async with asyncio.timeout(STALL_SECONDS):
+            async with asyncio.timeout(PEER_STALL_TIMEOUT):
                 chunk = await connection.receive(CHUNK_BYTES)
         except TimeoutError:
-            raise NetworkError(f"no chunk of the snapshot has come for {STALL_SECONDS:g} s") from None
+            raise NetworkError(f"no chunk of the snapshot has come for {PEER_STALL_TIMEOUT:g} s") from None
         if not chunk:
             is_read.set()
             return

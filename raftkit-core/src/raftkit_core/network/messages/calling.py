@@ -15,7 +15,14 @@ from raftkit_core.network.calls import CallLane, Connection, Link, remote_error
 from raftkit_core.network.interface import RaftService
 from raftkit_core.network.lanes import LaneNetwork
 from raftkit_core.network.messages.connection import QueuedConnection
-from raftkit_core.network.messages.protocol import ANNOUNCE, CHANNELS, CHUNK_BYTES, SMALL_BYTES, SNAPSHOT, greeting
+from raftkit_core.network.messages.protocol import (
+    ANNOUNCE,
+    CHANNELS,
+    CHUNK_BYTES,
+    CONTROL_BYTES_MAX,
+    SNAPSHOT,
+    greeting,
+)
 from raftkit_core.network.wire import AppendEncoder, FrameError, Kind, SnapshotOffer, decode_answer, decode_frame
 from raftkit_core.types.autopilot import Announcement, AnnounceResponse
 from raftkit_core.types.decoding import DECODE_ERRORS
@@ -202,7 +209,7 @@ async def announce(dial: Dial, address: str, announcement: Announcement, timeout
     try:
         async with asyncio.timeout(timeout), _opened(dial, ANNOUNCE, announcement.group, None) as connection:
             connection.send(msgspec.msgpack.encode(announcement))
-            body = await connection.receive(SMALL_BYTES)
+            body = await connection.receive(CONTROL_BYTES_MAX)
     except (NetworkError, TimeoutError) as error:
         raise Unreachable(f"{address} did not answer an announcement: {str(error) or 'timeout'}") from error
     response = _announce_response(body, address)

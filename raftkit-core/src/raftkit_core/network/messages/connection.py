@@ -14,7 +14,7 @@ from raftkit_core.util.timeouts import bounded
 
 log = logging.getLogger("raftkit_core.network.messages")
 
-CLOSE_SECONDS = 2.0
+CONNECTION_CLOSE_SECONDS = 2.0
 
 
 class MessageConnection(ABC):
@@ -161,7 +161,7 @@ class QueuedConnection:
         sending = self._sending
         if sending is not None:
             sending.cancel()
-        await bounded(self._close(sending), CLOSE_SECONDS, f"the connection to {self._name}")
+        await bounded(self._close(sending), CONNECTION_CLOSE_SECONDS, f"the connection to {self._name}")
 
     async def _close(self, sending: asyncio.Task[None] | None) -> None:
         try:

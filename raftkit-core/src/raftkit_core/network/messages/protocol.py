@@ -14,22 +14,22 @@ from raftkit_core.network.wire import CONTROL_KINDS, DATA_KINDS, FrameError
 from raftkit_core.types.ids import MAX_FRAME_BYTES
 
 CONTROL, DATA, SNAPSHOT, ANNOUNCE = "control", "data", "snapshot", "announce"
-SMALL_BYTES = 64 * 1024
+CONTROL_BYTES_MAX = 64 * 1024
 """The limit of a message from a stranger, and of a control frame: a heartbeat must not wait behind a large one."""
 CHUNK_BYTES = 1024 * 1024
-CHANNELS = {CONTROL: (CONTROL_KINDS, SMALL_BYTES), DATA: (DATA_KINDS, MAX_FRAME_BYTES)}
+CHANNELS = {CONTROL: (CONTROL_KINDS, CONTROL_BYTES_MAX), DATA: (DATA_KINDS, MAX_FRAME_BYTES)}
 """The kinds of frames and their size limit, for each kind of connection that carries calls."""
 GREETING_BYTES = 256
-_MAGIC = "raftkit/1"
+_PROTOCOL_MAGIC = "raftkit/1"
 
 
 def greeting(kind: str, group: str) -> bytes:
-    return f"{_MAGIC} {kind} {group}\n".encode()
+    return f"{_PROTOCOL_MAGIC} {kind} {group}\n".encode()
 
 
 def read_greeting(message: bytes) -> tuple[str, str]:
     """Return the kind and the group. Raises: FrameError."""
     match bytes(message).decode(errors="replace").removesuffix("\n").split(" ", 2):
-        case [magic, kind, group] if magic == _MAGIC and kind in (*CHANNELS, SNAPSHOT, ANNOUNCE):
+        case [magic, kind, group] if magic == _PROTOCOL_MAGIC and kind in (*CHANNELS, SNAPSHOT, ANNOUNCE):
             return kind, group
     raise FrameError("this is not a peer of a raftkit node")

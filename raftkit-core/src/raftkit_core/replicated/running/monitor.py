@@ -26,7 +26,7 @@ monotonic = partial(time.monotonic)
 
 log = logging.getLogger("raftkit")
 
-QUIET_SECONDS = 60.0
+TRACEBACK_INTERVAL_SECONDS = 60.0
 """The minimum interval between two tracebacks of one place in the code."""
 
 
@@ -74,7 +74,7 @@ class MethodMonitor:
             failure = type(error).__name__ + _location(list(walk_tb(error.__traceback__)))
             self.failed(method.name, failure)
             logged_at, skipped = self._logged.get(key := (method.name, failure), (-inf, 0))
-            if self.now() - logged_at < QUIET_SECONDS:
+            if self.now() - logged_at < TRACEBACK_INTERVAL_SECONDS:
                 self._logged[key] = logged_at, skipped + 1
             else:
                 self._logged[key] = (self.now(), 0)

@@ -33,7 +33,7 @@ KEPT_TIMEOUTS = 6
 """An announcement expires after this many call timeouts, unless the node repeats it."""
 RATE_OF_ONE, RATE_OF_ALL = 32, 512
 """Announcements that a node accepts within one election timeout, from one process and from all together."""
-TEXT_MAX = 512
+ANNOUNCED_TEXT_MAX = 512
 
 OFF = "autopilot is off; turn it on (raftkit autopilot set), or add the node by hand (raftkit member add)"
 
@@ -257,4 +257,4 @@ class Admission:
 
 
 def _is_text(text: str) -> bool:
-    return 0 < len(text) <= TEXT_MAX and text.isprintable()
+    return 0 < len(text) <= ANNOUNCED_TEXT_MAX and text.isprintable()

@@ -39,11 +39,11 @@ from raftkit_core.util.upgrade_hints import upgrade_hint
 
 log = logging.getLogger("raftkit.runtime")
 
-ADDRESSES_MAX = 64
+PROBED_ADDRESSES_MAX = 64
 """Most addresses that are probed at once."""
 SLOW_FACTOR = 3
 """A node that is refused, or already ready, announces itself this many times less often."""
-PROBE_SECONDS = 15.0
+SEED_PROBE_SECONDS = 15.0
 """A node that has joined probes its seeds this often, to notice a second cluster."""
 WARN_SECONDS = 3.0
 """A node that has not reached a leader this long after its start logs a warning, once."""
@@ -167,7 +167,7 @@ class Announcer:
             if self.joining is not None or not (self._is_accepted and self._is_led() and self._is_recorded()):
                 await self._join()
             # A node with a leader has no other reason to contact its seeds, so a second cluster would go unnoticed.
-            if self._core.clock.monotonic() - self._probed_at >= PROBE_SECONDS or self._other_clusters.current():
+            if self._core.clock.monotonic() - self._probed_at >= SEED_PROBE_SECONDS or self._other_clusters.current():
                 await self._probe(self._settings.seeds, ())
             is_slow = self._is_refused or (self._is_ready and self._is_led() and not self._is_recorded())
             await asyncio.sleep(self._engine.config.election_timeout_max * (SLOW_FACTOR if is_slow else 1))
@@ -310,7 +310,7 @@ class Announcer:
                 outcomes[address] = error
 
         await asyncio.gather(*map(resolve, seeds))
-        await asyncio.gather(*map(probe, list(dict.fromkeys(addresses))[:ADDRESSES_MAX]))
+        await asyncio.gather(*map(probe, list(dict.fromkeys(addresses))[:PROBED_ADDRESSES_MAX]))
         return dict(sorted(outcomes.items()))
 
     def _announcement(self, intent: Intent) -> Announcement:

@@ -41,7 +41,7 @@ MAX_EXPORTS = 2
 """Each export keeps a shallow copy of the containers that it reads, and the values that commands replace meanwhile."""
 REST_FACTOR = 2
 """After each frame, an export rests this many times as long as the frame took, so that most writes never meet it."""
-BATCH_BYTES = 16 * 1024
+FEED_BATCH_BYTES = 16 * 1024
 
 
 class DataService:
@@ -204,7 +204,7 @@ class Feed:
             found.append(AppliedEffect(self._cluster, index, effect, self._layout))
             self._layout = b""
             size_bytes += len(effect)
-            if size_bytes > BATCH_BYTES or len(found) == limit:
+            if size_bytes > FEED_BATCH_BYTES or len(found) == limit:
                 return found
         self.position = max(self.position, self._core.worker.applied_index)
         return found

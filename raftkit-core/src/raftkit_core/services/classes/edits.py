@@ -45,11 +45,11 @@ log = logging.getLogger("raftkit.runtime")
 
 STOP_SNAPSHOT_SECONDS = 5.0
 """The longest time that its snapshot adds to the stop of a cluster's only member."""
-ASK_SECONDS = 3.0
+PAUSE_REQUEST_TIMEOUT = 3.0
 """Time for a member to pause or resume its commands."""
 WORK_SHARE = 0.8
 """The part of a request's timeout in which the nodes must be prepared. The rest is for resuming after a failure."""
-POLL_SECONDS = 0.005
+EDIT_POLL_SECONDS = 0.005
 
 CANCEL_HINT = "stop all nodes and start them with the edited code; or run: raftkit cluster prepare-edit --cancel"
 
@@ -129,7 +129,7 @@ class EditService:
     async def _prepare(self, members: Sequence[NodeId], timeout: float) -> EditPrepared:
         now = asyncio.get_running_loop().time
         deadline = now() + timeout
-        await self._ask_all(members, PauseCommands(True), min(ASK_SECONDS, timeout))
+        await self._ask_all(members, PauseCommands(True), min(PAUSE_REQUEST_TIMEOUT, timeout))
         await self._clear_types(max(deadline - now(), 0.001))
         # No member appends a command any more, so all that can still be committed precede this entry.
         index = (await self._core.propose(TICK, max(deadline - now(), 0.001))).log_id.index
@@ -140,8 +140,10 @@ class EditService:
         """Resume the commands, and return the members that have confirmed it. This node comes last, because a member
         that is still prepared would stop at its first command."""
         others = [member for member in members if member != self._id]
-        errors = await asyncio.gather(*(self._ask(member, PauseCommands(False), ASK_SECONDS) for member in others))
-        await self.pause(PauseCommands(False), ASK_SECONDS)
+        errors = await asyncio.gather(
+            *(self._ask(member, PauseCommands(False), PAUSE_REQUEST_TIMEOUT) for member in others)
+        )
+        await self.pause(PauseCommands(False), PAUSE_REQUEST_TIMEOUT)
         return sorted([self._id, *(member for member, error in zip(others, errors, strict=True) if error is None)])
 
     async def _ask_all(self, members: Sequence[NodeId], request: PauseCommands, timeout: float) -> None:
@@ -233,7 +235,7 @@ class EditService:
     async def _until(self, condition: Callable[[], bool]) -> None:
         """Wait for ``condition``; the caller bounds the time. Raises: Fatal."""
         while not condition():
-            await asyncio.sleep(POLL_SECONDS)
+            await asyncio.sleep(EDIT_POLL_SECONDS)
             self._core.check_running()
 
 

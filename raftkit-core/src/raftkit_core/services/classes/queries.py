@@ -34,17 +34,17 @@ from raftkit_core.util.method_threads import MethodThread, with_short_turns
 T = TypeVar("T")
 
 LOOP_SECONDS_MAX = 0.1
-PATIENCE_SECONDS = 0.005
+QUERY_BLOCK_SECONDS = 0.005
 """How long the event loop waits for a query's thread."""
-PROVING_RUNS = 32
-GAP_SECONDS = 2 * LOOP_SECONDS
+PROBATION_RUNS = 32
+READ_INTERVAL_SECONDS = 2 * LOOP_SECONDS
 """A run shows that its method can be interrupted if it never computes this long without a read."""
 THREADS = 4
 WAITING_MAX = 64
 """One token may have half of the threads, and half of the waiting queries."""
-BURST_SECONDS = 1.0
+QUEUE_GRACE_SECONDS = 1.0
 """A call that may be quick can wait this long beyond ``WAITING_MAX``, because its method may return to the loop."""
-POLL_SECONDS = 0.1
+QUERY_POLL_SECONDS = 0.1
 STUCK_SECONDS = 1.0
 """A query is stuck if it still runs this long after its caller has gone."""
 
@@ -211,8 +211,8 @@ class Queries:
         history.copies_much |= run.has_copied_much
         history.loop_seconds = _loop_seconds(run.gaps.computing, run.gaps.left_out_computing)
         if run.gaps.longest > STALL_SECONDS:
-            history.owed_runs = PROVING_RUNS
-        elif history.owed_runs and not run.is_over and run.gaps.longest_computing < GAP_SECONDS:
+            history.owed_runs = PROBATION_RUNS
+        elif history.owed_runs and not run.is_over and run.gaps.longest_computing < READ_INTERVAL_SECONDS:
             history.owed_runs -= 1
 
     # --- running ------------------------------------------------------------------------------------------------------
@@ -250,7 +250,7 @@ class Queries:
             history.has_ever_read_time |= self.machine.has_read_time
             if seconds > STALL_SECONDS:
                 self._core.stalls.blocking_query(self.machine, query.method.name, seconds)
-                history.owed_runs = PROVING_RUNS
+                history.owed_runs = PROBATION_RUNS
 
     async def _in_thread(self, request: _Request) -> Any:
         call = request.call
@@ -259,7 +259,7 @@ class Queries:
         request.run = run
         thread = MethodThread(partial(with_short_turns, run.run), "raftkit-query")
         try:
-            thread.block(self._now, began + PATIENCE_SECONDS)
+            thread.block(self._now, began + QUERY_BLOCK_SECONDS)
             if not thread.done():
                 has_ended = asyncio.Event()
                 thread.add_done_callback(lambda _: self._call_in_loop(has_ended.set))
@@ -286,7 +286,7 @@ class Queries:
 
         def report_if_stuck() -> None:
             if not thread.done():
-                request.call.history.owed_runs = PROVING_RUNS
+                request.call.history.owed_runs = PROBATION_RUNS
                 COLLECTOR.end_query(run)
                 monitor.abandoned(name, thread)
 
@@ -302,7 +302,7 @@ class Queries:
         """Return when ``call`` can run: the request that has got a thread, or None if it needs none any more."""
         request = _Request(call)
         self._waiting.append(request)
-        bounded_from = self._loop.time() + (0 if call.was_interrupted else BURST_SECONDS)
+        bounded_from = self._loop.time() + (0 if call.was_interrupted else QUEUE_GRACE_SECONDS)
         try:
             while self._advance(request) is _Place.QUEUE:
                 if self._loop.time() >= bounded_from:
@@ -360,7 +360,7 @@ class Queries:
         self._core.check_readable()
 
     async def _wait(self, call: _Call, event: asyncio.Event) -> None:
-        """Wait for ``event``, at most for ``POLL_SECONDS``. Raises: whatever ends ``call``."""
+        """Wait for ``event``, at most for ``QUERY_POLL_SECONDS``. Raises: whatever ends ``call``."""
         self._core.check_running()
         if (left := call.deadline - self._loop.time()) <= 0:
             error = WaitTimeout(f"{call.query.method.name}() did not end in time", hint="raise the call's timeout")
@@ -369,7 +369,7 @@ class Queries:
         if call.caller.on_wait is not None:
             await call.caller.on_wait()
         with suppress(TimeoutError):
-            async with asyncio.timeout(min(POLL_SECONDS, left)):
+            async with asyncio.timeout(min(QUERY_POLL_SECONDS, left)):
                 await event.wait()
 
     def _call_in_loop(self, callback: Callable[[], None]) -> None:

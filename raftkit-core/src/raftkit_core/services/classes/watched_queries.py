@@ -18,10 +18,10 @@ from raftkit_core.replicated.tracking.interrupter import Interrupted
 from raftkit_core.runtime.views import StateView
 from raftkit_core.services.classes.queries import Queries
 from raftkit_core.services.cluster_time import TICK_SECONDS
-from raftkit_core.services.query_watch import PAUSE_PER_SECOND, PAUSE_SECONDS, Watched, comparable
+from raftkit_core.services.query_watch import PAUSE_PER_SECOND, WATCH_PAUSE_SECONDS, Watched, comparable
 from raftkit_core.util.checkpoint import checkpoint
 
-STEP_SECONDS = 0.001
+CHECK_STEP_SECONDS = 0.001
 
 
 class WatchedQueries:
@@ -77,7 +77,7 @@ class WatchedQueries:
                 await self._wait_for_entry()
                 self._tick_at = loop.time() + TICK_SECONDS
                 seconds = await self._check_all()
-                self._pause_until = loop.time() + max(PAUSE_SECONDS, PAUSE_PER_SECOND * seconds)
+                self._pause_until = loop.time() + max(WATCH_PAUSE_SECONDS, PAUSE_PER_SECOND * seconds)
         except RaftError:  # the node has stopped; each watch gets that error when it runs its query
             for watched in self._waiting:
                 self._wake(watched)
@@ -106,7 +106,7 @@ class WatchedQueries:
         for watched in list(self._waiting):
             if watched.next_index < self._next_index and self._has_changed(watched):
                 self._wake(watched)
-            if (seconds := now() - began) > STEP_SECONDS:
+            if (seconds := now() - began) > CHECK_STEP_SECONDS:
                 await checkpoint(line="watches")
                 await self._machine.settled()
                 total, began = total + seconds, now()

@@ -33,11 +33,11 @@ from raftkit_core.util.timeouts import in_step
 
 log = logging.getLogger("raftkit.runtime")
 
-PAUSE_SECONDS = 1.0
-IDLE_HEARTBEATS = 10
+COMPARISON_PAUSE_SECONDS = 1.0
+IDLE_COMPARISON_HEARTBEATS = 10
 """While nothing is applied, at least this many heartbeat intervals pass between two comparisons. So a longer heartbeat
 interval lowers the whole cost of an idle cluster."""
-ASK_SECONDS = 1.0
+STATE_REPORT_TIMEOUT = 1.0
 FORMER_MEMBERS_MAX = 32
 SEARCH_SECONDS = 0.5
 """Time limit in seconds for finding the first entry whose result differs between two nodes."""
@@ -84,7 +84,7 @@ class Comparison:
         stopped."""
         self._core.check_running()
         try:
-            timeout = ASK_SECONDS * self._core.engine.config.timeout_factor
+            timeout = STATE_REPORT_TIMEOUT * self._core.engine.config.timeout_factor
             report: StateReport = await self._host.ask(node, request, timeout)
         except Exception:  # whatever the transport raises, a check must not stop the node
             return None
@@ -99,7 +99,7 @@ class Comparison:
         core = self._core
         try:
             while True:
-                seconds = core.engine.config.heartbeat_interval if self._must_not_lead() else PAUSE_SECONDS
+                seconds = core.engine.config.heartbeat_interval if self._must_not_lead() else COMPARISON_PAUSE_SECONDS
                 await asyncio.sleep(in_step(seconds))
                 if core.worker.system.hashes_outcomes and not self._is_idle():
                     await self._compare()
@@ -131,7 +131,7 @@ class Comparison:
         # that index.
         digest_index = engine.state.log.last_index if self._member.is_digest_due or self._needs_digest else None
         index = self._core.worker.applied_index
-        idle_seconds = IDLE_HEARTBEATS * engine.config.heartbeat_interval - PAUSE_SECONDS / 2
+        idle_seconds = IDLE_COMPARISON_HEARTBEATS * engine.config.heartbeat_interval - COMPARISON_PAUSE_SECONDS / 2
         self._idle_until = self._core.clock.monotonic() + idle_seconds
         stores = {node: each.store_id for node, each in engine.effective.nodes.items()}
         is_full = self._core.write_limit.refusal is not None
@@ -185,7 +185,7 @@ class Comparison:
         if record != set(before) or self._proposed not in (None, record):
             self._proposed = record
             with suppress(RaftError):  # the next comparison tries again
-                await core.propose(system_payload(SetFoundWrong(cluster_id, (*former, *wrong))), ASK_SECONDS)
+                await core.propose(system_payload(SetFoundWrong(cluster_id, (*former, *wrong))), STATE_REPORT_TIMEOUT)
                 self._proposed = None
 
     async def _judge_outcomes(

@@ -18,7 +18,7 @@ from raftkit_core.types.operations import CompareState, StateReport
 from raftkit_core.util.timeouts import cancelled
 
 HELD_MAX = 10_000
-RETRY_SECONDS = 0.05
+CONFIRMATION_RETRY_SECONDS = 0.05
 
 
 class _Held(NamedTuple):
@@ -58,7 +58,7 @@ class Confirmation:
                 if agrees is not None:
                     self._release(count, agrees)
                 else:
-                    await asyncio.sleep(RETRY_SECONDS)
+                    await asyncio.sleep(CONFIRMATION_RETRY_SECONDS)
                     self._held = deque(each for each in self._held if not each.future.done())
         self._release(len(self._held), False)
 

@@ -15,8 +15,8 @@ from raftkit_core.state_machine.interface import RaftStateMachine
 from raftkit_core.types.kv import KV_MACHINE
 from raftkit_core.util.timeouts import within
 
-DIGEST_SECONDS = 10.0
-TOO_LARGE = "too large"
+INITIAL_DIGEST_SECONDS = 10.0
+DIGEST_TOO_SLOW = "too large"
 """Stands for a digest that has taken longer. An empty state has none of these."""
 
 
@@ -26,9 +26,9 @@ async def record_initial_digest(machine: RaftStateMachine, identity: Identity, s
         return  # keys begin empty, and classes compare their initial values in the handshake
     try:
         taken = stalls.timed(machine, "digest", machine.digest_in_steps)
-        digest = await within(taken, DIGEST_SECONDS, "a digest") if isinstance(taken, Awaitable) else taken
+        digest = await within(taken, INITIAL_DIGEST_SECONDS, "a digest") if isinstance(taken, Awaitable) else taken
     except TimeoutError:
-        digest = TOO_LARGE
+        digest = DIGEST_TOO_SLOW
     except Exception as error:
         stalls.errors.failed(machine, "digest", error, "this node's state is not compared with the others")
         return

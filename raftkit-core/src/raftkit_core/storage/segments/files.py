@@ -19,7 +19,7 @@ FREE_SHARE_MAX = 1 / 32
 _ZEROS_BYTES = 64 * 1024
 """Linux may cache a file in pieces as large as the writes that made it, and counts a whole piece for each change.
 Smaller writes would wait for the interpreter's lock too often."""
-_NAME = re.compile(r"([0-9]{8,20})\.seg")
+_SEGMENT_NAME = re.compile(r"([0-9]{8,20})\.seg")
 
 
 def give_to_folder_owner(path: Path) -> None:
@@ -45,7 +45,7 @@ class SegmentFiles:
 
     def numbers(self) -> list[int]:
         """The numbers of the segment files that exist."""
-        return sorted(int(found[1]) for name in os.listdir(self._folder) if (found := _NAME.fullmatch(name)))
+        return sorted(int(found[1]) for name in os.listdir(self._folder) if (found := _SEGMENT_NAME.fullmatch(name)))
 
     def scratch_files(self) -> list[Path]:
         """The files that a crash has left while the manifest or a segment was replaced."""

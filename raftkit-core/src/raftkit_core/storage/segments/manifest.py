@@ -17,9 +17,9 @@ from raftkit_core.types.identity import StoreIdentity
 from raftkit_core.types.ids import Natural
 from raftkit_core.util.durable_files import write_durably
 
-FORMAT = 1
-_MAGIC = b"raftkit segments"
-_HEAD = struct.Struct(f"<{len(_MAGIC)}sII")
+MANIFEST_FORMAT = 1
+_MANIFEST_MAGIC = b"raftkit segments"
+_MANIFEST_HEAD = struct.Struct(f"<{len(_MANIFEST_MAGIC)}sII")
 """The magic bytes, the format, and a checksum of the body that starts from the format. Later formats keep this head."""
 
 
@@ -54,19 +54,19 @@ _decode = strictly(msgspec.msgpack.Decoder(Manifest).decode)
 def write_manifest(path: Path, manifest: Manifest) -> None:
     """Raises: OSError."""
     body = encode(manifest)
-    write_durably(path, _HEAD.pack(_MAGIC, FORMAT, crc32(body, FORMAT)) + body)
+    write_durably(path, _MANIFEST_HEAD.pack(_MANIFEST_MAGIC, MANIFEST_FORMAT, crc32(body, MANIFEST_FORMAT)) + body)
 
 
 def read_manifest(path: Path) -> Manifest:
     """Raises: Damage; IdentityError for a newer format; OSError."""
     content = path.read_bytes()
-    magic, version, checksum = _HEAD.unpack_from(content.ljust(_HEAD.size))
-    body = content[_HEAD.size :]
-    if magic != _MAGIC or crc32(body, version) != checksum:
+    magic, version, checksum = _MANIFEST_HEAD.unpack_from(content.ljust(_MANIFEST_HEAD.size))
+    body = content[_MANIFEST_HEAD.size :]
+    if magic != _MANIFEST_MAGIC or crc32(body, version) != checksum:
         raise Damage("it does not match its checksum")
-    if version != FORMAT:
+    if version != MANIFEST_FORMAT:
         raise IdentityError(
-            f"{path} has format {version}, this raftkit knows up to {FORMAT}: a newer version wrote it",
+            f"{path} has format {version}, this raftkit knows up to {MANIFEST_FORMAT}: a newer version wrote it",
             hint="install the version of raftkit that wrote it, or a newer one",
         )
     try:

@@ -25,9 +25,9 @@ from raftkit_core.types.log_id import LogId, next_index
 from raftkit_core.types.vote import Vote
 
 SECTOR_BYTES = 512
-_HEAD = struct.Struct("<4sIII")
+_RECORD_HEAD = struct.Struct("<4sIII")
 """The store's salt, the size and checksum of the body, and a checksum of these and of the record's position."""
-_CHECKED = struct.Struct("<4sIIQQ")
+_CHECKSUMMED_FIELDS = struct.Struct("<4sIIQQ")
 _WRITTEN = b"\xff"
 
 
@@ -90,7 +90,7 @@ _decode = strictly(msgspec.msgpack.Decoder(Record).decode)
 
 def stored_bytes_max(body: bytes) -> int:
     """The most bytes that a record with this body takes, at any offset."""
-    return len(body) + len(body) // (SECTOR_BYTES - 1) + 2 * _HEAD.size + 1
+    return len(body) + len(body) // (SECTOR_BYTES - 1) + 2 * _RECORD_HEAD.size + 1
 
 
 class Framing(NamedTuple):
@@ -102,55 +102,55 @@ class Framing(NamedTuple):
 
     def framed(self, body: bytes, offset: int) -> bytes:
         """Return the bytes to write at ``offset``."""
-        room, step = SECTOR_BYTES - offset % SECTOR_BYTES - _HEAD.size, SECTOR_BYTES - 1
+        room, step = SECTOR_BYTES - offset % SECTOR_BYTES - _RECORD_HEAD.size, SECTOR_BYTES - 1
         if len(body) > room:
             body = _WRITTEN.join([body[:room], *[body[at : at + step] for at in range(room, len(body), step)]])
         size, checksum = len(body), crc32(body)
-        head = _HEAD.pack(self.salt, size, checksum, self._head_checksum(size, checksum, offset))
-        return b"".join((head, body, bytes(-size % _HEAD.size)))
+        head = _RECORD_HEAD.pack(self.salt, size, checksum, self._head_checksum(size, checksum, offset))
+        return b"".join((head, body, bytes(-size % _RECORD_HEAD.size)))
 
     def read(self, file: BinaryIO, offset: int) -> tuple[Record, int]:
         """Return the record at ``offset``, and the offset of the next one. Raises: Damage, OSError."""
         file.seek(offset)
-        head = self._head(file.read(_HEAD.size), offset)
+        head = self._head(file.read(_RECORD_HEAD.size), offset)
         if head is None:
             raise Damage(f"the record at byte {offset} has no valid head")
         size, checksum = head
         body = bytearray(file.read(size))
         if len(body) != size or crc32(body) != checksum:
             raise Damage(f"the record at byte {offset} does not match its checksum")
-        del body[-(offset + _HEAD.size) % SECTOR_BYTES :: SECTOR_BYTES]
+        del body[-(offset + _RECORD_HEAD.size) % SECTOR_BYTES :: SECTOR_BYTES]
         try:
             record: Record = _decode(body)
         except msgspec.DecodeError as error:
             raise Damage(f"the record at byte {offset} cannot be decoded: {error}") from None
         if any(not isinstance(run.times, int) and len(run.times) != len(run.payloads) for run in record.runs):
             raise Damage(f"the record at byte {offset} has not one time for each entry")
-        return record, offset + _HEAD.size + size + -size % _HEAD.size
+        return record, offset + _RECORD_HEAD.size + size + -size % _RECORD_HEAD.size
 
     def is_end(self, segment: bytes, offset: int) -> bool:
         """Whether the unreadable record at ``offset`` was never written, or only in part. If not, it is damaged."""
-        head = self._head(segment[offset : offset + _HEAD.size], offset)
-        stop = offset + _HEAD.size + (0 if head is None else head[0])
+        head = self._head(segment[offset : offset + _RECORD_HEAD.size], offset)
+        stop = offset + _RECORD_HEAD.size + (0 if head is None else head[0])
         starts = [offset, *range(_sector_end(offset), min(stop, len(segment)), SECTOR_BYTES)]
         has_blank_part = any(not any(segment[start : _sector_end(start)]) for start in starts)
         return has_blank_part and not self.has_record_after(segment, offset)
 
     def has_record_after(self, segment: bytes, offset: int) -> bool:
         while (offset := segment.find(self.salt, offset + 1)) >= 0:
-            if self._head(segment[offset : offset + _HEAD.size], offset) is not None:
+            if self._head(segment[offset : offset + _RECORD_HEAD.size], offset) is not None:
                 return True
         return False
 
     def _head(self, head: bytes, offset: int) -> tuple[int, int] | None:
         """Return the size and the checksum of the body, or None if ``head`` was not written at this place."""
-        if len(head) < _HEAD.size:
+        if len(head) < _RECORD_HEAD.size:
             return None
-        salt, size, checksum, own = _HEAD.unpack(head)
+        salt, size, checksum, own = _RECORD_HEAD.unpack(head)
         return (size, checksum) if salt == self.salt and own == self._head_checksum(size, checksum, offset) else None
 
     def _head_checksum(self, size: int, checksum: int, offset: int) -> int:
-        return crc32(_CHECKED.pack(self.salt, size, checksum, self.number, offset))
+        return crc32(_CHECKSUMMED_FIELDS.pack(self.salt, size, checksum, self.number, offset))
 
 
 def _sector_end(offset: int) -> int:

@@ -18,7 +18,7 @@ import pytest
 REPEATS_MAX = 3
 """Of a series of equal calls on one file, such as the writes that fill it, only so many are counted."""
 LOCKS = ("flock", "lockf")
-OPERATIONS = (
+OS_FUNCTIONS = (
     *("open", "write", "writev", "pwrite", "pwritev", "fsync", "fdatasync"),
     *("ftruncate", "truncate", "posix_fallocate", "replace", "rename", "unlink", "remove"),
 )
@@ -53,7 +53,7 @@ def watched_operations(folder: Path, before: Callable[[int], object]) -> Iterato
         return real(target, *more, **options)
 
     with pytest.MonkeyPatch.context() as patch:
-        for module, names in ((os, OPERATIONS), (sys.modules.get("fcntl"), LOCKS)):
+        for module, names in ((os, OS_FUNCTIONS), (sys.modules.get("fcntl"), LOCKS)):
             for name in names:
                 if hasattr(module, name):
                     patch.setattr(module, name, partial(counted, name, getattr(module, name)))

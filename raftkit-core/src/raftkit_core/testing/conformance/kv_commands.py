@@ -25,10 +25,10 @@ from raftkit_core.types.keys import (
 )
 from raftkit_core.types.kv import CompareAndSet, Delete, Get, ListKeys, Put, Transaction
 
-KEYS = ("\0", "a", "a\0", "a/1", "a/2", "a/3", "ab", "b", "b/1", "L", "é", "\xff", "\uffff", "\U0010ffff")
+SAMPLE_KEYS = ("\0", "a", "a\0", "a/1", "a/2", "a/3", "ab", "b", "b/1", "L", "é", "\xff", "\uffff", "\U0010ffff")
 """Keys that are prefixes of each other, and that sort differently in UTF-8 and UTF-16."""
-_BOUNDS = (b"", b"a/", b"a0", b"\xc3", b"\xff", b"\xff\xff", *(key.encode() for key in KEYS))
-_VALUES = (b"", b"1", b"2", b"\x95\xc4\x00", bytes(range(256)))
+_SAMPLE_BOUNDS = (b"", b"a/", b"a0", b"\xc3", b"\xff", b"\xff\xff", *(key.encode() for key in SAMPLE_KEYS))
+_SAMPLE_VALUES = (b"", b"1", b"2", b"\x95\xc4\x00", bytes(range(256)))
 _FIELDS: tuple[Field, ...] = ("value", "version", "create_revision", "revision", "lease")
 
 
@@ -58,7 +58,9 @@ class RandomKv:
         return choice(
             [
                 Get(self._key()),
-                ListKeys(choice(("", "a", "a/")), choice((1, 3, 100)), choice((None, *KEYS)), choice((None, 1, 300))),
+                ListKeys(
+                    choice(("", "a", "a/")), choice((1, 3, 100)), choice((None, *SAMPLE_KEYS)), choice((None, 1, 300))
+                ),
                 self._range(),
                 If([self._compare()], [self._range()], [If([self._compare()], [self._range()])]),
                 GetLease(self._lease(), choice((False, True))),
@@ -72,11 +74,11 @@ class RandomKv:
         def single(key: str) -> Any:
             put = Put(key, self._value())
             guarded = Put(key, self._value(), chance.choice((0, self._revision())))
-            swap = CompareAndSet(key, chance.choice((None, *_VALUES)), self._value())
+            swap = CompareAndSet(key, chance.choice((None, *_SAMPLE_VALUES)), self._value())
             return chance.choice([put, put, put, guarded, swap, Delete(key)])
 
         if level >= 2 and chance.random() < 0.2:
-            return Transaction([single(key) for key in chance.sample(KEYS, chance.randint(1, 3))])
+            return Transaction([single(key) for key in chance.sample(SAMPLE_KEYS, chance.randint(1, 3))])
         return single(self._key())
 
     def _of_level_3(self) -> Any:
@@ -99,7 +101,7 @@ class RandomKv:
     def _put(self) -> PutRecord:
         choice = self._chance.choice
         lease = choice((0, None, self._lease(), self._lease(), self._lease()))
-        return PutRecord(self._key(), choice((None, *_VALUES)), lease, previous=choice((False, True)))
+        return PutRecord(self._key(), choice((None, *_SAMPLE_VALUES)), lease, previous=choice((False, True)))
 
     def _deletion(self) -> DeleteRange:
         choice = self._chance.choice
@@ -137,15 +139,15 @@ class RandomKv:
 
     def _keys(self) -> Keys:
         choice = self._chance.choice
-        key, between = self._key(), KeyRange(choice(_BOUNDS), choice((None, *_BOUNDS)))
+        key, between = self._key(), KeyRange(choice(_SAMPLE_BOUNDS), choice((None, *_SAMPLE_BOUNDS)))
         kinds: list[Keys] = [key, KeyRange.of_prefix("a"), between]
         return choice(kinds)
 
     def _key(self) -> str:
-        return self._chance.choice(KEYS)
+        return self._chance.choice(SAMPLE_KEYS)
 
     def _value(self) -> bytes:
-        return self._chance.choice(_VALUES)
+        return self._chance.choice(_SAMPLE_VALUES)
 
     def _revision(self) -> int:
         return max(self.index - self._chance.randrange(12), 0)

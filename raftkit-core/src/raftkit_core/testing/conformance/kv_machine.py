@@ -50,7 +50,7 @@ from raftkit_core.types.keys import (
 )
 from raftkit_core.types.kv import KV_MACHINE, Delete, ListKeys, Put
 
-MANY = 2500
+MANY_KEYS = 2500
 """More keys than a machine is likely to read at once."""
 ID_BASE = 2**53 - 2**20 - 1
 """Gives lease ids with 16 significant digits."""
@@ -104,10 +104,10 @@ class KvMachineCases(StateMachineCase):
             await compare_with_memory([machine], seed=1, batches=40)
 
     async def test_m6_long_ranges_and_many_leases_are_read_whole(self) -> None:
-        puts = [PutRecord(f"k{number:04}", b"v", lease=1) for number in range(MANY)]
+        puts = [PutRecord(f"k{number:04}", b"v", lease=1) for number in range(MANY_KEYS)]
         large = [PutRecord(f"large{number}", bytes([number]) * 700_000, lease=2) for number in range(8)]
-        commands = [*[Grant(5000)] * (MANY // 2), *puts, *large]
-        queries = [Range(), Range(descending=True, limit=3), ListKeys(limit=2 * MANY), ListLeases(0, MANY)]
+        commands = [*[Grant(5000)] * (MANY_KEYS // 2), *puts, *large]
+        queries = [Range(), Range(descending=True, limit=3), ListKeys(limit=2 * MANY_KEYS), ListLeases(0, MANY_KEYS)]
         deletions = [DeleteRange(KeyRange(b"k1000", b"k2200")), Revoke(1), Revoke(2)]
         reference = KvStateMachine()
         reference.cluster_level = RECORDS_LEVEL
@@ -123,19 +123,19 @@ class KvMachineCases(StateMachineCase):
         """Each entry moves the first key to the end, so any mixture of two states has a wrong key or count."""
 
         def move(index: int) -> If:
-            return If(then=[Delete(f"k{index - MANY:06}"), Put(f"k{index:06}", b"v")])
+            return If(then=[Delete(f"k{index - MANY_KEYS:06}"), Put(f"k{index:06}", b"v")])
 
         async with self.at_level_3() as machine:
-            await apply(machine, batch_of(1, [Put(f"k{index:06}", b"v") for index in range(1, MANY + 1)]))
+            await apply(machine, batch_of(1, [Put(f"k{index:06}", b"v") for index in range(1, MANY_KEYS + 1)]))
             reads: list[Awaitable[Any]] = []
-            for index in range(MANY + 1, MANY + 13):
+            for index in range(MANY_KEYS + 1, MANY_KEYS + 13):
                 reads.append(asyncio.ensure_future(ask(machine, Range(keys_only=True))))
                 await apply(machine, batch_of(index, [move(index)]))
                 await asyncio.sleep(0)
             for found in await asyncio.gather(*reads):
-                expected = range(found.revision - MANY + 1, found.revision + 1)
+                expected = range(found.revision - MANY_KEYS + 1, found.revision + 1)
                 is_equal = [record.revision for record in found.records] == list(expected)
-                assert (is_equal, found.count) == (True, MANY)
+                assert (is_equal, found.count) == (True, MANY_KEYS)
 
     async def test_m6_leases_and_versions_survive_a_restart(self) -> None:
         opener = self.opener()

@@ -47,7 +47,7 @@ from raftkit_core.types.vote import Vote
 
 OPERATIONS_MAX = 30
 """How many file operations of one call fail in turn."""
-SPARE = b"spare" * 140
+UNCOMMITTED_PAYLOAD = b"spare" * 140
 """The payload of entries that are not committed, so that the next batch may replace them."""
 VOTES = {
     "no vote": None,
@@ -80,9 +80,12 @@ class Log(msgspec.Struct, frozen=True):
     def next_batch(self) -> LogBatch:
         """Return a batch with every part that this log allows."""
         term = 1 if self.vote is None else self.vote.leader_id.term + 1
-        kept = [each for each in self.entries if each.payload != SPARE]
+        kept = [each for each in self.entries if each.payload != UNCOMMITTED_PAYLOAD]
         start = index_of(self.purged) + 1 + len(kept)
-        new = [*entries(term, start, start + 3, b"%700d" % term), *entries(term, start + 3, start + 5, SPARE)]
+        new = [
+            *entries(term, start, start + 3, b"%700d" % term),
+            *entries(term, start + 3, start + 5, UNCOMMITTED_PAYLOAD),
+        ]
         truncate_since = start if len(kept) < len(self.entries) else None
         return LogBatch(vote(term), truncate_since, kept[-2].log_id if len(kept) > 1 else None, new, new[2].log_id)
 
@@ -299,7 +302,10 @@ class LogCrashCases(LogStorageCase):
             async with opened(opener) as storage:
                 await write(storage, _megabytes())
                 self._skip_sqlite()
-                for batch in (LogBatch(purge_upto=log_id(2, 9)), LogBatch(entries=entries(3, 12, 15, SPARE))):
+                for batch in (
+                    LogBatch(purge_upto=log_id(2, 9)),
+                    LogBatch(entries=entries(3, 12, 15, UNCOMMITTED_PAYLOAD)),
+                ):
                     await crashes.during(0, partial(write, storage, batch))
 
         async def check(number: int, has_returned: bool) -> None:

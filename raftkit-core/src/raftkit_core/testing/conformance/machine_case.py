@@ -30,7 +30,7 @@ its earlier state; an in-memory machine starts empty."""
 Record: TypeAlias = tuple[bytes, bytes | None]
 
 CHUNK_BYTES_MAX = 1024 * 1024
-STEP_ENTRIES = 3
+ENTRIES_PER_BATCH = 3
 WRITE_S = 30.0
 """Seconds after which a batch counts as blocked."""
 
@@ -185,7 +185,7 @@ class Step(msgspec.Struct, frozen=True):
             meta = meta_at(self.start + len(self.commands) - 1, state.membership)
             await machine.restore_all(meta, stream(self.snapshot), state.records)
             return []
-        records = [(b"r%d" % (self.start - STEP_ENTRIES), None), *state.records.items()]
+        records = [(b"r%d" % (self.start - ENTRIES_PER_BATCH), None), *state.records.items()]
         commands = [codec.decode_command(body) for body in self.commands]
         results = await apply(machine, batch_of(self.start, commands, membership=state.membership, records=records))
         return [str(each).encode() if isinstance(each, Exception) else codec.encode_result(each) for each in results]

@@ -15,7 +15,7 @@ from raftkit_core.errors import StorageError
 from raftkit_core.state_machine.interface import AppliedState, RaftStateMachine
 from raftkit_core.testing.conformance.crash_states import CrashStates
 from raftkit_core.testing.conformance.machine_case import (
-    STEP_ENTRIES,
+    ENTRIES_PER_BATCH,
     Opener,
     StateMachineCase,
     Step,
@@ -45,11 +45,13 @@ class MachineCrashCases(StateMachineCase):
     async def _script(self, count: int, write: str = "apply") -> Script:
         """Run ``count`` steps on a machine of its own. With ``write="restore"``, each step of the script restores the
         snapshot that this machine had after the step."""
-        script, commands = Script(), self.commands(count * STEP_ENTRIES)
+        script, commands = Script(), self.commands(count * ENTRIES_PER_BATCH)
         async with self.opened(self.opener()) as machine:
             script.states.append((AppliedState(), await fingerprint(machine)))
-            for at in range(0, len(commands), STEP_ENTRIES):
-                step = Step(at + 1, [machine.codec.encode_command(each) for each in commands[at : at + STEP_ENTRIES]])
+            for at in range(0, len(commands), ENTRIES_PER_BATCH):
+                step = Step(
+                    at + 1, [machine.codec.encode_command(each) for each in commands[at : at + ENTRIES_PER_BATCH]]
+                )
                 script.results.append(await step.perform(machine))
                 script.states.append((step.applied_state(), await fingerprint(machine)))
                 snapshot = await chunks_of(machine) if write == "restore" else None
@@ -60,8 +62,10 @@ class MachineCrashCases(StateMachineCase):
         """Check that the machine is exactly in the state after ``done`` steps, or after ``begun``. Returns which."""
         async with self.opened(opener) as machine:
             state, data = await machine.applied_state(), await fingerprint(machine)
-        steps = max(index_of(state.applied), 0) // STEP_ENTRIES
-        assert steps in (done, begun), f"entry {done * STEP_ENTRIES} was confirmed, the position is {state.applied}"
+        steps = max(index_of(state.applied), 0) // ENTRIES_PER_BATCH
+        assert steps in (done, begun), (
+            f"entry {done * ENTRIES_PER_BATCH} was confirmed, the position is {state.applied}"
+        )
         assert state == script.states[steps][0], "membership or records are not those of the position"
         is_right = data == script.states[steps][1]
         assert is_right, f"the data is not that of the position {state.applied}: write both in one transaction"

@@ -15,7 +15,7 @@ from raftkit_core.errors import IdentityError, NetworkError, RaftError
 from raftkit_core.state_machine.interface import RaftStateMachine
 from raftkit_core.testing.conformance.kit import check_locked, check_released, resources, settled
 from raftkit_core.testing.conformance.machine_case import (
-    STEP_ENTRIES,
+    ENTRIES_PER_BATCH,
     StateMachineCase,
     Step,
     answers,
@@ -42,7 +42,7 @@ class History:
         self._views: list[object] = []
 
     async def record(self, machine: RaftStateMachine, commands: Sequence[Any]) -> None:
-        step = Step(len(self.steps) * STEP_ENTRIES + 1, [machine.codec.encode_command(each) for each in commands])
+        step = Step(len(self.steps) * ENTRIES_PER_BATCH + 1, [machine.codec.encode_command(each) for each in commands])
         self.steps.append(step)
         self.results.append(await step.perform(machine))
         self.snapshots.append(await chunks_of(machine))
@@ -84,7 +84,7 @@ class History:
             if event == "restore":
                 yield whole[-1:]
 
-        meta = meta_at((to + 1) * STEP_ENTRIES, state.membership)
+        meta = meta_at((to + 1) * ENTRIES_PER_BATCH, state.membership)
         task = asyncio.ensure_future(machine.restore_all(meta, chunks(), state.records))
         await asyncio.wait([task])
         await asyncio.gather(*asked)
@@ -101,7 +101,7 @@ class MachineLifeCases(StateMachineCase):
     @pytest.mark.process  # no process, but too slow for every run
     async def test_m5_every_promise_holds_after_whatever_has_happened_before(self) -> None:
         """Each life has two events, and is ended by a power loss if that is possible, at once or after a batch."""
-        opener, random, commands = self.opener(), Random(0), self.commands(STEPS * STEP_ENTRIES)
+        opener, random, commands = self.opener(), Random(0), self.commands(STEPS * ENTRIES_PER_BATCH)
         history, is_durable, context = History([]), opener().durable, self.context_of(opener)
         with suppress(pytest.skip.Exception):
             history = History(self.queries())
@@ -109,8 +109,8 @@ class MachineLifeCases(StateMachineCase):
             setup, refused = self.refusal()
             commands[:0], commands[-20::4] = setup, [refused] * 5
         async with self.opened(self.opener()) as source:
-            for at in range(0, STEPS * STEP_ENTRIES, STEP_ENTRIES):
-                await history.record(source, commands[at : at + STEP_ENTRIES])
+            for at in range(0, STEPS * ENTRIES_PER_BATCH, ENTRIES_PER_BATCH):
+                await history.record(source, commands[at : at + ENTRIES_PER_BATCH])
         before = resources(self.folder)
         for number, (*events, last) in enumerate(product(EVENTS, EVENTS, ([], ["apply"]))):
             if history.at not in range(STEPS - 3) or not is_durable:

@@ -30,7 +30,7 @@ from raftkit_core.testing.conformance.machine_case import (
     stream,
 )
 
-MANY = 9000
+MANY_COMMANDS = 9000
 """So many commands should make more rows than a machine reads or writes at once."""
 
 
@@ -75,8 +75,8 @@ class MachineReadCases(StateMachineCase):
             await apply_all(machine, batches_of(base, 1000))
             chunks, seen = await chunks_of(machine), dict[str, tuple[int, bytes]]()
             for number, commands in enumerate([variants[0], variants[0], *variants], -2):
-                await machine.restore_all(meta_at(MANY), stream(chunks), {})
-                await apply(machine, batch_of(MANY + 1, commands))
+                await machine.restore_all(meta_at(MANY_COMMANDS), stream(chunks), {})
+                await apply(machine, batch_of(MANY_COMMANDS + 1, commands))
                 snapshot = sha256(await snapshot_of(machine)).digest()
                 other, expected = seen.setdefault(await _digest(machine), (number, snapshot))
                 if snapshot != expected and number <= 0:
@@ -85,8 +85,8 @@ class MachineReadCases(StateMachineCase):
 
     @pytest.mark.process  # no process, but too slow for every run
     async def test_m7_the_digest_covers_the_last_of_thousands_of_rows(self) -> None:
-        commands = self.commands(MANY + 60)
-        await self._check_digests_differ(commands[:MANY], [[each] for each in commands[MANY:]])
+        commands = self.commands(MANY_COMMANDS + 60)
+        await self._check_digests_differ(commands[:MANY_COMMANDS], [[each] for each in commands[MANY_COMMANDS:]])
 
     @pytest.mark.process  # no process, but too slow for every run
     async def test_m7_the_digest_covers_the_last_of_several_megabytes(self) -> None:
@@ -188,7 +188,7 @@ class MachineReadCases(StateMachineCase):
 
     @pytest.mark.process  # no process, but too slow for every run
     async def test_m4_thousands_of_rows_are_replaced_all_or_not_at_all(self) -> None:
-        commands, count = self.commands(3 * MANY), 3 * MANY
+        commands, count = self.commands(3 * MANY_COMMANDS), 3 * MANY_COMMANDS
         async with self.opened(self.opener()) as machine, self.opened(self.opener()) as other:
             empty, nothing = await fingerprint(other), await chunks_of(other)
             await apply_all(machine, batches_of(commands, 1000))
@@ -207,7 +207,7 @@ class MachineReadCases(StateMachineCase):
     @pytest.mark.process  # no process, but too slow for every run
     async def test_m3_views_of_thousands_of_rows_outlive_every_row(self) -> None:
         """So does a digest (M7). A batch changes some rows, and then a restore removes them all."""
-        commands = self.commands(3 * MANY)
+        commands = self.commands(3 * MANY_COMMANDS)
         with suppress(pytest.skip.Exception):
             commands += self.large_commands()
         async with self.opened(self.opener()) as machine:
@@ -224,13 +224,13 @@ class MachineReadCases(StateMachineCase):
 
     @pytest.mark.process  # no process, but too slow for every run
     async def test_m3_a_snapshot_of_thousands_of_rows_gives_the_answers_of_its_moment(self) -> None:
-        queries, commands = self.queries(), self.commands(MANY)
+        queries, commands = self.queries(), self.commands(MANY_COMMANDS)
         async with self.opened(self.opener()) as machine, self.opened(self.opener()) as other:
             await apply_all(machine, batches_of(commands, 1000))
             expected, view = await answers(machine, queries), machine.snapshot()
             chunks = [await anext(view)]
-            await apply_all(machine, batches_of(commands[::11], 50, start=MANY + 1))
-            await other.restore_all(meta_at(MANY), stream(chunks + [chunk async for chunk in view]), {})
+            await apply_all(machine, batches_of(commands[::11], 50, start=MANY_COMMANDS + 1))
+            await other.restore_all(meta_at(MANY_COMMANDS), stream(chunks + [chunk async for chunk in view]), {})
             is_equal = await answers(other, queries) == expected
             assert is_equal, "the restored machine gives other answers"
 

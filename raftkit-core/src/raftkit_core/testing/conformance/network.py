@@ -38,16 +38,16 @@ from raftkit_core.errors import (
     StorageError,
     Unreachable,
 )
-from raftkit_core.network.calls import CALLS_MAX
+from raftkit_core.network.calls import PENDING_CALLS_MAX
 from raftkit_core.network.reply import Reply
 from raftkit_core.testing.conformance.kit import JUMPED, not_shown, same_bytes, within
 from raftkit_core.testing.conformance.network_case import (
     BEAT,
-    LEADER,
     LONG,
     MIB,
+    SAMPLE_LEADER,
+    SAMPLE_VOTE,
     SHORT,
-    VOTE,
     Pair,
     announced,
     append,
@@ -102,11 +102,11 @@ class NetworkConformance(NetworkConnectionCases, NetworkSnapshotCases):
 
     async def test_t1_every_kind_of_call_is_answered_after_a_hello(self) -> None:
         async with self.pair() as p:
-            assert await p.net.append_entries(append(0), LONG) == Success(p.service.store_id, LogId(LEADER, 0))
+            assert await p.net.append_entries(append(0), LONG) == Success(p.service.store_id, LogId(SAMPLE_LEADER, 0))
             assert await p.net.heartbeat(BEAT, LONG) == Success(p.service.store_id, None)
-            assert (await p.net.vote(VoteRequest(VOTE, None), LONG)).granted
-            assert (await p.net.pre_vote(VoteRequest(VOTE, None), LONG)).granted
-            assert (await p.net.transfer_leader(TransferLeaderRequest(VOTE, None), LONG)).accepted
+            assert (await p.net.vote(VoteRequest(SAMPLE_VOTE, None), LONG)).granted
+            assert (await p.net.pre_vote(VoteRequest(SAMPLE_VOTE, None), LONG)).granted
+            assert (await p.net.transfer_leader(TransferLeaderRequest(SAMPLE_VOTE, None), LONG)).accepted
             assert (await p.net.read_index(ReadIndexRequest("lease", 5), LONG)).read_log_id is None
             assert (await p.net.forward(ForwardRequest("write", b"body", 5), LONG)).body == b"body"
             assert p.service.calls[0][0] == "hello"
@@ -133,7 +133,7 @@ class NetworkConformance(NetworkConnectionCases, NetworkSnapshotCases):
             with pytest.raises(Unreachable):
                 await p.net.append_entries(append(0), LONG)
             with pytest.raises(Unreachable):
-                await p.net.vote(VoteRequest(VOTE, None), LONG)
+                await p.net.vote(VoteRequest(SAMPLE_VOTE, None), LONG)
             assert p.arrived("append_entries") == p.arrived("vote") == []
 
     async def test_t1_who_answers_as_somebody_else_is_told_nothing(self) -> None:
@@ -143,7 +143,7 @@ class NetworkConformance(NetworkConnectionCases, NetworkSnapshotCases):
             with pytest.raises(Unreachable):
                 await p.net.append_entries(append(0), LONG)
             with pytest.raises(Unreachable):
-                await p.net.vote(VoteRequest(VOTE, None), LONG)
+                await p.net.vote(VoteRequest(SAMPLE_VOTE, None), LONG)
             assert p.arrived("append_entries") == p.arrived("vote") == []
 
     async def test_t1_a_group_that_is_not_served_is_refused(self) -> None:
@@ -271,7 +271,7 @@ class NetworkConformance(NetworkConnectionCases, NetworkSnapshotCases):
             await until(lambda: p.service.count("append_entries"))
             for _ in range(3):
                 await p.net.heartbeat(BEAT, LONG)
-                assert (await p.net.vote(VoteRequest(VOTE, None), LONG)).granted
+                assert (await p.net.vote(VoteRequest(SAMPLE_VOTE, None), LONG)).granted
             assert not waiting.done()
             gate.set_result(Success("s", None))
             await waiting
@@ -285,7 +285,7 @@ class NetworkConformance(NetworkConnectionCases, NetworkSnapshotCases):
             p.service.reactions["append_entries"] = lambda request: gate
             await p.net.hello(LONG)
             request = append(0)
-            calls = [p.net.append_entries(request, LONG) for _ in range(CALLS_MAX + 1)]
+            calls = [p.net.append_entries(request, LONG) for _ in range(PENDING_CALLS_MAX + 1)]
             waiting = asyncio.gather(*calls, return_exceptions=True)
             await until(lambda: p.arrived("append_entries"))
             try:
@@ -306,7 +306,7 @@ class NetworkConformance(NetworkConnectionCases, NetworkSnapshotCases):
             await retry(lambda: net.append_entries(append(0), LONG))
 
             def fill(timeout: float) -> asyncio.Future[Any]:
-                calls = [net.forward(_message("forward"), timeout) for _ in range(CALLS_MAX * 3 // 4)]
+                calls = [net.forward(_message("forward"), timeout) for _ in range(PENDING_CALLS_MAX * 3 // 4)]
                 return asyncio.gather(*calls, return_exceptions=True)
 
             await fill(2.0)
@@ -316,7 +316,7 @@ class NetworkConformance(NetworkConnectionCases, NetworkSnapshotCases):
                 await until_steady(lambda: len(busy.calls))
                 for _ in range(3):
                     await net.heartbeat(BEAT, LONG / 2)
-                    await net.vote(VoteRequest(VOTE, None), LONG / 2)
+                    await net.vote(VoteRequest(SAMPLE_VOTE, None), LONG / 2)
             finally:
                 await net.close()
                 await pending
@@ -328,8 +328,8 @@ class NetworkConformance(NetworkConnectionCases, NetworkSnapshotCases):
             sending = asyncio.ensure_future(p.net.install_snapshot(request, BytesSource(request.meta, b"s"), LONG))
             await until(lambda: p.service.snapshot_bytes.get("aa-01"))
             await p.net.heartbeat(BEAT, LONG / 2)
-            await p.net.vote(VoteRequest(VOTE, None), LONG / 2)
-            gate.set_result(InstallSnapshotResponse(p.service.store_id, VOTE))
+            await p.net.vote(VoteRequest(SAMPLE_VOTE, None), LONG / 2)
+            gate.set_result(InstallSnapshotResponse(p.service.store_id, SAMPLE_VOTE))
             await sending
 
     async def test_t3_a_heartbeat_does_not_wait_for_a_snapshot(self) -> None:
@@ -398,7 +398,7 @@ class NetworkConformance(NetworkConnectionCases, NetworkSnapshotCases):
     async def test_t4_nobody_at_the_address_is_unreachable_in_time(self) -> None:
         async with self.pair() as p:
             await p.target.close()
-            for call in (p.net.append_entries(append(0), 2.0), p.net.vote(VoteRequest(VOTE, None), 2.0)):
+            for call in (p.net.append_entries(append(0), 2.0), p.net.vote(VoteRequest(SAMPLE_VOTE, None), 2.0)):
                 async with within(LONG, "each call ends at its timeout"):
                     with pytest.raises(Unreachable):
                         await call
@@ -494,8 +494,10 @@ class NetworkConformance(NetworkConnectionCases, NetworkSnapshotCases):
             with pytest.raises(PayloadTooLarge):
                 await p.net.forward(ForwardRequest("write", b"x" * MAX_FRAME_BYTES, 5), LONG)
             with suppress(PayloadTooLarge):  # the control channel may have a lower limit
-                await p.net.transfer_leader(TransferLeaderRequest(VOTE, None, dict.fromkeys(range(9000), 7)), LONG)
-            assert await p.net.append_entries(append(0), LONG) == Success(p.service.store_id, LogId(LEADER, 0))
+                await p.net.transfer_leader(
+                    TransferLeaderRequest(SAMPLE_VOTE, None, dict.fromkeys(range(9000), 7)), LONG
+                )
+            assert await p.net.append_entries(append(0), LONG) == Success(p.service.store_id, LogId(SAMPLE_LEADER, 0))
 
     # --- Addresses ----------------------------------------------------------------------------------------------------
 
@@ -596,7 +598,7 @@ def _message(kind: str) -> Any:
     return {
         "append_entries": append(0),
         "heartbeat": BEAT,
-        "vote": VoteRequest(VOTE, None),
+        "vote": VoteRequest(SAMPLE_VOTE, None),
         "forward": ForwardRequest("write", b"", 5),
         "read_index": ReadIndexRequest("lease", 5),
     }[kind]

@@ -32,9 +32,9 @@ from raftkit_core.types.messages import (
 from raftkit_core.types.snapshot import SnapshotMeta
 from raftkit_core.types.vote import LeaderId, Vote
 
-LEADER = LeaderId(1, "n1")
-VOTE = Vote(LEADER, True)
-BEAT = HeartbeatRequest(VOTE, None, None, 500)
+SAMPLE_LEADER = LeaderId(1, "n1")
+SAMPLE_VOTE = Vote(SAMPLE_LEADER, True)
+BEAT = HeartbeatRequest(SAMPLE_VOTE, None, None, 500)
 LONG = 20.0
 """Timeout in seconds for calls that are expected to succeed."""
 SHORT = 0.3
@@ -43,13 +43,15 @@ MIB = 1024 * 1024
 
 
 def append(index: int, payload: bytes = b"x") -> AppendEntriesRequest:
-    prev = LogId(LEADER, index - 1) if index else None
-    return AppendEntriesRequest(VOTE, prev, [Entry(LogId(LEADER, index), 0, NORMAL, payload)], None, 500)
+    prev = LogId(SAMPLE_LEADER, index - 1) if index else None
+    return AppendEntriesRequest(SAMPLE_VOTE, prev, [Entry(LogId(SAMPLE_LEADER, index), 0, NORMAL, payload)], None, 500)
 
 
 def announced(content: bytes, snapshot_id: str = "aa-01") -> InstallSnapshotRequest:
-    meta = SnapshotMeta(LogId(LEADER, 9), StoredMembership(), snapshot_id, 0, len(content), sha256(content).hexdigest())
-    return InstallSnapshotRequest(VOTE, meta)
+    meta = SnapshotMeta(
+        LogId(SAMPLE_LEADER, 9), StoredMembership(), snapshot_id, 0, len(content), sha256(content).hexdigest()
+    )
+    return InstallSnapshotRequest(SAMPLE_VOTE, meta)
 
 
 def stalling() -> tuple[InstallSnapshotRequest, BytesSource]:

@@ -25,8 +25,8 @@ from raftkit_core.testing.conformance.network_case import (
     BEAT,
     LONG,
     MIB,
+    SAMPLE_VOTE,
     SHORT,
-    VOTE,
     Pair,
     announced,
     append,
@@ -51,7 +51,7 @@ STUCK_SOCKETS = "stuck_sockets"
 STRANGERS = 600
 """More connections without a handshake than a transport is likely to keep."""
 FORWARD = ForwardRequest("write", b"body", 5)
-KINDS = {
+HANDLER_OF_CALL = {
     "forward": "forward",
     "heartbeat": "heartbeat",
     "transfer": "install_snapshot",
@@ -148,8 +148,8 @@ class NetworkConnectionCases(NetworkServingCases):
             try:
                 for _ in range(3):
                     await p.net.heartbeat(BEAT, LONG / 2)
-                    await p.net.vote(VoteRequest(VOTE, None), LONG / 2)
-                    await p.net.pre_vote(VoteRequest(VOTE, None), LONG / 2)
+                    await p.net.vote(VoteRequest(SAMPLE_VOTE, None), LONG / 2)
+                    await p.net.pre_vote(VoteRequest(SAMPLE_VOTE, None), LONG / 2)
             except RPCError as error:
                 raise AssertionError(f"{error}. Does it share a socket with the stuck {kind}?") from error
             relay.end("reset")
@@ -231,7 +231,8 @@ class NetworkConnectionCases(NetworkServingCases):
     # --- Breaks -------------------------------------------------------------------------------------------------------
 
     def _begin(self, p: Pair, kind: str, gate: asyncio.Event | None = None) -> asyncio.Future[Any]:
-        """Begin a request of one of the ``KINDS``. With a ``gate``, it reaches its handler and waits there."""
+        """Begin a request of one of the ``HANDLER_OF_CALL``. With a ``gate``, it reaches its handler and waits
+        there."""
 
         async def wait(request: object) -> None:
             assert gate is not None
@@ -242,7 +243,7 @@ class NetworkConnectionCases(NetworkServingCases):
         request = announced(content, os.urandom(4).hex() + "-01")
         source = BytesSource(request.meta, content, 4096)
         p.service.calls.clear()
-        p.service.reactions = {KINDS[kind]: wait} if gate else {}
+        p.service.reactions = {HANDLER_OF_CALL[kind]: wait} if gate else {}
         if gate and kind == "transfer":
             source.before_chunk = lambda offset: asyncio.sleep(0.02 if offset else 0)
         if kind == "announcement":
@@ -254,7 +255,7 @@ class NetworkConnectionCases(NetworkServingCases):
         return asyncio.ensure_future(p.net.forward(FORWARD, LONG))
 
     @pytest.mark.process
-    @pytest.mark.parametrize("kind", KINDS)
+    @pytest.mark.parametrize("kind", HANDLER_OF_CALL)
     async def test_t5_every_ending_fails_a_request_once_and_leaves_nothing_behind(self, kind: str) -> None:
         """Each ending comes more often than a transport is likely to allow such requests at once."""
         async with self._relayed() as (p, relay):  # a library may set up something for the whole process
@@ -263,7 +264,7 @@ class NetworkConnectionCases(NetworkServingCases):
         async with self._relayed() as (p, relay):
             for ending in [*["cancel", "reset", "close", "stop_serving", "client"] * 9, "factory"]:
                 call = self._begin(p, kind, gate := asyncio.Event())
-                await until(lambda: p.arrived(KINDS[kind]))
+                await until(lambda: p.arrived(HANDLER_OF_CALL[kind]))
                 await asyncio.sleep(0.005)
                 async with within(LONG / 2, f"the ending {ending!r} completes and ends the request"):
                     if ending == "stop_serving":
@@ -281,7 +282,7 @@ class NetworkConnectionCases(NetworkServingCases):
                             await call
                     else:
                         await fails_as_sent(call)
-                assert len(p.arrived(KINDS[kind])) == 1, f"a request is sent again after {ending}"
+                assert len(p.arrived(HANDLER_OF_CALL[kind])) == 1, f"a request is sent again after {ending}"
                 gate.set()
                 if ending == "client":
                     p.net = p.source.connect("n2", p.address, p.caller)

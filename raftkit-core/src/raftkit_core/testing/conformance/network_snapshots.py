@@ -22,8 +22,8 @@ from raftkit_core.testing.conformance.network_case import (
     BEAT,
     LONG,
     MIB,
+    SAMPLE_VOTE,
     SHORT,
-    VOTE,
     NetworkCase,
     announced,
     append,
@@ -100,7 +100,7 @@ class NetworkSnapshotCases(NetworkCase):
             content = (bytes(range(251)) * (size // 251 + 1))[:size]
             request = announced(content)
             response = await p.net.install_snapshot(request, BytesSource(request.meta, content, size), LONG)
-            assert response == InstallSnapshotResponse(p.service.store_id, VOTE)
+            assert response == InstallSnapshotResponse(p.service.store_id, SAMPLE_VOTE)
             [(_, arrived, peer)] = [call for call in p.service.calls if call[0] == "install_snapshot"]
             assert peer is not None
             assert (arrived, peer.node_id, peer.store_id) == (request, "n1", p.caller.store_id)
@@ -174,7 +174,7 @@ class NetworkSnapshotCases(NetworkCase):
         source = BytesSource(sent_slowly.meta, content, chunk_bytes=1000)
         source.before_chunk = lambda offset: asyncio.sleep(PATIENT / 10)
         async with self.pair() as p:
-            done = InstallSnapshotResponse(p.service.store_id, VOTE)
+            done = InstallSnapshotResponse(p.service.store_id, SAMPLE_VOTE)
             other = RecordingService("n2", group="other")
             other.reactions["install_snapshot"] = lambda request: asyncio.sleep(PATIENT * 1.2, done)
             await p.target.serve("other", other)
@@ -200,7 +200,7 @@ class NetworkSnapshotCases(NetworkCase):
     async def _take_a_minute(self, *, is_hurried: bool) -> None:
         content, hurry = bytes(70 * 64 * 1024), _hurried_clock()
         request = announced(content)
-        slow, done = BytesSource(request.meta, content), InstallSnapshotResponse("s", VOTE)
+        slow, done = BytesSource(request.meta, content), InstallSnapshotResponse("s", SAMPLE_VOTE)
         slow.before_chunk = lambda offset: asyncio.sleep(1)  # 64 KiB a second
 
         async def stalls(net: RaftNetwork) -> None:
@@ -241,7 +241,9 @@ class NetworkSnapshotCases(NetworkCase):
                 await asyncio.gather(*tasks, return_exceptions=True)
 
     async def test_t6_a_snapshot_is_read_only_as_fast_as_the_peer_takes_it(self) -> None:
-        request = InstallSnapshotRequest(VOTE, msgspec.structs.replace(announced(b"").meta, size_bytes=192 * MIB))
+        request = InstallSnapshotRequest(
+            SAMPLE_VOTE, msgspec.structs.replace(announced(b"").meta, size_bytes=192 * MIB)
+        )
         source = _Endless(request.meta, b"")
         async with self.pair() as p:
             await p.target.serve("other", _Stuck("n2", group="other"))
@@ -254,7 +256,7 @@ class NetworkSnapshotCases(NetworkCase):
             assert source.sent < request.meta.size_bytes, "the whole snapshot is in the transport's buffers"
 
     async def test_t6_a_snapshot_that_the_peer_refuses_midway_fails_before_its_timeout(self) -> None:
-        request = InstallSnapshotRequest(VOTE, msgspec.structs.replace(announced(b"").meta, size_bytes=32 * MIB))
+        request = InstallSnapshotRequest(SAMPLE_VOTE, msgspec.structs.replace(announced(b"").meta, size_bytes=32 * MIB))
         async with self.pair() as p:
             service = _Stuck("n2", group="other")
             service.outcome.set_exception(StorageError("no room for it"))

@@ -15,7 +15,7 @@ from raftkit_core.testing.linearizability.findings import Finding, finding
 from raftkit_core.testing.linearizability.history import DurableWrite, Operation
 from raftkit_core.testing.linearizability.settling import Signature, each_once, signature
 
-CHECK = "durability"
+DURABILITY_CHECK = "durability"
 SESSIONS = "sessions"
 
 
@@ -33,10 +33,10 @@ def _lost(operations: Sequence[Operation], durable: Sequence[DurableWrite]) -> l
         entry = log.get(operation.revision)
         if entry is None:
             message = f"an acknowledged write is lost: index {operation.revision} is not in the final log"
-            findings.append(finding(CHECK, operation.key, message, operation))
+            findings.append(finding(DURABILITY_CHECK, operation.key, message, operation))
         elif signature(entry) != signature(operation):
             message = f"an acknowledged write is lost: the final log has {_shown(entry)} at {operation.revision}"
-            findings.append(finding(CHECK, operation.key, message, operation))
+            findings.append(finding(DURABILITY_CHECK, operation.key, message, operation))
     return findings
 
 
@@ -55,7 +55,7 @@ def _missing(operations: Sequence[Operation], durable: Sequence[DurableWrite]) -
         left[signature(operation)] -= 1
         if left[signature(operation)] < 0:
             message = "an acknowledged write is lost: no entry of the final log is left that could be its own"
-            findings.append(finding(CHECK, operation.key, message, operation))
+            findings.append(finding(DURABILITY_CHECK, operation.key, message, operation))
     return findings
 
 
@@ -79,7 +79,7 @@ def _unwanted(operations: Sequence[Operation], durable: Sequence[DurableWrite]) 
                 message = "a write that failed for certain is in the final log"
             else:
                 message = f"the final log has {count} of {allowed[what]} writes"
-            findings.append(finding(CHECK, what[1], message, *shown))
+            findings.append(finding(DURABILITY_CHECK, what[1], message, *shown))
     return findings
 
 

@@ -17,7 +17,7 @@ from raftkit_core.errors import CommandRejected, RaftError
 from raftkit_core.types.kv import KeyValue, WriteResult
 from raftkit_core.util.text_files import read_lines
 
-FORMAT = "raftkit-history/1"
+HISTORY_FORMAT = "raftkit-history/1"
 
 Kind = Literal["put", "get", "cas", "delete"]
 
@@ -29,7 +29,7 @@ effect. ``unknown``: it may have taken effect, or may do so later, at most once.
 class Header(msgspec.Struct, frozen=True, kw_only=True, tag_field="line", tag="header"):
     """The first line of a history file, with what is needed to reproduce the run."""
 
-    format: str = FORMAT
+    format: str = HISTORY_FORMAT
     seed: int | None = None
     commit: str = ""
     config: dict[str, Any] = {}
@@ -218,13 +218,13 @@ class History:
             try:
                 line = decoder.decode(raw)
             except msgspec.MsgspecError as error:
-                raise ValueError(f"{path} line {number} is not of {FORMAT}: {error}") from error
+                raise ValueError(f"{path} line {number} is not of {HISTORY_FORMAT}: {error}") from error
             if is_first is not isinstance(line, Header):
                 raise ValueError(f"{path} line {number}: the header is the first line, and only that")
             is_first = False
             if isinstance(line, Header):
-                if line.format != FORMAT:
-                    raise ValueError(f"{path} is {line.format}, this reads {FORMAT}")
+                if line.format != HISTORY_FORMAT:
+                    raise ValueError(f"{path} is {line.format}, this reads {HISTORY_FORMAT}")
                 history.header = line
                 history.durable = [] if line.has_final_log else None
             elif isinstance(line, Operation):

@@ -18,12 +18,12 @@ from msgspec import UNSET, UnsetType
 from raftkit_core.testing.linearizability.findings import Finding, finding
 from raftkit_core.testing.linearizability.history import Operation
 
-CHECK = "search"
+SEARCH_CHECK = "search"
 DEFAULT_BUDGET = 2_000_000
 """Search steps for one key. They take about ten seconds."""
 
 KEEP = -1
-ABSENT = 0
+ABSENT_STATE = 0
 """The number of the state in which the key does not exist. The search numbers all states ("versions") of a key."""
 
 
@@ -66,9 +66,9 @@ def search(operations: Sequence[Operation], *, budget: int = DEFAULT_BUDGET) -> 
     # Each frame lazily yields the possible end states of one segment.
     seen: set[tuple[int, int, int]] = set()
     furthest = 0
-    entered = {ABSENT}
+    entered = {ABSENT_STATE}
     """The versions that the key could have at the start of the furthest segment that the search reached."""
-    frames = [_end_states(segments[0], unknown, ABSENT, 0, left)]
+    frames = [_end_states(segments[0], unknown, ABSENT_STATE, 0, left)]
     while frames:
         way = next(frames[-1], None)
         if way is None:
@@ -89,7 +89,7 @@ def search(operations: Sequence[Operation], *, budget: int = DEFAULT_BUDGET) -> 
     blocked = [move.operation for move in segments[furthest]]
     held = " or ".join(versions.shown(version) for version in sorted(entered))
     message = f"the key held {held} before these operations, and no order of them explains their results"
-    return [finding(CHECK, blocked[0].key, message, *blocked[:12])], budget - left.left
+    return [finding(SEARCH_CHECK, blocked[0].key, message, *blocked[:12])], budget - left.left
 
 
 # --- versions and moves ---------------------------------------------------------------------------------------------
@@ -173,9 +173,9 @@ class _Compiler:
         if operation.outcome == "refused":
             return Move(operation, self._where_it_may_fail(operation, condition), KEEP)
         if operation.kind == "delete":
-            target = ABSENT
+            target = ABSENT_STATE
             if operation.outcome == "ok":
-                absent = frozenset((ABSENT,))
+                absent = frozenset((ABSENT_STATE,))
                 condition = _both(condition, self._everything - absent if operation.changed else absent)
         if operation.outcome == "ok" and operation.previous_revision is not UNSET and operation.changed:
             condition = _both(condition, self._versions.matching(UNSET, operation.previous_revision))

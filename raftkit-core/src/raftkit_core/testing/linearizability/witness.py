@@ -15,7 +15,7 @@ from msgspec import UNSET
 from raftkit_core.testing.linearizability.findings import Finding, by_key, finding
 from raftkit_core.testing.linearizability.history import Operation
 
-CHECK = "witness"
+WITNESS_CHECK = "witness"
 
 
 def check_witness(operations: Sequence[Operation]) -> list[Finding]:
@@ -39,7 +39,13 @@ def _revision(operation: Operation) -> int:
 
 def _same_index(changes: list[Operation]) -> list[Finding]:
     return [
-        finding(CHECK, later.key, f"two operations were acknowledged with log index {later.revision}", earlier, later)
+        finding(
+            WITNESS_CHECK,
+            later.key,
+            f"two operations were acknowledged with log index {later.revision}",
+            earlier,
+            later,
+        )
         for earlier, later in pairwise(changes)
         if earlier.revision == later.revision
     ]
@@ -62,7 +68,7 @@ def _against_real_time(operations: Sequence[Operation], changes: list[Operation]
             position += 1
         if highest is not None and _revision(change) <= _revision(highest):
             message = f"log index {change.revision} was given after index {highest.revision} had been answered"
-            findings.append(finding(CHECK, change.key, message, highest, change))
+            findings.append(finding(WITNESS_CHECK, change.key, message, highest, change))
     return findings
 
 
@@ -99,11 +105,11 @@ class _KeyCheck:
         if writer is None:
             if value in self._failed:
                 message = f"{value!r} was seen, and its write is said to have failed for certain"
-                yield finding(CHECK, self._key, message, self._failed[value], observer)
+                yield finding(WITNESS_CHECK, self._key, message, self._failed[value], observer)
             else:
-                yield finding(CHECK, self._key, f"{value!r} was seen, and nobody wrote it", observer)
+                yield finding(WITNESS_CHECK, self._key, f"{value!r} was seen, and nobody wrote it", observer)
         elif observer.returned < min(o.called for o in self._writers(value)):
-            yield finding(CHECK, self._key, f"{value!r} was seen before it was written", observer, writer)
+            yield finding(WITNESS_CHECK, self._key, f"{value!r} was seen before it was written", observer, writer)
 
     def _writers(self, value: str) -> Iterable[Operation]:
         return [o for o in (*self._changes, *self._vague) if o.value == value] or [self._written[value]]
@@ -125,20 +131,20 @@ class _KeyCheck:
             elif previous == 0:
                 if not self._may_have_deleted(change):
                     message = f"the key was found absent, {visible} had been its revision and nobody deleted it"
-                    yield finding(CHECK, self._key, message, *shown)
+                    yield finding(WITNESS_CHECK, self._key, message, *shown)
             elif not last < previous < _revision(change):
                 message = f"revision {previous} was replaced, the key was at {visible} then: an update is lost"
-                yield finding(CHECK, self._key, message, *shown)
+                yield finding(WITNESS_CHECK, self._key, message, *shown)
             else:
                 attributed.add(previous)
             if change.if_revision is not UNSET and change.if_revision != previous:
-                yield finding(CHECK, self._key, f"the condition held at revision {previous}?", change)
+                yield finding(WITNESS_CHECK, self._key, f"the condition held at revision {previous}?", change)
             if change.kind == "cas" and change.expected is not UNSET:
                 yield from self._cas(change, previous)
             before = change
         if len(attributed) > sum(o.kind != "delete" for o in self._vague):
             message = f"revisions {sorted(attributed)} were replaced: more than the writes of unknown outcome explain"
-            yield finding(CHECK, self._key, message, *self._vague)
+            yield finding(WITNESS_CHECK, self._key, message, *self._vague)
 
     def _cas(self, change: Operation, previous: int) -> Iterable[Finding]:
         replaced = self._by_revision.get(previous)
@@ -147,7 +153,7 @@ class _KeyCheck:
             is_wrong = True
         if is_wrong:
             shown = [change] if replaced is None else [replaced, change]
-            yield finding(CHECK, self._key, f"a comparison succeeded that does not hold at {previous}", *shown)
+            yield finding(WITNESS_CHECK, self._key, f"a comparison succeeded that does not hold at {previous}", *shown)
 
     def _may_have_deleted(self, observer: Operation) -> bool:
         return any(o.kind == "delete" and o.called <= observer.returned for o in self._vague)
@@ -173,9 +179,11 @@ class _KeyCheck:
         writer = self._by_revision.get(read.revision)
         if writer is None:
             if not any(o.value == read.found and o.called <= read.returned for o in self._vague):
-                yield finding(CHECK, self._key, f"revision {read.revision} was read, and nobody wrote it", read)
+                yield finding(WITNESS_CHECK, self._key, f"revision {read.revision} was read, and nobody wrote it", read)
         elif writer.value != read.found:
-            yield finding(CHECK, self._key, f"revision {read.revision} holds another value than was read", writer, read)
+            yield finding(
+                WITNESS_CHECK, self._key, f"revision {read.revision} holds another value than was read", writer, read
+            )
 
     def _floor(self, highest: Operation, read: Operation) -> Iterable[Finding]:
         floor = _seen(highest)
@@ -184,9 +192,9 @@ class _KeyCheck:
                 return
             if any(o.kind == "delete" and _revision(o) > floor and o.called <= read.returned for o in self._changes):
                 return
-            yield finding(CHECK, self._key, "a stale read: the key is absent in it", highest, read)
+            yield finding(WITNESS_CHECK, self._key, "a stale read: the key is absent in it", highest, read)
         elif read.revision is not UNSET and read.revision < floor:
-            yield finding(CHECK, self._key, f"a stale read: revision {floor} had been answered", highest, read)
+            yield finding(WITNESS_CHECK, self._key, f"a stale read: revision {floor} had been answered", highest, read)
 
 
 def _is_vague(operation: Operation) -> bool:

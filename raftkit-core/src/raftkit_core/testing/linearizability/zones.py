@@ -19,7 +19,7 @@ from msgspec import UNSET
 from raftkit_core.testing.linearizability.findings import Finding, finding
 from raftkit_core.testing.linearizability.history import Operation
 
-CHECK = "zones"
+ZONES_CHECK = "zones"
 INFINITY = float("inf")
 
 
@@ -70,11 +70,13 @@ def check_zones(operations: Sequence[Operation]) -> list[Finding]:
             assert operation.found is not UNSET
             cluster = clusters.get(operation.found)
             if cluster is None:
-                return [finding(CHECK, operation.key, "a value was read that nobody wrote", operation)]
+                return [finding(ZONES_CHECK, operation.key, "a value was read that nobody wrote", operation)]
             if operation.returned < cluster.write_started:
                 assert cluster.write is not None
                 return [
-                    finding(CHECK, operation.key, "a value was read before it was written", operation, cluster.write)
+                    finding(
+                        ZONES_CHECK, operation.key, "a value was read before it was written", operation, cluster.write
+                    )
                 ]
             cluster.add(operation)
     # A write of unknown outcome that no read saw has no end time, so it constrains nothing.
@@ -101,4 +103,4 @@ def _conflict(one: Cluster, other: Cluster) -> Finding:
         if operation is not None and all(operation is not seen for seen in shown):
             shown.append(operation)
     names = " and ".join("the absent key" if c.write is None else repr(c.write.value) for c in (one, other))
-    return finding(CHECK, shown[0].key, f"{names} must each come before the other", *shown)
+    return finding(ZONES_CHECK, shown[0].key, f"{names} must each come before the other", *shown)

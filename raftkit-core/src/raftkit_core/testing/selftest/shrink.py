@@ -31,7 +31,7 @@ SIMPLER: tuple[tuple[str, Any], ...] = (
     ("config", {}),
 )
 """Settings that shrinking tries to reset, each with its simplest value. Fields that a scenario lacks are skipped."""
-TAIL_SECONDS = 0.5
+MIN_TAIL_SECONDS = 0.5
 """The least time that a scenario continues after its last action."""
 PAUSES_SECONDS = (0.5, 5.0, 20.0)
 """The lengths that are tried for a long pause between two actions."""
@@ -128,12 +128,15 @@ class _Shrinking:
     def _cut_time(self) -> None:
         """Find, by bisection, the shortest duration with which the scenario still fails."""
         actions = self._best.actions
-        low, high = 0.0, min(self._best.seconds, max((action.at_s for action in actions), default=0.0) + TAIL_SECONDS)
+        low, high = (
+            0.0,
+            min(self._best.seconds, max((action.at_s for action in actions), default=0.0) + MIN_TAIL_SECONDS),
+        )
         if high < self._best.seconds and not self._try(seconds=round(high, 3)):
             high = self._best.seconds
         while high - low > 0.25 and high - low > 0.04 * high:
             middle = round((low + high) / 2, 3)
-            kept = [action for action in self._best.actions if action.at_s <= middle - TAIL_SECONDS / 2]
+            kept = [action for action in self._best.actions if action.at_s <= middle - MIN_TAIL_SECONDS / 2]
             if self._try(seconds=middle, actions=kept):
                 high = middle
             else:

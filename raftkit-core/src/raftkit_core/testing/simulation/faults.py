@@ -26,7 +26,7 @@ BESIDES = frozenset({"crash", "power_loss", "elect", "transfer", "snapshot", "pu
 """Faults that other nodes may have while a second process runs on a copy of one node's disk."""
 ELECTION_SECONDS = 1.5
 """The minimum time in seconds that a node and its copy run together. It is long enough for a leader election."""
-CALM_SECONDS = 3.0
+COPY_LEADER_TIMEOUT = 3.0
 """Seconds that the fault *copy* waits for a leader. If none appears, the fault is skipped."""
 
 
@@ -335,7 +335,9 @@ class CopyScenes:
             player.mend()
             try:
                 leader = await sim.eventually(
-                    lambda: not self._is_writing(node) and sim.leader_now(), "a leader and an idle disk", CALM_SECONDS
+                    lambda: not self._is_writing(node) and sim.leader_now(),
+                    "a leader and an idle disk",
+                    COPY_LEADER_TIMEOUT,
                 )
             except WaitTimeout:
                 return

@@ -21,7 +21,7 @@ def _rule(id: str, title: str, *by: str) -> Rule:
     return Rule(id, title, by)
 
 
-_ALL = (
+_ALL_RULES = (
     _rule("S1", "a leader id belongs to one node; in single-term mode a term has one leader", "oracle", "ring"),
     _rule("S2", "a leader was elected by a quorum, and its own vote is durable", "oracle", "ring"),
     _rule("S3", "a durable vote never decreases; no node votes for a candidate with a shorter log", "oracle", "ring"),
@@ -152,7 +152,7 @@ _ALL = (
     _rule("V40", "after the faults every lease that is not kept alive ends", "oracle"),
     _rule("V50", "with steady health and policy, autopilot reaches its goal and its steps end", "oracle"),
 )
-RULES: dict[str, Rule] = {rule.id: rule for rule in _ALL}
+RULES: dict[str, Rule] = {rule.id: rule for rule in _ALL_RULES}
 
 NOT_RULES = {
     "assert": "a node stopped because of a failed assertion or an unexpected error",

@@ -115,7 +115,7 @@ _CALLS = {"transfer": 0.12, "elect": 0.05, "snapshot": 0.1, "purge": 0.05}
 _MEMBERS = {"add": 0.12, "remove": 0.08, "swap": 0.1}
 _UNATTENDED = {"leave": 0.12, "lose_disk": 0.15, "flap_node": 0.06, "set_policy": 0.2, "partition": 0.08, "cut": 0.08}
 _UNSOUND = {"misconfigure": 0.06, "mend": 0.05, "tamper": 0.04, "fill_disk": 0.08, "hang_machine": 0.06}
-_ALL = {**_NETWORK, **_PROCESS, **_DISK, **_CALLS, **_MEMBERS}
+_ALL_RATES = {**_NETWORK, **_PROCESS, **_DISK, **_CALLS, **_MEMBERS}
 _RATES: dict[str, dict[str, float]] = {
     "network": {**_NETWORK, "crash": 0.05, **_CALLS},
     "disk": {**_DISK, **_PROCESS, "crash": 0.4, "snapshot": 0.2, "cut": 0.05},
@@ -140,7 +140,7 @@ _NEWER = {"put_counted": 2.0, "count": 1.0}
 _LOCKS = {"put": 1.0, "lock": 6.0, "evict": 0.3}
 """How often each kind of client operation is sent per second in simulations that test locks."""
 _TIMERS = {"set_timer": 5.0, "cancel_timer": 1.0, "read_time": 1.0}
-_LEASES = {"hold_lease": 1.5, "put_ttl": 1.0, "change_keys": 6.0, "read_range": 2.0, "watch_range": 1.0}
+_LEASE_RATES = {"hold_lease": 1.5, "put_ttl": 1.0, "change_keys": 6.0, "read_range": 2.0, "watch_range": 1.0}
 _FEW_OPERATIONS = {"put": 2.0, "get": 1.0}
 
 
@@ -199,7 +199,7 @@ def _plan(draw: Random, seed: int, profile: str, kind: str, seconds: float) -> R
         actions.append(
             RuntimeAction(round(draw.uniform(0.1, 1.0), 3), "miss_rejoin", "n1", pick=draw.randrange(1 << 30))
         )
-    rates = {"upgrades": _OPERATIONS | _NEWER, "locks": _LOCKS, "timers": _TIMERS, "leases": _LEASES}.get(
+    rates = {"upgrades": _OPERATIONS | _NEWER, "locks": _LOCKS, "timers": _TIMERS, "leases": _LEASE_RATES}.get(
         kind, _OPERATIONS
     )
     actions += _operations(draw, seconds, rates, busy=draw.choice((1.0, 2.0, 2.5)))
@@ -301,7 +301,7 @@ def _machine(draw: Random, kind: str) -> Any:
 def plan_faults(draw: Random, kind: str, ids: list[str], seconds: float) -> tuple[list[RuntimeAction], Weather, Disks]:
     """Draw faults of the mix ``kind``, sorted by time, and the conditions of network and disks between faults."""
     if kind == "swarm":
-        rates = {name: rate * draw.choice((0.3, 0.6, 1.2)) for name, rate in _ALL.items() if draw.random() < 0.5}
+        rates = {name: rate * draw.choice((0.3, 0.6, 1.2)) for name, rate in _ALL_RATES.items() if draw.random() < 0.5}
     else:
         rates = _RATES[kind]
     weather = _some_weather(draw) if kind in ("swarm", "network", "locks", "timers", "leases") else Weather()

@@ -121,7 +121,7 @@ _CODEC = KvCodec()
 
 
 SAMPLE_SECONDS = 0.05
-OVERDUE_SECONDS = 1.0
+DEADLINE_TOLERANCE_SECONDS = 1.0
 """Seconds that a call may still be pending after its deadline before it violates V10 (every call ends in time)."""
 JOBS_BESIDES = 16
 """How far a node's queue of state machine jobs may exceed ``JOBS_KEPT`` before it counts as unbounded (S29).
@@ -167,8 +167,8 @@ class PeriodicChecks:
                 self.sim.oracle.breach("S29", node_id, "a queue is longer than its bound")
             if self.sim.is_paused(node_id):
                 self._paused_at[node_id] = self.sim.now
-            elif fatal is None and self._paused_at.get(node_id, -1.0) < self.sim.now - OVERDUE_SECONDS:
-                late = inside.overdue(now - OVERDUE_SECONDS)
+            elif fatal is None and self._paused_at.get(node_id, -1.0) < self.sim.now - DEADLINE_TOLERANCE_SECONDS:
+                late = inside.overdue(now - DEADLINE_TOLERANCE_SECONDS)
                 if late:
                     self.sim.oracle.breach("V10", node_id, f"{late} calls still wait, long after their deadlines")
         self.sim.oracle.leases(holders)

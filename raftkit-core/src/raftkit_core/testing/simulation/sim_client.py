@@ -35,9 +35,9 @@ from raftkit_core.types.locks import Enter
 from raftkit_core.types.operations import AcquireLock, CloseSession, KeepSession, OpenSession, SessionOpened, Write
 from raftkit_core.types.session import SessionSerial
 
-RETRY_SECONDS = 0.05
-CLOSE_SECONDS = 2.0
-LATE_SECONDS = 4.0
+SIM_RETRY_SECONDS = 0.05
+SIM_CLOSE_TIMEOUT = 2.0
+DUPLICATE_DELAY_SECONDS = 4.0
 """The longest delay of a duplicate request after the response to the original."""
 
 
@@ -86,7 +86,7 @@ class SimSession(ClientSession):
         """The sequence number that the session gives its next write. The cluster detects duplicates by this number."""
         return self._serials._last + 1
 
-    async def close(self, *, timeout: float = CLOSE_SECONDS) -> None:
+    async def close(self, *, timeout: float = SIM_CLOSE_TIMEOUT) -> None:
         self._is_given_back = not self.is_evicted
         await super().close(timeout=timeout)
 
@@ -136,10 +136,10 @@ class SimSession(ClientSession):
                     raise
                 if told is not None:
                     raise told from error
-                if loop.time() + RETRY_SECONDS >= deadline:
+                if loop.time() + SIM_RETRY_SECONDS >= deadline:
                     raise attempts.given_up(error)  # noqa: B904 - it has its own cause
                 self._sim.trace.seen("session.retried" if attempts.is_uncertain else "session.asked_again")
-            await asyncio.sleep(RETRY_SECONDS)
+            await asyncio.sleep(SIM_RETRY_SECONDS)
 
     async def _send(self, command: Any, serial: SessionSerial, timeout: float) -> Any:
         if isinstance(command, Enter):
@@ -166,7 +166,9 @@ class SimSession(ClientSession):
                 await self._send(command, serial, self.attempt_timeout_s)
 
         self._clients.late_requests.append(
-            asyncio.get_running_loop().create_task(copy(self._chance.uniform(0.05, LATE_SECONDS)), name="late copy")
+            asyncio.get_running_loop().create_task(
+                copy(self._chance.uniform(0.05, DUPLICATE_DELAY_SECONDS)), name="late copy"
+            )
         )
 
     def _forge_later(self, command: Any, serial: SessionSerial) -> None:
@@ -194,7 +196,7 @@ class SimSession(ClientSession):
         await self._node().call(CloseSession(self.ref), timeout=timeout)
 
 
-TIMEOUT = 2.0
+SIM_CALL_TIMEOUT = 2.0
 NEVER_TOLD = (ResultForgotten, SerialReused, BadCommand)
 """Errors that a client which follows the session protocol must never get."""
 
@@ -213,11 +215,15 @@ class SimClient:
         self.session_name = name
         """Clients with the same ``session_name`` share a session."""
 
-    async def put(self, key: str, value: bytes | str, *, node: NodeId | None = None, timeout: float = TIMEOUT) -> Any:
+    async def put(
+        self, key: str, value: bytes | str, *, node: NodeId | None = None, timeout: float = SIM_CALL_TIMEOUT
+    ) -> Any:
         """Set ``key`` to ``value``. Raises: RaftError."""
         return await self._call("put", key, Put(key, _bytes(value)), node, timeout, value=_bytes(value))
 
-    async def put_once(self, key: str, value: bytes | str, *, timeout: float = TIMEOUT, attempts: int = 4) -> Any:
+    async def put_once(
+        self, key: str, value: bytes | str, *, timeout: float = SIM_CALL_TIMEOUT, attempts: int = 4
+    ) -> Any:
         """Set ``key`` to ``value`` in a client session, so that a retry cannot apply the write twice.
 
         The write is retried while it is unknown whether it took effect, for up to ``attempts * timeout`` seconds.
@@ -248,7 +254,9 @@ class SimClient:
         sim.trace.seen("session.ok")
         return done.data
 
-    async def put_counted(self, key: str, value: str, *, node: NodeId | None = None, timeout: float = TIMEOUT) -> Any:
+    async def put_counted(
+        self, key: str, value: str, *, node: NodeId | None = None, timeout: float = SIM_CALL_TIMEOUT
+    ) -> Any:
         """Send a put with a ``count`` field, which the first release of the simulated state machine lacks.
 
         Raises: LevelTooLow, RaftError.
@@ -256,7 +264,7 @@ class SimClient:
         write = _write_of(CountedPut(key, _bytes(value), count=1))
         return await self._call("put", key, write, node, timeout, value=_bytes(value))
 
-    async def count(self, *, node: NodeId, timeout: float = TIMEOUT) -> None:
+    async def count(self, *, node: NodeId, timeout: float = SIM_CALL_TIMEOUT) -> None:
         """Send a ``Count`` command, which the first release of the simulated state machine lacks.
 
         Raises: BadCommand, LevelTooLow, RaftError.
@@ -325,7 +333,7 @@ class SimClient:
             raise Stopped("every node is down", outcome="not_applied")
         return await ask(self._sim.raft(node))
 
-    async def delete(self, key: str, *, node: NodeId | None = None, timeout: float = TIMEOUT) -> Any:
+    async def delete(self, key: str, *, node: NodeId | None = None, timeout: float = SIM_CALL_TIMEOUT) -> Any:
         return await self._call("delete", key, Delete(key), node, timeout)
 
     async def cas(
@@ -335,7 +343,7 @@ class SimClient:
         value: bytes | str,
         *,
         node: NodeId | None = None,
-        timeout: float = TIMEOUT,
+        timeout: float = SIM_CALL_TIMEOUT,
     ) -> Any:
         """Set ``key`` if its value is ``expected`` (None: if it does not exist). Raises: PreconditionFailed,
         RaftError."""
@@ -349,7 +357,7 @@ class SimClient:
         policy: ReadPolicy = ReadPolicy.READ_INDEX,
         *,
         node: NodeId | None = None,
-        timeout: float = TIMEOUT,
+        timeout: float = SIM_CALL_TIMEOUT,
     ) -> bytes | None:
         """Return the value of ``key``, or None if the key is absent. Raises: RaftError."""
         found: KeyValue | None = await self._call("get", key, Get(key), node, timeout, policy=policy)

@@ -26,7 +26,7 @@ from raftkit_core.types.log_id import index_of
 from raftkit_core.types.membership import StoredMembership
 from raftkit_core.types.session import DEFAULT_TTL_MS
 
-POLL_SECONDS = 0.02
+EVENTUALLY_POLL_SECONDS = 0.02
 """Interval in virtual seconds at which :meth:`SimCluster.eventually` checks its condition."""
 STOPS_WITHIN = 10
 """If two processes run on copies of one node's disk, one of them must stop (S32) within this multiple of (lease +
@@ -231,7 +231,7 @@ class SimCluster(SimEnvironment):
         while not (found := look()):
             if self.now >= deadline:
                 raise WaitTimeout(f"{what} did not come within {timeout:g} s: {self.describe()}")
-            await asyncio.sleep(POLL_SECONDS)
+            await asyncio.sleep(EVENTUALLY_POLL_SECONDS)
         return found
 
     def describe(self) -> str:

@@ -16,8 +16,8 @@ from raftkit_core.types.locks import LOCK, Enter, Granted, Line
 from raftkit_core.types.operations import ReleaseLock
 from raftkit_core.types.session import SessionRef
 
-ATTEMPT_SECONDS = 1.0
-LOCK_SECONDS = 5.0
+LOCK_ATTEMPT_SECONDS = 1.0
+LOCK_WAIT_SECONDS = 5.0
 """How long a client waits for a lock."""
 CAPACITIES = {"k1": 2}
 """The locks that are semaphores, with the number of holders that each allows at a time.
@@ -43,15 +43,15 @@ class SimLockCalls(LockCalls):
         self._client = client
 
     async def open_session(self, ttl: float) -> ClientSession:
-        return await self._client.new_session(f"places/{self._client.name}", ATTEMPT_SECONDS)
+        return await self._client.new_session(f"places/{self._client.name}", LOCK_ATTEMPT_SECONDS)
 
     async def leave(self, session: SessionRef, place: int, acknowledged_floor: int) -> None:
         leave = ReleaseLock(session, place, acknowledged_floor)
-        await self._client.at_a_node(lambda raft: raft.call(leave, timeout=ATTEMPT_SECONDS))
+        await self._client.at_a_node(lambda raft: raft.call(leave, timeout=LOCK_ATTEMPT_SECONDS))
 
     async def granted(self, session: SessionRef, after: int, timeout: float) -> list[Granted]:
         found: list[Granted] = await self._client.at_a_node(
-            lambda raft: raft.granted_places(session, after=after, timeout=min(timeout, ATTEMPT_SECONDS))
+            lambda raft: raft.granted_places(session, after=after, timeout=min(timeout, LOCK_ATTEMPT_SECONDS))
         )
         return found
 
@@ -101,7 +101,7 @@ class SimLocks:
         self._counters: dict[str, Counter] = {}
         self._counted: dict[str, int] = {}
 
-    async def count(self, client: Client, name: str, seconds: float, *, wait: float = LOCK_SECONDS) -> None:
+    async def count(self, client: Client, name: str, seconds: float, *, wait: float = LOCK_WAIT_SECONDS) -> None:
         """Take the lock ``name``, and add one to the counter that it protects. Raises: RaftError.
 
         A semaphore has one counter for each slot (permit). S35: no other client believes that it holds the same slot,
@@ -110,7 +110,7 @@ class SimLocks:
         sim = self._sim
         keeper = self._keepers.get(client.name)
         if keeper is None:
-            keeper = self._keepers[client.name] = LockKeeper(SimLockCalls(client), timeout=ATTEMPT_SECONDS)
+            keeper = self._keepers[client.name] = LockKeeper(SimLockCalls(client), timeout=LOCK_ATTEMPT_SECONDS)
         self._names[name] = None
         capacity = CAPACITIES.get(name, 1)
         try:
@@ -144,7 +144,7 @@ class SimLocks:
         """Evict the session of a current or recent lock holder. Raises: RaftError."""
         if sessions := list(self._sessions.values()):
             await client.at_a_node(
-                lambda raft: raft.evict_session(sessions[pick % len(sessions)], timeout=ATTEMPT_SECONDS)
+                lambda raft: raft.evict_session(sessions[pick % len(sessions)], timeout=LOCK_ATTEMPT_SECONDS)
             )
 
     async def are_free(self, client: Client, seconds: float) -> None:

@@ -37,7 +37,7 @@ from raftkit_core.types.ids import NodeId
 from raftkit_core.types.messages import InstallSnapshotRequest, InstallSnapshotResponse
 from raftkit_core.types.snapshot import SnapshotSource
 
-BURST_SECONDS = 0.002
+ARRIVAL_BURST_SECONDS = 0.002
 PROGRESS_SECONDS = 0.25
 NEVER_TWICE = frozenset({Kind.HELLO})
 """The kinds of frames that are never duplicated: only the handshake, because a connection has exactly one.
@@ -219,7 +219,7 @@ class _Direction:
             self._together.append(frame)
         elif hub.weather.bursts and hub.random.random() < hub.weather.bursts:
             self._together.append(frame)
-            asyncio.get_running_loop().call_later(BURST_SECONDS, self._arrive_together)
+            asyncio.get_running_loop().call_later(ARRIVAL_BURST_SECONDS, self._arrive_together)
         else:
             self._deliver([frame])
 

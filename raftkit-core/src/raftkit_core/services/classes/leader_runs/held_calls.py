@@ -14,7 +14,7 @@ import msgspec
 
 from raftkit_core.errors import CommandRejected, OutcomeUnknown, Overloaded, RaftError
 from raftkit_core.runtime.inbox import MAX_QUEUED, ClientWrite, refuse
-from raftkit_core.runtime.pending import SWEEP_SECONDS
+from raftkit_core.runtime.pending import DEADLINE_SWEEP_SECONDS
 from raftkit_core.types.condition import WriteCondition
 from raftkit_core.types.entry import Envelope
 
@@ -102,7 +102,7 @@ class HeldCalls:
             if call.has_begun or not call.future.done():
                 self.calls.append(call)
                 self.size_bytes += len(call.payload)
-        self._next_sweep = max(first, now + SWEEP_SECONDS)
+        self._next_sweep = max(first, now + DEADLINE_SWEEP_SECONDS)
 
 
 def _give_up_at(since: float, timeout: float) -> float:

@@ -23,7 +23,7 @@ T = TypeVar("T")
 QUICK_SECONDS = 0.005
 QUICK_RUNS = 32
 """A method runs in the event loop after this many runs within ``QUICK_SECONDS``."""
-PATIENCE_SECONDS = 0.05
+COMMAND_BLOCK_SECONDS = 0.05
 """How long the event loop runs a command, or waits for its thread. A slower method must prove itself quick again."""
 STOPPING_SECONDS = 0.25
 """For this time after a run was abandoned, further calls of its method wait for its end. Later ones are refused."""
@@ -67,7 +67,7 @@ class SlowMethods:
             self._quick_runs[method] += 1
             if self._quick_runs[method] >= QUICK_RUNS and method not in self._barred:
                 self.quick.add(method)
-        elif seconds > PATIENCE_SECONDS:
+        elif seconds > COMMAND_BLOCK_SECONDS:
             self._quick_runs[method] = 0
             self.quick.discard(method)
 
@@ -99,8 +99,8 @@ class SlowMethods:
         return seconds if cpu_seconds < seconds / 2 else 0.0
 
     def in_thread(self, run: Callable[[], T]) -> MethodThread[T]:
-        """Start ``run`` in a thread, and wait for it up to ``PATIENCE_SECONDS``."""
-        until = self._now() + PATIENCE_SECONDS
+        """Start ``run`` in a thread, and wait for it up to ``COMMAND_BLOCK_SECONDS``."""
+        until = self._now() + COMMAND_BLOCK_SECONDS
         thread = MethodThread(run, "raftkit-command")
         thread.block(self._now, until)
         return thread

@@ -29,7 +29,7 @@ from raftkit_core.types.log_id import LogId
 
 log = logging.getLogger("raftkit.runtime")
 
-HANDOVERS_MAX = 2
+FAILED_TRANSFERS_MAX = 2
 """A voter counts as unable to lead after this many failed handovers in a row."""
 
 
@@ -102,7 +102,7 @@ class TypeRecording:
             target = min(
                 targets, key=lambda voter: (self._failed[voter], -self._engine.effective.nodes[voter].priority)
             )
-            if self._failed[target] < HANDOVERS_MAX or not self._is_quorum_without(lacking):
+            if self._failed[target] < FAILED_TRANSFERS_MAX or not self._is_quorum_without(lacking):
                 return await self._hand_over(target)
         if not lacking or (has_waited and self._is_quorum_without(lacking)):
             await self._record(noop, lacking)

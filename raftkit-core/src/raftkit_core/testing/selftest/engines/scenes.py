@@ -42,7 +42,7 @@ class EngineStage(Stage[EngineAction]):
 def staged(draw: Random, ids: list[str], seconds: float) -> list[EngineAction]:
     """Return actions for ``seconds``: fault sequences of two to four kinds, with a few writes and reads in between."""
     stage = EngineStage(draw, ids)
-    kinds = draw.sample(SCENES, draw.choice((2, 3, 3, 4)))
+    kinds = draw.sample(ENGINE_SCENES, draw.choice((2, 3, 3, 4)))
     stage.some(int(2 * seconds), 0.3, seconds, "write", most=5)
     stage.some(int(seconds), 0.3, seconds, "read")
     stage.begin = draw.uniform(1.2, 1.8)
@@ -262,7 +262,7 @@ def _transfers(stage: EngineStage) -> float:
     return at
 
 
-SCENES: tuple[Callable[[EngineStage], float], ...] = (
+ENGINE_SCENES: tuple[Callable[[EngineStage], float], ...] = (
     _deposed,
     _moving_sides,
     _left_behind,

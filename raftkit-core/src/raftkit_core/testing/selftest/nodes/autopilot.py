@@ -30,10 +30,10 @@ from raftkit_core.types.ids import NodeId
 from raftkit_core.types.log_id import index_of
 from raftkit_core.types.membership import Membership, StoredMembership
 
-SAMPLE_SECONDS = 0.1
+MEMBERSHIP_SAMPLE_SECONDS = 0.1
 GOAL_SECONDS = 40.0
 """Seconds after the faults within which autopilot must have reached its goal (rule V50)."""
-QUIET_SECONDS = 2.0
+STABLE_MEMBERSHIP_SECONDS = 2.0
 """Seconds for which the membership must then stay the same. That is longer than any simulated ``stable_after_ms``."""
 
 
@@ -151,7 +151,7 @@ class SimAutopilot:
         sim = self._sim
         deadline = sim.now + GOAL_SECONDS
         since, last = sim.now, self.judge.membership()
-        while (lack := self._lack()) is not None or sim.now - since < QUIET_SECONDS:
+        while (lack := self._lack()) is not None or sim.now - since < STABLE_MEMBERSHIP_SECONDS:
             if self.is_beyond_repair:
                 return
             if sim.now > deadline:
@@ -159,7 +159,7 @@ class SimAutopilot:
                 raise AssertionError(f"V50 {lack or 'the steps do not end'}: {last}; {joining}; {sim.describe()}")
             if self.judge.policy is None and (leader := sim.leader_now()) is not None:
                 await self._set(leader, self._policy(self._random))
-            await asyncio.sleep(SAMPLE_SECONDS)
+            await asyncio.sleep(MEMBERSHIP_SAMPLE_SECONDS)
             if last != (now := self.judge.membership()):
                 since, last = sim.now, now
         sim.trace.seen("autopilot.goal")
@@ -218,7 +218,7 @@ class AutopilotJudge:
 
     def _follow(self) -> None:
         if not self._sim.is_closed:
-            self._sim.loop.call_later(SAMPLE_SECONDS, self._follow)
+            self._sim.loop.call_later(MEMBERSHIP_SAMPLE_SECONDS, self._follow)
             self.membership()
             for node, disk in self._sim.disks.items():
                 self._check_disk(node, disk)

@@ -28,9 +28,9 @@ STEADY_SECONDS = 30.0
 CALL_SECONDS = 5.0
 SLOW_CALL_SECONDS = 60.0
 """The timeout of a call if the fault slows the sound voters too."""
-FRAME_BYTES = 1400
-LARGE_BYTES = 3000
-NARROW_LINKS = ((4000, LARGE_BYTES), (10_000, 25_000))
+LINK_MTU_BYTES = 1400
+LARGE_VALUE_BYTES = 3000
+NARROW_LINKS = ((4000, LARGE_VALUE_BYTES), (10_000, 25_000))
 """Bytes per second, and the size of a large value. In the second pair, an entry outlasts the timeout of an append."""
 FOR_EVER = 1e6
 
@@ -47,7 +47,7 @@ class LastingFault:
         self._voters = sim.inside(leader).engine.effective.voter_ids
         self._followers = [voter for voter in self._voters if voter != leader]
         self._call_seconds = CALL_SECONDS
-        self._large_bytes = LARGE_BYTES
+        self._large_bytes = LARGE_VALUE_BYTES
         self._failures: list[tuple[float, str]] = []
         """The time at which each failed call has begun, and its error."""
 
@@ -135,9 +135,9 @@ class LastingFault:
             case "cannot_dial" | "cannot_be_dialled":
                 sim.hub.lasting.closed.update(outward if self._kind == "cannot_dial" else inward)
             case "sends_no_large_frames":
-                sim.hub.lasting.frame_limits = dict.fromkeys(outward, FRAME_BYTES)
+                sim.hub.lasting.frame_limits = dict.fromkeys(outward, LINK_MTU_BYTES)
             case "receives_no_large_frames":
-                sim.hub.lasting.frame_limits = dict.fromkeys(inward, FRAME_BYTES)
+                sim.hub.lasting.frame_limits = dict.fromkeys(inward, LINK_MTU_BYTES)
             case "lossy" | "very_lossy":
                 sim.hub.lasting.losses = dict.fromkeys(outward + inward, 0.3 if self._kind == "lossy" else 0.6)
             case "cut_from_the_leader":

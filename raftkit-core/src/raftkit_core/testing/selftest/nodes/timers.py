@@ -22,10 +22,10 @@ from raftkit_core.types.log_id import index_of
 
 DELAYS_MS = (0, 5, 50, 300, 1000, 2500)
 REPEATS = 2
-SAMPLE_SECONDS = 0.02
-LATE_SECONDS = 3.0
+TIMER_SAMPLE_SECONDS = 0.02
+TIMER_DELAY_SECONDS_MAX = 3.0
 """Seconds by which the last timer may be late once the faults have ended (rule V30)."""
-IDLE_SECONDS = 2.5
+IDLE_PHASE_SECONDS = 2.5
 
 Fate = Literal["rings", "repeats", "fails", "is undone"]
 
@@ -138,7 +138,7 @@ class SimTimers:
     def follow(self) -> None:
         """Judge the new rows of the journal, now and at short intervals until the simulation is closed."""
         if not self._sim.is_closed:
-            self._sim.loop.call_later(SAMPLE_SECONDS, self.follow)
+            self._sim.loop.call_later(TIMER_SAMPLE_SECONDS, self.follow)
             self._judge_journals()
 
     def _judge_journals(self) -> None:
@@ -198,24 +198,26 @@ class SimTimers:
         nodes ``core`` still sees the current time (S52)."""
         sim = self._sim
         seconds = (max(DELAYS_MS) + REPEATS * 200) / 1000
-        await asyncio.sleep(seconds + LATE_SECONDS)
+        await asyncio.sleep(seconds + TIMER_DELAY_SECONDS_MAX)
         self._judge_journals()
         if self._pending:
             raise AssertionError(f"V30 the timers {sorted(self._pending)} have not fired; {sim.describe()}")
         leader = await sim.eventually(sim.leader_now, "a leader")
         node = sim.stream("time").choice([each for each in core if sim.agreed([each])] or [leader])
         with suppress(RaftError):
-            before_ms = await self.read_time(node, LATE_SECONDS)
+            before_ms = await self.read_time(node, TIMER_DELAY_SECONDS_MAX)
             before = sim.inside(leader).engine.state.last_log_id
-            await asyncio.sleep(IDLE_SECONDS)
+            await asyncio.sleep(IDLE_PHASE_SECONDS)
             after = sim.inside(leader).engine.state.last_log_id
             if before is None or after is None or before.leader_id != after.leader_id:
                 return
             if after != before:
                 raise AssertionError(f"V31 the log grows from {before} to {after}")
-            passed_ms = await self.read_time(node, LATE_SECONDS) - before_ms
-            if (passed_ms + CURRENT_MS) / 1000 < self._at_least(IDLE_SECONDS * 1000):
-                raise AssertionError(f"S52 a query at {node} sees that only {passed_ms} ms of {IDLE_SECONDS} s passed")
+            passed_ms = await self.read_time(node, TIMER_DELAY_SECONDS_MAX) - before_ms
+            if (passed_ms + CURRENT_MS) / 1000 < self._at_least(IDLE_PHASE_SECONDS * 1000):
+                raise AssertionError(
+                    f"S52 a query at {node} sees that only {passed_ms} ms of {IDLE_PHASE_SECONDS} s passed"
+                )
             sim.trace.seen("time.current")
             await self._continue_a_watch(node)
 
@@ -225,7 +227,7 @@ class SimTimers:
         machine: Any = raft.machine
         after = index_of(self._sim.inside(node).applied)
         watch = raft.watch_query(machine.schema.methods["now"].call((), {}), from_revision=after + 1)
-        if not await watch.take(timeout=LATE_SECONDS):
+        if not await watch.take(timeout=TIMER_DELAY_SECONDS_MAX):
             raise AssertionError(f"V32 a watch at {node} sees no time after entry {after}; {self._sim.describe()}")
 
 
