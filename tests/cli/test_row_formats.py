@@ -82,7 +82,7 @@ def read(request):
 
     def read(row_format, text, field, first=1, **options):
         reader = RowReader(row_format, choices, listed.definitions, CsvOptions(**options))
-        read.warnings = reader.doubts.warnings
+        read.warnings = reader.value_warnings.warnings
         rows = reader.rows(io.BytesIO(text.encode()), first)
         call = call_from_json(machine, "command", request.param, {"rows": [json.loads(row.json) for row in rows]})
         return repr([getattr(row, field) for row in call.rows])

@@ -44,7 +44,7 @@ def test_a_learner_campaigns_only_after_it_has_refused_an_older_log(offered, is_
     assert not campaigns(engine, 5.0)
     ask(engine, vote(3, "n3"), offered, pre_vote=pre_vote)
     flush(engine, 5.0)
-    assert (engine.rests_until(5.0) < 60) == is_needed
+    assert (engine.idle_until(5.0) < 60) == is_needed
     assert campaigns(engine, 60.0) == is_needed
 
 

@@ -26,7 +26,7 @@ async def test_a_rest_skips_ticks_until_the_ticker_is_armed_again() -> None:
     ticks: list[float] = []
     ticker = ticking(0.02, ticks, rest=0.09)
     await asyncio.sleep(0.23)
-    assert ticker.is_resting
+    assert ticker.is_idle
     ticker.arm()
     await asyncio.sleep(0.05)
     ticker.stop()

@@ -39,9 +39,7 @@ MAY = {
     "recipes/work_queue.py": {"time", "uuid"},  # a caller's deadline without an event loop, and the name of its call
     "storage/lock.py": {"time"},  # waits briefly for the name of another process that has the lock
     "storage/segments/store.py": {"secrets"},  # a salt that no payload may guess, and that no caller sees
-    "services/classes/leader_runs/slow_methods.py": {
-        "time"
-    },  # CPU time; it counts only if virtual time passes in a command
+    "services/classes/leader_runs/slow_methods.py": {"time"},  # CPU time; counts only if virtual time passes in a call
     "node/services.py": {"random"},  # seeded with the node's id
     "util/collector.py": {"time"},  # CPU time of garbage collections, which the simulator switches off
     "node/open.py": {"random"},

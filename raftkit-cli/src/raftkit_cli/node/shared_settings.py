@@ -19,7 +19,7 @@ _OF_ONE_NODE = ("accept_replay", "enable_elect", "hold_levels")
 
 class SharedSettings(NamedTuple):
     sections: dict[str, dict[str, Any]]
-    doubts: list[str]
+    warnings: list[str]
 
     @property
     def machine(self) -> str:
@@ -49,7 +49,7 @@ def shared_settings(out: Path, state_machine: str | None) -> SharedSettings:
         if chosen := found.sections.get(section) or next(filter(None, tables.values()), None):
             found.sections[section] = chosen
             if others := [node_id for node_id, table in tables.items() if table != chosen]:
-                found.doubts.append(f"check [{section}] in the new raftkit.toml: it differs from {', '.join(others)}")
+                found.warnings.append(f"check [{section}] in the new raftkit.toml: it differs from {', '.join(others)}")
     return found
 
 

@@ -40,7 +40,7 @@ def find_wheels(paths: Sequence[Path]) -> list[Path]:
     return list(wheels.values())
 
 
-def doubts_about_machine(wheels: Sequence[Path], state_machine: str, plugins: LoadedPlugins) -> list[str]:
+def warnings_about_machine(wheels: Sequence[Path], state_machine: str, plugins: LoadedPlugins) -> list[str]:
     """Return a warning if the nodes may lack the state machine. That is no error, because a dependency may have it.
 
     Raises: BadAdapterUrl, ConfigError if no node could run it.
@@ -51,7 +51,7 @@ def doubts_about_machine(wheels: Sequence[Path], state_machine: str, plugins: Lo
         error.hint = f"{_CLASS_HINT}MODULE:CLASS"
         raise
     if url.scheme == "import":
-        return _doubts_about_module(wheels, import_target(url)[0])
+        return _warnings_about_module(wheels, import_target(url)[0])
     try:
         plugins.find("state_machine", url.scheme)
     except (BrokenPlugin, DuplicateScheme):
@@ -77,7 +77,7 @@ def _package_of(wheel: Path) -> str:
     return wheel.name.partition("-")[0].lower().replace("_", "-")
 
 
-def _doubts_about_module(wheels: Sequence[Path], module: str) -> list[str]:
+def _warnings_about_module(wheels: Sequence[Path], module: str) -> list[str]:
     if not wheels:
         return []
     path = module.replace(".", "/")

@@ -12,7 +12,7 @@ from itertools import chain, dropwhile
 from typing import Any, BinaryIO, NamedTuple
 
 from raftkit_cli.remote.arguments import Number, Schema, choices_at, format_of, kind_of, may_describe, parse_json
-from raftkit_cli.remote.row_values import Doubts, check_size
+from raftkit_cli.remote.row_values import ValueWarnings, check_size
 from raftkit_core.util.text_files import LINE_BYTES_MAX, TooLarge, lines_of
 
 ROW_CELLS_MAX = 65_536
@@ -53,14 +53,14 @@ class CsvRows:
     """Reads records of one of the types ``choices``. All errors are ValueErrors."""
 
     def __init__(
-        self, choices: Sequence[Schema], definitions: Mapping[str, Schema], options: CsvOptions, doubts: Doubts
+        self, choices: Sequence[Schema], definitions: Mapping[str, Schema], options: CsvOptions, warnings: ValueWarnings
     ) -> None:
         self._records = [each for each in choices if "properties" in each]
         if not self._records:
             raise ValueError("CSV needs rows with named fields, such as dataclasses")
         self._definitions = definitions
         self._options = options
-        self._doubts = doubts
+        self._warnings = warnings
         self._delimiter = ","
         self._quotes_all = False
         """Whether the writer quotes without need, so that its quotes do not tell an empty text from NULL."""
@@ -69,7 +69,7 @@ class CsvRows:
         """Yield each row from the line ``first`` on as JSON-like data, after the number of its first line."""
         names = None
         for number, cells in self._split(stream):
-            self._doubts.place = f"line {number}"
+            self._warnings.place = f"line {number}"
             try:
                 if names is None:
                     names = self._names(cells)
@@ -166,9 +166,9 @@ class CsvRows:
         if advice and not any(_may_begin_with_space(each, value) for each in choices):
             raise ValueError(f"{name} is {value[:60]!r}, with a space before it{advice}")
         if _has_late_quote(cell):
-            self._doubts.add(name, value, f"with its space and quotes{advice}")
+            self._warnings.add(name, value, f"with its space and quotes{advice}")
         elif value in ("NULL", "\\N") and any(kind_of(each) == "null" for each in choices):
-            self._doubts.add(name, value, "which is stored as text; only an empty cell is None")
+            self._warnings.add(name, value, "which is stored as text; only an empty cell is None")
         return value
 
     def _value(self, name: str, text: str, choices: Sequence[Schema]) -> Any:

@@ -13,7 +13,7 @@ import msgspec
 from raftkit_cli.invocation.failures import CliError
 from raftkit_cli.remote.arguments import Number, Schema, json_decoder, parse_json, with_numbers
 from raftkit_cli.remote.csv_rows import CsvOptions, CsvRows
-from raftkit_cli.remote.row_values import ROW_VALUES_MAX, Doubts, RowValues, check_size
+from raftkit_cli.remote.row_values import ROW_VALUES_MAX, RowValues, ValueWarnings, check_size
 from raftkit_core.util.text_files import LINES_BYTES_MAX, decode_text, lines_of, read_stream
 
 FORMATS_HINT = "give one JSON value on each line, or a JSON array with --format json, or CSV with --format csv"
@@ -37,7 +37,7 @@ class RowReader:
         definitions: Mapping[str, Schema],
         csv: CsvOptions | None = None,
     ) -> None:
-        self.doubts = Doubts()
+        self.value_warnings = ValueWarnings()
         self._csv = csv or CsvOptions()
         self._format = row_format
         self._choices = choices
@@ -48,12 +48,12 @@ class RowReader:
         """Yield the rows from the line ``first`` on. Raises: CliError."""
         try:
             if self._format == "csv":
-                found = CsvRows(self._choices, self._definitions, self._csv, self.doubts).read(stream, first)
+                found = CsvRows(self._choices, self._definitions, self._csv, self.value_warnings).read(stream, first)
             else:
                 found = (_array if self._format == "json" else _lines)(stream, first)
-            values = RowValues(self._choices, self._definitions, self.doubts)
+            values = RowValues(self._choices, self._definitions, self.value_warnings)
             for number, data in found:
-                self.doubts.place = f"{self.unit} {number}"
+                self.value_warnings.place = f"{self.unit} {number}"
                 try:
                     typed = with_numbers(values.checked(data), self._choices, self._definitions)
                     yield Row(number, msgspec.json.encode(typed))

@@ -84,7 +84,7 @@ class RowLoader:
             for row in self._reader.rows(sys.stdin.buffer, first_line):
                 spool.write(b"%d %b\n" % row)
                 self._count += 1
-            for warning in self._reader.doubts.warnings():
+            for warning in self._reader.value_warnings.warnings():
                 invocation.out.warn(warning)
             if not self._count:
                 invocation.out.warn(f"the input has no rows from {self._reader.unit} {first_line} on")

@@ -22,7 +22,7 @@ _UNIX_MILLISECONDS = (3e11, 1e13)
 """From 1979 to 2286. 203001020930 is below that, and 20300102093000 above."""
 
 
-class Doubts:
+class ValueWarnings:
     """Warnings about the input. Each is given once for a field, with the first value that caused it."""
 
     def __init__(self) -> None:
@@ -30,8 +30,8 @@ class Doubts:
         """The row that is being read, such as "line 3"."""
         self._found: dict[tuple[str, str], str] = {}
 
-    def add(self, field: str, text: str, doubt: str) -> None:
-        self._found.setdefault((field, doubt), f"{self.place}: {field} is {text[:60]!r}, {doubt}")
+    def add(self, field: str, text: str, reason: str) -> None:
+        self._found.setdefault((field, reason), f"{self.place}: {field} is {text[:60]!r}, {reason}")
 
     def warnings(self) -> list[str]:
         return list(self._found.values())
@@ -55,9 +55,9 @@ def check_size(text: str, start: int = 0) -> None:
 class RowValues:
     """Goes through rows of one of the types ``choices``."""
 
-    def __init__(self, choices: Sequence[Schema], definitions: Mapping[str, Schema], doubts: Doubts) -> None:
+    def __init__(self, choices: Sequence[Schema], definitions: Mapping[str, Schema], warnings: ValueWarnings) -> None:
         self._root = _Place("the row", choices, definitions)
-        self._doubts = doubts
+        self._warnings = warnings
 
     def checked(self, row: Any) -> Any:
         """Return ``row`` with PostgreSQL's hexadecimal bytes in base64. Raises: ValueError."""
@@ -73,7 +73,7 @@ class RowValues:
             return [self._checked(each, place.at(at)) for at, each in enumerate(data)]
         if type(data) is Number and "decimal" in place.kinds and _is_printed_float(data):
             advice = "round such values in the export, in SQLite with printf('%.2f', …)"
-            self._doubts.add(place.name, data, f"which looks like a printed float and is stored as it is; {advice}")
+            self._warnings.add(place.name, data, f"which looks like a printed float and is stored as it is; {advice}")
         if place.takes_bytes and type(data) is str:
             return self._base64(data, place.name)
         if place.time and (type(data) in (int, Number) or (type(data) is str and _DIGITS.fullmatch(data))):
@@ -87,7 +87,7 @@ class RowValues:
             except ValueError:
                 raise ValueError(f"{name} must have pairs of hexadecimal digits after \\x") from None
         if _HEXADECIMAL.fullmatch(text):
-            self._doubts.add(name, text, "which is read as base64; write \\x before hexadecimal digits")
+            self._warnings.add(name, text, "which is read as base64; write \\x before hexadecimal digits")
         return text
 
 

@@ -18,7 +18,7 @@ from raftkit_core.types.membership import Membership, StoredMembership
 from raftkit_core.types.snapshot import SnapshotMeta
 from raftkit_core.types.vote import Vote, vote_ge
 
-TIMEOUT_FACTORS = (1, 1, 1, 2, 4)
+BACKOFF_FACTORS = (1, 1, 1, 2, 4)
 """The least factor on the timeouts of an election, by the number of terms since the last commit. A failover takes one
 term, or two after a split vote. Greater factors would delay the recovery from network faults."""
 PATIENT_WRITES = 3
@@ -85,7 +85,8 @@ class EngineParts:
         self.resignation = (0, "")
         """The last period of leadership that this node gave up because it could not serve, and the reason."""
         self.vote_timeout = 0.0
-        """The length of the election timer if it began with this node's vote, so that ``patience`` stretches it."""
+        """The length of the election timer if it began with this node's vote, so that ``backoff_factor`` stretches
+        it."""
         self.seen_greater_log = False
         """Whether the last campaign found a node with a longer log. If so, this node waits longer before its next
         campaign."""
@@ -168,7 +169,7 @@ class EngineParts:
         self.vote_timeout = self.state.election_deadline - now
 
     @property
-    def patience(self) -> int:
+    def backoff_factor(self) -> int:
         """The factor on the timeouts of this term's election; 1 from the term's first commit on. This node knows the
         speed of its own disk. A slow disk elsewhere shows only in terms that have ended in vain."""
         state = self.state
@@ -181,7 +182,7 @@ class EngineParts:
             return 1
         write_seconds = min(state.io.write_seconds, self.config.storage_stall_timeout)
         for_own_disk = 1 + int(PATIENT_WRITES * write_seconds / self._least_timeout)
-        return max(TIMEOUT_FACTORS[min(terms, len(TIMEOUT_FACTORS) - 1)], for_own_disk)
+        return max(BACKOFF_FACTORS[min(terms, len(BACKOFF_FACTORS) - 1)], for_own_disk)
 
     def known_leader(self) -> NodeId | None:
         """The leader as far as this node knows: itself if it leads, otherwise the other node that its saved vote

@@ -250,9 +250,9 @@ async def _finish_writes(core: RaftCore, forwarder: Forwarder) -> None:
     waited = False
     while (len(core.waiting) > 0 or forwarder.under_way > 0) and core.fatal is None:
         # The pause lets commands of sessions and locks pass. Those that came after it do not prolong the wait.
-        is_owed = forwarder.under_way > 0 or index_of(engine.state.committed) < last_index
+        has_pending = forwarder.under_way > 0 or index_of(engine.state.committed) < last_index
         is_led = now() < engine.quorum_lease_until(now()) if engine.is_leader else engine.hears_leader(now())
-        may_finish = is_owed and is_led
+        may_finish = has_pending and is_led
         if loop.time() - began >= max(core.config.election_timeout_max_ms / 1000, WRITE_TIMEOUT if may_finish else 0):
             break
         waited = True

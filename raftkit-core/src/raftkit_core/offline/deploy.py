@@ -82,7 +82,7 @@ async def check_deploy(path: Path, machine: ReplicatedMachine, other_import: Map
     check.found.computed = [name for name, each in machine.declared_values().items() if other_import.get(name) != each]
     check.compare_types()
     await check.restore(path, saved.meta)
-    check.judge_computed_values()
+    check.check_computed_values()
     return check.found
 
 
@@ -239,7 +239,7 @@ class _Check:
         await read_frames(self._machine.snapshot(), take)
         self.found.stale = dict(sorted(stale.items()))
 
-    def judge_computed_values(self) -> None:
+    def check_computed_values(self) -> None:
         in_use = self._machine.declared_values()
         if (names := [name for name in self.found.computed if name in in_use]) and self.found.starts_after_full_stop:
             self._conclude("refused", f"{', '.join(names)} would depend on where and when a node starts", _CONSTANT)

@@ -32,7 +32,7 @@ class LeaderContact:
         self._heard_at = self._woken_at = clock.monotonic()
         self.catch_up = CatchUp(engine, self._heard_at)
         self._has_heard = False
-        self.doubt = asyncio.Event()
+        self.call_failed = asyncio.Event()
         """Set when a call to the leader has got no response."""
 
     def tick(self, now: float) -> bool:

@@ -117,7 +117,7 @@ class SessionKeeper:
                 self._noted = engine.period
 
     @property
-    def rests_until(self) -> float:
+    def idle_until(self) -> float:
         """No session is due before this time."""
         return self._order[0][0] if self._order and self._since is not None else float("inf")
 

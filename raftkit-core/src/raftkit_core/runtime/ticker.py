@@ -24,7 +24,7 @@ class Ticker:
         self._timer: asyncio.TimerHandle | None = None
         self._last = self._next = -1
         """The numbers of the last and the next tick. The time alone would give a tick twice if it fired early."""
-        self.is_resting = False
+        self.is_idle = False
         """Whether ticks are being skipped."""
 
     def arm(self, rest: float = 0.0) -> None:
@@ -33,11 +33,11 @@ class Ticker:
         now = self._loop.time() / self._period - self._phase
         soonest = max(self._last, int(now)) + 1
         self._next = max(soonest, ceil(now + rest / self._period))
-        self.is_resting = self._next > soonest
+        self.is_idle = self._next > soonest
         self._timer = self._loop.call_at(self._due, self._tick)
 
     def stop(self) -> None:
-        self.is_resting = False
+        self.is_idle = False
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -47,6 +47,6 @@ class Ticker:
         return (self._next + self._phase) * self._period
 
     def _tick(self) -> None:
-        self._timer, self._last, self.is_resting = None, self._next, False
+        self._timer, self._last, self.is_idle = None, self._next, False
         self._late(self._loop.time() - self._due)
         self._ticked()

@@ -134,15 +134,15 @@ class Pauses:
         self._asked = self._leaders.leader()
         self._asked_at = asyncio.get_running_loop().time()
 
-    async def doubt(self) -> None:
+    async def until_overdue(self) -> None:
         """Return when the current attempt may never get a response, because another node leads now. A message may also
         be lost, so return too when the attempt has taken half of its time, or ``FORWARD_ATTEMPT_SECONDS_MAX``."""
         now = asyncio.get_running_loop().time
         longest = FORWARD_ATTEMPT_SECONDS_MAX * self._core.engine.config.timeout_factor
         while True:
             if self._asked_at is not None and (leader := self._leaders.leader()) is not None:
-                patience = min((self._deadline - self._asked_at) / 2, longest)
-                if leader != self._asked or (now() - self._asked_at >= patience and not self._core.engine.is_leader):
+                hedge_after = min((self._deadline - self._asked_at) / 2, longest)
+                if leader != self._asked or (now() - self._asked_at >= hedge_after and not self._core.engine.is_leader):
                     return
             await self._leaders.changed(self._asked, FORWARD_BACKOFF_SECONDS_MAX)
 
@@ -310,7 +310,7 @@ class Forwarder:
             return await attempts.hedged(
                 call(pauses, inf),
                 FORWARD_ATTEMPT_SECONDS,
-                pauses.doubt,
+                pauses.until_overdue,
                 lambda: call(Pauses(self._core, self._leaders, deadline), FORWARD_ATTEMPT_SECONDS),
             )
 
@@ -358,7 +358,7 @@ class Forwarder:
         try:
             return await self._forward(leader, operation, timeout)
         except (OutcomeUnknown, Unreachable):
-            self._core.contact.doubt.set()
+            self._core.contact.call_failed.set()
             raise
 
     def _no_leader(self, error: RaftError) -> RaftError:

@@ -67,7 +67,7 @@ class LeaderFaults:
         self._probation_until = float("-inf")
         self._probation_seconds = 0.0
         self._disk = core.disk_speed
-        self._judged_sample_at = float("-inf")
+        self._checked_sample_at = float("-inf")
         self._recovered_below: float | None = None
         """After giving way for its disk, the node stays on probation until its writes take less than this."""
         host.run(self._run, "leader-faults")
@@ -108,9 +108,9 @@ class LeaderFaults:
             fault = self.fault
             self._report(fault)
             if fault == HANGING:
-                await self._give_way_if_hanging()
+                await self._transfer_leadership_if_hanging()
             else:
-                await self._give_way_if_slow()
+                await self._transfer_leadership_if_slow()
 
     def _follow_commits(self) -> None:
         engine = self._engine
@@ -126,7 +126,7 @@ class LeaderFaults:
             self._resigned_period = period
             self._begin_probation(reason)
         if self.is_on_probation and self._engine.known_leader not in (None, self._link.probed_leader):
-            self._core.contact.doubt.set()  # a wrong MTU shows in a follower's probes for as long as it lasts
+            self._core.contact.call_failed.set()  # a wrong MTU shows in a follower's probes for as long as it lasts
 
     def _follow_recovery(self) -> None:
         if self._recovered_below is not None and (self._disk.usual_minimum or 0.0) < self._recovered_below:
@@ -167,37 +167,39 @@ class LeaderFaults:
         log.log(level, "node %s %s", self._host.node_id, message)
         self._events.add("leader", message)
 
-    async def _give_way_if_hanging(self) -> None:
+    async def _transfer_leadership_if_hanging(self) -> None:
         """Transfer to a voter that has promptly applied what this node is still applying. So a command that is slow on
         all nodes moves nothing."""
         period, index = self._position()
-        able = await self._sound_voters(index)
+        able = await self._healthy_voters(index)
         await asyncio.sleep(self._catch_up.limit / 2)  # a short hang is not worth a transfer
-        await self._give_way(able, period, "its state machine hangs", lambda: self._core.worker.applied_index < index)
+        await self._transfer_leadership(
+            able, period, "its state machine hangs", lambda: self._core.worker.applied_index < index
+        )
 
-    async def _give_way_if_slow(self) -> None:
+    async def _transfer_leadership_if_slow(self) -> None:
         """Transfer if voters with much faster disks are a quorum; otherwise every commit would still wait for a slow
         one. Most of this node's writes are compared with the mean of theirs, so disks that jitter alike move nothing.
         """
         engine, own = self._engine, self._disk.usual_minimum
-        has_written = self._disk.sampled_at > self._judged_sample_at
-        self._judged_sample_at = self._disk.sampled_at
+        has_written = self._disk.sampled_at > self._checked_sample_at
+        self._checked_sample_at = self._disk.sampled_at
         if not engine.is_leader or not has_written or own is None or own <= engine.config.heartbeat_interval:
             return
         period, index = self._position()
         faster = {
             voter: report
-            for voter, report in (await self._sound_voters(index)).items()
+            for voter, report in (await self._healthy_voters(index)).items()
             if report.write_seconds is not None and SLOW_DISK_RATIO * report.write_seconds < own
         }
         if not engine.effective.is_quorum(faster):
             return
         theirs = max(report.write_seconds or 0.0 for report in faster.values())
         reason = f"its disk needs {own * 1000:.0f} ms for a write, and the others' need {theirs * 1000:.0f} ms"
-        if await self._give_way(faster, period, reason):
+        if await self._transfer_leadership(faster, period, reason):
             self._recovered_below = max(engine.config.heartbeat_interval, SLOW_DISK_RATIO * theirs) / 2
 
-    async def _sound_voters(self, index: int) -> dict[NodeId, StateReport]:
+    async def _healthy_voters(self, index: int) -> dict[NodeId, StateReport]:
         """The reports of the other voters that are sound, and have promptly applied the entry at ``index``."""
         voters = [each for each in self._engine.effective.voter_ids if each != self._host.node_id]
         reports = await asyncio.gather(*(self._report_of(each, index) for each in voters))
@@ -208,7 +210,7 @@ class LeaderFaults:
             if not flaws(report.vitals) and not report.vitals.applies_slowly
         }
 
-    async def _give_way(
+    async def _transfer_leadership(
         self, able: Mapping[NodeId, StateReport], period: int, reason: str, lasts: Callable[[], bool] = lambda: True
     ) -> bool:
         """Try the ``able`` voters, best first, while the fault ``lasts``. Return whether one was asked to take over."""

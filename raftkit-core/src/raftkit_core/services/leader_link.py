@@ -57,12 +57,12 @@ class LeaderLink:
         return failures[0] if is_steady else LOSSY
 
     async def _run(self) -> None:
-        doubt = self._core.contact.doubt
+        call_failed = self._core.contact.call_failed
         while True:
             if not any(self._results):
                 self._results.clear()
-                await until_set(doubt, self._routine)
-            doubt.clear()
+                await until_set(call_failed, self._routine)
+            call_failed.clear()
             await self._test()
 
     async def _test(self) -> None:

@@ -67,7 +67,7 @@ class LeaderPreference:
             elif not engine.effective.preferred_to(me):
                 await until_set(changed, in_step(PRIORITY_CHECK_SECONDS))
             elif (target := self._target()) is not None:
-                await self._hand_over(target)
+                await self._transfer_leadership(target)
             else:
                 await until_set(changed, in_step(self._health.interval / 2))
 
@@ -100,7 +100,7 @@ class LeaderPreference:
         may_be_stopping = previous is not None and previous.leader_id.node_id == voter
         return 2 * engine.config.election_timeout_max if may_be_stopping else 0.0
 
-    async def _hand_over(self, target: NodeId) -> None:
+    async def _transfer_leadership(self, target: NodeId) -> None:
         timeout = 2 * self._engine.config.election_timeout_max
         _, pause = self._pauses.get(target, (0.0, max(self._stable_after(target), timeout)))
         self._pauses[target] = self._host.now(), min(2 * pause, TRANSFER_BACKOFF_SECONDS_MAX)

@@ -118,7 +118,7 @@ class FramedQueries:
 
         # Silence may mean a slow node or a dead connection. So the frame keeps all the time, beside a POST.
         async def beside() -> QueryResult | Tried:
-            data.doubt_connections(endpoint, pipeline)
+            data.replace_connections(endpoint, pipeline)
             try:
                 return await self._post(query, policy, deadline - data.now(), None)
             except RaftError as error:

@@ -87,13 +87,13 @@ async def test_a_wrong_standby_is_never_promoted_also_not_before_it_was_compared
 async def test_a_slow_comparison_does_not_pass_an_alarm_on_to_the_store_that_replaced_the_wrong_one(monkeypatch):
     async def slowly(*arguments):
         await released.wait()
-        return await judge_outcomes(*arguments)
+        return await compare_outcomes(*arguments)
 
-    released, judge_outcomes = asyncio.Event(), Comparison._judge_outcomes
+    released, compare_outcomes = asyncio.Event(), Comparison._compare_outcomes
     async with Tallies(n4=1000) as cluster:
         await cluster.join("n4")
         await cluster.until(lambda: cluster.wrong("n2") == {"n4"})
-        monkeypatch.setattr(Comparison, "_judge_outcomes", slowly)
+        monkeypatch.setattr(Comparison, "_compare_outcomes", slowly)
         await asyncio.sleep(3)
         cluster.steps_of.clear()
         await cluster.lose_disk("n4")

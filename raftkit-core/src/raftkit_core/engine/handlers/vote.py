@@ -76,7 +76,9 @@ class VoteHandler:
         leader = parts.leader
         assert leader is not None, "only a leader needs a quorum"
         needed_since = leader.membership_since + parts.config.leader_lease
-        return max(self.quorum_lease_until(now), needed_since) + parts.config.election_timeout_max * parts.patience
+        return (
+            max(self.quorum_lease_until(now), needed_since) + parts.config.election_timeout_max * parts.backoff_factor
+        )
 
     def last_quorum_acked(self, now: float) -> float:
         """The latest *send* time of messages that a quorum has answered; -inf if there is none."""

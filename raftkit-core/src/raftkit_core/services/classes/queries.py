@@ -53,7 +53,7 @@ STUCK_SECONDS = 1.0
 class _History:
     """What this node knows of one method."""
 
-    owed_runs: int = 1
+    probation_runs: int = 1
     """The number of runs in which it must still show that it can be interrupted."""
     was_long: bool = False
     """Whether its last run in the event loop has used up ``LOOP_SECONDS``."""
@@ -195,7 +195,7 @@ class Queries:
         """A command's thread may hold a lock of the application, for which the loop should not wait. But look-ups that
         each copy a large table would take the interpreter from that command until it is refused."""
         is_beside_command = self.machine.has_command_thread() and not history.copies_much
-        return (was_interrupted or history.owed_runs > 0 or is_beside_command) and self._has_threads
+        return (was_interrupted or history.probation_runs > 0 or is_beside_command) and self._has_threads
 
     def _uses_thread(self, name: str) -> bool:
         """Whether the method begins in a thread, or has moved to one in its last call."""
@@ -206,14 +206,14 @@ class Queries:
         is_first = all(each.call.history is not request.call.history for each in self._running)
         return is_first or request.fits_beside(self._running, THREADS)
 
-    def _judge(self, history: _History, run: FrozenRun) -> None:
+    def _update_history(self, history: _History, run: FrozenRun) -> None:
         history.reads_time = run.has_read_time
         history.copies_much |= run.has_copied_much
-        history.loop_seconds = _loop_seconds(run.gaps.computing, run.gaps.left_out_computing)
-        if run.gaps.longest > STALL_SECONDS:
-            history.owed_runs = PROBATION_RUNS
-        elif history.owed_runs and not run.is_over and run.gaps.longest_computing < READ_INTERVAL_SECONDS:
-            history.owed_runs -= 1
+        history.loop_seconds = _loop_seconds(run.intervals.computing, run.intervals.left_out_computing)
+        if run.intervals.longest > STALL_SECONDS:
+            history.probation_runs = PROBATION_RUNS
+        elif history.probation_runs and not run.is_over and run.intervals.longest_computing < READ_INTERVAL_SECONDS:
+            history.probation_runs -= 1
 
     # --- running ------------------------------------------------------------------------------------------------------
 
@@ -221,7 +221,7 @@ class Queries:
         """Return the result or the ``RaftError``."""
         while True:
             if call.history.was_long and not call.was_interrupted:
-                await self._take_turn()
+                await self._checkpoint()
             if self._needs_thread(call.history, call.was_interrupted):
                 if (request := await self._wait_for_thread(call)) is not None:
                     return await self._in_thread(request)
@@ -250,7 +250,7 @@ class Queries:
             history.has_ever_read_time |= self.machine.has_read_time
             if seconds > STALL_SECONDS:
                 self._core.stalls.blocking_query(self.machine, query.method.name, seconds)
-                history.owed_runs = PROBATION_RUNS
+                history.probation_runs = PROBATION_RUNS
 
     async def _in_thread(self, request: _Request) -> Any:
         call = request.call
@@ -269,7 +269,7 @@ class Queries:
             self._abandon(request, run, thread, began)
             raise
         finally:
-            self._judge(call.history, run)
+            self._update_history(call.history, run)
             if (seconds := self._now() - began) > STALL_SECONDS:
                 self._core.stalls.slow_query(call.query.method.name, seconds)
         self._release(request)
@@ -286,7 +286,7 @@ class Queries:
 
         def report_if_stuck() -> None:
             if not thread.done():
-                request.call.history.owed_runs = PROBATION_RUNS
+                request.call.history.probation_runs = PROBATION_RUNS
                 COLLECTOR.end_query(run)
                 monitor.abandoned(name, thread)
 
@@ -313,7 +313,7 @@ class Queries:
                 return None
             if call.history.reads_time:  # before the run, or it would run twice
                 await call.time.make_current()
-            await self._take_turn()
+            await self._checkpoint()
         except BaseException:
             self._release(request)
             raise
@@ -350,7 +350,7 @@ class Queries:
             for each in self._waiting[:]:
                 self._advance(each)
 
-    async def _take_turn(self) -> None:
+    async def _checkpoint(self) -> None:
         """Keep many runs that each hold up the loop from adding up to one long step."""
         await checkpoint(line="queries")
         await self._until_readable()

@@ -141,8 +141,8 @@ class Comparison:
         known = [each for node, report in reports.items() for each in report.alarms if node in (self._id, each.node)]
         known += self._member.recorded_alarms
         alarms = {(each.node, each.check): each for each in known if each.node in engine.effective.nodes}
-        alarms, agree = await self._judge_outcomes(alarms, reports)
-        alarms = self._judge_digests(alarms, reports)
+        alarms, agree = await self._compare_outcomes(alarms, reports)
+        alarms = self._compare_digests(alarms, reports)
         verdict = [alarms[key] for key in sorted(alarms)]
         earlier, self._findings = self._findings, {}
         for node, store_id in stores.items():
@@ -188,7 +188,7 @@ class Comparison:
                 await core.propose(system_payload(SetFoundWrong(cluster_id, (*former, *wrong))), STATE_REPORT_TIMEOUT)
                 self._proposed = None
 
-    async def _judge_outcomes(
+    async def _compare_outcomes(
         self, alarms: Alarms, reports: Mapping[NodeId, StateReport]
     ) -> tuple[Alarms, dict[NodeId, bool]]:
         """Return the new alarms, and for each node that could be compared whether it agrees with a trusted voter."""
@@ -223,7 +223,7 @@ class Comparison:
                         alarm = replace(alarm, first_index=middle + 1)
         return alarm
 
-    def _judge_digests(self, alarms: Alarms, reports: Mapping[NodeId, StateReport]) -> Alarms:
+    def _compare_digests(self, alarms: Alarms, reports: Mapping[NodeId, StateReport]) -> Alarms:
         taken = {node: each.digest for node, each in reports.items() if each.digest is not None}
         index = max((at for at, _ in taken.values()), default=0)
         digests = {node: digest for node, (at, digest) in taken.items() if at == index}

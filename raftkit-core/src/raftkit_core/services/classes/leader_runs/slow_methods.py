@@ -43,7 +43,7 @@ class SlowMethods:
         self.quick: set[type | str] = set()
         """The methods that begin in the event loop."""
         self._quick_runs: defaultdict[type | str, int] = defaultdict(int)
-        self._barred: set[type | str] = set()
+        self._too_slow: set[type | str] = set()
         """The methods that have been too slow, and always get a thread."""
         self._abandoned: dict[type, list[_Abandoned]] = {}
         self._first_index = 0
@@ -65,7 +65,7 @@ class SlowMethods:
     def note(self, method: type | str, seconds: float) -> None:
         if seconds <= QUICK_SECONDS:
             self._quick_runs[method] += 1
-            if self._quick_runs[method] >= QUICK_RUNS and method not in self._barred:
+            if self._quick_runs[method] >= QUICK_RUNS and method not in self._too_slow:
                 self.quick.add(method)
         elif seconds > COMMAND_BLOCK_SECONDS:
             self._quick_runs[method] = 0
@@ -73,7 +73,7 @@ class SlowMethods:
 
     def note_too_slow(self, method: type | str) -> None:
         """Never again run ``method`` in the event loop."""
-        self._barred.add(method)
+        self._too_slow.add(method)
         self.quick.discard(method)
 
     def note_stuck(self, command_type: type, thread: Future[bytes]) -> None:

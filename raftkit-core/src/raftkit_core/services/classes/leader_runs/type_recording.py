@@ -103,7 +103,7 @@ class TypeRecording:
                 targets, key=lambda voter: (self._failed[voter], -self._engine.effective.nodes[voter].priority)
             )
             if self._failed[target] < FAILED_TRANSFERS_MAX or not self._is_quorum_without(lacking):
-                return await self._hand_over(target)
+                return await self._transfer_leadership(target)
         if not lacking or (has_waited and self._is_quorum_without(lacking)):
             await self._record(noop, lacking)
 
@@ -126,7 +126,7 @@ class TypeRecording:
         """Whether the cluster goes on if the voters ``lacking`` stop."""
         return self._engine.effective.is_quorum(set(self._engine.effective.voter_ids) - set(lacking))
 
-    async def _hand_over(self, target: NodeId) -> None:
+    async def _transfer_leadership(self, target: NodeId) -> None:
         self._report(logging.INFO, f"hands over to {target}, which lacks some of its stored types")
         try:
             await self._members.transfer_leader(target, timeout=2 * self._engine.config.election_timeout_max)

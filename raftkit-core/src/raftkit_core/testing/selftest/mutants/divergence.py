@@ -27,4 +27,4 @@ def _(patch: Patch) -> None:
 @mutant("digests-are-not-compared", "liveness", "runtime", profile="upgrades")
 def _(patch: Patch) -> None:
     """The leader ignores the digests."""
-    patch.set(Comparison, "_judge_digests", lambda self, alarms, reports: alarms)
+    patch.set(Comparison, "_compare_digests", lambda self, alarms, reports: alarms)

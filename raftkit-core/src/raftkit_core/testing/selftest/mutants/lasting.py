@@ -16,13 +16,13 @@ from raftkit_core.types.messages import AppendEntriesResponse
 @mutant("impatient-elections", "liveness", "engine")
 def _(patch: Patch) -> None:
     """The timeouts of an election do not allow for slow disks."""
-    patch.set(EngineParts, "patience", 1)
+    patch.set(EngineParts, "backoff_factor", 1)
 
 
 @mutant("endless-patience", "liveness", "engine")
 def _(patch: Patch) -> None:
     """The timeouts stay stretched after the first commit of a term."""
-    patch.set(EngineParts, "patience", 4)
+    patch.set(EngineParts, "backoff_factor", 4)
 
 
 @mutant("starving-leader-stays", "liveness", "engine")
@@ -40,7 +40,7 @@ def _(self: ReplicationHandler, entry: ProgressEntry, response: AppendEntriesRes
 
 
 @mutant("hanging-leader-stays", "liveness", "runtime", profile="lasting")
-@instead_of(LeaderFaults, "_give_way_if_hanging")
+@instead_of(LeaderFaults, "_transfer_leadership_if_hanging")
 async def _(self: LeaderFaults) -> None:
     """A leader stays although its state machine hangs."""
 
@@ -53,7 +53,7 @@ def _(self: CatchUp, now: float) -> bool:
 
 
 @mutant("slow-disk-stays", "liveness", "runtime", profile="lasting")
-@instead_of(LeaderFaults, "_give_way_if_slow")
+@instead_of(LeaderFaults, "_transfer_leadership_if_slow")
 async def _(self: LeaderFaults) -> None:
     """A leader stays although its disk is much slower than the others'."""
 
