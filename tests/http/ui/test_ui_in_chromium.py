@@ -137,9 +137,8 @@ async def started(stack: AsyncExitStack) -> tuple[dict[str, Raft], dict[str, str
 
 
 async def test_the_page_shows_the_cluster_and_its_changes(monkeypatch) -> None:
-    monkeypatch.setattr(
-        "raftkit_core.node.opening.CANCEL_DELAY_SECONDS", 600
-    )  # the failure of n1 must not cancel the test
+    # The failure of n1 must not cancel the test.
+    monkeypatch.setattr("raftkit_core.node.opening.CANCEL_DELAY_SECONDS", 600)
     small: dict[str, bytes] = {}
     async with AsyncExitStack() as stack:
         rafts, urls = await started(stack)

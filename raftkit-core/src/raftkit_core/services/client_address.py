@@ -43,9 +43,8 @@ class ClientAddress:
                     *(node_id, known, address, node_id, address),
                 )
             logged = known
-            await asyncio.sleep(
-                ADDRESS_REQUEST_SECONDS
-            )  # check again later: moving a member may remove its client address
+            # Check again later: moving a member may remove its client address.
+            await asyncio.sleep(ADDRESS_REQUEST_SECONDS)
 
     def _known(self) -> str | None:
         """Return this node's client address from the committed membership; None if it has none there."""
