@@ -16,7 +16,6 @@ from working_copies import Leader, machine_of, no_checkpoints, restored
 
 from raftkit_core import NotUnique, read_backup
 from raftkit_core.errors import CommandRejected, RaftError
-from raftkit_core.kv import ordered_keys
 from raftkit_core.replicated.indexes import Rows
 from raftkit_core.replicated.indexing import content, upkeep
 from raftkit_core.replicated.indexing.drafts import Draft
@@ -27,10 +26,11 @@ from raftkit_core.replicated.running import frozen
 from raftkit_core.replicated.running.machine import PreparedQuery
 from raftkit_core.replicated.tracking.interrupter import Interrupter
 from raftkit_core.replicated.tracking.shared_view import SharedView
-from raftkit_core.state_machine.effects import INTERRUPTED
+from raftkit_core.state_machine.effects import INTERRUPTED_EFFECT
 from raftkit_core.testing import rehearse
 from raftkit_core.testing.cluster import memory_cluster
 from raftkit_core.types.data import CorrectState
+from raftkit_core.util import ordered_keys
 
 pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
@@ -90,7 +90,7 @@ class Machines:
         effect = copy.run(work, 1, 1, Countdown(self.dice.randrange(self.dice.choice((10, 200)))))
         copy.undo()
         copy.restore_order()
-        if effect == INTERRUPTED:
+        if effect == INTERRUPTED_EFFECT:
             self.leader.keep(self.leader.run(work))
 
     def fail_over(self):

@@ -18,7 +18,7 @@ from raftkit_core import Config, Replicated, command, query
 from raftkit_core.errors import Overloaded, Stopped, WaitTimeout
 from raftkit_core.replicated.running import frozen
 from raftkit_core.replicated.tracking.shared_view import SharedView
-from raftkit_core.services import queries
+from raftkit_core.services.classes import queries
 from raftkit_core.services.queries import QueryCaller, query_caller
 from raftkit_core.util.collector import COLLECTOR
 
@@ -207,7 +207,7 @@ async def test_a_method_with_expensive_copies_stays_longer_in_the_loop(copy_seco
     async with books() as (app, _):
         monkeypatch.setattr(SharedView, "copy_of", copy_of)
         monkeypatch.setattr(frozen, "thread_time", World.loop.time)
-        monkeypatch.setattr(queries, "PATIENCE_SECONDS", 1)
+        monkeypatch.setattr(queries, "QUERY_BLOCK_SECONDS", 1)
         found = [await ask(app, partial(work, ms)) for ms in (1, 18, 45, 95, 105)]
         assert found == [repr(place == "L") for place in places]
 

@@ -137,7 +137,8 @@ async def started(stack: AsyncExitStack) -> tuple[dict[str, Raft], dict[str, str
 
 
 async def test_the_page_shows_the_cluster_and_its_changes(monkeypatch) -> None:
-    monkeypatch.setattr("raftkit_core.node.opening.GRACE_SECONDS", 600)  # the failure of n1 must not cancel the test
+    # The failure of n1 must not cancel the test.
+    monkeypatch.setattr("raftkit_core.node.opening.CANCEL_DELAY_SECONDS", 600)
     small: dict[str, bytes] = {}
     async with AsyncExitStack() as stack:
         rafts, urls = await started(stack)
@@ -265,6 +266,7 @@ async def test_the_page_and_the_metrics_show_the_methods_and_indexes() -> None:
         await page.until("return !document.getElementById('methods').hidden", "the methods")
         cells = await page.run("return [...document.querySelectorAll('#method-rows tr > *')].map(e => e.textContent)")
         assert cells[:4] == ["divide command", "2", "0", "1"]
+        assert cells[-2] in ("loop", "thread")
         assert cells[-1].startswith("ZeroDivisionError at test_ui_in_chromium.py:")
         cells = await page.run("return [...document.querySelectorAll('#index-rows tr > *')].map(e => e.innerText)")
         assert cells == ["by_share on owners", "3", "2", "1", "n1"]

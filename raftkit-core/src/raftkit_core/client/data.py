@@ -20,19 +20,22 @@ T = TypeVar("T")
 EffectSource: TypeAlias = Callable[[], AsyncGenerator[list[AppliedEffect], None]]
 """Yields batches of effects. After an error, another call continues behind the last batch."""
 
-STEP_BYTES = 4 * 1024
+CONVERT_IN_LOOP_BYTES = 4 * 1024
 """More data than this is converted to rows in a thread, because the reader's event loop may also run a node."""
 
 
 class DataCalls:
     """Provides ``export`` and ``changes``. With the replicated class as ``kind``, keys and values have their declared
-    types; without it, they are JSON-like data. A client needs the role ``backup``."""
+    types; without it, they are JSON-like data. A client needs the role ``backup``.
+
+    A subclass implements ``_frames`` for ``export``, and ``_effects`` for ``changes``."""
 
     def _frames(self, machine: str, attributes: Sequence[str]) -> AsyncGenerator[bytes, None]:
-        """``machine`` is the name that the state machine must have, unless it is empty."""
+        """Yield the encoded state. ``machine`` is the name that the state machine must have, unless it is empty."""
         raise NotImplementedError
 
     def _effects(self, machine: str, cluster: str, after: int | None, follow: bool) -> EffectSource:
+        """Return the source of the effects after the log index ``after``, or of those from now on."""
         raise NotImplementedError
 
     async def export(
@@ -111,7 +114,7 @@ async def stored_at(source: DataCalls, path: Sequence[str]) -> tuple[Any, bytes]
 
 async def _converted(convert: Callable[[Any], T], data: Any, size_bytes: int) -> T:
     await checkpoint(line="watches")
-    return await start_in_thread(convert, data) if size_bytes > STEP_BYTES else convert(data)
+    return await start_in_thread(convert, data) if size_bytes > CONVERT_IN_LOOP_BYTES else convert(data)
 
 
 def _name_of(kind: Any) -> str:

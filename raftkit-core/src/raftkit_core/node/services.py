@@ -20,18 +20,19 @@ from raftkit_core.runtime.raft_core import RaftCore
 from raftkit_core.services.autopilot.announcer import Announcer, JoinSettings
 from raftkit_core.services.autopilot.driver import Autopilot
 from raftkit_core.services.autopilot.health import HealthTracker
+from raftkit_core.services.classes.data import DataService
+from raftkit_core.services.classes.edits import EditService
+from raftkit_core.services.classes.leader_runs.timer_guard import TimerGuard
+from raftkit_core.services.classes.leader_runs.type_recording import TypeRecording
+from raftkit_core.services.classes.reads import ClassReads
 from raftkit_core.services.client_address import ClientAddress
-from raftkit_core.services.data import DataService
 from raftkit_core.services.divergence.comparison import Comparison
 from raftkit_core.services.divergence.confirmation import Confirmation
 from raftkit_core.services.divergence.member import Member
-from raftkit_core.services.edits import EditService
 from raftkit_core.services.forwarding import Forwarder
 from raftkit_core.services.host import PluginHost, Service, ServiceHost
 from raftkit_core.services.jobs import Jobs, checked
 from raftkit_core.services.leader_faults import LeaderFaults
-from raftkit_core.services.leader_runs.timer_guard import TimerGuard
-from raftkit_core.services.leader_runs.type_recording import TypeRecording
 from raftkit_core.services.leadership import LeadershipTerm, hold_leadership
 from raftkit_core.services.leases import LeaseService
 from raftkit_core.services.level_raising import LevelRaising
@@ -59,6 +60,8 @@ class Services(NamedTuple):
     jobs: Jobs
     forwarder: Forwarder
     reads: LinearizableReads
+    class_reads: ClassReads | None
+    """None unless the machine is a replicated class."""
     sessions: SessionService
     writes: Writes
     view: NodeView
@@ -83,12 +86,15 @@ def build_services(
     core, identity, levels, peer, events = parts
     network = adapters.network
     machine = adapters.machine
-    if isinstance(machine, ReplicatedMachine) and not isinstance(core.clock, SystemClock):
-        machine.monitor.now = asyncio.get_running_loop().time  # a test's clock need not work in other threads
     # The host is made of these, so they register their operations with its forwarder.
     jobs = Jobs(core)
     forwarder = Forwarder(core)
     reads = LinearizableReads(core)
+    class_reads = None
+    if isinstance(machine, ReplicatedMachine):
+        if not isinstance(core.clock, SystemClock):
+            machine.monitor.now = asyncio.get_running_loop().time  # a test's clock need not work in other threads
+        class_reads = ClassReads(core, machine, reads)
     sessions = SessionService(core, forwarder, reads, identity)
     envelopes = Envelopes(machine, levels, sessions, core.config)
     writes = Writes(core, machine, envelopes, forwarder, reads)
@@ -138,6 +144,7 @@ def build_services(
         jobs=jobs,
         forwarder=forwarder,
         reads=reads,
+        class_reads=class_reads,
         sessions=sessions,
         writes=writes,
         view=view,
@@ -156,11 +163,11 @@ def build_services(
     )
 
 
-SWEEP_SECONDS = 3600.0
+FROZEN_SWEEP_SECONDS = 3600.0
 """About how often a node with ``freeze_gc`` checks whether the frozen objects need a collection."""
-ANSWER_SECONDS = 0.01
+DRAIN_POLL_SECONDS = 0.01
 """How often a stopping node checks whether all callers have their response."""
-HANDOVERS_MAX = 12
+CONCURRENT_TRANSFERS_MAX = 12
 """Groups at one address that transfer their leadership at a time. Each new leader must connect to its peers, and if a
 hundred did so at once, most would lose their election."""
 HANDOVER_WAIT_SECONDS = 3.0
@@ -210,7 +217,7 @@ async def _sweep_frozen_objects(core: RaftCore, members: MembershipChanges, netw
     """Free frozen garbage. Nodes do so at different times, and a leader hands over first, because the pause is long."""
     dice = Random(core.engine.config.id)
     while True:
-        await asyncio.sleep(SWEEP_SECONDS * dice.uniform(0.5, 1.5))
+        await asyncio.sleep(FROZEN_SWEEP_SECONDS * dice.uniform(0.5, 1.5))
         if COLLECTOR.is_sweep_due:
             if await _transfer_leadership(core, members, network):
                 await asyncio.sleep(core.config.election_timeout_max_ms / 1000)  # clients move to the new leader
@@ -222,7 +229,7 @@ async def _transfer_leadership(core: RaftCore, members: MembershipChanges, netwo
     with suppress(RaftError):
         others = [voter for voter in core.engine.effective.voter_ids if voter != core.engine.config.id]
         if others and core.fatal is None and core.engine.is_leader:
-            semaphore = _handovers.setdefault(id(network), asyncio.Semaphore(HANDOVERS_MAX))
+            semaphore = _handovers.setdefault(id(network), asyncio.Semaphore(CONCURRENT_TRANSFERS_MAX))
             async with AsyncExitStack() as stack:
                 with suppress(TimeoutError):
                     async with asyncio.timeout(HANDOVER_WAIT_SECONDS):
@@ -243,12 +250,12 @@ async def _finish_writes(core: RaftCore, forwarder: Forwarder) -> None:
     waited = False
     while (len(core.waiting) > 0 or forwarder.under_way > 0) and core.fatal is None:
         # The pause lets commands of sessions and locks pass. Those that came after it do not prolong the wait.
-        is_owed = forwarder.under_way > 0 or index_of(engine.state.committed) < last_index
+        has_pending = forwarder.under_way > 0 or index_of(engine.state.committed) < last_index
         is_led = now() < engine.quorum_lease_until(now()) if engine.is_leader else engine.hears_leader(now())
-        may_finish = is_owed and is_led
+        may_finish = has_pending and is_led
         if loop.time() - began >= max(core.config.election_timeout_max_ms / 1000, WRITE_TIMEOUT if may_finish else 0):
             break
         waited = True
-        await asyncio.sleep(ANSWER_SECONDS)
+        await asyncio.sleep(DRAIN_POLL_SECONDS)
     if waited and core.fatal is None:
-        await asyncio.sleep(ANSWER_SECONDS)  # let the responses be sent
+        await asyncio.sleep(DRAIN_POLL_SECONDS)  # let the responses be sent

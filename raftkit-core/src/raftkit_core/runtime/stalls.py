@@ -20,7 +20,7 @@ from raftkit_core.instrument import Instruments
 from raftkit_core.network.reply import Reply
 from raftkit_core.runtime.plugin_errors import PluginErrors
 from raftkit_core.runtime.stats import NodeStats
-from raftkit_core.state_machine.levels import EditableMachine
+from raftkit_core.state_machine.classes import ClassMachine
 from raftkit_core.util.thread_future import ThreadFuture
 
 T = TypeVar("T")
@@ -121,7 +121,7 @@ log = logging.getLogger("raftkit.runtime")
 
 STALL_SECONDS = 0.25
 """Plugin code that runs longer than this without a break delays heartbeats and is reported."""
-QUIET_SECONDS = 10.0
+WARNING_INTERVAL_SECONDS = 10.0
 """Minimum interval between warnings about one plugin method. Each warning says how many were skipped since the last."""
 _WORK_ON_A_CLASS = {
     "apply": "applying entries to",
@@ -242,7 +242,7 @@ class StallDetector:
     def _log(self, name: str, text: str) -> None:
         now = self.now()
         logged_at, more = self._logged.get(name, (float("-inf"), 0))
-        if now - logged_at < QUIET_SECONDS:
+        if now - logged_at < WARNING_INTERVAL_SECONDS:
             self._logged[name] = (logged_at, more + 1)
             return
         self._logged[name] = (now, 0)
@@ -259,7 +259,7 @@ def _must_be_awaited(result: object) -> bool:
 
 
 def _is_work_on_a_class(plugin: object, method: str) -> bool:
-    return isinstance(plugin, EditableMachine) and method in _WORK_ON_A_CLASS
+    return isinstance(plugin, ClassMachine) and method in _WORK_ON_A_CLASS
 
 
 def _subject(plugin: object, method: str) -> str:

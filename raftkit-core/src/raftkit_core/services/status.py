@@ -21,7 +21,6 @@ from raftkit_core.admin.status import (
     StorageStatus,
 )
 from raftkit_core.errors import RaftError, Stopped
-from raftkit_core.replicated.running.machine import ReplicatedMachine
 from raftkit_core.runtime.events import EventLog
 from raftkit_core.runtime.metrics import Wait, Watch, Watchers
 from raftkit_core.runtime.views import PeersView, QueueView, WriteLimitView
@@ -32,6 +31,7 @@ from raftkit_core.services.host import ServiceHost
 from raftkit_core.services.jobs import Jobs
 from raftkit_core.services.peer_rpc import PeerService
 from raftkit_core.services.store_identity import Identity
+from raftkit_core.state_machine.classes import ClassMachine
 from raftkit_core.storage.interface import RaftLogStorage, StorageInfo
 from raftkit_core.system.levels import ClusterLevels
 from raftkit_core.types.adapter import plugin_version_of
@@ -169,7 +169,7 @@ SURVEY_SECONDS = 1.5
 STORAGE_INFO_SECONDS = 0.5
 """Seconds after which the status is returned without the storage's size, so that a slow disk cannot block it."""
 
-DIGEST_SECONDS = 10.0
+STATUS_DIGEST_SECONDS = 10.0
 """Seconds after which the status is returned without the hash (digest) of the state machine's state."""
 
 
@@ -279,17 +279,19 @@ class StatusService:
         found = None
         if digest:
             try:
-                async with asyncio.timeout(DIGEST_SECONDS):
+                async with asyncio.timeout(STATUS_DIGEST_SECONDS):
                     await self._member.digesting.acquire()
                 try:
                     async with pause_for_digest(machine) as done:
-                        async with asyncio.timeout(DIGEST_SECONDS):
+                        async with asyncio.timeout(STATUS_DIGEST_SECONDS):
                             (m, snapshot, time_ms), taken = await core.worker.between_batches(
                                 lambda: (read_state(), core.stalls.timed(machine, "digest", machine.digest_in_steps)),
                                 until=done,
                             )
                         found = (
-                            await within(taken, DIGEST_SECONDS, "a digest") if isinstance(taken, Awaitable) else taken
+                            await within(taken, STATUS_DIGEST_SECONDS, "a digest")
+                            if isinstance(taken, Awaitable)
+                            else taken
                         )
                         core.stalls.errors.succeeded(machine, "digest")
                 finally:
@@ -303,6 +305,7 @@ class StatusService:
             m, snapshot, time_ms = read_state()
         membership, identity, vitals = m.membership.membership, view.identity.current, self._member.vitals()
         is_piloting = core.engine.is_leader and core.fatal is None and self._autopilot.store.policy is not None
+        class_machine = machine if isinstance(machine, ClassMachine) else None
         return NodeStatus(
             id=m.id,
             cluster=identity.cluster,
@@ -362,10 +365,10 @@ class StatusService:
             vitals=vitals,
             commands_paused=core.write_limit.pause is not None,
             tokens_fingerprint=self.tokens_fingerprint(),
-            failed_timers=len(machine.timers.failed) if isinstance(machine, ReplicatedMachine) else 0,
-            methods=machine.monitor.stats() if isinstance(machine, ReplicatedMachine) else [],
-            indexes=machine.index_stats() if isinstance(machine, ReplicatedMachine) else [],
-            code=machine.release if isinstance(machine, ReplicatedMachine) else "",
+            failed_timers=0 if class_machine is None else class_machine.count_failed_timers(),
+            methods=[] if class_machine is None else class_machine.method_stats(),
+            indexes=[] if class_machine is None else class_machine.index_stats(),
+            code="" if class_machine is None else class_machine.release,
             joining=view.announcer.joining,
             autopilot=self._autopilot.status() if is_piloting else None,
         )

@@ -12,7 +12,6 @@ from __future__ import annotations
 import copy
 import hashlib
 import re
-from abc import ABC, abstractmethod
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from datetime import date, datetime, time, timedelta
@@ -29,7 +28,8 @@ import msgspec
 from msgspec import inspect
 
 from raftkit_core.errors import ConfigError, LevelMismatch
-from raftkit_core.state_machine.effects import effect_machine
+from raftkit_core.state_machine.classes import ClassMachine
+from raftkit_core.state_machine.effects import EffectMachine
 from raftkit_core.state_machine.interface import RaftStateMachine
 
 Description: TypeAlias = dict[str, str]
@@ -47,32 +47,6 @@ class Difference(NamedTuple):
     hint: str
     is_addition: bool = False
     """Whether the running code only adds to the stored schema, and changes or removes nothing."""
-
-
-class EditableMachine(ABC):
-    """A state machine whose edited code is compared with the stored data, and not with the stored schema. It checks a
-    snapshot when it restores it."""
-
-    has_other_hash = False
-    """Whether the last restore has given another state than the one whose hash the snapshot carries."""
-    source_hash = 0
-    """Identifies the source of a class whose commands run on the leader; 0 if it is unknown."""
-    changed_values: Sequence[str] = ()
-    """The attributes and fields whose initial value or default is another when the commands are replayed."""
-
-    def declared_values(self) -> Mapping[str, int]:
-        """Return a checksum of each initial value and default that still matters, by its attribute or field."""
-        return {}
-
-    @property
-    @abstractmethod
-    def layout(self) -> bytes:
-        """What later code needs to know of this code, to check the commands in the log."""
-
-    @abstractmethod
-    def check_edit(self, layout: bytes, level: int) -> Callable[[bytes, str], None] | None:
-        """Check this code against a store at ``level`` that code with ``layout`` has written. If commands have changed,
-        return a function that checks the body of one, and is told where that is stored. Both raise LevelMismatch."""
 
 
 SAME_VALUES = (
@@ -99,7 +73,7 @@ class _Widening(NamedTuple):
     member: Any
 
 
-_NOTHING: Mapping[int, Sequence[Any]] = MappingProxyType({})
+_EMPTY_MAPPING: Mapping[int, Sequence[Any]] = MappingProxyType({})
 
 
 class Levels:
@@ -117,7 +91,7 @@ class Levels:
         self,
         name: str,
         types: Mapping[str, Any],
-        new_in: Mapping[int, Sequence[Any]] = _NOTHING,
+        new_in: Mapping[int, Sequence[Any]] = _EMPTY_MAPPING,
         oldest: int = 1,
         optional: Iterable[type] = (),
         type_info: Callable[[Any], Any] = inspect.type_info,
@@ -173,9 +147,9 @@ class Levels:
         optional = getattr(machine.codec, "optional_types", ())
         type_info = getattr(machine.codec, "type_info", inspect.type_info)
         levels = cls(machine.name, types, machine.new_in, machine.oldest_level, optional, type_info)
-        levels._is_editable = isinstance(machine, EditableMachine)
-        if (effects := effect_machine(machine)) is not None:
-            levels.leader_runs_from = effects.leader_runs_from
+        levels._is_editable = isinstance(machine, ClassMachine)
+        if isinstance(machine, EffectMachine):
+            levels.leader_runs_from = machine.leader_runs_from
         return levels
 
     @property
@@ -380,9 +354,9 @@ class Levels:
         if not self._new_fields:
             return value
         kind: Any = type(value)
-        if kind in _MAPPINGS:
+        if kind in _MAPPING_TYPES:
             return {self.as_read_at(level, key): self.as_read_at(level, each) for key, each in value.items()}
-        if kind in _COLLECTIONS:
+        if kind in _COLLECTION_TYPES:
             return kind(self.as_read_at(level, each) for each in value)
         if isinstance(value, deque):
             return deque((self.as_read_at(level, each) for each in value), value.maxlen)
@@ -449,10 +423,10 @@ def _class_of(info: Any) -> Any:
         return _class_of(info.type)
     kind = getattr(info, "cls", None) or getattr(info, "annotation", None)
     name = type(info).__name__.removesuffix("Type").removeprefix("Var").lower()
-    return _CLASSES.get(name, object) if kind is None else get_origin(kind) or kind
+    return _CLASS_BY_NAME.get(name, object) if kind is None else get_origin(kind) or kind
 
 
-_CLASSES: dict[str, type] = {"none": type(None)} | {
+_CLASS_BY_NAME: dict[str, type] = {"none": type(None)} | {
     each.__name__.lower(): each
     for each in (
         *(bool, int, float, str, bytes, bytearray, list, tuple, set, frozenset, dict),
@@ -594,8 +568,8 @@ _LIMITS = ("gt", "ge", "lt", "le", "multiple_of", "min_length", "max_length", "p
 
 
 _PLAIN = frozenset((bool, int, float, str, bytes, type(None)))
-_MAPPINGS = frozenset((dict, defaultdict, Counter, OrderedDict))
-_COLLECTIONS = frozenset((list, tuple, set, frozenset))
+_MAPPING_TYPES = frozenset((dict, defaultdict, Counter, OrderedDict))
+_COLLECTION_TYPES = frozenset((list, tuple, set, frozenset))
 
 
 def _parts(value: Any) -> Iterator[Any]:

@@ -12,11 +12,11 @@ from math import inf
 from pathlib import Path
 from traceback import walk_stack, walk_tb
 from types import FrameType
-from typing import Any
 
 from msgspec.structs import replace
 
 from raftkit_core.replicated.encoding.refusals import application_frames, is_unexpected
+from raftkit_core.replicated.encoding.values import UserValue
 from raftkit_core.replicated.schema import Method, Schema
 from raftkit_core.types.metrics import METHOD_BOUNDS, MethodStats
 from raftkit_core.util.method_threads import MethodThread
@@ -26,7 +26,7 @@ monotonic = partial(time.monotonic)
 
 log = logging.getLogger("raftkit")
 
-QUIET_SECONDS = 60.0
+TRACEBACK_INTERVAL_SECONDS = 60.0
 """The minimum interval between two tracebacks of one place in the code."""
 
 
@@ -43,7 +43,13 @@ class MethodMonitor:
         }
         self._logged: dict[tuple[str, str], tuple[float, int]] = {}
         """For each method and failure, the time of its last traceback, and the number left out since."""
-        self._stuck: list[tuple[str, MethodThread[Any]]] = []
+        self._stuck: list[tuple[str, MethodThread[UserValue]]] = []
+        self._uses_thread: dict[str, Callable[[str], bool]] = {}
+
+    def watch_threads(self, kind: str, uses_thread: Callable[[str], bool]) -> None:
+        """``uses_thread`` tells by its name whether a method of ``kind``, "command" or "query", now runs in a thread.
+        It is asked only for the statistics, so a call costs nothing more."""
+        self._uses_thread[kind] = uses_thread
 
     def ran(self, name: str, began: float) -> None:
         stats = self._stats[name]
@@ -68,7 +74,7 @@ class MethodMonitor:
             failure = type(error).__name__ + _location(list(walk_tb(error.__traceback__)))
             self.failed(method.name, failure)
             logged_at, skipped = self._logged.get(key := (method.name, failure), (-inf, 0))
-            if self.now() - logged_at < QUIET_SECONDS:
+            if self.now() - logged_at < TRACEBACK_INTERVAL_SECONDS:
                 self._logged[key] = logged_at, skipped + 1
             else:
                 self._logged[key] = (self.now(), 0)
@@ -79,7 +85,7 @@ class MethodMonitor:
         with suppress(Exception):  # formatting a user's exception may itself raise
             log.log(level, "%s", text, exc_info=error)
 
-    def abandoned(self, name: str, thread: MethodThread[Any]) -> None:
+    def abandoned(self, name: str, thread: MethodThread[UserValue]) -> None:
         """Record a run for which nobody waits any more. It is stuck until its thread ends."""
         self._stuck = [each for each in self._stuck if not each[1].done()]
         if (frame := thread.frame()) is not None:
@@ -89,7 +95,16 @@ class MethodMonitor:
 
     def stats(self) -> list[MethodStats]:
         stuck = [name for name, thread in self._stuck if not thread.done()]
-        return [replace(each, stuck=stuck.count(each.name), buckets=each.buckets[:]) for each in self._stats.values()]
+        return [
+            replace(each, stuck=stuck.count(each.name), buckets=each.buckets[:], runs_in=self._runs_in(each))
+            for each in self._stats.values()
+        ]
+
+    def _runs_in(self, stats: MethodStats) -> str:
+        if not stats.calls:
+            return ""
+        uses_thread = self._uses_thread.get(stats.kind)
+        return "thread" if uses_thread is not None and uses_thread(stats.name) else "loop"
 
 
 def _location(stack: list[tuple[FrameType, int]]) -> str:

@@ -13,7 +13,7 @@ import pytest
 
 from raftkit_core.errors import CommandRejected
 from raftkit_core.plugins import load_plugins
-from raftkit_core.state_machine.effects import EffectMachine, effect_machine
+from raftkit_core.state_machine.effects import EffectMachine
 from raftkit_core.state_machine.interface import AppliedEntry, AppliedState, NoneRefused, RaftStateMachine
 from raftkit_core.testing.conformance.kit import ConformanceKit, changed, not_shown, settled, within
 from raftkit_core.types.adapter import AdapterContext
@@ -30,7 +30,7 @@ its earlier state; an in-memory machine starts empty."""
 Record: TypeAlias = tuple[bytes, bytes | None]
 
 CHUNK_BYTES_MAX = 1024 * 1024
-STEP_ENTRIES = 3
+ENTRIES_PER_BATCH = 3
 WRITE_S = 30.0
 """Seconds after which a batch counts as blocked."""
 
@@ -100,8 +100,8 @@ def meta_at(index: int, membership: StoredMembership | None = None) -> SnapshotM
 async def apply(machine: RaftStateMachine, batch: MadeBatch) -> Sequence[Any]:
     """Apply ``batch`` and return its results. The machine's ``apply`` may return them at once or as an awaitable."""
     async with within(WRITE_S, "apply returns"):
-        if (effects := effect_machine(machine)) is not None and machine.cluster_level >= effects.leader_runs_from:
-            batch = await _with_effects(effects, batch)
+        if isinstance(machine, EffectMachine) and machine.cluster_level >= machine.leader_runs_from:
+            batch = await _with_effects(machine, batch)
         done: Sequence[Any] = await settled(machine.apply(batch))
     if isinstance(done, NoneRefused):
         assert not any(isinstance(result, Exception) for result in done), "M2: a refusal among results without refusals"
@@ -185,7 +185,7 @@ class Step(msgspec.Struct, frozen=True):
             meta = meta_at(self.start + len(self.commands) - 1, state.membership)
             await machine.restore_all(meta, stream(self.snapshot), state.records)
             return []
-        records = [(b"r%d" % (self.start - STEP_ENTRIES), None), *state.records.items()]
+        records = [(b"r%d" % (self.start - ENTRIES_PER_BATCH), None), *state.records.items()]
         commands = [codec.decode_command(body) for body in self.commands]
         results = await apply(machine, batch_of(self.start, commands, membership=state.membership, records=records))
         return [str(each).encode() if isinstance(each, Exception) else codec.encode_result(each) for each in results]

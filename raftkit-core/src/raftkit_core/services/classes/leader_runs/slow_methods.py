@@ -23,7 +23,7 @@ T = TypeVar("T")
 QUICK_SECONDS = 0.005
 QUICK_RUNS = 32
 """A method runs in the event loop after this many runs within ``QUICK_SECONDS``."""
-PATIENCE_SECONDS = 0.05
+COMMAND_BLOCK_SECONDS = 0.05
 """How long the event loop runs a command, or waits for its thread. A slower method must prove itself quick again."""
 STOPPING_SECONDS = 0.25
 """For this time after a run was abandoned, further calls of its method wait for its end. Later ones are refused."""
@@ -43,7 +43,7 @@ class SlowMethods:
         self.quick: set[type | str] = set()
         """The methods that begin in the event loop."""
         self._quick_runs: defaultdict[type | str, int] = defaultdict(int)
-        self._barred: set[type | str] = set()
+        self._too_slow: set[type | str] = set()
         """The methods that have been too slow, and always get a thread."""
         self._abandoned: dict[type, list[_Abandoned]] = {}
         self._first_index = 0
@@ -65,15 +65,15 @@ class SlowMethods:
     def note(self, method: type | str, seconds: float) -> None:
         if seconds <= QUICK_SECONDS:
             self._quick_runs[method] += 1
-            if self._quick_runs[method] >= QUICK_RUNS and method not in self._barred:
+            if self._quick_runs[method] >= QUICK_RUNS and method not in self._too_slow:
                 self.quick.add(method)
-        elif seconds > PATIENCE_SECONDS:
+        elif seconds > COMMAND_BLOCK_SECONDS:
             self._quick_runs[method] = 0
             self.quick.discard(method)
 
     def note_too_slow(self, method: type | str) -> None:
         """Never again run ``method`` in the event loop."""
-        self._barred.add(method)
+        self._too_slow.add(method)
         self.quick.discard(method)
 
     def note_stuck(self, command_type: type, thread: Future[bytes]) -> None:
@@ -99,8 +99,8 @@ class SlowMethods:
         return seconds if cpu_seconds < seconds / 2 else 0.0
 
     def in_thread(self, run: Callable[[], T]) -> MethodThread[T]:
-        """Start ``run`` in a thread, and wait for it up to ``PATIENCE_SECONDS``."""
-        until = self._now() + PATIENCE_SECONDS
+        """Start ``run`` in a thread, and wait for it up to ``COMMAND_BLOCK_SECONDS``."""
+        until = self._now() + COMMAND_BLOCK_SECONDS
         thread = MethodThread(run, "raftkit-command")
         thread.block(self._now, until)
         return thread

@@ -19,7 +19,7 @@ from raftkit_core.services.controls import Trigger
 from raftkit_core.services.host import ServiceHost
 from raftkit_core.services.level_raising import LevelRaising
 from raftkit_core.services.membership import MembershipChanges
-from raftkit_core.state_machine.effects import effect_machine
+from raftkit_core.state_machine.effects import EffectMachine
 from raftkit_core.system.commands import RecordTypes
 from raftkit_core.system.levels import ClusterLevels
 from raftkit_core.system.machine import EFFECTS_LEVEL, SYSTEM_MACHINE, system_payload
@@ -29,7 +29,7 @@ from raftkit_core.types.log_id import LogId
 
 log = logging.getLogger("raftkit.runtime")
 
-HANDOVERS_MAX = 2
+FAILED_TRANSFERS_MAX = 2
 """A voter counts as unable to lead after this many failed handovers in a row."""
 
 
@@ -52,8 +52,8 @@ class TypeRecording:
         self._events = events
         self._failed: Counter[NodeId] = Counter()
         self._reported: str | None = None
-        if (effects := effect_machine(core.worker.machine)) is not None:
-            self._effects = effects
+        if isinstance(machine := core.worker.machine, EffectMachine):
+            self._effects = machine
             host.run(self._run, "stored-types")  # not only while leading: it must learn how a handover has ended
 
     async def _run(self) -> None:
@@ -102,8 +102,8 @@ class TypeRecording:
             target = min(
                 targets, key=lambda voter: (self._failed[voter], -self._engine.effective.nodes[voter].priority)
             )
-            if self._failed[target] < HANDOVERS_MAX or not self._is_quorum_without(lacking):
-                return await self._hand_over(target)
+            if self._failed[target] < FAILED_TRANSFERS_MAX or not self._is_quorum_without(lacking):
+                return await self._transfer_leadership(target)
         if not lacking or (has_waited and self._is_quorum_without(lacking)):
             await self._record(noop, lacking)
 
@@ -126,7 +126,7 @@ class TypeRecording:
         """Whether the cluster goes on if the voters ``lacking`` stop."""
         return self._engine.effective.is_quorum(set(self._engine.effective.voter_ids) - set(lacking))
 
-    async def _hand_over(self, target: NodeId) -> None:
+    async def _transfer_leadership(self, target: NodeId) -> None:
         self._report(logging.INFO, f"hands over to {target}, which lacks some of its stored types")
         try:
             await self._members.transfer_leader(target, timeout=2 * self._engine.config.election_timeout_max)
