@@ -114,7 +114,7 @@ CLASSES = [
     ("the changes that a node keeps for the feed", setting("feed_bytes", size), "`COMPACTED` for older ones"),
     (
         "a record that `raftkit state` corrects, before and after",
-        size(paths.MAX_VALUE_BYTES),
+        size(paths.MAX_SHOWN_BYTES),
         "use a command of your own",
     ),
 ]

@@ -10,7 +10,7 @@ from tills import followers, running
 
 from raftkit_core import Config, Replicated, command
 from raftkit_core.errors import BadCommand, CommandRejected
-from raftkit_core.replicated.leader.paths import MAX_VALUE_BYTES
+from raftkit_core.replicated.leader.paths import MAX_SHOWN_BYTES
 from raftkit_core.types.data import CorrectState, PreviewCorrection
 
 pytestmark = [pytest.mark.virtual_time, pytest.mark.slow]
@@ -60,7 +60,7 @@ async def test_a_timer_says_that_its_record_counts_twice():
 
 
 async def test_the_largest_corrected_record_can_be_corrected_again():
-    fitting = "x" * (MAX_VALUE_BYTES - 5)
+    fitting = "x" * (MAX_SHOWN_BYTES - 5)
     async with running(1, Archive) as (_, raft):
         preview = await raft.call(PreviewCorrection(["notes", "a"], json.dumps(fitting), ""))
         assert preview.json == json.dumps(fitting)
@@ -75,10 +75,10 @@ async def test_the_largest_corrected_record_can_be_corrected_again():
 @pytest.mark.parametrize(
     ("path", "value"),
     [
-        (["documents", "a", "body"], "x" * MAX_VALUE_BYTES),
-        (["documents", "b"], {"body": "x" * MAX_VALUE_BYTES}),
+        (["documents", "a", "body"], "x" * MAX_SHOWN_BYTES),
+        (["documents", "b"], {"body": "x" * MAX_SHOWN_BYTES}),
         (["lines"], ["x" * 100] * 700),
-        (["notes"], {"a": "", "b": "x" * MAX_VALUE_BYTES}),
+        (["notes"], {"a": "", "b": "x" * MAX_SHOWN_BYTES}),
     ],
     ids=["field", "new record", "list", "value in a dict"],
 )
@@ -110,7 +110,7 @@ async def test_the_largest_corrected_collection_can_be_corrected_again(name):
 async def test_the_preview_refuses_a_record_above_the_limit():
     async with running(1, Archive) as (_, raft):
         with pytest.raises(CommandRejected, match="more than 65536 bytes"):
-            await raft.call(PreviewCorrection(["notes", "a"], json.dumps("x" * MAX_VALUE_BYTES), ""))
+            await raft.call(PreviewCorrection(["notes", "a"], json.dumps("x" * MAX_SHOWN_BYTES), ""))
 
 
 async def test_a_large_dict_of_small_records_can_be_set():

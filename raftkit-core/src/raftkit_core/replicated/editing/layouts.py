@@ -267,7 +267,7 @@ class Edit(Reading):
                 raise self.refusal(name, f"{where} would be lost; to remove it, first let a command reset it")
             return self._converted(name, self._schema.attributes[name].shape.info, part, where)
         except LevelMismatch:
-            if bytes(part) in _EMPTY or _is_same(part, self._stored.firsts[name]):
+            if bytes(part) in _EMPTY_ENCODINGS or _is_same(part, self._stored.firsts[name]):
                 return None
             raise
 
@@ -426,7 +426,7 @@ def _varying_default(owner: str, field: Any) -> _Loss:
     return loss
 
 
-_EMPTY = (b"\xc0", b"\x80", b"\x90")
+_EMPTY_ENCODINGS = (b"\xc0", b"\x80", b"\x90")
 """None, an empty map and an empty array in MessagePack."""
 
 

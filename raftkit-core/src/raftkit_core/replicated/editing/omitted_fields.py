@@ -20,7 +20,7 @@ from raftkit_core.replicated.editing.layouts import Layout, stored_default
 from raftkit_core.replicated.encoding.json_form import RecordKey, decoded, encoded
 from raftkit_core.replicated.encoding.stored_form import MARK
 
-_MAPPINGS = ("dict", "defaultdict", "Counter", "OrderedDict")
+_MAPPING_NAMES = ("dict", "defaultdict", "Counter", "OrderedDict")
 
 
 @dataclass(eq=False)
@@ -165,7 +165,7 @@ class _Parser:
             arguments = node.slice.elts if isinstance(node.slice, ast.Tuple) else [node.slice]
             if kind == "Annotated":
                 self._add(place, arguments[0])
-            elif kind in _MAPPINGS:
+            elif kind in _MAPPING_NAMES:
                 place.keys = NO_RECORDS if place.keys else self._place(arguments[0])
                 place.values = NO_RECORDS if place.values else self._place(arguments[1])
             elif kind == "tuple" and ast.unparse(arguments[-1]) != "...":

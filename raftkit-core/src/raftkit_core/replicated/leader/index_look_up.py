@@ -16,7 +16,7 @@ from raftkit_core.replicated.encoding.json_form import MAX_KEY_JSON
 from raftkit_core.replicated.indexing.content import Content
 from raftkit_core.replicated.indexing.definition import key_json
 from raftkit_core.replicated.indexing.ordering import END, ordered
-from raftkit_core.replicated.leader.paths import MAX_VALUE_BYTES, look_up
+from raftkit_core.replicated.leader.paths import MAX_SHOWN_BYTES, look_up
 from raftkit_core.replicated.running.state import State
 from raftkit_core.types.data import StateValue
 
@@ -39,12 +39,12 @@ def look_up_by_index(state: State, content: Content, words: Sequence[str]) -> St
     size_bytes = 0
     for entry in islice(content.entries.between(prefix, prefix + END), MAX_RECORDS):
         records.append({"key": msgspec.Raw(key_json(entry))})
-        if size_bytes < MAX_VALUE_BYTES:
+        if size_bytes < MAX_SHOWN_BYTES:
             key = index.key_of(entry)
             try:
                 text = look_up(state, [index.table, key if type(key) is str else key_json(entry).decode()]).json
             except RequestTooLarge:
-                size_bytes = MAX_VALUE_BYTES
+                size_bytes = MAX_SHOWN_BYTES
                 continue
             if text is not None:
                 records[-1]["value"] = msgspec.Raw(text)

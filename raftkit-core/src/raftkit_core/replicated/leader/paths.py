@@ -28,7 +28,7 @@ from raftkit_core.replicated.tracking.hashing import entry_hash
 from raftkit_core.replicated.tracking.view import View
 from raftkit_core.types.data import CorrectionPreview, CorrectState, PreviewCorrection, StateValue
 
-MAX_VALUE_BYTES = 64 * 1024
+MAX_SHOWN_BYTES = 64 * 1024
 """The stored size of the largest record or collection that is converted to JSON in one step."""
 _PART_HEADER_BYTES = 32
 """The most that each further part of a large collection repeats."""
@@ -104,7 +104,7 @@ class Target:
                 indexes.note(self.container.path, self.key, self._old_record(ABSENT), value)
                 all_steps(indexes.prepare(indexes.noted, [], may_refuse=True))
             record = self._shape.encode(value)
-            if len(record) > MAX_VALUE_BYTES and not isinstance(value, dict):  # `correct` checks the rest
+            if len(record) > MAX_SHOWN_BYTES and not isinstance(value, dict):  # `correct` checks the rest
                 raise _too_large()
             data = decoded(record)
             refreshed = self.json_of(data, ()) if draft.has_refreshed else None
@@ -201,7 +201,7 @@ def _key(container: StateDict, word: str) -> UserValue:
 
 def _require_within_limit(state: State, shape: Shape, value: UserValue) -> None:
     """Refuse a new value that :func:`_read` would refuse. A larger dict can be corrected one key at a time."""
-    if len(state.encode({0: value})) > MAX_VALUE_BYTES:
+    if len(state.encode({0: value})) > MAX_SHOWN_BYTES:
         if not isinstance(value, dict) or (entries := shape.tracked.get(type(value))) is None:
             raise _too_large()
         for each in value.values():
@@ -209,7 +209,7 @@ def _require_within_limit(state: State, shape: Shape, value: UserValue) -> None:
 
 
 def _too_large() -> CommandRejected:
-    message = f"the corrected record would take more than {MAX_VALUE_BYTES} bytes; nothing was written"
+    message = f"the corrected record would take more than {MAX_SHOWN_BYTES} bytes; nothing was written"
     return CommandRejected(message, hint="store it with a command of your own")
 
 
@@ -224,8 +224,8 @@ def _read(state: State, container: StateDict, key: UserValue) -> tuple[UserValue
     else:
         parts = View(state.encode).parts_of_items([(0, value)])
     for number, part in enumerate(parts):
-        if (size_bytes := size_bytes + len(part)) > MAX_VALUE_BYTES + number * _PART_HEADER_BYTES:
+        if (size_bytes := size_bytes + len(part)) > MAX_SHOWN_BYTES + number * _PART_HEADER_BYTES:
             hint = "name a key if it is a dict; otherwise read it with raftkit state export, and change it in a command"
-            raise RequestTooLarge(f"this value takes more than {MAX_VALUE_BYTES} bytes", hint=hint)
+            raise RequestTooLarge(f"this value takes more than {MAX_SHOWN_BYTES} bytes", hint=hint)
         joined(found, decoded(part))
     return found[0], f"{entry_hash(0, None, value, state.newer):x}"
