@@ -102,7 +102,8 @@ class SharedView:
     # --- for the writer -----------------------------------------------------------------------------------------------
 
     def keep(self, live: Container, keys: Iterable[UserValue] | None = None) -> None:
-        """Save what ``live`` is about to lose. If it is a dict, ``keys`` says that only these will be assigned."""
+        """Save what ``live`` is about to lose. If it is a dict, ``keys`` says that only these will change. Before
+        it removes a key, the caller must also call this without ``keys``, because the dict's order changes too."""
         if self._old_records and isinstance(live, StateDict) and id(live) in self._old_records:
             for key in keys or ():
                 self._old_records[id(live)].setdefault(key, dict.get(live, key, ABSENT))
