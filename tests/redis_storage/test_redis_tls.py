@@ -92,3 +92,14 @@ async def test_the_cas_of_the_system_are_trusted_only_without_ca(
         with pytest.raises(StorageError, match="certificate") if has_own_ca else nullcontext():
             async with store.opened() as log:
                 await log.write(LogBatch(vote=Vote(LeaderId(1, "n1"))))
+
+
+@pytest.mark.slow
+async def test_an_intermediate_ca_is_enough(redis_server, store, tmp_path, monkeypatch):
+    ca = trustme.CA().create_child_ca()
+    ca.cert_pem.write_to_path(str(tmp_path / "ca.pem"))
+    url = store.url(f"ca={tmp_path / 'ca.pem'}").replace("redis://127.0.0.1", "rediss://localhost")
+    async with tls_proxy(redis_server.port, ca, "localhost") as port:
+        monkeypatch.setattr(store, "url", lambda *_: url.replace(f":{store.port}/", f":{port}/"))
+        async with store.opened() as log:
+            await log.write(LogBatch(vote=Vote(LeaderId(1, "n1"))))

@@ -175,6 +175,7 @@ class RedisOptions:
         """A context that trusts only the CAs in the file ``ca``, or the system's if there is none. The files are read
         again for every connection. Raises: as :meth:`read_certificates`."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # ``ca`` may be an intermediate one
         if (certificates := self.read_certificates()) is None:
             context.load_default_certs()
         else:
