@@ -6,11 +6,12 @@ from raftkit_core.runtime.disk_speed import SAMPLE_WRITE_BYTES, SAMPLES, SAMPLES
 from raftkit_core.runtime.stats import Durations
 
 
-def after(times, *, size_bytes=100, loop_delay=0.0):
+def after(times, *, size_bytes=100, loop_delay=0.0, count=1):
     writes = Durations()
     disk = DiskSpeed(writes)
     for second, seconds in enumerate(times):
-        writes.observe(seconds)
+        for _ in range(count):
+            writes.observe(seconds)
         disk.loop_was_late(loop_delay)
         disk.sample(second, (second + 1) * size_bytes, is_disturbed=False)
     return disk
@@ -32,7 +33,13 @@ def test_a_burst_of_large_writes_is_no_slow_disk():
 
 
 def test_a_busy_event_loop_is_no_slow_disk():
-    assert after([0.21] * SAMPLES, loop_delay=0.2).usual_minimum == pytest.approx(0.01)
+    disk = after([0.21] * SAMPLES, loop_delay=0.2)
+    assert disk.usual_minimum == pytest.approx(0.01)
+    assert disk.mean == pytest.approx(0.21), "nor is it a fast one"
+
+
+def test_one_stall_of_the_loop_delays_only_one_write():
+    assert after([0.15] * SAMPLES, loop_delay=0.06, count=6).usual_minimum == pytest.approx(0.14)
 
 
 @pytest.mark.parametrize(("idle_seconds", "mean"), [(SAMPLES_EXPIRE_SECONDS, 1.0), (SAMPLES_EXPIRE_SECONDS + 1, None)])
