@@ -196,7 +196,7 @@ async def test_the_token_is_sent_and_not_shown() -> None:
     assert "canary" not in repr(client)
     async with client:
         assert client._session is not None
-        assert authenticated(client._session, {})["headers"]["Authorization"] == "Bearer canary"
+        assert authenticated(client._session, "http:", {})["headers"]["Authorization"] == "Bearer canary"
 
 
 async def test_a_client_can_be_used_only_while_it_is_open(api_node: Any) -> None:

@@ -113,7 +113,7 @@ _ALL_RULES = (
     _rule("S79", "no right state is found wrong while most voters are right or known to be wrong", "oracle"),
     _rule("V1", "after the faults all members converge within 30 timeouts", "ending", "ring"),
     _rule("V2", "after the faults ten writes and ten reads succeed within 10 timeouts", "ending", "ring"),
-    _rule("V3", "a random quorum converges and serves while the other nodes are down, mute or deaf", "ending"),
+    _rule("V3", "a random quorum converges and serves while the other nodes are down, mute or deaf", "ending", "ring"),
     _rule("V4", "members converge even without new writes", "ending"),
     _rule(
         "V5",
