@@ -135,11 +135,8 @@ async def test_responses_that_a_hanging_storage_delays_are_dropped_after_their_d
 
 
 @pytest.mark.claim("fault-D11")
-async def test_after_a_storage_stall_only_the_latest_campaign_requests_votes(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    """Votes are requested once the node's own vote is durable; none are requested for campaigns that are over."""
-    monkeypatch.setattr(command_runner, "PARKED_KEPT", 8)
+async def test_a_storage_stall_leaves_only_one_campaign_that_requests_votes() -> None:
+    """Votes are requested once the node's own vote is durable, and no further term begins until then."""
     gate = asyncio.Event()
     gate.set()
 
@@ -156,9 +153,9 @@ async def test_after_a_storage_stall_only_the_latest_campaign_requests_votes(
         cluster.hub.isolate("n3")
         gate.clear()
         raft = cluster.raft("n3")
+        term = Inside(raft).engine.vote.term
         await asyncio.sleep(90)
-        assert raft.metrics().value.current_term > 20
-        assert Inside(raft).parked_commands <= 10
+        assert (Inside(raft).engine.vote.term, Inside(raft).parked_commands) == (term + 1, 1)
         asked: list[Any] = []
 
         def look(src: NodeId, _dst: NodeId, kind: str, message: Any) -> None:
