@@ -73,7 +73,7 @@ class _Widening(NamedTuple):
     member: Any
 
 
-_EMPTY_MAPPING: Mapping[int, Sequence[Any]] = MappingProxyType({})
+_NOTHING: Mapping[int, Sequence[Any]] = MappingProxyType({})
 
 
 class Levels:
@@ -91,7 +91,7 @@ class Levels:
         self,
         name: str,
         types: Mapping[str, Any],
-        new_in: Mapping[int, Sequence[Any]] = _EMPTY_MAPPING,
+        new_in: Mapping[int, Sequence[Any]] = _NOTHING,
         oldest: int = 1,
         optional: Iterable[type] = (),
         type_info: Callable[[Any], Any] = inspect.type_info,

@@ -36,7 +36,7 @@ from raftkit_core.types.operations import AcquireLock, CloseSession, KeepSession
 from raftkit_core.types.session import SessionSerial
 
 SIM_RETRY_SECONDS = 0.05
-SIM_CLOSE_TIMEOUT = 2.0
+CLOSE_SECONDS = 2.0
 DUPLICATE_DELAY_SECONDS = 4.0
 """The longest delay of a duplicate request after the response to the original."""
 
@@ -86,7 +86,7 @@ class SimSession(ClientSession):
         """The sequence number that the session gives its next write. The cluster detects duplicates by this number."""
         return self._serials._last + 1
 
-    async def close(self, *, timeout: float = SIM_CLOSE_TIMEOUT) -> None:
+    async def close(self, *, timeout: float = CLOSE_SECONDS) -> None:
         self._is_given_back = not self.is_evicted
         await super().close(timeout=timeout)
 
@@ -196,7 +196,7 @@ class SimSession(ClientSession):
         await self._node().call(CloseSession(self.ref), timeout=timeout)
 
 
-SIM_CALL_TIMEOUT = 2.0
+TIMEOUT = 2.0
 NEVER_TOLD = (ResultForgotten, SerialReused, BadCommand)
 """Errors that a client which follows the session protocol must never get."""
 
@@ -215,15 +215,11 @@ class SimClient:
         self.session_name = name
         """Clients with the same ``session_name`` share a session."""
 
-    async def put(
-        self, key: str, value: bytes | str, *, node: NodeId | None = None, timeout: float = SIM_CALL_TIMEOUT
-    ) -> Any:
+    async def put(self, key: str, value: bytes | str, *, node: NodeId | None = None, timeout: float = TIMEOUT) -> Any:
         """Set ``key`` to ``value``. Raises: RaftError."""
         return await self._call("put", key, Put(key, _bytes(value)), node, timeout, value=_bytes(value))
 
-    async def put_once(
-        self, key: str, value: bytes | str, *, timeout: float = SIM_CALL_TIMEOUT, attempts: int = 4
-    ) -> Any:
+    async def put_once(self, key: str, value: bytes | str, *, timeout: float = TIMEOUT, attempts: int = 4) -> Any:
         """Set ``key`` to ``value`` in a client session, so that a retry cannot apply the write twice.
 
         The write is retried while it is unknown whether it took effect, for up to ``attempts * timeout`` seconds.
@@ -254,9 +250,7 @@ class SimClient:
         sim.trace.seen("session.ok")
         return done.data
 
-    async def put_counted(
-        self, key: str, value: str, *, node: NodeId | None = None, timeout: float = SIM_CALL_TIMEOUT
-    ) -> Any:
+    async def put_counted(self, key: str, value: str, *, node: NodeId | None = None, timeout: float = TIMEOUT) -> Any:
         """Send a put with a ``count`` field, which the first release of the simulated state machine lacks.
 
         Raises: LevelTooLow, RaftError.
@@ -264,7 +258,7 @@ class SimClient:
         write = _write_of(CountedPut(key, _bytes(value), count=1))
         return await self._call("put", key, write, node, timeout, value=_bytes(value))
 
-    async def count(self, *, node: NodeId, timeout: float = SIM_CALL_TIMEOUT) -> None:
+    async def count(self, *, node: NodeId, timeout: float = TIMEOUT) -> None:
         """Send a ``Count`` command, which the first release of the simulated state machine lacks.
 
         Raises: BadCommand, LevelTooLow, RaftError.
@@ -333,7 +327,7 @@ class SimClient:
             raise Stopped("every node is down", outcome="not_applied")
         return await ask(self._sim.raft(node))
 
-    async def delete(self, key: str, *, node: NodeId | None = None, timeout: float = SIM_CALL_TIMEOUT) -> Any:
+    async def delete(self, key: str, *, node: NodeId | None = None, timeout: float = TIMEOUT) -> Any:
         return await self._call("delete", key, Delete(key), node, timeout)
 
     async def cas(
@@ -343,7 +337,7 @@ class SimClient:
         value: bytes | str,
         *,
         node: NodeId | None = None,
-        timeout: float = SIM_CALL_TIMEOUT,
+        timeout: float = TIMEOUT,
     ) -> Any:
         """Set ``key`` if its value is ``expected`` (None: if it does not exist). Raises: PreconditionFailed,
         RaftError."""
@@ -357,7 +351,7 @@ class SimClient:
         policy: ReadPolicy = ReadPolicy.READ_INDEX,
         *,
         node: NodeId | None = None,
-        timeout: float = SIM_CALL_TIMEOUT,
+        timeout: float = TIMEOUT,
     ) -> bytes | None:
         """Return the value of ``key``, or None if the key is absent. Raises: RaftError."""
         found: KeyValue | None = await self._call("get", key, Get(key), node, timeout, policy=policy)
