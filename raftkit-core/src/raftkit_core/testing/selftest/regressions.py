@@ -23,6 +23,7 @@ REGRESSIONS = (
     Regression("engine", 36000498, "an oracle forbade an older leader to overwrite a copy outside the quorum"),
     Regression("engine", 65102007, "an oracle blamed a restarted leader for the memberships of earlier terms"),
     Regression("engine", 65102524, "after an abandoned promotion, only a learner could win"),
+    Regression("engine", 92483375, "the harness gave up on grants from slow disks that a node waits for"),
     Regression("runtime", 68, "a wiped voter that nobody could reach kept the others from a leader", seconds=30.0),
     Regression("runtime", 329027, "a leader that was just removed took a write and never learned of it", seconds=60.0),
     Regression("runtime", 329067, "a node was down when everybody was to hold the same", seconds=60.0),
