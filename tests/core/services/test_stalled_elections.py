@@ -30,6 +30,19 @@ async def test_a_voter_whose_disk_hangs_does_not_delay_the_others(seed):
         await sim.raft(leader).kv_put("key", b"", timeout=2.4)
 
 
+@pytest.mark.parametrize("seed", range(10))
+async def test_slow_disks_elect_within_three_writes(seed, caplog):
+    """An election timer that is overdue behind a slow write is no pause of the process, and must not hide the write."""
+    async with Simulation(seed, 3, faults=with_latency) as sim:
+        leader = await sim.leader()
+        await sim.run_for(1)
+        for node in sim.ids:
+            sim.disk(node).latency = (1.8, 1.8)
+        sim.crash(leader)
+        await eventually(lambda: any(sim.raft(node).is_leader for node in sim.running), 1.2 + 3 * 1.8)
+        assert "a pause of the process" not in caplog.text
+
+
 @pytest.mark.parametrize("seed", range(3))
 async def test_a_learner_ends_the_stall_after_an_abandoned_promotion_and_starts_no_job(seed):
     async def job():
