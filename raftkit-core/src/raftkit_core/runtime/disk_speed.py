@@ -45,7 +45,8 @@ class DiskSpeed:
         """Take the writes since the last call as one sample. ``appended_bytes`` is the total since the start."""
         if now - self.sampled_at > SAMPLES_EXPIRE_SECONDS:
             self._samples.clear()
-        count, sum_seconds = self._writes.count, self._writes.sum_seconds
+        count = self._writes.count
+        sum_seconds = self._writes.sum_seconds
         if count > self._count and not is_disturbed:
             writes = max(count - self._count, (appended_bytes - self._appended_bytes) / SAMPLE_WRITE_BYTES)
             seconds = sum_seconds - self._sum_seconds

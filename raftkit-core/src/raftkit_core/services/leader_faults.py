@@ -40,7 +40,7 @@ PROBATION_GROWTH = 4
 PROBATION_SECONDS_MAX = 4 * 3600.0
 PROBATION_HALF_LIFE_SECONDS = 600.0
 """The next probation halves in each such time without a fault. It must grow at all because a node may seem sound
-between rare writes, and so outlast the back-off of ``LeaderPreference``."""
+between rare writes, and so reset the back-off of ``LeaderPreference``."""
 SLOW_DISK_RATIO = 5
 """A disk is much slower than another if its writes take so many times as long, and over a heartbeat interval."""
 

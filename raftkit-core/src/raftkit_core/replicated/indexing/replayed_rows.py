@@ -58,7 +58,8 @@ class Rows:
         return next(iter(self), None)
 
     def keys(self) -> Iterator[Any]:
-        state, scan = self._state, Draft.scan(self._index, self._state)
+        state = self._state
+        scan = Draft.scan(self._index, self._state)
         return (key for key in map(scan.key_of, self._walk(scan.entries)) if key in state.get(self._index.table))
 
     def __iter__(self) -> Iterator[Any]:

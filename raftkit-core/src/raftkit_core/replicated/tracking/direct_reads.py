@@ -71,9 +71,11 @@ class _Reach(NamedTuple):
 def _follow_names(is_wanted: Callable[[object], bool], function: object, classes: Iterable[type]) -> _Reach:
     """Follow the names in ``function``. An attribute may be one of any class or module that was named on the way, or
     of one of the ``classes``."""
-    names, owners = set[str](), list[object](classes)
+    names = set[str]()
+    owners = list[object](classes)
     imported = set[str]()
-    pending, seen = list[object]([function]), set[int]()
+    pending = list[object]([function])
+    seen = set[int]()
     while pending:
         for each in map(_unwrapped, pending):
             if id(each) in seen:

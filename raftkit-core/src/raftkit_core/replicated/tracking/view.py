@@ -45,7 +45,8 @@ class View:
             self.keep(container)
         if (order := self._lost_orders.pop(id(container), None)) is None:
             return
-        items, unsorted = self._items(container), dict[UserValue, UserValue]()
+        items = self._items(container)
+        unsorted = dict[UserValue, UserValue]()
         while step := dict(islice(items, REORDER_STEP_KEYS)):
             unsorted |= step
             yield

@@ -31,7 +31,7 @@ SLOW_CALL_SECONDS = 60.0
 LINK_MTU_BYTES = 1400
 LARGE_VALUE_BYTES = 3000
 NARROW_LINKS = ((4000, LARGE_VALUE_BYTES), (10_000, 25_000))
-"""Bytes per second, and the size of a large value. In the second pair, an entry outlasts the timeout of an append."""
+"""Bytes per second, and the size of a large value. In the second pair, an entry exceeds the timeout of an append."""
 FOR_EVER = 1e6
 
 
