@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from raftkit_cli.node import cert_files
 from raftkit_core.admin.tokens import read_tokens
 from raftkit_core.plugins.url import holds_secret
 
@@ -63,6 +64,33 @@ def test_certs_dev_refuses_a_ca_without_its_key_and_invalid_names(raftkit: Any, 
         in raftkit.json("certs", "dev", "n1", "--host", "a b", "--out", "b", code=9)["error"]["message"]
     )
     assert raftkit("certs", "dev", "../n1").exit_code == 2
+
+
+@pytest.mark.parametrize("words", ["certs dev n2 ca", "certs dev CA", "node init ca=10.0.0.1"])
+def test_the_certificate_of_a_node_never_replaces_the_ca(raftkit: Any, here: Path, words: str) -> None:
+    raftkit("certs", "dev", "n1")
+    before = {path: path.read_bytes() for path in (here / "certs").iterdir()}
+    assert "would replace the CA" in raftkit.json(*words.split(), code=9)["error"]["message"]
+    assert {path: path.read_bytes() for path in (here / "certs").iterdir()} == before
+
+
+def test_a_certificate_of_a_foreign_ca_is_not_replaced(raftkit: Any, here: Path, monkeypatch: Any) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr(cert_files, "_CA_NAME", "Company CA")
+        raftkit("certs", "dev", "n1")
+    raftkit.json("certs", "dev", "n1")  # that CA is in the folder, so it renews its own
+    for name in ("ca.pem", "ca.key"):
+        (here / "certs" / name).unlink()
+    before = {path: path.read_bytes() for path in (here / "certs").iterdir()}
+    assert "from another CA, CN=Company CA" in raftkit.json("certs", "dev", "n1", code=9)["error"]["message"]
+    assert {path: path.read_bytes() for path in (here / "certs").iterdir()} == before
+
+
+def test_node_init_does_not_replace_the_secret_of_an_operator(raftkit: Any, here: Path) -> None:
+    raftkit("token", "new", "ops", "--role", "admin", "--tokens", "elsewhere")
+    secret = (here / "ops.token").read_text()
+    assert raftkit.json("node", "init", "n1=10.0.0.1", code=8)["error"]["code"] == "FILE_EXISTS"
+    assert ((here / "ops.token").read_text(), (here / "certs").exists()) == (secret, False)
 
 
 def test_a_token_goes_to_a_file_of_the_owner_or_is_shown_once(raftkit: Any, here: Path) -> None:

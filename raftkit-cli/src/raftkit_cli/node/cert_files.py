@@ -5,6 +5,7 @@ from __future__ import annotations
 import datetime
 import ipaddress
 import re
+from collections.abc import Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -22,6 +23,7 @@ NODE_DAYS = 824
 clients."""
 CLOCK_SLACK = datetime.timedelta(minutes=5)
 LOCAL_HOSTS = ("localhost", "127.0.0.1", "::1")
+_CA_NAME = "raftkit development CA"
 _OTHER_CA = "put both files of one CA there, or write to another folder: --out DIR"
 _DNS_NAME = re.compile(r"(?!-)[A-Za-z0-9-]{1,63}(?<!-)(\.(?!-)[A-Za-z0-9-]{1,63}(?<!-))*")
 
@@ -70,7 +72,7 @@ class Authority:
                 raise ConfigError(f"{key_file} is not the key of {cert_file}", hint=_OTHER_CA)
             return cls(certificate, key), False
         key = ec.generate_private_key(ec.SECP256R1())
-        name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "raftkit development CA")])
+        name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, _CA_NAME)])
         builder = _builder(name, name, key, CA_DAYS).add_extension(
             x509.BasicConstraints(ca=True, path_length=0), critical=True
         )
@@ -116,10 +118,34 @@ class Authority:
         return cert_file, key_file
 
 
+def check_replaceable(folder: Path, node_ids: Iterable[str]) -> None:
+    """Check that the files for these nodes would replace neither the CA nor a certificate of a foreign CA, whose key
+    could not be made again. Raises: ConfigError."""
+    for node_id in node_ids:
+        cert_file, ca_file = folder / f"{node_id}.pem", folder / "ca.pem"
+        if node_id.lower() == "ca":  # some file systems ignore case
+            raise ConfigError(
+                f"the certificate of a node named {node_id} would replace the CA, {ca_file}",
+                hint="give the node another id",
+            )
+        if not cert_file.exists():
+            continue
+        issuer = _describe_former(cert_file)["issuer"]
+        if issuer != f"CN={_CA_NAME}" and not (ca_file.exists() and issuer == describe(ca_file)["subject"]):
+            raise ConfigError(
+                f"{cert_file} is from another CA, {issuer}: nothing is overwritten",
+                hint="move it and its key away, or name another folder: --out FOLDER",
+            )
+
+
 def _hosts_of(cert_file: Path) -> list[str]:
     """Return the hosts that the certificate is valid for. Raises: ConfigError."""
+    return [name for name in _describe_former(cert_file)["names"] if not name.startswith("raftkit:node:")]
+
+
+def _describe_former(cert_file: Path) -> dict[str, Any]:
     try:
-        return [name for name in describe(cert_file)["names"] if not name.startswith("raftkit:node:")]
+        return describe(cert_file)
     except ConfigError as error:
         raise ConfigError(error.message, hint="remove it, and name its hosts again: --host NAME") from None
 
