@@ -15,7 +15,7 @@ import pytest
 
 from raftkit_cli.cluster.layout import ClusterFolder, LocalCluster, free_ports, is_port_free, tail
 from raftkit_cli.cluster.process import kill_now, send, start_token, state_of, wait_gone
-from raftkit_cli.invocation.contexts import remember_local, save_context
+from raftkit_cli.invocation.contexts import all_contexts, remember_local, save_context
 from raftkit_cli.invocation.failures import CliError
 from raftkit_cli.invocation.options import Invocation
 from raftkit_cli.node.settings import with_etcd_api
@@ -214,3 +214,15 @@ def test_a_local_cluster_says_how_to_get_back_to_the_earlier_context(raftkit: An
     remember_local(Invocation().out, "local", endpoints=folder.cluster.endpoints, directory=folder.path)
     assert "raftkit context use prod" in capsys.readouterr().err
     assert "raftkit context use prod" in raftkit("local", "down", endpoint=None).stderr
+
+
+def test_a_local_cluster_leaves_the_users_own_context_of_its_name(raftkit: Any, tmp_path: Path) -> None:
+    save_context("local", endpoints=["https://127.0.0.1:1"], token_file=tmp_path / "ops.token")
+    own = all_contexts()[1]
+    folder = make_folder(tmp_path / "local")
+    folder.save()
+    for _ in range(2):
+        remember_local(Invocation().out, "local", endpoints=folder.cluster.endpoints, directory=folder.path)
+        assert all_contexts()[0] == "local-2"
+    assert raftkit("local", "down", endpoint=None).exit_code == 0
+    assert all_contexts() == (None, own)
