@@ -14,7 +14,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftkit_cli.invocation import output
-from raftkit_cli.remote import key_files, key_ranges
+from raftkit_cli.invocation.failures import CliError
+from raftkit_cli.remote import key_files, key_ranges, key_transfer
 from raftkit_core import Config, errors
 from raftkit_core.types.keys import MAX_KEYS_AT_ONCE
 from raftkit_core.types.kv import Delete, Put
@@ -302,3 +303,10 @@ def test_a_long_key_stays_whole_on_a_narrow_terminal(raftkit, monkeypatch: pytes
     ]
     watched = raftkit("kv", "watch", "t", "--limit", "1").stdout.splitlines()
     assert watched == [f"      22  put     {long}", f"{' ' * 20}{'日本' * 14}日…"]
+
+
+def test_an_export_does_not_replace_a_file_that_has_appeared_meanwhile(tmp_path: Path) -> None:
+    path = tmp_path / "keys.jsonl"
+    with pytest.raises(CliError, match="nothing is overwritten"), key_transfer.new_file(path):
+        path.write_text("another export")
+    assert [each.read_text() for each in tmp_path.glob("*keys*")] == ["another export"]

@@ -29,6 +29,7 @@ from raftkit_cli.remote.key_ranges import (
 )
 from raftkit_core.admin.client import ClusterClient, Consistency
 from raftkit_core.errors import BadCommand, ConfigError, LevelTooLow, PreconditionFailed, RequestTooLarge
+from raftkit_core.offline.archive import rename_without_overwriting
 from raftkit_core.offline.store import Progress
 from raftkit_core.types.keys import KeyRecord, Range
 from raftkit_core.types.kv import MAX_TRANSACTION_COMMANDS, KeyValue, Put
@@ -61,7 +62,8 @@ def new_file(path: Path) -> Iterator[IO[bytes]]:
             yield file
             file.flush()
             sync_file(descriptor)
-        Path(name).replace(path)
+        check_free(path)  # it may have appeared meanwhile
+        rename_without_overwriting(Path(name), path)
         sync_folder(path.parent)
     finally:
         Path(name).unlink(missing_ok=True)

@@ -64,6 +64,19 @@ class BackupHeader(msgspec.Struct, frozen=True, kw_only=True):
         return 0 if last is None else last.index + 1 - next_index(self.state.last_purged)
 
 
+def rename_without_overwriting(source: Path, target: Path) -> None:
+    """Raises: FileExistsError, OSError."""
+    try:
+        os.link(source, target)
+        source.unlink()
+    except OSError as error:
+        if error.errno not in (errno.EPERM, errno.ENOTSUP, errno.ENOSYS, errno.EMLINK):
+            raise
+        # The disk has no hard links, like many removable ones: create the name, then replace that empty file.
+        os.close(os.open(target, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600))
+        source.replace(target)
+
+
 class NewFile:
     """A file that gets its name only when it is complete and durable. Never overwrites another file."""
 
@@ -116,20 +129,8 @@ class NewFile:
             self._handle.flush()
             sync_file(self._handle.fileno())
             self._handle.close()
-            self._take_name()
+            rename_without_overwriting(self._scratch, self.path)
             sync_folder(self.path.parent)
-
-    def _take_name(self) -> None:
-        """Rename without overwriting."""
-        try:
-            os.link(self._scratch, self.path)
-            self._scratch.unlink()
-        except OSError as error:
-            if error.errno not in (errno.EPERM, errno.ENOTSUP, errno.ENOSYS, errno.EMLINK):
-                raise
-            # The disk has no hard links, like many removable ones: create the name, then replace that empty file.
-            os.close(os.open(self.path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600))
-            self._scratch.replace(self.path)
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
