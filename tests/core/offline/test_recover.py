@@ -17,7 +17,15 @@ from raftkit_core.errors import Compacted, IdentityError, NeedsRejoin, StorageEr
 from raftkit_core.kv.memory import KvStateMachine
 from raftkit_core.node.parts import open_identity
 from raftkit_core.offline.machine import Standing, standing_of
-from raftkit_core.offline.recover import Candidate, apply_recovery, choose_survivor, look, plan_recovery, retire_for
+from raftkit_core.offline.recover import (
+    RECOVERY,
+    Candidate,
+    apply_recovery,
+    choose_survivor,
+    look,
+    plan_recovery,
+    retire_for,
+)
 from raftkit_core.offline.store import open_store, write_log
 from raftkit_core.runtime.index_jump import index_after_jump
 from raftkit_core.storage.interface import LogBatch
@@ -64,6 +72,13 @@ def test_retired_stores_and_stores_of_two_clusters_are_not_recovered_from() -> N
     with pytest.raises(IdentityError, match="no recovery is possible"):
         choose_survivor([candidate("n1", 2, 9, retired="migrated to redis://x")])
     assert choose_survivor([candidate("n1", 3, 9, retired="gone"), candidate("n2", 2, 1)]).node_id == "n2"
+
+
+def test_a_recovery_that_goes_on_retires_no_store_of_another_cluster() -> None:
+    begun = candidate("n1", 2, 9, cluster_id="e" * 32, retired=RECOVERY + "c" * 32)
+    assert plan_recovery([begun, candidate("n2", 2, 8)], random_hex=SOME_HEX).survivor == "n1"
+    with pytest.raises(IdentityError, match="different clusters"):
+        plan_recovery([begun, candidate("n2", 2, 8, cluster_id="d" * 32)], random_hex=SOME_HEX)
 
 
 def test_the_plan_says_what_is_kept_and_what_may_be_lost() -> None:

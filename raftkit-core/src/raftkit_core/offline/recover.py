@@ -171,6 +171,12 @@ def plan_recovery(candidates: list[Candidate], *, random_hex: str) -> RecoveryPl
     """
     survivor = choose_survivor(candidates)
     old_id = survivor.retired.removeprefix(RECOVERY) if survivor.retired else str(survivor.cluster_id)
+    for each in candidates:  # they are about to be retired, including those that were no choice for the survivor
+        if not each.retired and each.cluster_id not in (None, old_id):
+            raise IdentityError(
+                f"these stores belong to different clusters: {old_id}, {each.cluster_id}",
+                hint=f"name stores of one cluster only: leave out {each.node_id}",
+            )
     before = survivor.membership.membership
     node = before.nodes.get(survivor.node_id)
     if node is None:
