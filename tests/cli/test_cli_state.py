@@ -146,3 +146,14 @@ def test_blocking_readers_and_a_nodes_backup_have_the_same_changes(raftkit, tmp_
     assert saved.exit_code == 0, saved.stderr
     assert lines(raftkit("state", "changes", "--from", file)) == live
     assert lines(raftkit("state", "changes", "--from", file, "--after", live[0]["cursor"])) == [live[1]]
+
+
+def test_a_backup_of_another_cluster_is_named_before_the_question(run, raftkit, serving):
+    own = json.loads(run("snapshot", "save", "own", "--json").stdout)["data"]["cluster_id"]
+    assert "another cluster" not in run("state", "set", "bookings", "1", "--from", "own").stderr
+    with serving(Office) as other:
+        words = "--timeout", "30s", "state", "set", "bookings", "1", "--from", "own"
+        asked = raftkit.json(*words, endpoint=other, code=2)["error"]["message"]
+        assert f"from a backup of another cluster, {own}" in asked
+        assert own in raftkit(*words, "--dry-run", endpoint=other).stderr
+        assert raftkit.json(*words, "--yes", endpoint=other)["data"]["other_cluster"] == own

@@ -180,6 +180,8 @@ def test_a_backup_is_restored_elsewhere_as_another_store(raftkit: Any, keeper: A
     assert after["identity"]["store_id"] != before["identity"]["store_id"]
     again = raftkit.json("storage", "restore", "n1.backup", "--data-dir", "there", "--yes", code=10)
     assert "nothing is overwritten" in again["error"]["message"]
+    dry = raftkit.json("storage", "restore", "n1.backup", "--data-dir", "there", "--dry-run", code=10)
+    assert dry["error"] == again["error"]
 
 
 @pytest.mark.slow
@@ -303,6 +305,7 @@ def test_a_snapshot_is_saved_looked_into_and_restored(raftkit: Any, keeper: Any)
     done = raftkit.json(*words, "--yes")["data"]
     assert done["cluster_id"] not in (None, seen["cluster_id"])
     assert identity(raftkit, "--id", "n7", "--cluster", "copy")["cluster_id"] == done["cluster_id"]
+    assert "nothing is overwritten" in raftkit.json(*words, code=10)["error"]["message"]
 
 
 @pytest.mark.slow

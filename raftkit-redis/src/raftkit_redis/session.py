@@ -151,15 +151,18 @@ class FencedSession:
         )
         seen = self._parse_peek(response, me)
         self._check_high_water_mark(seen)
-        if seen.identity is None and (self._context.read_only or not self._context.creates):
+        is_missing = seen.identity is None and (self._context.read_only or not self._context.creates)
+        if not is_missing or self._context.receives_copy:  # a dry run refuses the server that the copy would refuse
+            assert self.facts is not None, "the server is checked first"
+            check_pauses(self.facts, self.options, is_new_store=seen.identity is None)
+        if is_missing:
+            # parsed message: read in raftkit_core/offline/store.py
             raise StorageError(
                 f"there is no store of {self._context.node_id} at {self.options.location}",
                 subject="store",
                 verb="open",
                 hint="check --storage, --data-dir and --id: they are those of raftkit node run",
             ) from FileNotFoundError(self.options.location)
-        assert self.facts is not None, "the server is checked first"
-        check_pauses(self.facts, self.options, is_new_store=seen.identity is None)
         if self._context.read_only and seen.owner:
             self.reads_as = seen.owner
             self.epoch, self.seq = map(int, await self._link.call("HMGET", self.keys[0], "epoch", "seq"))

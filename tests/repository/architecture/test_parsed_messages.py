@@ -63,6 +63,14 @@ MESSAGES = {
         ("raftkit_core/storage/segments/store.py", "* belongs to node *"),
         ("raftkit_sqlite/session.py", "* belongs to node *"),
     ],
+    "the target of a dry run is empty": [
+        ("raftkit_core/offline/store.py", "there is no store of "),
+        ("raftkit_core/offline/store.py", " is no database: "),
+        ("raftkit_core/storage/segments/store.py", "there is no store of *"),
+        ("raftkit_redis/session.py", "there is no store of *"),
+        ("raftkit_sqlite/file_session.py", "there is no store of *"),
+        ("raftkit_sqlite/schema.py", "{} is no database: *"),
+    ],
     "the command line adds the addresses that it tried": [
         ("raftkit_cli/remote/client.py", "no node "),
         ("raftkit_http/client/retry.py", "no node answers*"),

@@ -207,7 +207,8 @@ def set_value(invocation: Invocation, path: tuple[str, ...], value: str, file: P
     """Correct or add one value, or put it back from a backup.
 
     It shows the old value and the one that it will store, and refuses if the record changes meanwhile. JSON is new
-    input, so validators run on it. No method of the class runs, so correct your own totals too.
+    input, so validators run on it. No method of the class runs, so correct your own totals too. If the backup is of
+    another cluster, or from before a restore or a recovery, it says so before it asks.
 
     \b
     raftkit state set bookings 5 price '"2.25"'
@@ -251,6 +252,7 @@ def _correct(
     if old.json is None and verb == "delete":
         raise _no_value(path)
     new = _preview(invocation, path, old, given) if file is None else _preview_saved(invocation, path, old, file)
+    other = None if file is None else _other_cluster(invocation, file)
     if not out.as_json:
         out.line(f"old: {old.json or '-'}\nnew: {new.json or '-'}")
         if new.refreshed is not None:
@@ -258,7 +260,8 @@ def _correct(
     if given is not None and new.json is not None and _has_other_text(json.loads(given), json.loads(new.json)):
         out.warn("validation has changed your input; to put back a value from a backup as it was, use --from FILE")
     if not dry_run:
-        invocation.confirm(f"{verb.capitalize()} {printable(' '.join(path))}?")
+        source = "" if other is None else f" from a backup of another cluster, {other}"
+        invocation.confirm(f"{verb.capitalize()} {printable(' '.join(path))}{source}?")
         index = with_client(
             invocation,
             lambda client: client.state_correct(CorrectState(list(path), new.json, old.check, new.record)),
@@ -267,6 +270,8 @@ def _correct(
         )
     texts = {"old": old.json, "new": new.json, "refreshed": new.refreshed}
     values = {name: json.loads(text) for name, text in texts.items() if text is not None}
+    if other is not None:
+        values["other_cluster"] = other
     outcome = "dry run: nothing was changed" if dry_run else f"written at index {index}"
     out.result(f"state.{verb}", {"path": path, **values, "index": index, "dry_run": dry_run}, lambda: out.line(outcome))
 
@@ -292,6 +297,21 @@ def _preview_saved(invocation: Invocation, path: Sequence[str], old: StateValue,
         raise NotFound(f"{printable(' '.join(path))} has no value in {file}", hint=hint)
     request = PreviewCorrection(list(path), None, old.check, encoded(record), layout)
     return with_client(invocation, lambda client: client.state_preview(request))
+
+
+def _other_cluster(invocation: Invocation, file: Path) -> str | None:
+    """If the backup is not of this cluster, warn and return its cluster id."""
+    from raftkit_core.offline.seed import read_header
+
+    saved = run(read_header(file)).cluster_id
+    own = with_client(invocation, lambda client: client.status()).cluster_id
+    if saved == own:
+        return None
+    other = printable(saved or "unknown")
+    invocation.out.warn(
+        f"{file} is a backup of another cluster, {other}, and this is {own}; a restore or a recovery changes the id"
+    )
+    return other
 
 
 def _has_other_text(given: Any, stored: Any) -> bool:

@@ -24,6 +24,7 @@ from raftkit_core.offline.store import (
     OfflineStore,
     Progress,
     ProgressListener,
+    inspect_target,
     no_progress,
     open_store,
     open_target,
@@ -39,6 +40,7 @@ from raftkit_core.types.snapshot import SnapshotMeta
 
 UNFINISHED = "not finished: "
 MOVED = "migrated to "
+MOVING = f"{UNFINISHED}the migration from "
 
 
 class Copied(msgspec.Struct, kw_only=True):
@@ -131,14 +133,8 @@ async def restore(
 
     Raises: IdentityError if there is a store already; StorageError.
     """
-    assert backup.sha256, "a backup is checked before it is restored"
     header = backup.header
-    identity = msgspec.structs.replace(
-        header.identity,
-        store_id=new_store_id,
-        retired=f"{UNFINISHED}the restore of {backup.sha256[:16]}; run raftkit storage restore again",
-    )
-    async with open_target(log, snapshots, context, identity) as target:
+    async with open_target(log, snapshots, context, _while_restored(backup, new_store_id)) as target:
 
         async def entries() -> AsyncIterator[list[Entry]]:
             for batch in backup.entries():
@@ -153,6 +149,19 @@ async def restore(
         found = copied_of(backup, target.location)
         found.identity = target.identity
         return found
+
+
+async def check_restore(
+    backup: BackupFile, log: RaftLogStorage, snapshots: RaftSnapshotStorage, context: AdapterContext
+) -> None:
+    """Check the location as :func:`restore` does, and change nothing. Raises: as ``inspect_target``."""
+    await inspect_target(log, snapshots, context, _while_restored(backup, ""))
+
+
+def _while_restored(backup: BackupFile, store_id: str) -> StoreIdentity:
+    assert backup.sha256, "a backup is checked before it is restored"
+    retired = f"{UNFINISHED}the restore of {backup.sha256[:16]}; run raftkit storage restore again"
+    return msgspec.structs.replace(backup.header.identity, store_id=store_id, retired=retired)
 
 
 async def fill(
@@ -249,29 +258,19 @@ async def migrate(
     Raises: IdentityError if the source is retired for another reason, or the target has another store; StorageError.
     """
     async with open_store(source.log, source.snapshots, source.context) as old:
-        was_moved = bool(old.identity.retired)
-        if was_moved and not old.identity.retired.startswith(f"{MOVED}{target.url} at "):
-            raise _not_again(old)
-        identity = msgspec.structs.replace(
-            old.identity, retired=f"{UNFINISHED}the migration from {source.url}; run raftkit storage migrate again"
-        )
+        identity = _while_moved(old.identity, old.location, source.url, target.url)
         async with open_target(
             target.log,
             target.snapshots,
             target.context,
             identity,
             shares_snapshots=not copy_snapshots,
-            is_begun=was_moved,
+            is_begun=bool(old.identity.retired),
         ) as new:
             moved = f"{MOVED}{target.url} at {new.location}"
             if old.identity.retired not in ("", moved):
-                raise _not_again(old)
-            if new.identity.store_id != old.identity.store_id:
-                raise IdentityError(
-                    f"{new.location} contains an unfinished copy of store {new.identity.store_id}, this is"
-                    f" {old.identity.store_id}",
-                    hint="name a location without a store",
-                )
+                raise _not_again(old.identity, old.location)
+            _check_same_store(old.identity, new.identity, new.location)
             state = await old.log.read_state()
             first, last = next_index(state.last_purged), index_of(state.last_log_id)
             held = await old.snapshots.source() if copy_snapshots else None
@@ -301,8 +300,40 @@ async def migrate(
             )
 
 
-def _not_again(old: OfflineStore) -> IdentityError:
-    return IdentityError(f"{old.location} is retired: {old.identity.retired}", hint="take the store that is in use")
+async def check_migration(old: StoreIdentity, source_url: str, target: StoreLocation, *, copy_snapshots: bool) -> None:
+    """Check as :func:`migrate` does that the store ``old`` may move to ``target``, and change nothing.
+
+    Raises: as ``inspect_target``.
+    """
+    found = await inspect_target(
+        target.log,
+        target.snapshots,
+        target.context,
+        _while_moved(old, source_url, source_url, target.url),
+        shares_snapshots=not copy_snapshots,
+        is_begun=bool(old.retired),
+    )
+    if found is not None:
+        _check_same_store(old, found, target.url)
+
+
+def _while_moved(old: StoreIdentity, location: str, source_url: str, target_url: str) -> StoreIdentity:
+    """The identity of the unfinished target. Raises: IdentityError if ``old`` is retired for another reason."""
+    if old.retired and not old.retired.startswith(f"{MOVED}{target_url} at "):
+        raise _not_again(old, location)
+    return msgspec.structs.replace(old, retired=f"{MOVING}{source_url}; run raftkit storage migrate again")
+
+
+def _check_same_store(old: StoreIdentity, new: StoreIdentity, location: str) -> None:
+    if new.store_id != old.store_id:
+        raise IdentityError(
+            f"{location} contains an unfinished copy of store {new.store_id}, this is {old.store_id}",
+            hint="name a location without a store",
+        )
+
+
+def _not_again(old: StoreIdentity, location: str) -> IdentityError:
+    return IdentityError(f"{location} is retired: {old.retired}", hint="take the store that is in use")
 
 
 async def log_sha256(log: RaftLogStorage, first: int, last: int) -> str:

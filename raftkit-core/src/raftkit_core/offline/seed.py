@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncGenerator, Generator, Iterator
+from contextlib import aclosing, closing
 from pathlib import Path
 
 import msgspec
@@ -12,7 +13,7 @@ from raftkit_core.errors import IdentityError, StorageCorrupt
 from raftkit_core.offline.archive import BACKUP_MAGIC as BACKUP
 from raftkit_core.offline.archive import refuse_compressed, translated
 from raftkit_core.offline.move import UNFINISHED, finish
-from raftkit_core.offline.store import Progress, ProgressListener, no_progress, open_target, write_log
+from raftkit_core.offline.store import Progress, ProgressListener, inspect_target, no_progress, open_target, write_log
 from raftkit_core.storage.interface import LogBatch, RaftLogStorage, RaftSnapshotStorage
 from raftkit_core.storage.snapshot_format import SnapshotDecoder, SnapshotHeader, encode_snapshot, read_snapshot
 from raftkit_core.system.machine import SystemMachine
@@ -62,7 +63,7 @@ class SnapshotCheck:
         )
 
 
-def pieces(path: Path) -> Iterator[bytes]:
+def pieces(path: Path) -> Generator[bytes, None, None]:
     with translated(path, "read"), path.open("rb") as handle:
         while data := handle.read(SEED_READ_BYTES):
             yield data
@@ -88,6 +89,13 @@ def inspect(path: Path, *, progress: ProgressListener = no_progress) -> SavedSna
                 hint = "give a file of raftkit snapshot save or rewind; this one is for storage restore and for rewind"
         refuse_compressed(path, start, "snapshot")
         raise StorageCorrupt(f"{path}: {message}", subject="snapshot", verb="read", hint=hint) from error
+
+
+async def read_header(path: Path) -> SnapshotHeader:
+    """Read only the beginning of a snapshot file. Raises: StorageCorrupt, StorageError."""
+    with closing(pieces(path)) as data:
+        async with aclosing(_async(data)) as source:
+            return (await read_snapshot(source)).header
 
 
 async def seed_cluster(
@@ -124,7 +132,6 @@ async def seed_cluster(
     if system.stored_types:  # they may hold values that another process has computed, so the data alone must decide
         system.stored_types = {}
         records = system.encode()
-    unfinished = f"{UNFINISHED}the restore of snapshot {saved.meta.sha256[:16]}; run raftkit snapshot restore again"
     wanted = StoreIdentity(
         node_id=context.node_id,
         store_id=new_store_id,
@@ -132,7 +139,7 @@ async def seed_cluster(
         group=context.group,
         single_term_leader=single_term_leader,
         machine=machine,
-        retired=unfinished,
+        retired=_unfinished(saved),
         format=STORE_FORMAT if system.has_risen else 1,
     )
     async with open_target(log, snapshots, context, wanted) as target:
@@ -161,6 +168,18 @@ async def seed_cluster(
         return target.identity
 
 
-async def _async(chunks: Iterator[bytes]) -> AsyncIterator[bytes]:
+async def check_seed(
+    saved: SavedSnapshot, log: RaftLogStorage, snapshots: RaftSnapshotStorage, context: AdapterContext
+) -> None:
+    """Check the location as :func:`seed_cluster` does, and change nothing. Raises: as ``inspect_target``."""
+    wanted = StoreIdentity(context.node_id, "", context.cluster, retired=_unfinished(saved))
+    await inspect_target(log, snapshots, context, wanted)
+
+
+def _unfinished(saved: SavedSnapshot) -> str:
+    return f"{UNFINISHED}the restore of snapshot {saved.meta.sha256[:16]}; run raftkit snapshot restore again"
+
+
+async def _async(chunks: Iterator[bytes]) -> AsyncGenerator[bytes, None]:
     for chunk in chunks:
         yield chunk

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import copy
+import os
 from collections.abc import AsyncIterator, Callable
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 
 import msgspec
 
 from raftkit_core.errors import IdentityError, StorageError, rejoin_hint
 from raftkit_core.storage.interface import LogBatch, RaftLogStorage, RaftSnapshotStorage
 from raftkit_core.storage.read_back import CheckedHandle
-from raftkit_core.storage.segments.markers import moving_within
+from raftkit_core.storage.segments.log_storage import SegmentLogStorage
+from raftkit_core.storage.segments.markers import check_no_database, moving_within
 from raftkit_core.system.commands import SetFoundWrong
 from raftkit_core.system.machine import command_in
 from raftkit_core.types.adapter import AdapterContext
@@ -122,34 +124,103 @@ async def open_target(
         with moving_within(context.data_dir if shares_snapshots else None):
             found = await log.open(context)
         location = (await log.info()).location
-        if found is not None and is_begun and (found.store_id, found.retired) == (identity.store_id, ""):
-            raise IdentityError(
-                f"the move to {location} is finished: nothing is left to do",
-                hint=f"start {context.node_id} on it: see --storage and --data-dir",
-            )
-        if found is not None and found.retired != identity.retired:
-            raise IdentityError(
-                f"{location} already has the store {found.store_id} of node {found.node_id}: nothing is overwritten",
-                hint="move that store away, or name an empty one: another --data-dir, or for Redis another ?prefix=",
-            )
-        if found is None and is_begun:
-            raise IdentityError(
-                f"there is no unfinished store at {location}; the data moved there may have been used since, so the"
-                " old copy is not used again",
-                hint=rejoin_hint(context.node_id),
-            )
+        _check_found(found, identity, location, is_begun=is_begun)
         stack.push_async_callback(snapshots.close)
         await snapshots.open(context)
         if found is None:
-            left = await snapshots.current()
-            if left is not None and not shares_snapshots:
-                raise IdentityError(
-                    f"there is no store at {location}, but a snapshot of an earlier one, up to {left.last_log_id}:"
-                    " it would be mistaken for a snapshot of this one",
-                    hint=f"name an empty folder, or move the snapshots of {context.node_id} away",
-                )
+            if not shares_snapshots:
+                await _check_no_snapshot(snapshots, context, location)
             await handle.save(identity, identity)
         yield OfflineStore(identity if found is None else found, handle, snapshots, location)
+
+
+async def inspect_target(
+    log: RaftLogStorage,
+    snapshots: RaftSnapshotStorage,
+    context: AdapterContext,
+    identity: StoreIdentity,
+    *,
+    shares_snapshots: bool = False,
+    is_begun: bool = False,
+) -> StoreIdentity | None:
+    """Make the checks of :func:`open_target` with a read-only ``context``. Returns the identity of the unfinished store
+    that is there, if any.
+
+    Raises: as ``open_target``; StorageError also for an empty location, if a plugin has its own words for that.
+    """
+    assert context.read_only, "a dry run changes nothing"
+    context = copy.copy(context)
+    context.receives_copy = True
+    found = None
+    try:
+        found = await log.open(context)
+        location = (await log.info()).location
+    except (StorageError, IdentityError) as error:
+        # parsed message: made in raftkit_core/storage/segments/, raftkit_sqlite/ and raftkit_redis/
+        is_missing = "there is no store of " in error.message
+        # parsed message: made in raftkit_sqlite/schema.py, for the placeholder that a migration replaces
+        is_placeholder = " is no database: " in error.message
+        if not is_missing and not (is_placeholder and shares_snapshots):
+            raise
+        location = "the target"
+    finally:
+        await log.close()
+    _check_found(found, identity, location, is_begun=is_begun)
+    if found is None:
+        _check_can_create(log, context, shares_snapshots=shares_snapshots)
+        if not shares_snapshots:
+            try:
+                await snapshots.open(context)
+                await _check_no_snapshot(snapshots, context, location)
+            finally:
+                await snapshots.close()
+    return found
+
+
+def _check_found(found: StoreIdentity | None, wanted: StoreIdentity, location: str, *, is_begun: bool) -> None:
+    if found is not None and is_begun and (found.store_id, found.retired) == (wanted.store_id, ""):
+        raise IdentityError(
+            f"the move to {location} is finished: nothing is left to do",
+            hint=f"start {wanted.node_id} on it: see --storage and --data-dir",
+        )
+    if found is not None and found.retired != wanted.retired:
+        raise IdentityError(
+            f"{location} already has the store {found.store_id} of node {found.node_id}: nothing is overwritten",
+            hint="move that store away, or name an empty one: another --data-dir, or for Redis another ?prefix=",
+        )
+    if found is None and is_begun:
+        raise IdentityError(
+            f"there is no unfinished store at {location}; the data moved there may have been used since, so the"
+            " old copy is not used again",
+            hint=rejoin_hint(wanted.node_id),
+        )
+
+
+async def _check_no_snapshot(snapshots: RaftSnapshotStorage, context: AdapterContext, location: str) -> None:
+    if (left := await snapshots.current()) is not None:
+        raise IdentityError(
+            f"there is no store at {location}, but a snapshot of an earlier one, up to {left.last_log_id}:"
+            " it would be mistaken for a snapshot of this one",
+            hint=f"name an empty folder, or move the snapshots of {context.node_id} away",
+        )
+
+
+def _check_can_create(log: RaftLogStorage, context: AdapterContext, *, shares_snapshots: bool) -> None:
+    """Check what only the creation of a store would notice."""
+    if isinstance(log, SegmentLogStorage) and context.data_dir is not None and not shares_snapshots:
+        check_no_database(context.data_dir)
+    folders = [context.data_dir]
+    with suppress(Exception):  # a plugin need not know its folder before it has been opened
+        folders.append(log.local_folder())
+    for folder in filter(None, folders):
+        nearest = next(each for each in (folder, *folder.parents) if os.path.exists(each))
+        if not nearest.is_dir() or not os.access(nearest, os.W_OK | os.X_OK):
+            raise StorageError(
+                f"no store can be created in {folder}: {nearest} is not a folder that this user may write",
+                subject="store",
+                verb="open",
+                hint="name another location, or run this as the node's user",
+            )
 
 
 async def walk_log(log: RaftLogStorage, first: int, last: int) -> AsyncIterator[list[Entry]]:

@@ -98,6 +98,7 @@ class SegmentStore:
                 hint=f"put the whole folder back, or mount its disk; otherwise {rejoin_hint(node_id)}",
             )
         if self._context.read_only or not self._context.creates:
+            # parsed message: read in raftkit_core/offline/store.py
             raise StorageError(
                 f"there is no store of {node_id} at {self._folder}",
                 verb="open",
