@@ -8,16 +8,22 @@ list of pages in ``docs/index.md``.
 
 from __future__ import annotations
 
-import posixpath
 import re
 from pathlib import Path
 
 from sphinx.application import Sphinx
 
+DOCS = Path(__file__).resolve().parent
+
 project = "raftkit"
 author = "raftkit"
 root_doc = "README"
 include_patterns = ["*.md", "raftkit-*/README.md", "docs/**.md", "tests/README.md", "tests/benchmarks/results.md"]
+exclude_patterns = [  # pointers, which keep the paths that releases name
+    page.relative_to(DOCS.parent).as_posix()
+    for page in DOCS.rglob("*.md")
+    if page.read_text().startswith("This page has moved to ")
+]
 extensions = ["myst_parser"]
 myst_heading_anchors = 4
 smartquotes = False  # they would turn --force into a dash and a word
@@ -31,25 +37,28 @@ html_css_files = ["site.css"]
 
 SECTION = re.compile(r"^## ([^\n]+)\n(.*?)(?=^## |\Z)", re.DOTALL | re.MULTILINE)
 PAGE = re.compile(r"\]\(([\w./-]+)\.md\)")
-SUBPAGES = {"docs/reference/python-api": r"\]\((\.\./python/[\w-]+)\.md", "docs/decisions/index": r"\]\((\d[\w-]+)\.md"}
-"""Pages with pages below them in the sidebar, and the pattern of their links to those."""
+PYTHON_PAGE = re.compile(r"\]\((\.\./python/[\w-]+)\.md")
 
 
-def _toctree(pages: list[str], *options: str) -> str:
-    return "\n".join(["", "```{toctree}", ":hidden:", *options, "", *pages, "```", ""])
+def _toctree(pages: list[str]) -> str:
+    return "\n".join(["", "```{toctree}", ":hidden:", "", *dict.fromkeys(pages), "```", "", ""])
+
+
+def _sidebar_section(section: re.Match[str]) -> str:
+    """Return a section of the index as a top-level one, which the sidebar shows as a collapsible list of its pages."""
+    title, body = section.groups()
+    if body.lstrip().startswith("- "):
+        body += _toctree(PAGE.findall(body))
+    return f"# {title}\n{body}"
 
 
 def _add_navigation(app: Sphinx, name: str, source: list[str]) -> None:
-    """Make each section of the index a part of the sidebar, with the pages that it links to."""
     if name == root_doc:
-        app.env.note_dependency(Path(app.confdir, "index.md"))
-        source[0] += _toctree(["All pages <docs/index>"])
-        for title, body in SECTION.findall(Path(app.confdir, "index.md").read_text()):
-            pages = [posixpath.normpath(f"docs/{page}") for page in PAGE.findall(body)]
-            if pages := [page for page in pages if page != root_doc]:
-                source[0] += _toctree(pages, f":caption: {title}")
-    elif name in SUBPAGES:
-        source[0] += _toctree(list(dict.fromkeys(re.findall(SUBPAGES[name], source[0]))))
+        source[0] += _toctree(["docs/install", "docs/index"])
+    elif name == "docs/index":
+        source[0] = SECTION.sub(_sidebar_section, source[0])
+    elif name == "docs/reference/python-api":
+        source[0] += _toctree(PYTHON_PAGE.findall(source[0]))
 
 
 def _shorten_contents(app: Sphinx, name: str, source: list[str]) -> None:

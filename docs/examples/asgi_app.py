@@ -1,4 +1,4 @@
-"""A FastAPI application whose three instances replicate keys over their own port. See docs/extend/asgi.md."""
+"""A FastAPI application whose three instances replicate keys over their own port. See docs/plugins/network.md."""
 
 import os
 from collections.abc import AsyncIterator

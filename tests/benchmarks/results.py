@@ -13,7 +13,7 @@ from .measure import Row
 FILE = Path(__file__).with_name("results.md")
 HEAD = """# Measurements
 
-From `python -m benchmarks`. [Performance](../../docs/background/performance.md)
+From `python -m benchmarks`. [Performance](../../docs/reference/performance.md)
 explains the rows and says how to repeat it.
 """
 COLUMNS = ("what", "who", "median", "unit", "lowest to highest", "p50 / p99 ms", "server CPU, µs per operation")

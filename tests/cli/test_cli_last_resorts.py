@@ -1,4 +1,4 @@
-"""Lost nodes and lost majorities with real processes, as docs/operate/members.md tells it: run with ``-m process``."""
+"""Lost nodes and lost majorities with real processes, as in operate/members.md and operate/backup.md."""
 
 from __future__ import annotations
 

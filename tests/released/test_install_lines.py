@@ -1,5 +1,5 @@
-"""The install commands of README.md work as written, and install our files even if the index offers a higher
-version."""
+"""The commands of README.md and docs/install.md work as written, and install our files even if the index offers a
+higher version."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from raftkit_core.testing.ports import free_ports
 
 README = (ROOT / "README.md").read_text()
 CONSOLE = re.compile(r"^```console\n(.*?)^```", re.DOTALL | re.MULTILINE)
-FOLDERS, TWO_PACKAGES, WHEELS, PIP_FROM_GIT, UV_FROM_GIT = CONSOLE.findall(README.partition("\n## Install\n")[2])
+FOLDERS, TWO_PACKAGES, WHEELS, PIP_FROM_GIT, UV_FROM_GIT = CONSOLE.findall((ROOT / "docs/install.md").read_text())
 MAKE_ENVIRONMENT = FOLDERS.splitlines(keepends=True)[0]
 STEP_S = 500
 

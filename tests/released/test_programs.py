@@ -89,7 +89,13 @@ def test_the_programs_of_the_next_release_can_be_recorded(tmp_path: Path) -> Non
     written = tmp_path / "programs"
     write_programs(export_docs("HEAD", tmp_path), written)
     names = {path.name for path in written.iterdir()}
-    assert {"guides_locks_1.py", "reference_locks_1.py", "test_guides_indexes_2.py", "library.py", "boxoffice"} <= names
+    assert {
+        "guides_locks_1.py",
+        "plugins_services_1.py",
+        "test_guides_indexes_2.py",
+        "library.py",
+        "boxoffice",
+    } <= names
     assert "fastapi_app.py" not in names
 
 

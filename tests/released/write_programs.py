@@ -67,7 +67,7 @@ def write_all(commit: str, docs: Path, folder: Path) -> None:
 
 def follow_tutorial(docs: Path, package: Path) -> None:
     """Give the storage an option, a check for ``raftkit doctor``, and tests of their own."""
-    page = next(docs.rglob("plugin-storage.md")).read_text()
+    page = next(docs.rglob("*-storage.md")).read_text()
     for path, text in FILE.findall(page):
         (package / path).write_text(text)
     storage = package / "src" / "raftkit_shelf" / "log_storage.py"

@@ -1,4 +1,4 @@
-"""A client's direct connection to a node, written from the description in docs/reference/api.md."""
+"""A client's direct connection to a node, written from the description in ARCHITECTURE.md."""
 
 import asyncio
 from contextlib import asynccontextmanager, suppress

@@ -291,7 +291,7 @@ async def test_the_verdict_holds_if_every_node_runs_the_commands(added, options,
 
 
 def recipe(folder, title, *names):
-    page = (Path(__file__).parents[3] / "docs" / "guides/changing-a-class.md").read_text()
+    page = (Path(__file__).parents[3] / "docs" / "guides/migrations.md").read_text()
     (folder / "recipe.py").write_text(re.search(rf"## {title}.*?```python\n(.*?)```", page, re.DOTALL)[1])
     return map(runpy.run_path(str(folder / "recipe.py")).get, names)
 

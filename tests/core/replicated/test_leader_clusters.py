@@ -70,7 +70,7 @@ async def test_jobs_and_expiries_outlast_a_deploy_that_adds_a_field_to_them():
 
 
 async def test_the_recipe_of_the_manual_moves_stored_data_under_load_and_through_an_election(tmp_path):
-    page = (Path(__file__).parents[3] / "docs" / "guides/changing-a-class.md").read_text()
+    page = (Path(__file__).parents[3] / "docs" / "guides/migrations.md").read_text()
     (tmp_path / "shop.py").write_text(re.search(r"## Move stored data.*?```python\n(.*?)```", page, re.DOTALL)[1])
     before, after = map(runpy.run_path(str(tmp_path / "shop.py")).get, ("Before", "After"))
     prices = {f"item {number}": number for number in range(2500)}

@@ -1,4 +1,4 @@
-"""The tables of README.md and ``docs/background/performance.md``, made from ``tests/benchmarks/results.md``."""
+"""The tables of README.md and ``docs/reference/performance.md``, made from ``tests/benchmarks/results.md``."""
 
 from __future__ import annotations
 

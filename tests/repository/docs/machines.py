@@ -36,11 +36,21 @@ def write_own_wheels(folder: Path) -> None:
 
 
 def section(page: str, title: str | None = None) -> str:
-    """The text of a page, or of one of its sections."""
+    """The text of a page, or of its section ``## title``."""
     text = (DOCS / page).read_text()
     if title is None:
         return text
-    return text.partition(f"\n## {title}\n")[2].partition("\n## ")[0]
+    _, heading, rest = text.partition(f"\n## {title}\n")
+    assert heading, f"{page} has no section {title!r}"
+    return rest.partition("\n## ")[0]
+
+
+def without(page: str, *titles: str) -> str:
+    """The text of a page, without the bodies of these sections."""
+    text = section(page)
+    for title in titles:
+        text = text.replace(section(page, title), "")
+    return text
 
 
 def commands(text: str) -> Iterator[tuple[str, str]]:

@@ -19,10 +19,11 @@ DOCS = Path(__file__).resolve().parents[3] / "docs"
 
 
 @pytest.mark.parametrize(
-    ("page", "interface"), [("storage", RaftLogStorage), ("state-machine", RaftStateMachine), ("network", RaftNetwork)]
+    ("page", "interface"),
+    [("log-storage", RaftLogStorage), ("durable-state-machine", RaftStateMachine), ("network", RaftNetwork)],
 )
 def test_the_page_has_a_row_for_each_clause(page, interface):
-    rows = re.findall(r"^\| ([A-Z]\d+) \|", (DOCS / f"extend/plugin-{page}.md").read_text(), re.MULTILINE)
+    rows = re.findall(r"^\| ([A-Z]\d+) \|", (DOCS / f"plugins/{page}.md").read_text(), re.MULTILINE)
     assert rows == list(clauses_of(interface))
 
 
@@ -31,7 +32,7 @@ def test_the_page_has_a_row_for_each_clause(page, interface):
     "cases", [("test_m2_a", "test_m4_a_d", "test_m8"), pytest.param("test_", marks=pytest.mark.process)]
 )
 def test_the_machine_of_the_page_passes_the_kit(cases, tmp_path, monkeypatch):
-    page = (DOCS / "extend/plugin-state-machine.md").read_text()
+    page = (DOCS / "plugins/durable-state-machine.md").read_text()
     for name, start in ("depot", "`depot.py`:\n\n```python\n"), ("test_depot", "```py\n# test_depot.py\n"):
         (tmp_path / f"{name}.py").write_text(page.partition(start)[2].partition("```")[0])
     monkeypatch.syspath_prepend(tmp_path)

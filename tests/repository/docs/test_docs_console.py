@@ -67,10 +67,12 @@ def test_the_command_exists(page: Path, line: str) -> None:
 
 
 def session(page: Path) -> list[str]:
-    """All raftkit commands of a page's console blocks, if they begin and end a local cluster."""
+    """The raftkit commands of a page's console blocks, from the first ``local up`` to the last ``local down``."""
     typed = "\n".join(CONSOLE.findall(page.read_text())).replace("$ uv run raftkit ", "$ raftkit ")
     lines = [line.removeprefix("$ raftkit ") for line in typed.split("\n") if line.startswith("$ raftkit ")]
-    return lines if {"local up", "local down"} <= set(lines) else []
+    if not {"local up", "local down"} <= set(lines):
+        return []
+    return lines[lines.index("local up") : len(lines) - lines[::-1].index("local down")]
 
 
 SESSIONS = {str(page.relative_to(ROOT)): session(page) for page in PAGES if session(page)}

@@ -10,6 +10,9 @@ ROOT = Path(__file__).resolve().parents[3]
 DOCS = ROOT / "docs"
 PAGES = [*ROOT.glob("*.md"), *ROOT.glob("raftkit-*/README.md"), *DOCS.rglob("*.md"), *ROOT.glob("tests/**/*.md")]
 LINK = re.compile(r"\]\((?!https?:)([^)#\s]*)(?:#([^)\s]*))?\)")
+POINTERS = {page for page in DOCS.rglob("*.md") if page.read_text().startswith("This page has moved to ")}
+"""Pages of one line, at paths that a release names. Nothing of today leads to them."""
+QUOTED_HEADING = re.compile(r'"([A-Z][\w ]+)"(?= in the\W+manual| under ")')
 
 
 def prose(page):
@@ -29,6 +32,12 @@ def anchors(page):
     return found
 
 
+def missing_headings(titles):
+    """Return the ``titles`` that are not part of any heading of the manual."""
+    headings = "\n".join(line for page in DOCS.rglob("*.md") for line in re.findall(r"^#+ .*", prose(page), re.M))
+    return [title for title in titles if title.lower() not in headings.lower()]
+
+
 @pytest.mark.slow
 def test_every_link_leads_somewhere() -> None:
     links = [(page, *link) for page in PAGES for link in LINK.findall(prose(page))]
@@ -36,7 +45,7 @@ def test_every_link_leads_somewhere() -> None:
     broken = []
     for page, target, anchor in links:
         path = (page.parent / target).resolve() if target else page
-        if not path.exists() or (anchor and anchor not in anchors(path)):
+        if not path.exists() or path in POINTERS or (anchor and anchor not in anchors(path)):
             broken.append(f"{page.relative_to(ROOT)}: {target}#{anchor}")
     assert not broken
 
@@ -49,20 +58,30 @@ def test_every_page_that_a_text_names_exists() -> None:
     page = re.compile(rf"\b(?:{folders})/[\w/-]+\.md\b")
     named = {(file.name, name) for file in files for name in page.findall(file.read_text())}
     assert len(named) > 100
-    assert not [(file, name) for file, name in named if not (DOCS / name.removeprefix("docs/")).exists()]
+    existing = set(DOCS.rglob("*.md")) - POINTERS
+    assert not [(file, name) for file, name in named if DOCS / name.removeprefix("docs/") not in existing]
+
+
+@pytest.mark.slow
+def test_every_heading_that_a_message_names_exists() -> None:
+    files = ROOT.glob("raftkit-*/src/**/*.py")
+    titles = {title for file in files for title in QUOTED_HEADING.findall(file.read_text())}
+    assert len(titles) > 3
+    assert not missing_headings(titles)
 
 
 def test_every_test_that_the_developers_pages_name_exists() -> None:
-    files = [*ROOT.glob("*.md"), ROOT / "tests/README.md", *ROOT.glob(".ci/*"), *DOCS.glob("background/*.md")]
+    files = [*ROOT.glob("*.md"), ROOT / "tests/README.md", *ROOT.glob(".ci/*"), DOCS / "decisions.md"]
+    files += [DOCS / f"{page}.md" for page in ("reference/performance", "reference/reliability", "operate/capacity")]
     named = {name for file in files for name in re.findall(r"\btests/[\w/.]*\w", file.read_text())}
     assert len(named) > 30
     assert not [name for name in named if not (ROOT / name).exists()]
 
 
 def test_the_index_names_every_page() -> None:
-    indexes = [DOCS / "reference/python-api.md", *DOCS.rglob("index.md")]
+    indexes = [DOCS / "reference/python-api.md", DOCS / "index.md"]
     named = {(index.parent / target).resolve() for index in indexes for target, _ in LINK.findall(index.read_text())}
-    assert set(DOCS.rglob("*.md")) - named <= {DOCS / "index.md"}
+    assert set(DOCS.rglob("*.md")) - named == {DOCS / "index.md", *POINTERS}
 
 
 @pytest.mark.slow

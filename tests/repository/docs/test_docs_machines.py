@@ -5,36 +5,38 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from machines import Machines, commands, section
+from machines import Machines, commands, section, without
 from redis_servers import BINARIES, NO_SERVER, STRICT, RedisServer
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(600)]
 
-
-PAGES = [
-    "operate/backup.md",
-    "operate/members.md",
-    "operate/monitoring.md",
-    "operate/security.md",
-    "operate/upgrade.md",
-]
+LOST_MAJORITY = section("operate/backup.md", "A lost majority")
+PAGES = {
+    # test_docs_tutorial.py makes the copy, which is of the tutorial's cluster.
+    "backup": without("operate/backup.md", "Copy production to a laptop", "A lost majority"),
+    # test_docs_console.py sets the priority, on a local cluster. The survivor is the node that this page adds.
+    "members": without("operate/members.md", "Leader priority") + LOST_MAJORITY,
+    "monitoring": section("operate/monitoring.md"),
+    "security": section("operate/security.md"),
+    "upgrade": section("operate/upgrade.md"),
+}
 
 
 def test_the_setup_takes_at_most_twelve_commands() -> None:
-    places = [place for _, place in commands(section("operate/three-machines.md", "Set up"))]
+    places = [place for _, place in commands(section("operate/deploy.md", "Set up"))]
     assert sum(3 if place == "each machine" else 1 for place in places) <= 12
 
 
 def test_three_machines_are_set_up_and_restarted(tmp_path: Path) -> None:
     with Machines(tmp_path) as machines:
-        machines.read(section("operate/three-machines.md").partition("\n## Without systemd\n")[0])
+        machines.read(section("operate/deploy.md").partition("\n## Without systemd\n")[0])
 
 
 @pytest.mark.parametrize("page", PAGES)
 def test_the_commands_of_the_page_work(page: str, tmp_path: Path) -> None:
     with Machines(tmp_path) as machines:
-        machines.read(section("operate/three-machines.md", "Set up"))
-        machines.read(section(page))
+        machines.read(section("operate/deploy.md", "Set up"))
+        machines.read(PAGES[page])
 
 
 @pytest.mark.skipif(not BINARIES, reason=NO_SERVER)
@@ -47,7 +49,7 @@ def test_with_redis_a_nodes_data_is_replaced_and_a_lost_majority_recovered(tmp_p
     server.start()
     try:
         with Machines(tmp_path) as machines:
-            first, _, rest = section("operate/three-machines.md", "Set up").partition("\n2. ")
+            first, _, rest = section("operate/deploy.md", "Set up").partition("\n2. ")
             machines.read(first)
             where = f"127.0.0.1:{server.port}/0"
             for node in ("n1", "n2", "n3"):
@@ -63,7 +65,7 @@ def test_with_redis_a_nodes_data_is_replaced_and_a_lost_majority_recovered(tmp_p
             report = f"raftkit recover raftkit.toml --json > {machines.admin}/n1.json"
             machines.read(typed("n1", stop, report) + typed("", "raftkit kv put newest 1") + typed("n2", stop))
             machines.read(typed("", 'test "$(raftkit recover --choose n1.json)" = n3'))
-            machines.read(section("operate/members.md", "A lost majority").replace("on n4", "on n3"))
+            machines.read(LOST_MAJORITY.replace("on n4", "on n3"))
             machines.read(typed("", "raftkit --timeout 30s kv get newest"))
     finally:
         server.stop()

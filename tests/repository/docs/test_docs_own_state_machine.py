@@ -1,4 +1,4 @@
-"""The commands of ``docs/guides/own-state-machine.md`` run as they are written."""
+"""The commands of ``docs/plugins/state-machine.md`` run as they are written."""
 
 import json
 import os
@@ -18,7 +18,7 @@ from raftkit_core.testing.ports import free_ports
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(180)]
 
-PAGE = Path(__file__).resolve().parents[3] / "docs/guides/own-state-machine.md"
+PAGE = Path(__file__).resolve().parents[3] / "docs/plugins/state-machine.md"
 FENCE = re.compile(r"^( *)```(\w+)\n(.*?)^\1```$", re.DOTALL | re.MULTILINE)
 LOADS_A_FILE = """
         if os.path.exists("old.json"):

@@ -1,4 +1,4 @@
-"""Follows the tutorial in ``docs/extend/plugin-storage.md`` edit by edit, and checks the results that it promises."""
+"""Follows the tutorial in ``docs/plugins/log-storage.md`` edit by edit, and checks the results that it promises."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import pytest
 
 from raftkit_cli.plugins.scaffold import check_name, render, write_package
 
-PAGE = (Path(__file__).resolve().parents[3] / "docs" / "extend/plugin-storage.md").read_text()
+PAGE = (Path(__file__).resolve().parents[3] / "docs" / "plugins/log-storage.md").read_text()
 FILES = dict(re.findall(r"^```py\n# (\S+)\n(.*?)^```$", PAGE, re.DOTALL | re.MULTILINE))
 DIFFS = re.findall(r"^```diff\n(.*?)^```$", PAGE, re.DOTALL | re.MULTILINE)
 STORAGE = "src/raftkit_shelf/log_storage.py"

@@ -1,4 +1,4 @@
-"""docs/guides/recipes.md: every block passes ``mypy --strict``."""
+"""The ready-made parts of docs/guides/timers.md: every block passes ``mypy --strict``."""
 
 import re
 import subprocess
@@ -6,8 +6,9 @@ import sys
 from pathlib import Path
 
 import pytest
+from machines import section
 
-PAGE = (Path(__file__).resolve().parents[3] / "docs" / "guides/recipes.md").read_text()
+PAGE = section("guides/timers.md", "Ready-made parts")
 MAILER, *OTHERS = re.findall(r"^```python\n(.*?)^```$", PAGE, re.DOTALL | re.MULTILINE)
 
 

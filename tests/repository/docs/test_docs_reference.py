@@ -167,7 +167,8 @@ def _hooks() -> dict[str, str]:
 
 
 def test_every_hook_has_a_heading_with_its_exact_signature() -> None:
-    headings = re.findall(r"^## raftkit_\w+\n\n`(.*)`$", (DOCS / "extend/hooks.md").read_text(), re.MULTILINE)
+    page = (DOCS / "plugins/writing-a-plugin.md").read_text()
+    headings = re.findall(r"^### raftkit_\w+\n\n`(.*)`$", page, re.MULTILINE)
     assert sorted(headings) == sorted(_hooks().values())
 
 

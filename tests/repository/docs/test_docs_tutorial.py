@@ -1,4 +1,4 @@
-"""Both parts of the tutorial are followed as they are written, apart from addresses and the installation."""
+"""The tutorial and its deployment are followed as they are written, apart from addresses and the installation."""
 
 import os
 import re
@@ -17,7 +17,8 @@ from machines import Machines, commands, section
 from neighbouring_ports import base_port
 from test_docs_console import FENCE, ROOT
 
-PAGE = (ROOT / "docs/start/tutorial.md").read_text()
+PAGE = section("start/tutorial.md") + section("operate/backup.md", "Copy production to a laptop")
+PRODUCTION = section("operate/deploy.md", "Deploy the tutorial's application")
 EXAMPLE = ROOT / "docs/examples/boxoffice"
 PORTS = ("7401", "7402", "7403", "7501", "8000")
 KEEP_RUNNING = ("python -m boxoffice", "copy node run")
@@ -108,7 +109,7 @@ def test_every_step_gives_what_the_page_shows(tmp_path):
 
 
 def test_the_first_booking_in_production_takes_at_most_ten_commands():
-    lines = [line for line, _ in commands(section("start/production.md"))]
+    lines = [line for line, _ in commands(PRODUCTION)]
     assert any(line.startswith("curl ") for line in lines[:10])
 
 
@@ -126,7 +127,7 @@ def test_every_step_to_production_gives_what_the_page_shows(tmp_path):
         unit = project / "boxoffice-web.service"
         unit.write_text(machines.here(unit.read_text()))
         (machines.admin / "prometheus.yml").write_text(dict(FENCE.findall(section("operate/monitoring.md")))["yaml"])
-        for language, block in FENCE.findall(section("start/production.md").replace("~/", f"{tmp_path}/")):
+        for language, block in FENCE.findall(PRODUCTION.replace("~/", f"{tmp_path}/")):
             if language == "diff":
                 edit(project, block)
             for line, expected in steps(block):

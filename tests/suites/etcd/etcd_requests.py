@@ -4,7 +4,7 @@ Servers number revisions and leases differently. So a request names them by thei
 :class:`Lease`, and ``etcd_transcript.py`` puts in the numbers of each server.
 
 The requests avoid four cases in which etcd's response is an accident of its code. Comments here name them, and
-docs/setups/etcd.md lists them.
+docs/reference/etcd.md lists them.
 """
 
 from __future__ import annotations

@@ -5,7 +5,7 @@
 Half of the faults strike nodes with keys, and half nodes with a class that runs on the leader. ``KILLS`` and
 ``POWER_CUTS`` in the environment set other totals. Every round is a new cluster, seeded by its number. Its history must
 be linearizable, its nodes must come to one state, and nothing acknowledged may be missing or applied twice. Each test
-prints a table at its end; docs/background/reliability.md gives the totals.
+prints a table at its end; docs/reference/reliability.md gives the totals.
 """
 
 from __future__ import annotations

@@ -45,7 +45,7 @@ def on_loopback(configuration):
 
 
 def balancer_command(shop, balancer):
-    _, haproxy, nginx = blocks(PAGE, "Behind a load balancer")
+    _, haproxy, nginx = blocks("operate/deploy.md", "Behind a load balancer")
     if balancer == "haproxy":
         (shop.folder / "haproxy.cfg").write_text(shop.here(on_loopback(haproxy)))
         return "haproxy -db -f haproxy.cfg"
@@ -150,7 +150,7 @@ def test_web_servers_ride_out_a_new_ca_a_new_secret_and_a_rolling_restart(tmp_pa
         installed(program)
     shop = Shop(tmp_path)
     stock, app = tmp_path / "stock.py", tmp_path / "flask_app.py"
-    client = shop.here(blocks(PAGE, "Behind a load balancer")[0].strip())
+    client = shop.here(blocks("operate/deploy.md", "Behind a load balancer")[0].strip())
     stock.write_text(re.sub(r"SyncClient\(.*?\)", client, stock.read_text()))
     app.write_text(app.read_text() + ADDITIONS)
 

@@ -1,4 +1,4 @@
-"""The transport of docs/extend/asgi.md, under uvicorn as the page starts it."""
+"""The transport of docs/plugins/network.md, under uvicorn as the page starts it."""
 
 import os
 import re
@@ -25,7 +25,7 @@ class Instances:
     def __init__(self, folder, stack):
         self.folder, self.stack = folder, stack
         self.ports = dict(zip(("n1", "n2", "n3"), free_ports(3), strict=True))
-        page = (DOCS / "extend/asgi.md").read_text()
+        page = (DOCS / "plugins/network.md").read_text()
         self.page = re.sub(r"\b800([123])\b", lambda port: str(self.ports[f"n{port[1]}"]), page)
         self.members = re.search(r"export MEMBERS=(.*)", self.page)[1]
         self.processes = {}

@@ -128,10 +128,7 @@ def test_the_procedures_of_the_page_work(operator: Operator) -> None:
 
 def test_after_the_types_the_methods_can_be_rolled_back(operator: Operator, tmp_path: Path) -> None:
     section = (
-        (DOCS / "guides/changing-a-class.md")
-        .read_text()
-        .partition("## Deploy the types first")[2]
-        .partition("\n## ")[0]
+        (DOCS / "guides/migrations.md").read_text().partition("## Deploy the types first")[2].partition("\n## ")[0]
     )
     source, deploy_types, deploy_methods, undo = re.findall(r"```\w+\n(.*?)```", section, re.DOTALL)
     for image, name in (("raftkit", "Running"), ("shop:types", "Types"), ("shop:methods", "Methods")):

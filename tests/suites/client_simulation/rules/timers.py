@@ -1,5 +1,4 @@
-"""Timers fire once and never early, waits end, and what expires has one owner until then (guides/timers.md,
-guides/recipes.md)."""
+"""Timers fire once and never early, waits end, and what expires has one owner until then (guides/timers.md)."""
 
 from itertools import combinations
 

@@ -1,4 +1,4 @@
-"""A watch gives every change once and in order, or raises (guides/clients.md, guides/keys.md, setups/etcd.md).
+"""A watch gives every change once and in order, or raises (guides/clients.md, guides/keys.md, reference/etcd.md).
 
 A listing and the watch after it are a copy of some keys at each revision. So they also show what every read and every
 transaction of other users must have returned, which the model of the key-value machine computes.
