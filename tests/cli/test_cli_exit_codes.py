@@ -14,7 +14,7 @@ from raftkit_core import errors
 
 def test_every_error_of_the_core_has_an_exit_code_and_a_next_step() -> None:
     assert set(errors.ERRORS_BY_CODE) <= set(EXIT_CODES)
-    assert set(errors.ERRORS_BY_CODE) <= set(HINTS)
+    assert set(errors.ERRORS_BY_CODE) - set(HINTS) == {"COMMAND_REJECTED", "CONFIG"}, "no one step fits their causes"
 
 
 @pytest.mark.parametrize(

@@ -21,10 +21,10 @@ from raftkit_core.errors import (
     RaftError,
     StorageFull,
     UnknownScheme,
-    Unreachable,
 )
 from raftkit_core.plugins import LoadedPlugins
 from raftkit_core.plugins.install_hints import install_hint
+from raftkit_http.client.retry import unreachable
 
 
 @pytest.mark.parametrize(
@@ -98,7 +98,7 @@ def test_an_unknown_token_is_reported_with_its_file(raftkit: Any) -> None:
 
 def test_the_hint_for_an_unreachable_remote_cluster_does_not_suggest_local_up(raftkit: Any) -> None:
     raftkit.json("context", "set", "prod", endpoint="fake://n1,fake://n2")
-    raftkit.cluster.failure = Unreachable("no node answers", hint="start a cluster: raftkit local up")
+    raftkit.cluster.failure = unreachable({"fake://n1": "connection refused"})
     hint = raftkit.json("status", endpoint=None, code=4)["error"]["hint"]
     assert "raftkit local" not in hint
     assert "raftkit context list" in hint

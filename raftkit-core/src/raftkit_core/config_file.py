@@ -168,7 +168,7 @@ def load_node_file(path: Path | str) -> NodeFile:
         text = read_text(path)
     except FileNotFoundError as error:
         raise ConfigError(
-            f"there is no configuration file {path}", hint="name another with -c, or give flags"
+            f"there is no configuration file {path}", hint="correct the path, or create the file"
         ) from error
     except TooLarge as error:
         raise ConfigError(f"{path} cannot be read: {error}", hint="name a raftkit.toml") from error

@@ -161,7 +161,7 @@ class FencedSession:
                 f"there is no store of {self._context.node_id} at {self.options.location}",
                 subject="store",
                 verb="open",
-                hint="check --storage, --data-dir and --id: they are those of raftkit node run",
+                hint="give the storage, the data folder and the id with which the node runs",
             ) from FileNotFoundError(self.options.location)
         if self._context.read_only and seen.owner:
             self.reads_as = seen.owner
@@ -329,7 +329,7 @@ class FencedSession:
             if identity is not None and identity.cluster != self._context.cluster:
                 raise IdentityError(
                     f"{self.options.location} belongs to cluster {identity.cluster}, not to {self._context.cluster}",
-                    hint="check the prefix in the URL, and --cluster",
+                    hint="check the prefix in the URL, and the cluster name",
                 )
         lock = ""
         if self._process_lock is not None and self._process_lock.path.exists():

@@ -138,7 +138,7 @@ def check_format(path: Path, found: int, form: FileForm = LOG) -> None:
         # parsed message: read in raftkit_core/offline/store.py
         raise IdentityError(
             f"{path} is no database: it says that the node of this folder keeps its log in segments",
-            hint="name that storage, as in --storage segments:log; raftkit storage migrate moves it to SQLite",
+            hint="start the node with the storage segments:log; raftkit storage migrate moves it to SQLite",
         )
     if found > form.newest_format:
         raise IdentityError(

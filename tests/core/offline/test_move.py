@@ -137,7 +137,7 @@ async def test_a_migrated_store_is_the_same_store_and_the_old_one_is_retired(
     assert await identity_a_node_gets(stores, target) == before.identity
     with pytest.raises(NeedsRejoin, match="migrated to") as raised:
         await identity_a_node_gets(stores, source)
-    assert raised.value.hint == f"start the node on the store it was moved to: --storage {target}"
+    assert raised.value.hint == f"start the node on the store it was moved to, with the storage {target}"
 
 
 def place(stores: Any, url: str, log: Any = None) -> StoreLocation:

@@ -74,7 +74,7 @@ async def test_a_new_node_with_another_cluster_name_is_told_how_to_join() -> Non
         raft = cluster.raft("n1")
         with pytest.raises(IdentityError) as refused:
             await Inside(raft).service.hello(hello(raft, cluster="local"))
-        assert refused.value.hint == "if it is to join, start n1 with --cluster local"
+        assert refused.value.hint == "if it is to join, start n1 with the cluster name local"
 
 
 @pytest.mark.claim("api-append-entries-req", "api-vote-req")

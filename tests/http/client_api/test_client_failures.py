@@ -304,7 +304,7 @@ async def test_when_nobody_answers_every_endpoint_is_named_with_its_reason() -> 
             assert f"{stopped} (no answer in time)" in unreachable.value.message
             assert unreachable.value.outcome == "not_applied"
             assert unreachable.value.hint is not None
-            assert "raftkit local up" in unreachable.value.hint
+            assert unreachable.value.hint == "start the nodes, or correct their addresses"
 
 
 @pytest.mark.real_io

@@ -76,6 +76,11 @@ MESSAGES = {
         ("raftkit_http/client/retry.py", "no node answers*"),
         ("raftkit_http/client/watch.py", "no node serves*"),
     ],
+    "the command line explains a refused token": [
+        ("raftkit_cli/remote/client.py", "--token-file"),
+        ("raftkit_http/server/access.py", "name its file: --token-file *"),
+        ("raftkit_http/server/access.py", "name the file of a valid one: --token-file *"),
+    ],
     "the command line fills in the id of a node": [
         ("raftkit_cli/invocation/failures.py", "rejoin ID;"),
         ("raftkit_cli/invocation/failures.py", "* member rejoin ID;*"),

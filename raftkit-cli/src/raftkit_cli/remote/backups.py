@@ -13,6 +13,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from raftkit_cli.invocation.failures import CliError
+from raftkit_cli.invocation.shell_hints import is_about_ca
 from raftkit_cli.remote.cluster_status import PER_NODE_S, collect_status
 from raftkit_cli.remote.snapshot_source import SNAPSHOT_POLL_SECONDS, Source
 from raftkit_core.admin.client import ClusterClient
@@ -238,7 +239,7 @@ async def locate(
     async with aclosing(_staggered([partial(ask, address) for address in addresses], SNAPSHOT_POLL_SECONDS)) as sources:
         async for source in sources:
             return source
-    if isinstance(failure := errors[addresses[0]], Unreachable) and "--cacert" not in (failure.hint or ""):
+    if isinstance(failure := errors[addresses[0]], Unreachable) and not is_about_ca(failure.hint):
         message, hint = f"{node} is out of reach: {failure.message}", f"start {node}, or give its address: -e URL"
         raise Unreachable(message, hint=hint, outcome="not_applied")
     raise failure

@@ -13,6 +13,7 @@ from typing import Any
 import msgspec
 
 from raftkit_cli.invocation.failures import CliError
+from raftkit_cli.invocation.shell_hints import is_about_ca
 from raftkit_core.admin.client import ClusterClient
 from raftkit_core.admin.health import (
     ClusterStatus,
@@ -166,7 +167,7 @@ async def _ask(
     except RaftError as error:
         errors[member.id] = error.message
         # The node is running, but it rejects our credentials or we do not trust its certificate.
-        if isinstance(error, AccessDenied) or "--cacert" in (error.hint or ""):
+        if isinstance(error, AccessDenied) or is_about_ca(error.hint):
             refusing.add(member.id)
     except TimeoutError:
         errors[member.id] = f"no answer within {per_node_s:g} s"

@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable, Sequence
 
 from raftkit_cli.invocation.failures import CliError
+from raftkit_cli.invocation.shell_hints import for_shell, is_about_ca
 from raftkit_core.admin.client import ClusterClient
 from raftkit_core.errors import ConfigError, RaftError
 from raftkit_core.types.autopilot import DiscoveredNode
@@ -64,10 +65,10 @@ class Discovery:
 
     async def pause_after(self, error: RaftError) -> None:
         """Report a failed request, and pause before the next attempt. Raises: CliError when the time is up."""
-        if "--cacert" not in (error.hint or ""):
+        if not is_about_ca(error.hint):
             await self._pause(error.message, "start the nodes, or name one of them: -e URL")
             return
-        hint = error.hint
+        hint = for_shell(error.hint or "")
         if self._withheld is not None:
             hint = f"{hint}; or use the CA and the token of the cluster in use: {self._withheld}"
         # Waiting seldom helps here, so say what to do at once.

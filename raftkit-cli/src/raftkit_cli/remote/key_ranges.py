@@ -149,7 +149,7 @@ async def delete_keys(client: ClusterClient, keys: Selection, invocation: Invoca
         return Deleted(result.deleted, result.revision, 1)
     except TooManyKeys as error:
         if atomic:
-            error.hint = "without --atomic they are deleted in batches"
+            error.hint = "leave out --atomic, to delete them in batches"
             raise
     # Imported here because these modules are slow to import, and other commands for keys do not need them.
     from raftkit_cli.node.offline import Meter

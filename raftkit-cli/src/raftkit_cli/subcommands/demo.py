@@ -219,7 +219,7 @@ def _failed(folder: ClusterFolder, report: Report, error: Exception) -> CliError
     return CliError(
         "DEMO_FAILED",
         f"FAIL  {message}\n{lost if report.reads_back else ''}Last lines of the logs:\n{tails}",
-        hint=f"the data and the whole logs stay in {folder.path}",
+        hint=f"read the whole logs, which stay with the data in {folder.path}",
         data=report.as_data(),
     )
 

@@ -299,7 +299,8 @@ def begin_rotation(path: Path, name: str, *, expires: datetime | None = None) ->
         _, new = _entries_of(name, text, path)
         if new.has_expired:
             raise ConfigError(
-                f"the token {name} has expired", hint="give the new secret its own expiry: --expires DATE"
+                f"the token {name} has expired",
+                hint=f"give the new secret its own expiry: raftkit token rotate {name} --expires DATE",
             )
         _write(path, text)
     return secret, new
@@ -344,7 +345,8 @@ def _only_entry_of(name: str, text: str, path: Path) -> Token:
     if others:
         raise ConfigError(
             f"a rotation is under way: the token {name} has a new secret already",
-            hint=f"once its programs have that secret: raftkit token rotate {name} --finish; to revoke it: --cancel",
+            hint=f"once its programs have that secret: raftkit token rotate {name} --finish; to revoke it:"
+            f" raftkit token rotate {name} --cancel",
         )
     return entry
 

@@ -169,7 +169,7 @@ def _retired_hint(retired: str, node_id: str) -> str:
     if retired.startswith("not finished: "):
         return "the command that fills this store was interrupted: run it again"
     if retired.startswith("migrated to "):
-        return f"start the node on the store it was moved to: --storage {_moved_to(retired)}"
+        return f"start the node on the store it was moved to, with the storage {_moved_to(retired)}"
     return rejoin_hint(node_id)
 
 

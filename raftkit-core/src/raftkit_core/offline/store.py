@@ -67,7 +67,7 @@ def no_store(context: AdapterContext, location: str) -> StorageError:
         f"there is no store of {context.node_id} at {location}",
         subject="store",
         verb="open",
-        hint="check --storage, --data-dir and --id: they are those of raftkit node run",
+        hint="give the storage, the data folder and the id with which the node runs",
     )
 
 

@@ -93,7 +93,7 @@ class Leadership:
         except (ForwardToLeader, ConditionFailed) as error:
             raise LeadershipLost(
                 f"{self.leader_id} no longer leads in term {self.term}; nothing was written",
-                hint="another node may lead already",
+                hint="stop the work that needs leadership: another node may lead already",
             ) from error
 
     async def write_many(
@@ -150,7 +150,8 @@ class LeadershipTerm(Leadership):
         """Raise ``LeadershipLost`` unless :attr:`is_valid` is true."""
         if not self.is_valid:
             raise LeadershipLost(
-                f"{self.leader_id} no longer leads in term {self.term}", hint="another node may lead already"
+                f"{self.leader_id} no longer leads in term {self.term}",
+                hint="stop the work that needs leadership: another node may lead already",
             )
 
 

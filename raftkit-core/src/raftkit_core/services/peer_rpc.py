@@ -301,7 +301,7 @@ class PeerService:
         if cluster != me.cluster or group != me.group:
             hint = "check the addresses: two clusters must not share one"
             if me.cluster_id is None and group == me.group:
-                hint = f"if it is to join, start {me.node_id} with --cluster {cluster}"
+                hint = f"if it is to join, start {me.node_id} with the cluster name {cluster}"
             raise IdentityError(
                 f"{peer} belongs to {cluster}/{group}, {me.node_id} to {me.cluster}/{me.group}", hint=hint
             )

@@ -66,7 +66,7 @@ def _check_node(identity: StoreIdentity | StoreOwner, context: AdapterContext, l
     if identity.group != context.group:
         raise IdentityError(
             f"{location} belongs to group {identity.group!r}, not to {context.group!r}",
-            hint=f"name the group {identity.group!r} (--group, or group= in Python), or give each group its own store",
+            hint=f"open it as the group {identity.group!r}, or give each group its own store",
         )
 
 

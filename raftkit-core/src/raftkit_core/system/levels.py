@@ -327,7 +327,7 @@ class ClusterLevels:
         if name not in theirs and (others := sorted(set(theirs) - {SYSTEM_MACHINE})):
             raise LevelMismatch(
                 f"{self._node_id} runs the state machine {name}, and {peer} runs {others[0]}",
-                hint="start all nodes with the same --state-machine; a node that ran another needs an empty folder",
+                hint="start all nodes with the same state machine; a node that ran another needs an empty folder",
             )
 
     def hear(self, peer: NodeId, theirs: Mapping[str, CodeLevels]) -> None:

@@ -113,7 +113,7 @@ class GroupApis:
         checks run first."""
 
         async def refuse(call: Call) -> web.StreamResponse:
-            hint = f"ask another node, or name the group: --group, Client(group=…), or the header {GROUP_HEADER}"
+            hint = f"ask another node, or name the group: Client(group=…), or the header {GROUP_HEADER}"
             error = Unreachable(message, hint=hint, retryable=True, outcome="not_applied")
             response = route.failure(request, error, caller=call.caller)
             response.force_close()  # a load balancer may give the next connection to another node

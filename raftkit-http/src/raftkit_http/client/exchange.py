@@ -429,7 +429,7 @@ def _refusal_of_size(status: int, body: bytes) -> RequestTooLarge | None:
     text = body[:200].decode(errors="replace").strip()
     # parsed message: made in server/app.py
     if status == 400 and text.startswith("a line is too long"):
-        hint = "the URL contains the prefix of a list, and the query of a watch with its arguments"
+        hint = "shorten the prefix of the list, or the arguments of the watched query: the URL contains them"
         return RequestTooLarge(clean(text), hint=hint)
     return None
 

@@ -20,7 +20,7 @@ NOT_YET_VALID = "its certificate is not valid yet, or a clock is wrong"
 WRONG_NAME = "its certificate does not name the host that was called"
 WRONG_PURPOSE = "its certificate is not for servers"
 CERTIFICATE_HINTS = {
-    NOT_TRUSTED: "name the file with the CA's certificate, as on the nodes: --cacert FILE, or ca= in Python",
+    NOT_TRUSTED: "name the file with the certificate of the nodes' CA as ca=FILE",
     EXPIRED: "renew it at the node; raftkit certs dev ID does so for certificates that it made",
     NOT_YET_VALID: "compare the clocks of this machine and the node's",
     WRONG_NAME: "call the node by a name in its certificate, or add the name: raftkit certs dev ID --host NAME",

@@ -145,13 +145,13 @@ class HttpSettings(msgspec.Struct, frozen=True):
                 f"listening on {listen.host} without TLS would let anyone on that network act as a peer or a client",
                 hint="listen on 127.0.0.1; or use https:// with certificates (raftkit certs dev) and tokens"
                 " (raftkit token new); or, on a network where you trust everybody, add ?insecure=true to the"
-                " network's URL (node run: --insecure)",
+                " network's URL",
             )
         if security.tokens is None and (listen is self.clients or self.clients is None):
             raise ConfigError(
                 f"listening on {listen.host} without tokens would let anyone on that network act as a client",
                 hint="make one (raftkit token new) and name the file: [security] tokens; or add ?insecure=true to the"
-                " network's URL (node run: --insecure)",
+                " network's URL",
             )
 
     def _check_files(self) -> None:
@@ -173,7 +173,7 @@ class HttpSettings(msgspec.Struct, frozen=True):
         if missing:
             raise ConfigError(
                 f"https:// needs {', '.join(missing)}",
-                hint="make them: raftkit certs dev; then name them under [security], or as --ca, --cert and --key",
+                hint="make them: raftkit certs dev; then name them under [security], or in Security(…)",
             )
         if given and not set(given) & set(needed):
             # With certificates configured, http:// is probably a typo for https://.
@@ -213,7 +213,8 @@ def parse_peer_address(peer: str, *, scheme: Scheme | None = None, networks: tup
         raise ConfigError(error.message, hint=error.hint) from None
     if scheme is not None and address.scheme != scheme:
         raise ConfigError(
-            f"the peer address {_shown(peer)} is not {scheme}://", hint="TLS is for all peers of a cluster or for none"
+            f"the peer address {_shown(peer)} is not {scheme}://",
+            hint="use TLS for all peers of a cluster, or for none",
         )
     refused = why_refused(address.host, networks)
     if refused is not None:

@@ -86,7 +86,8 @@ class TlsContexts:
             named = ", ".join(sorted(own.ids)) or "no node"
             raise ConfigError(
                 f"the certificate {security.cert} is that of {named}, not of {node_id}",
-                hint=f"name that of {node_id}: --cert and --key, or [security]; raftkit certs dev {node_id} makes one",
+                hint=f"name that of {node_id} under [security], or in Security(…);"
+                f" make one: raftkit certs dev {node_id}",
             )
         for problem in own.problems:
             logger.warning("peers will refuse %s: %s", security.cert, problem)

@@ -221,7 +221,7 @@ async def _require_owner(
     if await owner() not in (None, call.caller.name):
         raise AccessDenied(
             f"{what} does not belong to the token {call.caller.name!r}",
-            hint="a token with prefixes can use only the leases and sessions that it has created",
+            hint="use a lease or session that this token has created, or a token without prefixes",
         )
     return True
 

@@ -113,7 +113,7 @@ async def no_such_route(call: Call) -> web.Response:
     path = call.request.path
     hint = "GET /v1 lists what there is; /ui is the page"
     if path == "/version" or path.startswith(("/v3/", "/v3beta/")):
-        hint = "to serve etcd's API, start the node with --etcd-api, or add ?etcd_api=true to its network URL"
+        hint = "to serve etcd's API, add ?etcd_api=true to the network URL, or use raftkit node run --etcd-api"
     # parsed message: read in client/base.py
     raise NotFound(f"there is no {quoted(path)}", hint=hint)
 

@@ -125,7 +125,7 @@ class MembershipHandler:
                 silent = ", ".join(voter for voter in voters if voter not in answering)
                 return QuorumWouldBeLost(
                     f"of the voters {', '.join(voters)} only {len(reached)} answer; silent: {silent}",
-                    hint="start them first, or force the change: --force, force=True",
+                    hint="start them first, or force the change: force=True",
                 )
         return None
 

@@ -161,7 +161,10 @@ class _Slot:
     def read(self, data: UserValue) -> UserValue:
         """Give new input its type, and validate it."""
         if self.value is not UNSET and isinstance(data, dict | list) and not self._survives_json():
-            hint = "set single fields, take it from a backup with --from, or change it in a command of your own"
+            hint = (
+                "set single fields; or change it in a command of your own; or take it from a backup:"
+                " raftkit state set PATH --from FILE"
+            )
             raise CommandRejected("JSON cannot express the old value exactly", hint=hint)
         value = self._validated(data)
         if (unknown := unknown_field(data, value)) is not None:

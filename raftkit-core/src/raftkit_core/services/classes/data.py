@@ -71,7 +71,7 @@ class DataService:
         await own.settled()
         if not isinstance(state := own._state, State):
             raise LevelTooLow(
-                "the cluster still follows the rules of release 0.1.13", hint="read a backup: --from FILE"
+                "the cluster still follows the rules of release 0.1.13", hint="read a backup: raftkit state --from FILE"
             )
         return state
 

@@ -188,7 +188,7 @@ class EditService:
                 await within(self._compact(request.snapshot_index), timeout, f"the snapshot of {self._id}")
             except TimeoutError as error:
                 raise WaitTimeout(
-                    str(error), hint="give it more time: --wait, or timeout= in Python", retryable=False
+                    str(error), hint="give the snapshots more time: timeout=SECONDS", retryable=False
                 ) from None
             core.worker.set_prepared_for_edit(core.write_limit.pause is _paused)
             log.warning("node %s is prepared for an edit and accepts no commands; %s", self._id, CANCEL_HINT)

@@ -102,7 +102,7 @@ class SegmentStore:
             raise StorageError(
                 f"there is no store of {node_id} at {self._folder}",
                 verb="open",
-                hint="check --storage, --data-dir and --id: they are those of raftkit node run",
+                hint="give the storage, the data folder and the id with which the node runs",
             )
         if self._context.data_dir is not None and not self._is_migration_target:
             check_no_database(self._context.data_dir)
