@@ -1,6 +1,7 @@
 """The default run's one real cluster: three processes with the command line and HTTP, and a killed leader."""
 
 import os
+import re
 import subprocess
 import sys
 
@@ -11,5 +12,7 @@ def test_demo_prints_its_steps_and_pass(tmp_path):
     done = subprocess.run(command, env=environment, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     assert done.stdout.startswith("PASS  200 writes acknowledged, 0 lost")
-    for word in ("elected LEADER", "kill -9", "acknowledged", "restarted", "same state at index"):
+    for word in ("elected leader", "kill -9", "acknowledged", "restarted", "3 nodes have the same state"):
         assert word in done.stderr
+    assert re.search(r"\(hash [0-9a-f]{8}\)$", done.stderr)
+    assert [line for line in (done.stderr + done.stdout).splitlines() if len(line) > 80] == []

@@ -23,6 +23,7 @@ from raftkit_core.errors import RaftError
 
 DEMO_KEY_COUNT = 200
 DEMO_POLL_S = 0.03
+DIGEST_DIGITS = 8
 REQUEST_S = 3.0
 """Timeout of one request in seconds: longer than an election, so that most writes need no retry."""
 STEP_TIMEOUT_S = 20.0
@@ -67,15 +68,13 @@ class Scenario:
             half = DEMO_KEY_COUNT // 2
             await self._write(writer, range(half))
             self._print_step(
-                f"writes 1 to {half} acknowledged   p50 {report.percentile_ms(0.5)} ms"
-                f"   p99 {report.percentile_ms(0.99)} ms"
+                f"writes 1 to {half} acknowledged (latency p50 {report.percentile_ms(0.5)} ms,"
+                f" p99 {report.percentile_ms(0.99)} ms)"
             )
             killed = await self._fail_over(client, writer, half)
             await self._write(writer, range(half + 2, DEMO_KEY_COUNT))
-            self._print_step(
-                f"writes {half + 1} to {DEMO_KEY_COUNT} acknowledged   {report.unknown} with unknown outcome"
-                " on the way, each repeated (harmless in this demo)"
-            )
+            retried = f" ({report.unknown} retried after a lost response)" if report.unknown else ""
+            self._print_step(f"writes {half + 1} to {DEMO_KEY_COUNT} acknowledged{retried}")
             if self._is_durable and killed not in self._alive:
                 await self._restart(client, killed)
             if report.reads_back:
@@ -96,7 +95,7 @@ class Scenario:
             self._invocation.out.note(f"  {node.id}  {folder.cluster.url(node)}  pid {node.pid}")
         served = await until_served(client, folder, self._alive, wait_s=STEP_TIMEOUT_S)
         report.first_leader, report.election_s = served.leader, time.monotonic() - began
-        self._print_step(f"{served.leader} elected LEADER, term {served.term}: it serves")
+        self._print_step(f"{served.leader} is elected leader in term {served.term}")
 
     async def _write(self, writer: Writer, numbers: range) -> None:
         self._report.keys = DEMO_KEY_COUNT if self._report.reads_back else 0
@@ -109,7 +108,7 @@ class Scenario:
         folder, report = self._folder, self._report
         leader = folder.cluster.node(await self._leader(client))
         report.killed, report.killed_after = leader.id, report.acknowledged
-        self._print_step(f"kill -9 {leader.id} (the leader, pid {leader.pid}) while writing goes on")
+        self._print_step(f"kill -9 {leader.id} (the leader, pid {leader.pid}) while the client keeps writing")
         self._alive.remove(leader)
         loop = asyncio.get_running_loop()
         writing = asyncio.create_task(writer.write(number, is_timed=False))
@@ -128,8 +127,7 @@ class Scenario:
         # A follower may still report the killed node as leader. Ignore that answer unless the node was restarted.
         report.next_leader = await self._leader(client, not_this=None if leader in self._alive else leader.id)
         self._print_step(
-            f"{report.next_leader} LEADER: the first write sent after the kill is acknowledged"
-            f" {report.failover_s:.2f} s later"
+            f"{report.next_leader} is the leader now; writes resume {report.failover_s:.2f} s after the kill"
         )
         return leader
 
@@ -154,7 +152,6 @@ class Scenario:
         folder.start(node, tied=self._is_tied)
         self._alive.append(node)
         await until_answers(client, folder, node, wait_s=STEP_TIMEOUT_S)
-        answered_s = time.monotonic() - began
         report.is_restarted = True
         deadline = began + STEP_TIMEOUT_S
         while True:
@@ -171,16 +168,13 @@ class Scenario:
                 )
             await asyncio.sleep(DEMO_POLL_S)
         report.catch_up_s = time.monotonic() - began
-        self._print_step(
-            f"restarted {node.id}: answers after {answered_s:.2f} s, caught up to {own.applied} after"
-            f" {report.catch_up_s:.2f} s"
-        )
+        self._print_step(f"restarted {node.id}; it catches up with the others in {report.catch_up_s:.2f} s")
 
     async def _read_back(self, writer: Writer) -> None:
         report = self._report
         report.lost = await writer.missing()
         kept = report.acknowledged - len(report.lost)
-        self._print_step(f"read back: {kept} of {report.acknowledged} acknowledged keys present with their value")
+        self._print_step(f"read back: {kept} of {report.acknowledged} acknowledged writes are present")
         if report.lost:
             raise CliError(
                 "DEMO_FAILED",
@@ -211,10 +205,9 @@ class Scenario:
             raise CliError("DEMO_FAILED", "the state machine gives no digest, so the nodes' states cannot be compared")
         if not report.digests_equal:
             raise CliError("DEMO_FAILED", f"the nodes differ at index {report.digest_index}: {report.digests}")
-        names = " ".join(report.digests)
-        self._print_step(
-            f"{names} hold the same state at index {report.digest_index}: {next(iter(report.digests.values()))}"
-        )
+        nodes = "1 node has this" if len(answers) == 1 else f"{len(answers)} nodes have the same"
+        digest = str(answers[0].digest)[:DIGEST_DIGITS]
+        self._print_step(f"{nodes} state at log index {report.digest_index} (hash {digest})")
 
     async def _answers(self, client: ClusterClient, *, digest: bool) -> list[NodeStatus]:
         """The status of all running nodes that answer."""

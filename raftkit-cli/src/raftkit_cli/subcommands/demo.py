@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import shutil
 import signal
+import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator
@@ -19,6 +20,7 @@ from raftkit_cli.demo.scenario import Scenario
 from raftkit_cli.invocation.contexts import remember_local
 from raftkit_cli.invocation.failures import CliError, Terminated
 from raftkit_cli.invocation.options import Duration, Invocation, Subcommand, pass_invocation
+from raftkit_cli.invocation.output import wrapped
 from raftkit_cli.invocation.plugins import check_schemes, has_keys
 from raftkit_cli.plugins.samples import read_commands
 from raftkit_core.defaults import NEW_CLUSTER_STORAGE
@@ -114,9 +116,8 @@ def demo(
     def tell(text: str) -> None:
         invocation.out.note(f"[{time.monotonic() - began:5.2f}s] {text}")
 
-    invocation.out.note(
-        f"Starting {nodes} nodes in {path} ({storage} storage, {network} network, {state_machine} state machine)"
-    )
+    parts = f"storage: {storage.removesuffix(':')}, network: {cluster.network}, state machine: {state_machine}"
+    invocation.out.note(wrapped(f"Starting {nodes} node{'s' * (nodes > 1)} ({parts})", sys.stderr))
     scenario = Scenario(
         invocation, folder, report, tell, is_durable=is_durable, is_tied=keep is None, commands=commands
     )
@@ -231,9 +232,8 @@ def _pass(invocation: Invocation, folder: ClusterFolder, report: Report, *, is_k
         verdict = out.style("PASS", "green")
         found = f"{len(report.lost)} lost" if report.reads_back else "equal states"
         out.line(
-            f"{verdict}  {report.acknowledged} writes acknowledged, {found}, "
-            f"{report.unknown} unknown on the way; {report.failover_s or 0:.2f} s without a leader; "
-            f"{report.seconds:.1f} s in all"
+            f"{verdict}  {report.acknowledged} writes acknowledged, {found}; "
+            f"failover {report.failover_s or 0:.2f} s, total {report.seconds:.1f} s"
         )
         if is_kept:
             out.line(f"The cluster is still running in {folder.path}:")
