@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from raftkit_cli.cluster.layout import ClusterFolder, LocalCluster, free_ports, is_port_free, tail
+from raftkit_cli.cluster.layout import ClusterFolder, LocalCluster, default_dir, free_ports, is_port_free, tail
 from raftkit_cli.cluster.process import kill_now, send, start_token, state_of, wait_gone
 from raftkit_cli.invocation.contexts import all_contexts, remember_local, save_context
 from raftkit_cli.invocation.failures import CliError
@@ -226,3 +226,29 @@ def test_a_local_cluster_leaves_the_users_own_context_of_its_name(raftkit: Any, 
         assert all_contexts()[0] == "local-2"
     assert raftkit("local", "down", endpoint=None).exit_code == 0
     assert all_contexts() == (None, own)
+
+
+def test_a_plain_down_leaves_its_folder_as_the_default_until_another_cluster_starts(
+    raftkit: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv("RAFTKIT_LOCAL_DIR")
+    monkeypatch.setattr("raftkit_cli.cluster.layout.home_folder", lambda _: tmp_path)
+    usual = tmp_path / "local"
+    folder = make_folder(tmp_path / "trial")
+    folder.save()
+
+    def down(*words: str) -> str:
+        save_context("local", endpoints=["fake://n1"], directory=folder.path)
+        return str(raftkit("local", "down", *words, endpoint=None).stderr)
+
+    assert down().endswith("Start again: raftkit local up\n")
+    assert default_dir() == folder.path
+    make_folder(usual).save()
+    assert f"in {usual} has" in raftkit.json("local", "up", "--nodes", "5", code=9, endpoint=None)["error"]["message"]
+
+    assert down("--dir", str(folder.path)).endswith(f"Start again: raftkit local up --dir {folder.path}\n")
+    assert default_dir() == usual
+
+    down()
+    (folder.path / "cluster.json").unlink()
+    assert default_dir() == usual

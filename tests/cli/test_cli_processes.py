@@ -176,7 +176,7 @@ def test_the_nodes_of_a_killed_demo_exit(shell: Shell) -> None:
         for line in process.stdout:
             if " pid " in line and line.startswith("  n"):
                 pids.append(int(line.rsplit(maxsplit=1)[1]))
-            if "elected LEADER" in line:
+            if "elected leader" in line:
                 break
         process.kill()
         process.communicate(timeout=30)
@@ -187,6 +187,15 @@ def test_the_nodes_of_a_killed_demo_exit(shell: Shell) -> None:
 
 
 # --- local ----------------------------------------------------------------------------------------------------------
+
+
+def test_a_plain_up_starts_the_cluster_that_a_plain_down_has_stopped_and_lists_its_nodes_once(shell: Shell) -> None:
+    address = up(shell)["endpoints"][0]
+    shell.json("kv", "put", "a", "1")
+    shell.json("local", "down")
+    again = shell("local", "up")
+    assert (again.stdout + again.stderr).count(address) == 1
+    assert shell.json("kv", "get", "a")["data"]["value"] == "1"
 
 
 def test_a_local_cluster_lives_through_kill_pause_restart_and_down(shell: Shell) -> None:
