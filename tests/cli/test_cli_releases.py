@@ -4,15 +4,19 @@ from __future__ import annotations
 
 import pytest
 
-from raftkit_cli.remote.releases import release_lines
+from raftkit_cli.remote.releases import release_lines, version_words
 from raftkit_core.admin.health import ClusterStatus
 from raftkit_core.admin.status import LevelStatus, NodeStatus
 
 
-def lines(*answers: NodeStatus | None) -> list[str]:
+def status(*answers: NodeStatus | None) -> ClusterStatus:
     found = {f"n{number}": answer for number, answer in enumerate(answers, start=1)}
     asked = next(answer for answer in answers if answer is not None)
-    return release_lines(ClusterStatus(asked, found, {}))
+    return ClusterStatus(asked, found, {})
+
+
+def lines(*answers: NodeStatus | None) -> list[str]:
+    return release_lines(status(*answers))
 
 
 def node(version: str = "0.1.2", **level: object) -> NodeStatus:
@@ -21,12 +25,14 @@ def node(version: str = "0.1.2", **level: object) -> NodeStatus:
 
 
 def test_a_cluster_with_one_version_and_no_levels_prints_only_the_version() -> None:
-    assert lines(NodeStatus(id="n1", cluster="demo", version="0.1.2")) == ["raftkit 0.1.2"]
+    only = NodeStatus(id="n1", cluster="demo", version="0.1.2")
+    assert (version_words(status(only, None)), lines(only, None)) == ("raftkit 0.1.2", [])
 
 
 def test_versions_that_differ_are_listed_with_their_nodes() -> None:
     old = NodeStatus(id="n1", cluster="demo", version="0.1.0")
     assert lines(old, node(), node())[0] == "raftkit 0.1.0 on n1, 0.1.2 on n2 n3"
+    assert version_words(status(old, node())) == "mixed versions"
 
 
 @pytest.mark.parametrize(
@@ -53,6 +59,6 @@ def test_the_system_machine_is_named_only_if_a_node_keeps_its_level_down() -> No
         levels = {"system/1": LevelStatus(**{"level": 1, "newest": 3} | level)}  # type: ignore[arg-type]
         return NodeStatus(id="n", cluster="demo", version="0.1.5", levels=levels)
 
-    assert lines(system(), system(), None) == ["raftkit 0.1.5"]
-    assert lines(system(level=3), system(level=3)) == ["raftkit 0.1.5"]
+    assert lines(system(), system(), None) == []
+    assert lines(system(level=3), system(level=3)) == []
     assert lines(system(), system(newest=1))[-1] == "system/1 is at level 1 of 3: n2 knows 1"

@@ -17,14 +17,19 @@ from raftkit_core.types.kv import CompareAndSet, Delete, Put
 
 def test_status_shows_every_node_and_one_verdict(raftkit: Any) -> None:
     assert raftkit("status").stdout == (
-        "demo  healthy  leader n2  term 7\n"
+        "demo  healthy  leader n2  term 7  raftkit 0.1.0\n"
         "3 of 3 voters answer, tolerates 1 more failure\n"
         "NODE  ROLE      UP  TERM  LAST  COMMIT  APPLIED  BEHIND     SEEN   SNAP  SIZE\n"
         "n1    follower  ok  7     20    20      20       0          12 ms  -     96 KiB\n"
         "n2    LEADER    ok  7     20    20      20       -          -      -     96 KiB\n"
         "n3    follower  ok  7     18    18      18       2 / 1.4 s  12 ms  -     96 KiB\n"
-        "raftkit 0.1.0\n"
     )
+
+
+def test_the_help_of_status_explains_every_column(raftkit: Any) -> None:
+    columns = raftkit("status").stdout.splitlines()[2].split()
+    explained = [line.split()[0] for line in raftkit("status", "--help").stdout.splitlines() if line.strip()]
+    assert [word for word in explained if word in columns] == columns
 
 
 def test_status_fits_a_terminal_of_80_columns(raftkit: Any) -> None:

@@ -38,7 +38,7 @@ def test_a_narrow_terminal_gets_fewer_whole_columns(
     raftkit.cluster.down = {"n3"}
     terminal.setenv("COLUMNS", str(columns))
     lines = raftkit("status").stdout.splitlines()
-    header, *rows = lines[-5:-1]
+    header, *rows = lines[-4:]
     assert header.split() == left.split()
     assert all(len(line) <= columns for line in (header, *rows))
     assert [row[header.index("UP") :].split()[0] for row in rows] == ["ok", "ok", "NO"]
