@@ -9,6 +9,9 @@ from functools import partial
 import pytest
 from catalogue import Catalogue
 
+from raftkit_core import Replicated, command, query
+from raftkit_core.recipes import WorkQueue
+
 
 @pytest.fixture(scope="module")
 def url(serving) -> Iterator[str]:
@@ -151,3 +154,36 @@ def test_a_call_for_another_machine_names_both(call, raftkit, serving) -> None:
         assert refused.exit_code == 3
         assert "the cluster runs kv/1, which has no method 'add'" in refused.stderr
         assert "kv/1, which is no replicated class" in raftkit("call", endpoint=url).stdout
+
+
+class Mailer(Replicated, name="mailer/1", run_on="leader"):
+    outbox: WorkQueue[str]
+
+    @command
+    def send(
+        self, to: str | None = None, is_urgent: bool = False, copies: tuple[str | None, ...] = ("a", None)
+    ) -> None:
+        """Queue a mail, e.g. ``Hello``, in 1.5 s. Nobody waits
+        for it."""
+
+    @query
+    def sent(self) -> int:
+        return 0
+
+
+@pytest.mark.slow
+def test_the_own_methods_come_first_with_one_sentence_and_defaults_as_in_python(raftkit, serving) -> None:
+    with serving(Mailer) as url:
+        lines = raftkit("--timeout", "30s", "call", endpoint=url).stdout.splitlines()
+    assert lines[2:10] == [
+        "Commands:",
+        '  send(to: str | None = None, is_urgent: bool = False, copies: tuple[str | None, ...] = ["a", None]) -> None',
+        "      Queue a mail, e.g. Hello, in 1.5 s.",
+        "",
+        "Queries:",
+        "  sent() -> int",
+        "",
+        "Commands of outbox:",
+    ]
+    titles = [line for line in lines[10:] if line.startswith(("Commands", "Queries"))]
+    assert titles == ["Queries of outbox:", "Commands of every class:", "Queries of every class:"]

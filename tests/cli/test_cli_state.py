@@ -11,8 +11,9 @@ import pytest
 from office import Booking, Office, apply
 
 from raftkit_cli.invocation import output
-from raftkit_core import Config, Node, open_raft, read_backup
+from raftkit_core import Config, Node, Replicated, open_raft, read_backup
 from raftkit_core.errors import ConfigError
+from raftkit_core.recipes import ExpiringDict, WorkQueue
 from raftkit_core.state_machine.simple import SimpleStateMachine
 from raftkit_core.testing.ports import free_urls
 from raftkit_http import SyncClient
@@ -157,3 +158,22 @@ def test_a_backup_of_another_cluster_is_named_before_the_question(run, raftkit, 
         assert f"from a backup of another cluster, {own}" in asked
         assert own in raftkit(*words, "--dry-run", endpoint=other).stderr
         assert raftkit.json(*words, "--yes", endpoint=other)["data"]["other_cluster"] == own
+
+
+class Depot(Replicated, name="depot/1", run_on="leader"):
+    total: int
+    jobs: WorkQueue[str]
+    seen: ExpiringDict[str, int]
+
+
+def test_a_part_is_one_row_unless_all_attributes_are_asked_for(raftkit, serving, tmp_path):
+    with serving(Depot) as url:
+        run = partial(raftkit, "--timeout", "30s", endpoint=url)
+        for item in "ab":
+            assert run("call", "jobs.put", f"item={item}").exit_code == 0
+        run("snapshot", "save", str(tmp_path / "saved"))
+        for source in (), ("--from", str(tmp_path / "saved")):
+            rows = [line.split() for line in run("state", *source).stdout.splitlines()]
+            assert rows == [["ATTRIBUTE", "ITEMS"], ["total", "-"], ["jobs.*", "2"], ["seen.*", "0"]]
+        assert "jobs._ready_count" in run("state", "-v").stdout
+        assert lines(run("state", "--json"))[0]["data"]["attributes"]["jobs._jobs"] == 2

@@ -42,8 +42,17 @@ def signature(method: MethodInfo) -> str:
 def _declaration(parameter: ParameterInfo) -> str:
     if parameter.required:
         return f"{parameter.name}: {parameter.type}"
-    default = json.dumps(parameter.schema["default"], ensure_ascii=False) if "default" in parameter.schema else "…"
+    default = _literal(parameter.schema["default"]) if "default" in parameter.schema else "…"
     return f"{parameter.name}: {parameter.type} = {default}"
+
+
+def _literal(value: Any) -> str:
+    """Format decoded JSON as Python writes it, with ``None`` for ``null``."""
+    if isinstance(value, list):
+        return f"[{', '.join(map(_literal, value))}]"
+    if isinstance(value, dict):
+        return f"{{{', '.join(f'{_literal(key)}: {_literal(each)}' for key, each in value.items())}}}"
+    return json.dumps(value, ensure_ascii=False) if isinstance(value, str) else repr(value)
 
 
 def parse_arguments(method: MethodInfo, words: Sequence[str], definitions: Mapping[str, Schema]) -> dict[str, Any]:

@@ -41,8 +41,9 @@ _path_argument = click.argument("path", metavar="ATTR [KEY]...", nargs=-1, requi
 def state(invocation: Invocation, file: Path | None) -> None:
     """See, export, follow and correct the data of a class.
 
-    Without a command, it lists the attributes with their sizes, and the indexes of a running cluster. Reading needs
-    the role backup, and correcting admin.
+    Without a command, it lists the attributes with their sizes, and the indexes of a running cluster. A part has one
+    row, NAME.*, with the size of its first collection, such as the jobs of a queue; -v lists its attributes. Reading
+    needs the role backup, and correcting admin.
 
     \b
     raftkit state
@@ -56,13 +57,25 @@ def state(invocation: Invocation, file: Path | None) -> None:
         sizes = with_client(invocation, lambda client: client.state_sizes())
     else:
         sizes = StateSizes(_with_data(invocation, file, _counted))
-    rows = [(printable(name), "-" if size is None else str(size)) for name, size in sizes.attributes.items()]
+    shown = sizes.attributes if invocation.out.verbose else _with_parts_folded(sizes.attributes)
+    rows = [(printable(name), "-" if size is None else str(size)) for name, size in shown.items()]
 
     def show() -> None:
         invocation.out.table(("ATTRIBUTE", "ITEMS"), rows)
         show_indexes(invocation.out, sizes.indexes, sizes.index_examples)
 
     invocation.out.result("state", msgspec.to_builtins(sizes), show)
+
+
+def _with_parts_folded(sizes: dict[str, int | None]) -> dict[str, int | None]:
+    """Replace the attributes of each part, which have dotted names, by one row with the first of their sizes."""
+    folded: dict[str, int | None] = {}
+    for name, size in sizes.items():
+        part, dot, _ = name.partition(".")
+        row = f"{part}.*" if dot else name
+        if folded.get(row) is None:
+            folded[row] = size
+    return folded
 
 
 async def _counted(data: DataCalls) -> dict[str, int | None]:
