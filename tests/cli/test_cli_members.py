@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from itertools import cycle
 from typing import Any
 
@@ -175,3 +176,22 @@ def test_a_voter_can_be_stopped_only_if_a_majority_of_sound_voters_remains(raftk
     assert [raftkit("health", "--can-stop", node_id).exit_code for node_id in ("n3", "n9")] == [0, 3]
     assert raftkit("health", "--can-stop", "n1", "--can-stop", "n3").exit_code == 2
     assert [node["flaws"] for node in raftkit.json("status")["data"]["nodes"]] == [[], [], ["stalled"]]
+
+
+@pytest.mark.slow
+def test_a_dry_run_refuses_the_addresses_that_the_leader_refuses(raftkit: Any, serving: Any) -> None:
+    malformed = ["127.0.0.1:7404", "n4", "https://127.0.0.1:7404", "http://", "http://127.0.0.1:99999"]
+    malformed += [
+        "http://127.0.0.1:0",
+        "http://127.0.0.1:7404/v1",
+        "http://me@127.0.0.1:7404",
+        "http://127.0.0.1 :7404",
+    ]
+    with serving() as url:
+        add = partial(raftkit, "--timeout", "30s", "member", "add", "n4", endpoint=url)
+        for address in malformed:
+            assert add(address).exit_code != 0, address
+            assert "[CONFIG]" in add(address, "--dry-run").stderr, address
+        assert "[CONFIG]" in add("http://127.0.0.1:7404", "--client", "a b", "--dry-run").stderr
+        for address in ("http://127.0.0.1:7404", "http://localhost/", "http://[::1]:7404"):
+            assert add(address, "--dry-run").exit_code == 0, address
