@@ -152,6 +152,8 @@ async def test_the_page_shows_the_cluster_and_its_changes(monkeypatch) -> None:
         leader = rafts["n1"].current_leader()
         assert leader is not None
         assert await page.text("#f-leader") == leader
+        voters = await page.run("return document.getElementById('f-quorum').parentNode.textContent")
+        assert voters == "Voters up3 of 3"
         cards = await page.run("return [...document.querySelectorAll('.member')].map(card => card.innerText)")
         assert len(cards) == 3
         assert [("Leader" in card, "answers" in card) for card in cards] == [
@@ -192,6 +194,7 @@ async def test_the_page_shows_the_cluster_and_its_changes(monkeypatch) -> None:
         assert await page.text("#health-next") == f"start {gone}"
         refused = "return document.querySelector('.member[data-state=down]').innerText.includes('connection refused')"
         await page.until(refused, "the reason")
+        assert f"{gone} at {urls[gone]}: connection refused" in await page.text(".member[data-state=down] .trouble")
         assert await page.run(RED) == [gone]
         await page.size(1200, 900)
         await page.colours("light")

@@ -7,6 +7,7 @@ import ssl
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from http import HTTPStatus
+from urllib.parse import urlsplit
 
 import aiohttp
 
@@ -144,6 +145,7 @@ async def dial_frames(
 
     Raises: Unreachable.
     """
+    address = urlsplit(url)._replace(path="").geturl()
     try:
         response = await session.get(
             url,
@@ -155,11 +157,11 @@ async def dial_frames(
     except aiohttp.ClientSSLError as error:
         reason = reason_of(error)
         hint = "one CA must have signed both certificates" if reason == NOT_TRUSTED else CERTIFICATE_HINTS.get(reason)
-        raise Unreachable(f"no TLS with {name} at {url}: {reason}", hint=hint) from error
+        raise Unreachable(f"no TLS with {name} at {address}: {reason}", hint=hint) from error
     except (aiohttp.ClientError, OSError) as error:
         # For a DNS error, show the error itself: the message of ``AllowedAddresses`` says more than ``reason_of``.
         is_name = isinstance(error, aiohttp.ClientConnectorDNSError)
-        raise Unreachable(f"cannot connect to {name} at {url}: {error if is_name else reason_of(error)}") from error
+        raise Unreachable(f"cannot connect to {name} at {address}: {error if is_name else reason_of(error)}") from error
     held = response.connection
     if (
         response.status != HTTPStatus.SWITCHING_PROTOCOLS
@@ -169,13 +171,14 @@ async def dial_frames(
     ):
         response.close()
         raise Unreachable(
-            f"{name} at {url} answered with HTTP status {response.status}", hint="is this the peer address of a node?"
+            f"{name} at {address} answered with HTTP status {response.status}",
+            hint="is this the peer address of a node?",
         )
     known = certified_ids(held.transport.get_extra_info("peercert"))
     if tls is not None and name not in known:
         response.close()
         raise Unreachable(
-            f"the certificate at {url} is that of {', '.join(sorted(known)) or 'no node'}, not of {name}",
+            f"the certificate at {address} is that of {', '.join(sorted(known)) or 'no node'}, not of {name}",
             hint="check the addresses: raftkit member list",
         )
     return FrameLink(response, connection, name, max_frame_bytes)

@@ -252,7 +252,7 @@ function autopilot(cluster) {
 // --- members --------------------------------------------------------------------------------------------------------
 
 const FACTS = [
-  ["term", "Term"], ["last", "Last entry"], ["commit", "Committed"], ["applied", "Applied"], ["behind", "Behind"],
+  ["term", "Term"], ["last", "Last entry"], ["commit", "Committed"], ["applied", "Applied"], ["behind", "Entries behind"],
   ["contact", "Last contact"], ["snapshot", "Snapshot"], ["store", "Log size"], ["up", "Up for"],
 ];
 
@@ -325,9 +325,12 @@ function fill(parts, node, cluster, span) {
   bar(parts.bar, node, span);
 }
 
+// The bars end at the leader's last entry, so that a gap at the end of a bar is what "Entries behind" counts.
+// Other nodes may report later, and then have more.
 function spanOf(cluster) {
   const states = cluster.nodes.map((node) => node.status).filter(Boolean);
-  const end = Math.max(1, ...states.map((status) => status.last_log_index || 0));
+  const leader = states.find((status) => status.id === cluster.leader);
+  const end = Math.max(1, ...(leader ? [leader] : states).map((status) => status.last_log_index || 0));
   return {start: Math.min(end - 1, ...states.map((status) => status.purged || 0)), end};
 }
 
@@ -491,10 +494,10 @@ function charts() {
     return make("li", {}, key, id === cluster.leader ? `${id} (leader)` : `${id}: ${count(latest.lag.get(id))}`);
   }));
   const rates = known.samples.map((one) => [one.at, one.rate]);
-  const shown = latest.rate === null ? "not known yet" : count(Math.round(latest.rate));
+  const shown = latest.rate === null ? "no data" : count(Math.round(latest.rate));
   chart($("rate-chart"), [{colour: "var(--accent)", area: true, points: rates}], `Entries committed per second now: ${shown}`);
   const peak = Math.max(0, ...rates.map((point) => point[1] || 0));
-  say($("rate-note"), `Now ${shown}, highest ${count(Math.round(peak))}.`);
+  say($("rate-note"), latest.rate === null ? "No data yet." : `Now ${shown}, highest ${count(Math.round(peak))}.`);
 }
 
 // --- events ---------------------------------------------------------------------------------------------------------
@@ -557,10 +560,20 @@ async function showAttributes() {
   const found = await askData("v1/state");
   const sizes = Object.entries(found?.attributes || {});
   const byIndex = (found?.indexes || []).map((each) => make("option", {value: each.name, text: `${each.name} (index)`}));
-  $("data-sizes").replaceChildren(...sizes.map(([text, size]) => (
+  $("data-sizes").replaceChildren(...withPartsFolded(sizes).map(([text, size]) => (
     make("tr", {}, make("th", {scope: "row", text}), make("td", {text: count(size)})))));
   $("data-attribute").replaceChildren(...sizes.map(([text]) => make("option", {text})), ...byIndex);
   $("data-form").hidden = !sizes.length;
+}
+
+// A part has one row, with the size of its first collection, as in `raftkit state`.
+function withPartsFolded(sizes) {
+  const rows = new Map();
+  for (const [name, size] of sizes) {
+    const row = name.replace(/\..*/, ".*");
+    rows.set(row, rows.get(row) ?? size);
+  }
+  return [...rows];
 }
 
 function typedKeys() { return [...$("data-keys").querySelectorAll("input")].map((input) => input.value); }
