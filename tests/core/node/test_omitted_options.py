@@ -1,6 +1,8 @@
 """A node that names no storage opens the log of its folder, and a class that names no ``run_on`` is told of it."""
 
 import asyncio
+import inspect
+import re
 import shutil
 from contextlib import AsyncExitStack
 from uuid import uuid4
@@ -10,7 +12,7 @@ from click.testing import CliRunner
 
 from raftkit_cli.main import cli
 from raftkit_core import Node, Replicated, command, open_raft
-from raftkit_core.errors import ConfigError, StorageCorrupt
+from raftkit_core.errors import ConfigError, StorageCorrupt, UnknownScheme
 from raftkit_core.testing import rehearse
 
 pytestmark = pytest.mark.slow
@@ -48,6 +50,45 @@ async def test_an_empty_folder_gets_sqlite_with_a_config_file(tmp_path):
     (tmp_path / "raftkit.toml").touch()
     await write(tmp_path / "n1", config_file=tmp_path / "raftkit.toml")
     assert await read(tmp_path / "n1", storage="sqlite:raft.db") == b"value"
+
+
+@pytest.fixture
+def without_sqlite(tmp_path):
+    """A raftkit.toml with which no plugin provides SQLite."""
+    file = tmp_path / "without.toml"
+    file.write_text('[plugins]\ndisable = ["sqlite"]\n')
+    return file
+
+
+async def test_without_sqlite_an_empty_folder_gets_segments_and_keeps_them_later(tmp_path, without_sqlite):
+    await write(tmp_path / "n1", config_file=without_sqlite)
+    (tmp_path / "raftkit.toml").touch()
+    assert await read(tmp_path / "n1", config_file=tmp_path / "raftkit.toml") == b"value"
+    assert await read(tmp_path / "n1", storage="segments:log") == b"value"
+    await raftkit(tmp_path / "n1", "storage", "verify")
+
+
+async def test_without_sqlite_commands_fill_an_empty_folder_with_segments(tmp_path, without_sqlite):
+    await write(tmp_path / "old")
+    await raftkit(tmp_path / "old", "storage", "backup", str(tmp_path / "backup"))
+    words = ["-c", str(without_sqlite), "storage", "restore", str(tmp_path / "backup")]
+    await raftkit(tmp_path / "new", *words)
+    assert (tmp_path / "new/log/manifest").exists()
+
+
+async def test_without_sqlite_no_new_log_begins_beside_a_database_or_other_files(tmp_path, without_sqlite):
+    await write(tmp_path / "n1", storage="sqlite:raft.db")
+    with pytest.raises(UnknownScheme, match="sqlite"):
+        await read(tmp_path / "n1", config_file=without_sqlite)
+    (tmp_path / "n1/raft.db").rename(tmp_path / "n1/other.db")
+    with pytest.raises(ConfigError, match="has other files than a known log"):
+        await read(tmp_path / "n1", config_file=without_sqlite)
+    assert not (tmp_path / "n1/log").exists()
+
+
+def test_the_docstring_of_open_raft_lists_every_parameter():
+    listed = re.findall(r"^    (\w+): ", inspect.getdoc(open_raft), flags=re.MULTILINE)
+    assert listed == list(inspect.signature(open_raft).parameters)
 
 
 @pytest.mark.parametrize("storage", ["segments:log", "sqlite:raft.db", "segments:a%20%3Fb", "segments://{}/disk"])

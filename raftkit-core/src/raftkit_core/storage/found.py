@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
+from typing import Literal
 from urllib.parse import quote
 
 from raftkit_core.defaults import DEFAULT_STORAGE, NEW_CLUSTER_STORAGE
@@ -11,13 +14,17 @@ from raftkit_core.storage.guard import StoreGuard
 from raftkit_core.storage.segments.markers import has_database, marked_folders
 
 
-def storage_of_command(data_dir: Path) -> str:
+def storage_of_command(data_dir: Path, find_adapter: Callable[[Literal["storage"], str], object]) -> str:
     """Return the storage for the command line and ``raftkit.toml``: the log that the folder has, or else SQLite,
-    because released scripts may go on to name ``raft.db``."""
-    try:
-        return _log_in(data_dir) or DEFAULT_STORAGE
-    except OSError:
-        return DEFAULT_STORAGE  # opening it reports the unreadable folder
+    because released scripts may go on to name ``raft.db``. If no plugin provides SQLite, an empty folder gets segments,
+    and keeps them when that plugin is installed later. ``find_adapter`` is ``LoadedPlugins.try_find``.
+
+    Raises: BrokenPlugin; without SQLite, the errors of :func:`storage_of_program`.
+    """
+    with suppress(OSError):  # opening the storage reports the unreadable folder
+        if found := _log_in(data_dir):
+            return found
+    return DEFAULT_STORAGE if find_adapter("storage", "sqlite") else storage_of_program(data_dir)
 
 
 def storage_of_program(data_dir: Path) -> str:
