@@ -16,6 +16,7 @@ from typing import Any
 import pytest
 from machines import write_own_wheels
 
+from raftkit_cli.invocation.contexts import all_contexts
 from raftkit_cli.node.settings import SHUTDOWN_LIMIT_S
 from raftkit_core.admin.tokens import read_tokens
 from raftkit_core.config_file import load_node_file
@@ -281,3 +282,22 @@ def test_tokens_made_in_advance_reach_the_nodes_with_one_admin(raftkit: Any, rol
     raftkit.json("node", "init", "n1=10.0.0.1")
     table = read_tokens(Path("n1/tokens"))
     assert [table.find(Path(f"{name}.token").read_text().strip()) for name in names] == list(table.tokens)
+
+
+@pytest.mark.slow
+def test_the_cluster_is_saved_only_as_a_context_that_is_named_and_new(raftkit: Any) -> None:
+    def init(folder: str, *words: str) -> str:
+        return str(raftkit("node", "init", *words, "--out", folder, endpoint=None).stderr)
+
+    assert "raftkit context set prod" in init("unasked", "n1=127.0.0.1")
+    init("unasked", "n2=127.0.0.2", "--join", "--context", "joined")
+    assert all_contexts() == (None, {})
+
+    assert "as the context shop" in init("shop", "n1=127.0.0.1", "n2=127.0.0.2", "--context", "shop")
+    assert "raftkit context set shop" in init("other", "n1=127.0.0.3", "--context", "shop")
+    saved = {
+        "endpoints": ["https://127.0.0.1:7401", "https://127.0.0.2:7401"],
+        "ca": str(Path("shop/certs/ca.pem").absolute()),
+        "token_file": str(Path("shop/ops.token").absolute()),
+    }
+    assert all_contexts() == ("shop", {"shop": saved})
