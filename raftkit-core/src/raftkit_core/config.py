@@ -185,6 +185,10 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     freeze_gc: bool = False
     """Exclude the survivors of a slow garbage collection from later ones, so that pauses do not grow with the state.
     This affects the whole process. In ``raftkit node run`` the default is true."""
+    rejoin_after_damage: bool = False
+    """If damage keeps the node from starting, or its log is deleted, move its data to a folder ``damaged-N`` and rejoin
+    empty. Needs ``join``, autopilot, and a quorum that commits without this node. ``raftkit node init --autopilot``
+    sets it."""
 
     def __post_init__(self) -> None:
         for name in _INTEGERS:

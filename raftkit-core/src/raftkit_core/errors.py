@@ -11,6 +11,7 @@ from typing import Any, ClassVar, Literal
 
 import msgspec
 
+from raftkit_core.types.identity import StoreIdentity
 from raftkit_core.types.membership import Node
 
 Outcome = Literal["applied", "not_applied", "unknown"]
@@ -461,6 +462,11 @@ class StorageError(RaftError):
 
     code: ClassVar[str] = "STORAGE"
     default_outcome: ClassVar[Outcome] = "unknown"
+    is_damage: bool = False
+    """Whether a checksum has failed, or a listed file is cut or missing from an existing folder. The class does not say
+    that: edited types and an unmounted disk raise ``StorageCorrupt`` too. ``damage_error`` sets it."""
+    identity: StoreIdentity | None = None
+    """The store's identity, if a log storage's ``open`` had read it before it found damage."""
 
     def __init__(
         self, message: str = "", *, subject: str = "store", verb: str = "write", hint: str | None = None

@@ -209,6 +209,9 @@ class SqliteKvStateMachine(KvMachineBase):
     def local_folder(self) -> Path:
         return self._path.parent
 
+    def local_files(self) -> list[Path]:
+        return [self._path, self._path.with_name(self._path.name + "-wal")]
+
     async def measure_state_bytes(self) -> int:
         """Return the size in bytes of the file's pages that are in use."""
         store, database = self._opened()

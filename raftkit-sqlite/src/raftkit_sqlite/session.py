@@ -57,6 +57,7 @@ class Session(FileSession):
     def _load(self, connection: sqlite3.Connection) -> None:
         store = self._meta(connection, schema.STORE_ROW, schema.store_decoder, subject="identity", start=0)
         self._check_owner(connection, store)
+        self.identity = store.identity
         if self._options.quick_check:
             answer = [str(row[0]) for row in connection.execute("PRAGMA quick_check(3)")]
             if answer != ["ok"]:
@@ -65,7 +66,7 @@ class Session(FileSession):
         bounds = self._meta(connection, schema.BOUNDS_ROW, schema.bounds_decoder, subject="log", start=self._crc_start)
         state = LogState(vote=vote, committed=bounds.committed, last_purged=bounds.purged, last_log_id=bounds.last)
         self._check_ends(connection, state)
-        self.identity, self.state = store.identity, state
+        self.state = state
 
     def _check_owner(self, connection: sqlite3.Connection, store: schema.StoreRecord) -> None:
         """Refuse another node's store, or one of a newer format (clause L1). A file that was never used is assigned to

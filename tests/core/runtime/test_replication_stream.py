@@ -81,6 +81,7 @@ class Stage:
         self.writer.attach(lambda io_id: None, self.failures.append)
         self.writer.start_at(0, 0)
         self.stream = ReplicationStream(
+            repairs=lambda index, error: False,
             period=1,
             target="n2",
             network=self.peer,  # type: ignore[arg-type]

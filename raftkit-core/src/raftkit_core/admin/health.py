@@ -20,7 +20,7 @@ from raftkit_core.types.divergence import (
     describe_unequal_start,
     one_for_each_node,
 )
-from raftkit_core.types.soundness import HANGING, Flaw, Vitals, flaws
+from raftkit_core.types.soundness import HANGING, Flaw, Vitals, flaws, save_memory_advice
 from raftkit_core.util.groups import advice_for
 
 CONTACT_MS = 1000
@@ -367,6 +367,7 @@ def _availability(cluster: ClusterStatus) -> tuple[str, str]:
         if cluster.leads_a_quorum:
             return "degraded", f"{cluster.leader} leads a quorum, but from here there is no answer from {gone}"
         strange = "".join(f"; {node_id} lost its store" for node_id in cluster.strangers)
+        strange += "".join(f"; {text}" for text in _flaws_of_kind(cluster, "lost"))
         if _is_outdated(cluster):
             strange += f"; {cluster.asked.id} is no member, so its list of members may be outdated"
         return "no quorum", f"{working} of {voters} voters answer, {needed} needed; missing: {gone}{strange}"
@@ -492,6 +493,8 @@ def next_step(cluster: ClusterStatus) -> str | None:
             "stop the nodes of the cluster that should not exist, save what was written to it, start them with empty"
             ' folders, then: raftkit member rejoin NODE; see "Two clusters" in the manual'
         )
+    if lost := [status.id for status in cluster.reachable if status.vitals.has_lost_log]:
+        return f"{save_memory_advice(lost[0])}; then replace its data: raftkit node rejoin"
     if state == "no quorum" and _is_outdated(cluster):
         return "ask a current member: raftkit -e URL status"
     if state == "diverged":
@@ -522,6 +525,12 @@ def next_step(cluster: ClusterStatus) -> str | None:
         return 'mend the cause; "Nodes that half work" in the manual says which node to stop meanwhile'
     if gone:
         return f"start {_listed(gone, 'and')}"
+    if damaged := [status.id for status in cluster.reachable if status.vitals.damaged]:
+        return f"read in the log of {damaged[0]} why it is not repaired yet; to replace its data: raftkit node rejoin"
+    if short := [status.id for status in cluster.reachable if status.space.are_inodes_low]:
+        return f"delete other files on the disk of {_listed(short, 'and')}; df -i shows the inodes"
+    if unmeasured := [status.id for status in cluster.reachable if status.space.disk_error]:
+        return f"check the data folder of {_listed(unmeasured, 'and')}"
     if any(status.space.is_disk_low or status.refused_snapshot for status in cluster.reachable):
         return "delete data or enlarge the disk"
     if cluster.cut_off:

@@ -172,6 +172,8 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The indexes that this node's replicated class declares. A restricted token gets none."""
     failing_methods: list[str] = []
     """A sentence for each method of an adapter that raises errors, such as ``digest``, with what is turned off."""
+    files_checked_at_ms: int | None = None
+    """When the node last finished checking its snapshot and its log, by its own wall clock; None if it has not yet."""
 
 
 class GroupsStatus(msgspec.Struct, frozen=True, kw_only=True):

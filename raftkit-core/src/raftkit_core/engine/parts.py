@@ -56,6 +56,7 @@ class EngineParts:
         "candidate",
         "config",
         "entropy",
+        "has_lost_log",
         "installing",
         "leader",
         "output",
@@ -97,6 +98,8 @@ class EngineParts:
         self.installing: SnapshotMeta | None = None
         """The received snapshot that is being stored and restored, if any. Meanwhile this node answers append requests
         with ``Busy``."""
+        self.has_lost_log = False
+        """Whether the log was deleted while this node ran. Whatever it promised now, it would forget."""
         self.building_snapshot = False
         self.snapshot_wanted = False
         """Whether a snapshot was requested during a build or installation."""
@@ -153,9 +156,9 @@ class EngineParts:
 
     @property
     def needs_rejoin(self) -> bool:
-        """Whether this node's data was replaced: the membership records another store id (the id of a node's stored
-        data) for it. The node must be removed and added again before it may vote."""
-        return self.view.needs_rejoin
+        """Whether this node's log is gone, or its data was replaced: the membership records another store id (the id of
+        a node's stored data) for it. The node must be removed and added again before it may vote."""
+        return self.view.needs_rejoin or self.has_lost_log
 
     def redraw_election_timeout(self, now: float) -> None:
         """Restart the election timer with a new random timeout. This is done at each campaign and each message from the

@@ -148,7 +148,7 @@ class RaftAdmin(RaftObserver):
 
     async def get_snapshot(self) -> SnapshotSource | None:
         """Open this node's current snapshot for reading; return None if there is none. The result stays readable until
-        it is closed."""
+        it is closed. If the snapshot is damaged, the node first builds a new one."""
         return await FullSnapshots(self._core, self._adapters.snapshots, self._service).published()
 
     async def install_full_snapshot(

@@ -33,7 +33,7 @@ class RaftObserver:
     another node."""
 
     def __init__(self, parts: NodeParts, adapters: Adapters, services: Services) -> None:
-        self._core, self._identity, self._levels, self._service, self._events = self._parts = parts
+        self._core, self._identity, self._levels, self._service, self._events, _ = self._parts = parts
         self._adapters = adapters
         self._services = services
         self._view = services.view

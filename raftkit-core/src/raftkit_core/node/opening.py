@@ -11,10 +11,14 @@ from typing import Any, ParamSpec
 from weakref import WeakKeyDictionary
 
 from raftkit_core.errors import ConfigError, Fatal
+from raftkit_core.network.interface import RaftNetworkFactory
 from raftkit_core.node.blocking import SyncRaft
 from raftkit_core.node.raft import Raft
 from raftkit_core.node.sigterm import exit_if_last, handled_by
 from raftkit_core.node.threads import GroupAddress, address_of
+from raftkit_core.state_machine.interface import RaftStateMachine
+from raftkit_core.storage.data_folder import RestartToRejoin
+from raftkit_core.storage.interface import RaftLogStorage, RaftSnapshotStorage
 from raftkit_core.util.cancel_scope import CancelScope
 from raftkit_core.util.tasks import to_its_end
 
@@ -23,6 +27,7 @@ CANCEL_DELAY_SECONDS = 1.0
 block can handle the failure itself."""
 
 
+_ADAPTERS = (RaftLogStorage, RaftSnapshotStorage, RaftStateMachine, RaftNetworkFactory)
 P = ParamSpec("P")
 
 
@@ -30,9 +35,17 @@ def opening(start: Callable[P, Coroutine[Any, Any, Raft]]) -> Callable[P, Openin
     """Decorate an async function that starts a node, so that it returns an :class:`OpeningRaft` instead of a
     coroutine."""
 
+    async def start_or_rejoin(*args: P.args, **kwargs: P.kwargs) -> Raft:
+        try:
+            return await start(*args, **kwargs)
+        except RestartToRejoin:
+            if any(isinstance(each, _ADAPTERS) for each in kwargs.values()):
+                raise  # the program's own objects are closed, and its machine may hold a part of the replay
+        return await start(*args, **kwargs)
+
     @functools.wraps(start)
     def opened(*args: P.args, **kwargs: P.kwargs) -> OpeningRaft:
-        return OpeningRaft(lambda: start(*args, **kwargs), lambda: address_of(*args, **kwargs))
+        return OpeningRaft(lambda: start_or_rejoin(*args, **kwargs), lambda: address_of(*args, **kwargs))
 
     opened.__annotations__ = start.__annotations__ | {"return": "OpeningRaft"}
     return opened

@@ -3,18 +3,20 @@ internal components."""
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, nullcontext, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from random import Random
 from typing import Any, NamedTuple, TypeVar
 
+from msgspec import UNSET
+
 from raftkit_core.clock import Clock
 from raftkit_core.config import Config
 from raftkit_core.engine.engine import Engine
 from raftkit_core.engine.engine_config import EngineConfig
-from raftkit_core.errors import IdentityError, NeedsRejoin, PluginError, rejoin_hint
+from raftkit_core.errors import IdentityError, NeedsRejoin, PluginError, StorageError, rejoin_hint
 from raftkit_core.instrument import Instruments
 from raftkit_core.kv.memory import KvStateMachine
 from raftkit_core.network.interface import RaftNetworkFactory
@@ -32,11 +34,13 @@ from raftkit_core.runtime.stalls import StallDetector
 from raftkit_core.runtime.state_machine_worker import StateMachineWorker
 from raftkit_core.runtime.stored_commands import check_stored_commands
 from raftkit_core.services.classes.leader_runs.runner import LeaderRuns
+from raftkit_core.services.damage.rejoin import Rejoiner
 from raftkit_core.services.divergence.initial_state import record_initial_digest
 from raftkit_core.services.peer_rpc import PeerService
 from raftkit_core.services.store_identity import Identity
 from raftkit_core.state_machine.classes import ClassMachine
 from raftkit_core.state_machine.interface import RaftStateMachine
+from raftkit_core.storage.data_folder import DataFolder, Rejoin
 from raftkit_core.storage.interface import RaftLogStorage, RaftSnapshotStorage
 from raftkit_core.storage.memory import MemoryLogStorage
 from raftkit_core.storage.read_back import CheckedHandle
@@ -65,6 +69,15 @@ class Adapters:
     machine: RaftStateMachine
     network: RaftNetworkFactory
     owns_network: bool
+    folder: DataFolder
+    identity: StoreIdentity | None = None
+    """The store's identity as it was opened."""
+    rejoin: Rejoin | None = None
+    """The unfinished rejoin, as the start has found it."""
+
+    def rejoiner(self, config: Config, seeds: Sequence[str]) -> Rejoiner:
+        storing = [self.storage, self.snapshots, *([self.machine] if self.machine.durable else [])]
+        return Rejoiner(config, self.folder, storing, self.network, seeds)
 
     def answer_probes(self, node_id: NodeId) -> AbstractAsyncContextManager[None]:
         """Return a context manager in which the transport may answer health probes while the node starts. It does
@@ -86,9 +99,11 @@ class Adapters:
         if self.owns_network:
             shared_networks().use(self.network, self)
             closing(lambda: shared_networks().leave(self.network, self))
+        self.rejoin = await self.folder.set_aside()
         handle = CheckedHandle(self.storage, context)
         closing(handle.close)
-        identity = await opened(self.storage, open_identity(handle, context, config, self.machine, entropy))
+        opening = open_identity(handle, context, config, self.machine, entropy, self.rejoin)
+        identity = self.identity = await opened(self.storage, opening)
         self.storage = handle.storage
         closing(self.snapshots.close)
         await opened(self.snapshots, self.snapshots.open(context))
@@ -113,10 +128,15 @@ async def opened(plugin: object, opening: Awaitable[T]) -> T:
 
 
 async def open_identity(
-    handle: CheckedHandle, context: AdapterContext, config: Config, machine: RaftStateMachine, entropy: Random
+    handle: CheckedHandle,
+    context: AdapterContext,
+    config: Config,
+    machine: RaftStateMachine,
+    entropy: Random,
+    rejoin: Rejoin | None = None,
 ) -> StoreIdentity:
     """Open the log storage and check that its saved identity (node id, cluster, state machine and so on) matches this
-    node. A new storage gets a new identity.
+    node. A new storage gets a new identity, which during a ``rejoin`` forbids it to bootstrap a cluster.
 
     Raises: IdentityError, LevelMismatch, NeedsRejoin, PluginError, StorageError.
     """
@@ -130,6 +150,7 @@ async def open_identity(
             single_term_leader=config.single_term_leader,
             machine=machine.name,
             format=STORE_FORMAT if machine.oldest_level > 1 else 1,
+            needs_rejoin=UNSET if rejoin is None else f"its former data was set aside in {rejoin.folder}",
         )
         await handle.save_first(identity)
         return identity
@@ -187,6 +208,8 @@ class NodeParts(NamedTuple):
     levels: ClusterLevels
     service: PeerService
     events: EventLog
+    skipped_damage: Sequence[StorageError]
+    """The damage that the start has purged from the log."""
 
 
 async def assemble(
@@ -236,11 +259,12 @@ async def assemble(
         replay_check=replay_check,
         skipped=lambda: live_identity.current.skipped or (),
     )
+    skipped_damage: list[StorageError] = []
     try:
         if identity.needs_index_jump and identity.pending_skips:  # they were requested in the former cluster
             await live_identity.save_skips([skip for skip in identity.skips or () if skip.state != "pending"])
         worker.hold_at(min((skip.log_id.index for skip in live_identity.current.pending_skips), default=None))
-        state = await recover(storage, snapshots, worker, identity, keeps_history=config.history_bytes > 0)
+        state = await recover(storage, snapshots, worker, identity, config.history_bytes > 0, skipped_damage.append)
         if identity.needs_index_jump:
             if may_jump(identity, state):
                 await publish_ahead(worker, snapshots, identity, clock.wall())
@@ -287,4 +311,4 @@ async def assemble(
         make_stage=lambda core: None if on_leader is None else LeaderRuns(core, engine, on_leader, levels),
     )
     service.attach(core)
-    return NodeParts(core, live_identity, levels, service, events)
+    return NodeParts(core, live_identity, levels, service, events, skipped_damage)

@@ -26,6 +26,8 @@ from raftkit_core.services.classes.leader_runs.timer_guard import TimerGuard
 from raftkit_core.services.classes.leader_runs.type_recording import TypeRecording
 from raftkit_core.services.classes.reads import ClassReads
 from raftkit_core.services.client_address import ClientAddress
+from raftkit_core.services.damage.file_watch import FileWatch
+from raftkit_core.services.damage.repair import Repair
 from raftkit_core.services.divergence.comparison import Comparison
 from raftkit_core.services.divergence.confirmation import Confirmation
 from raftkit_core.services.divergence.member import Member
@@ -83,7 +85,7 @@ def build_services(
     parts: NodeParts, adapters: Adapters, lock_ttl: float, join: JoinSettings, further: Sequence[Service]
 ) -> Services:
     """Build the services in the order of their dependencies, and last the ``further`` ones of the application."""
-    core, identity, levels, peer, events = parts
+    core, identity, levels, peer, events, _ = parts
     network = adapters.network
     machine = adapters.machine
     # The host is made of these, so they register their operations with its forwarder.
@@ -105,7 +107,9 @@ def build_services(
     host.run(peer.skips.run, "skips")
     space = SpaceMonitor(host, core, jobs, (adapters.storage, adapters.snapshots, machine), events)
     faults = LeaderFaults(host, core, events, core.runner.reading_since)
-    member = Member(host, core, jobs, events, identity, space, faults)
+    repair = Repair(host, core, adapters.snapshots, events)
+    _report_repairs_of_start(parts, adapters, repair)
+    member = Member(host, core, jobs, events, identity, space, faults, repair)
     core.use_alarms(member.found_wrong, member.act_on_alarms)
     raising = LevelRaising(host, core, levels, identity, events)
     locks = LockService(host, core, reads, sessions, levels, raising, identity)
@@ -115,6 +119,8 @@ def build_services(
     data = DataService(host, core, reads, lambda: identity.current.cluster_id or "")
     ClientAddress(host, core, network)
     announcer = Announcer(host, core, identity, network, join, events, peer)
+    rejoiner = adapters.rejoiner(core.config, join.seeds)
+    FileWatch(host, core, identity, adapters.folder, adapters.snapshots, repair, rejoiner, lambda: announcer.joining)
     view = NodeView(core, identity, announcer)
     members = MembershipChanges(host, core, identity, peer, network, view.wait)
     comparison = Comparison(host, core, identity, member, members)
@@ -125,7 +131,18 @@ def build_services(
     Priorities(host, core, members, join.tags)
     LeaderPreference(host, core, members, health, levels, autopilot.leaving, events)
     status = StatusService(
-        host, core, view, levels, adapters.storage, events, peer, member, autopilot, jobs, core.runner.snapshot_sent_to
+        host,
+        core,
+        view,
+        levels,
+        adapters.storage,
+        events,
+        peer,
+        member,
+        autopilot,
+        jobs,
+        repair,
+        core.runner.snapshot_sent_to,
     )
     held_sessions = HeldSessions(core, forwarder, writes, reads)
     lock_calls = LocalLockCalls(locks, forwarder, held_sessions, WRITE_TIMEOUT)
@@ -161,6 +178,13 @@ def build_services(
         held_locks=held_locks,
         data=data,
     )
+
+
+def _report_repairs_of_start(parts: NodeParts, adapters: Adapters, repair: Repair) -> None:
+    if (rejoin := adapters.rejoin) is not None and not rejoin.is_moved:
+        repair.repaired(f"has moved its data to the folder {rejoin.folder}, and rejoins empty: {rejoin.reason}")
+    for error in parts.skipped_damage:
+        repair.repaired(f"has skipped damaged entries that it does not need, and {repair.describe_purge()}: {error}")
 
 
 FROZEN_SWEEP_SECONDS = 3600.0

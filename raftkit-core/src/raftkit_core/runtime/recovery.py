@@ -10,6 +10,8 @@ machine starts from the snapshot, if there is one. These cases are repaired:
   log up to the snapshot.
 - ``applied`` is below the commit index: replay the log up to the commit index.
 - ``applied`` is beyond the commit index: raise the commit index to ``applied``.
+- Entries up to ``applied`` are damaged: purge them, once all else has been read. Damage that the storage reports when
+  it opens is never skipped, because a vote or a truncation may be lost with it.
 
 These cases are fatal:
 
@@ -25,12 +27,14 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 
+from msgspec.structs import replace
+
 from raftkit_core.engine.log_id_list import LogIdList
 from raftkit_core.engine.log_sizes import PRECISION, LogSizes
 from raftkit_core.engine.log_times import LogTimes
 from raftkit_core.engine.membership_state import MembershipState
 from raftkit_core.engine.raft_state import RaftState
-from raftkit_core.errors import StorageCorrupt, StoreLostWrites, rejoin_hint
+from raftkit_core.errors import StorageCorrupt, StorageError, StoreLostWrites, rejoin_hint
 from raftkit_core.runtime.log_writer import read_stored
 from raftkit_core.runtime.state_machine_worker import APPLY_ENTRIES, StateMachineWorker
 from raftkit_core.storage.interface import LogBatch, LogState, RaftLogStorage, RaftSnapshotStorage
@@ -113,7 +117,12 @@ async def fit_log_to_snapshot(
             raise _contradiction(f"the snapshot ends at {last}", f"the log was purged up to {log.last_purged}", node_id)
         return log
     if index_of(log.last_log_id) >= last.index:
-        held = await log_id_at(storage, last.index)
+        try:
+            held = await log_id_at(storage, last.index)
+        except StorageCorrupt as error:
+            if not error.is_damage or index_of(log.committed) < last.index:
+                raise
+            return log  # both are committed, so they are the same entry
         if held == last:
             return log
         if index_of(log.committed) >= last.index:
@@ -223,8 +232,10 @@ async def recover(
     worker: StateMachineWorker,
     identity: StoreIdentity,
     keeps_history: bool = False,
+    skipped: Callable[[StorageError], None] = lambda error: None,
 ) -> RaftState:
-    """Load the state, repair what a crash interrupted, and replay committed entries.
+    """Load the state, repair what a crash interrupted, and replay committed entries. ``skipped`` is told about damaged
+    entries that were not needed.
 
     Raises: StoreLostWrites, StorageError, Fatal.
     """
@@ -235,18 +246,29 @@ async def recover(
     applied = worker.applied
     if index_of(applied) < index_of(log.last_purged):
         state = "is missing" if applied is None else f"ends at {applied}"
-        raise StoreLostWrites(
+        lost = StoreLostWrites(
             f"the log in {(await storage.info()).location} is purged up to {log.last_purged}, but the saved state"
             f" {state}: a snapshot or the state machine's data was lost",
             hint=rejoin_hint(node_id),
         )
+        lost.is_damage = snapshot is None and identity.has_snapshot_in == snapshot_place(snapshots)
+        raise lost
     committed = max_log_id(log.committed, applied)
     if index_of(committed) > index_of(log.last_log_id):
         raise StoreLostWrites(
             f"the log ends at {log.last_log_id}, but {committed} was committed here",
             hint=rejoin_hint(node_id),
         )
-    log_ids = await load_log_ids(storage, log)
+    damage = None
+    try:
+        log_ids = await load_log_ids(storage, log)
+        log_sizes = await count_applied(storage, worker, log, keeps_history)
+    except StorageCorrupt as error:
+        if not error.is_damage or index_of(applied) == index_of(log.last_purged):
+            raise
+        damage = error
+        log_ids = await load_log_ids(storage, replace(log, last_purged=applied))
+        log_sizes = LogSizes(index_of(applied))
     for what, position in (
         ("the state machine has applied", applied),
         ("the store has saved as committed", log.committed),
@@ -257,9 +279,11 @@ async def recover(
     if worker.held_index is not None and index_of(applied) < worker.held_index <= index_of(committed):
         committed = log_ids.get(worker.held_index - 1)  # the next leader commits the rest again
     base = worker.membership
-    log_sizes = await count_applied(storage, worker, log, keeps_history)
     replay = _Replay(worker, index_of(committed))
     found = await scan_memberships(storage, next_index(applied), log.last_log_id, log_sizes, replay)
+    if damage is not None:
+        await write_log(storage, LogBatch(purge_upto=applied))
+        skipped(damage)
     memberships = [base, *found][-2:]
     if identity.addresses:
         memberships = [each.with_addresses(identity.addresses) for each in memberships]
@@ -278,6 +302,11 @@ async def recover(
         log_sizes=log_sizes,
         log_times=replay.log_times,
     )
+
+
+def snapshot_place(snapshots: RaftSnapshotStorage) -> str:
+    """The value for ``StoreIdentity.has_snapshot_in``."""
+    return str(snapshots.local_folder() or "")
 
 
 async def _restore_machine(worker: StateMachineWorker, snapshot: SnapshotMeta | None) -> None:

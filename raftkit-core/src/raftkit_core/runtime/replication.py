@@ -23,7 +23,7 @@ from raftkit_core.network.reply import Reply, failed_reply
 from raftkit_core.runtime.log_writer import LogWriter
 from raftkit_core.runtime.peers import PeerCalls, PeerMethod, PeerTable
 from raftkit_core.runtime.stalls import StallDetector
-from raftkit_core.storage.guard import lacks_files
+from raftkit_core.storage.guard import is_unreadable, lacks_files
 from raftkit_core.types.entry import Entries
 from raftkit_core.types.ids import NodeId
 from raftkit_core.types.log_id import LogId, index_of
@@ -116,11 +116,15 @@ class ReplicationStream:
         answered: Callable[[Replicate, AppendEntriesResponse], None],
         epoch_failed: Callable[[int, NodeId, int], None],
         failed: Callable[[BaseException], None],
+        repairs: Callable[[int, StorageError], bool],
         lease_ms: int,
         max_payload_bytes: int,
         max_bytes_inflight: int,
         base_timeout: float,
     ) -> None:
+        """``repairs(index, error)`` is told that the entries from ``index`` on are unreadable, and returns whether the
+        node can go on without them."""
+        self._repairs = repairs
         self.period = period
         """The number by which the engine identifies the period of leadership that this stream belongs to."""
         self.target = target
@@ -202,7 +206,7 @@ class ReplicationStream:
             # That is unnecessary if the command is no longer queued.
             if self._queue and self._queue[0][0] is command:
                 self._fail_epoch(command.epoch, REPLICATION_RETRY_SECONDS)
-        elif error is not None and lacks_files(error):
+        elif error is not None and (lacks_files(error) or (is_unreadable(error) and self._repairs(start, error))):
             self._peers.failed(self.target, error)
             self._fail_epoch(command.epoch, self._next_delay())
         elif error is not None:

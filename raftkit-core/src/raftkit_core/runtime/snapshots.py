@@ -21,7 +21,7 @@ from raftkit_core.state_machine.classes import ClassMachine
 from raftkit_core.state_machine.effects import EffectMachine
 from raftkit_core.state_machine.interface import RaftStateMachine
 from raftkit_core.state_machine.levels import Levels
-from raftkit_core.storage.guard import lacks_files
+from raftkit_core.storage.guard import is_unreadable, lacks_files
 from raftkit_core.storage.interface import RaftSnapshotStorage
 from raftkit_core.storage.snapshot_format import SnapshotHeader, encode_snapshot, read_snapshot
 from raftkit_core.system.machine import SYSTEM_MACHINE, SystemMachine
@@ -290,6 +290,7 @@ class SnapshotTransfers:
         snapshots: RaftSnapshotStorage,
         sent: Callable[[ReplicateSnapshot, LogId | None, InstallSnapshotResponse], None],
         failed: Callable[[BaseException], None],
+        unreadable: Callable[[StorageError], None],
         chunk_timeout: float,
         chunk_bytes: int = MIB,
         check_state: Callable[[], None] = lambda: None,
@@ -298,6 +299,7 @@ class SnapshotTransfers:
         self._check_state = check_state
         self._snapshots = snapshots
         self._on_sent = sent
+        self._unreadable = unreadable
         self._failed = failed
         self._chunk_timeout = chunk_timeout
         self._chunk_bytes = chunk_bytes
@@ -321,7 +323,7 @@ class SnapshotTransfers:
         self._check_state()
         source = await self._snapshots.source()
         if source is None:
-            raise StorageError("the snapshot to send is gone", subject="snapshot", verb="read")
+            raise StorageCorrupt("the snapshot to send is gone", subject="snapshot", verb="read")
         meta = source.meta
         self.running[stream.target] = 0, meta.size_bytes
 
@@ -350,7 +352,10 @@ class SnapshotTransfers:
         if task.cancelled():
             return
         error = task.exception()
-        if isinstance(error, StorageError) and not lacks_files(error):
+        if error is not None and is_unreadable(error):
+            self._unreadable(error)
+            stream.snapshot_failed(command, error)
+        elif isinstance(error, StorageError) and not lacks_files(error):
             self._failed(error)
         elif error is not None:
             stream.snapshot_failed(command, error)

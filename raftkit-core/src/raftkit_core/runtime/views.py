@@ -15,6 +15,7 @@ from raftkit_core.kv.watch import ChangeRing
 from raftkit_core.network.reply import Reply
 from raftkit_core.runtime.disk_speed import DiskSpeed
 from raftkit_core.runtime.engine_view import EngineView
+from raftkit_core.runtime.file_faults import FileFaults
 from raftkit_core.runtime.inbox import Inbox, Request
 from raftkit_core.runtime.leader_contact import LeaderContact
 from raftkit_core.runtime.leading import Leading
@@ -74,6 +75,7 @@ class StateView(Protocol):
     leading: Leading
     contact: LeaderContact
     disk_speed: DiskSpeed
+    file_faults: FileFaults
     stalls: StallDetector
     fatal: BaseException | None
     isolated: Divergence | None

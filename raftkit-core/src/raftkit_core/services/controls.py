@@ -3,13 +3,17 @@ snapshots."""
 
 from __future__ import annotations
 
+import asyncio
+
 from raftkit_core.engine.engine import Engine
 from raftkit_core.errors import (
     OutcomeUnknown,
+    StorageError,
     WaitTimeout,
 )
 from raftkit_core.runtime.views import LoopView, StateView
 from raftkit_core.services.peer_rpc import PeerService
+from raftkit_core.storage.guard import is_unreadable
 from raftkit_core.storage.interface import RaftSnapshotStorage
 from raftkit_core.types.identity import PeerIdentity
 from raftkit_core.types.ids import NodeId
@@ -72,6 +76,8 @@ class RuntimeConfig:
 
 
 OPEN_TIMEOUT = 5.0
+REBUILD_TIMEOUT = 60.0
+REBUILD_POLL_SECONDS = 0.02
 
 
 class FullSnapshots:
@@ -86,11 +92,29 @@ class FullSnapshots:
         self._core.check_running()
         held = self._core.engine.state.snapshot
         # Opening a snapshot reads all of it, so the timeout grows with its size.
-        seconds = seconds_for_bytes(OPEN_TIMEOUT, 0 if held is None else held.size_bytes)
+        size_bytes = 0 if held is None else held.size_bytes
+        seconds = seconds_for_bytes(OPEN_TIMEOUT, size_bytes)
         try:
-            return await within(self._snapshots.source(), seconds, "opening the snapshot")
+            try:
+                return await within(self._snapshots.source(), seconds, "opening the snapshot")
+            except StorageError as error:
+                if not is_unreadable(error):
+                    raise
+                await within(self._replace(error), seconds_for_bytes(REBUILD_TIMEOUT, size_bytes), "a new snapshot")
+                return await within(self._snapshots.source(), seconds, "opening the snapshot")
         except TimeoutError as error:
             raise WaitTimeout(str(error), hint="look at the disk of the snapshots") from None
+
+    async def _replace(self, error: StorageError) -> None:
+        """Wait until the damaged snapshot is replaced, or an attempt to build one has failed."""
+        core = self._core
+        state, builder = core.engine.state, core.worker.builder
+        damaged = state.snapshot
+        failures = builder.failures
+        core.file_faults.snapshot_is_unreadable(error)
+        while (state.snapshot is None or state.snapshot is damaged) and builder.failures == failures:
+            await asyncio.sleep(REBUILD_POLL_SECONDS)
+            core.check_running()
 
     async def install(self, vote: Vote, snapshot: SnapshotSource, timeout: float) -> InstallSnapshotResponse:
         self._core.check_running()

@@ -1,17 +1,19 @@
 """Measures a node's free disk space and state size, and compacts its data when the disk runs short. Also updates the
 limit above which the leader refuses writes.
 
-Whatever cannot be measured counts as unlimited: a failed measurement never refuses a write or stops a node.
+Whatever cannot be measured counts as unlimited: a failed measurement is a warning, and never refuses a write or stops a
+node.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import shutil
 from collections.abc import Sequence
-from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
 from raftkit_core.config import Never
 from raftkit_core.engine.engine import Engine
@@ -38,6 +40,7 @@ that is longer. So a longer heartbeat interval lowers the whole cost of an idle 
 MEASURE_PAUSE_SECONDS_MIN = 0.02
 """Shortest pause between two measurements, used while writes fill the reported space quickly."""
 MEASURE_SECONDS = 0.5
+HUNG_MEASURE_SECONDS = 10.0
 COMPACT_SECONDS = 2.0
 """Minimum time between two compactions, in seconds. The time is longer if the snapshot is large."""
 RELEASE_SECONDS = 60.0
@@ -48,6 +51,15 @@ WORTH_SHARE = 0.02
 WORTH_BYTES = 1024 * 1024
 """When disk space runs short, a state machine that stores its own data gets a new snapshot if its state is this many
 bytes smaller than the old snapshot."""
+
+
+class Disk(NamedTuple):
+    """As the fields of ``Space``."""
+
+    free_bytes: int | None = None
+    total_bytes: int | None = None
+    free_inodes: int | None = None
+    error: str | None = None
 
 
 class SpaceMonitor:
@@ -67,7 +79,8 @@ class SpaceMonitor:
         self.latest = Space()
         self._limits: dict[NodeId, Limit] = {}
         self._is_wanted = asyncio.Event()
-        self._disk: asyncio.Future[tuple[int, int] | None] | None = None
+        self._disk: asyncio.Future[Disk] | None = None
+        self._disk_asked_at = 0.0
         self._warning: str | None = None
         self._is_refusing = False
         self._lacks_snapshot_space = False
@@ -89,7 +102,7 @@ class SpaceMonitor:
         """Measure this node's free disk space and the size of its state now."""
         config, applied = self._core.config, self._core.worker.applied_index
         state_bytes, disk = await asyncio.gather(self._measure_state(), self._measure_disk())
-        free_bytes, total_bytes = disk or (None, None)
+        free_bytes, total_bytes, free_inodes, disk_error = disk
         reserve_bytes = min(config.disk_reserve_bytes, int((total_bytes or 0) * RESERVE_SHARE_MAX))
         self.latest = Space(
             free_bytes=free_bytes,
@@ -97,6 +110,8 @@ class SpaceMonitor:
             needed_bytes=reserve_bytes and reserve_bytes + self._next_snapshot_bytes(state_bytes),
             state_bytes=state_bytes,
             quota_bytes=config.max_state_bytes or None,
+            free_inodes=free_inodes,
+            disk_error=disk_error,
         )
         return SpaceReport(self.latest, applied)
 
@@ -115,20 +130,22 @@ class SpaceMonitor:
         errors.succeeded(machine, "measure_state_bytes")
         return size_bytes
 
-    async def _measure_disk(self) -> tuple[int, int] | None:
-        """Free and total bytes of the fullest disk, measured in a thread. While a measurement hangs, no second one is
-        started and the last values are returned."""
+    async def _measure_disk(self) -> Disk:
+        """Measure the fullest disk in a thread. While a measurement hangs, no second one is started and the last values
+        are returned."""
         if not self._folders:
-            return None
+            return Disk()
         if self._disk is None or self._disk.done():
             self._disk = start_in_thread(fullest_disk, self._folders)
             self._disk.add_done_callback(forget)
-        disk = self._disk
+            self._disk_asked_at = self._host.now()
+        disk, latest = self._disk, self.latest
         await asyncio.wait([disk], timeout=MEASURE_SECONDS)
         if disk.done():
-            return disk.result()
-        free_bytes, total_bytes = self.latest.free_bytes, self.latest.total_bytes
-        return None if free_bytes is None or total_bytes is None else (free_bytes, total_bytes)
+            return Disk(*disk.result() or ())
+        hangs = self._host.now() - self._disk_asked_at > HUNG_MEASURE_SECONDS
+        error = "the measurement hangs" if hangs else latest.disk_error
+        return Disk(latest.free_bytes, latest.total_bytes, latest.free_inodes, error)
 
     def _measure_log(self) -> None:
         """Tell the snapshot policy what an entry takes on the disk beside its payload. For small writes that arrive one
@@ -266,7 +283,7 @@ class SpaceMonitor:
     def _report_changes(self) -> None:
         warning = self.latest.warning()
         if warning is not None and self._warning is None:
-            self._announce(logging.WARNING, f"runs short of space: it {warning}")
+            self._announce(logging.WARNING, warning if self.latest.disk_error else f"runs short of space: it {warning}")
         elif warning is None and self._warning is not None:
             self._announce(logging.INFO, "has enough space again")
         self._warning = warning
@@ -282,12 +299,19 @@ class SpaceMonitor:
         self._events.add("space", message)
 
 
-def fullest_disk(folders: Sequence[Path]) -> tuple[int, int] | None:
-    """Free and total bytes of the disk with the least free space; None if no disk can be measured. Blocks."""
-    disks = []
+def fullest_disk(folders: Sequence[Path]) -> Disk:
+    """Measure the disk with the least free space, and the fewest free inodes of any. Blocks."""
+    sizes = []
+    inodes = []
+    problem = None
     for folder in folders:
-        with suppress(OSError):
+        try:
             usage = shutil.disk_usage(folder)
-            if usage.total > 0:  # Some file systems report a size of 0; ignore those.
-                disks.append((usage.free, usage.total))
-    return min(disks, default=None)
+            if usage.total > 0:  # some file systems report a size of 0, and many have no limit on files
+                sizes.append((usage.free, usage.total))
+            if hasattr(os, "statvfs") and (stats := os.statvfs(folder)).f_files > 0:
+                inodes.append(stats.f_favail)
+        except OSError as error:
+            problem = error.strerror or type(error).__name__
+    free_bytes, total_bytes = min(sizes, default=(None, None))
+    return Disk(free_bytes, total_bytes, min((each for each in inodes if each >= 0), default=None), problem)

@@ -26,6 +26,7 @@ from raftkit_core.runtime.metrics import Wait, Watch, Watchers
 from raftkit_core.runtime.views import PeersView, QueueView, WriteLimitView
 from raftkit_core.services.autopilot.announcer import Announcer
 from raftkit_core.services.autopilot.driver import Autopilot
+from raftkit_core.services.damage.repair import Repair
 from raftkit_core.services.divergence.member import Member, pause_for_digest
 from raftkit_core.services.host import ServiceHost
 from raftkit_core.services.jobs import Jobs
@@ -116,6 +117,8 @@ class NodeView:
         acked = engine.last_quorum_acked(now) if running else None
         fatal = None if running or isinstance(core.fatal, Stopped) else core.stop_reason()
         rejoin = f"this store is not the one the membership names for {engine.config.id}"
+        if engine.has_lost_log:
+            rejoin = "its log was deleted while it ran, so it has the state only in memory"
         return RaftMetrics(
             id=engine.config.id,
             running=running,
@@ -227,10 +230,12 @@ class StatusService:
         member: Member,
         autopilot: Autopilot,
         jobs: Jobs,
+        repair: Repair,
         snapshot_sent_to: Callable[[NodeId], tuple[int, int] | None],
     ) -> None:
         self._snapshot_sent_to = snapshot_sent_to
         self._jobs = jobs
+        self._repair = repair
         self._host, self._core, self._view, self._levels, self._storage = host, core, view, levels, storage
         self._events, self._peer, self._member, self._autopilot = events, peer, member, autopilot
         self._started_at = core.clock.monotonic()
@@ -353,6 +358,7 @@ class StatusService:
             snapshot_error=core.worker.builder.error,
             snapshot_failures=core.worker.builder.failures,
             failing_methods=core.stalls.errors.current,
+            files_checked_at_ms=self._repair.checked_at_ms,
             failing_jobs=self._jobs.failing,
             refused_snapshot=self._peer.refused_snapshot,
             refuses_writes=core.write_limit.refusal if core.engine.is_leader else None,

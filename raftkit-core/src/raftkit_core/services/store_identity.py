@@ -41,6 +41,8 @@ class Identity:
         self.current = current
         self.failed: Callable[[BaseException], None] = lambda error: None
         """Called if a save fails: the node must stop even if the caller is gone."""
+        self.survives: Callable[[BaseException], bool] = lambda error: False
+        """Whether the node goes on after a failed save, because its log is gone. It then promises nothing more."""
 
     async def adopt_cluster(self, cluster_id: str) -> None:
         """Join ``cluster_id``, durably. Raises: IdentityError if this store belongs to another cluster."""
@@ -91,6 +93,9 @@ class Identity:
     async def save_initial_digest(self, digest: str | msgspec.UnsetType) -> None:
         await self._change(lambda current: msgspec.structs.replace(current, initial_digest=digest))
 
+    async def save_snapshot_place(self, place: str) -> None:
+        await self._change(lambda current: msgspec.structs.replace(current, has_snapshot_in=place))
+
     async def save_format(self) -> None:
         """Raise the storage's format number, so that older releases refuse to open it."""
         await self._change(lambda current: msgspec.structs.replace(current, format=max(current.format, STORE_FORMAT)))
@@ -120,7 +125,11 @@ class Identity:
         async with self._lock:
             changed = change(self.current)
             if again or changed != self.current:
-                await self._storage.save_identity(changed)
+                try:
+                    await self._storage.save_identity(changed)
+                except StorageError as error:
+                    if not self.survives(error):
+                        raise
                 self.current = changed
 
     def _changed(self, task: asyncio.Task[None]) -> None:

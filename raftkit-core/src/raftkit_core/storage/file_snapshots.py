@@ -14,20 +14,20 @@ import hashlib
 import os
 import shutil
 import stat
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from pathlib import Path
 from typing import TypeVar
 from weakref import WeakSet
 
 from raftkit_core.errors import StorageCorrupt, StorageError, StorageLocked
-from raftkit_core.storage.guard import StoreGuard
+from raftkit_core.storage.guard import StoreGuard, damage_error
 from raftkit_core.storage.interface import RaftSnapshotStorage, SnapshotSink
 from raftkit_core.storage.snapshot_format import SnapshotDecoder, check_fits, check_snapshot_id
 from raftkit_core.types.adapter import AdapterContext
 from raftkit_core.types.log_id import log_id_lt
 from raftkit_core.types.snapshot import SnapshotMeta, SnapshotSource
+from raftkit_core.util.durable_files import drop_cache, open_file, read_at, sync_data, sync_file, write_at
 from raftkit_core.util.durable_files import make_durable_folder as make_durable_folder  # plugins import it from here
-from raftkit_core.util.durable_files import open_file, read_at, sync_data, sync_file, write_at
 from raftkit_core.util.durable_files import sync_folder as sync_folder
 from raftkit_core.util.loop_thread import start_in_thread
 
@@ -39,6 +39,7 @@ PIECE_BYTES = 1024 * 1024
 SYNC_BYTES = 2 * PIECE_BYTES
 """Sync a growing file after this many bytes. One sync of a gigabyte at the end would keep the disk busy for a second or
 more, and the log could not sync meanwhile."""
+CHECK_STEP_BYTES = 256 * 1024
 
 
 _open_storages: WeakSet[FileSnapshotStorage] = WeakSet()
@@ -123,8 +124,7 @@ class FileSnapshotStorage(RaftSnapshotStorage):
         """Open the published snapshot and verify its checksums again, so that a file that was damaged since the node
         started is never sent or restored."""
         path = self.folder / CURRENT
-        with _translated("open", path):
-            fd = open_file(path, os.O_RDONLY)
+        fd = self._open_current()
         try:
             source = _FileSource(self, check_file(fd, path), fd, path)
         except BaseException:
@@ -132,6 +132,28 @@ class FileSnapshotStorage(RaftSnapshotStorage):
             raise
         self._sources.add(source)
         return source
+
+    def _open_current(self) -> int:
+        path = self.folder / CURRENT
+        with _translated("open", path):
+            try:
+                return open_file(path, os.O_RDONLY)
+            except FileNotFoundError:
+                raise damage_error(path, subject="snapshot", verb="read", what="this file is missing") from None
+
+    async def check_files(self, pause: Callable[[], Awaitable[None]]) -> bool:
+        self._check_open("read")
+        if (checked := self._current) is None:
+            return True
+        fd = await in_thread(self._open_current, undo=os.close)
+        try:
+            await in_thread(drop_cache, fd)
+            steps = _verified_pieces(fd, self.folder / CURRENT, SnapshotDecoder(), CHECK_STEP_BYTES)
+            while self._current is checked and await in_thread(next, steps, b""):  # publishing has checked a newer one
+                await pause()
+        finally:
+            await in_thread(os.close, fd)  # this frees the blocks of a replaced file
+        return True
 
     async def sink(self, snapshot_id: str, *, resume: bool = False) -> SnapshotSink:
         self._check_open("write")
@@ -173,6 +195,9 @@ class FileSnapshotStorage(RaftSnapshotStorage):
 
     def local_folder(self) -> Path:
         return self.folder
+
+    def local_files(self) -> Sequence[Path]:
+        return () if self._current is None else (self.folder / CURRENT,)
 
     async def scrub(self) -> bool:
         self._check_open("write")
@@ -351,23 +376,26 @@ def check_file(fd: int, path: Path) -> SnapshotMeta:
     decoder = SnapshotDecoder()
     digest = hashlib.sha256()
     size = 0
-    with _translated("read", path):
-        while data := read_at(fd, PIECE_BYTES, size):
-            size += len(data)
-            digest.update(data)
-            try:
-                decoder.feed(data)
-            except StorageCorrupt as error:
-                raise _at(path, error) from error
+    for data in _verified_pieces(fd, path, decoder, PIECE_BYTES):
+        size += len(data)
+        digest.update(data)
+    return decoder.finish().meta(size_bytes=size, sha256=digest.hexdigest())
+
+
+def _verified_pieces(fd: int, path: Path, decoder: SnapshotDecoder, piece_bytes: int) -> Iterator[bytes]:
+    """Pass the whole file through ``decoder``. Raises: StorageCorrupt, StorageError."""
+    offset = 0
     try:
-        header = decoder.finish()
+        with _translated("read", path):
+            while data := read_at(fd, piece_bytes, offset):
+                offset += len(data)
+                decoder.feed(data)
+                yield data
+        decoder.finish()
     except StorageCorrupt as error:
-        raise _at(path, error) from error
-    return header.meta(size_bytes=size, sha256=digest.hexdigest())
-
-
-def _at(path: Path, error: StorageCorrupt) -> StorageCorrupt:
-    return StorageCorrupt(f"{path}: {error.message}", subject="snapshot", verb="read", hint=error.hint)
+        located = StorageCorrupt(f"{path}: {error.message}", subject="snapshot", verb="read", hint=error.hint)
+        located.is_damage = error.is_damage
+        raise located from error
 
 
 def _is_own_file(path: Path) -> bool:

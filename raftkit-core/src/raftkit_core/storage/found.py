@@ -10,6 +10,7 @@ from urllib.parse import quote
 
 from raftkit_core.defaults import DEFAULT_STORAGE, NEW_CLUSTER_STORAGE
 from raftkit_core.errors import ConfigError
+from raftkit_core.storage.data_folder import folder_set_aside
 from raftkit_core.storage.guard import StoreGuard
 from raftkit_core.storage.segments.markers import has_database, marked_folders
 
@@ -35,6 +36,8 @@ def storage_of_program(data_dir: Path) -> str:
     with StoreGuard(data_dir, subject="store").translating("open"):
         if found := _log_in(data_dir):
             return found
+        if folder_set_aside(data_dir) is not None:  # its log was deleted
+            return NEW_CLUSTER_STORAGE
         other = min((path for path in data_dir.glob("**/[!.]*") if path.is_file()), default=None)
     if other is not None:
         raise ConfigError(
@@ -45,6 +48,12 @@ def storage_of_program(data_dir: Path) -> str:
 
 
 def _log_in(data_dir: Path) -> str | None:
+    """A node that rejoins keeps the kind of log that it had."""
+    former = folder_set_aside(data_dir)
+    return _log_directly_in(data_dir) or (None if former is None else _log_directly_in(former))
+
+
+def _log_directly_in(data_dir: Path) -> str | None:
     folders = marked_folders(data_dir)
     if len(folders) == 1:  # this comes first, because a migration leaves the retired database in its place
         return ("segments://" if folders[0].is_absolute() else "segments:") + quote(folders[0].as_posix())

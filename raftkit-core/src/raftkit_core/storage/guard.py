@@ -8,6 +8,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from typing import TypeGuard
 
 import msgspec
 
@@ -32,12 +33,12 @@ class StoreGuard:
     @contextmanager
     def translating(self, verb: str) -> Iterator[None]:
         """Pass the errors of the block through :func:`translate_error`. ``verb`` says what the block does, such as
-        ``open`` or ``read``. Stored bytes that msgspec cannot decode are reported as damage."""
+        ``open`` or ``read``. Stored bytes that msgspec cannot decode raise StorageCorrupt."""
         try:
             yield
         except Exception as error:
             if isinstance(error, msgspec.DecodeError) and verb != "write":
-                raise damage_error(self.location, subject=self.subject, verb=verb, what=str(error)) from error
+                raise malformed_error(self.location, subject=self.subject, verb=verb, what=str(error)) from error
             if not isinstance(error, (OSError, *self._driver_errors)) and not _is_from_sqlite(error):
                 raise
             raise translate_error(error, self.location, subject=self.subject, verb=verb) from error
@@ -76,7 +77,7 @@ def translate_error(error: Exception, location: Path | str, *, subject: str, ver
     # The name of an extended result code, such as SQLITE_IOERR_FSYNC, begins with the name of its primary code.
     cause = error.errno if isinstance(error, OSError) else "_".join(name.split("_")[:2])
     if cause in (errno.ENOSPC, errno.EDQUOT, "SQLITE_FULL"):
-        hint = f"free space on the disk of {location}, then restart the node"
+        hint = f"free space on the disk of {location}, or inodes if df -i shows none, then restart the node"
         return StorageFull(text, subject=subject, verb=verb, hint=hint)
     if cause in ("SQLITE_CORRUPT", "SQLITE_NOTADB"):
         return damage_error(location, subject=subject, verb=verb, what=reason)
@@ -99,13 +100,27 @@ def translate_error(error: Exception, location: Path | str, *, subject: str, ver
 
 
 def damage_error(location: Path | str, *, subject: str, verb: str, what: str) -> StorageCorrupt:
-    """Return the error for damaged data, with advice. ``what`` describes the damage."""
+    """Return the error, with advice, for a failed checksum or a file that is cut or missing. ``what`` describes the
+    damage. With ``rejoin_after_damage``, a node that meets this error at its start may set its data aside."""
+    error = malformed_error(location, subject=subject, verb=verb, what=what)
+    error.is_damage = True
+    return error
+
+
+def malformed_error(location: Path | str, *, subject: str, verb: str, what: str) -> StorageCorrupt:
+    """Return the error for data that may be as it was written, but that this code cannot use."""
     return StorageCorrupt(
         f"{location}: the {subject} is damaged: {what}",
         subject=subject,
         verb=verb,
         hint=rejoin_hint(),
     )
+
+
+def is_unreadable(error: BaseException) -> TypeGuard[StorageError]:
+    """Whether a read has failed because of the stored bytes or a bad sector, so that writing them anew may help."""
+    is_bad_sector = isinstance(error.__cause__, OSError) and error.__cause__.errno == errno.EIO
+    return isinstance(error, StorageCorrupt) or (isinstance(error, StorageError) and is_bad_sector)
 
 
 def lacks_files(error: BaseException) -> bool:

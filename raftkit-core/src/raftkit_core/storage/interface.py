@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import ClassVar
 
 import msgspec
@@ -69,8 +69,8 @@ class RaftLogStorage(UsesDisk, ABC):
     of which node and cluster the data belongs to). The stored data is called the store, and an instance of this class
     is a handle on it.
 
-    The runtime calls one method at a time, except ``read``, ``info`` and ``overhead_bytes``, which may overlap
-    anything.
+    The runtime calls one method at a time, except ``read``, ``info``, ``overhead_bytes``, ``check_files`` and
+    ``rewrite_files``, which may overlap anything.
 
     - **L1** ``open`` takes an exclusive lock before it reads or repairs anything. The lock ends with ``close`` or with
       its process. A second opener, in any process, changes nothing and is refused at once with ``StorageLocked``, whose
@@ -164,6 +164,23 @@ class RaftLogStorage(UsesDisk, ABC):
         The snapshot policy counts these bytes too, if the storage has a ``local_folder``.
         """
         return 0
+
+    async def check_files(self, pause: Callable[[], Awaitable[None]]) -> bool:
+        """Verify all that the next ``open`` would read, and return True. The default returns False. Work in steps of
+        about a millisecond, and await ``pause()`` between them. The node verifies the entries itself, with ``read``.
+
+        Raises: StorageCorrupt, which leaves the handle usable; StorageError.
+        """
+        return False
+
+    async def rewrite_files(self) -> bool:
+        """Replace all that the next ``open`` would read by what the handle has in memory, and return True. The default
+        returns False. Entries need not be copied: the node purges the damaged ones afterwards. Later writes must not
+        depend on a file that was damaged or deleted, and a crash must lose nothing that was readable.
+
+        Raises: StorageError.
+        """
+        return False
 
     @abstractmethod
     def write(self, batch: LogBatch) -> Awaitable[None] | None:
@@ -268,6 +285,14 @@ class RaftSnapshotStorage(UsesDisk, ABC):
     async def free_bytes(self) -> int | None:
         """Free space for snapshots; None if unknown."""
         return None
+
+    async def check_files(self, pause: Callable[[], Awaitable[None]]) -> bool:
+        """Verify the current snapshot in steps, as :meth:`RaftLogStorage.check_files` does, and return True. The
+        default returns False, and the node then reads it through :meth:`source`.
+
+        Raises: StorageCorrupt, StorageError.
+        """
+        return False
 
 
 __all__ = [

@@ -19,7 +19,7 @@ from collections.abc import AsyncIterator, Iterator
 
 import msgspec
 
-from raftkit_core.errors import StorageCorrupt
+from raftkit_core.errors import StorageCorrupt, rejoin_hint
 from raftkit_core.types.log_id import LogId
 from raftkit_core.types.membership import StoredMembership
 from raftkit_core.types.snapshot import SnapshotMeta, is_snapshot_id
@@ -280,15 +280,12 @@ def _decode_header(payload: bytes) -> SnapshotHeader:
     try:
         header = msgspec.msgpack.decode(payload, type=SnapshotHeader)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-        raise _corrupt(f"its header cannot be read: {error}") from error
+        raise _corrupt(f"its header cannot be read: {error}", is_damage=False) from error
     check_snapshot_id(header.snapshot_id)
     return header
 
 
-def _corrupt(what: str) -> StorageCorrupt:
-    return StorageCorrupt(
-        f"damaged snapshot: {what}",
-        subject="snapshot",
-        verb="read",
-        hint="let this node receive a new one: remove the node from the cluster and let it rejoin with an empty store",
-    )
+def _corrupt(what: str, *, is_damage: bool = True) -> StorageCorrupt:
+    error = StorageCorrupt(f"damaged snapshot: {what}", subject="snapshot", verb="read", hint=rejoin_hint())
+    error.is_damage = is_damage
+    return error

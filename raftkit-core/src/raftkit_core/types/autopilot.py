@@ -8,6 +8,7 @@ from fnmatch import fnmatchcase
 from typing import Literal
 
 import msgspec
+from msgspec import UNSET, UnsetType
 
 from raftkit_core.types.ids import NodeId
 from raftkit_core.types.membership import PRIORITIES, PRIORITY_MAX, PRIORITY_TAG, Node
@@ -123,6 +124,8 @@ class Announcement(msgspec.Struct, frozen=True, kw_only=True):
     node: Node
     start: str
     last_log_index: int = -1
+    checks_quorum: bool | UnsetType = UNSET
+    """Set in a probe by a node that wants to set its data aside. The leader then commits an entry without it."""
 
 
 class AnnounceResponse(msgspec.Struct, frozen=True, kw_only=True):
@@ -142,6 +145,10 @@ class AnnounceResponse(msgspec.Struct, frozen=True, kw_only=True):
     leader_address: str | None = None
     refusal: str | None = None
     waiting: str | None = None
+    has_quorum_without: bool | UnsetType = UNSET
+    """The leader's answer to ``checks_quorum``. If it is False, ``waiting`` says why."""
+    is_autopilot_on: bool | UnsetType = UNSET
+    """Set together with ``has_quorum_without``."""
 
 
 class DiscoveredNode(msgspec.Struct, frozen=True, kw_only=True):

@@ -95,8 +95,8 @@ class RaftServerMetrics(msgspec.Struct, frozen=True):
 class NodeEvent(msgspec.Struct, frozen=True):
     """An event on a node. ``number`` grows with every event, also across restarts.
 
-    ``kind``: role, leader, election, membership, snapshot, stall, divergence, space, autopilot or fatal. ``at_ms`` is
-    the node's own wall clock.
+    ``kind``: role, leader, election, membership, snapshot, stall, divergence, space, damage, autopilot or fatal.
+    ``at_ms`` is the node's own wall clock.
     """
 
     number: int
@@ -118,6 +118,7 @@ class NodeCounters(msgspec.Struct):
     plugin_stalls: int = 0
     autopilot_steps: int = 0
     announcements_refused: int = 0
+    repairs: int = 0
 
 
 METHOD_BOUNDS = (0.0001, 0.001, 0.01, 0.05, 0.25, 1.0, 10.0)

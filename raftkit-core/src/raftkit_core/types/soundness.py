@@ -33,6 +33,11 @@ _LEADER_FAULTS = {
     LOSSY: "loses calls to the leader {leader}: check the network between them",
 }
 
+# The parts of a node's data that can be damaged. The metrics have them as labels.
+LOG = "log"
+SNAPSHOT = "snapshot"
+STATE_MACHINE = "state machine"
+
 
 class Vitals(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """What is known of one member. The defaults are those of a sound one."""
@@ -60,12 +65,16 @@ class Vitals(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Whether it has lately given up its leadership because it could not serve."""
     initial_digest: str | None = None
     """The digest of its state before the first entry. None if unknown, or if a peer's snapshot has replaced that."""
+    damaged: tuple[str, ...] = ()
+    """The parts of its stored data with damage that is not repaired yet: ``log``, ``snapshot``, ``state machine``."""
+    has_lost_log: bool = False
+    """Whether its log or its data folder was deleted while it ran. It then has the state only in memory."""
 
 
 class Flaw(NamedTuple):
     """One reason why a member is not sound. ``text`` follows the member's id in a sentence."""
 
-    kind: Literal["unreachable", "diverged", "stalled", "full", "behind", "leader", "gave_way"]
+    kind: Literal["lost", "unreachable", "damaged", "diverged", "stalled", "full", "behind", "leader", "gave_way"]
     text: str
 
 
@@ -73,8 +82,14 @@ def flaws(vitals: Vitals, *, as_leader: bool = False) -> list[Flaw]:
     """Return what keeps a member from being sound, causes before their effects. ``as_leader`` adds the flaws that
     concern only leadership."""
     found = []
+    if vitals.has_lost_log:
+        found.append(Flaw("lost", "has lost its log, and has the state only in memory"))
     if not vitals.is_reachable:
         found.append(Flaw("unreachable", "is not in contact with a leader"))
+    if vitals.damaged:
+        found.append(
+            Flaw("damaged", f"has damage in its {' and its '.join(vitals.damaged)}, so it may not start again")
+        )
     if vitals.divergence is not None and vitals.divergence.is_minority:
         found.append(Flaw("diverged", "has a state that differs from the majority's"))
     if vitals.is_stalled and vitals.waits_for_skip:
@@ -91,6 +106,14 @@ def flaws(vitals: Vitals, *, as_leader: bool = False) -> list[Flaw]:
     if as_leader and vitals.has_given_way:
         found.append(Flaw("gave_way", "has lately had to give up its leadership"))
     return found
+
+
+def save_memory_advice(node_id: str) -> str:
+    """What to do about a node that has lost its log."""
+    return (
+        f"unless a majority of the others has the data, save the state before {node_id} stops:"
+        f" raftkit snapshot save FILE --stale --node {node_id}"
+    )
 
 
 def describe_leader_fault(cause: str, leader: str | None) -> str:

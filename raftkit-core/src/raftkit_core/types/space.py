@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from pathlib import Path
 
 import msgspec
@@ -11,6 +12,8 @@ from raftkit_core.types.units import human_bytes
 WARNING_SHARE = 0.1
 WARNING_BYTES_MAX = 10 * 1024**3
 """A node warns when the spare space is below both ``WARNING_SHARE`` of its disk or quota and ``WARNING_BYTES_MAX``."""
+WARNING_INODES = 16
+"""A node warns when its disk can hold fewer new files. It needs a few for the next segment and the next snapshot."""
 
 
 class UsesDisk:
@@ -19,6 +22,11 @@ class UsesDisk:
     def local_folder(self) -> Path | None:
         """The folder with the files of the opened adapter. The node watches the free space of its disk."""
         return None
+
+    def local_files(self) -> Sequence[Path]:
+        """A few files in :meth:`local_folder` that the next ``open`` needs. The node checks about once a second that
+        they exist. Must do no IO."""
+        return ()
 
     async def release_disk_space(self) -> None:
         """Return the space of deleted data to the file system. Called on a nearly full disk; writes continue."""
@@ -41,6 +49,10 @@ class Space(msgspec.Struct, frozen=True, kw_only=True):
     needed_bytes: int = 0
     state_bytes: int | None = None
     quota_bytes: int | None = None
+    free_inodes: int | None = None
+    """How many more files the disk can hold; None if its file system has no such limit."""
+    disk_error: str | None = None
+    """Why a disk of the node could not be measured."""
 
     @property
     def spare_disk_bytes(self) -> int | None:
@@ -57,6 +69,10 @@ class Space(msgspec.Struct, frozen=True, kw_only=True):
         return _is_low(self.spare_disk_bytes, self.total_bytes)
 
     @property
+    def are_inodes_low(self) -> bool:
+        return self.free_inodes is not None and self.free_inodes < WARNING_INODES
+
+    @property
     def is_quota_low(self) -> bool:
         return _is_low(self.spare_quota_bytes, self.quota_bytes)
 
@@ -68,9 +84,13 @@ class Space(msgspec.Struct, frozen=True, kw_only=True):
         return f"uses {human_bytes(self.state_bytes or 0)} of its quota of {human_bytes(self.quota_bytes or 0)}"
 
     def warning(self) -> str | None:
-        """Return the low-space warning, to be printed after the node's id; None if there is enough space."""
+        """Return the warning to print after the node's id; None if there is known to be enough space."""
         if self.is_disk_low:
             return self.describe_disk()
+        if self.are_inodes_low:
+            return f"has {self.free_inodes} free inodes on its disk, and stops when it cannot create a file"
+        if self.disk_error is not None:
+            return f"cannot measure its disk: {self.disk_error}"
         return self.describe_quota() if self.is_quota_low else None
 
 

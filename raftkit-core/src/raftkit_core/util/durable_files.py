@@ -102,6 +102,13 @@ def write_durably(path: Path, content: bytes) -> None:
     sync_folder(path.parent)
 
 
+def drop_cache(descriptor: int, offset: int = 0, size: int = 0) -> None:
+    """Let the next read of this range come from the disk, where the system allows that. Size 0 means to the end."""
+    if hasattr(os, "posix_fadvise"):
+        with suppress(OSError):
+            os.posix_fadvise(descriptor, offset, size, os.POSIX_FADV_DONTNEED)
+
+
 def read_at(descriptor: int, size: int, offset: int) -> bytes:
     """Read at most ``size`` bytes from ``offset``. On Windows this moves the file position: use one thread at a
     time."""

@@ -190,6 +190,12 @@ class NodeCollector(Collector):
             fault.add_metric([status.vitals.faulty_leader or "", status.vitals.leader_fault], 1)
         yield fault
         yield gauge("snapshot_failing", "1 if the last snapshot could not be built.", status.snapshot_error is not None)
+        yield gauge("damaged", "1 while this node has damage that it has not repaired.", bool(status.vitals.damaged))
+        yield gauge(
+            "last_file_check_timestamp_seconds",
+            "When this node last finished checking its snapshot and its log.",
+            seconds(status.files_checked_at_ms),
+        )
         yield gauge("failing_jobs", "Jobs for the leader that have failed within a minute.", len(status.failing_jobs))
         yield gauge("failed_timers", "Timers that have failed or are put off, and wait.", status.failed_timers)
         yield gauge("joining", "1 while this node, started with join, is not ready.", status.joining is not None)
@@ -214,6 +220,7 @@ class NodeCollector(Collector):
         yield gauge("state_quota_bytes", "The setting max_state_bytes, if there is a quota.", space.quota_bytes)
         yield gauge("disk_free_bytes", "Free space of this node's fullest disk.", space.free_bytes)
         yield gauge("disk_total_bytes", "Size of that disk.", space.total_bytes)
+        yield gauge("disk_free_inodes", "How many more files its disks can hold, if limited.", space.free_inodes)
         yield gauge("disk_spare_bytes", "Free space beyond the reserve and the next snapshot.", space.spare_disk_bytes)
         yield gauge("refuses_writes", "Leader: 1 while it has no space for writes.", status.refuses_writes is not None)
         yield gauge("snapshot_bytes", "Size of the current snapshot.", status.snapshot_size_bytes)
@@ -246,6 +253,7 @@ class NodeCollector(Collector):
         yield counter("leader_changes", "How often this node saw another leader.", counters.leader_changes)
         yield counter("snapshots", "Snapshots built or received.", counters.snapshots)
         yield counter("storage_stalls", "Log writes that took too long.", counters.storage_stalls)
+        yield counter("repairs", "Repairs of damaged files, including rejoins.", counters.repairs)
         yield counter("plugin_stalls", "How often plugin code held the node up.", counters.plugin_stalls)
         slow = CounterMetricFamily("raftkit_slow_commands", "Commands that took over 0.25 s.", labels=["command"])
         for command, count in sorted(figures.slow_commands.items()):

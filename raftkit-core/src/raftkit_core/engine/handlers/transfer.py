@@ -52,7 +52,7 @@ class TransferHandler:
             self.ask_if_ready(leader)
 
     def on_demotion(self, leader: Leader, now: float) -> bool:
-        """Transfer leadership because this leader has become a learner. Returns whether a transfer is still in
+        """Transfer leadership because this leader may no longer vote. Returns whether a transfer is still in
         progress; False means that no voter took over."""
         if leader.transfer is None and not leader.is_demoted:
             leader.is_demoted = True

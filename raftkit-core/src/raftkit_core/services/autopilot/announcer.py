@@ -7,13 +7,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
-from typing import Literal, NamedTuple, TypeVar
+from functools import partial
+from typing import Literal, NamedTuple
 
 from msgspec.structs import replace
 
-from raftkit_core.errors import ConfigError, Fatal, RaftError, RPCTimeout, Unreachable
+from raftkit_core.errors import ConfigError, Fatal, RaftError, Unreachable
 from raftkit_core.network.interface import RaftNetworkFactory
 from raftkit_core.runtime.events import EventLog
 from raftkit_core.runtime.views import PeersView
@@ -21,6 +22,7 @@ from raftkit_core.services.autopilot.admission import call_timeout
 from raftkit_core.services.autopilot.policy import PolicyStore
 from raftkit_core.services.host import ServiceHost
 from raftkit_core.services.peer_rpc import PeerService
+from raftkit_core.services.seeds import call_transport, probe_seeds
 from raftkit_core.services.store_identity import Identity
 from raftkit_core.types.autopilot import (
     LEAVE_SECONDS,
@@ -34,13 +36,10 @@ from raftkit_core.types.autopilot import (
 )
 from raftkit_core.types.log_id import index_of
 from raftkit_core.types.membership import Node, with_set_priority
-from raftkit_core.util.timeouts import within
 from raftkit_core.util.upgrade_hints import upgrade_hint
 
 log = logging.getLogger("raftkit.runtime")
 
-PROBED_ADDRESSES_MAX = 64
-"""Most addresses that are probed at once."""
 SLOW_FACTOR = 3
 """A node that is refused, or already ready, announces itself this many times less often."""
 SEED_PROBE_SECONDS = 15.0
@@ -48,7 +47,6 @@ SEED_PROBE_SECONDS = 15.0
 WARN_SECONDS = 3.0
 """A node that has not reached a leader this long after its start logs a warning, once."""
 
-T = TypeVar("T")
 Intent = Literal["probe", "join", "leave"]
 
 
@@ -293,25 +291,9 @@ class Announcer:
     async def _probe(self, seeds: Sequence[str], known: Iterable[str]) -> dict[str, AnnounceResponse | RaftError]:
         """Resolve ``seeds``, and probe their addresses and the ``known`` ones. Returns the outcomes by address."""
         timeout = call_timeout(self._core)
-        outcomes: dict[str, AnnounceResponse | RaftError] = {}
-        addresses = list(known)
         self._probed_at = self._core.clock.monotonic()
-
-        async def resolve(seed: str) -> None:
-            try:
-                addresses.extend(await self._call(self._network.resolve(seed), 2 * timeout, f"resolving {seed}"))
-            except RaftError as error:
-                outcomes[seed] = error
-
-        async def probe(address: str) -> None:
-            try:
-                outcomes[address] = await self._send(address, "probe", timeout)
-            except RaftError as error:
-                outcomes[address] = error
-
-        await asyncio.gather(*map(resolve, seeds))
-        await asyncio.gather(*map(probe, list(dict.fromkeys(addresses))[:PROBED_ADDRESSES_MAX]))
-        return dict(sorted(outcomes.items()))
+        send = partial(self._send, intent="probe", timeout=timeout)
+        return await probe_seeds(self._network, seeds, known, send, timeout)
 
     def _announcement(self, intent: Intent) -> Announcement:
         me = self._identity.current
@@ -328,18 +310,6 @@ class Announcer:
 
     async def _send(self, address: str, intent: Intent, timeout: float) -> AnnounceResponse:
         sent = self._network.announce(address, self._announcement(intent), timeout)
-        response = await self._call(sent, timeout, f"an announcement to {address}")
+        response = await call_transport(sent, timeout, f"an announcement to {address}")
         self._other_clusters.compare(response.node_id, response.cluster, response.cluster_id)
         return response
-
-    async def _call(self, call: Awaitable[T], timeout: float, what: str) -> T:
-        """Await a call of the transport, which may be a faulty plugin. Raises: RaftError."""
-        try:
-            return await within(call, timeout, what)
-        except TimeoutError as error:
-            raise RPCTimeout(str(error)) from error
-        except RaftError:
-            raise
-        except Exception as error:
-            log.debug("%s failed", what, exc_info=error)
-            raise Unreachable(f"{what} failed: {type(error).__name__}: {error}") from error

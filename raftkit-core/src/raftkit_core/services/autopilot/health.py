@@ -97,7 +97,7 @@ class HealthTracker:
             history.healthy_since = None
         elif history.healthy_since is None:
             history.healthy_since = now
-        is_lasting = flaw is not None and flaw.kind in ("diverged", "stalled", "full")
+        is_lasting = flaw is not None and flaw.kind in ("lost", "damaged", "diverged", "stalled", "full")
         if flaw is None or ((receives_snapshot or held != history.held) and not is_lasting):
             history.progress_at = now
         history.held, history.snapshot = held, snapshot

@@ -13,6 +13,7 @@ from typing import Any
 
 from raftkit_core.runtime.events import EventLog
 from raftkit_core.runtime.views import WriteLimitView
+from raftkit_core.services.damage.repair import Repair
 from raftkit_core.services.host import ServiceHost
 from raftkit_core.services.jobs import Jobs
 from raftkit_core.services.leader_faults import LeaderFaults
@@ -66,12 +67,14 @@ class Member:
         identity: Identity,
         space: SpaceMonitor,
         faults: LeaderFaults,
+        repair: Repair,
     ) -> None:
         self._core = core
         self._jobs = jobs
         self._identity = identity
         self._space = space
         self._faults = faults
+        self._repair = repair
         self._is_cluster_full = False
         self._events = events
         self._id = core.engine.config.id
@@ -147,6 +150,8 @@ class Member:
             faulty_leader=None if leader_fault is None else engine.known_leader,
             has_given_way=self._faults.is_on_probation,
             initial_digest=self._identity.current.initial_digest or None,
+            damaged=self._repair.damaged,
+            has_lost_log=engine.has_lost_log,
         )
 
     @property

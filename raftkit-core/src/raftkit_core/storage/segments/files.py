@@ -73,7 +73,8 @@ class SegmentFiles:
     def take(self, number: int, previous_bytes: int, needed_bytes: int) -> int:
         """Make the file ``number`` a durable blank segment of at least ``needed_bytes``, and return its size."""
         size = self._finish_spare()
-        return size if size >= needed_bytes else self._fill(number, previous_bytes, needed_bytes)
+        is_usable = size >= needed_bytes and self.path(number).exists()
+        return size if is_usable else self._fill(number, previous_bytes, needed_bytes)
 
     def discard_spare(self, number: int) -> None:
         if self._finish_spare():

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from pathlib import Path
 from queue import SimpleQueue
 from typing import Any, TypeVar
@@ -89,6 +89,19 @@ class SegmentLogStorage(RaftLogStorage):
 
     def local_folder(self) -> Path:
         return self._folder
+
+    def local_files(self) -> Sequence[Path]:
+        return () if self._thread is None else self._thread.store.listed_files()
+
+    async def check_files(self, pause: Callable[[], Awaitable[None]]) -> bool:
+        steps = await self._run(SegmentStore.check)
+        while await self._run(lambda store: next(steps, False)):
+            await pause()
+        return True
+
+    async def rewrite_files(self) -> bool:
+        await self._run(SegmentStore.rewrite)
+        return True
 
     async def release_disk_space(self) -> None:
         if self._thread is not None:

@@ -11,7 +11,7 @@ from zlib import crc32
 import msgspec
 
 from raftkit_core.errors import IdentityError
-from raftkit_core.storage.segments.records import Damage, encode
+from raftkit_core.storage.segments.records import Damage, Malformed, encode
 from raftkit_core.types.decoding import strictly
 from raftkit_core.types.identity import StoreIdentity
 from raftkit_core.types.ids import Natural
@@ -72,5 +72,5 @@ def read_manifest(path: Path) -> Manifest:
     try:
         manifest: Manifest = _decode(body)
     except msgspec.DecodeError as error:
-        raise Damage(f"it cannot be decoded: {error}") from None
+        raise Malformed(f"it cannot be decoded: {error}") from None
     return manifest

@@ -35,6 +35,10 @@ class Damage(Exception):
     """Stored bytes differ from what was written."""
 
 
+class Malformed(Damage):
+    """Bytes match their checksums, but make no sense here. A bug or a mix of files has caused that, not the disk."""
+
+
 class Run(msgspec.Struct, array_like=True, gc=False):
     """Consecutive entries of one leader and kind. ``times`` is one cluster time for all, or one for each."""
 
@@ -123,9 +127,9 @@ class Framing(NamedTuple):
         try:
             record: Record = _decode(body)
         except msgspec.DecodeError as error:
-            raise Damage(f"the record at byte {offset} cannot be decoded: {error}") from None
+            raise Malformed(f"the record at byte {offset} cannot be decoded: {error}") from None
         if any(not isinstance(run.times, int) and len(run.times) != len(run.payloads) for run in record.runs):
-            raise Damage(f"the record at byte {offset} has not one time for each entry")
+            raise Malformed(f"the record at byte {offset} has not one time for each entry")
         return record, offset + _RECORD_HEAD.size + size + -size % _RECORD_HEAD.size
 
     def is_end(self, segment: bytes, offset: int) -> bool:

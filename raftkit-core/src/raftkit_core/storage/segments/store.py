@@ -18,19 +18,29 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from raftkit_core.errors import IdentityError, StorageCorrupt, StorageError, rejoin_hint
-from raftkit_core.storage.guard import StoreGuard, damage_error
+from raftkit_core.storage.guard import StoreGuard, damage_error, malformed_error
 from raftkit_core.storage.identity import check_store_identity
 from raftkit_core.storage.interface import LogBatch, LogState
 from raftkit_core.storage.lock import StoreLock
 from raftkit_core.storage.segments.files import SegmentFiles, give_to_folder_owner
 from raftkit_core.storage.segments.manifest import Manifest, Segment, read_manifest, write_manifest
 from raftkit_core.storage.segments.markers import Marker, check_no_database, is_moving, put_placeholder
-from raftkit_core.storage.segments.records import Damage, Framing, Mark, Record, encode, runs_of, stored_bytes_max
+from raftkit_core.storage.segments.records import (
+    Damage,
+    Framing,
+    Malformed,
+    Mark,
+    Record,
+    encode,
+    runs_of,
+    stored_bytes_max,
+)
 from raftkit_core.types.adapter import AdapterContext
 from raftkit_core.types.entry import Entry, payload_bytes
 from raftkit_core.types.identity import StoreIdentity
 from raftkit_core.types.log_id import LogId, index_of, next_index
 from raftkit_core.util.durable_files import (
+    drop_cache,
     make_durable_folder,
     open_file,
     sync_data,
@@ -44,6 +54,7 @@ log = logging.getLogger("raftkit.storage")
 MARK_BYTES = 64 * 1024
 """The distance between two marks. A read skips at most so many bytes of records before it finds its first entry."""
 _READ_BYTES = 256 * 1024
+CHECK_STEP_BYTES = 32 * 1024
 
 
 class SegmentStore:
@@ -83,7 +94,9 @@ class SegmentStore:
             acquire(self._context.node_id)
             try:
                 self._load()
-            except BaseException:
+            except BaseException as error:
+                if isinstance(error, StorageCorrupt):
+                    error.identity = self.manifest.identity
                 self._release(withdraw=True)
                 raise
         return self.manifest.identity
@@ -199,7 +212,7 @@ class SegmentStore:
         for number in reversed(self._files.numbers()):
             with self._reading(self._files.path(number), "open") as path:
                 if number > manifest.active and Framing(manifest.salt, number).has_record_after(path.read_bytes(), 0):
-                    raise Damage("it has records, but the manifest is older and does not list it")
+                    raise Malformed("it has records, but the manifest is older and does not list it")
 
     def _delete_leftovers(self) -> None:
         """Delete what an interrupted purge or change of segments has left."""
@@ -400,6 +413,66 @@ class SegmentStore:
             self._delete_leftovers()
             sync_folder(self._folder)
 
+    # --- Checking and repairing -------------------------------------------------------------------------------------
+
+    def listed_files(self) -> list[Path]:
+        """The manifest and the two newest segments. Any thread may call it."""
+        manifest = self.manifest
+        numbers = [segment.number for segment in manifest.sealed[-1:]] + [manifest.active]
+        return [self._manifest_path, *(self._files.path(number) for number in numbers if number)]
+
+    def check(self) -> Iterator[bool]:
+        """Verify what :meth:`open` reads. Yields after each step; other calls may run between the steps."""
+        with self._reading(self._manifest_path, "read") as path:
+            _evict(path)
+            if read_manifest(path).active != self.manifest.active and self._is_manifest_saved:
+                raise Malformed("it is not the manifest that this process has written")
+        for segment in self._needed():
+            yield True
+            if segment in self.manifest.sealed:
+                with self._reading(self._files.path(segment.number), "read") as path:
+                    _check_size(path, segment.size_bytes)
+                    _evict(path)  # the node verifies the entries next
+        if self.manifest.active:
+            yield from self._check_active()
+
+    def _check_active(self) -> Iterator[bool]:
+        """Verify the records that exist now, and the zeros after them. Ends early if the segment is sealed."""
+        number = self.manifest.active
+        end = self._end
+        offset = 0
+        while number == self.manifest.active and offset < self.manifest.active_bytes:
+            with self._reading(self._files.path(number), "read") as path, path.open("rb") as file:
+                _check_size(path, self.manifest.active_bytes)
+                if offset < end:
+                    if not offset:  # the pages after it stay cached, or a write would have to read them first
+                        drop_cache(file.fileno(), 0, end)
+                    stop = min(offset + CHECK_STEP_BYTES, end)
+                    while offset < stop:
+                        offset = self._framing.read(file, offset)[1]
+                else:
+                    offset = file.seek(max(offset, self._end))
+                    unused = file.read(_READ_BYTES)
+                    if unused != bytes(len(unused)):
+                        raise Damage(f"the unused part after byte {offset} is not blank")
+                    offset += _READ_BYTES
+            yield True
+
+    def rewrite(self) -> None:
+        """Seal the active segment. The first record of the next one has the whole state, and the manifest is written
+        anew, so the next :meth:`open` reads no file that existed before."""
+        self._guard.check_writable()
+        with self._guard.translating("write"):
+            if not self._lock.path.exists():
+                self._lock.release()
+                self._lock.acquire(self._context.node_id)
+            if self.manifest.active:
+                self._files.discard_spare(self.manifest.active + 1)
+                self._begin_segment(0, 0)
+            else:
+                self._save(self.manifest)
+            self._update_marker()
+
     # --- Reading ----------------------------------------------------------------------------------------------------
 
     def read(self, start: int, stop: int, max_bytes: int) -> list[Entry]:
@@ -448,11 +521,11 @@ class SegmentStore:
                         record, offset = framing.read(file, offset)
                         for run in record.runs:
                             if run.first.index > index and index < until:
-                                raise Damage(f"entry {index} is missing")
+                                raise Malformed(f"entry {index} is missing")
                             yield from run.entries(index, until)
                             index = max(index, min(run.first.index + len(run.payloads), until))
                 if index < end:
-                    raise Damage(f"entry {index} is missing")
+                    raise Malformed(f"entry {index} is missing")
 
     def _marks_of(self, number: int) -> list[Mark]:
         with self._reading(self._files.path(number + 1), "read") as path, path.open("rb") as file:
@@ -472,7 +545,7 @@ class SegmentStore:
                 spans.append((segment, first, stop))
                 stop = first
         if start < stop:
-            raise damage_error(self._folder, subject="log", verb="read", what=f"no segment holds entry {start}")
+            raise malformed_error(self._folder, subject="log", verb="read", what=f"no segment holds entry {start}")
         return spans[::-1]
 
     def _needed(self) -> tuple[Segment, ...]:
@@ -487,7 +560,14 @@ class SegmentStore:
                 yield path
             except (Damage, FileNotFoundError) as error:
                 what = str(error) if isinstance(error, Damage) else "this file is missing"
-                raise damage_error(path, subject="log", verb=verb, what=what) from None
+                make_error = malformed_error if isinstance(error, Malformed) else damage_error
+                raise make_error(path, subject="log", verb=verb, what=what) from None
+
+
+def _evict(path: Path) -> None:
+    """Let the next read of ``path`` bypass the system's cache, which would hide damage until the next boot."""
+    with path.open("rb") as file:
+        drop_cache(file.fileno())
 
 
 def _check_size(path: Path, size_bytes: int) -> None:

@@ -85,6 +85,7 @@ FULL_IDENTITY = StoreIdentity(
     settling=(5, 1_700_000_000),
     has_shared_address=True,
     initial_digest="d1" * 32,
+    has_snapshot_in="snapshots",
 )
 """An identity in which no field has its default."""
 

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from raftkit_core.kv.codec import KvCodec
 from raftkit_core.kv.memory import KvStateMachine
 from raftkit_core.network.wire import Kind
+from raftkit_core.services.space import Disk
 from raftkit_core.state_machine.interface import ApplyBatch, RaftStateMachine
 from raftkit_core.system.commands import SetFoundWrong, decode_system_command
 from raftkit_core.system.machine import SYSTEM_MACHINE
@@ -241,11 +242,11 @@ class SoundnessJudge(AutopilotJudge):
         space: Any = sim.raft(node)._services.space
         space._measure_disk = partial(self._measure_disk, node)
 
-    async def _measure_disk(self, node: NodeId) -> tuple[int, int]:
+    async def _measure_disk(self, node: NodeId) -> Disk:
         if node not in self.full:
-            return DISK_BYTES, DISK_BYTES
+            return Disk(DISK_BYTES, DISK_BYTES)
         self.full[node] = self.full[node] or self._sim.now
-        return 0, DISK_BYTES
+        return Disk(0, DISK_BYTES)
 
     def _check_alarm(self, node: NodeId, named: NodeId, *, is_minority: bool) -> None:
         sim = self._sim

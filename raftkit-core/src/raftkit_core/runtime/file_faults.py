@@ -1,0 +1,83 @@
+"""Keeps the loop running when a file turns out to be damaged or gone, because the node's memory still has the state.
+
+``services/damage/`` does the repairs, and registers here.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from raftkit_core.engine.engine import Engine
+from raftkit_core.errors import StorageError
+from raftkit_core.runtime.log_writer import LogWriter
+from raftkit_core.runtime.state_machine_worker import StateMachineWorker
+from raftkit_core.types.soundness import LOG, SNAPSHOT
+
+
+class FileFaults:
+    def __init__(
+        self,
+        engine: Engine,
+        writer: LogWriter,
+        worker: StateMachineWorker,
+        notify: Callable[..., None],
+        fail: Callable[[BaseException], None],
+        refuse_parked: Callable[[str], None],
+    ) -> None:
+        self._engine = engine
+        self._writer = writer
+        self._worker = worker
+        self._notify = notify
+        self._fail = fail
+        self._refuse_parked = refuse_parked
+        self._found: Callable[[str, StorageError], None] = lambda part, error: fail(error)
+        self._lacks_log_file: Callable[[], bool] = lambda: False
+        self.is_withdrawn = False
+        """Whether the node has stopped using its log. The engine learns that in the next iteration."""
+
+    def use_repairs(self, found: Callable[[str, StorageError], None], lacks_log_file: Callable[[], bool]) -> None:
+        """``found(part, error)`` starts a repair. ``lacks_log_file()`` blocks, and is called only after an error."""
+        self._found = found
+        self._lacks_log_file = lacks_log_file
+
+    def snapshot_is_unreadable(self, error: StorageError) -> None:
+        self._found(SNAPSHOT, error)
+
+    def repairs_entries(self, index: int, error: StorageError) -> bool:
+        """Start a repair of the entries from ``index`` on. Returns False if they are not applied yet: the state lacks
+        their effect, so only another node can supply them."""
+        if index > self._worker.applied_index and not self.is_withdrawn:
+            return False
+        self._found(LOG, error)
+        return True
+
+    def replace_snapshot(self) -> None:
+        """Build a snapshot, even if the current one has the same index."""
+        self._notify(self._forget_snapshot)
+
+    def _forget_snapshot(self, now: float) -> None:
+        self._worker.builder.published = None
+        self._worker.builder.end_pause()
+        self._engine.handle_damaged_snapshot(now)
+
+    def write_failed(self, error: BaseException) -> None:
+        if not self.survives(error):
+            self._fail(error)
+
+    def survives(self, error: BaseException) -> bool:
+        """Whether the node goes on after the failed write ``error``. It does if a file of the log is gone, and
+        withdraws then."""
+        if isinstance(error, StorageError) and not self.is_withdrawn and self._lacks_log_file():
+            self.withdraw()
+        return self.is_withdrawn and isinstance(error, StorageError)
+
+    def withdraw(self) -> None:
+        """Write no more, acknowledge nothing, and leave the leadership to another node. Idempotent."""
+        if not self.is_withdrawn:
+            self.is_withdrawn = True
+            self._writer.halt()
+            self._notify(self._withdraw)
+
+    def _withdraw(self, now: float) -> None:
+        self._refuse_parked(f"the log of {self._engine.config.id} is gone")
+        self._engine.handle_lost_log(now)

@@ -1,0 +1,154 @@
+"""Decides whether a node may set its data aside and rejoin empty.
+
+The data may be the last copy of an acknowledged write, unless a quorum without this node has it. A leader proves that
+by committing a new entry without the node, because whoever stores that entry stores all earlier ones. Any other answer
+means no. So of two damaged nodes in a cluster of three, neither gives its data up.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Iterable, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from raftkit_core.config import Config
+from raftkit_core.errors import RaftError, StorageError
+from raftkit_core.network.interface import RaftNetworkFactory
+from raftkit_core.services.seeds import call_transport, probe_seeds
+from raftkit_core.storage.data_folder import DataFolder, Rejoin, RestartToRejoin
+from raftkit_core.types.autopilot import Announcement, AnnounceResponse
+from raftkit_core.types.identity import StoreIdentity
+from raftkit_core.types.ids import NodeId
+from raftkit_core.types.space import UsesDisk
+
+log = logging.getLogger("raftkit.runtime")
+
+START_TIMEOUTS = 20
+"""For so many election timeouts, a node that cannot start waits for a leader's confirmation. After a power cut, the
+other nodes need time to start and to elect one."""
+
+
+class QuorumAnswer(NamedTuple):
+    """``doubt`` is None if a leader has just committed an entry without the node."""
+
+    doubt: str | None
+    is_autopilot_on: bool | None = None
+    """None if no leader has said so."""
+
+
+async def ask_for_quorum(
+    network: RaftNetworkFactory, seeds: Sequence[str], known: Iterable[str], identity: StoreIdentity, timeout: float
+) -> QuorumAnswer:
+    """Ask the leader at ``seeds``, at the ``known`` addresses, or wherever they point. ``network`` need not serve. If
+    ``identity`` has no cluster id, any cluster of its name will do."""
+    try:
+        node = replace(network.advertised(), store_id=identity.store_id)
+    except RaftError as error:
+        return QuorumAnswer(error.message)
+    announcement = Announcement(
+        intent="probe",
+        cluster=identity.cluster,
+        cluster_id=identity.cluster_id,
+        group=identity.group,
+        node_id=identity.node_id,
+        node=node,
+        start="rejoin",
+        checks_quorum=True,
+    )
+
+    def send(address: str) -> Awaitable[AnnounceResponse]:
+        sent = network.announce(address, announcement, 3 * timeout)
+        return call_transport(sent, 3 * timeout, f"an announcement to {address}")
+
+    outcomes = await probe_seeds(network, seeds, known, send, timeout)
+    responses = [each for each in outcomes.values() if isinstance(each, AnnounceResponse)]
+    if not any(each.leader == each.node_id for each in responses):
+        leaders = [each.leader_address for each in responses if each.leader_address and each.refusal is None]
+        outcomes |= await probe_seeds(network, (), leaders, send, timeout)
+    return _judge(identity, [each for each in outcomes.values() if isinstance(each, AnnounceResponse)])
+
+
+def _judge(identity: StoreIdentity, responses: Sequence[AnnounceResponse]) -> QuorumAnswer:
+    others = [each for each in responses if each.node_id != identity.node_id]
+    ours = [each for each in others if each.refusal is None and each.cluster_id is not None]
+    ours = [each for each in ours if identity.cluster_id in (None, each.cluster_id)]
+    leader = max((each for each in ours if each.leader == each.node_id), key=lambda each: each.term, default=None)
+    if leader is None:
+        refusal = next((each.refusal for each in others if each.refusal is not None and not ours), None)
+        return QuorumAnswer(refusal or f"{'no leader' if others else 'no other node'} answers")
+    if not isinstance(leader.has_quorum_without, bool):
+        return QuorumAnswer(f"the leader {leader.node_id} runs an older raftkit, which cannot confirm a quorum")
+    doubt = None if leader.has_quorum_without else leader.waiting or f"{leader.node_id} confirms no quorum"
+    return QuorumAnswer(doubt, leader.is_autopilot_on is True)
+
+
+class Rejoiner:
+    """Applies the conditions of the setting ``rejoin_after_damage``. ``adapters`` are those that store data."""
+
+    def __init__(
+        self,
+        config: Config,
+        folder: DataFolder,
+        adapters: Sequence[UsesDisk],
+        network: RaftNetworkFactory,
+        seeds: Sequence[str],
+    ) -> None:
+        self._config = config
+        self._folder = folder
+        self._adapters = adapters
+        self._network = network
+        self._seeds = seeds
+        self._timeout = max(config.election_timeout_max_ms / 1000, 1.0)
+
+    async def after_failed_start(self, node_id: NodeId, identity: StoreIdentity | None, error: StorageError) -> None:
+        """Raise ``RestartToRejoin`` if the node may rejoin after ``error``. Otherwise say why not in its hint."""
+        if not self._config.rejoin_after_damage or not error.is_damage:
+            return
+        log.error("node %s cannot start, and asks its peers whether it may rejoin: %s", node_id, error.message)
+        try:
+            rejoin = await self.request(identity, error.message, patience=START_TIMEOUTS * self._timeout)
+        except StorageError as refusal:
+            error.hint = f"{node_id} does not rejoin by itself, because {refusal.message}; {error.hint}"
+        else:
+            raise restart_error(node_id, self._folder, rejoin) from error
+
+    async def request(
+        self, identity: StoreIdentity | None, reason: str, known: Sequence[str] = (), patience: float = 0.0
+    ) -> Rejoin:
+        """Record that the next start sets the data aside. Waits up to ``patience`` seconds for a leader.
+
+        Raises: StorageError, whose message says why not.
+        """
+        if not self._config.rejoin_after_damage:
+            raise StorageError("rejoin_after_damage is off")
+        if identity is None or identity.cluster_id is None:
+            raise StorageError("its identity is unreadable" if identity is None else "its store has joined no cluster")
+        if identity.retired:
+            raise StorageError(f"its store is retired: {identity.retired}")
+        if (obstacle := await self._folder.obstacle(self._adapters, self._config.disk_reserve_bytes)) is not None:
+            raise StorageError(obstacle)
+        if (doubt := await self._doubt(identity, known, patience)) is not None:
+            raise StorageError(doubt)
+        return await self._folder.request_rejoin(self._adapters, reason)
+
+    async def _doubt(self, identity: StoreIdentity, known: Sequence[str], patience: float) -> str | None:
+        now = asyncio.get_running_loop().time
+        deadline = now() + patience
+        while True:
+            answer = await ask_for_quorum(self._network, self._seeds, known, identity, self._timeout)
+            if answer.doubt is None:
+                return None if answer.is_autopilot_on else "autopilot is off"
+            if now() >= deadline:
+                return answer.doubt
+            await asyncio.sleep(self._timeout / 2)
+
+
+def restart_error(node_id: NodeId, folder: DataFolder, rejoin: Rejoin) -> RestartToRejoin:
+    return RestartToRejoin(
+        f"{node_id} must rejoin with an empty store: {rejoin.reason}",
+        hint=f"start it again; it then moves its data to {Path(folder.path or '', rejoin.folder)}",
+    )

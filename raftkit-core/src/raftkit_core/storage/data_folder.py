@@ -1,0 +1,239 @@
+"""Notices files that vanish from a node's data folder, and sets the node's data aside so that it can rejoin empty.
+
+Nothing here deletes data. The file ``rejoining`` records a rejoin from the decision until the node has caught up, so a
+crash at any point is harmless. The next start finishes the move, and every store that is created while the file exists
+needs a rejoin from its first write. Such a store can never bootstrap a second cluster.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+from collections.abc import Sequence
+from contextlib import suppress
+from itertools import count
+from pathlib import Path
+from zlib import crc32
+
+import msgspec
+
+from raftkit_core.errors import NeedsRejoin, StorageError
+from raftkit_core.storage.file_snapshots import in_thread
+from raftkit_core.storage.guard import StoreGuard, malformed_error
+from raftkit_core.storage.lock import StoreLock
+from raftkit_core.storage.segments.files import give_to_folder_owner
+from raftkit_core.types.ids import DEFAULT_GROUP, NodeId
+from raftkit_core.types.space import UsesDisk
+from raftkit_core.types.units import human_bytes
+from raftkit_core.util.durable_files import make_durable_folder, sync_folder, write_durably
+
+REJOIN_FILE = "rejoining"
+_NODE_FILES = re.compile(r"receipts(-[0-9a-f]{8})?|segments-[0-9a-f]{8}|bootstrap-store-id|[0-9]{8,20}\.seg")
+"""What belongs to the former store in a data folder, although no adapter lists it."""
+
+
+class RestartToRejoin(NeedsRejoin):
+    """The node will set its data aside at its next start."""
+
+
+class Rejoin(msgspec.Struct, frozen=True):
+    """The content of the file ``rejoining``. Paths are relative to the data folder."""
+
+    reason: str
+    folder: str
+    """Where the data goes, such as ``damaged-1``."""
+    paths: list[str]
+    is_moved: bool = False
+
+
+class DataFolder:
+    """The data folder of one node; ``path`` is None if it has none. Methods that are not async block."""
+
+    def __init__(self, path: Path | None, node_id: NodeId, group: str = DEFAULT_GROUP) -> None:
+        self.path = path
+        self._node_id = node_id
+        self._name = REJOIN_FILE if group == DEFAULT_GROUP else f"{REJOIN_FILE}-{crc32(group.encode()):08x}"
+        self._folders: dict[int, Path] = {}
+        self._guard = StoreGuard(path or "", subject="data folder")
+
+    # --- files that vanish --------------------------------------------------------------------------------------------
+
+    def watch(self, adapters: Sequence[UsesDisk]) -> bool:
+        """Note the folders of the opened ``adapters``, and return whether there is anything to watch. A folder that
+        does not exist now cannot vanish: a plugin may create its own later, or never."""
+        folders = ((adapter, adapter.local_folder()) for adapter in adapters)
+        self._folders = {id(adapter): folder for adapter, folder in folders if folder and not _is_gone(folder)}
+        return bool(self._folders)
+
+    def missing_path(self, adapter: UsesDisk) -> Path | None:
+        """The folder of ``adapter``, or else one of its files, if that is certainly gone."""
+        if (folder := self._folders.get(id(adapter))) is None:
+            return None
+        if _is_gone(folder):
+            return folder
+        # The adapter stops listing a file before it deletes it.
+        return next((path for path in adapter.local_files() if _is_gone(path) and path in adapter.local_files()), None)
+
+    async def look(self, adapters: Sequence[UsesDisk]) -> tuple[list[Path | None], Rejoin | None]:
+        """Return :meth:`missing_path` of each adapter, and the rejoin in progress. Raises: StorageError."""
+        return await in_thread(lambda: ([self.missing_path(each) for each in adapters], self.read_rejoin()))
+
+    # --- setting data aside -------------------------------------------------------------------------------------------
+
+    def read_rejoin(self) -> Rejoin | None:
+        """Raises: StorageError."""
+        if self.path is None:
+            return None
+        with self._guard.translating("read"):
+            try:
+                content = (self.path / self._name).read_bytes()
+            except (FileNotFoundError, NotADirectoryError):
+                return None
+        try:
+            rejoin = msgspec.json.decode(content, type=Rejoin)
+        except (ValueError, RecursionError) as error:
+            raise self._unreadable(str(error)) from None
+        if any(Path(each).is_absolute() or ".." in Path(each).parts for each in (rejoin.folder, *rejoin.paths)):
+            raise self._unreadable("it names a path outside the data folder")
+        return rejoin
+
+    def _unreadable(self, what: str) -> StorageError:
+        error = malformed_error(f"{self.path}/{self._name}", subject="record of a rejoin", verb="read", what=what)
+        error.hint = "move the whole data folder away, and start the node with an empty one"
+        return error
+
+    async def obstacle(self, adapters: Sequence[UsesDisk], reserve_bytes: int) -> str | None:
+        """Why the node must not set the data of ``adapters`` aside by itself; None if it may."""
+        try:
+            return await in_thread(self._obstacle, adapters, reserve_bytes)
+        except StorageError as error:
+            return error.message
+
+    def _obstacle(self, adapters: Sequence[UsesDisk], reserve_bytes: int) -> str | None:
+        if self.read_rejoin() is not None:
+            return "an earlier rejoin is unfinished"
+        with self._guard.translating("read"):
+            size_bytes = sum(map(_size_of, self.paths_of(adapters)))
+            assert self.path is not None, "otherwise there are no paths"
+            disk = shutil.disk_usage(next(each for each in (self.path, *self.path.parents) if each.exists()))
+        needed_bytes = size_bytes + min(reserve_bytes, disk.total // 4)
+        if disk.total and disk.free < needed_bytes:
+            return f"a second copy needs {human_bytes(needed_bytes)} of disk, and {human_bytes(disk.free)} is free"
+        return None
+
+    def paths_of(self, adapters: Sequence[UsesDisk]) -> list[Path]:
+        """The files and folders that hold the node's data. Other files in the data folder are not touched.
+
+        Raises: StorageError if some data is elsewhere; OSError.
+        """
+        if self.path is None:
+            raise StorageError("it has no data folder")
+        root = self.path.resolve()
+        paths: list[Path] = []
+        prefixes: list[str] = []
+        for adapter in adapters:
+            if (given := adapter.local_folder()) is None:
+                raise StorageError(f"the data of {type(adapter).__name__} is not in files, but perhaps on a server")
+            folder = (root / given).resolve()
+            if not folder.is_relative_to(root) or (folder != root and os.path.ismount(folder)):
+                raise StorageError(f"{folder} is outside its data folder, or on a disk of its own")
+            if folder != root:
+                paths.append(folder)
+            elif files := adapter.local_files():
+                prefixes += [re.escape(file.name) for file in files]
+            else:
+                raise StorageError(f"{type(adapter).__name__} does not say which files in {root} are its own")
+        named = re.compile("|".join([_NODE_FILES.pattern, *(f"{prefix}([-.].*)?" for prefix in prefixes)]))
+        paths += [path for path in (root.iterdir() if root.exists() else ()) if named.fullmatch(path.name)]
+        return sorted(set(paths))
+
+    async def request_rejoin(self, adapters: Sequence[UsesDisk], reason: str) -> Rejoin:
+        """Record that the data of ``adapters`` is to be set aside. Raises: as :meth:`paths_of`, but no OSError."""
+        return await in_thread(self._request_rejoin, adapters, reason)
+
+    def _request_rejoin(self, adapters: Sequence[UsesDisk], reason: str) -> Rejoin:
+        with self._guard.translating("write"):
+            paths = self.paths_of(adapters)
+            assert self.path is not None, "otherwise there are no paths"
+            root = self.path.resolve()
+            folder = next(name for number in count(1) if not os.path.lexists(root / (name := f"damaged-{number}")))
+            rejoin = Rejoin(reason, folder, [path.relative_to(root).as_posix() for path in paths])
+            make_durable_folder(root)
+            self._write(root, rejoin)
+        return rejoin
+
+    def _write(self, root: Path, rejoin: Rejoin) -> None:
+        write_durably(root / self._name, msgspec.json.encode(rejoin) + b"\n")
+        give_to_folder_owner(root / self._name)
+
+    async def set_aside(self) -> Rejoin | None:
+        """Make the move that was requested, if any; no adapter may be open. Returns the rejoin in progress as it was
+        found. Raises: StorageError."""
+        if self.path is None or not os.path.lexists(self.path / self._name):  # noqa: ASYNC240 (not worth a thread)
+            return None
+        return await in_thread(self._set_aside, self.path)
+
+    def _set_aside(self, root: Path) -> Rejoin | None:
+        lock = StoreLock(root / self._name)  # a second process would move the first one's new store
+        lock.acquire(self._node_id)
+        try:
+            rejoin = self.read_rejoin()
+            if rejoin is not None and not rejoin.is_moved:
+                with self._guard.translating("write"):
+                    for name in rejoin.paths:
+                        _move(root / name, root / rejoin.folder / name)
+                    give_to_folder_owner(root / rejoin.folder)
+                    self._write(root, msgspec.structs.replace(rejoin, is_moved=True))
+            return rejoin
+        finally:
+            lock.release(withdraw=True)
+
+    async def end_rejoin(self) -> None:
+        """The node has caught up. Raises: StorageError."""
+        await in_thread(self._end_rejoin)
+
+    def _end_rejoin(self) -> None:
+        rejoin = self.read_rejoin()
+        if self.path is not None and rejoin is not None and rejoin.is_moved:
+            with self._guard.translating("write"):
+                (self.path / self._name).unlink()
+                sync_folder(self.path)
+
+
+def folder_set_aside(data_dir: Path) -> Path | None:
+    """Where the former data of a node is going or has gone, while its rejoin lasts."""
+    for path in data_dir.glob(REJOIN_FILE + "*"):
+        with suppress(OSError, ValueError, RecursionError):
+            return data_dir / msgspec.json.decode(path.read_bytes(), type=Rejoin).folder
+    return None
+
+
+def use_data_folder(storage: object, folder: DataFolder) -> None:
+    """Let the node that opens ``storage`` use ``folder``. This is for the simulator, whose disks have no files."""
+    vars(storage)["_data_folder"] = folder
+
+
+def data_folder_of(storage: object, path: Path | None, node_id: NodeId, group: str) -> DataFolder:
+    return vars(storage).get("_data_folder") or DataFolder(path, node_id, group)
+
+
+def _is_gone(path: Path) -> bool:
+    """Any other error, such as missing rights or a stale mount, proves nothing."""
+    try:
+        path.stat()
+    except OSError as error:
+        return isinstance(error, FileNotFoundError | NotADirectoryError)
+    return False
+
+
+def _size_of(path: Path) -> int:
+    return sum(each.stat().st_size for each in (path, *path.rglob("*")) if each.is_file())
+
+
+def _move(source: Path, target: Path) -> None:
+    if os.path.lexists(source) and not os.path.lexists(target):
+        make_durable_folder(target.parent)
+        source.rename(target)
+        sync_folder(target.parent)
+        sync_folder(source.parent)
