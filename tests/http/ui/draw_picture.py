@@ -16,7 +16,7 @@ from raftkit_core import Config, Node, open_raft
 from raftkit_core.testing.ports import free_urls
 
 DOCS = Path(__file__).resolve().parents[3] / "docs"
-WIDTH, HEIGHT = 1200, 900
+WIDTH, HEIGHT = 1200, 794
 
 
 async def picture(kind, folder):
