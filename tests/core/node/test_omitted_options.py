@@ -81,7 +81,7 @@ async def test_without_sqlite_no_new_log_begins_beside_a_database_or_other_files
     with pytest.raises(UnknownScheme, match="sqlite"):
         await read(tmp_path / "n1", config_file=without_sqlite)
     (tmp_path / "n1/raft.db").rename(tmp_path / "n1/other.db")
-    with pytest.raises(ConfigError, match="has other files than a known log"):
+    with pytest.raises(UnknownScheme, match="sqlite"):
         await read(tmp_path / "n1", config_file=without_sqlite)
     assert not (tmp_path / "n1/log").exists()
 

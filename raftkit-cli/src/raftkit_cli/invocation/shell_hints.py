@@ -25,7 +25,6 @@ SHELL_PHRASES: Final = {
     "raftkit call and GET /v1/methods list": "raftkit call lists",
     "look at them: GET /v1/members": "look at them: raftkit member list",
     "with the storage ": "with --storage ",
-    'takes storage="': 'takes --storage "',
     "with the cluster name ": "with --cluster ",
     "open it as the group ": "open it with --group ",
     "give the storage, the data folder and the id": "give the --storage, --data-dir and --id",

@@ -209,7 +209,8 @@ async def _inspect_state(settings: NodeSettings) -> _State | None:
 async def _other_logs(request: Request, log: _Log) -> list[_Log]:
     """The logs besides ``log`` that the node may run on: the one in its settings, and the one in its folder."""
     found = []
-    for url in dict.fromkeys((request.usual.storage, storage_of_command(request.settings.data_dir))):
+    in_folder = storage_of_command(request.settings.data_dir, request.settings.plugins.try_find)
+    for url in dict.fromkeys((request.usual.storage, in_folder)):
         if url != request.settings.storage:
             settings = copy.copy(request.settings)
             settings.storage = url

@@ -20,12 +20,14 @@ def storage_of_command(data_dir: Path, find_adapter: Callable[[Literal["storage"
     because released scripts may go on to name ``raft.db``. If no plugin provides SQLite, an empty folder gets segments,
     and keeps them when that plugin is installed later. ``find_adapter`` is ``LoadedPlugins.try_find``.
 
-    Raises: BrokenPlugin; without SQLite, the errors of :func:`storage_of_program`.
+    Raises: BrokenPlugin.
     """
     with suppress(OSError):  # opening the storage reports the unreadable folder
         if found := _log_in(data_dir):
             return found
-    return DEFAULT_STORAGE if find_adapter("storage", "sqlite") else storage_of_program(data_dir)
+        if not find_adapter("storage", "sqlite") and _first_file(data_dir) is None:
+            return NEW_CLUSTER_STORAGE
+    return DEFAULT_STORAGE
 
 
 def storage_of_program(data_dir: Path) -> str:
@@ -38,13 +40,17 @@ def storage_of_program(data_dir: Path) -> str:
             return found
         if folder_set_aside(data_dir) is not None:  # its log was deleted
             return NEW_CLUSTER_STORAGE
-        other = min((path for path in data_dir.glob("**/[!.]*") if path.is_file()), default=None)
+        other = _first_file(data_dir)
     if other is not None:
         raise ConfigError(
             f"no storage is named, and {data_dir} has other files than a known log, such as {other.name}",
             hint=f'name the storage that the node has used; a new node takes storage="{NEW_CLUSTER_STORAGE}"',
         )
     return NEW_CLUSTER_STORAGE
+
+
+def _first_file(data_dir: Path) -> Path | None:
+    return min((path for path in data_dir.glob("**/[!.]*") if path.is_file()), default=None)
 
 
 def _log_in(data_dir: Path) -> str | None:
