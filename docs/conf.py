@@ -32,8 +32,6 @@ html_title = "raftkit"
 html_copy_source = False
 html_show_copyright = False
 html_extra_path = ["site"]  # index.html, which leads to README.html
-html_static_path = ["site.css"]
-html_css_files = ["site.css"]
 
 SECTION = re.compile(r"^## ([^\n]+)\n(.*?)(?=^## |\Z)", re.DOTALL | re.MULTILINE)
 PAGE = re.compile(r"\]\(([\w./-]+)\.md\)")
@@ -47,9 +45,7 @@ def _toctree(pages: list[str]) -> str:
 def _sidebar_section(section: re.Match[str]) -> str:
     """Return a section of the index as a top-level one, which the sidebar shows as a collapsible list of its pages."""
     title, body = section.groups()
-    if body.lstrip().startswith("- "):
-        body += _toctree(PAGE.findall(body))
-    return f"# {title}\n{body}"
+    return f"# {title}\n{body}{_toctree(PAGE.findall(body))}"
 
 
 def _add_navigation(app: Sphinx, name: str, source: list[str]) -> None:

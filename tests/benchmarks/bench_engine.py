@@ -5,7 +5,7 @@ learn of a commit with the next append, as they mostly do.
     python tests/benchmarks/bench_engine.py --and PYTHON          and that of another one, in turns
 
 Prints microseconds inside the three engines per committed entry, for batches of 1, 64 and 256. ``--and`` is for the
-same version as native code (docs/reference/performance.md): the ratio is what that gives.
+same version as native code (docs/operate/capacity.md): the ratio is what that gives.
 """
 
 from __future__ import annotations

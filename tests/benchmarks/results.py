@@ -1,4 +1,7 @@
-"""``results.md``, which has a section for each case. The pages take their figures from it."""
+"""``results.md``, which has a section for each case. The pages take their figures from it.
+
+A run replaces the conditions and the table of its case, and keeps all other text.
+"""
 
 from __future__ import annotations
 
@@ -11,11 +14,8 @@ import msgspec
 from .measure import Row
 
 FILE = Path(__file__).with_name("results.md")
-HEAD = """# Measurements
-
-From `python -m benchmarks`. [Performance](../../docs/reference/performance.md)
-explains the rows and says how to repeat it.
-"""
+SEPARATE_RUNS = "\n## Separate runs\n"
+"""The heading of the last section, which is written by hand."""
 COLUMNS = ("what", "who", "median", "unit", "lowest to highest", "p50 / p99 ms", "server CPU, µs per operation")
 
 
@@ -38,10 +38,11 @@ class Line(msgspec.Struct, frozen=True):
 
 
 class Section(msgspec.Struct, frozen=True):
-    """The rows of one case, and the machine, programs and date of their run."""
+    """The rows of one case, the machine, programs and date of their run, and the notes below the table."""
 
     conditions: str
     lines: list[Line]
+    notes: str = ""
 
 
 def table(header: tuple[str, ...], lines: list[tuple[str, ...]]) -> str:
@@ -54,25 +55,34 @@ def section(conditions: str, rows: list[Row]) -> Section:
 
 
 def render(sections: dict[str, Section]) -> str:
-    texts = [
-        f"## {name}\n\n{each.conditions}\n\n{table(COLUMNS, list(map(msgspec.structs.astuple, each.lines)))}"
-        for name, each in sections.items()
-    ]
-    return "\n".join([HEAD, *texts])
+    texts = []
+    for name, each in sections.items():
+        texts += [
+            f"## {name}\n",
+            f"{each.conditions}\n",
+            table(COLUMNS, list(map(msgspec.structs.astuple, each.lines))),
+        ]
+        if each.notes:
+            texts.append(f"{each.notes}\n")
+    return "\n".join(texts)
 
 
 def update(case: str, section: Section, order: Iterable[str]) -> None:
-    """Replace the section of ``case``, so that an interrupted run keeps what it has measured."""
-    sections = read() | {case: section}
-    FILE.write_text(render({name: sections[name] for name in order if name in sections}))
+    """Replace the figures of ``case``, so that an interrupted run keeps what it has measured."""
+    sections = read()
+    sections[case] = msgspec.structs.replace(section, notes=sections.get(case, section).notes)
+    text = FILE.read_text()
+    head = text.partition("\n## ")[0]
+    cases = render({name: sections[name] for name in order if name in sections})
+    FILE.write_text(f"{head}\n{cases}{text[text.index(SEPARATE_RUNS) :]}")
 
 
 def read() -> dict[str, Section]:
     sections = {}
-    for text in re.split(r"^## ", FILE.read_text(), flags=re.MULTILINE)[1:]:
-        name, conditions, rows = text.strip().split("\n\n")
+    for text in re.split(r"^## ", FILE.read_text().partition(SEPARATE_RUNS)[0], flags=re.MULTILINE)[1:]:
+        name, conditions, rows, *notes = text.strip().split("\n\n")
         lines = [Line(*(cell.strip() for cell in line.split("|")[1:-1])) for line in rows.split("\n")[2:]]
-        sections[name] = Section(conditions, lines)
+        sections[name] = Section(conditions, lines, "\n\n".join(notes))
     return sections
 
 

@@ -4,6 +4,10 @@ import os
 import re
 import subprocess
 import sys
+from pathlib import Path
+
+README = Path(__file__).resolve().parents[2] / "README.md"
+SECONDS = re.compile(r"\d+\.\d+ s")
 
 
 def test_demo_prints_its_steps_and_pass(tmp_path):
@@ -12,6 +16,8 @@ def test_demo_prints_its_steps_and_pass(tmp_path):
     done = subprocess.run(command, env=environment, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     assert done.stdout.startswith("PASS  200 writes acknowledged, 0 lost")
+    (verdict_of_the_readme,) = re.findall(r"^PASS .*\n", README.read_text(), re.MULTILINE)
+    assert SECONDS.sub("", done.stdout) == SECONDS.sub("", verdict_of_the_readme)
     for word in ("elected leader", "kill -9", "acknowledged", "restarted", "3 nodes have the same state"):
         assert word in done.stderr
     assert re.search(r"\(hash [0-9a-f]{8}\)$", done.stderr)

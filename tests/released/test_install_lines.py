@@ -23,6 +23,15 @@ CONSOLE = re.compile(r"^```console\n(.*?)^```", re.DOTALL | re.MULTILINE)
 FOLDERS, TWO_PACKAGES, WHEELS, PIP_FROM_GIT, UV_FROM_GIT = CONSOLE.findall((ROOT / "docs/install.md").read_text())
 MAKE_ENVIRONMENT = FOLDERS.splitlines(keepends=True)[0]
 STEP_S = 500
+ONE_NODE = """
+from raftkit_core import Node, open_raft
+
+url = "http://127.0.0.1:{port}"
+members = dict(n1=Node(url))
+with open_raft("n1", network=url, state_machine=Counter, data_dir="data", initial_cluster=members) as raft:
+    print("value", Counter(raft).add(2).result())
+"""
+"""Runs the README's class."""
 
 pytestmark = [pytest.mark.installs, pytest.mark.timeout(900)]
 
@@ -62,15 +71,15 @@ def type_in(folder: Path, block: str, **variables: str) -> str:
 
 
 def test_the_first_commands_run_the_demo(source: Path) -> None:
-    demo, _ = CONSOLE.findall(README)[0].splitlines()
+    demo = CONSOLE.findall(README)[0].partition("#")[0]
     assert type_in(source, f"{demo} ARGS='--deadline 180s'").startswith("PASS")
     assert "raftkit-http" in type_in(source, ". .venv/bin/activate; raftkit plugins list")
 
 
 def test_two_packages_are_enough_for_the_first_example(source: Path) -> None:
     example = README.partition("```python\n")[2].partition("```")[0]
-    (source / "shop.py").write_text(example.replace("7401", str(free_ports(1)[0])))
-    assert "\norder " in type_in(source, f"{MAKE_ENVIRONMENT}{TWO_PACKAGES}python shop.py")
+    (source / "counter.py").write_text(example + ONE_NODE.format(port=free_ports(1)[0]))
+    assert "\nvalue 2" in type_in(source, f"{MAKE_ENVIRONMENT}{TWO_PACKAGES}python counter.py")
 
 
 @pytest.mark.parametrize(

@@ -29,8 +29,8 @@ class Load(NamedTuple):
     etcd_clients: int
 
 
-MANY_CALLERS = Load("one client, 256 outstanding", 256, clients=1, etcd_clients=8)
-MANY_CLIENTS = Load("64 clients, one outstanding each", 64, clients=64, etcd_clients=64)
+MANY_CALLERS = Load("one client, 256 concurrent requests", 256, clients=1, etcd_clients=8)
+MANY_CLIENTS = Load("64 clients, one request each", 64, clients=64, etcd_clients=64)
 ALONE = Load("one at a time", 1, clients=1, etcd_clients=1)
 LOADS = (MANY_CALLERS, MANY_CLIENTS, ALONE)
 HEADLINES = (
@@ -38,7 +38,7 @@ HEADLINES = (
     f"durable writes: {ALONE.name}",
     f"linearizable reads: {MANY_CALLERS.name}",
 )
-"""The rows of the README."""
+"""The most important rows, which are also compared with the previous release."""
 POSTS = "durable writes: 64 connections, JSON by POST"
 PUT = {"put": {"key": "k", "value": VALUE.decode()}}
 

@@ -27,7 +27,7 @@ from ..cluster import LIMIT_SECONDS, until
 from ..measure import Pace, Row, Sample, cpu_seconds, percentile, tell
 
 CALLERS = 64
-LOADS = {f"{CALLERS} outstanding": CALLERS, "one at a time": 1}
+LOADS = {f"{CALLERS} concurrent requests": CALLERS, "one at a time": 1}
 FORMS = {"transactions": WithTransactions, "functions": WithFunctions}
 SALE = "a sale"
 BY_LEASE = "a look-up with `lease`"

@@ -19,7 +19,7 @@ async def beside_pysyncobj(pace: Pace) -> list[Row]:
         embedded_nodes(SEGMENTS, "Table") as durable,
         embedded_nodes(SQLITE, "Table") as on_sqlite,
     ):
-        for name, outstanding, settings in (("256 outstanding", 256, FOR_MANY), ("one at a time", 1, FOR_ONE)):
+        for name, outstanding, settings in (("256 concurrent requests", 256, FOR_MANY), ("one at a time", 1, FOR_ONE)):
             async with pysyncobj_nodes(settings) as theirs:
                 clusters = {DURABLE: durable, DURABLE + ON_SQLITE: on_sqlite, IN_MEMORY: in_memory, PYSYNCOBJ: theirs}
                 contenders = {who: partial(call_in_leader, each, outstanding) for who, each in clusters.items()}

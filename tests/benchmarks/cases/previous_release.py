@@ -87,7 +87,7 @@ async def with_defaults(pace: Pace) -> list[Row]:
         turns = [await compare(_defaults, previous, pace) for _ in range(pace.runs)]
         for callers, found in itertools.product(WRITES, turns):
             ours, theirs = turn([ROOT, Path(folder)], callers, [], slices=pace.runs)
-            what = "one at a time" if callers == 1 else f"{callers} outstanding"
+            what = "one at a time" if callers == 1 else f"{callers} concurrent requests"
             found[f"writes in one process: {what}"] = ours / theirs
     return ratios(turns)
 
@@ -148,7 +148,8 @@ def _calls(what: str, programs: tuple[Program, ...]) -> Costs:
     async def call(outstanding: int, seconds: float) -> float:
         return (await call_in_leader(programs, outstanding, seconds)).cpu_us
 
-    return {f"calls of {what}: {each} outstanding": partial(call, each) for each in (256, 1)}
+    loads = {"256 concurrent requests": 256, "one at a time": 1}
+    return {f"calls of {what}: {name}": partial(call, callers) for name, callers in loads.items()}
 
 
 async def _use(callers: Program, name: str, _seconds: float) -> float:

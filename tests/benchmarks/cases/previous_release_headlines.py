@@ -1,4 +1,4 @@
-"""CPU time relative to the previous release for the README's figures, a lone read of a key, and many watchers."""
+"""CPU time relative to the previous release for the main figures, a lone read of a key, and many watchers."""
 
 from __future__ import annotations
 
@@ -54,8 +54,8 @@ async def _commands(pace: Pace, stack: AsyncExitStack, environment: dict[str, st
     dataclasses = await stack.enter_async_context(shop_nodes(DATACLASSES, orders, environment=environment))
     models = await stack.enter_async_context(shop_nodes(MODELS, orders, environment=environment))
     return {
-        f"{PAY}: {CALLERS} outstanding, {DATACLASSES}": partial(pay, dataclasses, CALLERS),
-        f"{PAY}: {CALLERS} outstanding, {MODELS}": partial(pay, models, CALLERS),
+        f"{PAY}: {CALLERS} concurrent requests, {DATACLASSES}": partial(pay, dataclasses, CALLERS),
+        f"{PAY}: {CALLERS} concurrent requests, {MODELS}": partial(pay, models, CALLERS),
         f"{PAY}: one at a time, {DATACLASSES}": partial(pay, dataclasses, 1),
     }
 
@@ -71,9 +71,9 @@ async def _sales(examples: Path, pace: Pace, stack: AsyncExitStack, environment:
         return await callers.ask(what, outstanding=outstanding, seconds=seconds, pids=servers.pids)
 
     return {
-        f"a sale: {CALLERS} outstanding": partial(repeat, "sell", CALLERS),
+        f"a sale: {CALLERS} concurrent requests": partial(repeat, "sell", CALLERS),
         "a sale: one at a time": partial(repeat, "sell", 1),
-        f"a look-up: {CALLERS} outstanding": partial(repeat, "look_up", CALLERS),
+        f"a look-up: {CALLERS} concurrent requests": partial(repeat, "look_up", CALLERS),
         "a look-up: one at a time": partial(repeat, "look_up", 1),
     }
 

@@ -26,7 +26,10 @@ async def commands(pace: Pace) -> list[Row]:
     orders, rows = pace.keys // 10, []
     async with shop_nodes(DATACLASSES, orders) as dataclasses, shop_nodes(MODELS, orders) as models:
         ours = {f"raftkit, {DATACLASSES}": dataclasses, f"raftkit, {MODELS}": models}
-        for load, callers, settings in ((f"{CALLERS} outstanding", CALLERS, FOR_MANY), ("one at a time", 1, FOR_ONE)):
+        for load, callers, settings in (
+            (f"{CALLERS} concurrent requests", CALLERS, FOR_MANY),
+            ("one at a time", 1, FOR_ONE),
+        ):
             async with pysyncobj_nodes(settings | NO_COMPACTION, orders) as theirs:
                 clusters = ours | {PYSYNCOBJ: theirs}
                 contenders = {who: partial(call_in_leader, each, callers, name="pay") for who, each in clusters.items()}
@@ -36,7 +39,7 @@ async def commands(pace: Pace) -> list[Row]:
             "one field of a dataclass": partial(call_in_leader, dataclasses, CALLERS, name="change_field"),
             "one field of a model": partial(call_in_leader, models, CALLERS, name="change_field"),
         }
-        rows += await with_checkpoints(f"smaller commands: {CALLERS} outstanding", smaller, pace)
+        rows += await with_checkpoints(f"smaller commands: {CALLERS} concurrent requests", smaller, pace)
     return [
         *rows,
         figure(f"{PAY} with {DATACLASSES}", "times the CPU time of PySyncObj", *_cpu_ratios(rows[0], rows[2])),

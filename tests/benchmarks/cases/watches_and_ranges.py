@@ -114,7 +114,7 @@ async def ranges(pace: Pace) -> list[Row]:
                 await asyncio.gather(*(client.kv_put(key, VALUE) for key in keys))
         async with etcd.python_clients(1) as (client,):
             await asyncio.gather(*(client.put(key.encode(), VALUE) for key in keys))
-        for load in ALONE, Load("16 outstanding", 16, clients=1, etcd_clients=1):
+        for load in ALONE, Load("16 concurrent requests", 16, clients=1, etcd_clients=1):
             contenders = {
                 RAFTKIT: partial(with_clients, memory, load, ours),
                 f"{RAFTKIT}, `sqlite-kv`": partial(with_clients, durable, load, ours),

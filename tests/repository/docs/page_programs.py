@@ -69,10 +69,11 @@ def run_beside_a_node(program: str, folder: Path) -> None:
             serving.terminate()
 
 
-def run_three(program: str, folder: Path) -> None:
+def run_three(program: str, folder: Path) -> list[str]:
     """Run ``program`` three times, as nodes n1, n2 and n3. Each process prints a line when it serves, and runs until it
-    is stopped."""
+    is stopped. Return these lines."""
     running = []
+    lines = []
     try:
         for node in ("n1", "n2", "n3"):
             words, options = command(program, folder, node)
@@ -80,12 +81,14 @@ def run_three(program: str, folder: Path) -> None:
                 running.append(subprocess.Popen(words, stdout=subprocess.PIPE, stderr=log, **options))
         for node, process in zip(("n1", "n2", "n3"), running, strict=True):
             assert process.stdout is not None
-            assert process.stdout.readline().startswith(f"{node} "), (folder / f"{node}.log").read_text()
+            lines.append(process.stdout.readline())
+            assert lines[-1].startswith(f"{node} "), (folder / f"{node}.log").read_text()
     finally:
         for process in running:
             process.terminate()
         for process in running:
             process.communicate(timeout=30)
+    return lines
 
 
 def run_as_described(program: str, folder: Path) -> None:

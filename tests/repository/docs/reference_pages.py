@@ -11,7 +11,6 @@ from __future__ import annotations
 import argparse
 import re
 import sys
-import tomllib
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -22,13 +21,13 @@ import limits_table
 import msgspec
 import python_api
 import served_metrics
+import totals
 
 from raftkit_cli.invocation.exit_codes import exit_code_of
 from raftkit_cli.invocation.failures import HINTS
 from raftkit_core.config import Config
 from raftkit_core.config_file import raft_text
 from raftkit_core.errors import ERRORS_BY_CODE
-from raftkit_core.testing.selftest.mutants import score as mutants
 from raftkit_http.api.envelope import status_of
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -60,23 +59,11 @@ def render_errors() -> str:
     return "\n".join(lines) + "\n"
 
 
-def render_tested() -> str:
-    claims = {file.stem: tomllib.loads(file.read_text()) for file in (ROOT / "tests/repository/claims").glob("*.toml")}
-    count = {name: sum(map(len, sections.values())) for name, sections in claims.items()}
-    lines = [
-        mutants.summary(mutants.load()),
-        "All 114 integration tests of openraft 0.9.22 have a counterpart here.",
-        f"{count['faults']} faults of disks, Redis and plugins, and {count['threats']} network faults and attacks,"
-        " each have tests: `tests/repository/claims/`.",
-    ]
-    return "\n".join(f"- {line}" for line in lines) + "\n"
-
-
 PARTS: dict[str, Callable[[], str]] = {
     **figures.PARTS,
     "metrics": served_metrics.table,
     **{f"api_{page}": partial(python_api.render, page) for page in python_api.PAGES},
-    "tested": render_tested,
+    "totals": totals.render,
     "cli": cli_page.render,
     "settings": render_settings,
     "errors": render_errors,

@@ -16,7 +16,7 @@ from functools import cache
 from pathlib import Path
 
 import pytest
-from page_programs import run, run_as_described, with_free_ports
+from page_programs import run_as_described, run_three, with_free_ports
 
 pytestmark = pytest.mark.slow
 
@@ -78,6 +78,7 @@ def test_the_block_runs(program: str, tmp_path: Path) -> None:
 
 
 def test_the_program_of_the_quickstart_counts_on_after_a_restart(tmp_path: Path) -> None:
-    _, program = QUICKSTART
-    for bolts in (10, 20):
-        assert f"{bolts} bolts" in run(with_free_ports(program), tmp_path)
+    program = with_free_ports(QUICKSTART[1])
+    for counts in ((10, 20, 30), (40, 50, 60)):
+        lines = run_three(program, tmp_path)
+        assert sorted(line.partition(" ")[2] for line in lines) == [f"counts {each} bolts\n" for each in counts]

@@ -16,7 +16,8 @@ def office():
 @pytest.fixture
 def web(office, monkeypatch):
     monkeypatch.setitem(app.dependency_overrides, office_of, lambda: office)
-    return TestClient(app)  # without "with", which would run the lifespan and connect to the nodes
+    # No "with": it would run the lifespan, which connects to the nodes.
+    return TestClient(app)
 
 
 def book(web, request, seat):
