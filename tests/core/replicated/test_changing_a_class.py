@@ -290,8 +290,11 @@ async def test_the_verdict_holds_if_every_node_runs_the_commands(added, options,
             assert await starts(cluster, Tally, "n1") == (expected == "reversible")
 
 
+DOCS = Path(__file__).parents[3] / "docs"
+
+
 def recipe(folder, title, *names):
-    page = (Path(__file__).parents[3] / "docs" / "guides/migrations.md").read_text()
+    page = (DOCS / "guides/migrations.md").read_text()
     (folder / "recipe.py").write_text(re.search(rf"## {title}.*?```python\n(.*?)```", page, re.DOTALL)[1])
     return map(runpy.run_path(str(folder / "recipe.py")).get, names)
 
@@ -310,7 +313,7 @@ async def test_after_the_types_the_methods_can_be_rolled_back_without_a_loss(tmp
 
 
 async def test_new_names_roll_forwards_and_back(tmp_path):
-    old, new = recipe(tmp_path, "Rename without", "OldNames", "NewNames")
+    old, new = map(runpy.run_path(str(DOCS / "examples/test_rename.py")).get, ("OldNames", "NewNames"))
     async with memory_cluster(3, machine=old) as cluster:
         await old(cluster.raft("n1")).book(1, "a")
         for number, app in ((2, new), (3, old)):

@@ -2,7 +2,6 @@
 
 import asyncio
 import itertools
-import re
 import runpy
 from contextlib import suppress
 from dataclasses import dataclass
@@ -69,10 +68,9 @@ async def test_jobs_and_expiries_outlast_a_deploy_that_adds_a_field_to_them():
         assert len({each.machine.digest() for each in cluster.rafts.values()}) == 1
 
 
-async def test_the_recipe_of_the_manual_moves_stored_data_under_load_and_through_an_election(tmp_path):
-    page = (Path(__file__).parents[3] / "docs" / "guides/migrations.md").read_text()
-    (tmp_path / "shop.py").write_text(re.search(r"## Move stored data.*?```python\n(.*?)```", page, re.DOTALL)[1])
-    before, after = map(runpy.run_path(str(tmp_path / "shop.py")).get, ("Before", "After"))
+async def test_the_recipe_of_the_manual_moves_stored_data_under_load_and_through_an_election():
+    example = Path(__file__).parents[3] / "docs/examples/test_move_data.py"
+    before, after = map(runpy.run_path(str(example)).get, ("Before", "After"))
     prices = {f"item {number}": number for number in range(2500)}
 
     async with memory_cluster(3, machine=before) as cluster:

@@ -1,11 +1,12 @@
-"""docs/guides/indexes.md: each walk does every page once, although two leaders crash in its middle."""
+"""docs/guides/indexes.md: each batch job does every page once, although two leaders crash in its middle."""
 
+import shutil
 import sys
 from datetime import UTC, datetime, timedelta
 from importlib import import_module
 
 import pytest
-from test_docs_python import saved_files
+from test_docs_python import EXAMPLES, saved_files
 
 from raftkit_core import command, query
 from raftkit_core.testing.cluster import memory_cluster
@@ -18,8 +19,8 @@ MODULES = "library", "library_jobs"
 
 @pytest.fixture
 def stocked(tmp_path, monkeypatch):
-    for name in MODULES:
-        (tmp_path / f"{name}.py").write_text(saved_files()[f"{name}.py"])
+    (tmp_path / "library.py").write_text(saved_files()["library.py"])
+    shutil.copy(EXAMPLES / "library_jobs.py", tmp_path)
     monkeypatch.syspath_prepend(tmp_path)
     library, jobs = map(import_module, MODULES)
 
@@ -40,18 +41,18 @@ def stocked(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("walk", "arguments", "expected"),
+    ("job", "arguments", "expected"),
     [
         ("fill", [], {id: ["catalogued"] for id in range(BOOKS)}),
         ("remove_author", ["Lem"], {id: [] for id in range(0, BOOKS, 10)}),
         ("keep_only", [30], {id: [] for id in range(0, BOOKS, 7)}),
     ],
 )
-async def test_a_walk_survives_its_leaders(walk, arguments, expected, stocked):
+async def test_a_batch_job_survives_its_leaders(job, arguments, expected, stocked):
     async with memory_cluster(3, machine=stocked) as cluster:
         leader = await cluster.leader()
         await stocked(leader).stock()
-        await getattr(stocked(leader), walk)(*arguments)
+        await getattr(stocked(leader), job)(*arguments)
         for _ in range(2):
             await cluster.applied(leader.metrics().value.last_applied.index + 2, leader.id)
             assert await stocked(leader).tags() != expected

@@ -1,4 +1,4 @@
-"""The ready-made parts of docs/guides/timers.md: every block passes ``mypy --strict``."""
+"""The ready-made parts of docs/guides/timers.md: every block and example passes ``mypy --strict``."""
 
 import re
 import subprocess
@@ -7,9 +7,11 @@ from pathlib import Path
 
 import pytest
 from machines import section
+from test_docs_python import EXAMPLES
 
 PAGE = section("guides/timers.md", "Ready-made parts")
 MAILER, *OTHERS = re.findall(r"^```python\n(.*?)^```$", PAGE, re.DOTALL | re.MULTILINE)
+OTHERS += [(EXAMPLES / name).read_text() for name in ("test_ledger.py", "test_own_part.py")]
 
 
 @pytest.mark.process

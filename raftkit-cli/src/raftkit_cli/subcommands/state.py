@@ -111,7 +111,8 @@ def get(invocation: Invocation, path: tuple[str, ...], file: Path | None) -> Non
     """Print a value as JSON.
 
     Each KEY is a key of a dict, a field of a record or a position in a list. Write a key that is no text as JSON.
-    With an index in place of ATTR, each KEY is one of its values, and it prints the first 20 records that have them.
+    With an index in place of ATTR, each KEY is one of its values, and it prints the first 20 records that have them;
+    beyond 64 KiB, only their keys. There, null is None, and '"null"' the text. --from cannot read an index.
 
     \b
     raftkit state get bookings 5
@@ -186,7 +187,8 @@ def changes(invocation: Invocation, after: str | None, no_follow: bool, file: Pa
     """Print what each command changes, as lines of JSON.
 
     Changes appear as they happen, with method and date, in order and without gaps. Exit 8 if no node still has those
-    after the cursor; then export again. The class must run on the leader.
+    after the cursor; then export again. The class must run on the leader. The log in a backup may also have changes
+    that were never applied, such as those of a deposed leader.
 
     \b
     raftkit state changes --no-follow
@@ -222,6 +224,10 @@ def set_value(invocation: Invocation, path: tuple[str, ...], value: str, file: P
     It shows the old value and the one that it will store, and refuses if the record changes meanwhile. JSON is new
     input, so validators run on it. No method of the class runs, so correct your own totals too. If the backup is of
     another cluster, or from before a restore or a recovery, it says so before it asks.
+
+    Put -- before a negative number. Write a decimal as text, which keeps its trailing zeros. To add or remove an item
+    of a list, set or deque, set all of it. Setting one field does not validate the others again. With --from, fields
+    that were added since get their defaults, and a deleted key comes back at the end of its dict.
 
     \b
     raftkit state set bookings 5 price '"2.25"'

@@ -141,7 +141,11 @@ class WorkQueue(Part, Generic[T]):
         """Wait for a job and take it. A new job wakes only one of the waiting workers.
 
         If the call is cancelled or interrupted, it stops being a waiter and gives back a job that it has just got,
-        without counting the attempt. That needs one write, for which a cancellation waits at most a second.
+        without counting the attempt. That needs one write, for which a cancellation waits at most a second, and Ctrl-C
+        on a blocking connection up to its timeout. If that write fails, the process is killed or the call raises, the
+        job stays hidden for the visibility timeout and loses the attempt.
+
+        The call retries three times by itself if its outcome is unknown.
 
         Raises: WaitTimeout after ``timeout``; QueueFull if too many workers wait; TypeError; ValueError; the errors of
         a write, but no sooner than half a second or ``timeout`` after the call.

@@ -39,7 +39,10 @@ def drop_timer(self: Any, id: int) -> bool:
 
 
 def retry_timers(self: Any, method: str | None = None) -> int:
-    """Run the failed timers again, or only those of one method. Returns how many are now due."""
+    """Run the failed timers again, or only those of one method. Returns how many are now due.
+
+    They run in the order in which they were scheduled. If their arguments exceed 4 MiB, call this again.
+    """
     return int(vars(self)["_raftkit"].machine.retry_timers(method))
 
 

@@ -36,6 +36,13 @@ def command(method: Any = None, *, frees_space: bool = False) -> Any:
 
     ``@command(frees_space=True)`` marks a command that removes data. Such a command is accepted even while other
     commands are refused with ``NoSpace``.
+
+    A command or query that it calls runs at once, as a part of it. Take that result with ``.result()``: ``if``, ``==``
+    and formatting work without it, but ``is None`` does not.
+
+    A command uses the ``decimal`` settings from when the node was opened, and its changes to them or to context
+    variables end with the call. ``keys()``, ``values()`` and ``items()`` of a dict with over 256 keys are not of the
+    built-in types.
     """
     if method is None:
         return lambda method: _marked(method, is_query=False, frees_space=frees_space)
@@ -43,7 +50,11 @@ def command(method: Any = None, *, frees_space: bool = False) -> Any:
 
 
 def query(method: Callable[Concatenate[S, P], R]) -> Callable[Concatenate[S, P], Query[R]]:
-    """Mark a method that only reads the state."""
+    """Mark a method that only reads the state. It may run twice, and in a thread.
+
+    It sees the context variables and ``decimal`` settings of a caller in its own process, and its changes to them end
+    with the call. A dict's ``keys()``, ``values()`` and ``items()`` may not be of the built-in types.
+    """
     marked: Callable[Concatenate[S, P], Query[R]] = _marked(method, is_query=True)
     return marked
 

@@ -6,7 +6,8 @@
    method has shown that it can be interrupted: in one run at first, and in 32 after 250 ms without a read.
 3. Each method can always have one thread; further calls wait while the node has four, or their token two.
 
-So a node has at most three more of these threads than its class has queries.
+So a node has at most three more of these threads than its class has queries. A query that reads ``time_ms`` begins
+again with a current time, which a long one skips from its second call on.
 """
 
 from __future__ import annotations
