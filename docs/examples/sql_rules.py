@@ -1,6 +1,19 @@
 """What replicated SQL may do, so that every node comes to the same rows. ``sql_machine.py`` makes it durable.
 
 These rules prevent accidents, not attacks: trust whoever may write. All nodes need the same version of SQLite.
+
+A command is refused if it uses:
+
+- ``random()``, dates, ``CURRENT_TIMESTAMP`` or ``last_insert_rowid()``, even as a column's default. Pass values
+  instead, or use ``cluster_time_ms()`` and ``RETURNING``. Queries may use all functions.
+- ``BEGIN``, ``COMMIT``, ``SAVEPOINT``, ``ATTACH``, ``PRAGMA``, ``ANALYZE``, temporary or virtual tables, or the state
+  machine's own tables.
+- ``OR ROLLBACK`` or ``RAISE(ROLLBACK)`` to undo the whole batch. The batch's earlier commands then run again.
+- the largest rowid or ``AUTOINCREMENT``, because SQLite goes on with random rowids, or reports a full disk.
+- recursion. Commands have no timeout, which would end them on some nodes only, so a slow one delays all writes.
+
+Queries end after 5 seconds, and a result may have 512 KiB. Foreign keys are not enforced, because a deferred one would
+fail the whole batch. Rowids and the order of triggers are state that a plain dump loses, so snapshots keep both.
 """
 
 from __future__ import annotations

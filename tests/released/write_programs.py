@@ -68,11 +68,17 @@ def write_all(commit: str, docs: Path, folder: Path) -> None:
 def follow_tutorial(docs: Path, package: Path) -> None:
     """Give the storage an option, a check for ``raftkit doctor``, and tests of their own."""
     page = next(docs.rglob("*-storage.md")).read_text()
-    for path, text in FILE.findall(page):
-        (package / path).write_text(text)
+    example = docs / "examples" / "shelf"
+    if example.exists():
+        shutil.copytree(example, package, dirs_exist_ok=True)
+        diff = (example / "log_storage.diff").read_text()
+    else:  # up to 0.1.17, the page has the files
+        for path, text in FILE.findall(page):
+            (package / path).write_text(text)
+        diff = DIFF.findall(page)[-1]
     storage = package / "src" / "raftkit_shelf" / "log_storage.py"
     text = storage.read_text()
-    for hunk in HUNK.findall(DIFF.findall(page)[-1]):
+    for hunk in HUNK.findall(diff):
         before, after = ("".join(line[1:] for line in part.splitlines(keepends=True)) for part in hunk)
         assert text.count(before) == 1, before
         text = text.replace(before, after)

@@ -2,7 +2,8 @@
 
 The contract is ``raftkit_core.state_machine.interface``. This module runs in the event loop and keeps no keys or values
 in memory. A batch is one transaction in the thread of the writing connection; queries and snapshots use other
-connections.
+connections. Single keys are read in the event loop, and all else in a thread. A key takes about 15 bytes more once it
+has been overwritten or has a lease. A lease takes one more row, and so does each of its keys.
 """
 
 from __future__ import annotations

@@ -3,6 +3,7 @@
 import importlib
 import re
 import sys
+import textwrap
 from pathlib import Path
 
 import pytest
@@ -27,16 +28,22 @@ def test_the_page_has_a_row_for_each_clause(page, interface):
     assert rows == list(clauses_of(interface))
 
 
+@pytest.mark.parametrize(
+    ("page", "example", "indent"),
+    [("log-storage", "shelf/src/raftkit_shelf/plugin.py", ""), ("durable-state-machine", "depot.py", "    ")],
+)
+def test_the_excerpt_is_a_part_of_its_example(page, example, indent):
+    excerpt = re.search(r"^```py\n(.*?)^```$", (DOCS / f"plugins/{page}.md").read_text(), re.DOTALL | re.MULTILINE)[1]
+    assert textwrap.indent(excerpt, indent) in (DOCS / "examples" / example).read_text()
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "cases", [("test_m2_a", "test_m4_a_d", "test_m8"), pytest.param("test_", marks=pytest.mark.process)]
 )
-def test_the_machine_of_the_page_passes_the_kit(cases, tmp_path, monkeypatch):
-    page = (DOCS / "plugins/durable-state-machine.md").read_text()
-    for name, start in ("depot", "`depot.py`:\n\n```python\n"), ("test_depot", "```py\n# test_depot.py\n"):
-        (tmp_path / f"{name}.py").write_text(page.partition(start)[2].partition("```")[0])
-    monkeypatch.syspath_prepend(tmp_path)
-    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+def test_the_machine_of_the_page_passes_the_kit(cases, monkeypatch):
+    monkeypatch.syspath_prepend(DOCS / "examples")
+    monkeypatch.setenv("PYTHONPATH", str(DOCS / "examples"))
     try:
         results = run_kit(importlib.import_module("test_depot").TestDepot, only=lambda name: name.startswith(cases))
     finally:

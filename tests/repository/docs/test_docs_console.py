@@ -36,7 +36,7 @@ def command_lines(page: Path) -> list[str]:
     """What a reader would type: lines of shell blocks that are raftkit commands, and commands in running text."""
     text = page.read_text()
     blocks = [block for language, block in FENCE.findall(text) if language in ("console", "")]
-    lines = [line.removeprefix("$ ").strip() for block in blocks for line in block.split("\n")]
+    lines = [line.removeprefix("$ ").strip() for block in blocks for line in block.replace("\\\n", "").split("\n")]
     lines += [" ".join(found.split()) for found in INLINE.findall(FENCE.sub("", text))]
     typed = [part.strip() for line in lines for part in line.split("&&")]
     typed = [line.removeprefix("uv run ").partition("  #")[0] for line in typed]

@@ -46,6 +46,7 @@ class Reader:
         """Each command between two headings, with the output that the page shows."""
         part = self.text.partition(begin)[2].partition(end)[0]
         typed = "".join(textwrap.dedent(body) for _, language, body in FENCE.findall(part) if language == "console")
+        typed = typed.replace("\\\n", "")
         return [step.partition("\n")[::2] for step in f"\n{typed}".split("\n$ ")[1:] if not step.startswith("export")]
 
     def run(self, line, code=0):

@@ -14,9 +14,14 @@ import pytest
 
 from raftkit_cli.plugins.scaffold import check_name, render, write_package
 
-PAGE = (Path(__file__).resolve().parents[3] / "docs" / "plugins/log-storage.md").read_text()
-FILES = dict(re.findall(r"^```py\n# (\S+)\n(.*?)^```$", PAGE, re.DOTALL | re.MULTILINE))
-DIFFS = re.findall(r"^```diff\n(.*?)^```$", PAGE, re.DOTALL | re.MULTILINE)
+DOCS = Path(__file__).resolve().parents[3] / "docs"
+PAGE = (DOCS / "plugins/log-storage.md").read_text()
+EXAMPLE = DOCS / "examples/shelf"
+FILES = {path.relative_to(EXAMPLE).as_posix(): path.read_text() for path in EXAMPLE.rglob("*.py")}
+DIFFS = [
+    *re.findall(r"^```diff\n(.*?)^```$", PAGE, re.DOTALL | re.MULTILINE),
+    (EXAMPLE / "log_storage.diff").read_text(),
+]
 STORAGE = "src/raftkit_shelf/log_storage.py"
 LIMIT_S = 150
 
@@ -70,7 +75,7 @@ def package(tmp_path: Path) -> Package:
     return Package(tmp_path / "raftkit-shelf")
 
 
-def test_the_page_contains_the_files_and_diffs_that_these_tests_apply() -> None:
+def test_the_page_and_its_example_have_the_files_and_diffs_that_these_tests_apply() -> None:
     assert set(FILES) == {"src/raftkit_shelf/plugin.py", "tests/test_options.py"}
     assert len(DIFFS) == 2
 

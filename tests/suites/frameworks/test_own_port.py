@@ -27,7 +27,7 @@ class Instances:
         self.ports = dict(zip(("n1", "n2", "n3"), free_ports(3), strict=True))
         page = (DOCS / "plugins/network.md").read_text()
         self.page = re.sub(r"\b800([123])\b", lambda port: str(self.ports[f"n{port[1]}"]), page)
-        self.members = re.search(r"export MEMBERS=(.*)", self.page)[1]
+        self.members = re.search(r"\$ MEMBERS=(.*)", self.page)[1]
         self.processes = {}
         for name in ("asgi_app.py", "asgi_transport.py"):
             shutil.copy(DOCS / "examples" / name, folder)

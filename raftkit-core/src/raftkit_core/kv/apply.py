@@ -71,7 +71,18 @@ class Update(NamedTuple):
 
 async def apply_entries(reader: KvReader, entries: Sequence[AppliedEntry], level: int, id_base: int = 0) -> Update:
     """Compute what ``entries`` do to the state of ``reader``. ``level`` and ``id_base`` are the machine's
-    ``cluster_level`` and ``cluster_id_base``. Raises: what ``reader`` raises."""
+    ``cluster_level`` and ``cluster_id_base``. Raises: what ``reader`` raises.
+
+    To write a ``kv/1`` state machine, give these rules a ``KvReader`` of your records and leases, store the ``Update``,
+    and return its ``results``. Answer the ``RECORD_QUERIES`` with ``kv.queries.answer``, and use ``encode_state`` and
+    ``StateDecoder`` for snapshots. ``RangeReader.start_of_last`` or ``KvTable.key_from_end`` makes descending pages
+    cheap.
+
+    Set ``new_in`` to the feature level that you support: ``KV_NEW_IN`` for transactions (2), ``KV_LEVELS`` if you use
+    these rules (3), or ``KV_LEVELS_4`` if you also pass ``id_base``. Without that, a lease's id is the log index of its
+    grant, which another cluster may use too. The cluster stays at the lowest level of its members. A subclass of a
+    built-in machine must set ``new_in`` itself if it overrides ``apply``, ``query``, ``snapshot`` or ``restore``.
+    """
     return await apply_commands(reader, *indexes_and_commands(entries), level, id_base)
 
 

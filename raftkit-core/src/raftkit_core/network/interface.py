@@ -194,7 +194,24 @@ class RaftNetwork(ABC):
 
 class RaftNetworkFactory(ABC):
     """A node's transport: serves the node's Raft groups and creates clients for peers. Several groups may share one
-    transport."""
+    transport.
+
+    For addresses with a host and a port, derive from ``MessageTransport`` instead. Otherwise ``CallLane`` and
+    ``LaneNetwork`` make the calling side, and ``ServedConnection`` the accepting side. Await its ``wait_for_room`` for
+    each connection separately, or heartbeats wait behind appends (T3). Call its ``receiving`` during a slow frame (T4),
+    and pass it ``admission`` to authenticate peers. Name the URL option for the client API ``client``, because
+    ``raftkit local up``, ``raftkit demo`` and ``--initial-cluster`` rely on that.
+
+    What is lost without each optional method:
+
+    - ``answer_probes``: ``/livez`` does not answer until the node has loaded its state.
+    - ``attach``: the node has no client API.
+    - ``announce``: ``join`` is a configuration error, including that of autopilot.
+    - ``resolve``: a name in ``join`` stands for one node, not for all of its IP addresses.
+    - ``reload``: renewed certificates need a restart.
+    - ``validate_address``: a mistyped address is written into the membership.
+    - ``canonical``: two spellings of one address count as different addresses.
+    """
 
     def answer_probes(self, node_id: NodeId) -> AbstractAsyncContextManager[None]:
         """Return a context manager inside which the transport may tell health probes that the starting node is alive.

@@ -94,7 +94,8 @@ class MessageTransport(RaftNetworkFactory):
         """Return a context manager that listens at ``address``, and gives its port, which the system chooses for 0.
 
         Await ``accept(connection)`` for each new connection, concurrently. It serves the connection and closes it. When
-        the context ends, all these calls have returned, and further ones return at once.
+        the context ends, all these calls have returned, and further ones return at once. The dialling side always
+        sends first.
         """
 
     # --- Addresses ----------------------------------------------------------------------------------------------------

@@ -178,7 +178,7 @@ class ServiceHost:
     def on_applied(self, callback: Callable[[Sequence[Any]], object]) -> Iterator[None]:
         """Within the ``with`` block, call ``callback(results)`` whenever this node has applied a batch of entries, with
         what the state machine has returned, and with no results when it has installed a snapshot. It must be quick,
-        such as setting an event, and change nothing."""
+        such as setting an event, and change nothing. If it raises, the node stops."""
         self._core.watch_results(callback)
         try:
             yield
@@ -190,7 +190,12 @@ class ServiceHost:
         self, is_used_up: Callable[[], bool], needs: Callable[[Any], bool], error: Callable[[], RaftError]
     ) -> Iterator[None]:
         """Within the ``with`` block, and while ``is_used_up()``, keep each new command for which ``needs(command)`` is
-        true out of the log. Its caller gets ``error()``. ``is_used_up`` runs before each append and must be quick."""
+        true out of the log. Its caller gets ``error()``. ``is_used_up`` runs before each append and must be quick.
+
+        For a replicated class, ``type(command).__name__`` is the method's name, and the arguments are the command's
+        attributes; a due timer is a command named ``Fire``. If ``needs`` raises, the command is refused. Locks,
+        sessions and retries of applied writes always pass.
+        """
         quota = Quota(is_used_up, lambda command: needs(plain_call(command)), error)
         self._core.write_limit.add_quota(quota)
         try:

@@ -235,6 +235,10 @@ class RaftStateMachine(UsesDisk, ABC, Generic[BatchT, ResultsT]):
     The two type parameters have defaults that fit every machine; only a base class with another ``apply``, such as
     ``SimpleStateMachine``, sets them.
 
+    If ``digest``, ``measure_state_bytes``, ``frees_space``, ``name_of_command`` or ``release_disk_space`` raises, the
+    node goes on without that method, and ``raftkit health`` names it. An error of ``next_due_ms`` or ``due_commands``
+    stops the node.
+
     - **M1** Deterministic: equal batches from equal states give equal states and results, in every process, on
       every node and at any time, however the entries are cut into batches. The codec returns what it was given, and
       raises ``BadCommand`` for bytes that are no command.
@@ -303,7 +307,11 @@ class RaftStateMachine(UsesDisk, ABC, Generic[BatchT, ResultsT]):
 
     async def applied_state(self) -> AppliedState:
         """Return the last applied log id, the membership and raftkit's own records (see :meth:`ApplyBatch.seal`) as
-        they were saved, so that the node resumes from there. Only durable machines need this method."""
+        they were saved, so that the node resumes from there. Only durable machines need this method.
+
+        New data gives ``AppliedState()``. Store the log id and the membership with ``msgspec.msgpack.encode``, and
+        decode them with ``type=LogId`` and ``type=StoredMembership``.
+        """
         return AppliedState()
 
     def defer_syncs(self) -> Callable[[], Awaitable[None]] | None:
@@ -311,7 +319,8 @@ class RaftStateMachine(UsesDisk, ABC, Generic[BatchT, ResultsT]):
         durable, or None to go on as before. See M13.
 
         The node calls this method once, after its recovery. It awaits the function before it purges entries that the
-        machine has not synced, and applies them again after a power loss.
+        machine has not synced, and applies them again after a power loss. An older raftkit-core, or a wrapper around
+        the machine, may never call it.
         """
         return None
 

@@ -115,6 +115,9 @@ class RaftLogStorage(UsesDisk, ABC):
         """Lock the store and return its identity, the record of which node and cluster it belongs to. Returns None for
         a new store; the caller then saves an identity.
 
+        If there is no store, a read-only ``open`` should return None, or raise a StorageError that says "there is no
+        store of ID at …". With other words, a dry run can only warn about its target.
+
         Raises: StorageLocked, IdentityError, StorageCorrupt, StorageError.
         """
 

@@ -26,7 +26,8 @@ class RowSnapshot(AsyncIterator[bytes]):
 
     ``rows`` must show the state of this moment, however late it is read, and in an order that is the same on every
     node. It is read in other threads, one at a time, and ``guard`` translates its errors. ``release`` is called once,
-    when the snapshot is read, closed or dropped. It ends the transaction or connection behind ``rows``.
+    when the snapshot is read, closed or dropped. It ends the transaction or connection behind ``rows``. Keep
+    snapshots that hold a connection in a ``weakref.WeakSet``, and close them when the state machine closes.
     """
 
     def __init__(self, rows: Iterable[Any], guard: StoreGuard, release: Callable[[], object] | None = None) -> None:

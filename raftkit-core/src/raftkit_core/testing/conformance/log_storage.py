@@ -94,6 +94,10 @@ class LogStorageConformance(LogBatchCases, LogCrashCases, LogDurabilityCases, Lo
     """The kit for log storages. A subclass sets ``url`` or overrides ``opener()``.
 
     :class:`~raftkit_core.testing.conformance.log_case.LogStorageCase` describes all hooks.
+
+    With a ``url``, the kit kills a process while it writes. With ``python_files``, it crashes every combination of a
+    batch's parts at every sync, some with up to 12,000 entries. It checks the lock, the identity, the vote and the log
+    again after it has purged or truncated megabytes, because many stores rewrite their files then.
     """
 
     # --- L1: exclusive open, and the identity of the store ----------------------------------------------------------

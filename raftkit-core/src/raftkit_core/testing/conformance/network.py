@@ -96,6 +96,13 @@ class NetworkConformance(NetworkConnectionCases, NetworkSnapshotCases):
     """The kit for transports. A subclass sets ``url`` or overrides :meth:`factory`.
 
     :class:`~raftkit_core.testing.conformance.network_case.NetworkCase` describes all hooks.
+
+    Some cases are not shown without a TCP port on loopback, without the address ``::1``, or if ``ulimit -n`` is below
+    1,800. One case runs the event loop's clock fast; if it fails, it is repeated in real time, which takes 70 seconds.
+
+    The kit misses limits above 41 groups and 600 strangers, timers of over a minute or outside of asyncio's clock, and
+    slow memory leaks. It sees a blocked event loop only if the cause is ``time.sleep``, or connecting, ``sendall`` or
+    resolving with Python's ``socket``.
     """
 
     # --- T1: handshake ------------------------------------------------------------------------------------------------

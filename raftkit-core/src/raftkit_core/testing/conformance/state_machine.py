@@ -63,6 +63,16 @@ class StateMachineConformance(
 
     Unless the machine is ``kv/1``, the subclass also overrides :meth:`commands`.
     :class:`~raftkit_core.testing.conformance.machine_case.StateMachineCase` describes all hooks.
+
+    With ``python_files``, the kit crashes the machine before every sync and between transactions, makes each SQLite
+    statement fail in turn, and cuts the power after batches, failed restores and refused queries. It sees connections
+    from ``sqlite3.connect(…)``, but not from a ``connect`` that was imported by name. Without ``python_files``, it
+    still kills a process while it writes.
+
+    The kit asks for up to 27,000 commands, and misses limits above that, and commands without a sample. It runs each
+    command on several machines, so samples must use no random or outside values, even with ``run_on="leader"``. It
+    repeats them a second later in another time zone, with ``time.time`` a year ahead. So it misses a UTC date from
+    another clock, such as SQLite's ``date('now')``.
     """
 
     # --- M1: deterministic ------------------------------------------------------------------------------------------
