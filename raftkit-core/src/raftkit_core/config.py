@@ -148,7 +148,8 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     free space are accepted. 0 means no quota."""
     max_leases: int = 1_000_000
     """Number of leases, including those of keys with a time to live, from which the leader refuses new ones with
-    ``NO_SPACE``. 0 means no limit."""
+    ``NO_SPACE``. 0 means no limit. Set it on all nodes. Writes that are under way, or that arrive while a new leader
+    reads the leases, may exceed it."""
     replication_lag_threshold: int = 5000
     """A new member has caught up when it is at most this many entries behind."""
     install_snapshot_timeout_ms: int = 10000

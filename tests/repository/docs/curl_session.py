@@ -24,6 +24,8 @@ NODES = {"n1": 7401, "n4": 7404}
 """The port that the page uses for each node."""
 CLASS_PORT = 7501
 """The port that the page uses for a cluster that runs :class:`Inventory`."""
+COMMAND = re.compile(r"""(?:'[^']*'|"(?:\\.|[^"\\])*"|.)*""")
+"""A shell command, which ends at the first line break outside quotes."""
 STREAM_EVENTS = 3
 VARIABLES = {"SESSION": r'"session":"([0-9a-f-]+)"', "LEASE": r'raftkit.lease/1.*"id":(\d+)'}
 
@@ -60,7 +62,7 @@ class Example:
             if word in ("-s", "-N", "-i"):
                 at += 1
                 continue
-            if word in ("-X", "-d", "-H", "-o", "--data-binary"):
+            if word in ("-X", "-d", "-H", "-o", "--json"):
                 value = words[at + 1]
                 if word == "-o":
                     self.saves = True
@@ -71,6 +73,8 @@ class Example:
                     self.headers[name] = text.strip()
                 else:
                     self.body = value.encode()
+                    if word == "--json":
+                        self.headers |= dict.fromkeys(("Content-Type", "Accept"), "application/json")
                 at += 2
                 continue
             assert not word.startswith("-"), f"this test knows no {word}"
@@ -85,9 +89,9 @@ def examples(text: str) -> list[Example]:
     found: list[Example] = []
     for block in BLOCK.findall(text):
         for part in re.split(r"^\$ ", block.replace("\\\n", " "), flags=re.MULTILINE):
-            command, _, shown = part.partition("\n")
+            command = COMMAND.match(part)[0]
             if command.startswith("curl "):
-                found.append(Example(command, shown.strip()))
+                found.append(Example(command, part.removeprefix(command).strip()))
     return found
 
 

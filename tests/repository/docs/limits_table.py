@@ -12,6 +12,7 @@ from raftkit_core.replicated import failed_timers
 from raftkit_core.replicated.context import MAX_DELAY_MS
 from raftkit_core.replicated.leader import paths
 from raftkit_core.replicated.tracking import timers
+from raftkit_core.runtime import session_expiry
 from raftkit_core.services import query_watch
 from raftkit_core.services.classes import data, queries
 from raftkit_core.services.classes.leader_runs.held_calls import MAX_HELD
@@ -111,7 +112,7 @@ CLASSES = [
     ("one run of a watched query", duration(query_watch.RUN_SECONDS * 1000), "`WAIT_TIMEOUT`"),
     ("exports from a node at a time", data.MAX_EXPORTS, "`OVERLOADED`"),
     ("a pause in the download of an export", duration(API.watch_write_seconds * 1000), "the export breaks off"),
-    ("the changes that a node keeps for the feed", setting("feed_bytes", size), "`COMPACTED` for older ones"),
+    ("the changes that a node keeps for the change feed", setting("feed_bytes", size), "`COMPACTED` for older ones"),
     (
         "a record that `raftkit state` corrects, before and after",
         size(paths.MAX_SHOWN_BYTES),
@@ -173,6 +174,11 @@ KEYS = [
 SESSIONS = [
     ("sessions", sessions.MAX_SESSIONS, "`TOO_MANY_SESSIONS`"),
     ("their time to live", f"{duration(session.MIN_TTL_MS)} to {duration(session.MAX_TTL_MS)}", "400"),
+    (
+        "sessions whose remaining time a leadership transfer passes on",
+        session_expiry.PASSED_ON_MAX,
+        "those furthest from their end get their full time again",
+    ),
     (
         "results that are kept for retries",
         f"{sessions.MAX_TOTAL_RESULTS:,} in all, and {sessions.MAX_RESULTS:,} for each session",

@@ -22,8 +22,9 @@ from raftkit_core.testing.ports import free_ports
 
 PAGE = Path(__file__).parents[3] / "docs/guides/web-frameworks.md"
 INVENTORY = Path(__file__).parents[3] / "docs/guides/state-machines.md"
+EXAMPLES = Path(__file__).parents[3] / "docs/examples/frameworks"
 SAVED = re.compile(r"[Ss]ave\s+this\s+as\s+`(\w+\.py)`:\n\n```python\n(.*?)^```$", re.DOTALL | re.MULTILINE)
-CONSOLE = re.compile(r"^```console\n\$ (.*?)\n```$", re.DOTALL | re.MULTILINE)
+COMMAND = re.compile(r"^\$ (.*)", re.MULTILINE)
 PATH = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"], "/usr/sbin"])
 PORTS = (7400, 7401, 7402, 7403, 8000, 8001, 8080, 6379)
 
@@ -54,6 +55,8 @@ class Shop:
         for page in (PAGE, INVENTORY):
             for name, text in SAVED.findall(page.read_text()):
                 (folder / name).write_text(self.here(text))
+        for example in EXAMPLES.glob("*.py"):
+            (folder / example.name).write_text(self.here(example.read_text()))
         (folder / "node.py").write_text(self.here(NODE))
 
     def here(self, text: str) -> str:
@@ -122,4 +125,4 @@ def installed(program: str) -> str:
 
 def typed(program: str) -> str:
     """Return the first command of the page that names ``program``."""
-    return next(line for line in CONSOLE.findall(PAGE.read_text()) if program in line)
+    return next(line for line in COMMAND.findall(PAGE.read_text().replace("\\\n", "")) if program in line)

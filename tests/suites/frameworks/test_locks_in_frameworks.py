@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from example_shop import EXAMPLES
 from waiting import until
 
 from raftkit_core.testing.ports import free_ports
@@ -131,7 +132,7 @@ def assert_counted_in_turn(counted: list[list[int]]) -> None:
 
 
 def test_the_periodic_job_begins_again_after_it_lost_the_lock(programs: Programs) -> None:
-    programs.save("job.py", block("A job on exactly one"))
+    programs.save("job.py", block("Leader election"))
     first = programs.start("job.py", "ann")
     until(lambda: "cleans up" in programs.said(first))
     second = programs.start("job.py", "ben")
@@ -154,8 +155,7 @@ def test_one_of_three_cron_jobs_works(programs: Programs) -> None:
 
 def test_one_fastapi_server_schedules_and_a_standby_takes_over_when_it_stops(programs: Programs) -> None:
     pytest.importorskip("fastapi")
-    lifespan = block("In a web application").split("async def main")[0]
-    programs.save("web.py", lifespan + "from fastapi import FastAPI\napp = FastAPI(lifespan=lifespan)\n")
+    programs.save("web.py", (EXAMPLES / "scheduler.py").read_text())
     first = programs.start("-m", "uvicorn", "web:app", "--port", "0")
     until(lambda: "schedules" in programs.said(first))
     elected = programs.client.elected("scheduler")
@@ -185,7 +185,8 @@ def test_prefork_workers_of_celery_take_turns(programs: Programs, broker_binary:
     pytest.importorskip("celery")
     programs.start("--bind", "127.0.0.1", "--port", "6379", "--save", "", program=broker_binary)
     app = "import celery, json\nurl = 'redis://127.0.0.1:6379'\napp = celery.Celery(broker=url, backend=url)\n"
-    programs.save("tasks.py", app + (block("In a Celery task") + COUNTING).replace("\ndef ", "\n@app.task\ndef "))
+    tasks = (EXAMPLES / "locked_tasks.py").read_text() + COUNTING.replace("\ndef ", "\n@app.task\ndef ")
+    programs.save("tasks.py", tasks)
     worker = programs.start("-m", "celery", "-A", "tasks", "worker", "--pool", "prefork", "-c", "3", "-l", "info")
     until(lambda: " ready." in programs.said(worker))
 

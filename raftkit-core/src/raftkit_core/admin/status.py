@@ -200,7 +200,8 @@ class PlaceStatus(msgspec.Struct, frozen=True, kw_only=True):
     beginning of the value that it published in an election or registration, as text.
 
     ``host`` and ``pid`` name its process. ``age_ms`` is the time since its grant, or since its request while it waits.
-    These three fields are None if an older client or node did not record them.
+    It is measured by the nodes' wall clocks. These three fields are None if an older client or node did not record
+    them.
     """
 
     session: int

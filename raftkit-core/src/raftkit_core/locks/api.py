@@ -168,7 +168,8 @@ class Lock(Requests):
             return None
 
     async def release(self) -> bool:
-        """Release a lock taken with :meth:`acquire`. Returns False if this object holds nothing.
+        """Release a lock taken with :meth:`acquire`. Returns False if this object holds nothing. It does not end the
+        hold of a ``with`` block.
 
         Raises: LockLost if the lock was lost meanwhile.
         """
@@ -201,9 +202,15 @@ class LockClient:
     def lock(self, name: str, *, wait: float | None = None) -> Lock:
         """``async with client.lock("report", wait=60) as held``: a block that runs in one client at a time.
 
-        ``wait`` (seconds) is the longest time to wait for it; None waits for ever, 0 tries once. Raises on entering:
-        WaitTimeout; LockHeld if the same task holds it already; LevelTooLow during an upgrade; Unreachable. Raises
-        LockLost after the block if the lock was lost; the block is cancelled then, before anybody else gets the lock.
+        ``wait`` (seconds) is the longest time to wait for it; None waits for ever, 0 or less tries once. Raises on
+        entering: WaitTimeout; LockHeld if the same task holds it already; LevelTooLow during an upgrade; Unreachable.
+        Raises LockLost after the block if the lock was lost; the block is cancelled then, before anybody else gets the
+        lock.
+
+        A waiter waits through outages; if its session ends meanwhile, it queues again at the end. If the cluster is
+        unavailable when ``wait`` is over, the error may be ``Unreachable`` or ``QuorumNotEnough``, up to the client's
+        ``timeout`` later. Without ``wait``, a client's first lock also raises these errors after one ``timeout``, to
+        reveal a wrong address. Pass ``wait=math.inf`` to wait even then.
         """
         return Lock(self._place_keeper(), _enter(LOCK, name), wait)
 

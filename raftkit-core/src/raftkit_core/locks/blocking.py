@@ -187,6 +187,11 @@ class SyncLock(_SyncRequests):
     """A lock, a semaphore or an election among clients: ``with client.lock("import") as held``.
 
     The object may be used again, by several threads, and as a decorator.
+
+    ``LockHeld`` is raised only for the same thread and the same ``contextvars`` context. So a thread of a pool may hold
+    a lock for one request and wait for it for another, as with a FastAPI dependency. A plain ``ThreadPoolExecutor`` has
+    one context for each thread, so submit jobs that return with a lock through ``contextvars.copy_context().run``. Each
+    waiter occupies a thread; if waiters can fill the pool, set ``wait``, or use ``Client`` in an ``async`` dependency.
     """
 
     def __enter__(self) -> SyncHeld:

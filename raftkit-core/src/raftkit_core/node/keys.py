@@ -107,7 +107,12 @@ class RaftKeys(KeyCalls, ABC):
 
     def watch_range(self, keys: Keys, from_revision: int | None = None, *, needs_leader: bool = True) -> RangeWatch:
         """As :meth:`watch`, for a key or a :class:`KeyRange`. Each change has the key's new and previous record. With
-        ``needs_leader=False``, the watch keeps waiting while this node has no contact with its cluster."""
+        ``needs_leader=False``, the watch keeps waiting while this node has no contact with its cluster.
+
+        It ends with ``Compacted`` if a durable state machine has not kept the previous value of one of its keys. That
+        happens when the commands of one step name more than 16 MiB of values. A read at a revision then fails in the
+        same way.
+        """
         core = self._core
         core.check_running()
         ring, keys = self._require_records(), checked(Range(keys)).keys

@@ -61,6 +61,18 @@ class OpeningRaft:
       same without a block; the node is shut down when the program ends.
 
     Each of them transfers leadership if the program gets SIGTERM, unless the program handles that itself.
+
+    Relative paths are resolved once, when the object is entered or awaited.
+
+    If the block is cancelled, as by a timeout, an anyio scope or Ctrl-C, the node closes as at the end of the block,
+    and only then is the cancellation raised. That usually takes under a second; a step that hangs is abandoned after 5
+    to 15 seconds. At a second Ctrl-C under ``asyncio.run``, the node skips the leadership transfer and the last
+    snapshot, and closes its files. A blocking program then leaves its block at once, while the node finishes closing in
+    its thread.
+
+    A group that is closed frees its memory, and the other groups at its address go on. At SIGTERM they all stop as soon
+    as the first one's block ends, so do your last writes inside all blocks. If your program handles the signal, shut
+    them down concurrently with ``asyncio.gather``, which is much faster than one after the other.
     """
 
     def __init__(

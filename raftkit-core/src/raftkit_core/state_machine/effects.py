@@ -77,7 +77,10 @@ class EffectMachine(ClassMachine):
     last_effect = 0
     """The node sets this before a restore: the index of the last effect in the snapshot, or 0."""
     large_call_bytes = 64 * 1024
-    """A larger call is decoded and run in a thread, however quick its method has been."""
+    """A larger call is decoded and run in a thread, however quick its method has been.
+
+    A class with a method that takes records with code, such as pydantic models, lowers this to 2 KiB.
+    """
     snapshot_types: Mapping[str, str]
     """The types that were recorded in the snapshot that is being restored. The node sets them."""
     keeps_values = False

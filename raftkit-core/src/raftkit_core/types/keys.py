@@ -116,6 +116,10 @@ class Lease(msgspec.Struct, frozen=True, tag="lease", gc=False):
 
     ``key_count`` and ``size_bytes`` measure its keys and their values. An implicit lease was made by a put with a time
     to live, and also ends when it loses its last key. ``owner`` is set only for a lease that :class:`Owned` made.
+
+    The cluster chooses the ``id``. It is below 2**53, and means nothing in another cluster. While leaders change faster
+    than the time to live, the lease does not expire. A keep-alive that has reached the leader counts even if a slow
+    state machine delays its response.
     """
 
     id: int
@@ -196,6 +200,9 @@ class If(msgspec.Struct, frozen=True, tag="transaction/if", array_like=True):
     All comparisons, including nested ones, see the state before this command. A read sees the operations before it. A
     key that is put must not be put or deleted by another operation that can run with it. If an operation is refused,
     nothing changes. All changes have the same revision. Without any write in it, an ``If`` is also a query.
+
+    A range always reads the present state. It counts towards the limits of one command with all its keys, whatever its
+    ``limit``. So does each single record that is returned, and each value that a put keeps.
     """
 
     compares: Sequence[Compare] = ()

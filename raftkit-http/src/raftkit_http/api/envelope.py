@@ -130,7 +130,10 @@ class Failure(msgspec.Struct, frozen=True):
 
 def status_of(error: BaseException) -> int:
     """Return the HTTP status that a web application should give for an error. If a method of a replicated class raised
-    it, a refusal gets 409, and an unexpected exception 500. Any other exception that is not a RaftError gets 500."""
+    it, a refusal gets 409, and an unexpected exception 500. Any other exception that is not a RaftError gets 500.
+
+    A bug gets 409 if a retry receives its error from a node that has just restored that error from a snapshot.
+    """
     if any(isinstance(each, RaftError) and each.is_unexpected for each in (error, error.__cause__)):
         return 500
     return node_status_of(error)

@@ -107,7 +107,8 @@ class ApiLimits(msgspec.Struct, frozen=True, kw_only=True):
     max_unsent_bytes: int = 256 * 1024 * 1024
     """Maximum total size of the large responses that clients have not read yet. Above this size, reads are refused.
     Watches may use half of it. Reads of ranges, and writes that return values, may each reserve another half, and
-    reads of single keys a quarter."""
+    reads of single keys a quarter. A request reserves the most that it could return: ``max_entry_bytes`` for a key,
+    8 MiB for a list or range, and 16 MiB for a range in a transaction. Each kind waits in a queue of its own."""
     patience: float = 1.0
     """Seconds that a request waits for free bytes within ``max_received_bytes`` or ``max_writing_bytes`` before it is
     refused. A request never waits longer than half of its timeout."""

@@ -2,6 +2,11 @@
 
 A write changes its session only if it certainly had no effect there. It is sent without a session only if the cluster
 refuses one, never because the cluster is slow. Callers get no error that concerns the session.
+
+The first write opens the session, and waits for it until its timeout; if that fails, the outcome is ``not_applied``.
+Later writes renew the session, so it needs no keep-alives. The cluster may forget the results of a burst of writes
+within 2 seconds after it. An idle session is closed, and the next write opens another. These sessions show in
+``raftkit session list``, and count towards the same limit as those of locks.
 """
 
 from __future__ import annotations
