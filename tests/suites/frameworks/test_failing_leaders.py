@@ -35,7 +35,7 @@ EDITS = [
 
 def start_servers(shop, urls, stack):
     """Start two servers with two workers each. One knows the nodes, and the other only the balancer."""
-    configuration = blocks(PAGE, "Behind a load balancer")[1].replace(" check-ssl verify none", "")
+    configuration = blocks("operate/deploy.md", "Behind a load balancer")[1].replace(" check-ssl verify none", "")
     for number, url in enumerate(urls, 1):
         configuration = configuration.replace(f"10.0.0.{number}:7401", url.removeprefix("http://"))
     (shop.folder / "haproxy.cfg").write_text(shop.here(on_loopback(configuration)))
