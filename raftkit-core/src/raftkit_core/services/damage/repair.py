@@ -11,7 +11,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 from functools import partial
-from random import Random
+from zlib import crc32
 
 from raftkit_core.engine.engine import Engine
 from raftkit_core.errors import StorageError
@@ -91,8 +91,8 @@ class Repair:
     # --- the background check -----------------------------------------------------------------------------------------
 
     async def _check_regularly(self) -> None:
-        dice = Random(self._core.engine.config.store_id)  # the groups of a process begin at different times
-        await asyncio.sleep(FIRST_CHECK_SECONDS * dice.uniform(1.0, 1.5))
+        share = crc32(self._core.engine.config.store_id.encode()) / 2**32  # so the groups of a process take turns
+        await asyncio.sleep(FIRST_CHECK_SECONDS * (1 + share / 2))
         while not self._core.file_faults.is_withdrawn:
             is_done = await self._check(SNAPSHOT, self._snapshots, partial(check_snapshot, self._core, self._snapshots))
             is_done &= await self._check(LOG, self._core.writer.storage, partial(check_log, self._core))
