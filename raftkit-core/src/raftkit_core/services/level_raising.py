@@ -4,6 +4,10 @@ nodes use; it is raised automatically once every member runs code that supports 
 First every member writes a newer format number to its storage, so that older releases, which would ignore the new
 level, refuse to open it. Then the leader proposes the new level. Once that is applied, each node builds a snapshot and
 purges older entries, so that later releases need not support them.
+
+A new cluster begins at the newest level of ``system/1``. For a cluster's only member with a replicated class, the
+minute before a level rises also passes while it is stopped, counted from its first stop under the new release. So a
+program that always ends sooner gets the level at a later start.
 """
 
 from __future__ import annotations
