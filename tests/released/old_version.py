@@ -1,4 +1,12 @@
-"""Installs a released version of raftkit from this repository's history, into an environment of its own."""
+"""Installs a released version of raftkit from this repository's history, into an environment of its own.
+
+To record a release, add it to ``RELEASES``, and its new public names to ``names.txt``. Then run ``interface.py``,
+``write_programs.py``, ``write_stores_on_segments.py``, ``write_formats.py``, ``write_exports.py`` and
+``write_frames.py``, as their docstrings say.
+
+The files in ``golden/`` are never written again, and text in a statement that is marked ``# stored format`` must not
+change. A change of a released name that griffe reports needs a reason in ``accepted_changes.toml``.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,9 @@
 
 Only some seeds have them, because the nodes still exchange heartbeats: a quiet minute costs about as much real time as
 ten busy seconds. They are drawn from a random stream of their own, so the other seeds do not depend on them.
+
+The periods come on top of the scenario's length. Faults may strike within them, and the first writes after one often
+reach only a leader that has just been cut off.
 """
 
 from __future__ import annotations
