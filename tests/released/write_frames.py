@@ -64,7 +64,7 @@ async def use_class(client):
 
 
 def documented_requests(name, session):
-    """The requests of ``ARCHITECTURE.md`` that the calls above do not make."""
+    """The requests of ``raftkit_http.routes.frames`` that the calls above do not make."""
     if name.startswith("leader"):
         return [("read", {"query": {"type": "jobs.counts"}})]
     once = "writes", [session, [[2, 1, encode(Put("in a session", b""))]]]

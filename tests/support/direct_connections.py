@@ -1,4 +1,4 @@
-"""A client's direct connection to a node, written from the description in ARCHITECTURE.md."""
+"""A client's direct connection to a node, written from the description in ``raftkit_http.routes.frames``."""
 
 import asyncio
 from contextlib import asynccontextmanager, suppress

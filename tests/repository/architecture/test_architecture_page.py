@@ -1,4 +1,7 @@
-"""ARCHITECTURE.md tells the truth: its paths and functions exist, and its layers are those that are checked."""
+"""ARCHITECTURE.md tells the truth: its paths and functions exist, and its layers are those that are checked.
+
+The page leaves most flows to the docstrings of folders and modules, so their references are checked too.
+"""
 
 from __future__ import annotations
 
@@ -13,6 +16,8 @@ ROOT = Path(__file__).resolve().parents[3]
 PACKAGES = {path.name: path for path in ROOT.glob("raftkit-*/src/raftkit_*") if path.name.isidentifier()}
 PATH = re.compile(r"`(\w+/[\w/]*(?:\.py|\.md|/)|\w+/)`")
 FUNCTION = re.compile(r"`([\w/]+\.py):([\w.]+)`")
+SOURCE_FILE = re.compile(r"`(\w+/[\w/]+\.py)`")
+MODULE_DOCSTRING = re.compile(r'r?"""(.*?)"""', re.DOTALL)
 
 
 def located(name: str) -> Path:
@@ -37,6 +42,12 @@ def definitions(path: Path) -> set[str]:
     return found
 
 
+def located_from(module: Path, name: str) -> Path:
+    """A path in a docstring may also be below the module's own folder or package."""
+    package = next(path for path in PACKAGES.values() if module.is_relative_to(path))
+    return next((path for path in (module.parent / name, package / name) if path.exists()), located(name))
+
+
 @pytest.mark.slow
 def test_every_function_named_on_the_page_exists() -> None:
     named = FUNCTION.findall((ROOT / "ARCHITECTURE.md").read_text())
@@ -47,6 +58,22 @@ def test_every_function_named_on_the_page_exists() -> None:
         if not located(file).exists() or name not in definitions(located(file))
     ]
     assert not missing
+
+
+@pytest.mark.slow
+def test_every_function_and_path_named_in_a_modules_docstring_exists() -> None:
+    modules = [module for package in PACKAGES.values() for module in package.rglob("*.py")]
+    docstrings = {module: found[1] for module in modules if (found := MODULE_DOCSTRING.match(module.read_text()))}
+    paths = [located_from(module, name) for module, text in docstrings.items() for name in SOURCE_FILE.findall(text)]
+    functions = [
+        (located_from(module, file), name)
+        for module, text in docstrings.items()
+        for file, name in FUNCTION.findall(text)
+    ]
+    assert len(paths) > 40
+    assert len(functions) > 80
+    assert [path for path in paths if not path.exists()] == []
+    assert [(path, name) for path, name in functions if not path.exists() or name not in definitions(path)] == []
 
 
 def test_every_path_exists_and_the_code_map_has_every_folder() -> None:

@@ -3,6 +3,25 @@
 Snapshots can be large, so they are streamed in chunks, and builds and transfers run in tasks of their own. A snapshot
 contains the application's state machine and the system machine (raftkit's own state, such as sessions and locks) at the
 same log id. It is published, that is, made the node's current snapshot, whole or not at all.
+
+1. ``engine/handlers/snapshot.py:SnapshotHandler.check_policy`` decides when to build one. Durable machines build one
+   only on demand.
+2. ``snapshots.py:SnapshotBuilder.begin`` writes it while further entries are applied. A failed build is repeated after
+   a pause.
+3. ``engine/handlers/snapshot.py:SnapshotHandler.try_purge`` deletes the entries that it covers, in steps. If a durable
+   machine defers its syncs, ``state_machine_worker.py:StateMachineWorker.sync`` runs first; no log write waits for
+   that.
+4. If a peer needs purged entries, ``engine/handlers/replication.py:ReplicationHandler._send_snapshot`` requests a
+   transfer, and ``snapshots.py:SnapshotTransfers.send`` runs it.
+5. ``network/lanes.py:LaneNetwork.install_snapshot`` offers the snapshot and learns where to resume. The transport sends
+   the chunks (``raftkit_http/peer/snapshots.py``).
+6. On the peer, ``services/peer_rpc.py:PeerService.install_snapshot`` collects them.
+7. ``state_machine_worker.py:StateMachineWorker._install`` first makes the snapshot durable, and then restores the
+   machine from it.
+8. ``engine/handlers/following.py:FollowingHandler.on_snapshot_installed`` updates the log and the membership.
+
+After a failed transfer, ``replication.py:ReplicationStream.snapshot_failed`` backs off, and the leader probes the peer
+again.
 """
 
 from __future__ import annotations

@@ -3,6 +3,17 @@ or its disk is much slower than the others'.
 
 The engine steps down by itself if the log hangs, or if no entries reach a quorum. After any of these, the node is on
 probation: elections may still choose it, but priorities and autopilot do not.
+
+1. If the log hangs, ``engine/engine.py:Engine._tick_leader`` steps down. A pause of the whole process does not count
+   (``runtime/raft_core.py:RaftCore._resume``).
+2. If a quorum answers heartbeats while appends fail, ``engine/handlers/replication.py:ReplicationHandler.on_failure``
+   sends an empty probe. The leader steps down only if that shows that nothing has arrived, because slow followers fail
+   appends too.
+3. If the state machine hangs, or ``runtime/disk_speed.py`` finds the disk much slower than a quorum's,
+   ``services/leader_faults.py:LeaderFaults._transfer_leadership`` transfers the leadership. Calls that wait in
+   ``services/reads.py:LinearizableReads.ensure_leading``, such as keep-alives, then go to the next leader.
+4. Other faults are only reported, by ``services/leader_faults.py:LeaderFaults.fault``. Followers find those that
+   concern them with the probes of ``services/leader_link.py``.
 """
 
 from __future__ import annotations

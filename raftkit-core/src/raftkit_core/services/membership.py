@@ -1,5 +1,13 @@
 """Membership changes and leadership transfer. The engine decides; this module does the I/O around it, such as
-contacting new members and waiting for them to catch up."""
+contacting new members and waiting for them to catch up.
+
+1. ``services/membership.py:MembershipChanges.change_membership`` enters the joint configuration (joint consensus), and
+   leaves it again.
+2. ``engine/handlers/membership.py:MembershipHandler.change`` refuses a change after which the reachable voters would
+   not be a quorum.
+3. ``engine/membership_state.py:MembershipState.append`` makes a membership effective as soon as it is in the log.
+4. ``engine/handlers/membership.py:MembershipHandler.tick`` completes the change if its caller has died.
+"""
 
 from __future__ import annotations
 

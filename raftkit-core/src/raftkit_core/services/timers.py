@@ -1,6 +1,16 @@
 """Fires the timers of the state machine: the leader proposes their commands when they are due.
 
 The timers themselves are replicated state of the machine, so this service keeps nothing that a new leader would need.
+
+1. ``replicated/context.py:Context.after`` schedules a call. ``replicated/tracking/timers.py:Timers.commit`` keeps it if
+   its command commits.
+2. On the leader, ``services/timers.py:TimerService._run`` proposes one ``Fire`` entry for each timer that is due. While
+   timers wait, ``services/cluster_time.py:ClusterTime.refresh`` commits the time, so that a new leader continues from
+   it.
+3. On every node, ``replicated/tracking/timers.py:Timers.take`` removes the earliest timer if it is due at the entry's
+   time, and its command runs. So a surplus ``Fire`` entry does nothing.
+4. With ``run_on="leader"``, the leader runs that command. If it hits a bug, the timer stays with a due time that never
+   comes, until ``replicated/failed_timers.py:retry_timers`` makes it due.
 """
 
 from __future__ import annotations

@@ -1,5 +1,32 @@
 """Client sessions, which make a retried write take effect once.
 
-The module ``state`` is the replicated session table, and ``client`` is the caller's side of a session. The leader opens
-and renews sessions in ``services/sessions.py``, and expires them in ``runtime/session_expiry.py``.
+The module ``state`` is the replicated session table, and ``client`` is the caller's side of a session.
+
+A write in a session:
+
+1. ``client.py:ClientSession.write`` gives the write a sequence number.
+2. ``services/forwarding.py:Forwarder.call_again`` retries it until it has an outcome, and so does
+   ``raftkit_http/client/session.py:SessionClient._write_once``. Neither abandons a slow attempt, because a result that
+   is too large to be remembered exists only in its response. Instead, ``retry.py:Attempts.hedged`` sends copies beside
+   it.
+3. On every node, ``state.py:Sessions.admit`` recognises a retry when it is applied, and gives it the outcome of the
+   first attempt.
+4. ``system/machine.py:SystemMachine.seal`` passes the outcomes to a durable machine, which stores them in the same
+   transaction as its data.
+
+With ``retry_writes``, ``raftkit_http/client/retried_writes.py:RetriedWrites`` opens and replaces the session. A write
+moves to another session only if it certainly had no effect.
+
+A session's expiry:
+
+1. ``client.py:ClientSession`` sends keep-alives. It counts the time to live from when it *sent* the last confirmed one,
+   and shortens it by the allowed clock drift. So it gives up its locks before the cluster can grant them to anybody
+   else.
+2. On the leader, ``services/sessions.py:SessionService.keep`` moves the session's deadline. Deadlines are only in the
+   leader's memory, so after an election every session gets a full time to live again.
+3. At each tick, ``runtime/session_expiry.py:SessionKeeper.expire`` proposes ``ExpireSessions`` for the sessions whose
+   deadline has passed. This runs in the loop and not in a service, because a leadership transfer carries the remaining
+   times.
+4. On every node, ``system/machine.py:SystemMachine.apply`` ends those sessions, releases their locks, and grants them
+   to the next waiters.
 """

@@ -1,5 +1,32 @@
 """The client library: ``Client`` is in ``pipelined``, ``SyncClient`` in ``blocking``, and the methods that they share
-are in ``base``."""
+are in ``base``.
+
+A client sends its writes, and its reads of keys, over one connection to a node, and locks over another. The queries of
+a class have a third, and stale queries a fourth, so that they never wait behind writes. Each is opened when it is
+needed, and closes after ten idle seconds. Concurrent calls share a frame, so many tasks on one ``Client`` are faster
+than as many clients. ``links`` opens a direct connection or a WebSocket, ``pipeline`` handles the frames of both, and
+``raftkit_http/routes/frames.py`` describes the protocol.
+
+A ``SyncClient`` makes the first try of ``kv_put`` (without ``ttl`` or ``lease``), ``kv_delete``, ``kv_cas``,
+``kv_get``, ``write`` and ``execute`` on a blocking socket in the caller's thread. It keeps up to four such sockets, and
+closes idle ones within twenty seconds. Further threads, retries, sessions, writes with ``retry_writes``, locks and all
+other calls use the client's own thread, and so does every call under gevent. After Ctrl-C the client can be used again,
+but the interrupted write may still take effect. So may a write of a ``Client`` whose task was cancelled.
+
+Short queries of a class share frames, and one confirmation by the leader serves a whole frame. A ``SyncClient`` sends
+that frame from the caller's thread if it knows several nodes, and otherwise from its own. A POST costs up to five times
+as much. Results, errors, rights and timeouts are the same either way, and ``raftkit_http_requests_total`` counts both
+under the route ``/v1/read``. ``framed_queries`` chooses a POST:
+
+- until it has got the first result of that method, while the connection opens, and for every retry;
+- if the encoded call has over 2 KiB, or the method's last result had over 256 KiB;
+- for 0.1 to 5 seconds after a node has *declined* the method in a frame;
+- for ``call_query``, and for state machines that are not replicated classes.
+
+A node declines a query that needs a thread, or whose result has over 256 KiB. That query may already have run once. It
+also declines the rest of a frame after 0.1 s or 1 MiB of results. During a POST, the client asks whether its query
+still runs before it tries a second node (``long_queries``).
+"""
 
 from typing import TYPE_CHECKING
 

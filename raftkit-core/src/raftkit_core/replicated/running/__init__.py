@@ -9,4 +9,12 @@
 - ``snapshots`` writes and loads a snapshot, and checks its hash.
 
 It may import all of ``replicated`` except ``leader``, ``machine`` and ``description``.
+
+A method never holds a committed value that it could change: dicts and sets record the keys that it touches, and it gets
+copies of other mutable values. With ``run_on="leader"``, a call belongs to its thread, and all other code gets copies.
+So do methods for mutable keys (``replicated/tracking/loans.py``).
+
+A part (``replicated/parts.py``) has no state of its own: its attributes and methods join its holder's schema under
+dotted names. A large commit takes several steps of the event loop, so readers await
+``replicated/running/machine.py:ReplicatedMachine.settled``.
 """

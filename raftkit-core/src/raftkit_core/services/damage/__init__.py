@@ -4,4 +4,33 @@
 - ``repair.py`` runs those checks in the background, and rebuilds what is damaged from the state in memory.
 - ``file_watch.py`` notices files that vanish, and takes a node without a log out of its cluster.
 - ``rejoin.py`` decides whether a node that cannot be repaired may set its data aside.
+
+*Damage* is a failed checksum, or a listed file that is cut or missing from an existing folder. Only
+``StorageError.is_damage`` says so, because edited types and an unmounted disk raise ``StorageCorrupt`` too.
+
+A running node repairs damage:
+
+1. ``repair.py:Repair._check_regularly`` reads the snapshot and the log soon after the start, and then once a day.
+   ``runtime/file_faults.py:FileFaults`` reports what the loop cannot read, and ``file_watch.py:FileWatch`` a missing
+   file.
+2. ``repair.py:Repair.found`` gives the node a flaw.
+3. ``repair.py:Repair._repair_snapshot`` builds a new snapshot. ``repair.py:Repair._repair_log`` has the storage write
+   anew all that its ``open`` reads, and purges the unreadable entries. That works only for applied entries, because the
+   state lacks the effect of the others.
+4. The flaw ends only when a new check passes. If the storage cannot check or rewrite its files, the flaw stays.
+
+If the log's folder is gone, or a missing file of the log cannot be rewritten,
+``runtime/file_faults.py:FileFaults.withdraw`` ends all writes, acknowledgements and votes. The node keeps running,
+because its memory may be the last copy of the state.
+
+At a start, ``runtime/recovery.py:recover`` skips damaged entries that the restored state already contains. It never
+skips damage that the storage reports when it opens, because a vote or a truncation may be lost with it.
+
+With ``rejoin_after_damage``, a node that cannot start or has withdrawn rejoins:
+
+1. ``rejoin.py:ask_for_quorum`` asks the leader to commit an entry without this node. ``rejoin.py:Rejoiner.request``
+   checks the answer and the other conditions.
+2. ``storage/data_folder.py:DataFolder.request_rejoin`` records the decision in a file, so that it survives a crash.
+3. The next start moves the data to a folder ``damaged-N``. The new store needs a rejoin from its first write, so it can
+   never bootstrap a cluster, and autopilot admits it like any emptied node.
 """

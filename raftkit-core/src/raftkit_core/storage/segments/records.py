@@ -1,11 +1,21 @@
 """The records of a segment file, and how a torn write is told from damage. This module does no IO of its own.
 
 A segment is filled with zeros before its first record is written. A record is a head and a body. The head starts at a
-multiple of its own size, so it lies in one sector. Wherever the body enters a new sector, a byte ``0xFF`` is inserted.
-So no written part of a sector is blank, or one flipped bit away from it, whatever the entries contain.
+multiple of its own size, so it lies in one sector. Wherever the body enters a new sector of 512 bytes, a byte ``0xFF``
+is inserted. So no written part of a sector is blank, or one flipped bit away from it, whatever the entries contain.
 
 A sector is written whole or not at all, and a record is synced before the next one begins. So a record is torn only if
 a part of it is still blank and no other record follows it. Any other unreadable record is damaged.
+
+A record has these parts:
+
+- The head, of 16 bytes: a random number of the store; the body's size and CRC-32; and a CRC-32 of these, the segment's
+  number and the offset.
+- The body, in MessagePack: the vote, the committed, last purged and last log ids, and the entries.
+- Up to 15 bytes of zeros, so that the next head is aligned.
+
+The first record of a segment has an index of the segment before it, with one offset for every 64 KiB. So a start reads
+only the manifest and the last segment, and memory holds only that segment's index and a few numbers for each other one.
 """
 
 from __future__ import annotations
