@@ -3,6 +3,9 @@ limit above which the leader refuses writes.
 
 Whatever cannot be measured counts as unlimited: a failed measurement is a warning, and never refuses a write or stops a
 node.
+
+The size of the log includes what the storage adds: in the segment log about 60 bytes and four or five copies of the
+leader's id for each write, and in SQLite up to 48 bytes and the id for each entry.
 """
 
 from __future__ import annotations

@@ -5,7 +5,8 @@ The collector belongs to the host program. So nothing here touches it unless an 
 A full collection visits every record of the state, and finds no garbage there. So a node runs one itself whenever many
 objects are new, and freezes the survivors if that was slow. They are still freed with their last reference, unless they
 are in a cycle. To bound that leak, a *sweep* collects the frozen objects too. One is due after the number of objects
-has grown by half.
+has grown by half. A node checks that about once an hour, after it has installed a snapshot, and when it opens in a
+process in which another node has closed.
 
 The objects of a query die soon, and often in cycles. So the collection waits until no query runs. If queries
 overlap without a break, it runs at the end of one after the number of objects has doubled, and freezes nothing. Only if
