@@ -8,7 +8,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} does not answer"
-          description: The cluster tolerates one failure less. The node's log says why it ended.
+          description: The cluster tolerates one failure less. The end of the node's log (journalctl -u raftkit) says why it stopped.
 
       - alert: RaftkitAllNodesDown
         # With service discovery, nodes that are gone are no targets either.
@@ -17,7 +17,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: No node answers
-          description: The cluster is down, or Prometheus cannot reach it. Run raftkit status.
+          description: Run raftkit status, and start the nodes. If they are running, check the token and the CA that Prometheus uses.
 
       - alert: RaftkitNoLeader
         expr: raftkit_has_leader == 0
@@ -25,14 +25,14 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} knows no leader"
-          description: If all nodes say so, there is no quorum and nothing can be written. Run raftkit status.
+          description: If all nodes report this, there is no quorum and writes are refused. Run raftkit status, and start the missing nodes.
 
       - alert: RaftkitNodeStopped
         expr: raftkit_fatal == 1 or raftkit_needs_rejoin == 1
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} no longer takes part"
-          description: Run raftkit status; it says why, and what to do.
+          description: The node must rejoin, or has failed inside a program that still runs. raftkit status names the reason and the command.
 
       - alert: RaftkitLeaderFault
         expr: max_over_time(raftkit_leader_fault[1m]) == 1 # on a lossy link it comes and goes
@@ -40,7 +40,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} finds that the leader {{ $labels.leader }} does not serve: {{ $labels.cause }}"
-          description: Run raftkit health; it names the likely cause.
+          description: The leader sends heartbeats, but calls fail. raftkit health names the likely cause; see Partial failures in operate/troubleshooting.md.
 
       - alert: RaftkitSnapshotFails
         expr: raftkit_snapshot_failing == 1
@@ -48,14 +48,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} cannot build a snapshot"
-          description: Its log grows, and it gives no backup. The node's log has the error.
+          description: Its log grows, and it gives no backup. Fix the error in the node's log; the node retries by itself.
 
       - alert: RaftkitJobFails
         expr: raftkit_failing_jobs > 0
         labels: {severity: warning}
         annotations:
           summary: "A job for the leader fails on {{ $labels.instance }}"
-          description: Read the traceback in the node's log.
+          description: Fix the error whose traceback is in the node's log; the node restarts the job by itself.
 
       - alert: RaftkitTimerFailed
         expr: max by (job, group) (raftkit_failed_timers) > 0
@@ -63,7 +63,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Failed timers: {{ $value }}"
-          description: Their work has stopped. raftkit call failed_timers says why.
+          description: Their work has stopped, and raftkit call failed_timers says why. Deploy a fix, and run the timers again; see guides/timers.md.
 
       - alert: RaftkitCodeDiffers
         expr: >
@@ -73,7 +73,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The nodes of {{ $labels.name }} run different code"
-          description: What a call does depends on the node that runs it. raftkit status shows the code of each.
+          description: A node has missed a deploy, and raftkit status shows which. Install the same release on it, and restart it.
 
       - alert: RaftkitGoalUnmet
         expr: min by (job, group) (raftkit_autopilot_goal_met) == 0 # only the leader reports it, and the leader may change
@@ -81,7 +81,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Autopilot does not have the wanted number of healthy voters
-          description: raftkit autopilot show says what blocks it.
+          description: raftkit autopilot show says what blocks it. Usually you need to start another node.
 
       - alert: RaftkitZoneCritical
         expr: max by (job, group) (raftkit_autopilot_zone_critical) == 1
@@ -89,13 +89,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The loss of one zone would cost the quorum
-          description: raftkit autopilot show names the zone. Start a node in another one.
+          description: raftkit autopilot show names the zone. Start a node in another one; it takes three zones to survive the loss of any one.
 
       - alert: RaftkitStorageStalls
         expr: raftkit_storage_stalled == 1 or increase(raftkit_storage_stalls_total[10m]) > 0
         labels: {severity: warning}
         annotations:
           summary: "The disk of {{ $labels.instance }} holds up log writes"
+          description: Writes wait for this disk. Look for other programs that use it.
 
       - alert: RaftkitSlowStorage
         expr: histogram_quantile(0.99, rate(raftkit_storage_flush_seconds_bucket[5m])) > 0.1
@@ -103,6 +104,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "One log write in a hundred takes {{ $value | humanizeDuration }} on {{ $labels.instance }}"
+          description: Look for other programs that use the disk. If it stays slow, lower this node's leader priority.
 
       - alert: RaftkitDiskLow
         expr: raftkit_disk_spare_bytes < 0.15 * raftkit_disk_total_bytes or predict_linear(raftkit_disk_spare_bytes[6h], 86400) < 0
@@ -118,13 +120,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The state on {{ $labels.instance }} has reached 80 % of its quota"
+          description: Delete data, or raise max_state_bytes on all nodes. Writes are refused at the quota.
 
       - alert: RaftkitWritesRefused
         expr: raftkit_refuses_writes == 1 or increase(raftkit_proposals_failed_total{reason="NO_SPACE"}[5m]) > 0
         labels: {severity: critical}
         annotations:
           summary: Writes are refused for lack of space
-          description: Reads, deletes and locks go on. raftkit status says what is full.
+          description: raftkit status says what is full. Delete data, enlarge the disks or raise the quota. Reads, deletes and locks go on.
 
       - alert: RaftkitMemoryHigh
         expr: process_resident_memory_bytes{job="raftkit"} > 2 * 1024 ^ 3 # set this to 70 % of the node's memory
@@ -132,25 +135,28 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} uses {{ $value | humanize1024 }}B of memory"
-          description: Compare raftkit_state_bytes. The state machine sqlite-kv keeps the keys on disk instead.
+          description: Compare raftkit_state_bytes. Add memory, or keep the keys on disk with the state machine sqlite-kv.
 
       - alert: RaftkitCertificateExpires
         expr: raftkit_certificate_expiry_timestamp_seconds - time() < 21 * 86400
         labels: {severity: warning}
         annotations:
           summary: "A certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
+          description: Renew it with raftkit certs dev, or from your own CA, and copy it to the node; see operate/security.md.
 
       - alert: RaftkitTokenExpires
         expr: min without (instance) (raftkit_token_expiry_timestamp_seconds) - time() < 14 * 86400
         labels: {severity: warning}
         annotations:
           summary: "The token {{ $labels.token }} has expired, or expires within 14 days"
+          description: Give it a new secret with raftkit token rotate --expires, or revoke it. Then copy the file tokens to every node.
 
       - alert: RaftkitBackupOld
         expr: time() - raftkit_backup_last_success_timestamp_seconds > 26 * 3600 # from snapshot save --metrics-file
         labels: {severity: warning}
         annotations:
           summary: "The last backup of {{ $labels.cluster }} is {{ $value | humanizeDuration }} old"
+          description: Check the job that runs raftkit snapshot save.
 
       - alert: RaftkitPeerBehind
         # Autopilot keeps a stopped standby as a member for a day, and the cluster does not need it.
@@ -166,7 +172,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "The state of {{ $labels.instance }} differs"
-          description: raftkit status names the entries and the next step.
+          description: raftkit status names the entries and the next step; see Divergence in operate/troubleshooting.md.
 
       - alert: RaftkitTwoClusters
         # The second half also finds clusters that cannot reach each other.
@@ -177,7 +183,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Two clusters have one name, and each may accept writes
-          description: Run raftkit status with the addresses of all nodes.
+          description: Run raftkit status with the addresses of all nodes; see Split brain in operate/members.md. Give separate clusters their own names.
 
       - alert: RaftkitMethodFails
         expr: increase(raftkit_method_failures_total[10m]) > 0
@@ -206,4 +212,4 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The leader changes again and again
-          description: Unless nodes are being restarted, look at the network, then at raftkit_plugin_stalls_total.
+          description: Unless nodes are being restarted, check the network, then raftkit_plugin_stalls_total and raftkit_slow_commands_total.

@@ -36,13 +36,13 @@ def write_own_wheels(folder: Path) -> None:
 
 
 def section(page: str, title: str | None = None) -> str:
-    """The text of a page, or of its section ``## title``."""
+    """The text of a page, or of its section ``## title`` or ``### title``."""
     text = (DOCS / page).read_text()
     if title is None:
         return text
-    _, heading, rest = text.partition(f"\n## {title}\n")
+    heading = re.search(rf"\n(###?) {re.escape(title)}\n", text)
     assert heading, f"{page} has no section {title!r}"
-    return rest.partition("\n## ")[0]
+    return re.split(rf"\n(?:##|{heading[1]}) ", text[heading.end() :])[0]
 
 
 def without(page: str, *titles: str) -> str:

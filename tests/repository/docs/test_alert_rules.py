@@ -95,10 +95,17 @@ CASES = [
 ]
 
 
-def test_every_rule_has_a_case_here_and_advice_in_the_manual():
-    rules = set(re.findall(r"alert: Raftkit(\w+)", RULES.read_text()))
-    assert rules == {alert for alerts, _ in CASES for alert in (alerts or "").split()}
-    assert rules == set(re.findall(r"`Raftkit(\w+)`", (DOCS / "operate/monitoring.md").read_text()))
+def test_every_rule_has_a_case_here_and_a_description():
+    rules = dict(rule.split("\n", 1) for rule in RULES.read_text().split("- alert: Raftkit")[1:])
+    assert set(rules) == {alert for alerts, _ in CASES for alert in (alerts or "").split()}
+    assert not [name for name, rule in rules.items() if " description: " not in rule]
+
+
+def test_the_alerts_that_the_operators_pages_name_exist():
+    pages = "".join(page.read_text() for page in DOCS.glob("operate/*.md"))
+    named = set(re.findall(r"`(Raftkit\w+)`", pages))
+    assert named
+    assert named <= set(re.findall(r"alert: (\w+)", RULES.read_text()))
 
 
 @pytest.mark.slow

@@ -2,41 +2,59 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import pytest
-from machines import Machines, commands, section, without
+from machines import Machines, section, without
 from redis_servers import BINARIES, NO_SERVER, STRICT, RedisServer
+from stand_ins import wait_until
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(600)]
 
+WRITE_FOLDERS, START_NODES, CHECK = re.split(r"\n[23]\. ", section("operate/deploy.md", "Set up"))
+CLASS_OPTION = "--state-machine import:boxoffice.office:Office"
+"""Without it, the nodes run the key-value store. test_docs_tutorial.py deploys the class."""
+BOOTSTRAP = section("operate/members.md", "Bootstrap a cluster")
+REPLACE_DATA = section("operate/members.md", "Replace a node's data")
 LOST_MAJORITY = section("operate/backup.md", "A lost majority")
 PAGES = {
     # test_docs_tutorial.py makes the copy, which is of the tutorial's cluster.
     "backup": without("operate/backup.md", "Copy production to a laptop", "A lost majority"),
     # test_docs_console.py sets the priority, on a local cluster. The survivor is the node that this page adds.
-    "members": without("operate/members.md", "Leader priority") + LOST_MAJORITY,
-    "monitoring": section("operate/monitoring.md"),
+    "members": without("operate/members.md", "Replace a node's data", "Autopilot", "Leader priority") + LOST_MAJORITY,
+    # test_docs_tutorial.py stops the node, because it also compares the verdicts.
+    "monitoring": without("operate/monitoring.md", "Test an alert"),
     "security": section("operate/security.md"),
     "upgrade": section("operate/upgrade.md"),
 }
 
 
-def test_the_setup_takes_at_most_twelve_commands() -> None:
-    places = [place for _, place in commands(section("operate/deploy.md", "Set up"))]
-    assert sum(3 if place == "each machine" else 1 for place in places) <= 12
+def set_up(machines: Machines) -> None:
+    machines.read(WRITE_FOLDERS.replace(CLASS_OPTION, "") + START_NODES)
+    wait_until(lambda: machines.run("raftkit health").returncode == 0)
+    machines.read(CHECK)
 
 
 def test_three_machines_are_set_up_and_restarted(tmp_path: Path) -> None:
     with Machines(tmp_path) as machines:
-        machines.read(section("operate/deploy.md").partition("\n## Without systemd\n")[0])
+        set_up(machines)
+        assert machines.run("raftkit kv put greeting hello").returncode == 0
+        machines.read(section("operate/deploy.md", "Change a setting, restart"))
+        assert machines.run("raftkit --timeout 30s kv get greeting").stdout.strip() == "hello"
 
 
 @pytest.mark.parametrize("page", PAGES)
 def test_the_commands_of_the_page_work(page: str, tmp_path: Path) -> None:
     with Machines(tmp_path) as machines:
-        machines.read(section("operate/deploy.md", "Set up"))
+        set_up(machines)
         machines.read(PAGES[page])
+
+
+def test_autopilot_adds_a_standby_and_takes_back_an_emptied_node(tmp_path: Path) -> None:
+    with Machines(tmp_path) as machines:
+        machines.read(WRITE_FOLDERS.replace(CLASS_OPTION, "--autopilot") + START_NODES)
+        machines.read(section("operate/members.md", "Autopilot") + REPLACE_DATA)
 
 
 @pytest.mark.skipif(not BINARIES, reason=NO_SERVER)
@@ -49,16 +67,15 @@ def test_with_redis_a_nodes_data_is_replaced_and_a_lost_majority_recovered(tmp_p
     server.start()
     try:
         with Machines(tmp_path) as machines:
-            first, _, rest = section("operate/deploy.md", "Set up").partition("\n2. ")
-            machines.read(first)
+            machines.read(WRITE_FOLDERS.replace(CLASS_OPTION, "--autopilot"))
             where = f"127.0.0.1:{server.port}/0"
             for node in ("n1", "n2", "n3"):
-                file = machines.homes[node] / "raftkit.toml"
+                file = machines.admin / node / "raftkit.toml"
                 settings = file.read_text().replace("segments:log", f"redis://{where}")
                 file.write_text(f'{settings}[state_machine]\nname = "redis-kv://{where}"\n')
-            machines.read(rest)
+            machines.read(START_NODES + BOOTSTRAP + CHECK)
             store = server.command("HGET", "{raftkit:default/default/n3}:meta", "identity")
-            machines.read(section("operate/members.md", "Replace a node's data"))
+            machines.read(REPLACE_DATA)
             assert server.command("HGET", "{raftkit:default/default/n3}:meta", "identity") not in (store, None)
 
             stop = "systemctl stop raftkit"

@@ -18,7 +18,14 @@ from neighbouring_ports import base_port
 from test_docs_console import FENCE, ROOT
 
 PAGE = section("start/tutorial.md") + section("operate/backup.md", "Copy production to a laptop")
-PRODUCTION = section("operate/deploy.md", "Deploy the tutorial's application")
+PRODUCTION = (
+    section("operate/deploy.md", "Build the wheels")
+    + re.sub(r"(?m)^   ", "", section("operate/deploy.md", "Set up"))  # its blocks stand in a list
+    + section("operate/deploy.md", "Run the web server")
+    + section("operate/monitoring.md", "Prometheus")
+    + section("operate/deploy.md", "Deploy a release")
+    + section("operate/members.md", "Add a node")
+)
 EXAMPLE = ROOT / "docs/examples/boxoffice"
 PORTS = ("7401", "7402", "7403", "7501", "8000")
 KEEP_RUNNING = ("python -m boxoffice", "copy node run")
@@ -108,9 +115,9 @@ def test_every_step_gives_what_the_page_shows(tmp_path):
     assert subprocess.run(["raftkit", "status"], capture_output=True, **options).returncode, "the nodes have stopped"
 
 
-def test_the_first_booking_in_production_takes_at_most_ten_commands():
+def test_the_first_booking_in_production_takes_at_most_eight_commands():
     lines = [line for line, _ in commands(PRODUCTION)]
-    assert any(line.startswith("curl ") for line in lines[:10])
+    assert any(line.startswith("curl ") for line in lines[:8])
 
 
 @pytest.mark.frameworks
@@ -123,7 +130,7 @@ def test_every_step_to_production_gives_what_the_page_shows(tmp_path):
         machines.environment["PYTHONPATH"] = str(project / "src")
         machines.environment["PATH"] += f":{tmp_path}/site/bin"
         (tmp_path / "production").symlink_to(machines.admin)
-        (machines.admin / "docs").symlink_to(ROOT / "docs")
+        shutil.copy(ROOT / "docs/alerts.yml", machines.admin)
         unit = project / "boxoffice-web.service"
         unit.write_text(machines.here(unit.read_text()))
         (machines.admin / "prometheus.yml").write_text(dict(FENCE.findall(section("operate/monitoring.md")))["yaml"])
@@ -143,5 +150,7 @@ def test_every_step_to_production_gives_what_the_page_shows(tmp_path):
                     done = machines.run(line)
                 assert shows(done.stdout, expected), (line, done.stdout, machines.logs())
                 assert done.returncode == (5 if "degraded" in expected else 0), (line, done.stdout, machines.logs())
+        access = "-e https://10.0.0.4:7401 --cacert certs/ca.pem --token-file ops.token"
+        assert '"seat": "A2"' in machines.run(f"raftkit {access} call booking id=2").stdout
         for folder in (machines.admin, *(machines.homes[f"n{number}"] for number in range(1, 5))):
             assert [wheel.name for wheel in folder.glob("dist/boxoffice-*")] == ["boxoffice-1.1-py3-none-any.whl"]
