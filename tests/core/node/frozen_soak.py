@@ -41,7 +41,7 @@ class Shop(Replicated, run_on="leader"):
 
     @command
     def fill(self, first: int) -> None:
-        for key in range(first, first + 100):
+        for key in range(first, first + 20):
             self.orders[key] = Order([f"tag {number}" for number in range(100)])
 
     @command
@@ -55,7 +55,7 @@ def opened(name, url, folder, **options):
 
 
 async def fill(raft):
-    for first in range(0, 500, 100):
+    for first in range(0, 500, 20):
         await Shop(raft, timeout=60).fill(first)
 
 
