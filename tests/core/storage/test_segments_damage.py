@@ -3,6 +3,7 @@
 By default one bit of every 37th byte is flipped; ``RAFTKIT_EVERY_BIT=1`` flips every bit.
 """
 
+import errno
 import os
 import shutil
 from collections import Counter
@@ -10,8 +11,8 @@ from collections import Counter
 import pytest
 from segment_logs import files_in, held_in, make_small, put_back, store_in, write_sample
 
-from raftkit_core.errors import StorageCorrupt
-from raftkit_core.storage.segments import manifest, records
+from raftkit_core.errors import StorageCorrupt, StorageError
+from raftkit_core.storage.segments import manifest, records, store
 
 EVERY_BIT = bool(os.environ.get("RAFTKIT_EVERY_BIT"))
 SECTOR = 512
@@ -125,3 +126,22 @@ def test_a_planted_bug_is_found(bug, tmp_path, monkeypatch):
     monkeypatch.setattr(*planted)
     with pytest.raises(AssertionError, match="silent loss"):
         judge(tmp_path, False, lambda stored: reversed(list(damages(stored))))
+
+
+def test_a_torn_record_is_blanked_again_after_the_sync_of_its_blanking_has_failed(tmp_path, monkeypatch):
+    """Otherwise its remains stay on the disk, and make the next torn record look damaged."""
+
+    def fail(descriptor):
+        raise OSError(errno.EIO, "failed")
+
+    write_sample(tmp_path, is_closed=False)
+    path = max(each for each in (tmp_path / "log").glob("*.seg") if any(each.read_bytes()))
+    path.write_bytes(path.read_bytes()[:-1] + b"\xff")
+    with monkeypatch.context() as patched:
+        patched.setattr(store, "sync_data", fail)
+        with pytest.raises(StorageError, match="failed"):
+            store_in(tmp_path).open()
+    log = store_in(tmp_path)
+    log.open()
+    log.close()
+    assert "an incomplete record" in log.dropped

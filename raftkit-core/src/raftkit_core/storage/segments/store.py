@@ -43,6 +43,7 @@ from raftkit_core.util.durable_files import (
     drop_cache,
     make_durable_folder,
     open_file,
+    read_at,
     sync_data,
     sync_folder,
     write_at,
@@ -196,10 +197,17 @@ class SegmentStore:
 
     def _continue_active(self, tail: bytes, offset: int) -> None:
         """Open the active segment for writing. The arguments are the result of :meth:`_load_active`."""
-        self._descriptor = open_file(self._files.path(self.manifest.active), os.O_WRONLY)
+        self._descriptor = open_file(self._files.path(self.manifest.active), os.O_RDWR)
         if tail:
-            write_at(self._descriptor, tail, offset)
-            sync_data(self._descriptor)
+            found = read_at(self._descriptor, len(tail), offset)
+            try:
+                write_at(self._descriptor, tail, offset)
+                sync_data(self._descriptor)
+            except OSError:
+                # The disk may still have a torn record that is blank in the cache. Let the next open see it again.
+                with suppress(OSError):
+                    write_at(self._descriptor, found, offset)
+                raise
 
     def _check_files(self) -> None:
         """Check that no segment is lost, and that the manifest lists the newest one."""
