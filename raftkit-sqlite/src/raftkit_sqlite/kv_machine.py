@@ -211,7 +211,7 @@ class SqliteKvStateMachine(KvMachineBase):
         return self._path.parent
 
     def local_files(self) -> list[Path]:
-        return [self._path, self._path.with_name(self._path.name + "-wal")]
+        return [self._path] if self._store is None else self._store.files
 
     async def measure_state_bytes(self) -> int:
         """Return the size in bytes of the file's pages that are in use."""

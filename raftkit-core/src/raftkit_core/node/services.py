@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, suppress
 from inspect import iscoroutinefunction
+from logging import WARNING
 from random import Random
 from typing import NamedTuple
 from weakref import WeakValueDictionary
@@ -51,6 +52,7 @@ from raftkit_core.services.timers import MAX_ROUND, TimerService
 from raftkit_core.services.writes import Envelopes, HeldSessions, Writes
 from raftkit_core.sessions.client import WRITE_TIMEOUT
 from raftkit_core.types.log_id import index_of
+from raftkit_core.types.soundness import LOG
 from raftkit_core.util.collector import COLLECTOR
 from raftkit_core.util.loop_thread import release_threads
 from raftkit_core.util.timeouts import CLOSE_SECONDS, bounded
@@ -184,7 +186,8 @@ def _report_repairs_of_start(parts: NodeParts, adapters: Adapters, repair: Repai
     if (rejoin := adapters.rejoin) is not None and not rejoin.is_moved:
         repair.repaired(f"has moved its data to the folder {rejoin.folder}, and rejoins empty: {rejoin.reason}")
     for error in parts.skipped_damage:
-        repair.repaired(f"has skipped damaged entries that it does not need, and {repair.describe_purge()}: {error}")
+        repair.announce(WARNING, f"has skipped damaged entries that it does not need, and {repair.describe_purge()}")
+        repair.found(LOG, error)
 
 
 FROZEN_SWEEP_SECONDS = 3600.0

@@ -34,6 +34,8 @@ class FileFaults:
         self._lacks_log_file: Callable[[], bool] = lambda: False
         self.is_withdrawn = False
         """Whether the node has stopped using its log. The engine learns that in the next iteration."""
+        self.failed_write: StorageError | None = None
+        """The error that has made it do so, if any."""
 
     def use_repairs(self, found: Callable[[str, StorageError], None], lacks_log_file: Callable[[], bool]) -> None:
         """``found(part, error)`` starts a repair. ``lacks_log_file()`` blocks, and is called only after an error."""
@@ -65,9 +67,10 @@ class FileFaults:
             self._fail(error)
 
     def survives(self, error: BaseException) -> bool:
-        """Whether the node goes on after the failed write ``error``. It does if a file of the log is gone, and
-        withdraws then."""
-        if isinstance(error, StorageError) and not self.is_withdrawn and self._lacks_log_file():
+        """Whether the node goes on after the failed write ``error``. It does if a file of the log is gone, or too
+        damaged to be written, and withdraws then."""
+        if isinstance(error, StorageError) and not self.is_withdrawn and (self._lacks_log_file() or error.is_damage):
+            self.failed_write = error
             self.withdraw()
         return self.is_withdrawn and isinstance(error, StorageError)
 

@@ -118,7 +118,7 @@ class NodeView:
         fatal = None if running or isinstance(core.fatal, Stopped) else core.stop_reason()
         rejoin = f"this store is not the one the membership names for {engine.config.id}"
         if engine.has_lost_log:
-            rejoin = "its log was deleted while it ran, so it has the state only in memory"
+            rejoin = "its log was deleted or destroyed while it ran, so it has the state only in memory"
         return RaftMetrics(
             id=engine.config.id,
             running=running,

@@ -217,6 +217,11 @@ def service_in(cgroups: str) -> str | None:
 _SERVICE = re.compile(r":/system\.slice/(?:[^/\n]+\.slice/)*([^/\n]+)\.service$", re.MULTILINE)
 
 
+def is_in_place(lock: StoreLock) -> bool:
+    """Whether ``lock`` is held on the file that its path names. If that was deleted, it keeps nobody out."""
+    return lock.descriptor is not None and _is_file_at(lock.descriptor, lock.path)
+
+
 def _is_file_at(fd: int, path: Path) -> bool:
     try:
         return os.path.samestat(os.fstat(fd), path.stat())

@@ -68,7 +68,7 @@ class Vitals(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     damaged: tuple[str, ...] = ()
     """The parts of its stored data with damage that is not repaired yet: ``log``, ``snapshot``, ``state machine``."""
     has_lost_log: bool = False
-    """Whether its log or its data folder was deleted while it ran. It then has the state only in memory."""
+    """Whether its log was deleted while it ran, or is too damaged to be written. The state is then only in memory."""
 
 
 class Flaw(NamedTuple):

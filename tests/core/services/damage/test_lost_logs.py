@@ -15,6 +15,7 @@ from raftkit_core.errors import NeedsRejoin, RaftError
 from raftkit_core.services.damage import file_watch
 from raftkit_core.services.space import fullest_disk
 from raftkit_core.storage.data_folder import DataFolder
+from raftkit_core.storage.guard import damage_error
 from raftkit_core.types.kv import Put
 from raftkit_core.types.space import Space, UsesDisk
 
@@ -97,6 +98,33 @@ async def test_a_node_without_a_log_keeps_running_while_the_others_are_no_quorum
         await eventually(lambda: any("does not rejoin by itself" in each for each in damage_events(lost)))
         assert lost.fatal is None
         assert not (cluster.folder(lost.id) / "rejoining").exists()
+
+
+async def test_a_database_behind_a_symbolic_link_is_not_missing(tmp_path):
+    (tmp_path / "n1").mkdir()
+    (tmp_path / "n1/raft.db").symlink_to(tmp_path / "elsewhere.db")
+    async with in_folders(tmp_path, 1, storage="sqlite:raft.db") as cluster:
+        await cluster.write(5)
+        raft = cluster.rafts["n1"]
+        assert await raft._adapters.folder.look([raft._adapters.storage]) == ([None], None)
+        (tmp_path / "elsewhere.db-wal").unlink()
+        await eventually(lambda: raft.vitals().has_lost_log)
+
+
+async def test_a_write_that_meets_damage_leaves_the_node_its_memory(tmp_path):
+    def write(batch):
+        raise damage_error("raft.db", subject="log", verb="write", what="a page is malformed")
+
+    async with in_folders(tmp_path, 1, storage="sqlite:raft.db") as cluster:
+        await cluster.write(5)
+        raft = cluster.rafts["n1"]
+        raft._adapters.storage.write = write
+        with pytest.raises(RaftError):
+            await raft.write(Put("k", b""), timeout=0.5)
+        await eventually(lambda: any("a page is malformed" in each for each in damage_events(raft)))
+        assert raft.fatal is None
+        assert raft.vitals().has_lost_log
+        await cluster.has_all_keys("n1")
 
 
 class InFolder(UsesDisk):

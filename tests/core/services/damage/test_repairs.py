@@ -5,13 +5,19 @@ import os
 import shutil
 
 import pytest
-from in_folders import damage_events, flip, flip_text, in_folders
+from in_folders import damage_events, flip, flip_text, in_folders, value_of
 from waiting import eventually
 
 from raftkit_core.admin.health import next_step, verdict
+from raftkit_core.clock import SystemClock
 from raftkit_core.errors import StorageCorrupt, StorageFull
 from raftkit_core.services.damage import file_watch
+from raftkit_core.storage.interface import LogBatch
 from raftkit_core.storage.segments.log_storage import SegmentLogStorage
+from raftkit_core.types.adapter import AdapterContext
+from raftkit_core.types.entry import NORMAL, Entry
+from raftkit_core.types.log_id import LogId
+from raftkit_core.types.vote import LeaderId
 
 pytestmark = pytest.mark.slow
 
@@ -216,8 +222,60 @@ async def test_a_start_skips_only_damaged_entries_that_its_snapshot_covers(tmp_p
             raft = await cluster.start("n1")
             await cluster.has_all_keys("n1")
             assert "has skipped damaged entries" in damage_events(raft)[0]
+            await repaired(raft)
         else:
             with pytest.raises(StorageCorrupt) as raised:
                 await cluster.start("n1")
             assert raised.value.is_damage
             assert segments(folder) == before
+
+
+async def test_a_truncation_does_not_read_the_damaged_entry_before_it(tmp_path):
+    storage = SegmentLogStorage(tmp_path)
+    await storage.open(AdapterContext("n1", clock=SystemClock()))
+    leaders = [LeaderId(1, "n1")] * 3 + [LeaderId(2, "n2")] * 3
+    entries = [Entry(LogId(leader, index), 0, NORMAL, value_of(index)) for index, leader in enumerate(leaders)]
+    await storage.write(LogBatch(entries=entries))
+    flip_text(tmp_path, b"<value 0>")
+    for since in (5, 3, 1):
+        await storage.write(LogBatch(truncate_since=since))
+        assert (await storage.read_state()).last_log_id == entries[since - 1].log_id
+    await storage.close()
+
+
+async def test_without_space_for_a_snapshot_the_intact_one_serves_a_follower(tmp_path):
+    async with in_folders(tmp_path, max_in_snapshot_log_to_keep=10_000) as cluster:
+        await cluster.write(1)
+        lagging = (await cluster.follower()).id
+        await cluster.stop(lagging)
+        await cluster.write(1500)
+        others = list(cluster.rafts)
+        for node_id in others:
+            await cluster.snapshot(cluster.rafts[node_id])
+        await cluster.stop(*others)
+        for node_id in others:
+            await cluster.start(node_id)
+        await cluster.write(1)
+        leader = await cluster.leader()
+        leader._core.worker.limit_snapshots(lambda: False)
+        flip_text(cluster.folder(leader.id) / "log", b"<value 300>")
+
+        await cluster.start(lagging)
+        await cluster.has_all_keys(lagging)
+        await repaired(leader)
+
+
+async def test_the_same_error_does_not_shorten_the_backoff(tmp_path, monkeypatch):
+    attempts = []
+
+    async def fail(self):
+        attempts.append(self)
+        raise StorageFull("the disk is full")
+
+    monkeypatch.setattr(SegmentLogStorage, "rewrite_files", fail)
+    async with in_folders(tmp_path, 1) as cluster:
+        await cluster.write(5)
+        for _ in range(100):
+            cluster.rafts["n1"]._core.file_faults.repairs_entries(0, StorageCorrupt("a wrong checksum"))
+            await asyncio.sleep(0.02)
+        assert 2 <= len(attempts) <= 12

@@ -129,7 +129,7 @@ class FileWatch:
     async def _live_without_log(self) -> None:
         """Rejoin if that is allowed, and otherwise wait for an operator."""
         core = self._core
-        gone = f"{self._missing_log} is gone"
+        gone = f"{self._missing_log} is gone" if self._missing_log else str(core.file_faults.failed_write)
         self._repair.announce(
             logging.CRITICAL,
             f"has lost its log, and acknowledges nothing more: {gone}; {save_memory_advice(self._id)}",

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections import deque
 from collections.abc import Awaitable, Callable
 from functools import partial
 from zlib import crc32
@@ -40,6 +41,7 @@ REPAIR_RETRY_SECONDS_MAX = 600.0
 REPAIR_STEP_SECONDS = 60.0
 """The least time for which a repair waits for entries to be applied, for a snapshot, or for a purge."""
 REPAIR_POLL_SECONDS = 0.05
+ERRORS_KEPT = 16
 
 
 class Repair:
@@ -50,7 +52,8 @@ class Repair:
         self._snapshots = snapshots
         self._events = events
         self._id = host.node_id
-        self._damaged: dict[str, None] = {}
+        self._damaged: dict[str, deque[str]] = {}
+        """The damaged parts, each with the latest different errors."""
         self._reported: set[str] = set()
         """The parts that were found damaged since their last repair began."""
         self._is_wanted = asyncio.Event()
@@ -68,9 +71,11 @@ class Repair:
     def found(self, part: str, error: StorageError) -> None:
         """Report damage in ``part``, and repair it if that is possible."""
         if part not in self._damaged:
-            self._damaged[part] = None
+            self._damaged[part] = deque(maxlen=ERRORS_KEPT)
             self.announce(logging.ERROR, f"has found damage in its {part}, so its disk may be failing: {error.message}")
-        if part in (LOG, SNAPSHOT):
+        # A peer that waits has the same error reported again and again, which must not shorten the backoff.
+        if part in (LOG, SNAPSHOT) and error.message not in self._damaged[part]:
+            self._damaged[part].append(error.message)
             self._reported.add(part)
             self._is_wanted.set()
 
@@ -131,25 +136,29 @@ class Repair:
             await until_set(self._is_wanted, pause if failed else None)
             self._is_wanted.clear()
             for part, repair in ((LOG, self._repair_log), (SNAPSHOT, self._repair_snapshot)):
-                if part in self._reported or part in failed:
-                    before = failed.pop(part, None)
-                    if (reason := await self._attempt(part, repair)) is not None:
-                        failed[part] = reason
-                        if reason != before:
-                            self.announce(logging.ERROR, f"cannot repair its {part} yet: {reason}")
+                before = failed.pop(part, None)
+                is_due = part in self._reported or (before is not None and part in self._damaged)
+                if is_due and (reason := await self._attempt(part, repair)) is not None:
+                    failed[part] = reason
+                    if reason != before:
+                        self.announce(logging.ERROR, f"cannot repair its {part} yet: {reason}")
             pause = min(2 * pause, REPAIR_RETRY_SECONDS_MAX) if failed else REPAIR_RETRY_SECONDS
-            await asyncio.sleep(REPAIR_RETRY_SECONDS)  # a peer that waits reports the damage again and again
+            await asyncio.sleep(REPAIR_RETRY_SECONDS)
 
     async def _attempt(self, part: str, repair: Callable[[], Awaitable[None]]) -> str | None:
         """Return why the repair has failed; None if there is nothing more to try."""
+        self._reported.discard(part)
         try:
             await repair()
         except Exception as error:  # a plugin may raise anything, and a failed repair must not stop the node
             self._core.check_running()
             return str(error) or type(error).__name__
-        finally:
-            self._reported.discard(part)
         return None
+
+    def _finish(self, part: str, how: str) -> None:
+        del self._damaged[part]
+        self._reported.discard(part)
+        self.repaired(f"has repaired its {part}{how}")
 
     async def _repair_snapshot(self) -> None:
         core, state = self._core, self._core.engine.state
@@ -157,8 +166,7 @@ class Repair:
         core.file_faults.replace_snapshot()
         await self._until_built(lambda: state.snapshot is not None and state.snapshot is not damaged)
         await check_snapshot(core, self._snapshots, _no_pause)
-        del self._damaged[SNAPSHOT]
-        self.repaired("has repaired its snapshot: it has built a new one")
+        self._finish(SNAPSHOT, ": it has built a new one")
 
     async def _repair_log(self) -> None:
         core, state = self._core, self._core.engine.state
@@ -174,9 +182,9 @@ class Repair:
         await self._purge_damaged_entries()
         done = "" if state.log.purged == purged else f"; it {self.describe_purge()}"
         if is_rewritten and await check_log(core, _no_pause):
-            del self._damaged[LOG]
-            self.repaired(f"has repaired its log{done}")
+            self._finish(LOG, done)
         else:
+            self._damaged[LOG].clear()  # other entries may fail with the same words
             self.announce(logging.ERROR, f"cannot tell whether its log would open again, so replace its data{done}")
 
     async def _purge_damaged_entries(self) -> None:
@@ -202,14 +210,25 @@ class Repair:
             return state.snapshot is not None and index_of(state.snapshot.last_log_id) >= index
 
         if not core.worker.machine.durable:
-            # The purge leaves the snapshot as the only copy on this disk, so it must be a new one.
-            before = state.snapshot
-            core.file_faults.replace_snapshot()
-            await self._until_built(lambda: is_covered() and state.snapshot is not before)
+            await self._ensure_intact_snapshot()  # the purge leaves it as the only copy on this disk
+            if not is_covered():
+                core.notify(core.event(Engine.handle_damaged_entries), index)  # this may serve a peer already
+                core.worker.builder.end_pause()
+                core.notify(core.event(lambda engine, now: engine.handle_trigger_snapshot()))
+                await self._until_built(is_covered)
         core.notify(core.event(Engine.handle_damaged_entries), index)
         await self._until(lambda: index < state.log.first_index, "the damaged entries are purged")
         written = state.io.last_io
         await self._until(lambda: state.io.flushed_io >= written, "the purge is durable")
+
+    async def _ensure_intact_snapshot(self) -> None:
+        try:
+            await check_snapshot(self._core, self._snapshots, _no_pause)
+        except StorageError as error:
+            if not is_unreadable(error):
+                raise
+            self.found(SNAPSHOT, error)
+            await self._repair_snapshot()
 
     async def _until_built(self, is_built: Callable[[], bool]) -> None:
         builder = self._core.worker.builder

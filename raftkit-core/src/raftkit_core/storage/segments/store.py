@@ -21,7 +21,7 @@ from raftkit_core.errors import IdentityError, StorageCorrupt, StorageError, rej
 from raftkit_core.storage.guard import StoreGuard, damage_error, malformed_error
 from raftkit_core.storage.identity import check_store_identity
 from raftkit_core.storage.interface import LogBatch, LogState
-from raftkit_core.storage.lock import StoreLock
+from raftkit_core.storage.lock import StoreLock, is_in_place
 from raftkit_core.storage.segments.files import SegmentFiles, give_to_folder_owner
 from raftkit_core.storage.segments.manifest import Manifest, Segment, read_manifest, write_manifest
 from raftkit_core.storage.segments.markers import Marker, check_no_database, is_moving, put_placeholder
@@ -56,6 +56,7 @@ MARK_BYTES = 64 * 1024
 """The distance between two marks. A read skips at most so many bytes of records before it finds its first entry."""
 _READ_BYTES = 256 * 1024
 CHECK_STEP_BYTES = 32 * 1024
+LEADERS_KEPT = 64
 
 
 class SegmentStore:
@@ -69,6 +70,8 @@ class SegmentStore:
         salt = bytes(byte | 0x85 for byte in secrets.token_bytes(4))
         self.manifest = Manifest(context.node_id, context.group, salt)
         self._is_manifest_saved = True
+        self._leaders: list[LogId] = []
+        """Where each leader's entries begin, among the records that this handle has read or written."""
         self._folder = folder
         self._context = context
         self._is_migration_target = is_moving.get()
@@ -305,7 +308,7 @@ class SegmentStore:
         purged, last = state.last_purged, state.last_log_id
         since, upto = batch.truncate_since, batch.purge_upto
         if since is not None and since <= index_of(last):
-            last = purged if since <= next_index(purged) else self.read(since - 1, since, 0)[0].log_id
+            last = purged if since <= next_index(purged) else self._log_id_at(since - 1)
         if upto is not None and upto.index > index_of(purged):
             purged, last = upto, upto if upto.index >= index_of(last) else last
         end = index_of(last)
@@ -321,6 +324,11 @@ class SegmentStore:
             committed = last if index_of(state.committed) > end else state.committed
         return Record(state.vote if batch.vote is None else batch.vote, committed, purged, last, runs)
 
+    def _log_id_at(self, index: int) -> LogId:
+        """Avoid reading a recent entry, so that damage beside it does not fail a truncation."""
+        known = next((each for each in reversed(self._leaders) if each.index <= index), None)
+        return self.read(index, index + 1, 0)[0].log_id if known is None else LogId(known.leader_id, index)
+
     def _append(self, record: Record, body: bytes, size_bytes: int) -> None:
         assert self._descriptor is not None, "a segment has begun"
         framed = self._framing.framed(body, self._end)
@@ -330,13 +338,23 @@ class SegmentStore:
 
     def _note(self, record: Record, end: int, size_bytes: int) -> None:
         """Take account of the next record of the active segment, which has ``size_bytes`` of payload."""
-        marks, first = self._marks, record.first_index
-        if not marks or first != next_index(self.state.last_log_id) or self._end - marks[-1][1] >= MARK_BYTES:
+        marks, first, before = self._marks, record.first_index, self.state.last_log_id
+        continues = first == next_index(before)
+        if not continues or before is None or record.last is None or record.last.leader_id != before.leader_id:
+            self._note_leaders(record)
+        if not marks or not continues or self._end - marks[-1][1] >= MARK_BYTES:
             while marks and marks[-1][0] >= first:
                 marks.pop()
             marks.append((first, self._end))
         self.state, self._end = record.state, end
         self._payload_bytes += size_bytes
+
+    def _note_leaders(self, record: Record) -> None:
+        leaders = [each for each in self._leaders[-LEADERS_KEPT:] if each.index < record.first_index]
+        for first in [run.first for run in record.runs] or [record.last]:
+            if first is not None and (not leaders or leaders[-1].leader_id != first.leader_id):
+                leaders.append(first)
+        self._leaders = leaders
 
     def _begin_segment(self, previous_bytes: int, needed_bytes: int) -> None:
         """Seal the active segment. The next one is complete before the manifest names it, and gets batches only after
@@ -471,7 +489,7 @@ class SegmentStore:
         anew, so the next :meth:`open` reads no file that existed before."""
         self._guard.check_writable()
         with self._guard.translating("write"):
-            if not self._lock.path.exists():
+            if not is_in_place(self._lock):
                 self._lock.release()
                 self._lock.acquire(self._context.node_id)
             if self.manifest.active:
