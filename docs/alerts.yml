@@ -11,7 +11,7 @@ groups:
           description: The cluster tolerates one failure less. The end of the node's log (journalctl -u raftkit) says why it stopped.
 
       - alert: RaftkitAllNodesDown
-        # With service discovery, nodes that are gone are no targets either.
+        # With service discovery, nodes that are gone are not targets either.
         expr: max by (job) (avg_over_time(up{job="raftkit"}[1m])) < 0.5 or absent(up{job="raftkit"})
         for: 30s
         labels: {severity: critical}
@@ -59,7 +59,7 @@ groups:
 
       - alert: RaftkitTimerFailed
         expr: max by (job, group) (raftkit_failed_timers) > 0
-        for: 2m # a timer that is put off gets its second attempt after a minute
+        for: 2m # a timer that is postponed gets its second attempt after a minute
         labels: {severity: warning}
         annotations:
           summary: "Failed timers: {{ $value }}"
@@ -182,7 +182,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: Two clusters have one name, and each may accept writes
+          summary: Split brain. Two clusters have one name, and each may accept writes
           description: Run raftkit status with the addresses of all nodes; see Split brain in operate/members.md. Give separate clusters their own names.
 
       - alert: RaftkitMethodFails

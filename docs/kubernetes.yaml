@@ -1,4 +1,4 @@
-# Three nodes of raftkit, one for each pod. See operate/containers.md: two commands begin the cluster and turn autopilot on.
+# Three nodes of raftkit, one for each pod. See operate/containers.md: two commands bootstrap the cluster and turn autopilot on.
 apiVersion: v1
 kind: Service
 metadata: {name: raftkit} # gives each pod its name

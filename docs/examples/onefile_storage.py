@@ -1,4 +1,4 @@
-"""A log storage in one file: the whole store is written anew at every write, then put in place of the old one.
+"""A log storage in one file: the whole store is rewritten at every write, then put in place of the old one.
 
 Small on purpose, and slow once the log has grown; but it keeps every clause of ``RaftLogStorage``, which the
 conformance kit proves.

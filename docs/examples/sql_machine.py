@@ -217,7 +217,7 @@ class SqlMachine(RaftStateMachine):
 
     async def query(self, query: Any) -> Outcome:
         if not isinstance(query, Select):
-            raise CommandRejected(f"{type(query).__name__} is no query of this state machine")
+            raise CommandRejected(f"{type(query).__name__} is not a query of this state machine")
         self._opened(self._reader)
         async with self._queries:
             return await in_thread(self._select, query)

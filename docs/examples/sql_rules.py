@@ -183,7 +183,7 @@ def dump(db: sqlite3.Connection) -> Iterator[Row]:
         key = _primary_key(db, table)
         columns = ", ".join(map(_quoted, dict.fromkeys([*key, *_columns(db, table)])))
         cursor = db.execute(f"SELECT {columns} FROM {_quoted(table)} ORDER BY {', '.join(map(_quoted, key))}")
-        db.text_factory = bytearray  # SQL can make text that is no UTF-8
+        db.text_factory = bytearray  # SQL can make text that is not UTF-8
         for row in cursor:
             marks = ", ".join("CAST(? AS TEXT)" if isinstance(value, bytearray) else "?" for value in row)
             yield f"INSERT INTO {_quoted(table)} ({columns}) VALUES ({marks})", list(row)

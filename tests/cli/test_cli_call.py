@@ -153,7 +153,7 @@ def test_a_call_for_another_machine_names_both(call, raftkit, serving) -> None:
         refused = raftkit("call", "add", "item=a", endpoint=url)
         assert refused.exit_code == 3
         assert "the cluster runs kv/1, which has no method 'add'" in refused.stderr
-        assert "kv/1, which is no replicated class" in raftkit("call", endpoint=url).stdout
+        assert "kv/1, which is not a replicated class" in raftkit("call", endpoint=url).stdout
 
 
 class Mailer(Replicated, name="mailer/1", run_on="leader"):

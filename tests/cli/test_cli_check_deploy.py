@@ -83,7 +83,7 @@ def test_each_verdict_has_its_exit_status_and_its_reason(raftkit, serving, kiosk
     assert done.exit_code == 0, done.stderr
     assert done.stdout.splitlines()[1:] == [
         "Pending timers that this code cannot run: 1 for expire(): this release has no command expire()",
-        "It rolls, and can be rolled back.",
+        "Safe for a rolling deploy, and can be rolled back.",
     ]
     grown, retyped = (raftkit("check", "deploy", f"kiosk:{each}", "--from", "saved") for each in ("Grown", "Retyped"))
     assert (grown.exit_code, grown.stdout) == (12, "added   notes: an attribute that begins as empty\n")
@@ -91,7 +91,7 @@ def test_each_verdict_has_its_exit_status_and_its_reason(raftkit, serving, kiosk
     salted = str(raftkit.json("check", "deploy", "kiosk:Salted", "--from", "saved", code=5))
     assert ("'computed': ['salts']" in salted, "hush" in salted) == (True, False)
     assert f"'file': {kiosk.__file__!r}" in salted
-    assert "is no replicated class" in raftkit("check", "deploy", "kiosk:token_hex").stderr
+    assert "is not a replicated class" in raftkit("check", "deploy", "kiosk:token_hex").stderr
 
 
 def test_the_hint_fits_the_state_of_the_cluster(raftkit, serving, kiosk):

@@ -15,4 +15,4 @@ def test_the_kit_applies_the_effects_of_its_commands(raftkit, tmp_path):
 
 
 def test_a_wrong_sample_is_named(raftkit, tmp_path):
-    assert "sample 1 is no command of till/1" in check(raftkit, tmp_path, '{"type": "store", "key": 5}').stderr
+    assert "sample 1 is not a command of till/1" in check(raftkit, tmp_path, '{"type": "store", "key": 5}').stderr

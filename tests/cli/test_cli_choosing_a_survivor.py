@@ -148,7 +148,7 @@ def test_a_node_of_an_older_release_is_not_left_out(raftkit: Any) -> None:
 def test_a_file_that_is_no_report_is_refused(raftkit: Any, text: str) -> None:
     Path("n1.json").write_text(text)
     error = raftkit.json("recover", "--choose", "n1.json", code=2)["error"]
-    assert "n1.json is no report" in error["message"]
+    assert "n1.json is not a report" in error["message"]
 
 
 def test_without_a_survivor_none_is_chosen(raftkit: Any, cluster: Any) -> None:

@@ -57,7 +57,7 @@ def test_hints_for_a_wiped_majority_lead_to_recovery_and_never_to_a_second_clust
     site.eventually(lambda: look in told(site, "-e", site.urls["n1"], "status"), "the first hint")
     assert "cluster init" not in told(site, "-e", site.urls["n1"], "status")
     members = [f"{node}={site.urls[node]}" for node in ("n1", "n2")]
-    assert "must not begin a cluster" in site("cluster", "init", *members, code=10)["message"]
+    assert "must not bootstrap a cluster" in site("cluster", "init", *members, code=10)["message"]
 
     step = "if a majority lost its data for good: raftkit recover --choose"
     site.eventually(lambda: step in told(site, "-e", site.urls["n3"], "status"), "the second hint")

@@ -32,7 +32,7 @@ class Indexed(Running):
 
 class Switching(Indexed, run_on="leader", since=2): ...
 """
-TABLE = "INDEX ON ENTRIES DUPLICATES LEFT OUT by_id names 5 - 0 by_name names 4 2 1"
+TABLE = "INDEX ON ENTRIES DUPLICATES UNINDEXED by_id names 5 - 0 by_name names 4 2 1"
 EXAMPLES = "names[1] and names[2] have the same value", "names[4] does not fit the index by_name: AttributeError"
 
 
@@ -57,7 +57,7 @@ def test_state_and_health_show_the_faults_until_they_are_corrected(raftkit, serv
         health = run("health")
         assert health.exit_code == 0
         assert "the unique index by_name has 2 duplicates" in health.stderr
-        assert "the index by_name leaves out 1 record" in health.stderr
+        assert "the index by_name has 1 unindexed record" in health.stderr
         refused = run("state", "set", "names", "2", '"BOB"', "--yes")
         assert (refused.exit_code, "unique index by_name" in refused.stderr) == (8, True)
         for id in "234":

@@ -118,9 +118,9 @@ def test_the_view_of_a_removed_node_is_bypassed_or_reported_as_outdated(raftkit:
     reports(cluster, "n1", members=gone, leader="xn2", term=3, millis_since_leader_contact=90_000)
     del cluster.members["n1"]
     cluster.down = {"gone"}
-    assert "n1 is no member" in raftkit.json("leader", "show", code=4)["error"]["message"]
-    assert "n1 is no member, so its list of members may be outdated" in raftkit("status").stdout
-    assert "n1 is no member, so what it reports may be outdated" in raftkit("session", "list").stderr
+    assert "n1 is not a member" in raftkit.json("leader", "show", code=4)["error"]["message"]
+    assert "n1 is not a member, so its list of members may be outdated" in raftkit("status").stdout
+    assert "n1 is not a member, so what it reports may be outdated" in raftkit("session", "list").stderr
     both = "fake://n1,fake://n2"
     assert raftkit.json("leader", "show", endpoint=both)["data"]["leader"] == "n2"
     assert raftkit.json("status", endpoint=both)["data"]["state"] == "healthy"
@@ -172,7 +172,7 @@ def test_a_voter_can_be_stopped_only_if_a_majority_of_sound_voters_remains(raftk
     reports(cluster, "n3", vitals=Vitals(is_stalled=True))
     refused = raftkit("health", "--can-stop", "n1")
     assert refused.exit_code == 5
-    assert "1 of 3 voters would be sound, 2 needed; n3 stores or applies nothing" in refused.stderr
+    assert "1 of 3 voters would be healthy, 2 needed; n3 stores or applies nothing" in refused.stderr
     assert [raftkit("health", "--can-stop", node_id).exit_code for node_id in ("n3", "n9")] == [0, 3]
     assert raftkit("health", "--can-stop", "n1", "--can-stop", "n3").exit_code == 2
     assert [node["flaws"] for node in raftkit.json("status")["data"]["nodes"]] == [[], [], ["stalled"]]

@@ -265,7 +265,7 @@ def test_each_folder_gets_the_wheels(raftkit: Any, with_wheels: tuple[str, ...],
         ("shop-1.1-py3-none-any.whl", "no wheel of raftkit-core"),
         ("dist --wheels shop-1.1-py3-none-any.whl", "shop has two wheels"),
         ("dist --wheels empty.whl", "cannot be read"),
-        ("dist --wheels shop.py", "is no wheel"),
+        ("dist --wheels shop.py", "is not a wheel"),
     ],
 )
 def test_unusable_wheels_create_no_files(raftkit: Any, with_wheels: tuple[str, ...], words: str, reason: str) -> None:

@@ -143,7 +143,7 @@ def test_check_takes_sample_commands_for_a_machine_that_it_does_not_know(raftkit
     samples.write_text(msgspec.json.encode(Add(2)).decode())
     assert raftkit.json(*words, "--commands", str(samples))["data"]["checks"][0]["summary"] == "1 passed"
     samples.write_text('"nonsense"')
-    assert "sample 1 is no command" in raftkit.json(*words, "--commands", str(samples), code=2)["error"]["message"]
+    assert "sample 1 is not a command" in raftkit.json(*words, "--commands", str(samples), code=2)["error"]["message"]
 
 
 def test_check_fails_if_no_case_matches(raftkit: Any) -> None:
@@ -177,7 +177,7 @@ def test_check_detects_the_adapter_kind_of_an_import_url(
     data = raftkit.json("plugins", "check", "import:tally:Tally", "-k", "test_m4_a_restored")["data"]
     assert [check["what"] for check in data["checks"]] == ["state_machine import:tally:Tally"]
     refused = raftkit("plugins", "check", "import:tally:Nothing")
-    assert "which is no RaftStateMachine" in refused.stderr
+    assert "which is not a RaftStateMachine" in refused.stderr
 
 
 def test_check_of_an_unknown_target_gives_a_hint(raftkit: Any) -> None:

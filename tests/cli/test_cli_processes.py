@@ -410,7 +410,7 @@ def test_a_node_without_its_cluster_says_for_whom_it_waits(shell: Shell) -> None
     ) as process:
         until_ready(process)
         assert process.stdout is not None
-        assert "waits for n1 to begin the cluster" in process.stdout.readline()
+        assert "waits for n1 to bootstrap the cluster" in process.stdout.readline()
 
 
 def test_a_locked_store_is_refused_within_a_second_naming_the_holder(shell: Shell) -> None:

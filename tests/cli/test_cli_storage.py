@@ -36,7 +36,7 @@ def test_a_store_is_described_and_checked(raftkit: Any, keeper: Any) -> None:
     assert data["entries"] == data["log"]["last"]["index"] + 1
     assert len(data["log_sha256"]) == 64
     assert identity(raftkit, "--id", "n1")["node"] == "n1"
-    assert "is sound" in raftkit("storage", "verify", "--id", "n1").stdout
+    assert "is intact" in raftkit("storage", "verify", "--id", "n1").stdout
 
 
 @pytest.mark.slow

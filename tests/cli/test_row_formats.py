@@ -133,7 +133,7 @@ REFUSED = [
     ("json", '[{"id":1},]', "row 2: it is not valid JSON"),
     ("json", '[{"id":1}', "row 1 is followed by neither"),
     ("json", '[{"id":1}]\n[{"id":2}]', "after the end of the array"),
-    ("json", '{"id":1}', "no JSON array"),
+    ("json", '{"id":1}', "not a JSON array"),
     ("csv", "1,2\n", "line 1: the header has '1', which is none of the fields id, price"),
     ("csv", "id,ID\n", "'id' twice"),
     ("csv", "id,note\n1,a\nid,note\n", "line 3: it repeats the header"),

@@ -178,11 +178,11 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     """Lets a node start although its code has changed so that replaying the log gives acknowledged commands a different
     effect. Use the value from the ``REPLAY_DIFFERS`` error; it is valid once, for that node."""
     feed_bytes: int = 16 * MIB
-    """The memory for the latest changes of a class that runs on the leader. A reader of the feed that is further behind
-    must export again. With 0, a node keeps none."""
+    """The memory for the latest changes of a class that runs on the leader. A consumer of the change feed that is
+    further behind must export again. With 0, a node keeps none."""
     history_bytes: int = 0
-    """About this many bytes of commands stay in the log although a snapshot covers them, so that ``raftkit snapshot
-    rewind`` can go back. A node that runs short of disk space deletes them."""
+    """About this many bytes of commands stay in the log although a snapshot covers them, for point-in-time recovery
+    with ``raftkit snapshot rewind``. A node that runs short of disk space deletes them."""
     freeze_gc: bool = False
     """Exclude the survivors of a slow garbage collection from later ones, so that pauses do not grow with the state.
     This affects the whole process. In ``raftkit node run`` the default is true."""

@@ -339,7 +339,7 @@ def raft_values(table: Mapping[str, Any], *, where: str = "") -> dict[str, Any]:
     """Parse durations, sizes and the snapshot policy in ``table``. Checks each value, not their combination.
 
     Raises:
-        ConfigError: a key is no field of ``Config``, or its value has the wrong type. The message begins with
+        ConfigError: a key is not a field of ``Config``, or its value has the wrong type. The message begins with
         ``where``.
     """
     fields = {item.name: item for item in msgspec.structs.fields(Config)}

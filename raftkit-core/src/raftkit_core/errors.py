@@ -270,7 +270,7 @@ class Compacted(RaftError):
     """The requested changes are no longer kept on this node; a watch can start from ``oldest``."""
 
     code = "COMPACTED"
-    default_hint = "list the keys anew and watch from the revision of the list, or go on at another node"
+    default_hint = "list the keys again and watch from the revision of the list, or continue at another node"
 
     def __init__(self, message: str = "", *, oldest: int = 0, hint: str | None = None) -> None:
         super().__init__(message, hint=hint)

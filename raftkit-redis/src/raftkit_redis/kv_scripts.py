@@ -180,7 +180,7 @@ KEY_FROM_END = Script(
 return answer(redis.call('ZREVRANGEBYLEX', KEYS[3], '(' .. ARGV[3], '[' .. ARGV[2], 'LIMIT', ARGV[4], 1))
 """,
 )
-"""Returns a key near the end of a range of the current state, also for a view, in a list that may be empty."""
+"""Returns a key near the end of a range of the current state, even for a view, in a list that may be empty."""
 
 KEYS_IN = Script(
     "kv-keys-in",

@@ -180,7 +180,7 @@ def check_pauses(facts: ServerFacts, options: RedisOptions, *, is_new_store: boo
     """With ``durability=strict``, object to a server that does not flush during background saves: refuse it for a new
     store, and log a warning for an existing one.
 
-    ``WAITAOF`` keeps writes safe on such a server, but a save that outlasts ``timeout_ms`` stops the node.
+    ``WAITAOF`` keeps writes safe on such a server, but a save that takes longer than ``timeout_ms`` stops the node.
 
     Raises: StorageError.
     """

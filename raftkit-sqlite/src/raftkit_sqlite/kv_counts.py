@@ -1,4 +1,4 @@
-"""Remembers how many keys large ranges of ``sqlite-kv`` have, so that paging through one does not count it anew.
+"""Remembers how many keys large ranges of ``sqlite-kv`` have, so that paging through one does not count it again.
 
 Every page reports the number of keys in its range, and SQLite counts by visiting each key. A later page asks for a part
 of an earlier range. Its count is the earlier one, plus the keys created since, minus those deleted or left out.

@@ -366,7 +366,7 @@ async def test_two_nodes_cannot_share_an_address() -> None:
         with pytest.raises(AddressInUse, match="memory:t/n2"):
             await twin.serve("default", RecordingService("n2"))
         await p.target.serve("other", RecordingService("n2", group="other"))
-        with pytest.raises(ConfigError, match="no address on the hub memory:t"):
+        with pytest.raises(ConfigError, match="not an address on the hub memory:t"):
             p.source.connect("n2", Node("http://127.0.0.1:1"), p.caller)
         assert p.target.advertised() == Node("memory:t/n2")
 

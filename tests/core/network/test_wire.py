@@ -303,7 +303,7 @@ def test_decoding_garbage_as_a_frame_raises_frame_error(data: bytes) -> None:
 def test_a_snapshot_id_that_could_be_a_path_is_refused() -> None:
     for bad in ("../../etc", "a/b", "", "a\x00", "A" * 8, "a" * 200):
         meta = msgspec.structs.replace(META, snapshot_id=bad)
-        with pytest.raises(FrameError, match="no snapshot id"):
+        with pytest.raises(FrameError, match="not a snapshot id"):
             wire.decode_request(
                 Kind.SNAPSHOT_OFFSET, wire.encode_request(Kind.SNAPSHOT_OFFSET, InstallSnapshotRequest(VOTE, meta))
             )

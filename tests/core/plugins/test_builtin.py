@@ -134,7 +134,7 @@ def test_an_import_url_can_name_a_snapshot_storage(plugins: Any, module: str, co
         ("my_adapters.sub:Mine", BrokenPlugin, "there is no module"),
         ("my_adapters:Min", BrokenPlugin, "has no 'Min'; did you mean 'Mine'"),
         ("my_adapters:number", BrokenPlugin, "neither a RaftLogStorage nor anything to call"),
-        ("my_adapters:Snapshots", BrokenPlugin, "gives a Snapshots, which is no RaftLogStorage"),
+        ("my_adapters:Snapshots", BrokenPlugin, "gives a Snapshots, which is not a RaftLogStorage"),
         ("my_adapters:fails", BrokenPlugin, "RuntimeError: on purpose"),
         ("my_adapters:needs_more", BrokenPlugin, "missing 1 required positional argument: 'path'"),
         ("my_adapters:given", BrokenPlugin, "never called with"),

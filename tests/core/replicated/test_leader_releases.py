@@ -122,7 +122,7 @@ async def test_an_older_leader_puts_off_only_the_timers_that_use_an_addition(use
     older.write(Fire())
     assert older.machine.get_state().placed == ([] if used else ["nut"])
     if used:
-        assert "the timer for place() is put off" in caplog.text
+        assert "the timer for place() is postponed" in caplog.text
         assert [each.due_ms for each in newer.machine.timers] == [5011]
         newer.time_ms = 5011
         newer.elect()

@@ -156,7 +156,7 @@ async def test_any_machine_can_be_queried_and_watched_from_another_process() -> 
         await client.write(Add(2))
         assert await client.read(Total(3)) == 6
         assert await client.read({"type": "total"}, "stale") == 2
-        with pytest.raises(BadRequest, match="this is no query of Counter/1: Invalid value 'sum'"):
+        with pytest.raises(BadRequest, match="this is not a query of Counter/1: Invalid value 'sum'"):
             await client.read({"type": "sum"})
         for asked in ('{"type": "total"}&prefix=a', '{"type": "sum"}', "total"):
             async with client._http().get(f"{url}/v1/watch?query={asked}") as response:

@@ -136,7 +136,7 @@ def test_a_procedure_runs_in_the_caller_and_not_in_a_command():
         editor.misuse().result()
     with pytest.warns(RuntimeWarning, match=r"pop_when_there\(\) lacks \.result\(\)"):
         editor.names.pop_when_there()
-    with pytest.raises(ConfigError, match="no async method"):
+    with pytest.raises(ConfigError, match="not an async method"):
         procedure(lambda self: None)
 
 

@@ -214,7 +214,7 @@ def no_command_at_all() -> None:
         (state_and_method_of_one_name, "Bank.total has two meanings"),
         (a_constructor, "Bank defines __init__"),
         (a_type_only_for_type_checkers, "a type of Bank.pay is not known: name 'Decimal' is not defined"),
-        (an_addition_that_does_not_exist, "new_in of Bank names 'pay.note', which is no command, parameter or"),
+        (an_addition_that_does_not_exist, "new_in of Bank names 'pay.note', which is not a command, parameter or"),
         (a_field_as_default_argument, "Bank.pay: names cannot be a field(…)"),
         (a_random_first_value, "Bank.secret would begin with another value on each node"),
         (an_unknown_type_in_a_deque, "Bank.threads cannot be replicated: msgspec does not know Thread"),
@@ -227,7 +227,7 @@ def no_command_at_all() -> None:
         (parts_in_a_dict, "a part is an attribute by itself"),
         (a_part_with_a_value, "Bank.branch is a part, so it takes no value"),
         (a_part_with_levels, "Bank.branch is a part with a new_in of its own"),
-        (a_property, "is no method"),
+        (a_property, "is not a method"),
         (no_command_at_all, "Bank has no command"),
     ],
 )

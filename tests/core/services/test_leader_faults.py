@@ -60,7 +60,7 @@ async def test_a_bad_link_to_the_leader_is_named_for_as_long_as_it_lasts(faults,
         state, sentence = verdict(cluster)
         assert state == "degraded"
         assert words in sentence
-        assert "half work" in next_step(cluster)
+        assert "Partial failures" in next_step(cluster)
         assert not flaws(sim.raft("n2").vitals()), "it would leave the balancer"
         assert why_not_stop(cluster, "n1") is None
 

@@ -90,7 +90,7 @@ async def test_a_wiped_node_cannot_initialize_while_its_cluster_runs() -> None:
     async with memory_cluster(3) as cluster:
         await lose(cluster, "n1")
         await hears_of_its_cluster(cluster, "n1")
-        with pytest.raises(NeedsRejoin, match=r"n1 must not begin a cluster: n\d belongs to cluster") as refused:
+        with pytest.raises(NeedsRejoin, match=r"n1 must not bootstrap a cluster: n\d belongs to cluster") as refused:
             await cluster.raft("n1").initialize(cluster.members("n1"))
         assert refused.value.hint == "ask a node that has the data: raftkit -e URL member rejoin n1"
 
@@ -101,7 +101,7 @@ async def test_wiped_nodes_learn_of_their_cluster_from_each_other() -> None:
         await hears_of_its_cluster(cluster, "n2")  # n3 cannot win an election, but it asks n2 for a vote
         await cluster.kill("n3")
         await lose(cluster, "n1")
-        with pytest.raises(NeedsRejoin, match="n2 must not begin a cluster"):
+        with pytest.raises(NeedsRejoin, match="n2 must not bootstrap a cluster"):
             await cluster.raft("n1").initialize(cluster.members("n1", "n2"))
 
 

@@ -344,9 +344,9 @@ class Untagged(msgspec.Struct):
         (["broken"], BrokenPlugin, "cannot make its service 'broken'"),
         ("where", ConfigError, "must be a list"),
         (["where", where], PluginError, "list each service once"),
-        ([asynchronous], PluginError, "is no service"),
+        ([asynchronous], PluginError, "is not a service"),
         ([lambda host: host.handle(Untagged, print, None)], PluginError, "needs a tag"),
-        ([lambda host: host.run(None, "job")], PluginError, "is no function"),
+        ([lambda host: host.run(None, "job")], PluginError, "is not a function"),
     ],
 )
 async def test_a_mistake_in_the_services_stops_the_start(services, error, text, tmp_path):

@@ -313,9 +313,9 @@ class Row(msgspec.Struct, array_like=True):
     [
         ({1: [Move]}, 1, "level 1; new levels start at 2"),
         ({"2": [Move]}, 1, "level '2'"),
-        ({2: ["Move"]}, 1, "'Move', which is no type"),
-        ({2: [(Add, "notes")]}, 1, "Add.notes, which is no field with a default"),
-        ({2: [(Add, "part")]}, 1, "Add.part, which is no field with a default"),
+        ({2: ["Move"]}, 1, "'Move', which is not a type"),
+        ({2: [(Add, "notes")]}, 1, "Add.notes, which is not a field with a default"),
+        ({2: [(Add, "part")]}, 1, "Add.part, which is not a field with a default"),
         ({2: [(Add,)]}, 1, "a field is written as"),
         ({2: [(Strict, "more")]}, 1, "Strict forbids unknown fields"),
         ({2: [(Row, "first")]}, 1, "fields of Row; in an array_like type, newer ones come last"),

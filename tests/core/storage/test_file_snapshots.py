@@ -236,7 +236,7 @@ async def test_bytes_that_do_not_fit_their_meta_are_not_published(tmp_path: Path
 @pytest.mark.parametrize("snapshot_id", ["../../etc/x", "a\0b", "", "A", "a" * 65, "current.snapshot"])
 async def test_an_id_that_is_no_safe_file_name_is_refused(tmp_path: Path, snapshot_id: str) -> None:
     async with _storage(tmp_path) as storage:
-        with pytest.raises(StorageCorrupt, match="no snapshot id"):
+        with pytest.raises(StorageCorrupt, match="not a snapshot id"):
             await storage.sink(snapshot_id)
 
 

@@ -143,7 +143,7 @@ async def test_a_header_that_would_name_another_file_is_refused() -> None:
         cluster_id=None,
         machine="kv/1",
     )
-    with pytest.raises(StorageCorrupt, match="no snapshot id"):
+    with pytest.raises(StorageCorrupt, match="not a snapshot id"):
         _ = [piece async for piece in encode_snapshot(header, b"", _stream([]))]
 
 

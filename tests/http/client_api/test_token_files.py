@@ -66,7 +66,7 @@ def test_an_invalid_line_is_reported_by_number_and_not_shown(tmp_path: Path, tex
         parse_tokens(f"a read {hash_}\na admin {hash_}")
     with pytest.raises(ConfigError, match="cannot be read"):
         read_tokens(tmp_path / "missing")
-    with pytest.raises(ConfigError, match="no name for a token"):
+    with pytest.raises(ConfigError, match="not a valid name for a token"):
         new_token(tmp_path / "tokens", "a b", "read")
 
 

@@ -158,11 +158,11 @@ async def test_non_members_are_refused_and_removed_nodes_get_no_votes(authority:
     async with pair(authority.node("n1"), authority.node("n2")) as p:
         await p.net.heartbeat(BEAT, 5)
         p.service.shut_out.add("n1")
-        with pytest.raises(RPCError, match="n1 is no member"):
+        with pytest.raises(RPCError, match="n1 is not a member"):
             await p.net.vote(VoteRequest(VOTE, None), 3)
         assert "vote" not in heard(p)
         again = p.connect()
-        with pytest.raises(Unreachable, match="n1 is no member"):
+        with pytest.raises(Unreachable, match="n1 is not a member"):
             await again.heartbeat(BEAT, 3)
 
 
@@ -172,9 +172,9 @@ async def test_a_removed_node_cannot_write_or_read_over_an_open_connection(autho
         await p.net.heartbeat(BEAT, 5)
         assert (await p.net.forward(ForwardRequest("write", b"1", 5000), 5)).body == b"1"
         p.service.shut_out.add("n1")
-        with pytest.raises(AccessDenied, match="n1 is no member"):
+        with pytest.raises(AccessDenied, match="n1 is not a member"):
             await p.net.forward(ForwardRequest("write", b"2", 5000), 5)
-        with pytest.raises(AccessDenied, match="n1 is no member"):
+        with pytest.raises(AccessDenied, match="n1 is not a member"):
             await p.net.read_index(ReadIndexRequest("lease", 5000), 5)
         await p.net.heartbeat(BEAT, 5)  # a leader that removes itself must still be able to send heartbeats
         assert heard(p).count("forward") == 1
@@ -197,7 +197,7 @@ async def test_a_removed_node_cannot_depose_the_leader_over_an_open_connection(a
             p.net.append_entries(AppendEntriesRequest(higher, None, [], None, 500), 5),
             p.net.transfer_leader(TransferLeaderRequest(higher, None), 5),
         ):
-            with pytest.raises(RPCError, match="n1 is no member"):
+            with pytest.raises(RPCError, match="n1 is not a member"):
                 await call
         assert heard(p).count("heartbeat") == 2
         assert heard(p).count("append_entries") == 2

@@ -142,7 +142,7 @@ def test_after_the_types_the_methods_can_be_rolled_back(operator: Operator, tmp_
     operator.type("rk call order item=bolt")
 
     operator.type(deploy_types)
-    assert "It rolls, and can be rolled back." in operator.type(deploy_methods)
+    assert "Safe for a rolling deploy, and can be rolled back." in operator.type(deploy_methods)
     operator.type("rk call annotate item=bolt note=urgent")
     operator.type(undo)
 

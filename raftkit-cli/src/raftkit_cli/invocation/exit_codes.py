@@ -27,7 +27,7 @@ STORAGE: Final = 10
 NOT_COVERED: Final = 11
 """A check found nothing wrong, but did not exercise all the situations that it requires to pass."""
 ONE_WAY: Final = 12
-"""A new release of a class rolls, but cannot be rolled back."""
+"""A new release of a class is safe for a rolling deploy, but cannot be rolled back."""
 TIMEOUT: Final = 124
 INTERRUPTED: Final = 130
 TERMINATED: Final = 143

@@ -119,7 +119,7 @@ class Output:
         self.note(_hint_lines(text))
 
     def warn(self, text: str) -> None:
-        """Print a warning on stderr, also with ``-q``."""
+        """Print a warning on stderr, even with ``-q``."""
         text = self._advice(text)
         label = self.style("Warning:", "yellow", sys.stderr)
         self._echo(f"{label} {wrapped(text, sys.stderr, len('Warning: '))}", sys.stderr)

@@ -36,7 +36,7 @@ def machine_of(name: str) -> ReplicatedMachine:
         error.hint = error.hint or getattr(error.__cause__, "hint", None) or _import_hint(error.__cause__ or error)
         raise
     if Replicated not in getattr(found, "__mro__", ())[1:]:
-        raise BrokenPlugin(f"{name} is no replicated class", hint="name a subclass of raftkit_core.Replicated")
+        raise BrokenPlugin(f"{name} is not a replicated class", hint="name a subclass of raftkit_core.Replicated")
     _refuse_hidden_files({found.__module__, *(sys.modules.keys() - earlier)})
     return machine_type(found)()
 

@@ -1,6 +1,7 @@
 """Standard output and standard error of ``node run``, which must not block the node if nobody reads them.
 
-A thread does the writing. It covers everything that the process prints, also from a state machine or a plugin.
+A thread does the writing. It covers everything that the process prints, including output from a state machine or a
+plugin.
 """
 
 from __future__ import annotations

@@ -41,7 +41,7 @@ def find_wheels(paths: Sequence[Path]) -> list[Path]:
 
 
 def warnings_about_machine(wheels: Sequence[Path], state_machine: str, plugins: LoadedPlugins) -> list[str]:
-    """Return a warning if the nodes may lack the state machine. That is no error, because a dependency may have it.
+    """Return a warning if the nodes may lack the state machine. That is not an error, because a dependency may have it.
 
     Raises: BadAdapterUrl, ConfigError if no node could run it.
     """
@@ -89,7 +89,7 @@ def _warnings_about_module(wheels: Sequence[Path], module: str) -> list[str]:
 def _files_in(wheel: Path) -> list[str]:
     hint = "build a wheel with: pip wheel --no-deps -w FOLDER ./PROJECT"
     if wheel.suffix != ".whl":
-        raise ConfigError(f"{wheel} is no wheel", hint=hint)
+        raise ConfigError(f"{wheel} is not a wheel", hint=hint)
     try:
         with zipfile.ZipFile(wheel) as archive:
             return archive.namelist()

@@ -250,7 +250,7 @@ def json_decoder(parse_float: Callable[[str], Any]) -> json.JSONDecoder:
 
 
 def parse_json(text: str, parse_float: Callable[[str], Any] = _finite) -> Any:
-    """Raises: ValueError, also for NaN and for a field that is named twice."""
+    """Raises: ValueError, including for NaN and for a field that is named twice."""
     try:
         return json_decoder(parse_float).decode(_utf8(text))
     except (json.JSONDecodeError, RecursionError) as error:

@@ -49,7 +49,7 @@ class BackupFolder:
         """Return a file name that sorts after all earlier backups, even if the clock was set back or two backups fall
         into one second.
 
-        A doubtful backup has a ``mark``, such as ``stale``. :meth:`backups` ignores it, so it never causes a sound
+        A doubtful backup has a ``mark``, such as ``stale``. :meth:`backups` ignores it, so it never causes a good
         backup to be pruned.
         """
         seconds = int(time.time())

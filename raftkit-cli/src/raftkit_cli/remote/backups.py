@@ -1,4 +1,4 @@
-"""Takes a backup of a running cluster: asks its nodes for a snapshot, the sound ones first, until one gives it.
+"""Takes a backup of a running cluster: asks its nodes for a snapshot, the healthy ones first, until one gives it.
 
 It needs only the nodes' statuses, so it works with every release.
 """
@@ -163,7 +163,7 @@ class Backup:
 
     async def _check_gives_state(self, source: Source) -> None:
         """Fail before a node builds a snapshot that it would not hand out. Once a wrong state is in a snapshot, a
-        restart with mended code no longer corrects it."""
+        restart with fixed code no longer corrects it."""
         try:
             with suppress(NotFound):
                 async with aclosing(self.client.read_snapshot(source.address)) as chunks:
@@ -218,7 +218,7 @@ async def locate(
 ) -> Source:
     """Find ``node`` at its advertised address or at one of ``endpoints``, such as the end of a tunnel.
 
-    Raises: CliError if it is no member; the error of its advertised address if it is at none of them.
+    Raises: CliError if it is not a member; the error of its advertised address if it is at none of them.
     """
     advertised = [member.node.client_address for member in cluster.members if member.id == node]
     if not advertised and node != cluster.asked.id:

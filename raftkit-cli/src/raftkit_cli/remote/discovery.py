@@ -52,9 +52,9 @@ class Discovery:
             members = _pristine_members(found)
             if len(members) > self._expected:
                 raise ConfigError(
-                    f"no cluster was begun: found {len(members)} nodes ({', '.join(members)}),"
+                    f"no cluster was bootstrapped: found {len(members)} nodes ({', '.join(members)}),"
                     f" but --expect is {self._expected}",
-                    hint="correct --discover or --expect, or start the other nodes after the cluster has begun",
+                    hint="correct --discover or --expect, or start the other nodes after the cluster is bootstrapped",
                 )
             errors = [f"{each.address}: {each.error}" for each in found if each.error is not None]
             if len(members) == self._expected and not errors:
@@ -76,7 +76,7 @@ class Discovery:
 
     async def _pause(self, obstacle: str, hint: str | None, *, reports_hint: bool = False) -> None:
         if time.monotonic() >= self._deadline:
-            raise CliError("TIMEOUT", f"no cluster was begun within {self._wait_s:g} s: {obstacle}", hint=hint)
+            raise CliError("TIMEOUT", f"no cluster was bootstrapped within {self._wait_s:g} s: {obstacle}", hint=hint)
         if obstacle != self._reported:
             self._report(f"waiting: {obstacle}" + (f"; {hint}" if reports_hint else ""))
             self._reported, self._factor = obstacle, 1
@@ -89,8 +89,8 @@ def _pristine_members(found: Sequence[DiscoveredNode]) -> dict[str, Node]:
     if traces := sorted({each.trace for each in found if each.trace is not None}):
         raise CliError(
             "ALREADY_INITIALIZED",
-            f"no cluster was begun, because one exists or existed: {'; '.join(traces)}",
-            hint="a cluster is begun only once, and further nodes join it; look at it: raftkit status",
+            f"no cluster was bootstrapped, because one exists or existed: {'; '.join(traces)}",
+            hint="a cluster is bootstrapped only once, and further nodes join it; look at it: raftkit status",
         )
     members: dict[str, Node] = {}
     for each in found:
@@ -104,6 +104,6 @@ def _pristine_members(found: Sequence[DiscoveredNode]) -> dict[str, Node]:
         if each.node.tags.get("vote") == "never":
             raise ConfigError(
                 f"{each.id} has the tag vote=never, but the first members are voters",
-                hint="start read replicas after the cluster has begun",
+                hint="start read replicas after the cluster is bootstrapped",
             )
     return dict(sorted(members.items()))

@@ -11,7 +11,7 @@ from raftkit_core.types.metrics import IndexStats
 def show_indexes(out: Output, indexes: Sequence[IndexStats], examples: Sequence[str]) -> None:
     if indexes:
         out.line("")
-        out.table(("INDEX", "ON", "ENTRIES", "DUPLICATES", "LEFT OUT"), [*map(_cells, indexes)])
+        out.table(("INDEX", "ON", "ENTRIES", "DUPLICATES", "UNINDEXED"), [*map(_cells, indexes)])
     for each in examples:
         out.warn(printable(each))
 

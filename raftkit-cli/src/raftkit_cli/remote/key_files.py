@@ -275,10 +275,11 @@ class _Source:
                 self.value()
 
     def _check_width(self, position: str | None) -> None:
-        """Refuse a value that is no key long before its end, because decoded lists take far more memory than text."""
+        """If a value is not a key, refuse it long before its end, because decoded lists take far more memory than
+        text."""
         if self._buffer.count(",", self._at) > ITEM_FIELDS_MAX:
             where = position or f"line {self.line_number}"
-            raise BadItem(f"{where} has more than {ITEM_FIELDS_MAX} fields or list items, so it is no key")
+            raise BadItem(f"{where} has more than {ITEM_FIELDS_MAX} fields or list items, so it is not a key")
 
     def _is_cut_off(self, error: Exception) -> bool:
         if not isinstance(error, json.JSONDecodeError):

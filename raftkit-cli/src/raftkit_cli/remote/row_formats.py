@@ -81,7 +81,7 @@ def _array(stream: BinaryIO, first: int) -> Iterator[tuple[int, Any]]:
     if not mark[0]:  # sqlite3 prints nothing for an empty table
         return
     if mark[0] != "[":
-        raise ValueError("it is no JSON array, which begins with [")
+        raise ValueError("it is not a JSON array, which begins with [")
     if (following := _next_character(text, mark.end()))[0] == "]":
         mark = following
     array = _Array(text)
@@ -128,7 +128,7 @@ class _Array:
 
 
 def _next_character(text: str, position: int) -> re.Match[str]:
-    """Find the next character that is no space. At the end of the text, the match is empty."""
+    """Find the next character that is not a space. At the end of the text, the match is empty."""
     found = _NEXT_CHARACTER.search(text, position)
     assert found is not None
     return found

@@ -55,7 +55,7 @@ class Source:
                 raise CliError("NO_SPACE", f"{self.status.id} {space.describe_disk()}", hint="name another: --node ID")
             if self.status.snapshot_failures > failures and self.status.snapshot_error is not None:
                 message = f"{self.status.id} cannot build a snapshot: {self.status.snapshot_error}"
-                raise CliError("STORAGE", message, hint="mend the cause; the node goes on, and tries again")
+                raise CliError("STORAGE", message, hint="fix the cause; the node keeps running, and tries again")
             if now() >= deadline:
                 message = f"{self.status.id} wrote no snapshot within {wait_s:.3g} s"
                 raise CliError("TIMEOUT", message, hint="raftkit status")

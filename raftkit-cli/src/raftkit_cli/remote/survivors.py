@@ -80,7 +80,7 @@ def read_reports(name: str) -> tuple[list[Survivor], list[str]]:
             raise ValueError("it is empty")
     except (OSError, ValueError, msgspec.DecodeError) as error:
         raise CliError(
-            "USAGE", f"{shown} is no report: {error}", hint=f"write one on each stopped node: {REPORT} > FILE"
+            "USAGE", f"{shown} is not a report: {error}", hint=f"write one on each stopped node: {REPORT} > FILE"
         ) from None
     plans = [report.data for report in reports if report.data is not None]
     if done := [plan.survivor for plan in plans if plan.applied]:

@@ -87,7 +87,7 @@ def demo(
     is_durable = storage.partition(":")[0] != "memory"
     if not is_durable and nodes - 1 < nodes // 2 + 1:
         raise click.UsageError(
-            f"with memory: storage the killed leader stays dead, and {nodes - 1} of {nodes} nodes are no quorum: "
+            f"with memory: storage the killed leader stays dead, and {nodes - 1} of {nodes} nodes are not a quorum: "
             "use at least --nodes 3"
         )
     serves_clients = check_schemes(invocation, storage=storage, network=network)

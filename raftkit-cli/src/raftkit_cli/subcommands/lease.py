@@ -57,7 +57,7 @@ def grant(invocation: Invocation, ttl: float) -> None:
 def keep_alive(invocation: Invocation, lease_id: int, once: bool) -> None:
     """Renew a lease again and again, until interrupted.
 
-    After the first renewal, the command outlasts failures of nodes and of the network. With --json each renewal is a
+    After the first renewal, the command survives failures of nodes and of the network. With --json each renewal is a
     document on a line of its own. Exit 3 if the lease has ended.
 
     \b

@@ -41,9 +41,9 @@ _path_argument = click.argument("path", metavar="ATTR [KEY]...", nargs=-1, requi
 def state(invocation: Invocation, file: Path | None) -> None:
     """See, export, follow and correct the data of a class.
 
-    Without a command, it lists the attributes with their sizes, and the indexes of a running cluster. A part has one
-    row, NAME.*, with the size of its first collection, such as the jobs of a queue; -v lists its attributes. Reading
-    needs the role backup, and correcting admin.
+    Without a command, it lists the attributes with their sizes, and the indexes of a running cluster. A part, such as a
+    job queue, has one row, NAME.*, with the size of its first collection, such as the jobs of a queue; -v lists its
+    attributes. Reading needs the role backup, and correcting needs the role admin.
 
     \b
     raftkit state
@@ -110,9 +110,9 @@ def _with_data(invocation: Invocation, file: Path | None, work: Callable[[DataCa
 def get(invocation: Invocation, path: tuple[str, ...], file: Path | None) -> None:
     """Print a value as JSON.
 
-    Each KEY is a key of a dict, a field of a record or a position in a list. Write a key that is no text as JSON.
-    With an index in place of ATTR, each KEY is one of its values, and it prints the first 20 records that have them;
-    beyond 64 KiB, only their keys. There, null is None, and '"null"' the text. --from cannot read an index.
+    Each KEY is a key of a dict, a field of a record or a position in a list. If a key is not text, write it as JSON.
+    With an index in place of ATTR, each KEY is a value to look up, where null means None and '"null"' means the text.
+    It prints the first 20 matching records, or only their keys if they exceed 64 KiB. --from cannot read an index.
 
     \b
     raftkit state get bookings 5
@@ -147,10 +147,10 @@ def _no_value(path: Sequence[str]) -> NotFound:
 @_from_option
 @pass_invocation
 def export(invocation: Invocation, attributes: tuple[str, ...], file: Path | None) -> None:
-    """Print the data of one moment as lines of JSON.
+    """Print a consistent export of the data as lines of JSON.
 
     A dict has a row for each key. The last row has the cursor for raftkit state changes; an export without it is
-    incomplete. An export is no backup.
+    incomplete. An export is not a backup.
 
     \b
     raftkit state export > office.jsonl
@@ -180,15 +180,17 @@ def export(invocation: Invocation, attributes: tuple[str, ...], file: Path | Non
 
 @state.command("changes")
 @click.option("--after", metavar="CLUSTER:INDEX", help="Begin after this cursor, from a change or an export.")
-@click.option("--no-follow", is_flag=True, help="End at the present. Without --after, list all that a node keeps.")
+@click.option(
+    "--no-follow", is_flag=True, help="Stop at the latest change. Without --after, list all that a node keeps."
+)
 @click.option("--from", "file", type=_DATA_FILE, help="Read the log in a file of raftkit storage backup.")
 @pass_invocation
 def changes(invocation: Invocation, after: str | None, no_follow: bool, file: Path | None) -> None:
-    """Print what each command changes, as lines of JSON.
+    """Print the change feed (CDC) as lines of JSON.
 
-    Changes appear as they happen, with method and date, in order and without gaps. Exit 8 if no node still has those
-    after the cursor; then export again. The class must run on the leader. The log in a backup may also have changes
-    that were never applied, such as those of a deposed leader.
+    It shows what each command changes. Changes appear as they happen, with method and date, in order and without gaps.
+    Exit 8 if no node still has the changes after the cursor; then export again. The class needs run_on="leader". The
+    log in a backup may also have changes that were never applied, such as those of a deposed leader.
 
     \b
     raftkit state changes --no-follow
@@ -223,7 +225,7 @@ def set_value(invocation: Invocation, path: tuple[str, ...], value: str, file: P
 
     It shows the old value and the one that it will store, and refuses if the record changes meanwhile. JSON is new
     input, so validators run on it. No method of the class runs, so correct your own totals too. If the backup is of
-    another cluster, or from before a restore or a recovery, it says so before it asks.
+    another cluster, or from before a restore or a recovery, it warns before it asks for confirmation.
 
     Put -- before a negative number. Write a decimal as text, which keeps its trailing zeros. To add or remove an item
     of a list, set or deque, set all of it. Setting one field does not validate the others again. With --from, fields

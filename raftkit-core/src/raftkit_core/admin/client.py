@@ -287,7 +287,7 @@ class ClusterClient(LockClient, ABC):
         """Changes of the keys with ``prefix``, in log order and without gaps, from ``from_revision`` on (None: from now
         on). It never ends by itself: leave it by ``break`` in an ``aclosing`` block.
 
-        Raises, also while iterating: Compacted (no reachable node keeps the revision any more), Unreachable.
+        Raises, at once or while iterating: Compacted (no reachable node keeps the revision any more), Unreachable.
         """
         raise ConfigError(f"{type(self).__name__} cannot watch", hint=client_hint(self))
 

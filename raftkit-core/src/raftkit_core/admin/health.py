@@ -1,4 +1,4 @@
-"""Judges the health of a cluster from the status of its members, for ``raftkit status`` and ``/ui``.
+"""Assesses the health of a cluster from the status of its members, for ``raftkit status`` and ``/ui``.
 
 Pure functions over :class:`NodeStatus`; the caller collects the statuses.
 """
@@ -132,8 +132,8 @@ class ClusterStatus:
         return is_working(self.answers.get(node_id)) and node_id not in self.strangers
 
     def flaws(self, node_id: str, *, as_leader: bool = False) -> list[Flaw]:
-        """The verdict on a member: what keeps it from being sound. This adds to the member's own vitals what the other
-        nodes know, which is all that there is for a node of an older release. ``as_leader`` adds the flaws that
+        """The verdict on a member: what keeps it from being healthy. This adds to the member's own vitals what the
+        other nodes know, which is all that there is for a node of an older release. ``as_leader`` adds the flaws that
         concern only leadership."""
         node, leader = self.answers.get(node_id), self.leader_status
         vitals = Vitals() if node is None else replace(node.vitals, space=node.space)
@@ -193,7 +193,7 @@ class ClusterStatus:
 
     @property
     def unequal_start(self) -> str | None:
-        """A sentence on data that only some members had before the cluster began; None if there is none."""
+        """A sentence on data that only some members had before the cluster was bootstrapped; None if there is none."""
         return describe_unequal_start({node.id: node.vitals.initial_digest for node in self.reachable})
 
     @property
@@ -266,7 +266,7 @@ def doubt_about(status: NodeStatus) -> str | None:
         acked_ms = status.millis_since_quorum_ack or 0
         return f"{status.id} has heard no quorum for {acked_ms / 1000:.1f} s" if acked_ms > CONTACT_MS else None
     if all(member.id != status.id for member in status.members):
-        return f"{status.id} is no member"
+        return f"{status.id} is not a member"
     heard_ms = status.millis_since_leader_contact
     if status.leader is None or heard_ms is None:
         return f"{status.id} hears no leader"
@@ -338,7 +338,7 @@ def _index_warnings(cluster: ClusterStatus) -> list[str]:
         if count := max(each.duplicates for each in reported if each.name == name):
             found.append(f"the unique index {name} has {count} {'duplicate' if count == 1 else 'duplicates'}")
         if count := max(each.left_out for each in reported if each.name == name):
-            found.append(f"the index {name} leaves out {count} {'record' if count == 1 else 'records'}")
+            found.append(f"the index {name} has {count} unindexed {'record' if count == 1 else 'records'}")
     return [f"{each}: raftkit state" for each in found]
 
 
@@ -369,7 +369,7 @@ def _availability(cluster: ClusterStatus) -> tuple[str, str]:
         strange = "".join(f"; {node_id} lost its store" for node_id in cluster.strangers)
         strange += "".join(f"; {text}" for text in _flaws_of_kind(cluster, "lost"))
         if _is_outdated(cluster):
-            strange += f"; {cluster.asked.id} is no member, so its list of members may be outdated"
+            strange += f"; {cluster.asked.id} is not a member, so its list of members may be outdated"
         return "no quorum", f"{working} of {voters} voters answer, {needed} needed; missing: {gone}{strange}"
     if cluster.leader is None:
         return "no leader", f"{working} of {voters} voters answer, an election is under way"
@@ -393,7 +393,7 @@ def _flaws_of_kind(cluster: ClusterStatus, kind: str) -> list[str]:
 
 def why_not_stop(cluster: ClusterStatus, node_id: str, applied: int = 0) -> str | None:
     """Return why the cluster would stop serving without the member ``node_id``; None if it may be stopped. The voters
-    that remain must be sound, and must have applied the log up to the index ``applied``."""
+    that remain must be healthy, and must have applied the log up to the index ``applied``."""
     voters = [member.id for member in cluster.members if member.voter]
     if node_id not in voters:
         return None
@@ -410,7 +410,7 @@ def why_not_stop(cluster: ClusterStatus, node_id: str, applied: int = 0) -> str 
     if left >= needed:
         return None
     reasons = [f"{other} {text}" for other, text in unsound.items()]
-    return "; ".join([f"without it, {left} of {len(voters)} voters would be sound, {needed} needed", *reasons])
+    return "; ".join([f"without it, {left} of {len(voters)} voters would be healthy, {needed} needed", *reasons])
 
 
 def _is_outdated(cluster: ClusterStatus) -> bool:
@@ -474,12 +474,12 @@ def first_step(status: NodeStatus) -> str:
         return "see what is left of its cluster, at a node that has the data: raftkit -e URL status"
     if status.joining is not None:
         return (
-            "if its cluster exists: raftkit -e URL autopilot show, at a member; to begin a new one, once:"
+            "if its cluster exists: raftkit -e URL autopilot show, at a member; to bootstrap a new one, once:"
             " raftkit cluster init --discover URL --expect N"
         )
     return (
-        "new nodes begin a cluster: raftkit cluster init ID=URL ID=URL ID=URL; if they had data before, start a node"
-        " that still has it first"
+        "if the nodes are new, bootstrap a cluster: raftkit cluster init ID=URL ID=URL ID=URL; if they had data"
+        " before, start a node that still has it first"
     )
 
 
@@ -491,7 +491,7 @@ def next_step(cluster: ClusterStatus) -> str | None:
     if state == "split":
         return (
             "stop the nodes of the cluster that should not exist, save what was written to it, start them with empty"
-            ' folders, then: raftkit member rejoin NODE; see "Two clusters" in the manual'
+            ' folders, then: raftkit member rejoin NODE; see "Split brain" in the manual'
         )
     if lost := [status.id for status in cluster.reachable if status.vitals.has_lost_log]:
         return f"{save_memory_advice(lost[0])}; then replace its data: raftkit node rejoin"
@@ -522,7 +522,7 @@ def next_step(cluster: ClusterStatus) -> str | None:
         return f"start {unbound[0]} with an empty data folder, then: raftkit member rejoin {unbound[0]}"
     has_leader_fault = any(status.vitals.leader_fault not in (None, HANGING) for status in cluster.reachable)
     if has_leader_fault and set(gone) <= {cluster.leader}:
-        return 'mend the cause; "Nodes that half work" in the manual says which node to stop meanwhile'
+        return 'fix the cause; "Partial failures" in the manual says which node to stop meanwhile'
     if gone:
         return f"start {_listed(gone, 'and')}"
     if damaged := [status.id for status in cluster.reachable if status.vitals.damaged]:

@@ -60,7 +60,8 @@ class MemberStatus(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def is_standby(self) -> bool:
-        """Whether this is a learner that autopilot, while it is on, may promote or forget. A read replica is none."""
+        """Whether this is a learner that autopilot, while it is on, may promote or forget. A read replica is not
+        one."""
         return not self.voter and MANAGED_TAG in self.node.tags and VOTE_TAG not in self.node.tags
 
 

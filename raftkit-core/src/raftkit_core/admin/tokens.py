@@ -266,7 +266,7 @@ def new_token(
     """
     secret = new_secret()
     if not re.fullmatch(_TOKEN_NAME, name):
-        raise ConfigError(f"{name[:80]!r} is no name for a token", hint="use 1 to 63 of A-Z a-z 0-9 . _ -")
+        raise ConfigError(f"{name[:80]!r} is not a valid name for a token", hint="use 1 to 63 of A-Z a-z 0-9 . _ -")
     try:
         line = _line_of(Token(name, role, sha256(secret.encode()).digest(), _checked(prefixes, role), expires))
     except ValueError as error:

@@ -1,4 +1,4 @@
-"""The export and the feed of changes of a replicated class, which nodes, clients and backup files share."""
+"""The export and the change feed of a replicated class, which nodes, clients and backup files share."""
 
 from __future__ import annotations
 
@@ -119,7 +119,7 @@ async def _converted(convert: Callable[[Any], T], data: Any, size_bytes: int) ->
 
 def _name_of(kind: Any) -> str:
     if kind is not None and not hasattr(kind, "__raftkit__"):
-        raise ConfigError(f"{kind!r:.80} is no replicated class", hint="pass the other arguments by name")
+        raise ConfigError(f"{kind!r:.80} is not a replicated class", hint="pass the other arguments by name")
     return "" if kind is None else str(kind.__raftkit__.name)
 
 
@@ -128,7 +128,7 @@ def _parsed(cursor: str | None) -> tuple[str, int | None]:
         return "", None
     if (match := re.fullmatch(r"([0-9a-zA-Z]{1,64}):([0-9]{1,16})", str(cursor))) is None:
         raise BadRequest(
-            f"{cursor!r:.80} is no cursor", hint="take CLUSTER:INDEX from a change or an export's last row"
+            f"{cursor!r:.80} is not a cursor", hint="take CLUSTER:INDEX from a change or an export's last row"
         )
     return match[1], int(match[2])
 

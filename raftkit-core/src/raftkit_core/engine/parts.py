@@ -174,7 +174,7 @@ class EngineParts:
     @property
     def backoff_factor(self) -> int:
         """The factor on the timeouts of this term's election; 1 from the term's first commit on. This node knows the
-        speed of its own disk. A slow disk elsewhere shows only in terms that have ended in vain."""
+        speed of its own disk. A slow disk elsewhere shows only in terms that have ended without a commit."""
         state = self.state
         fruitful_term = self._first_term
         for log_id in (state.committed, state.leader_committed):

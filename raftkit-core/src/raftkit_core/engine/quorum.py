@@ -3,7 +3,7 @@
 A result is always reached by a majority of every configuration, so in a joint membership by both the old and the new
 voters.
 
-It is computed anew each time: that is cheap, and an incremental version could commit to a minority by mistake.
+It is recomputed each time: that is cheap, and an incremental version could commit to a minority by mistake.
 """
 
 from __future__ import annotations

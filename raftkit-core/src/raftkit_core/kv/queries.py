@@ -56,7 +56,7 @@ async def answer(
         except BadCommand as error:
             raise BadRequest(error.message, hint=error.hint) from error
         if not is_read_only(query):
-            raise BadRequest("an If with a put or a deletion is no query", hint="write it: kv_if(…)")
+            raise BadRequest("an If with a put or a deletion is not a query", hint="write it: kv_if(…)")
         return await read_if(reader, query, revision)
     if isinstance(query, ListLeases):
         return list(await reader.scan_leases(query.after, query.limit))

@@ -100,7 +100,7 @@ class Held:
     def __init__(self, name: str, session: ClientSession, place: int, token: int, slot: int) -> None:
         self.name = name
         self.token = token
-        """Fencing token: grows with every holder of the name, also after a backup was restored. Send it with each
+        """Fencing token: grows with every holder of the name, even after a backup was restored. Send it with each
         request to other systems, and let them refuse smaller ones."""
         self.slot = slot
         """A number that tells the holders of a semaphore apart: the smallest one, from 0, that no other holder had at
@@ -151,7 +151,7 @@ class Held:
         return await self.session.read(query, consistency, timeout=timeout)
 
     def watch_query(self, query: Any, consistency: AnyReadPolicy | None = None) -> AsyncIterator[Any]:
-        """As ``watch_query`` of the lock's node or client. The watch outlasts the lock."""
+        """As ``watch_query`` of the lock's node or client. The watch continues after the lock has ended."""
         return self.session.watch_query(query, consistency)
 
     @property
@@ -377,7 +377,7 @@ class LockKeeper:
             self._poll = None
 
     def release(self, request: LockRequest) -> None:
-        """Begin to release a request, granted or not. May be repeated, also after it was interrupted. Sets
+        """Begin to release a request, granted or not. May be repeated, even after it was interrupted. Sets
         ``held.is_lost`` if the session ran out unnoticed, as it does while the event loop is blocked."""
         request.is_ended = True
         if request.entering is not None:

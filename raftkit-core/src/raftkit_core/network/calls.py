@@ -67,7 +67,7 @@ AS_LONG_AS_CLIENTS_WAIT = RAISED_AS_ITSELF
 """Kinds of calls whose timeout does not prove that the connection is dead: the client may have set a short timeout, or
 the peer may be waiting for a quorum."""
 AS_LONG_AS_BYTES_FLOW = frozenset({Kind.APPEND_ENTRIES, Kind.SNAPSHOT_OFFSET})
-"""Kinds of calls that may be large, or wait behind large ones. Their timeout begins anew with each sign of progress:
+"""Kinds of calls that may be large, or wait behind large ones. Their timeout restarts with each sign of progress:
 a response to an earlier call, or the peer's report that a frame is still arriving."""
 ABOUT_THE_PEER = (Fatal, StorageError)
 """Errors of the peer's own process or disk, which must not look like errors of this node."""

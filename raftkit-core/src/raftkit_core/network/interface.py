@@ -116,16 +116,16 @@ class RaftNetwork(ABC):
 
     - **T1** Every new connection sends ``service.local_hello(target)`` first and passes the response to
       ``service.check_hello`` before anything else is sent; a refusal closes the connection and is ``Unreachable``.
-      Each handler is told who calls. What a transport advertises can be connected to, also if its host is an IPv6
-      address; text that is no address of the transport raises ``ConfigError``. Each ``connect`` uses the ``node.peer``
-      that it is given, because a node may move, and another may take its address.
+      Each handler is told who calls. What a transport advertises can be connected to, even if its host is an IPv6
+      address; text that is not an address of the transport raises ``ConfigError``. Each ``connect`` uses the
+      ``node.peer`` that it is given, because a node may move, and another may take its address.
     - **T2** Requests to one peer arrive whole and in the order of the calls, per channel (control: vote, pre_vote,
       heartbeat, read_index, transfer_leader; data: append_entries, forward); a transport that cannot keep the order
       sets ``pipelined = False``. A message above ``MAX_FRAME_BYTES`` fails with ``PayloadTooLarge``.
     - **T3** A heartbeat or vote never waits behind an append or a snapshot.
     - **T4** Each call ends within ``timeout`` seconds with a response or an ``RPCError``; a late response is dropped.
       That includes connecting, and nothing blocks the event loop. An error of the peer's handler is its response.
-      The timeout of an append may begin anew whenever it, or a request before it, makes progress.
+      The timeout of an append may restart whenever it, or a request before it, makes progress.
     - **T5** When a connection breaks, is reset or is closed, every call pending on it fails at once, and not with
       ``Unreachable`` if it was sent; none is sent twice.
     - **T6** A snapshot continues at the offset that the peer names, and is read only as fast as the peer takes it. Its
@@ -236,7 +236,7 @@ class RaftNetworkFactory(ABC):
         """Return a client for ``target``. On each new connection the client first sends the handshake request (hello)
         that ``service`` creates. This method does no IO.
 
-        Raises: ConfigError if ``node.peer`` is no address of this transport.
+        Raises: ConfigError if ``node.peer`` is not an address of this transport.
         """
 
     @abstractmethod
@@ -245,7 +245,8 @@ class RaftNetworkFactory(ABC):
         data, is left unset."""
 
     def validate_address(self, peer: str) -> None:
-        """Raises: ConfigError if ``peer`` is no address of this transport. Called before a membership is written."""
+        """Raises: ConfigError if ``peer`` is not an address of this transport. Called before a membership is
+        written."""
         return
 
     def canonical(self, node: Node) -> Node:

@@ -545,7 +545,7 @@ class MemoryNetworkFactory(RaftNetworkFactory):
         node_id = peer.removeprefix(prefix)
         if not peer.startswith(prefix) or not is_node_id(node_id):
             raise ConfigError(
-                f"{peer[:100]!r} is no address on the hub memory:{self.name}", hint=f"write it as {prefix}<node id>"
+                f"{peer[:100]!r} is not an address on the hub memory:{self.name}", hint=f"write it as {prefix}<node id>"
             )
         return node_id
 

@@ -45,7 +45,7 @@ class RaftAdmin(RaftObserver):
         """
         if self.cluster_id is None and (found := self._services.announcer.found_cluster) is not None:
             raise NotAllowed(
-                f"{found}, so it begins no second one",
+                f"{found}, so it does not bootstrap a second one",
                 hint="let it join: raftkit autopilot show; if that cluster is gone for good, restart this node",
             )
         await self._services.members.initialize(members)

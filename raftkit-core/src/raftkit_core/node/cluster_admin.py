@@ -84,7 +84,7 @@ class ForwardingAdmin(ClusterAdmin):
         try:
             operation = change if if_membership is None else IfMembership(parse_log_id(if_membership), change)
         except ValueError:
-            raise BadRequest("if_membership is no membership id", hint="take membership_id of status()") from None
+            raise BadRequest("if_membership is not a membership id", hint="take membership_id of status()") from None
         return _result(await self._call(operation))
 
 

@@ -92,7 +92,7 @@ class RaftObserver:
         """Check that this node has applied the entry that made it a member. Before that, its state lacks what the
         cluster stored earlier, so transports call this before they answer without asking the leader.
 
-        ``accept_removed`` also accepts a node that has some state, but is no member and hears no leader.
+        ``accept_removed`` also accepts a node that has some state, but is not a member and hears no leader.
 
         Raises: ForwardToLeader.
         """
@@ -164,7 +164,8 @@ class RaftObserver:
         self._services.status.tokens_fingerprint = fingerprint
 
     def vitals(self) -> Vitals:
-        """What this node measures of itself. It is sound if :func:`raftkit_core.types.soundness.flaws` finds none."""
+        """What this node measures of itself. It is healthy if :func:`raftkit_core.types.soundness.flaws` finds no flaw
+        in the result."""
         return self._services.member.vitals()
 
     def events(self, after: int = 0, limit: int = EVENTS_KEPT) -> list[NodeEvent]:

@@ -235,7 +235,9 @@ async def assemble(
     system = SystemMachine()
     on_leader = machine if isinstance(machine, LeaderMachine) else None
     if on_leader is not None:
-        on_leader.recent.limit_bytes = config.feed_bytes  # before the replay, whose effects belong to the feed too
+        on_leader.recent.limit_bytes = (
+            config.feed_bytes
+        )  # before the replay, whose effects belong to the change feed too
     await check_stored_commands(identity, storage, snapshots, machine)
     replay_check = None
     if data_dir is not None and not isinstance(storage, MemoryLogStorage):  # no other process replays such a log

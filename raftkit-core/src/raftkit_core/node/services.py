@@ -157,7 +157,7 @@ def build_services(
 
     for service in further:
         if iscoroutinefunction(checked(service)):
-            raise PluginError(f"{service!r} is no service", hint="pass a class, or a function without async")
+            raise PluginError(f"{service!r} is not a service", hint="pass a class, or a function without async")
         service(PluginHost(core, jobs, forwarder, reads, writes, hold))
     return Services(
         jobs=jobs,
@@ -214,7 +214,7 @@ async def close_node(parts: NodeParts, adapters: Adapters, services: Services, c
     node = f"node {core.engine.config.id}"
     if await _transfer_leadership(core, services.members, adapters.network) and forwarder.is_asked:
         # Other nodes forward writes to this one until they hear from the new leader. Stay up that long to refuse those
-        # writes, so that the senders know that nothing was written, also if they or the transport know no goodbye.
+        # writes, so that the senders know that nothing was written, even if they or the transport know no goodbye.
         await asyncio.sleep(core.config.heartbeat_interval_ms / 1000)
     forwarder.stop()
     core.write_limit.set_pause(lambda: Stopped(f"{node} is shutting down", outcome="not_applied"))
@@ -241,7 +241,8 @@ async def release_node(parts: NodeParts, adapters: Adapters, services: Services)
 
 
 async def _sweep_frozen_objects(core: RaftCore, members: MembershipChanges, network: object) -> None:
-    """Free frozen garbage. Nodes do so at different times, and a leader hands over first, because the pause is long."""
+    """Free frozen garbage. Nodes do so at different times, and a leader transfers leadership first, because the pause
+    is long."""
     dice = Random(core.engine.config.id)
     while True:
         await asyncio.sleep(FROZEN_SWEEP_SECONDS * dice.uniform(0.5, 1.5))

@@ -25,7 +25,7 @@ async def set_addresses(
     """Save new ``addresses`` for some members, and return the resulting membership. Other members keep their addresses.
     If ``write`` is False, nothing is saved.
 
-    Raises: IdentityError if a node is no member, or the store is retired (marked so that no node may start on it);
+    Raises: IdentityError if a node is not a member, or the store is retired (marked so that no node may start on it);
     StorageError.
     """
     found = await look(store, standing)

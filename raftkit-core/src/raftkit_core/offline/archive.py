@@ -226,7 +226,7 @@ class BackupFile:
             while frame := handle.read(_FRAME.size):
                 position = handle.tell() - len(frame)
                 if len(frame) < _FRAME.size or last == END_SECTION:
-                    raise _damaged(self.path, f"bytes that are no section at {position}")
+                    raise _damaged(self.path, f"bytes that are not a section at {position}")
                 kind, length, checksum = _FRAME.unpack(frame)
                 if (
                     kind not in _BACKUP_ORDER

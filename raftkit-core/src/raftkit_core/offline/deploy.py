@@ -122,7 +122,7 @@ class _Check:
 
     def compare_types(self) -> None:
         if self._levels.newest > self._level:
-            way = "to keep the way back open, start one node with hold_levels"
+            way = "to keep a rollback possible, start one node with hold_levels"
             self._conclude("one_way", f"the level rises from {self._level} to {self._levels.newest}", way)
         try:
             if not self._is_on_leader:
@@ -153,7 +153,7 @@ class _Check:
             names = [name for name in before.firsts | own.firsts if before.lines.get(name) != own.lines.get(name)]
             self.found.changes += [f"changed {name}" for name in names]
             way = "the data fits, so restart all nodes together; or run raftkit cluster prepare-edit --cancel and retry"
-            return self._conclude("refused", "the nodes are prepared for a full stop", way)
+            return self._conclude("refused", "the nodes are prepared for an edit with downtime", way)
         self.found.changes += _changes(recorded, machine.stored_types)
         for name in self._header.unassigned:
             if own.firsts.get(name, before.firsts[name]) != before.firsts[name]:

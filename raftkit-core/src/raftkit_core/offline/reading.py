@@ -28,7 +28,7 @@ async def read_backup(path: Path | str, kind: type[R]) -> R:
     """Load a file of ``raftkit snapshot save`` into an object of the class ``kind``. Its attributes can be read, and
     its queries awaited. Raises: StorageError; BadRequest for another class; LevelMismatch if the data does not fit."""
     if not hasattr(kind, "__raftkit__"):
-        raise ConfigError(f"{kind!r:.80} is no replicated class")
+        raise ConfigError(f"{kind!r:.80} is not a replicated class")
     machine = machine_type(cast(Any, kind))()
     system = SystemMachine()
     saved = _inspected(Path(path), machine.name)

@@ -167,11 +167,11 @@ def plan_recovery(candidates: list[Candidate], *, random_hex: str) -> RecoveryPl
     """Choose the survivor, and compute the cluster id, vote and membership entry that make it the only voter of a new
     cluster. Nothing is written.
 
-    Raises: IdentityError; StorageError if the survivor is no member, or there is no membership.
+    Raises: IdentityError; StorageError if the survivor is not a member, or there is no membership.
     """
     survivor = choose_survivor(candidates)
     old_id = survivor.retired.removeprefix(RECOVERY) if survivor.retired else str(survivor.cluster_id)
-    for each in candidates:  # they are about to be retired, including those that were no choice for the survivor
+    for each in candidates:  # they are about to be retired, including those that could not be the survivor
         if not each.retired and each.cluster_id not in (None, old_id):
             raise IdentityError(
                 f"these stores belong to different clusters: {old_id}, {each.cluster_id}",
@@ -230,8 +230,8 @@ async def apply_recovery(store: OfflineStore, plan: RecoveryPlan) -> None:
     """Write ``plan`` to the survivor's store, which makes that node the only voter of the new cluster. After a crash,
     make a new plan and call this function again.
 
-    Raises: StorageError, also if the store has changed since the plan was made; PluginError if the storage cannot
-    keep the request to advance the log index. The store is then left unchanged.
+    Raises: StorageError, including when the store has changed since the plan was made; PluginError if the storage
+    cannot keep the request to advance the log index. The store is then left unchanged.
     """
     identity = store.identity
     await _check_unchanged(store, plan)

@@ -1,4 +1,4 @@
-"""Goes back in time: replays the log in a node's backup up to an index, and saves that state as a snapshot file.
+"""Point-in-time recovery: replays the log in a node's backup up to an index, and saves that state as a snapshot file.
 
 No node runs meanwhile, so no timer fires and no member is contacted.
 """

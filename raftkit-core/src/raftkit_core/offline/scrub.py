@@ -24,7 +24,7 @@ class Scrubbed(msgspec.Struct, frozen=True):
 async def scrub_store(store: OfflineStore, machine: RaftStateMachine, context: AdapterContext, index: int) -> Scrubbed:
     """Purge the log up to the snapshot, and let each adapter rewrite its data. After a crash, call it again.
 
-    Raises: StorageError, also if the snapshot is older than ``index``; nothing is purged then.
+    Raises: StorageError, including when the snapshot is older than ``index``; nothing is purged then.
     """
     node_id = context.node_id
     snapshot = await store.snapshots.current()

@@ -63,7 +63,7 @@ def make_given(found: Any, name: str, arguments: Mapping[str, Any], interface: t
     made = _call(found, name, arguments)
     if not isinstance(made, interface):
         raise BrokenPlugin(
-            f"{name} gives a {type(made).__name__}, which is no {interface.__name__}",
+            f"{name} gives a {type(made).__name__}, which is not a {interface.__name__}",
             hint=f"derive it from {interface.__module__}.{interface.__name__}",
         )
     return made

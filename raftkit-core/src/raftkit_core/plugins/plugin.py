@@ -95,7 +95,9 @@ class Plugin:
         """Set ``api``. Raises: PluginError if the plugin needs a newer raftkit-core."""
         wanted = getattr(self.loaded, "raftkit_api", 1)
         if type(wanted) is not int or wanted < 1:
-            raise PluginError(f"its raftkit_api is {wanted!r}, which is no version: write raftkit_api = {API_VERSION}")
+            raise PluginError(
+                f"its raftkit_api is {wanted!r}, which is not a version: write raftkit_api = {API_VERSION}"
+            )
         self.api = wanted
         if wanted > API_VERSION:
             raise PluginError(

@@ -148,7 +148,7 @@ def convert_options(url: AdapterUrl, options_type: type[T]) -> T:
     the option (``?insecure``). Fields named ``*_ms`` take durations (``250ms``, ``5s``), ``*_bytes`` sizes (``64MiB``).
 
     Raises:
-        UnknownOption: an option is no field of ``options_type``; the error lists those that are.
+        UnknownOption: an option is not a field of ``options_type``; the error lists those that are.
         BadAdapterUrl: a value is not of its field's type, or an option without a default is missing.
     """
     import msgspec

@@ -6,7 +6,7 @@ from numbers import Number
 
 
 def check_seconds(name: str, seconds: float, *, may_be_zero: bool) -> None:
-    """Raises: TypeError if ``seconds`` is no number; ValueError if it is too small."""
+    """Raises: TypeError if ``seconds`` is not a number; ValueError if it is too small."""
     given: object = seconds
     if not isinstance(given, (int, float, Number)):
         remedy = ": pass its .total_seconds()" if hasattr(given, "total_seconds") else ""

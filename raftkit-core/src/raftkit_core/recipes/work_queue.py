@@ -229,7 +229,7 @@ class WorkQueue(Part, Generic[T]):
 
     @command(frees_space=True)
     def extend(self, receipt: str, visibility_timeout: float) -> bool:
-        """Let the visibility timeout of a taken job begin anew. Return False if the receipt is no longer valid. Raises:
+        """Restart the visibility timeout of a taken job. Return False if the receipt is no longer valid. Raises:
         ValueError."""
         _check_visibility(visibility_timeout)
         if (job_id := self._job_of(receipt)) is None:

@@ -56,7 +56,7 @@ def call_from_json(
     """
     if not isinstance(machine, ReplicatedMachine):
         raise NotFound(
-            f"this cluster runs {machine.name}, which is no replicated class and has no method {name[:80]!r}",
+            f"this cluster runs {machine.name}, which is not a replicated class and has no method {name[:80]!r}",
             hint="start the nodes with your class as their state machine, or ask another cluster",
         )
     method = _find(machine.schema, kind, name)
@@ -88,7 +88,7 @@ async def decode_large(machine: RaftStateMachine, decode: Callable[..., _T], *ar
 
 
 def called_method(machine: RaftStateMachine, request: Any) -> str | None:
-    """Return the name of the method that a command or query calls; None if it is no call of a replicated class.
+    """Return the name of the method that a command or query calls; None if it is not a call of a replicated class.
     ``request`` may come from ``Raft.decode_command``, which leaves a call encoded if only the leader can decode it."""
     if isinstance(request, Passed | Undecoded) and isinstance(machine, ReplicatedMachine):
         return machine.codec.named(request.body)[0]
@@ -122,7 +122,7 @@ def _find(schema: Schema, kind: str, name: str) -> Method:
 
 
 def _convert(data: Any, type_: Any) -> Any:
-    """Convert decoded JSON to ``type_``. Raises: ValueError, also if the conversion would drop a field."""
+    """Convert decoded JSON to ``type_``. Raises: ValueError, including when the conversion would drop a field."""
     try:
         value = convert(data, type_)
     except msgspec.ValidationError as error:

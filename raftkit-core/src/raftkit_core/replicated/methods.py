@@ -92,7 +92,7 @@ def _marked(method: Any, *, is_query: bool, frees_space: bool = False) -> Any:
     """Wrap ``method`` in a :class:`MarkedMethod`. Raises: ConfigError if ``method`` is not a function, or if the class
     being defined already has a command or query of that name."""
     if not hasattr(method, "__code__"):
-        raise ConfigError(f"{method!r} is no method", hint="write @command or @query directly above its def")
+        raise ConfigError(f"{method!r} is not a method", hint="write @command or @query directly above its def")
     namespace = sys._getframe(2).f_locals
     if isinstance(namespace.get(method.__name__), MarkedMethod):
         raise ConfigError(f"{method.__qualname__} is defined twice", hint="give one of them another name")

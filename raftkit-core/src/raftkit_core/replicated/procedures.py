@@ -26,7 +26,7 @@ def procedure(method: Callable[Concatenate[S, P], Coroutine[Any, Any, R]]) -> Ca
     method may await only calls of replicated objects. It cannot read the state, and it is not atomic.
     """
     if not inspect.iscoroutinefunction(method):
-        raise ConfigError(f"{method!r} is no async method", hint="write @procedure directly above its async def")
+        raise ConfigError(f"{method!r} is not an async method", hint="write @procedure directly above its async def")
 
     @wraps(method)
     def begin(instance: S, /, *args: P.args, **kwargs: P.kwargs) -> Call[R]:

@@ -19,7 +19,7 @@ class CatchUp:
     def __init__(self, engine: Engine, now: float) -> None:
         self._engine = engine
         self.limit = max(engine.config.storage_stall_timeout, engine.config.election_timeout_max)
-        """Seconds for which a sound node may lack a committed entry."""
+        """Seconds for which a healthy node may lack a committed entry."""
         self._awaited: deque[tuple[int, float]] = deque(maxlen=SAMPLES_MAX)
         """Commit indexes that are not applied yet, each with the last time at which it was the leader's."""
         self._current_at = float("-inf")

@@ -3,7 +3,7 @@
 Clients see log indexes as revisions, and use them in watches and in ``if_revision``. The former cluster may have got
 further than the restored data, and clients may still hold its revisions. So the first node continues at an index
 derived from the wall clock, which is higher than any cluster gets by writing. Later leaders can also tell from the
-index when the cluster began.
+index when the cluster was created.
 
 The index only ever jumps forward, and only on a node that is the sole voter.
 """

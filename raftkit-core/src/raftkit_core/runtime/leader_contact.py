@@ -1,4 +1,4 @@
-"""Notices that this node has lost contact with its cluster, so that callers do not wait here in vain.
+"""Notices that this node has lost contact with its cluster, so that callers do not keep waiting here.
 
 A follower that is cut off sees no changes, which to a watch looks like an idle cluster. So, with heartbeats enabled, a
 waiting caller gets ``QuorumNotEnough`` after at most ``WATCH_TIMEOUTS`` election timeouts without a leader, at its next

@@ -1,4 +1,4 @@
-"""Raises an alarm when this node meets a second cluster with the same name.
+"""Detects a split brain: raises an alarm when this node meets a second cluster with the same name.
 
 That happens when the node that created the cluster loses its data and creates the cluster again; both clusters may then
 accept writes. The alarm only informs operators and never changes the node's state. At most ``ALARMS_KEPT`` alarms are

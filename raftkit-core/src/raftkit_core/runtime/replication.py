@@ -314,8 +314,8 @@ class ReplicationStream:
     # --- snapshots --------------------------------------------------------------------------------------------------
 
     def snapshot_failed(self, command: ReplicateSnapshot, error: BaseException) -> None:
-        """Report a failed snapshot transfer after a back-off. The engine then decides anew what to send; a new transfer
-        uses the newest snapshot."""
+        """Report a failed snapshot transfer after a back-off. The engine then decides again what to send; a new
+        transfer uses the newest snapshot."""
         if self._closed:
             return
         self._peers.failed(self.target, error)

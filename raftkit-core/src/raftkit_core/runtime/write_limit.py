@@ -160,7 +160,7 @@ class WriteLimit:
             return True
 
     def _always_passes(self, payload: bytes) -> bool:
-        """Whether ``payload`` is accepted even without space: it is no new command, or one that frees space."""
+        """Whether ``payload`` is accepted even without space: it is not a new command, or one that frees space."""
         body = self._new_command(payload)
         try:
             return body is None or self._machine.frees_space(self._machine.codec.decode_command(body))

@@ -370,7 +370,7 @@ class Forwarder:
         if not nodes.configs:
             return ForwardToLeader(
                 f"{self._core.engine.config.id} belongs to no cluster yet",
-                hint="see raftkit status; a new cluster is begun with raftkit cluster init, or initialize()",
+                hint="see raftkit status; bootstrap a new cluster with raftkit cluster init, or initialize()",
             )
         if isinstance(error, Unreachable) and self._core.engine.hears_leader(self._core.clock.monotonic()):
             return QuorumNotEnough(

@@ -132,7 +132,7 @@ class ServiceHost:
     async def ask(self, node: NodeId, operation: msgspec.Struct, timeout: float = WRITE_TIMEOUT) -> Any:
         """Run ``operation`` on the member ``node``, which may be this node, with one attempt.
 
-        Raises: Unreachable; OutcomeUnknown; ForwardToLeader if ``node`` is no member; the operation's own errors.
+        Raises: Unreachable; OutcomeUnknown; ForwardToLeader if ``node`` is not a member; the operation's own errors.
         """
         return await self._forwarder.ask(node, operation, timeout)
 

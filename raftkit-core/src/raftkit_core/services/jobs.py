@@ -86,5 +86,7 @@ async def _called(function: Callable[[], Awaitable[None]]) -> None:
 def checked(function: F) -> F:
     """Raises: PluginError if a program has passed the result of a call, where the function itself is wanted."""
     if not callable(function):
-        raise PluginError(f"{function!r} is no function", hint="pass the function or class itself, without calling it")
+        raise PluginError(
+            f"{function!r} is not a function", hint="pass the function or class itself, without calling it"
+        )
     return function

@@ -50,7 +50,7 @@ PROBATION_SECONDS = 60.0
 PROBATION_GROWTH = 4
 PROBATION_SECONDS_MAX = 4 * 3600.0
 PROBATION_HALF_LIFE_SECONDS = 600.0
-"""The next probation halves in each such time without a fault. It must grow at all because a node may seem sound
+"""The next probation halves in each such time without a fault. It must grow at all because a node may seem healthy
 between rare writes, and so reset the back-off of ``LeaderPreference``."""
 SLOW_DISK_RATIO = 5
 """A disk is much slower than another if its writes take so many times as long, and over a heartbeat interval."""
@@ -80,7 +80,8 @@ class LeaderFaults:
         self._disk = core.disk_speed
         self._checked_sample_at = float("-inf")
         self._recovered_below: float | None = None
-        """After giving way for its disk, the node stays on probation until its writes take less than this."""
+        """After giving up leadership because of its disk, the node stays on probation until its writes take less than
+        this."""
         host.run(self._run, "leader-faults")
 
     @property
@@ -211,7 +212,7 @@ class LeaderFaults:
             self._recovered_below = max(engine.config.heartbeat_interval, SLOW_DISK_RATIO * theirs) / 2
 
     async def _healthy_voters(self, index: int) -> dict[NodeId, StateReport]:
-        """The reports of the other voters that are sound, and have promptly applied the entry at ``index``."""
+        """The reports of the other voters that are healthy, and have promptly applied the entry at ``index``."""
         voters = [each for each in self._engine.effective.voter_ids if each != self._host.node_id]
         reports = await asyncio.gather(*(self._report_of(each, index) for each in voters))
         return {

@@ -53,7 +53,7 @@ class LeaderLink:
         failures = [each for each in self._results if each is not None]
         if len(failures) < FAILURES_MIN or self.probed_leader != self._core.engine.known_leader:
             return None
-        is_steady = set(islice(self._results, len(failures))) == {failures[0]}  # later ones pass once it is mended
+        is_steady = set(islice(self._results, len(failures))) == {failures[0]}  # later ones pass once it is fixed
         return failures[0] if is_steady else LOSSY
 
     async def _run(self) -> None:

@@ -60,8 +60,8 @@ class Leadership:
 
     def steady_since(self) -> float | None:
         """Since when, by ``host.now()``, this node has had a quorum without a gap or a pause of its process; None if it
-        has none now. Before that time, a client may have tried in vain to reach this node, so its silence proves
-        nothing."""
+        has none now. Count a client's silence only from that time, because it may have failed to reach this node
+        before."""
         return self._core.leading.follow(self._core.clock.monotonic()) if self.is_current else None
 
     def cluster_time_ms(self) -> int:
@@ -212,7 +212,7 @@ class _Watcher:
 TOKENS_TIMEOUT = 5.0
 LEADERSHIP_RETRY_SECONDS = 0.05
 INTERIM_TIMEOUTS = 3
-"""For this many election timeouts, a new leader with priority 0 expects to hand over, and begins no job."""
+"""For this many election timeouts, a new leader with priority 0 expects to transfer leadership, and starts no job."""
 
 
 def _is_interim(core: LeaderView, now: float) -> bool:

@@ -38,7 +38,7 @@ log = logging.getLogger("raftkit.runtime")
 SETTLING_SECONDS = 60.0
 """Seconds for which the leader waits before it raises the feature version of one of raftkit's own state machines, once
 every member supports the next version, unless a caller needs it earlier. Until then, a node that fails after its
-upgrade can go back to its former release."""
+upgrade can be downgraded to its former release."""
 RAISE_SECONDS = 5.0
 """Timeout in seconds for each step of raising a feature version; a failed attempt is retried."""
 LEVEL_POLL_SECONDS = 0.02
@@ -168,7 +168,7 @@ class LevelRaising:
 
     def _has_settled_earlier(self, level: int | None) -> bool:
         """Whether the wait for ``level`` of the system machine, begun by an earlier process of the only member, is
-        over. During an alarm it begins anew, because the snapshot that follows would make a wrong state permanent."""
+        over. During an alarm it starts again, because the snapshot that follows would make a wrong state permanent."""
         core, since = self._core, self._settling_since(level)
         if since is None or not core.leads_alone or core.clock.wall() - since < SETTLING_SECONDS:
             return False

@@ -375,7 +375,7 @@ class MembershipChanges:
                 if (alarm := self._core.found_wrong(promoted)) is not None:
                     raise ChangeMembershipError(
                         f"{promoted} cannot become a voter: {alarm}; nothing was changed",
-                        hint='mend it or replace its data first; see "Divergence" in the manual',
+                        hint='fix it or replace its data first; see "Divergence" in the manual',
                     )
             if self.before_change is not None:
                 added, removed = result.nodes.keys() - before.nodes.keys(), before.nodes.keys() - result.nodes.keys()
@@ -509,7 +509,7 @@ class MembershipChanges:
     async def _set_client_address(self, operation: SetClientAddress, timeout: float) -> ClientAddressSet:
         """Leader only: set the client address of a member, if the membership has none.
 
-        Raises: as change_membership; ChangeMembershipError if the node is no member.
+        Raises: as change_membership; ChangeMembershipError if the node is not a member.
         """
         self.check_leader()
         node_id = operation.node_id

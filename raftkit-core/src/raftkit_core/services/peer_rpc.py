@@ -265,7 +265,7 @@ class PeerService:
         me = self._identity.current
         if me.needs_rejoin:
             raise NeedsRejoin(
-                f"{me.node_id} must not begin a cluster: {me.needs_rejoin}",
+                f"{me.node_id} must not bootstrap a cluster: {me.needs_rejoin}",
                 hint=f"ask a node that has the data: raftkit -e URL member rejoin {me.node_id}",
             )
 
@@ -443,7 +443,7 @@ class PeerService:
         return offset
 
     def _refuse_snapshot(self, peer: PeerIdentity, error: StorageError) -> None:
-        """An unfinished snapshot is no part of this node's data, so the node goes on, and the leader tries again."""
+        """An unfinished snapshot is not part of this node's data, so the node goes on, and the leader tries again."""
         if self.refused_snapshot is None:
             log.warning("a snapshot from %s is refused: %s", peer.node_id, error.message)
         self.refused_snapshot = error.message

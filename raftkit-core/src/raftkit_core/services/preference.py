@@ -1,4 +1,4 @@
-"""Transfers the leadership to the sound voter with the highest priority. Elections know nothing of priorities."""
+"""Transfers the leadership to the healthy voter with the highest priority. Elections know nothing of priorities."""
 
 from __future__ import annotations
 
@@ -20,16 +20,17 @@ from raftkit_core.util.timeouts import in_step, until_set
 log = logging.getLogger("raftkit.runtime")
 
 STABLE_SECONDS = 10.0
-"""A voter must be sound for this long before it takes over, unless the leader's priority is 0."""
+"""A voter must be healthy for this long before it takes over, unless the leader's priority is 0."""
 PROVEN_SECONDS = 60.0
-"""Until a voter has led for this long, each handover to it doubles the pause before the next."""
+"""Until a voter has led for this long, each transfer to it doubles the pause before the next."""
 TRANSFER_BACKOFF_SECONDS_MAX = 600.0
 PRIORITY_CHECK_SECONDS = 2.0
 """How often a leader looks for a voter with a higher priority while there is none."""
 
 
 class LeaderPreference:
-    """The job that hands over to a preferred voter. It outlasts the leadership, to see whether that voter lasts."""
+    """The job that transfers leadership to a preferred voter. It keeps running after that, to see whether that voter
+    stays leader."""
 
     def __init__(
         self,
@@ -50,7 +51,7 @@ class LeaderPreference:
         self._leaving = leaving
         self._events = events
         self._pauses: dict[NodeId, tuple[float, float]] = {}
-        """The time of the last handover to each voter that has not lasted yet, and the length of the pause after it."""
+        """The time of the last transfer to each voter that has not lasted yet, and the length of the pause after it."""
         host.run(self._run, "preference")
 
     async def _run(self) -> None:
@@ -95,7 +96,7 @@ class LeaderPreference:
         engine = self._engine
         if engine.effective.nodes[self._host.node_id].priority > 0:
             return STABLE_SECONDS
-        # The previous leader may have handed over because it is shutting down, so do not hand back at once.
+        # The previous leader may have transferred leadership because it is shutting down, so do not return it at once.
         previous = engine.log_id_at(index_of(engine.noop_log_id) - 1)
         may_be_stopping = previous is not None and previous.leader_id.node_id == voter
         return 2 * engine.config.election_timeout_max if may_be_stopping else 0.0
@@ -104,7 +105,7 @@ class LeaderPreference:
         timeout = 2 * self._engine.config.election_timeout_max
         _, pause = self._pauses.get(target, (0.0, max(self._stable_after(target), timeout)))
         self._pauses[target] = self._host.now(), min(2 * pause, TRANSFER_BACKOFF_SECONDS_MAX)
-        text = f"hands over to {target}, which has a higher priority"
+        text = f"transfers leadership to {target}, which has a higher priority"
         log.info("node %s %s", self._host.node_id, text)
         self._events.add("leader", text)
         with suppress(RaftError):

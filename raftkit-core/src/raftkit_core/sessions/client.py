@@ -230,7 +230,7 @@ class ClientSession(ABC):
         raise ConfigError(f"a {type(self).__name__} has no read()", hint="use a node or a client")
 
     def watch_query(self, query: Any, consistency: AnyReadPolicy | None = None) -> AsyncIterator[Any]:
-        """As ``watch_query`` of the session's node or client. The watch outlasts the session."""
+        """As ``watch_query`` of the session's node or client. The watch continues after the session has ended."""
         raise ConfigError(f"a {type(self).__name__} has no watch_query()", hint="use a node or a client")
 
     async def close(self, *, timeout: float = WRITE_TIMEOUT) -> None:

@@ -18,9 +18,7 @@ T = TypeVar("T")
 
 LAST_WAIT_SECONDS = 10.0
 """How long a slow attempt is still awaited after its copy has failed for good."""
-_UNKNOWN_OUTCOME_HINT = (
-    "it may still happen, and a new call is a second write; choose a timeout that outlasts an outage"
-)
+_UNKNOWN_OUTCOME_HINT = "it may still happen, and a new call is a second write; choose a timeout longer than an outage"
 
 
 def is_result(error: RaftError) -> bool:

@@ -1,4 +1,4 @@
-"""What an export and the feed of changes give to their reader."""
+"""What an export and the change feed give to their reader."""
 
 from __future__ import annotations
 
@@ -9,8 +9,9 @@ import msgspec
 
 
 class Change(msgspec.Struct, frozen=True, gc=False):
-    """One row of an export or of the feed. ``path`` is an attribute, followed by keys. ``op`` is ``set``, ``delete``,
-    ``clear`` or ``add``, and for a deque also ``append``, ``appendleft``, ``pop``, ``popleft`` or ``keep``."""
+    """One row of an export or of the change feed. ``path`` is an attribute, followed by keys. ``op`` is ``set``,
+    ``delete``, ``clear`` or ``add``, and for a deque also ``append``, ``appendleft``, ``pop``, ``popleft`` or
+    ``keep``."""
 
     op: str
     path: tuple[Any, ...]
@@ -21,7 +22,8 @@ class ChangeSet(msgspec.Struct, frozen=True, kw_only=True):
     """All changes of one command, or a piece of an export."""
 
     cursor: str = ""
-    """``CLUSTER:INDEX``, after which the feed continues. In an export, only the last piece has it, and the index."""
+    """``CLUSTER:INDEX``, after which the change feed continues. In an export, only the last piece has it, and the
+    index."""
     index: int = 0
     method: str | None = None
     date: datetime | None = None

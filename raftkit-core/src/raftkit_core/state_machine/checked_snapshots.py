@@ -31,7 +31,8 @@ def checked_parts(state: Any, state_type: Any, on_other_types: Callable[[str], N
     """Return the encoding of ``state`` as it is now, in parts of at most 1 MiB. The first parts are empty, and stand
     for the steps of the check. ``on_other_types`` gets a description if the state would come back as other types.
 
-    Raises: StorageError, also while iterating, if the state cannot be encoded, or not be decoded as ``state_type``.
+    Raises: StorageError, at once or while iterating, if the state cannot be encoded, or not be decoded as
+    ``state_type``.
     """
     try:
         encoded = EncodedState(state)

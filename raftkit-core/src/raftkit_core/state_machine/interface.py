@@ -80,7 +80,7 @@ class MsgspecCodec:
         return (MsgspecCodec, (self.command_type, self.result_type)) if is_plain else super().__reduce__()
 
     def encode_command(self, command: Any) -> bytes:
-        """Raises: BadCommand, also if the command is nested deeper than ``MAX_COMMAND_DEPTH``."""
+        """Raises: BadCommand, including when the command is nested deeper than ``MAX_COMMAND_DEPTH``."""
         body = self._encode_and_decode(command)[0]
         if is_deeper(body, MAX_COMMAND_DEPTH):
             raise BadCommand(f"the command is nested deeper than {MAX_COMMAND_DEPTH} levels", hint="flatten it")
@@ -241,13 +241,13 @@ class RaftStateMachine(UsesDisk, ABC, Generic[BatchT, ResultsT]):
 
     - **M1** Deterministic: equal batches from equal states give equal states and results, in every process, on
       every node and at any time, however the entries are cut into batches. The codec returns what it was given, and
-      raises ``BadCommand`` for bytes that are no command.
+      raises ``BadCommand`` for bytes that are not a command.
     - **M2** ``apply`` gives exactly one result per entry of ``batch.entries``; a refusal is a ``CommandRejected`` *as a
       result*, and changes nothing. Any exception is Fatal for the node.
     - **M3** ``snapshot`` is a consistent view of the whole state at the moment it is called, and blocks neither
       ``apply`` nor ``restore``. It yields at least one chunk, each of 1 byte to 1 MiB.
     - **M4** ``restore`` replaces the whole state or nothing. For a durable machine, that includes the applied position,
-      the membership and the records, also if it crashes meanwhile. The chunks may be cut anywhere; bytes that are no
+      the membership and the records, even if it crashes meanwhile. The chunks may be cut anywhere; bytes that are not a
       whole snapshot raise ``StorageCorrupt``.
     - **M5** A durable machine stores data, applied position, membership and ``batch.seal(results)`` in one transaction.
       It is durable when ``apply`` returns, and ``applied_state`` returns what was stored last. Indexes need 64 bits.
@@ -264,7 +264,7 @@ class RaftStateMachine(UsesDisk, ABC, Generic[BatchT, ResultsT]):
       store, and may raise ``StorageError`` instead.
     - **M10** A failed write of a durable machine raises ``StorageError``, and is never a refusal. It leaves nothing of
       its batch or restore. After a failed ``apply``, every later one raises ``StorageError`` too.
-    - **M11** ``close`` is idempotent, also before ``open``. It releases the lock of this handle only, and ends every
+    - **M11** ``close`` is idempotent, even before ``open``. It releases the lock of this handle only, and ends every
       thread, file and connection. A closed durable machine raises ``StorageError`` instead of writing.
     - **M12** The state that ``open`` of a durable machine finds is durable when it returns, unless
       ``context.read_only`` is set. A killed process may have left it unsynced, and the node purges the log behind it.

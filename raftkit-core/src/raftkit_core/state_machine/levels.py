@@ -174,7 +174,7 @@ class Levels:
     def _declare(self, level: int, addition: Any) -> None:
         if not isinstance(addition, tuple):
             if not isinstance(addition, type | Enum):
-                raise self._wrong(f"names {addition!r}, which is no type, enum member or (type, 'field')")
+                raise self._wrong(f"names {addition!r}, which is not a type, enum member or (type, 'field')")
             self._new[addition] = level
             return
         if len(addition) not in (2, 3) or not isinstance(addition[0], type):
@@ -184,11 +184,11 @@ class Levels:
         fields = {field.name: field for field in getattr(info, "fields", ())}
         if gained:
             if name not in fields:
-                raise self._wrong(f"names {type_.__name__}.{name}, which is no field")
+                raise self._wrong(f"names {type_.__name__}.{name}, which is not a field")
             self._widenings |= {_Widening(type_, name, each): level for each in _members_in(gained[0])}
             return
         if name not in fields or fields[name].required:
-            raise self._wrong(f"names {type_.__name__}.{name}, which is no field with a default")
+            raise self._wrong(f"names {type_.__name__}.{name}, which is not a field with a default")
         if getattr(info, "forbid_unknown_fields", False):
             raise self._wrong(
                 f"names {type_.__name__}.{name}, but {type_.__name__} forbids unknown fields: older code could not"
@@ -205,7 +205,7 @@ class Levels:
         """Check that this code is new enough to apply the log of a cluster that runs version ``level`` of the machine.
         Raises: LevelMismatch."""
         if level > self.newest:
-            back = f"; to take it back on all nodes, keep its level: new_in = {self._declaration(level - 1, [])}"
+            back = f"; to roll it back on all nodes, keep its level: new_in = {self._declaration(level - 1, [])}"
             raise LevelMismatch(
                 f"{self.name} is at level {level}, this code knows up to {self.newest}",
                 hint="start the newer code that the cluster runs" + back * self._is_editable,

@@ -93,7 +93,7 @@ def translate_error(error: Exception, location: Path | str, *, subject: str, ver
     elif cause in (errno.EIO, errno.EFBIG, errno.EMFILE, "SQLITE_IOERR"):
         hint = "look at the system log for disk errors and limits, then restart the node"
     elif cause in ("SQLITE_ERROR", "SQLITE_CONSTRAINT"):
-        hint = "if the adapter is your own, mend its SQL: a restart alone would meet the same error"
+        hint = "if the adapter is your own, fix its SQL: a restart alone would meet the same error"
     else:
         hint = "check the disk or server that holds it, then restart the node"
     return StorageError(text, subject=subject, verb=verb, hint=hint)
@@ -118,7 +118,7 @@ def malformed_error(location: Path | str, *, subject: str, verb: str, what: str)
 
 
 def is_unreadable(error: BaseException) -> TypeGuard[StorageError]:
-    """Whether a read has failed because of the stored bytes or a bad sector, so that writing them anew may help."""
+    """Whether a read has failed because of the stored bytes or a bad sector, so that rewriting them may help."""
     is_bad_sector = isinstance(error.__cause__, OSError) and error.__cause__.errno == errno.EIO
     return isinstance(error, StorageCorrupt) or (isinstance(error, StorageError) and is_bad_sector)
 

@@ -94,7 +94,7 @@ class RaftLogStorage(UsesDisk, ABC):
     - **L9** Damage, a missing entry included, is found when read (a checksum per entry) and is a ``StorageCorrupt``,
       never an absent entry, never a default vote.
     - **L10** ``committed`` may lag and may be lost; it is never ahead of the durable log.
-    - **L11** ``close`` is idempotent, also before ``open``. It waits for a write in progress, releases the lock of this
+    - **L11** ``close`` is idempotent, even before ``open``. It waits for a write in progress, releases the lock of this
       handle only, and ends every thread, file and connection. A closed handle raises ``StorageError``.
     - **L12** If ``context.creates`` is False, ``open`` creates no store: where there is none, it returns None or raises
       ``StorageError``. An existing store opens as usual.

@@ -81,7 +81,7 @@ class StoreLock:
         self.notes = _read_notes(self.descriptor)
 
     def save_notes(self, notes: dict[str, Any], *, sync: bool = False) -> None:
-        """Keep a little JSON data (about 200 bytes) in the lock file for the next holder, also across a crash. With
+        """Keep a little JSON data (about 200 bytes) in the lock file for the next holder, even across a crash. With
         ``sync`` it survives a power loss too. If it cannot be written, the next holder finds no notes."""
         notice_fork()
         fd = self.descriptor

@@ -98,7 +98,7 @@ def check_fits(promised: SnapshotMeta, found: SnapshotMeta) -> None:
 def check_snapshot_id(snapshot_id: str) -> None:
     """Raises: StorageCorrupt if ``snapshot_id`` is invalid. The id is checked because it is used as a file name."""
     if not is_snapshot_id(snapshot_id):
-        raise _corrupt(f"{snapshot_id[:80]!r} is no snapshot id: 1 to 64 of [0-9a-f-]")
+        raise _corrupt(f"{snapshot_id[:80]!r} is not a snapshot id: 1 to 64 of [0-9a-f-]")
 
 
 async def encode_snapshot(header: SnapshotHeader, system: bytes, machine: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
@@ -124,7 +124,7 @@ async def encode_snapshot(header: SnapshotHeader, system: bytes, machine: AsyncI
 class SnapshotDecoder:
     """Verifies an encoded snapshot while its bytes arrive in pieces of any size, and extracts the state machine's data.
 
-    Only after :meth:`finish` is the whole container known to be sound.
+    Only after :meth:`finish` is the whole container known to be intact.
     """
 
     def __init__(self) -> None:

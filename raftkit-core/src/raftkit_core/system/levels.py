@@ -426,8 +426,8 @@ class ClusterLevels:
         )
         if name in self._stored_types or self.stored_types_of(peer) != OLDER.stored_types:
             hint = (
-                "give both nodes the same run_on and since. Found a cluster with one release of the class, and deploy"
-                " edits only when raftkit status shows the level that since names"
+                "give both nodes the same run_on and since. Bootstrap a cluster with one release of the class, and"
+                " deploy edits only when raftkit status shows the level that since names"
             )
         elif values := self.other_values([peer]):
             return LevelMismatch(f"{name}: {values}", hint="give all nodes the same value")

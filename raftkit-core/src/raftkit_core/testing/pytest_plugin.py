@@ -62,7 +62,7 @@ _CHECKS = {
     "log": ("committed entries kept Raft's rules", "nothing was committed"),
     "results": ("commands had the same result wherever they were applied", "no command was applied on two nodes"),
     "states": ("states equalled that of another node", "no two nodes had a digest of the same entry"),
-    "linearizability": ("operations on keys were linearizable", "it judges only the calls of client(name), for keys"),
+    "linearizability": ("operations on keys were linearizable", "it checks only the calls of client(name), for keys"),
 }
 """For each key of ``Simulation.checked``: what its number counts, and why it may be missing."""
 
@@ -130,7 +130,7 @@ def pytest_terminal_summary(terminalreporter: Any) -> None:
 
 
 def _list_checks(terminalreporter: Any) -> None:
-    """Say how much each check has judged in the simulated clusters of the tests that have passed."""
+    """Say how much each check has covered in the simulated clusters of the tests that have passed."""
     passed = terminalreporter.stats.get("passed", ())
     clusters = [report.raftkit_checked for report in passed if hasattr(report, "raftkit_checked")]
     if not clusters:

@@ -61,8 +61,8 @@ def rehearse(kind: type[R], *, step_ms: int = 1000, level: int | None = None) ->
 def advance(app: Replicated, *unnamed: Never, seconds: float = 0, ms: float = 0) -> None:
     """Move the clock of an object from :func:`rehearse` forward without sleeping, and fire the timers that become due.
 
-    Each timer's command sees its own due time, and is checked like any other command. Raises: AssertionError, also if
-    such a command raises; ConfigError; TypeError.
+    Each timer's command sees its own due time, and is checked like any other command. Raises: AssertionError, including
+    when such a command raises; ConfigError; TypeError.
     """
     check_delay("advance", unnamed, seconds, ms)
     rehearsal = vars(app)["_raftkit"].connection
@@ -140,7 +140,7 @@ class Rehearsal:
             with _sets_as(_Backwards, function):
                 expected = self._apply(other, body)
         finally:
-            self._other = self._copy()  # also after a failure, or the next command would be blamed for the difference
+            self._other = self._copy()  # even after a failure, or the next command would be blamed for the difference
         if repr(result) != repr(expected):
             raise AssertionError(f"{name} gives {result!r} on one node and {expected!r} on another; {RUN_ON_ADVICE}")
         if self.machine.digest() != other.digest() or _keys(self.machine) != _keys(other):

@@ -131,8 +131,8 @@ class Announcement(msgspec.Struct, frozen=True, kw_only=True):
 class AnnounceResponse(msgspec.Struct, frozen=True, kw_only=True):
     """The response to an :class:`Announcement`: who answers, and whom it knows as leader.
 
-    ``trace`` says why the responder must not begin a cluster, and ``refusal`` why the announced node is refused. Only
-    the leader sets ``waiting``: why the node is not ready yet or, if it is leaving, why it should not stop yet.
+    ``trace`` says why the responder must not bootstrap a cluster, and ``refusal`` why the announced node is refused.
+    Only the leader sets ``waiting``: why the node is not ready yet or, if it is leaving, why it should not stop yet.
     """
 
     node_id: NodeId
@@ -153,7 +153,7 @@ class AnnounceResponse(msgspec.Struct, frozen=True, kw_only=True):
 
 class DiscoveredNode(msgspec.Struct, frozen=True, kw_only=True):
     """The node at one ``address`` of a seed. ``node`` has its advertised addresses and tags, as ``initialize`` needs
-    them. ``trace`` says why it must not begin a cluster, and ``error`` why it gave no usable response."""
+    them. ``trace`` says why it must not bootstrap a cluster, and ``error`` why it gave no usable response."""
 
     address: str
     id: NodeId | None = None
@@ -184,7 +184,7 @@ class MemberHealth(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Applicant(msgspec.Struct, frozen=True, kw_only=True):
-    """A node that announced itself recently and is no member yet, with the reason if it is refused."""
+    """A node that announced itself recently and is not a member yet, with the reason if it is refused."""
 
     id: NodeId
     peer: str

@@ -8,7 +8,7 @@ from raftkit_core.types.metrics import IndexStats
 
 
 class AppliedEffect(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The changes of a command, as the log has them. An empty ``value`` ends a feed that does not follow."""
+    """The changes of a command, as the log has them. An empty ``value`` ends a change feed that does not follow."""
 
     cluster: str
     revision: int
@@ -18,13 +18,13 @@ class AppliedEffect(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class StateSizes(msgspec.Struct, frozen=True):
-    """The number of items in each attribute; None for one that is no collection."""
+    """The number of items in each attribute; None for one that is not a collection."""
 
     attributes: dict[str, int | None]
     indexes: list[IndexStats] = []
     """Those that the class declares on the node that has answered."""
     index_examples: list[str] = []
-    """For each index, a sentence with the keys of one duplicate, and one on a left-out record."""
+    """For each index, a sentence with the keys of one duplicate, and one on an unindexed record."""
 
 
 class StateValue(msgspec.Struct, frozen=True):
@@ -68,7 +68,7 @@ class CorrectionPreview(msgspec.Struct, frozen=True):
     json: str | None
     """The value at the path."""
     refreshed: str | None
-    """The whole record as JSON, if its code has derived other fields anew."""
+    """The whole record as JSON, if its code has derived other fields again."""
     record: bytes | None
     """The whole record in its stored form; None if it is deleted."""
 

@@ -31,7 +31,7 @@ def parse_log_id(text: str) -> LogId:
     """The inverse of ``str(log_id)``. Raises: ValueError."""
     found = re.fullmatch(LOG_ID_PATTERN, text)
     if found is None:
-        raise ValueError(f"{text[:100]!r} is no log id")
+        raise ValueError(f"{text[:100]!r} is not a log id")
     return LogId(LeaderId(int(found[1]), found[2]), int(found[3]))
 
 

@@ -39,7 +39,7 @@ class Node(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def priority(self) -> int:
-        """From 0 to 100, by default 1. The sound voter with the highest priority leads."""
+        """From 0 to 100, by default 1. The healthy voter with the highest priority leads."""
         return PRIORITIES.get(self.tags.get(SET_PRIORITY_TAG, self.tags.get(PRIORITY_TAG, "")), 1)
 
     def with_store_of(self, known: Node) -> Node:
@@ -119,7 +119,7 @@ class Membership(msgspec.Struct, frozen=True):
         return any(node_id in config for config in self.configs)
 
     def preferred_to(self, node_id: NodeId) -> list[NodeId]:
-        """The voters with a higher priority than the voter ``node_id``; none if that is no voter."""
+        """The voters with a higher priority than the voter ``node_id``; none if that is not a voter."""
         if not self.is_voter(node_id):
             return []
         return [voter for voter in self.voter_ids if self.nodes[voter].priority > self.nodes[node_id].priority]
@@ -221,7 +221,7 @@ class ReplaceAllNodes(msgspec.Struct, frozen=True, tag="ReplaceAllNodes"):
 
 class ReplaceLearner(msgspec.Struct, frozen=True):
     """Replace the whole record of a learner, including its store id. The change is refused for a voter. Only autopilot
-    makes it, so it is no part of ``ChangeMembers``, which is sent between nodes."""
+    makes it, so it is not part of ``ChangeMembers``, which is sent between nodes."""
 
     id: NodeId
     node: Node

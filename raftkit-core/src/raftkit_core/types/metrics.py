@@ -93,7 +93,7 @@ class RaftServerMetrics(msgspec.Struct, frozen=True):
 
 
 class NodeEvent(msgspec.Struct, frozen=True):
-    """An event on a node. ``number`` grows with every event, also across restarts.
+    """An event on a node. ``number`` grows with every event, even across restarts.
 
     ``kind``: role, leader, election, membership, snapshot, stall, divergence, space, damage, autopilot or fatal.
     ``at_ms`` is the node's own wall clock.

@@ -127,7 +127,7 @@ class Evicted(msgspec.Struct, frozen=True, array_like=True):
 
 
 class AcquireLock(msgspec.Struct, frozen=True, array_like=True, tag="enter_place"):
-    """Request a lock in a client session. Result: ``Entered``, also for a retry."""
+    """Request a lock in a client session. Result: ``Entered``, even for a retry."""
 
     enter: Enter
     once: SessionSerial

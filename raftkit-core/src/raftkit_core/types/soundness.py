@@ -1,7 +1,7 @@
 """The one verdict on a member, which health, readiness, autopilot and backups share.
 
-A member is *sound* if :func:`flaws` finds nothing. Each node measures its own :class:`Vitals`. Whoever knows more, such
-as that the node does not answer, replaces those fields before asking for the verdict.
+A member is healthy (*sound*, in some names) if :func:`flaws` finds nothing. Each node measures its own :class:`Vitals`.
+Whoever knows more, such as that the node does not answer, replaces those fields before asking for the verdict.
 
 Further flaws concern only leadership. A node that has them may still serve reads, vote, and give a backup.
 """
@@ -40,7 +40,7 @@ STATE_MACHINE = "state machine"
 
 
 class Vitals(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What is known of one member. The defaults are those of a sound one."""
+    """What is known of one member. The defaults are those of a healthy one."""
 
     is_reachable: bool = True
     """Whether it has been in contact with the leader, or as leader with a quorum, within an election timeout."""
@@ -56,8 +56,8 @@ class Vitals(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Whether the leader refuses writes for lack of space. A full disk then sets no member apart, and all must stay
     ready for reads and deletions."""
     applies_slowly: bool = False
-    """Whether its state machine has lately needed over half of ``storage_stall_timeout_ms`` for a batch. That is no
-    flaw, but a leader that is slow too gains nothing by handing over to it."""
+    """Whether its state machine has lately needed over half of ``storage_stall_timeout_ms`` for a batch. That is not
+    a flaw, but a leader that is slow too gains nothing by transferring leadership to it."""
     leader_fault: str | None = None
     """What it has found that keeps ``faulty_leader`` from serving. That leader may be the member itself."""
     faulty_leader: str | None = None
@@ -72,14 +72,14 @@ class Vitals(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class Flaw(NamedTuple):
-    """One reason why a member is not sound. ``text`` follows the member's id in a sentence."""
+    """One reason why a member is not healthy. ``text`` follows the member's id in a sentence."""
 
     kind: Literal["lost", "unreachable", "damaged", "diverged", "stalled", "full", "behind", "leader", "gave_way"]
     text: str
 
 
 def flaws(vitals: Vitals, *, as_leader: bool = False) -> list[Flaw]:
-    """Return what keeps a member from being sound, causes before their effects. ``as_leader`` adds the flaws that
+    """Return what keeps a member from being healthy, causes before their effects. ``as_leader`` adds the flaws that
     concern only leadership."""
     found = []
     if vitals.has_lost_log:

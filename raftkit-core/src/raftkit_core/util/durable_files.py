@@ -72,7 +72,7 @@ def sync_folder(folder: Path) -> None:
 def make_durable_folder(folder: Path) -> None:
     """Create ``folder`` and its missing parents. Only ``folder`` itself gets mode 0700.
 
-    Its path and the names in it are durable afterwards, also if a killed process has made them and not synced them.
+    Its path and the names in it are durable afterwards, even if a killed process has made them and not synced them.
     """
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     folder = folder.resolve()

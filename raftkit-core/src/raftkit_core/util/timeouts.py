@@ -36,7 +36,7 @@ async def within(awaitable: Awaitable[T], seconds: float, what: str, *, cleanup_
         cleanup_seconds = GRACE_SECONDS
     finally:
         late = not future.done()
-        future.add_done_callback(forget)  # also if the caller is cancelled just as the result arrives
+        future.add_done_callback(forget)  # even if the caller is cancelled just as the result arrives
         if late:
             future.cancel()
             await asyncio.wait([future], timeout=cleanup_seconds)

@@ -140,8 +140,8 @@ def status_of(error: BaseException) -> int:
 
 
 def node_status_of(error: BaseException) -> int:
-    """Return the status of an error on a node's own routes. A bug in a method is no failure of the node, so it gets the
-    status of a refusal."""
+    """Return the status of an error on a node's own routes. A bug in a method is not a failure of the node, so it gets
+    the status of a refusal."""
     if not isinstance(error, RaftError) and isinstance(error.__cause__, errors.CommandRejected):
         error = error.__cause__
     for cls in type(error).__mro__:

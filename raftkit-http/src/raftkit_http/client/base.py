@@ -153,7 +153,7 @@ class HttpClusterClient(WriteCalls, ReadCalls, KeyCalls, DataCalls, ClusterClien
     Use it as ``async with HttpClusterClient(["http://127.0.0.1:7401"]) as client``.
 
     Raises:
-        ConfigError: an endpoint is no ``http://host:port``, the timeout is not positive, or the token is malformed.
+        ConfigError: an endpoint is not an ``http://host:port``, the timeout is not positive, or the token is malformed.
     """
 
     supports_if_membership = True

@@ -283,7 +283,7 @@ async def _keep_to_group(
 
 
 def no_redirects() -> aiohttp.TraceConfig:
-    """Makes a session refuse redirects, also for WebSockets, where aiohttp has no option for it."""
+    """Makes a session refuse redirects, even for WebSockets, where aiohttp has no option for it."""
     trace = aiohttp.TraceConfig()
     trace.on_request_redirect.append(_refuse_redirect)
     return trace
@@ -414,7 +414,7 @@ def decode_answer(response: aiohttp.ClientResponse, body: bytes, into: type[T]) 
     status = response.status
     if (refusal := _refusal_of_size(status, body)) is not None:
         return Answer(None, refusal)
-    reason = f"HTTP {status}, which is no answer of a raftkit node"
+    reason = f"HTTP {status}, which is not a response from a raftkit node"
     # After a redirect or a 4xx error the request had no effect. After any other status it may have had one.
     if 300 <= status < 500 and status != 408:
         raise NotSent(reason) from failure

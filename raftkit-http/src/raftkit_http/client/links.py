@@ -44,7 +44,7 @@ def refusal_of(status: int) -> NoUpgrade:
 
 
 class Link(Protocol):
-    """An open connection. Its owner must close it, also after it has reported that it is lost."""
+    """An open connection. Its owner must close it, even after it has reported that it is lost."""
 
     def send(self, frame: bytes) -> None:
         """Send a frame. The caller must limit the number of unanswered bytes."""

@@ -28,7 +28,7 @@ class PatientQuery:
     def exchange(
         self, endpoint: str, outgoing: Outgoing, into: type[T], timeout: float, share: float
     ) -> Awaitable[Answer[T]]:
-        """As ``exchange``, but the ``share`` of the time begins anew whenever the node says that the query runs."""
+        """As ``exchange``, but the ``share`` of the time restarts whenever the node says that the query runs."""
 
         async def stay(response: Awaitable[Answer[T]]) -> Answer[T]:
             answer: Answer[T] | None = await hedged(response, lambda: self.silence(endpoint, share), share / 2)

@@ -26,7 +26,7 @@ class DetachedResolver(AbstractResolver):
             except OSError as error:
                 found.set_exception(error)
             except UnicodeError:
-                found.set_exception(socket.gaierror(socket.EAI_NONAME, "this is no valid host name"))
+                found.set_exception(socket.gaierror(socket.EAI_NONAME, "this is not a valid host name"))
 
         try:
             threading.Thread(target=work, name="raftkit-resolver", daemon=True).start()

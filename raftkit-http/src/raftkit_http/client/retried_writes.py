@@ -44,8 +44,8 @@ log = logging.getLogger("raftkit")
 SESSION_FRESH_SECONDS = 10.0
 """A session takes new writes for this long after its last renewal."""
 EXTRA_TTL_SECONDS_MAX = 60.0
-"""The cluster keeps the session longer by the client's timeout, but by at most this. It need not outlast an outage of
-the cluster, because a new leader gives every session its full time to live."""
+"""The cluster keeps the session longer by the client's timeout, but by at most this. It need not be longer than an
+outage of the cluster, because a new leader gives every session its full time to live."""
 LOOK_SECONDS = 1.0
 """The interval at which a session checks whether it is still needed."""
 SESSION_RETRY_SECONDS = 1.0

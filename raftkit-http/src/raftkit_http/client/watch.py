@@ -263,7 +263,7 @@ class Follower:
                 if response.status != 200 or response.content_type != "text/event-stream":
                     async with asyncio.timeout(seconds):
                         answer = await answer_of(response, dict)
-                    raise answer.error or Lost("the answer is no event stream")
+                    raise answer.error or Lost("the answer is not an event stream")
                 self.adopt_cluster(response.headers.get(CLUSTER_HEADER, ""))
                 decoder, began = SseDecoder(), self._now()
                 self._begun, self._is_greeted = [], False
@@ -289,7 +289,7 @@ class Follower:
             raise
 
     def adopt_cluster(self, cluster_id: str) -> None:
-        """Note the watch's cluster. Only a query may continue in another one, where it begins anew."""
+        """Note the watch's cluster. Only a query may continue in another one, where it starts again."""
         if cluster_id.isascii() and cluster_id.isalnum():
             if self._cluster_id not in ("", cluster_id):
                 self._next = None

@@ -100,7 +100,7 @@ async def post_range(call: Call) -> web.Response:
     await call.reserve(min(most_result_bytes(query, call.raft.config), MAX_LIST_BYTES))
     result = await _read_whole(call, query, revision)
     call.require_response_budget()  # again, because many reads may have ended at the same moment
-    # As in etcd, the header has the current revision, also if an earlier one was read.
+    # As in etcd, the header has the current revision, even if an earlier one was read.
     return _respond(call, result, result.revision if revision is None else applied_revision(call.raft))
 
 

@@ -3,7 +3,7 @@
 Each JSON document is one HTTP chunk, because clients decode chunk by chunk. The events of one revision are in one
 document.
 
-As in etcd, a watch outlasts a loss of quorum, unless its client asks for a leader. Clients such as etcd3gw never open a
+As in etcd, a watch survives a loss of quorum, unless its client asks for a leader. Clients such as etcd3gw never open a
 watch again once it has ended.
 """
 

@@ -65,7 +65,7 @@ class PeerAdmission:
                     hint="give each node its own certificate: raftkit certs dev",
                 )
             if not service.admits(node_id):
-                raise AccessDenied(f"{node_id} is no member", hint="add it: raftkit member add")
+                raise AccessDenied(f"{node_id} is not a member", hint="add it: raftkit member add")
         if CONNECTION in self._request:
             # Mark the connection as a peer's, so that the server never closes it to make room for a new connection.
             self._request[CONNECTION].is_peer = True

@@ -88,7 +88,7 @@ class AnnouncementReceiver:
             async with asyncio.timeout(ANNOUNCEMENT_READ_TIMEOUT):
                 announcement = msgspec.msgpack.decode(await _read(request.content), type=Announcement)
         except (*_BAD_ANNOUNCEMENT_ERRORS, TimeoutError, OSError, aiohttp.ClientError):
-            raise BadRequest("this is no announcement") from None
+            raise BadRequest("this is not an announcement") from None
         if certified is not None and announcement.node_id not in certified:
             named = ", ".join(sorted(certified))
             raise AccessDenied(f"the certificate is that of {named}, not of {quoted(announcement.node_id)}")
@@ -137,7 +137,7 @@ async def _read(content: aiohttp.StreamReader) -> bytes:
 
 
 class SeedResolver:
-    """Resolves seeds anew each time, but with at most one lookup at a time for each. A lookup occupies a thread and
+    """Resolves seeds again each time, but with at most one lookup at a time for each. A lookup occupies a thread and
     cannot be cancelled, so a name server that does not answer would otherwise start ever more threads."""
 
     def __init__(self, resolver: Callable[[], AbstractResolver]) -> None:
@@ -226,5 +226,5 @@ async def send_announcement(
         return decoded
     raise Unreachable(
         f"{address.url} takes no announcements (HTTP status {response.status}):"
-        " it is starting, runs an older raftkit, or is no peer address"
+        " it is starting, runs an older raftkit, or is not a peer address"
     )

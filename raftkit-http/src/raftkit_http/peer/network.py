@@ -271,8 +271,8 @@ class HttpNetworkFactory(RaftNetworkFactory):
             self._read_changed_files()
 
     async def serve(self, group: str, service: RaftService) -> None:
-        """Start listening and serve ``group``. Raises: AddressInUse, also if the group is served already; ConfigError
-        if the host is not an address of this machine."""
+        """Start listening and serve ``group``. Raises: AddressInUse, including when the group is served already;
+        ConfigError if the host is not an address of this machine."""
         if self._apis is not None:
             try:
                 await self._apis.settle(group)

@@ -21,7 +21,7 @@ LOOKUP_INTERVAL_SECONDS = 1.0
 LOOKUP_WAIT_SECONDS = 0.1
 """How long a connection waits for the lookup of a known name."""
 REFRESH_SECONDS = 10.0
-"""How often the names of all peers are looked up, also of those that this node has no reason to call."""
+"""How often the names of all peers are looked up, including those that this node has no reason to call."""
 
 
 class AllowedAddresses(DetachedResolver):

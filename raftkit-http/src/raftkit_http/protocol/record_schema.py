@@ -68,7 +68,7 @@ class KeysRequest(Request, kw_only=True):
 
 
 class RangeOperation(KeysRequest, kw_only=True):
-    """A read of keys. The four bounds on revisions are inclusive, and 0 is no bound."""
+    """A read of keys. The four bounds on revisions are inclusive, and 0 means no bound."""
 
     limit: Count | None = None
     max_bytes: Count | None = None

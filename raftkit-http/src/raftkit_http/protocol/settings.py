@@ -186,11 +186,11 @@ class HttpSettings(msgspec.Struct, frozen=True):
 def _check_advertised(listen: Address, advertise: Address | None, name: str) -> None:
     if listen.is_wildcard and advertise is None:
         raise ConfigError(
-            f"{listen.host} is no address another member could use",
+            f"{listen.host} is not an address that another member could use",
             hint=f"add ?{name}={listen.scheme}://<this host>:{listen.port} to the network URL",
         )
     if advertise is not None and advertise.is_wildcard:
-        raise ConfigError(f"{advertise.host} is no address another member could use: advertise a host name")
+        raise ConfigError(f"{advertise.host} is not an address that another member could use: advertise a host name")
     if advertise is not None and advertise.scheme != listen.scheme:
         raise ConfigError(
             f"{listen.url} is listened on, but {advertise.url} advertised: one has TLS, the other has not",
@@ -250,7 +250,7 @@ def why_refused(host: str, networks: tuple[IpNetwork, ...]) -> str | None:
     mapped = ip.ipv4_mapped if isinstance(ip, ipaddress.IPv6Address) else None
     ip = ip if mapped is None else mapped
     if ip.is_link_local or ip.is_multicast or ip.is_unspecified:
-        return "link-local, multicast and wildcard addresses are no member's"
+        return "link-local, multicast and wildcard addresses cannot be a member's"
     if networks and not any(ip in network for network in networks):
         return f"it is in none of [security] peer_networks ({', '.join(map(str, networks))})"
     return None

@@ -283,7 +283,7 @@ def _condition(text: str | None) -> LogId | None:
     try:
         return None if text is None else parse_log_id(text)
     except ValueError:
-        raise BadRequest("if_membership is no membership id", hint="take membership_id of GET /v1/members") from None
+        raise BadRequest("if_membership is not a membership id", hint="take membership_id of GET /v1/members") from None
 
 
 async def _change(call: Call, operation: AddLearner | ChangeMembership, condition: LogId | None) -> MembershipDone:

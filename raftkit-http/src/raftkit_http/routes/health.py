@@ -60,7 +60,7 @@ async def get_livez(call: Call) -> web.Response:
     about="200 if a request sent here now can be served: a leader is known and was heard lately. Else 503.",
 )
 async def get_readyz(call: Call) -> web.Response:
-    """Respond with 200 if this node can serve a request now, and is sound, so that another node may be stopped."""
+    """Respond with 200 if this node can serve a request now, and is healthy, so that another node may be stopped."""
     if (failed := _first_failure(call, lambda api: fatal_problem(api) or readiness_problem(api), 503)) is not None:
         return failed
     return success(call.request, "health", HealthAnswer(node=call.raft.id, ready=True))

@@ -55,7 +55,7 @@ async def get_cluster(call: Call) -> web.Response:
     "List holders and waiters of locks",
     query=("prefix", "limit"),
     answers={"places": PlacesStatus},
-    about="For display only: this node answers from what it has applied, also without a quorum.",
+    about="For display only: this node answers from what it has applied, even without a quorum.",
 )
 async def get_locks(call: Call) -> web.Response:
     call.require_response_budget()

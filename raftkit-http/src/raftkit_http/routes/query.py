@@ -37,7 +37,7 @@ def query_of(raft: Raft, data: Any) -> Any:
     except BadCommand as error:
         raise BadRequest(clean(error.message), hint=error.hint) from error
     except msgspec.ValidationError as error:
-        raise BadRequest(f"this is no query of {machine.name}: {clean(str(error))}") from error
+        raise BadRequest(f"this is not a query of {machine.name}: {clean(str(error))}") from error
 
 
 def query_of_bytes(raft: Raft, body: bytes) -> Any:

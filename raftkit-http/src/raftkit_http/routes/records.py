@@ -140,7 +140,7 @@ async def post_delete_range(call: Call) -> web.Response:
     },
     headers=ONCE_HEADERS,
     answers={"if": IfAnswer},
-    about="A comparison that does not hold is no error: see `succeeded`. All changes have the same revision.",
+    about="A comparison that does not hold is not an error: see `succeeded`. All changes have the same revision.",
 )
 async def post_if(call: Call) -> web.Response:
     command = (await call.json(IfRequest, limit_bytes=call.command_limit_bytes)).operation()

@@ -85,7 +85,7 @@ def _owner(call: Call) -> Owner:
     "List open sessions",
     query=("after", "limit"),
     answers={"sessions": SessionsStatus},
-    about="For display only: this node answers from what it has applied, also without a quorum.",
+    about="For display only: this node answers from what it has applied, even without a quorum.",
 )
 async def get_sessions(call: Call) -> web.Response:
     after = call.query.integer("after", minimum=0, maximum=MAX_SAFE_INT - 1) or 0

@@ -250,7 +250,7 @@ class Access:
         return caller
 
     def _check_host(self, request: web.Request) -> None:
-        """Refuse a ``Host`` that is no name of this node: a sign of DNS rebinding. Raises: AccessDenied."""
+        """Refuse a ``Host`` that is not a name of this node: a sign of DNS rebinding. Raises: AccessDenied."""
         given = request.headers.get(hdrs.HOST)
         if given is None or host_of(given) in self._names or is_ip(host_of(given)):
             return

@@ -7,7 +7,7 @@ const ICONS = {
 };
 const STATES = {
   "healthy": ["ok", "Healthy"], "degraded": ["warn", "Degraded"], "no leader": ["warn", "No leader"],
-  "split": ["bad", "Two clusters"],
+  "split": ["bad", "Split brain"],
   "diverged": ["bad", "Diverged"], "no quorum": ["bad", "No quorum"], "not initialized": ["wait", "Not a cluster yet"],
 };
 const ROLES = {leader: "Leader", follower: "Follower", candidate: "Candidate", learner: "Learner", shutdown: "Shut down"};

@@ -65,7 +65,7 @@ async def test_the_leader_calls_back_only_nodes_that_pass_the_other_checks() -> 
         await cluster.start("n4")
         hellos = cluster.hub.counts["hello"]
         assert "no pattern" in (await service.announce(announcement("x", cluster.address("n4").peer))).refusal
-        assert "no address on the hub" in (await service.announce(announcement("n4", "memory:other/n4"))).refusal
+        assert "not an address on the hub" in (await service.announce(announcement("n4", "memory:other/n4"))).refusal
         assert cluster.hub.counts["hello"] == hellos
         assert "another process" in (await service.announce(announcement("n4", cluster.address("n4").peer))).refusal
         assert "failed" in (await service.announce(announcement("n5", cluster.address("n5").peer))).refusal
@@ -154,7 +154,7 @@ class OlderTransport(MemoryNetworkFactory):
     [
         ({"join": ["memory:hub/db"], "initial_cluster": {"n1": Node("memory:hub/n1")}}, "exclude each other"),
         ({"join": "memory:hub/db"}, "must be a list"),
-        ({"join": ["http://db:7401"]}, "no address on the hub"),
+        ({"join": ["http://db:7401"]}, "not an address on the hub"),
         ({"tags": {"zone": "a"}}, "need join"),
         ({"join": ["memory:hub/db"], "tags": {"zone": 1}}, "must be texts"),
         ({"join": ["memory:hub/db"], "tags": {"vote": "no"}}, "can only be never"),

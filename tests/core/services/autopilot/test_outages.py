@@ -52,7 +52,7 @@ async def test_a_voter_with_an_empty_volume_rejoins_and_is_unready_until_it_vote
         assert cluster.membership.nodes[wiped].store_id == raft.store_id
         assert cluster.steps() == [
             f"drop): demote {wiped}, because {wiped} has lost its store",
-            f"admit): let the learner {wiped} begin again at {cluster.address(wiped).peer}, because it has a new store",
+            f"admit): let the learner {wiped} start again at {cluster.address(wiped).peer}, because it has a new store",
             f"refill): promote {wiped}, because the goal is 3 voters and the cluster has 2",
         ]
         assert (await raft.kv_get("key")).value == b"value"
@@ -90,7 +90,7 @@ async def test_nodes_that_are_all_empty_begin_no_second_cluster() -> None:
         await cluster.join("n1", "n2", "n3")
         await asyncio.sleep(9)
         assert all(raft.is_pristine and raft.cluster_id is None for raft in cluster.rafts.values())
-        assert cluster.raft("n1").joining.endswith("to begin one: raftkit cluster init")
+        assert cluster.raft("n1").joining.endswith("to bootstrap one: raftkit cluster init")
 
 
 async def test_three_new_nodes_behind_a_partition_wait_and_join_once_it_heals() -> None:

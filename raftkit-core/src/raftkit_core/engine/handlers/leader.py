@@ -43,7 +43,7 @@ class LeaderHandler:
         if leader.transfer is not None:
             target = leader.transfer.target
             return ForwardToLeader(
-                f"{parts.config.id} is handing leadership to {target}",
+                f"{parts.config.id} is transferring leadership to {target}",
                 leader=target,
                 leader_node=parts.effective.nodes.get(target),
                 hint=f"ask {target}, or try again in a moment",

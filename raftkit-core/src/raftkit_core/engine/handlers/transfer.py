@@ -124,8 +124,8 @@ class TransferHandler:
 
     def _best_voter(self, leader: Leader, now: float, tried: Collection[NodeId] = ()) -> NodeId | None:
         """Choose the target of a leadership transfer among the voters that responded within the last lease period: by
-        soundness, then by priority, by replicated entries, and by the latest response. A new leader also considers
-        voters that have not responded yet."""
+        health, then by priority, by replicated entries, and by the latest response. A new leader also considers voters
+        that have not responded yet."""
         parts = self._parts
         ranked = []
         for voter in parts.effective.voter_ids:

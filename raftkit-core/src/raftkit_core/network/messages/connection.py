@@ -40,7 +40,7 @@ class MessageConnection(ABC):
 
     @abstractmethod
     async def close(self) -> None:
-        """Drop the connection at once, with all that is not sent yet. It is called once, also after an error."""
+        """Drop the connection at once, with all that is not sent yet. It is called once, even after an error."""
 
 
 class ErrorTranslator:

@@ -45,7 +45,7 @@ def _comparable(value: Any, defaults: NewerFields) -> bytes:
 
 def with_earlier_values(schema: Schema, earlier: Layout) -> Schema:
     """Return ``schema`` with those values of an ``earlier`` run of its source on which the log depends: the defaults,
-    and the initial values that are no scalars."""
+    and the initial values that are not scalars."""
     own = layout_of(schema)
     kept = copy.copy(schema)
     if earlier.records == own.records and earlier.firsts == own.firsts:

@@ -385,7 +385,7 @@ class Conversion(Edit):
 
 def _shifts(kind: type[Enum], stored: Layout, own: Layout) -> dict[str, str]:
     """For each member that has taken over the value of another, as happens with ``auto()``, return the other's name. A
-    member that is only renamed is no such case."""
+    member that is only renamed does not count."""
     before, now = _enum_members(stored), _enum_members(own)
     renamed = [pair for name, pairs in before.items() if name not in now for pair in pairs]
     pairs = before.get(kind.__name__, renamed)

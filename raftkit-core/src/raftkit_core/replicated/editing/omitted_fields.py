@@ -31,7 +31,7 @@ class _Record:
     defaults: dict[str, bytes] = field(default_factory=dict)
 
     def named(self, data: Any) -> dict[Any, Any] | None:
-        """Return the fields in ``data`` by name; None if it is no such record."""
+        """Return the fields in ``data`` by name; None if it is not such a record."""
         tag = self.options.get("tag")
         if type(data) is dict:
             has_tag = tag is None or data.get(self.options["tag_field"]) == tag

@@ -160,7 +160,7 @@ def _package_of(name: str, path: Path) -> str:
 
 
 def _imported(source: bytes, package: str) -> Iterator[str]:
-    """Yield the names of all modules that ``source`` may import. Names that are no modules do no harm."""
+    """Yield the names of all modules that ``source`` may import. Names that are not modules do no harm."""
     for parent, listed in _IMPORT.findall(source.decode(errors="replace")):
         names = re.findall(r"\w[\w.]*", listed)
         if not parent:

@@ -28,7 +28,7 @@ _CLASSES = "<classes>"  # stored format
 _STANDARD = {each.__name__: each for each in SCALARS.values()}
 _CAUSES = 16
 _MISTAKES = (AttributeError, NameError, AssertionError, NotImplementedError, RecursionError, MemoryError)
-"""These are no refusals even if the application raises them itself."""
+"""These are not refusals even if the application raises them itself."""
 _STANDARD_LIBRARY = (str(Path(dis.__file__).parent), "<frozen ")
 
 
@@ -55,7 +55,7 @@ def failure_of(error: BaseException) -> CommandRejected:
 
 
 def over_limit(message: str, hint: str | None = None) -> CommandRejected:
-    """Make the error of a method that has exceeded a limit of raftkit. It is no refusal by the class itself."""
+    """Make the error of a method that has exceeded a limit of raftkit. It is not a refusal by the class itself."""
     error = CommandRejected(message, hint=hint)
     error.is_unexpected = True
     return error

@@ -1,7 +1,7 @@
 """Checks that a lambda of an index is a *formula*: it names only fields, constants and a few pure functions.
 
 Every node runs formulas on its committed records, which are bare and are not copied. So a formula must not wait, change
-anything, or give another result later. This catches mistakes; it is no sandbox.
+anything, or give another result later. This catches mistakes; it is not a sandbox.
 
 Each Python has other instructions. The check relies only on ``co_names``, on the instructions that load a global, and
 on a part of the name of those that load or store a variable.
@@ -137,7 +137,7 @@ def _check_name(name: str, value: Any, info: Any, *, is_global: bool) -> None:
         raise ConfigError(f"uses {name}, a date that may differ from node to node", hint=hint)
     if not _is_immutable(value):
         hint = f"use only fields and immutable constants, or {_KEEP_IN_A_FIELD}"
-        raise ConfigError(f"uses {name}, which is no constant", hint=hint)
+        raise ConfigError(f"uses {name}, which is not a constant", hint=hint)
     if is_global and not name.isupper():
         hint = f"if it never changes and is the same on all nodes, name it {name.upper()}; otherwise {_KEEP_IN_A_FIELD}"
         raise ConfigError(f"uses the global variable {name}", hint=hint)
@@ -185,13 +185,13 @@ def _types_of_attribute(name: str, owners: list[Any]) -> list[Any]:
             _check_readable(f".{name}", fields[name], (DefaultDictType, inspect.AnyType))
             found += members_of(fields[name])
         elif fields and _has_member(owner, name):
-            message = f"uses .{name}, which is a property or method of {class_of(owner.cls).__name__}, and no field"
+            message = f"uses .{name}, which is a property or method of {class_of(owner.cls).__name__}, not a field"
             raise ConfigError(message, hint=f"write its expression into the lambda, or {_KEEP_IN_A_FIELD}")
     if found or (name in MEMBERS and any(_has_member(each, name) for each in owners)):
         return found
     for record in filter(fields_of, owners):
         hint = f"its fields are {', '.join(fields_of(record))}"
-        raise ConfigError(f"uses .{name}, which is no field of {class_of(record.cls).__name__}", hint=hint)
+        raise ConfigError(f"uses .{name}, which is not a field of {class_of(record.cls).__name__}", hint=hint)
     raise _not_allowed(name)
 
 
@@ -207,7 +207,7 @@ def _has_member(info: Any, name: str) -> bool:
 def _not_allowed(name: str) -> ConfigError:
     is_format = name in ("strftime", "isoformat", "format")
     hint = 'write an f-string, as in f"{order.made:%Y-%m}"' if is_format else _KEEP_IN_A_FIELD
-    return ConfigError(f"uses .{name}, which is no field or function that an index can use", hint=hint)
+    return ConfigError(f"uses .{name}, which is not a field or function that an index can use", hint=hint)
 
 
 def _check_readable(what: str, info: Any, unfit: tuple[type, ...]) -> None:

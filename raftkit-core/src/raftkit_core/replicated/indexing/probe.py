@@ -39,7 +39,7 @@ class StandIn:
             raise NotImplementedError
         fields = {field.name: field.type for field in self._raftkit_type.fields}
         if key not in fields:
-            raise ConfigError(f"uses [{key!r}], which is no field", hint=f"the fields are {', '.join(fields)}")
+            raise ConfigError(f"uses [{key!r}], which is not a field", hint=f"the fields are {', '.join(fields)}")
         return StandIn(fields[key])
 
     def __iter__(self) -> Iterator[StandIn]:
@@ -49,7 +49,9 @@ class StandIn:
 
     def __neg__(self) -> StandIn:
         if isinstance(self._raftkit_type, _WITHOUT_SIGN):
-            raise ConfigError("negates a value that is no number", hint="leave out the minus, and read it descending()")
+            raise ConfigError(
+                "negates a value that is not a number", hint="leave out the minus, and read it descending()"
+            )
         if isinstance(self._raftkit_type, _NUMBERS):
             return StandIn(self._raftkit_type)
         raise NotImplementedError

@@ -14,7 +14,7 @@ BATCH_OVERHEAD_BYTES = 180
 
 
 class RecentEffects:
-    """A ring buffer that has every applied effect behind the index ``floor`` that the feed shows."""
+    """A ring buffer that has every applied effect behind the index ``floor`` that the change feed shows."""
 
     def __init__(self) -> None:
         self.limit_bytes = 0

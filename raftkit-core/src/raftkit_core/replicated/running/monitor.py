@@ -31,7 +31,7 @@ TRACEBACK_INTERVAL_SECONDS = 60.0
 
 
 class MethodMonitor:
-    """The statistics of each method. The copies of a machine share them, also in other threads."""
+    """The statistics of each method. The copies of a machine share them, even in other threads."""
 
     def __init__(self, schema: Schema) -> None:
         self.now: Callable[[], float] = monotonic

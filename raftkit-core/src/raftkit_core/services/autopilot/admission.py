@@ -116,7 +116,8 @@ class Admission:
     def announced(
         self, policy: AutopilotPolicy, observations: Mapping[NodeId, Observation], *, dry_run: bool = False
     ) -> dict[NodeId, Announced]:
-        """The announcements that ``policy`` admits now. A dry run assumes that the outstanding calls back succeed."""
+        """The announcements that ``policy`` admits now. A dry run assumes that the leader's pending calls to the
+        announced nodes succeed."""
         admitted: dict[NodeId, Announced] = {}
         for received in self._recent():
             announcement = received.announcement

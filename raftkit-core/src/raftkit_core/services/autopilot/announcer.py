@@ -114,7 +114,7 @@ class Announcer:
         self._probed_at = float("-inf")
         self._leaving: asyncio.Task[None] | None = None
         self.found_cluster: str | None = None
-        """Says which cluster this process has found at its seeds while it was empty. It must then not begin one."""
+        """Says which cluster this process has found at its seeds while it was empty. It must then not bootstrap one."""
         if settings.seeds:
             host.run(self.run, "announcer")
 
@@ -248,7 +248,7 @@ class Announcer:
         if errors and not others:
             advice = "; join must name a running node" if me.cluster_id is None else ""
             raise Unreachable(f"no other node answers ({'; '.join(errors[:3])}){advice}")
-        raise Unreachable("no node that it has found belongs to a cluster; to begin one: raftkit cluster init")
+        raise Unreachable("no node that it has found belongs to a cluster; to bootstrap one: raftkit cluster init")
 
     # --- leaving ------------------------------------------------------------------------------------------------------
 

@@ -30,8 +30,8 @@ class _History:
 
 
 class HealthTracker:
-    """Measures for how long each member has been healthy, which means sound, or silent. ``finding`` gives what a member
-    has reported; a sound member holds what was committed the permitted lag ago.
+    """Measures for how long each member has been healthy or silent. ``finding`` gives what a member
+    has reported; a healthy member holds what was committed the permitted lag ago.
 
     All timers restart with each leadership, while the leader has no quorum, and after a pause of its process. In those
     times, the silence of a member says nothing about that member.

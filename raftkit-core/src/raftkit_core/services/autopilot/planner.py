@@ -39,7 +39,7 @@ from raftkit_core.types.membership import (
 class Observation(NamedTuple):
     """What the leader has seen of one member. ``healthy_ms`` is None unless the member is healthy now.
     ``stuck_ms`` is the time for which it has been unhealthy without catching up, and ``flaw`` a reason that catching up
-    would not mend. ``agrees`` says that its state was found equal to that of a trusted voter. ``is_storing`` says that
+    would not fix. ``agrees`` says that its state was found equal to that of a trusted voter. ``is_storing`` says that
     it helps to commit entries, which it may do although it is not healthy. Unless it ``may_lead``, its priority does
     not count."""
 
@@ -174,7 +174,7 @@ class Situation:
         return min(sum(map(self.is_healthy, voters)) - (len(voters) // 2 + 1) for voters in self.membership.configs)
 
     def _can_commit(self) -> bool:
-        """Whether a change could be committed. The way back to a sound majority may need the vote of a wrong node."""
+        """Whether a change could be committed. Regaining a healthy majority may need the vote of a wrong node."""
         storing = sum(self.is_healthy(voter) or self.observations[voter].is_storing for voter in self.voters)
         return 2 * storing > len(self.voters)
 
@@ -292,7 +292,7 @@ class Situation:
             if node_id in self.voters or not self.is_lost(node_id):
                 return None
             # One entry does it. After a removal, the id would no longer be a member's, and might not match ``admit``.
-            reason = f"let the learner {node_id} begin again at {node.peer}, because it has a new store"
+            reason = f"let the learner {node_id} start again at {node.peer}, because it has a new store"
             return Step("admit", ReplaceLearner(node_id, node), reason)
         if node.peer != known.peer:
             if node_id != self.leader and not self._is_silent_for(node_id, self.policy.stable_after_ms):

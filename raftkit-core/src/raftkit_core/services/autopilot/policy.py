@@ -35,7 +35,7 @@ class PolicyStore:
     @property
     def barred(self) -> list[NodeId]:
         """The ids that an operator has removed. An id is barred before its removal, which may fail, so a bar counts
-        only while the id is no member."""
+        only while the id is not a member."""
         members = self._core.engine.effective.nodes
         return sorted(node_id for node_id in self._core.worker.system.autopilot.barred if node_id not in members)
 

@@ -66,7 +66,7 @@ def _awaited(situation: Situation, applicants: list[Applicant]) -> str | None:
 
 
 def _critical_zone(situation: Situation) -> str | None:
-    """The zone with the most healthy voters, if the others are no quorum without them."""
+    """The zone with the most healthy voters, if the others are not a quorum without them."""
     zones = Counter(situation.zone(voter) for voter in situation.voters if situation.is_healthy(voter))
     return next((zone for zone, count in zones.most_common() if zone and count > situation.tolerance()), None)
 

@@ -1,5 +1,5 @@
 """Serves the data of a replicated class from outside the class: sizes, single values, exports, corrections and the
-feed of changes."""
+change feed."""
 
 from __future__ import annotations
 
@@ -118,7 +118,8 @@ class DataService:
             self._exports -= 1
 
     async def feed(self, machine: str, cluster: str, after: int | None, follow: bool, timeout: float) -> Feed:
-        """Open the feed behind the index ``after`` of ``cluster``; see ``DataCalls.changes``. Raises: Compacted."""
+        """Open the change feed after the index ``after`` of ``cluster``; see ``DataCalls.changes``. Raises:
+        Compacted."""
         await self._state(timeout, machine)
         own = self._leader_machine()
         present = self._core.worker.applied_index
@@ -129,7 +130,7 @@ class DataService:
         return Feed(self._core, own, self._cluster_id(), after, None if follow else present)
 
     def effects(self, machine: str, cluster: str, after: int | None, follow: bool) -> EffectSource:
-        """The feed for a reader in this process."""
+        """The change feed for a reader in this process."""
         feed: Feed | None = None
 
         async def batches() -> AsyncGenerator[list[AppliedEffect], None]:

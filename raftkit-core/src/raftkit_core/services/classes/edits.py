@@ -79,7 +79,7 @@ class EditService:
             or not isinstance(core.worker.machine, ClassMachine)
             or not core.worker.system.hashes_outcomes  # under the rules of 0.1.13, a snapshot may lose values
             or isinstance(core.config.snapshot_policy, Never)
-            or core.config.history_bytes  # going back begins with a stop, which must not purge the log
+            or core.config.history_bytes  # point-in-time recovery begins with a stop, which must not purge the log
         ):
             return
         try:
@@ -110,7 +110,7 @@ class EditService:
         """
         core, engine = self._core, self._core.engine
         if not isinstance(core.worker.machine, ClassMachine):
-            raise BadRequest(f"the cluster runs {core.worker.machine.name}, which is no replicated class")
+            raise BadRequest(f"the cluster runs {core.worker.machine.name}, which is not a replicated class")
         if not engine.is_leader:
             raise ForwardToLeader(f"{self._id} does not lead", leader=engine.known_leader)
         if self._preparing.locked():

@@ -164,7 +164,7 @@ class Comparison:
             await self._record(verdict, stores)
 
     def _explain(self, verdict: list[Divergence], reports: Mapping[NodeId, StateReport]) -> None:
-        """Log once if the alarms come from data that members had before the cluster began."""
+        """Log once if the alarms come from data that members had before the cluster was bootstrapped."""
         cause = describe_unequal_start({node: each.vitals.initial_digest for node, each in reports.items()})
         if verdict and cause not in (None, self._explained):
             self._explained = cause
@@ -241,13 +241,13 @@ class Comparison:
         return alarms
 
     async def _transfer_leadership(self) -> None:
-        """Transfer leadership from this diverged node to a sound voter that has no alarm. A diverged node still
+        """Transfer leadership from this diverged node to a healthy voter that has no alarm. A diverged node still
         starts elections, because it may have the longest log. So it may be elected again, and must then repeat the
         transfer."""
         engine, named = self._core.engine, {each.node for each in self._member.alarms}
         for node in self._core.in_contact():
             if node not in engine.effective.nodes or flaws(self.finding(node).vitals):
-                continue  # an attempt in vain would hold up all writes
+                continue  # a futile attempt would hold up all writes
             if engine.is_leader and engine.effective.is_voter(node) and node not in named:
                 with suppress(RaftError):
                     await self._members.transfer_leader(node, timeout=2 * engine.config.election_timeout_max)

@@ -111,7 +111,7 @@ class Member:
 
     @property
     def recorded_alarms(self) -> list[Divergence]:
-        """The alarms that the log records for the members' present stores. They outlast restarts and elections."""
+        """The alarms that the log records for the members' present stores. They survive restarts and elections."""
         record, nodes = self._core.worker.system.found_wrong, self._core.engine.effective.nodes
         if record.cluster_id != self._identity.current.cluster_id:
             return []

@@ -44,7 +44,7 @@ def judge(alarms: Alarms, check: str, index: int, values: Mapping[NodeId, object
     ``first_index`` 0, because it is not yet known where the divergence began.
 
     A node that was found wrong counts only if it agrees with all the other voters that report. So it can be found right
-    again, but no change of members lets it outvote a sound node.
+    again, but no change of members lets it outvote a healthy node.
     """
     outvoted = {each.node for each in alarms.values() if each.is_minority}
     trusted = {node: value for node, value in values.items() if node not in outvoted}

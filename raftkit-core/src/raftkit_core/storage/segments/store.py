@@ -485,8 +485,8 @@ class SegmentStore:
             yield True
 
     def rewrite(self) -> None:
-        """Seal the active segment. The first record of the next one has the whole state, and the manifest is written
-        anew, so the next :meth:`open` reads no file that existed before."""
+        """Seal the active segment. The first record of the next one has the whole state, and the manifest is rewritten,
+        so the next :meth:`open` reads no file that existed before."""
         self._guard.check_writable()
         with self._guard.translating("write"):
             if not is_in_place(self._lock):

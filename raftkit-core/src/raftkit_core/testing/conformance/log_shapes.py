@@ -1,4 +1,5 @@
-"""Log storage cases that check the contents after sequences of batches, also against a model with random batches."""
+"""Log storage cases that check the contents after sequences of batches, including a comparison with a model with random
+batches."""
 
 from __future__ import annotations
 

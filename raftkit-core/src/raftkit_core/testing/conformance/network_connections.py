@@ -220,7 +220,7 @@ class NetworkConnectionCases(NetworkServingCases):
                     p.address = Node(peer)
                     net = p.source.connect("n2", p.address, p.caller)
                 except ConfigError:
-                    pytest.skip(f"{host} is no address of this transport")
+                    pytest.skip(f"{host} is not an address of this transport")
                 calls = net.hello(SHORT), net.append_entries(append(0), SHORT), net.install_snapshot(*stalling(), SHORT)
                 async with within(SHORT + 4, "each call ends at its timeout"):
                     failures = await asyncio.gather(*calls, return_exceptions=True)

@@ -175,7 +175,7 @@ class NetworkServingCases(NetworkCase):
                     await net.heartbeat(BEAT, LONG)
 
     async def test_t7_strangers_disturb_neither_peers_nor_closing(self) -> None:
-        """They connect to the port of the case's own transport: one stays silent, others send what is no message."""
+        """They connect to the port of the case's own transport: one stays silent, others send what is not a message."""
         async with self.pair() as p:
             address, strangers = urlsplit(p.address.peer), []
             if address.hostname not in ("127.0.0.1", "::1", "localhost") or not address.port:

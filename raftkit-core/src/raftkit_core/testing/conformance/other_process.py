@@ -61,7 +61,7 @@ def other_process(url: str | None, folder: Path, hash_seed: int = 1) -> Iterator
         not_shown("what happens in a second process, or at a kill, because this system cannot fork")
     command = [sys.executable, "-m", __name__, url, str(folder)]
     env = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path), "PYTHONHASHSEED": str(hash_seed)}
-    env["TZ"] = "FAR-23:59"  # the local date is another one, also for code in C
+    env["TZ"] = "FAR-23:59"  # the local date is another one, even for code in C
     with (
         tempfile.TemporaryFile("w+") as errors,
         subprocess.Popen(

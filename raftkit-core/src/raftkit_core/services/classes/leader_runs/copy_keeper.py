@@ -88,7 +88,7 @@ class CopyKeeper:
             why = f": {values}" if (values := self._levels.other_values()) else ""
             return Overloaded(
                 f"the leader {own} has other stored types than the cluster has recorded{why}; nothing was written",
-                hint="finish the deploy, or take it back",
+                hint="finish the deploy, or roll it back",
             )
         return None
 

@@ -58,7 +58,7 @@ class SessionForecast:
         self._entries.append((index, session, serial))
 
     def note_other(self, index: int, payload: bytes) -> None:
-        """Record an entry that is no effect, such as a lock request or the close of a session."""
+        """Record an entry that is not an effect, such as a lock request or the close of a session."""
         with suppress(*DECODE_ERRORS):
             envelope = decode_envelope(payload)
             if envelope.session:

@@ -2,7 +2,7 @@
 
 Where only the leader runs commands, such a command leaves nothing in the log. So a leader first commits that it begins
 the timers which an earlier leader may have died of. If the next leader finds such marks, it begins those timers one by
-one. A timer that was begun alone and has not ended is put off, unless its leader has handed over.
+one. A timer that was begun alone and has not ended is postponed, unless its leader has transferred leadership.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Moves a cluster whose leader runs the commands to new stored types.
 
-The log records the stored types, and only a leader with exactly these runs commands. A leader with additions hands
-over to a voter that lacks them, so that the voter need not stop and the deploy can still be taken back. If no such
-voter can lead, the leader records its own types.
+The log records the stored types, and only a leader with exactly these runs commands. A leader with additions transfers
+leadership to a voter that lacks them, so that the voter need not stop and the deploy can still be rolled back. If no
+such voter can lead, the leader records its own types.
 """
 
 from __future__ import annotations
@@ -30,11 +30,12 @@ from raftkit_core.types.log_id import LogId
 log = logging.getLogger("raftkit.runtime")
 
 FAILED_TRANSFERS_MAX = 2
-"""A voter counts as unable to lead after this many failed handovers in a row."""
+"""A voter counts as unable to lead after this many failed leadership transfers in a row."""
 
 
 class TypeRecording:
-    """The background job that records this node's stored types, or hands over, while it leads with other types."""
+    """The background job that records this node's stored types, or transfers leadership, while it leads with other
+    types."""
 
     def __init__(
         self,
@@ -54,7 +55,7 @@ class TypeRecording:
         self._reported: str | None = None
         if isinstance(machine := core.worker.machine, EffectMachine):
             self._effects = machine
-            host.run(self._run, "stored-types")  # not only while leading: it must learn how a handover has ended
+            host.run(self._run, "stored-types")  # not only while leading: it must learn how a transfer has ended
 
     async def _run(self) -> None:
         core, engine = self._core, self._engine
@@ -113,8 +114,8 @@ class TypeRecording:
         return theirs != own and theirs[0] <= own[0]
 
     def _can_take_over(self, node: NodeId) -> bool:
-        """Whether ``node`` answers and is sound. It must have fewer types or those of a quorum, or it might hand
-        back."""
+        """Whether ``node`` answers and is healthy. It must have fewer types or those of a quorum, or it might transfer
+        leadership back."""
         core, types_of = self._core, self._levels.stored_types_of
         count = types_of(node)[0]
         if count < max(len(self._system.stored_types), 1) or node not in core.in_contact() or core.found_wrong(node):
@@ -127,7 +128,7 @@ class TypeRecording:
         return self._engine.effective.is_quorum(set(self._engine.effective.voter_ids) - set(lacking))
 
     async def _transfer_leadership(self, target: NodeId) -> None:
-        self._report(logging.INFO, f"hands over to {target}, which lacks some of its stored types")
+        self._report(logging.INFO, f"transfers leadership to {target}, which lacks some of its stored types")
         try:
             await self._members.transfer_leader(target, timeout=2 * self._engine.config.election_timeout_max)
         except TransferFailed:
