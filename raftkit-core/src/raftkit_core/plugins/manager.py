@@ -162,7 +162,7 @@ class LoadedPlugins:
     def client(self, endpoints: Sequence[str], options: Mapping[str, Any] | None = None) -> ClusterClient:
         """A client of one cluster. ``HOST:PORT`` alone means ``http://HOST:PORT``. ``options`` go to the plugin.
 
-        Raises: BadAdapterUrl also if there is no endpoint, or if they belong to different transports.
+        Raises: BadAdapterUrl, including when there is no endpoint, or when they belong to different transports.
         """
         urls = [self._endpoint(endpoint) for endpoint in endpoints]
         if not urls:

@@ -14,8 +14,8 @@ A running node repairs damage:
    ``runtime/file_faults.py:FileFaults`` reports what the loop cannot read, and ``file_watch.py:FileWatch`` a missing
    file.
 2. ``repair.py:Repair.found`` gives the node a flaw.
-3. ``repair.py:Repair._repair_snapshot`` builds a new snapshot. ``repair.py:Repair._repair_log`` has the storage write
-   anew all that its ``open`` reads, and purges the unreadable entries. That works only for applied entries, because the
+3. ``repair.py:Repair._repair_snapshot`` builds a new snapshot. ``repair.py:Repair._repair_log`` has the storage rewrite
+all that its ``open`` reads, and purges the unreadable entries. That works only for applied entries, because the
    state lacks the effect of the others.
 4. The flaw ends only when a new check passes. If the storage cannot check or rewrite its files, the flaw stays.
 

@@ -1,6 +1,6 @@
 """Checks the snapshot and the log in the background, and rebuilds them from the state in memory if they are damaged.
 
-A damaged snapshot is replaced by a new one. For a damaged log, the storage writes anew what its ``open`` reads, and the
+A damaged snapshot is replaced by a new one. For a damaged log, the storage rewrites what its ``open`` reads, and the
 node purges the unreadable entries behind a snapshot. A repair counts only once a check passes. Until then the node has
 a flaw, because it might not start again.
 """
@@ -244,7 +244,7 @@ class Repair:
         while not condition():
             size_bytes = (core.worker.builder.written_bytes or 0) + core.engine.state.log_sizes.held
             if core.clock.monotonic() - began > seconds_for_bytes(REPAIR_STEP_SECONDS, size_bytes):
-                raise TimeoutError(f"it has waited in vain until {what}")
+                raise TimeoutError(f"it has timed out waiting until {what}")
             await asyncio.sleep(REPAIR_POLL_SECONDS)
             core.check_running()
 

@@ -1,7 +1,7 @@
 """Random seeds whose simulations failed in the past. The test suite runs them again to catch regressions.
 
 If the code that generates faults and operations from a seed changes, a seed may no longer reproduce its bug. So bugs
-that must stay covered have a test or a planted bug as well. None of these seeds has quiet periods.
+that must stay covered have a test or a mutant as well. None of these seeds has quiet periods.
 """
 
 from __future__ import annotations
@@ -46,6 +46,6 @@ REGRESSIONS = (
     Regression("runtime", 1336, "a node that had begun to leave was left running", "autopilot", seconds=10.0),
     Regression("runtime", 358033, "a copy was made while its cut-off original still wrote", "stores", seconds=60.0),
     Regression(
-        "runtime", 40000241, "a hanging leader left a mended node on record as wrong", "soundness", seconds=10.0
+        "runtime", 40000241, "a hanging leader left a repaired node on record as wrong", "soundness", seconds=10.0
     ),
 )

@@ -13,7 +13,7 @@ from raftkit_core.testing.selftest.report import SeedReport, Violation
 
 
 def run_one(ring: str, scenario: Any, mutant: str | None = None) -> SeedReport:
-    """Play ``scenario`` on the simulator named ``ring``, with the planted bug ``mutant`` if one is given."""
+    """Play ``scenario`` on the simulator named ``ring``, with ``mutant`` if one is given."""
     with applied(mutant) if mutant else nullcontext():
         return HARNESSES[ring].run(scenario)
 
@@ -21,7 +21,7 @@ def run_one(ring: str, scenario: Any, mutant: str | None = None) -> SeedReport:
 def replay(ring: str, scenario: str | bytes, *, mutant: str | None = None) -> SeedReport:
     """Play a scenario that was saved as JSON, on the simulator named ``ring`` ("engine" or "runtime").
 
-    Raises: msgspec.ValidationError for invalid text; KeyError for an unknown ``ring`` or planted bug ``mutant``.
+    Raises: msgspec.ValidationError for invalid text; KeyError for an unknown ``ring`` or ``mutant``.
     """
     return run_one(ring, msgspec.json.decode(scenario, type=HARNESSES[ring].scenario), mutant)
 
@@ -38,7 +38,7 @@ def to_text(scenario: Any) -> str:
 
 def pytest_file(ring: str, scenario: Any, violation: Violation, command: str, mutant: str | None = None) -> str:
     """Return the source of a pytest file that replays ``scenario`` and fails if any rule is violated."""
-    planted = f"\nThe planted bug {mutant} is switched on.\n" if mutant else ""
+    planted = f"\nThe mutant {mutant} is switched on.\n" if mutant else ""
     message = violation.message.splitlines()[0].replace("\\", "/").replace('"""', "'''")[:300]
     named = f', mutant="{mutant}"' if mutant else ""
     return f'''"""A scenario that raftkit sim found and shortened: {len(scenario.actions)} actions left.

@@ -184,7 +184,7 @@ class FaultPlayer(SimOperator):
             case "add" | "remove" | "swap":
                 self.spawn(self.change_members(action, node, random), f"operator: {action.kind}")
             case _:
-                raise AssertionError(f"{action.kind} is no fault")
+                raise AssertionError(f"{action.kind} is not a fault")
 
     def _depose(self, action: RuntimeAction, node: NodeId, random: Random) -> None:
         """Partition ``node`` and perhaps some other nodes into a minority.

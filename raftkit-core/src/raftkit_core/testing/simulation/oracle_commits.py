@@ -101,7 +101,7 @@ class OracleRecords:
         """Called with the results, by log index, of each batch that a node has applied."""
 
     def breach(self, rule: str, node: NodeId, detail: str) -> None:
-        assert rule in RULES or rule in NOT_RULES, f"{rule} is no rule"
+        assert rule in RULES or rule in NOT_RULES, f"{rule} is not a rule"
         if rule == "S12" and self.diverged is not None:
             return
         self._trace.event("breach", node, f"{rule} {detail}")
@@ -358,8 +358,8 @@ class CommitRules(OracleRecords):
 def _may_skip(entry: Entry) -> bool:
     """Whether ``entry`` may be applied without ever reaching the user's state machine.
 
-    That is so if it is no command, is a command for raftkit's built-in state machine, was sent in a client session (so
-    it may be a duplicate), or cannot be decoded.
+    That is so if it is not a command, is a command for raftkit's built-in state machine, was sent in a client session
+    (so it may be a duplicate), or cannot be decoded.
     """
     if entry.kind != NORMAL:
         return True

@@ -22,7 +22,7 @@ A = TypeVar("A", EngineAction, RuntimeAction)
 LONG_SECONDS = (65.0, 130.0)
 """Range of the one long period of a seed. It exceeds the minute for which a leader waits before it raises a level."""
 SHORT_SECONDS = (4.0, 15.0)
-"""Range of the other periods. They outlast the timers and leases of simulated clients."""
+"""Range of the other periods. They are longer than the timers and leases of simulated clients."""
 
 
 class QuietPeriod(NamedTuple):

@@ -96,7 +96,7 @@ LASTING_IN_ANY_VOTER = (
     "full_disk", "hung_disk", "stalling_disk", "slow_disk", "hung_machine", "slow_machine",
 )  # fmt: skip
 LASTING_IN_FOLLOWERS = ("cannot_be_dialled", "receives_no_large_frames", "lossy", "cut_from_the_leader")
-"""A leader keeps its office with these faults, which the manual states as a limit."""
+"""A node stays leader with these faults, which the manual states as a limit."""
 LASTING_IN_AN_ELECTION = ("election_on_slow_disks", "election_with_a_slow_disk")
 LASTING_BURDENS = ("narrow_links", "slow_followers", "slow_disks", "slow_machines")
 """Another leader would do no better with these."""

@@ -31,9 +31,9 @@ SEARCH_BUDGET = 400_000
 def check(sim: SimCluster, history: History) -> dict[str, int]:
     """Run :func:`check_states`, and check that the client operations in ``history`` are linearizable.
 
-    Returns how much each check has judged, without the checks that had nothing to judge.
+    Returns how much each check has covered, without the checks that had nothing to check.
 
-    Raises: InvariantBroken, also if the history is too long for the linearizability search to finish.
+    Raises: InvariantBroken, including when the history is too long for the linearizability search to finish.
     """
     check_states(sim)
     report = judged(sim, history)

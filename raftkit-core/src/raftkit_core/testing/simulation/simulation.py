@@ -76,8 +76,8 @@ class Simulation(SimCluster):
         self.history = self.clients.history
         """The operations of each :meth:`client`, with their results. The calls of a class are not recorded."""
         self.checked: dict[str, int] = {}
-        """How much the last :meth:`check` has judged: committed entries (``log``), compared ``results`` and ``states``,
-        and answered operations (``linearizability``). A check that had nothing to judge is left out."""
+        """How much the last :meth:`check` has covered: committed entries (``log``), compared ``results`` and
+        ``states``, and answered operations (``linearizability``). A check that had nothing to check is left out."""
         self._faults = faults
         self._initialize = initialize
         self._starting: asyncio.Task[None] | None = None
@@ -264,7 +264,7 @@ class Simulation(SimCluster):
         """Run :meth:`check_states`, and check that the recorded client operations are linearizable.
         Afterwards, :attr:`checked` says which checks were made.
 
-        Raises: InvariantBroken, also if the history is too long for the linearizability search to finish.
+        Raises: InvariantBroken, including when the history is too long for the linearizability search to finish.
         """
         self.checked = {}  # stays empty if a check fails
         self.checked = sim_checks.check(self, self.history)

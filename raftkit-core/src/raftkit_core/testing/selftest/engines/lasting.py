@@ -1,4 +1,4 @@
-"""Gives a cluster of engines one fault that never ends, and checks that its sound voters commit (V18, V19).
+"""Gives a cluster of engines one fault that never ends, and checks that its healthy voters commit (V18, V19).
 
 The bounds are those for whole nodes. None is read from the engine.
 """
@@ -44,7 +44,7 @@ def check_lasting_fault(harness: EngineHarness) -> None:
         if max(engine.vote.term for engine in engines) != term:
             raise InvariantBroken(f"{rule}: with {kind}, a term has begun: {harness.describe()}")
         is_stuck = any(index_of(engine.state.applied) == index for engine, index in zip(engines, before, strict=True))
-        if is_stuck and rule == "V18":  # followers whose writes outlast an append's timeout are not sound
+        if is_stuck and rule == "V18":  # followers whose writes exceed an append's timeout are not healthy
             raise InvariantBroken(f"{rule}: with {kind}, a voter applies nothing: {harness.describe()}")
     harness.seen[f"lasting: {kind}"] += 1
 

@@ -1,4 +1,4 @@
-"""Planted bugs in the check that detects whether the state machines of the nodes have diverged."""
+"""Mutants in the check that detects whether the state machines of the nodes have diverged."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Planted bugs in the simulated disks, connections and state machines that surround the Raft engine."""
+"""Mutants in the simulated disks, connections and state machines that surround the Raft engine."""
 
 from __future__ import annotations
 

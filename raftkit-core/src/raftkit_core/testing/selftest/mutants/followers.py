@@ -1,4 +1,4 @@
-"""Planted bugs in followers: checking, appending and acknowledging entries."""
+"""Mutants in followers: checking, appending and acknowledging entries."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Planted bugs in leases, conditional transactions, ranges and their watches."""
+"""Mutants in leases, conditional transactions, ranges and their watches."""
 
 from __future__ import annotations
 

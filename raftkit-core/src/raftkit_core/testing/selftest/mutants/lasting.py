@@ -1,4 +1,4 @@
-"""Planted bugs that show only under a fault that never ends."""
+"""Mutants that show only under a fault that never ends."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def _(self: ReplicationHandler, leader: Leader, now: float) -> bool:
 @mutant("slow-followers-depose", "liveness", "engine")
 @instead_of(ReplicationHandler, "_has_got_nothing")
 def _(self: ReplicationHandler, entry: ProgressEntry, response: AppendEntriesResponse) -> bool:
-    """A leader gives way although its entries arrive, and are only stored late."""
+    """A leader steps down although its entries arrive, and are only stored late."""
     return True
 
 
@@ -48,7 +48,7 @@ async def _(self: LeaderFaults) -> None:
 @mutant("slow-applies-depose", "liveness", "runtime", profile="lasting")
 @instead_of(CatchUp, "applies_slowly")
 def _(self: CatchUp, now: float) -> bool:
-    """A slow leader hands over to a voter that is just as slow."""
+    """A slow leader transfers leadership to a voter that is just as slow."""
     return False
 
 

@@ -1,4 +1,4 @@
-"""Planted bugs in leaders: counting replicas of an entry, committing and replicating."""
+"""Mutants in leaders: counting replicas of an entry, committing and replicating."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def _(patch: Patch) -> None:
     original = ReplicationHandler.try_commit
 
     def quorum(configs: Sequence[Sequence[str]], matching: Mapping[str, LogId | None]) -> LogId | None:
-        """Return the greatest log id that a quorum has, computed with the planted bug.
+        """Return the greatest log id that a quorum has, computed with the mutant's bug.
 
         Each set of voters has an array of match indexes that should stay sorted. But an item is moved only when it
         crosses the commit index.
@@ -105,7 +105,7 @@ def _(original: Original[None], self: ReplicationHandler, leader: Leader, now: f
 @mutant("leader-always-counts", "safety", "engine")
 @instead_of(replication, "quorum_log_id")
 def _(configs: Sequence[Sequence[str]], matching: Mapping[str, LogId | None]) -> LogId | None:
-    """A leader counts its own copy although it is no voter."""
+    """A leader counts its own copy although it is not a voter."""
     me = list(matching)[-1]  # the leader's own match index comes last
     return quorum_log_id([config if me in config else (*config[1:], me) for config in configs], matching)
 

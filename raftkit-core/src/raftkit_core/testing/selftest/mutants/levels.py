@@ -1,4 +1,4 @@
-"""Planted bugs in state machine levels: the feature versions that keep nodes with different releases consistent."""
+"""Mutants in state machine levels: the feature versions that keep nodes with different releases consistent."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Planted bugs in the handling of lock requests.
+"""Mutants in the handling of lock requests.
 
 The locks, elections and registries that raftkit offers to applications are all built on these requests.
 """
@@ -64,7 +64,7 @@ def _(patch: Patch) -> None:
 @mutant("place-of-a-cancelled-wait-stays", "liveness", "runtime", profile="locks")
 @instead_of(LockKeeper, "_leave")
 async def _(self: LockKeeper, *arguments: Any) -> None:
-    """A client that waited in vain stays in line, and blocks it when its turn comes."""
+    """A client whose wait has timed out stays in line, and blocks it when its turn comes."""
     return None
 
 

@@ -1,4 +1,4 @@
-"""Registers planted bugs ("mutants"), and switches them on and off. They test that the simulator finds bugs.
+"""Registers mutants (deliberate bugs), and switches them on and off. They test that the simulator finds bugs.
 
 A mutant replaces functions of raftkit or of the simulator inside ``with applied("its-id"):``. The production code
 contains no hooks for mutants.
@@ -45,7 +45,7 @@ class Patch:
 
 
 class Mutant:
-    """A planted bug, which ``what`` describes.
+    """A deliberate bug, which ``what`` describes.
 
     If the change has no observable effect, ``equivalent`` says why, and the mutant is not counted among the bugs to
     find. ``profile`` is the name of the fault mix with which the simulator finds the bug.
@@ -89,7 +89,7 @@ def mutant(
 
 
 def instead_of(owner: Any, name: str) -> Callable[[Callable[..., Any]], Plant]:
-    """Plant the decorated function in place of ``owner.name``."""
+    """Put the decorated function in place of ``owner.name``."""
 
     def decorate(bug: Callable[..., Any]) -> Plant:
         @wraps(bug)
@@ -123,7 +123,7 @@ def applied(id: str) -> Iterator[Mutant]:
     """
     found = MUTANTS[id]
     if COMPILED:
-        raise ConfigError("bugs are planted in the interpreted engine only; this one is native code", hint=PURE_HINT)
+        raise ConfigError("mutants work only with the interpreted engine; this one is native code", hint=PURE_HINT)
     patch = Patch()
     try:
         found.apply(patch)

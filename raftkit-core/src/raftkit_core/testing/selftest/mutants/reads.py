@@ -1,4 +1,4 @@
-"""Planted bugs in linearizable reads, leases and leadership transfers."""
+"""Mutants in linearizable reads, leases and leadership transfers."""
 
 from __future__ import annotations
 

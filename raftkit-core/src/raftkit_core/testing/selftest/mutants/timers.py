@@ -1,4 +1,4 @@
-"""Planted bugs in timers, and in the time that queries see."""
+"""Mutants in timers, and in the time that queries see."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Runs a simulated cluster under autopilot, without an operator, and judges what autopilot does.
+"""Runs a simulated cluster under autopilot, without an operator, and checks what autopilot does.
 
-The judge uses the committed log, the disks and the wire. It shares no code with the planner.
+The test oracle uses the committed log, the disks and the wire. It shares no code with the planner.
 """
 
 from __future__ import annotations
@@ -98,7 +98,7 @@ class SimAutopilot:
         life = self._sim.processes.get(node)
         try:
             await self._call(node, Raft.leave)
-        finally:  # a node that has begun to leave must stop, also if the faults end meanwhile
+        finally:  # a node that has begun to leave must stop, even if the faults end meanwhile
             if life is not None and self._sim.processes.get(node) is life:
                 self._sim.crash(node)
         await asyncio.sleep(action.for_s)
@@ -143,7 +143,7 @@ class SimAutopilot:
 
     @property
     def is_beyond_repair(self) -> bool:
-        """Whether the faults have done harm that no rule promises to mend."""
+        """Whether the faults have done harm that no rule promises to repair."""
         return False
 
     async def check_ending(self) -> None:
@@ -171,7 +171,7 @@ class SimAutopilot:
             return "autopilot is off, or a change is under way"
         for node in sim.ids:
             if node not in sim.running or node not in members.nodes or not is_intact(sim, members, node):
-                return f"{node} is no running member"
+                return f"{node} is not a running member"
             if sim.raft(node).joining is not None:
                 return f"{node} is not ready"
         eligible = [node for node in sim.ids if "vote" not in self._tags[node]]

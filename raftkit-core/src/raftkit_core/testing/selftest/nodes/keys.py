@@ -174,7 +174,7 @@ class SimKeys:
             await self._raft(node).lease_revoke(lease.id, timeout=timeout)
 
     async def _renew_lease(self, raft: Raft, timeout: float) -> None:
-        """Grant a lease, and send a keep-alive several times in each time to live, also if no response comes. One that
+        """Grant a lease, and send a keep-alive several times in each time to live, even if no response comes. One that
         reaches the leader in time shows that the holder is alive, so the lease must last another time to live."""
         sim, ttl = self._sim, STEADY_TTL
         sent_at = sim.now

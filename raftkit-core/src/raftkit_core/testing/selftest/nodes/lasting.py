@@ -1,4 +1,4 @@
-"""Gives a cluster of whole nodes one fault that never ends, and checks that its sound voters serve (V18, V19).
+"""Gives a cluster of whole nodes one fault that never ends, and checks that its healthy voters serve (V18, V19).
 
 The bounds here are promises of the manual. None is read from the engine, so that a change there cannot loosen them.
 """
@@ -27,7 +27,7 @@ SLOW_DISK_SECONDS = 90.0
 STEADY_SECONDS = 30.0
 CALL_SECONDS = 5.0
 SLOW_CALL_SECONDS = 60.0
-"""The timeout of a call if the fault slows the sound voters too."""
+"""The timeout of a call if the fault slows the healthy voters too."""
 LINK_MTU_BYTES = 1400
 LARGE_VALUE_BYTES = 3000
 NARROW_LINKS = ((4000, LARGE_VALUE_BYTES), (10_000, 25_000))
@@ -169,7 +169,7 @@ class LastingFault:
                 self._call_seconds = SLOW_CALL_SECONDS
                 sim.crash(victim)
             case _:
-                raise AssertionError(f"{self._kind} is no lasting fault")
+                raise AssertionError(f"{self._kind} is not a lasting fault")
 
     def _burden(self) -> None:
         sim = self._sim
@@ -186,7 +186,7 @@ class LastingFault:
                 for node in sim.running:
                     sim.processes[node].machine.apply_seconds = seconds
             case _:
-                raise AssertionError(f"{self._kind} is no burden")
+                raise AssertionError(f"{self._kind} is not a burden")
 
     def _slow_disks(self, nodes: list[NodeId], seconds: float) -> None:
         for node in nodes:

@@ -1,6 +1,7 @@
 """Runs autopilot while nodes compute wrong results, have their data changed, run out of space, or hang.
 
-The judge knows which states are wrong, because it looks into the state machines. It does not use the nodes' verdicts.
+The test oracle knows which states are wrong, because it looks into the state machines. It does not use the nodes'
+verdicts.
 """
 
 from __future__ import annotations
@@ -127,7 +128,7 @@ class SimSoundness(SimAutopilot):
         return self.judge.was_outvoted
 
     async def check_ending(self) -> None:
-        """V50, while an operator mends the settings and replaces the data of wrong nodes, one after the other."""
+        """V50, while an operator fixes the settings and replaces the data of wrong nodes, one after the other."""
         self._misconfigured.clear()
         self.judge.full.clear()
         replacing = asyncio.ensure_future(self._replace_wrong_data())

@@ -1,7 +1,7 @@
-"""Simulated clients that schedule and cancel timers, and the judge of what the timers do.
+"""Simulated clients that schedule and cancel timers, and the test oracle for what the timers do.
 
-The replicated class writes what each of its commands did into a journal. The judge follows that journal with a model of
-its own, which knows nothing of how raftkit stores or fires timers.
+The replicated class writes what each of its commands did into a journal. The oracle follows that journal with a model
+of its own, which knows nothing of how raftkit stores or fires timers.
 """
 
 from __future__ import annotations
@@ -133,7 +133,7 @@ class SimTimers:
         call = getattr(Alarms(sim.raft(node), timeout=timeout), method)(*arguments)
         return await sim.loop.create_task(call, context=sim.context(node).copy())
 
-    # --- the judge ----------------------------------------------------------------------------------------------------
+    # --- the oracle ---------------------------------------------------------------------------------------------------
 
     def follow(self) -> None:
         """Judge the new rows of the journal, now and at short intervals until the simulation is closed."""
