@@ -41,9 +41,9 @@ _path_argument = click.argument("path", metavar="ATTR [KEY]...", nargs=-1, requi
 def state(invocation: Invocation, file: Path | None) -> None:
     """See, export, follow and correct the data of a class.
 
-    Without a command, it lists the attributes with their sizes, and the indexes of a running cluster. A part, such as a
-    job queue, has one row, NAME.*, with the size of its first collection, such as the jobs of a queue; -v lists its
-    attributes. Reading needs the role backup, and correcting needs the role admin.
+    Without a command, it lists the attributes with their sizes, and the indexes of a running cluster. A part (a nested
+    replicated object) has one row, NAME.*, with the size of its first collection, such as the jobs of a queue; -v lists
+    its attributes. Reading needs the role backup, and correcting needs the role admin.
 
     \b
     raftkit state
