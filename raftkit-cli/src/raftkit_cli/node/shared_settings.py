@@ -13,13 +13,19 @@ from raftkit_core.errors import ConfigError
 from raftkit_core.plugins.url import AdapterUrl
 from raftkit_core.util.text_files import read_text
 
-_OF_ONE_NODE = ("accept_replay", "enable_elect", "hold_levels")
-"""Keys of ``[raft]`` that an operator sets on single nodes."""
+_OF_ONE_NODE = ("accept_replay", "enable_elect", "hold_levels", "rejoin_after_damage")
+"""Keys of ``[raft]`` that an operator sets on single nodes, or that depend on the node's ``join``."""
+_REJOIN = """\
+# If damage keeps this node from starting, and the others have a quorum, it sets its data aside and rejoins empty.
+rejoin_after_damage = {}
+"""
 
 
 class SharedSettings(NamedTuple):
     sections: dict[str, dict[str, Any]]
     warnings: list[str]
+    rejoins_after_damage: bool = True
+    """False if an operator has turned that off on another node."""
 
     @property
     def machine(self) -> str:
@@ -32,18 +38,23 @@ class SharedSettings(NamedTuple):
     def lines(self, section: str) -> str:
         return "".join(f"{key} = {_toml(value)}\n" for key, value in self.sections.get(section, {}).items())
 
-    def own_sections(self) -> str:
+    def own_sections(self, *, has_join: bool) -> str:
         """The text of all sections but ``[node]``, which also has keys that are not shared."""
-        return "".join(f"\n[{name}]\n{self.lines(name)}" for name in self.sections if name != "node")
+        texts = {name: self.lines(name) for name in self.sections if name != "node"}
+        if has_join:
+            texts["raft"] = texts.get("raft", "") + _REJOIN.format(_toml(self.rejoins_after_damage))
+        return "".join(f"\n[{name}]\n{text}" for name, text in texts.items())
 
 
 def shared_settings(out: Path, state_machine: str | None) -> SharedSettings:
     """Take each section from the first node in ``out`` that has it. A file that cannot be read is skipped."""
     files = {}
+    rejoins = True
     for path in sorted(out.glob("*/raftkit.toml")):
         with suppress(ConfigError):
             files[path.parent.name] = _shared_in(path)
-    found = SharedSettings({"state_machine": {"name": state_machine}} if state_machine else {}, [])
+            rejoins &= load_node_file(path).raft.get("rejoin_after_damage") is not False
+    found = SharedSettings({"state_machine": {"name": state_machine}} if state_machine else {}, [], rejoins)
     for section in ("node", "state_machine", "raft", "plugins"):
         tables = {node_id: file[section] for node_id, file in files.items()}
         if chosen := found.sections.get(section) or next(filter(None, tables.values()), None):
