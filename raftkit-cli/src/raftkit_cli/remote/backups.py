@@ -166,8 +166,7 @@ class Backup:
         restart with fixed code no longer corrects it."""
         try:
             with suppress(NotFound):
-                async with aclosing(self.client.read_snapshot(source.address)) as chunks:
-                    await anext(chunks, None)
+                await source.verify_snapshot()
         except Diverged as error:
             raise CliError("DIVERGED", error.message, hint=_how_to_inspect(source.status.id)) from None
 

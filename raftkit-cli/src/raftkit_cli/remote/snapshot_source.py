@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import aclosing
 
 from raftkit_cli.invocation.failures import CliError
 from raftkit_core.admin.client import ClusterClient
@@ -41,6 +42,11 @@ class Source:
         await asyncio.sleep(SNAPSHOT_POLL_SECONDS)
         again = await self.at(self._client, self.address, self.status.id, self.status.cluster_id)
         self.status, self._is_balanced = again.status, self._is_balanced or again._is_balanced
+
+    async def verify_snapshot(self) -> None:
+        """Begin a download. The node first verifies its snapshot, and replaces it if it is damaged."""
+        async with aclosing(self._client.read_snapshot(self.address)) as chunks:
+            await anext(chunks, None)
 
     async def build_snapshot(self, wait_s: float) -> None:
         """Wait until the node has a snapshot of everything that it has applied, and trigger one if necessary."""
