@@ -143,7 +143,9 @@ def test_the_advice_for_the_last_damaged_folder_leads_to_its_own_snapshot(raftki
     damage("n1")
     for words in (("storage", "verify", *flags()), ("recover", "n1", "--storage", "segments:log")):
         hint = raftkit.json(*words, code=10)["error"]["hint"]
-        places = [hint.index(way) for way in ("member rejoin", "raftkit recover", "current.snapshot", "backup")]
+        places = [
+            hint.index(way) for way in ("node rejoin", "member rejoin", "raftkit recover", "current.snapshot", "backup")
+        ]
         assert places == sorted(places)
     Path("n1").rename("old")
     network = ("--network", "memory:folders/n1")

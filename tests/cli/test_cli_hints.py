@@ -92,8 +92,9 @@ def test_a_parked_node_and_a_damaged_one_rejoin_by_following_their_hints(site: S
     position = content.rindex(b"money")
     file.write_bytes(content[:position] + b"honey" + content[position + 5 :])
     hint = site("storage", "verify", "--id", "n3", code=10)["hint"]
-    assert hint.startswith("keep the files; if a majority of the others has the data, start n3 with an empty folder")
-    site.data("n3").rename(site.folder / "kept")
+    assert hint.startswith("keep the files; if a majority of the others has the data, start n3 with an empty store")
+    assert "raftkit node rejoin" in hint
+    site("node", "rejoin", "--id", "n3", "--network", site.urls["n3"], "-e", site.urls["n1"], "--yes")
     site.start("n3")
     site.eventually(lambda: site.at("n1", "member", "rejoin", "n3", "--yes"), "n3 to rejoin")
     site.kill("n1")

@@ -128,7 +128,7 @@ async def test_a_store_emptied_while_closed_is_reported_as_lost_writes_at_open(s
         with pytest.raises(StoreLostWrites) as caught:
             async with store.opened():
                 pass
-        assert "raftkit storage erase" in str(caught.value.hint)
+        assert "raftkit node rejoin" in str(caught.value.hint)
     assert server.command("DBSIZE") == 0
 
 

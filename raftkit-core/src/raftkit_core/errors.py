@@ -402,11 +402,11 @@ class NotInMembers(InitializeError):
 
 
 def rejoin_hint(node_id: str = "ID") -> str:
-    """Return advice for a node whose stored data is lost or unusable. The advice says to start with an empty folder
+    """Return advice for a node whose stored data is lost or unusable. The advice says to start with an empty store
     only if a majority of the other nodes has the data, because otherwise that could create a second cluster."""
     return (
-        f"keep the files; if a majority of the others has the data, start {node_id} with an empty folder (a store"
-        f" on a server must be deleted too: raftkit storage erase), then: raftkit member rejoin {node_id}; if not,"
+        f"keep the files; if a majority of the others has the data, start {node_id} with an empty store:"
+        f" raftkit node rejoin, and without autopilot then raftkit member rejoin {node_id}; if not,"
         " use a node with sound data: raftkit recover; if there is none, use the newest snapshots/current.snapshot of"
         " the nodes' folders, or else a backup: raftkit snapshot restore"
     )

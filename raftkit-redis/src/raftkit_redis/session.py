@@ -291,7 +291,7 @@ class FencedSession:
             _live_owners.discard(self.owner)
             await self._link.disconnect()
             if self._process_lock is not None:
-                self._process_lock.release()
+                self._process_lock.release(withdraw=self._context.read_only)
 
     async def erase(self, *, dry_run: bool) -> str | None:
         """Delete all keys of the store, without opening it. Returns its location, or None if it has no keys.

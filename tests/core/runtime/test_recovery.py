@@ -304,7 +304,7 @@ async def test_a_purged_log_without_its_snapshot_is_refused_with_its_location_an
         StoreLostWrites, match=f"the log in {disk.location} is purged .* but the saved state is missing"
     ) as caught:
         await run(disk, Remembering())
-    assert "raftkit storage erase), then: raftkit member rejoin n1;" in str(caught.value.hint)
+    assert "raftkit node rejoin, and without autopilot then raftkit member rejoin n1;" in str(caught.value.hint)
 
 
 @pytest.mark.claim("fault-D10", "api-defensive-2")

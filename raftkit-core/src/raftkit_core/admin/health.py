@@ -20,7 +20,7 @@ from raftkit_core.types.divergence import (
     describe_unequal_start,
     one_for_each_node,
 )
-from raftkit_core.types.soundness import HANGING, Flaw, Vitals, flaws, save_memory_advice
+from raftkit_core.types.soundness import HANGING, Flaw, Vitals, flaws, lost_log_advice
 from raftkit_core.util.groups import advice_for
 
 CONTACT_MS = 1000
@@ -403,7 +403,8 @@ def why_not_stop(cluster: ClusterStatus, node_id: str, applied: int = 0) -> str 
     for other in (voter for voter in voters if voter != node_id):
         node = cluster.answers.get(other)
         if found := cluster.flaws(other):
-            unsound[other] = found[0].text if cluster.counts(other) else "does not answer, or has lost its data"
+            is_known = cluster.counts(other) or found[0].kind == "lost"
+            unsound[other] = found[0].text if is_known else "does not answer, or has lost its data"
         elif node is not None and (node.applied or 0) < applied:
             unsound[other] = "has not applied the latest entries"
     left, needed = len(voters) - 1 - len(unsound), len(voters) // 2 + 1
@@ -494,7 +495,7 @@ def next_step(cluster: ClusterStatus) -> str | None:
             ' folders, then: raftkit member rejoin NODE; see "Split brain" in the manual'
         )
     if lost := [status.id for status in cluster.reachable if status.vitals.has_lost_log]:
-        return f"{save_memory_advice(lost[0])}; then replace its data: raftkit node rejoin"
+        return lost_log_advice(lost[0], {member.id for member in cluster.members if member.voter} <= set(lost))
     if state == "no quorum" and _is_outdated(cluster):
         return "ask a current member: raftkit -e URL status"
     if state == "diverged":
@@ -514,6 +515,8 @@ def next_step(cluster: ClusterStatus) -> str | None:
             start += "; if all nodes have moved: raftkit storage set-addresses --help"
         if any(cluster.counts(member.id) for member in cluster.members):
             start += "; if a majority lost its data for good: raftkit recover --choose"
+        elif cluster.strangers and not gone:
+            start += "; if that is lost, begin a new cluster from a backup: raftkit snapshot restore"
         return start
     rejoin = [status.id for status in cluster.reachable if status.needs_rejoin or status.id in cluster.strangers]
     if by_hand := [node_id for node_id in rejoin if not cluster.rejoins_by_itself(node_id)]:
@@ -556,7 +559,8 @@ def _step_after_divergence(alarms: list[Divergence]) -> str:
     page = 'see "Divergence" in the manual'
     for alarm in alarms:
         if alarm.is_minority:
-            return f"fix the cause and restart {alarm.node}; if it still differs, replace its data; {page}"
+            again = "if it still differs, replace its data: raftkit node rejoin"
+            return f"fix the cause and restart {alarm.node}; {again}; {page}"
     if all(alarm.check == REPLAY for alarm in alarms):
         return f"a command depends on more than its arguments and the state; {page}"
     return f"no majority agrees: start the missing nodes, or choose the node whose state shall stand; {page}"

@@ -149,7 +149,7 @@ class KvTable(ABC):
                     f"damaged kv/1 state: lease {lease.id} has {lease.key_count} keys, but {len(keys)} were found",
                     subject="state machine",
                     verb="read",
-                    hint="nothing was changed; start this node with an empty store, then: raftkit member rejoin",
+                    hint="nothing was changed; start this node with an empty store: raftkit node rejoin",
                 )
             found[lease.id] = [key[len(_LEASED_KEY) + _ID_BYTES :].decode() for key in keys]
         return [found.get(each, []) for each in ids]

@@ -81,6 +81,10 @@ class DataFolder:
 
     # --- setting data aside -------------------------------------------------------------------------------------------
 
+    @property
+    def rejoin_file(self) -> Path:
+        return Path(self.path or "", self._name)
+
     def read_rejoin(self) -> Rejoin | None:
         """Raises: StorageError."""
         if self.path is None:
@@ -113,6 +117,10 @@ class DataFolder:
     def _obstacle(self, adapters: Sequence[UsesDisk], reserve_bytes: int) -> str | None:
         if self.read_rejoin() is not None:
             return "an earlier rejoin is unfinished"
+        return self.lack_of_space(adapters, reserve_bytes)
+
+    def lack_of_space(self, adapters: Sequence[UsesDisk], reserve_bytes: int) -> str | None:
+        """Say so if the disk has no room for new data beside that of ``adapters``. Raises: StorageError."""
         with self._guard.translating("read"):
             size_bytes = sum(map(_size_of, self.paths_of(adapters)))
             assert self.path is not None, "otherwise there are no paths"
@@ -157,11 +165,28 @@ class DataFolder:
             paths = self.paths_of(adapters)
             assert self.path is not None, "otherwise there are no paths"
             root = self.path.resolve()
-            folder = next(name for number in count(1) if not os.path.lexists(root / (name := f"damaged-{number}")))
-            rejoin = Rejoin(reason, folder, [path.relative_to(root).as_posix() for path in paths])
+            rejoin = Rejoin(reason, self.free_name(), [path.relative_to(root).as_posix() for path in paths])
             make_durable_folder(root)
             self._write(root, rejoin)
         return rejoin
+
+    def free_name(self) -> str:
+        """The name of the folder for the next rejoin."""
+        root = self.path or Path()
+        return next(name for number in count(1) if not os.path.lexists(root / (name := f"damaged-{number}")))
+
+    async def cancel_rejoin(self) -> bool:
+        """Take a request back, unless its move has begun; return whether it was taken back. Raises: StorageError."""
+        return await in_thread(self._cancel_rejoin)
+
+    def _cancel_rejoin(self) -> bool:
+        rejoin = self.read_rejoin()
+        if self.path is None or rejoin is None or rejoin.is_moved or os.path.lexists(self.path / rejoin.folder):
+            return False
+        with self._guard.translating("write"):
+            (self.path / self._name).unlink()
+            sync_folder(self.path)
+        return True
 
     def _write(self, root: Path, rejoin: Rejoin) -> None:
         write_durably(root / self._name, msgspec.json.encode(rejoin) + b"\n")

@@ -109,11 +109,21 @@ def flaws(vitals: Vitals, *, as_leader: bool = False) -> list[Flaw]:
 
 
 def save_memory_advice(node_id: str) -> str:
-    """What to do about a node that has lost its log."""
+    """What to do first about a node whose memory may be the last copy of the state."""
     return (
         f"unless a majority of the others has the data, save the state before {node_id} stops:"
         f" raftkit snapshot save FILE --stale --node {node_id}"
     )
+
+
+def lost_log_advice(node_id: str, is_last: bool) -> str:
+    """All steps for a node that has lost its log. ``is_last`` means that no other voter has one."""
+    if is_last:
+        return (
+            f"save the state before {node_id} stops: raftkit snapshot save FILE --stale --node {node_id}; then stop it,"
+            " move its data folder away, and begin a new cluster: raftkit snapshot restore FILE"
+        )
+    return f"{save_memory_advice(node_id)}; then, on its machine, replace its data: raftkit node rejoin"
 
 
 def describe_leader_fault(cause: str, leader: str | None) -> str:

@@ -15,8 +15,8 @@ current_group = ContextVar("raftkit_group", default=DEFAULT_GROUP)
 """The group for which the running code works. Tasks and callbacks inherit it."""
 
 _COMMAND = re.compile(
-    r"\braftkit (?=(-e|autopilot|call|check|cluster|health|kv|leader|lease|lock|member|node run|recover|session"
-    r"|snapshot|state|status|storage)\b(?![^;]*--group))"
+    r"\braftkit (?=(-e|autopilot|call|check|cluster|health|kv|leader|lease|lock|member|node run|node rejoin|recover"
+    r"|session|snapshot|state|status|storage)\b(?![^;]*--group))"
 )
 
 

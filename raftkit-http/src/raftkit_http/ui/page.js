@@ -294,6 +294,7 @@ function fill(parts, node, cluster, span) {
   const alarm = status && status.diverged.find((each) => each.node === node.id);
   const differs = alarm && `Its state differs in entries ${alarm.first_index} to ${alarm.last_index}.`;
   const stopped = status && (status.fatal || status.needs_rejoin || differs);
+  const damaged = status?.vitals?.damaged?.length && `Its ${status.vitals.damaged.join(" and its ")} could not be repaired yet.`;
   parts.item.dataset.state = status && !stopped ? "ok" : "down";
   const role = isLeader ? "leader" : status ? status.role : "unknown";
   parts.role.className = `badge ${role}`;
@@ -304,8 +305,8 @@ function fill(parts, node, cluster, span) {
   const zone = node.node && node.node.tags && node.node.tags.zone;
   parts.zone.hidden = !zone;
   say(parts.zone, zone ? `zone ${zone}` : "");
-  parts.reach.className = `badge ${status && !stopped ? "good" : "poor"}`;
-  say(parts.reach, !status ? "no answer" : status.fatal ? "stopped" : status.needs_rejoin ? "must rejoin" : alarm ? "diverged" : "answers");
+  parts.reach.className = `badge ${status && !stopped && !damaged ? "good" : "poor"}`;
+  say(parts.reach, !status ? "no answer" : status.fatal ? "stopped" : status.needs_rejoin ? "must rejoin" : alarm ? "diverged" : damaged ? "damaged" : "answers");
   const facts = {
     term: status && count(status.term), last: status && count(status.last_log_index), commit: status && count(status.committed),
     applied: status && count(status.applied), behind: !isLeader && count(node.lag_entries),
@@ -313,7 +314,7 @@ function fill(parts, node, cluster, span) {
     store: status && bytes(status.storage.size_bytes), up: status && age(status.uptime_ms),
   };
   for (const [key] of FACTS) say(parts.facts[key], facts[key] || "–");
-  const said = node.error || stopped || (status && status.joining && `Joining: ${status.joining}`);
+  const said = node.error || stopped || damaged || (status && status.joining && `Joining: ${status.joining}`);
   parts.trouble.hidden = !said;
   say(parts.trouble, said || "");
   say(parts.kind, status ? `${status.storage.adapter || "?"} · ${status.state_machine} · ${status.version}` : "");

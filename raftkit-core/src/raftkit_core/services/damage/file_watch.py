@@ -23,7 +23,7 @@ from raftkit_core.services.store_identity import Identity
 from raftkit_core.storage.data_folder import DataFolder, Rejoin, RestartToRejoin
 from raftkit_core.storage.guard import damage_error
 from raftkit_core.storage.interface import RaftSnapshotStorage
-from raftkit_core.types.soundness import LOG, SNAPSHOT, STATE_MACHINE, save_memory_advice
+from raftkit_core.types.soundness import LOG, SNAPSHOT, STATE_MACHINE, lost_log_advice
 from raftkit_core.types.space import UsesDisk
 from raftkit_core.util.timeouts import in_step
 
@@ -130,10 +130,8 @@ class FileWatch:
         """Rejoin if that is allowed, and otherwise wait for an operator."""
         core = self._core
         gone = f"{self._missing_log} is gone" if self._missing_log else str(core.file_faults.failed_write)
-        self._repair.announce(
-            logging.CRITICAL,
-            f"has lost its log, and acknowledges nothing more: {gone}; {save_memory_advice(self._id)}",
-        )
+        advice = lost_log_advice(self._id, set(core.engine.effective.voter_ids) == {self._id})
+        self._repair.announce(logging.CRITICAL, f"has lost its log, and acknowledges nothing more: {gone}; {advice}")
         refusal = None
         while True:
             try:

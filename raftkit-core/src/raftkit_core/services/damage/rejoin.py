@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Iterable, Sequence
+from collections.abc import Awaitable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -38,6 +38,8 @@ class QuorumAnswer(NamedTuple):
     doubt: str | None
     is_autopilot_on: bool | None = None
     """None if no leader has said so."""
+    outcomes: Mapping[str, AnnounceResponse | RaftError] = {}
+    """By address."""
 
 
 async def ask_for_quorum(
@@ -69,16 +71,22 @@ async def ask_for_quorum(
     if not any(each.leader == each.node_id for each in responses):
         leaders = [each.leader_address for each in responses if each.leader_address and each.refusal is None]
         outcomes |= await probe_seeds(network, (), leaders, send, timeout)
-    return _judge(identity, [each for each in outcomes.values() if isinstance(each, AnnounceResponse)])
+    responses = [each for each in outcomes.values() if isinstance(each, AnnounceResponse)]
+    return _judge(identity, responses)._replace(outcomes=outcomes)
 
 
 def _judge(identity: StoreIdentity, responses: Sequence[AnnounceResponse]) -> QuorumAnswer:
+    """The node itself may be the leader that confirms, because it does not count itself."""
     others = [each for each in responses if each.node_id != identity.node_id]
-    ours = [each for each in others if each.refusal is None and each.cluster_id is not None]
+    ours = [each for each in responses if each.refusal is None and each.cluster_id is not None]
     ours = [each for each in ours if identity.cluster_id in (None, each.cluster_id)]
     leader = max((each for each in ours if each.leader == each.node_id), key=lambda each: each.term, default=None)
     if leader is None:
-        refusal = next((each.refusal for each in others if each.refusal is not None and not ours), None)
+        refusal = (
+            None
+            if any(each in ours for each in others)
+            else next(filter(None, (each.refusal for each in others)), None)
+        )
         return QuorumAnswer(refusal or f"{'no leader' if others else 'no other node'} answers")
     if not isinstance(leader.has_quorum_without, bool):
         return QuorumAnswer(f"the leader {leader.node_id} runs an older raftkit, which cannot confirm a quorum")

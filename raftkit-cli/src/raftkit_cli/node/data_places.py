@@ -1,0 +1,113 @@
+"""Finds where a node keeps its data: in its data folder, in files elsewhere, or on a server."""
+
+from __future__ import annotations
+
+import os
+import re
+from dataclasses import dataclass, field
+from itertools import count
+from pathlib import Path
+from urllib.parse import unquote
+
+from raftkit_cli.node.erase import can_erase
+from raftkit_cli.node.offline import Parts
+from raftkit_core.errors import StorageError
+from raftkit_core.state_machine.interface import RaftStateMachine
+from raftkit_core.storage.data_folder import DataFolder
+from raftkit_core.storage.file_snapshots import CURRENT, FileSnapshotStorage
+from raftkit_core.storage.interface import RaftLogStorage
+from raftkit_core.storage.memory import MemoryLogStorage, MemorySnapshotStorage
+from raftkit_core.storage.segments.files import give_to_folder_owner
+from raftkit_core.storage.segments.log_storage import SegmentLogStorage
+from raftkit_core.types.space import UsesDisk
+from raftkit_core.util.durable_files import make_durable_folder, sync_folder
+
+_REDIS_FILE = re.compile(r"redis-(?P<group>[^+]+?)((\+.*)?\.witness|(%3akv)?\.lock)")
+"""The files that raftkit-redis keeps in the data folder. Its adapters cannot list them, because they have no folder."""
+
+
+@dataclass(frozen=True)
+class Move:
+    """Files that go to the folder ``target``, which is beside them and so on the same disk."""
+
+    files: list[Path]
+    target: Path
+
+    def make(self) -> None:
+        """Raises: OSError."""
+        make_durable_folder(self.target)
+        give_to_folder_owner(self.target)
+        for file in self.files:
+            file.rename(self.target / file.name)
+        sync_folder(self.target)
+        sync_folder(self.target.parent)
+
+
+@dataclass
+class Places:
+    """``inside`` is what :class:`DataFolder` can set aside, and ``outside`` has the other files."""
+
+    inside: list[UsesDisk] = field(default_factory=list)
+    outside: list[Move] = field(default_factory=list)
+    is_on_server: bool = False
+
+
+class _Files(UsesDisk):
+    def __init__(self, files: list[Path]) -> None:
+        self._files = files
+
+    def local_folder(self) -> Path:
+        return self._files[0].parent
+
+    def local_files(self) -> list[Path]:
+        return self._files
+
+
+def find_places(parts: Parts, folder: DataFolder) -> Places:
+    """Raises: StorageError if an adapter does not say where its data is; OSError."""
+    root = parts.context.data_dir
+    assert root is not None, "a node of the command line has a folder"
+    places = Places()
+    for adapter in (*([parts.machine] if parts.machine.durable else []), parts.snapshots, parts.log):
+        if isinstance(adapter, MemoryLogStorage | MemorySnapshotStorage):
+            continue
+        if isinstance(adapter, RaftLogStorage | RaftStateMachine) and can_erase(adapter):
+            places.is_on_server = True
+            continue
+        try:
+            folder.paths_of([adapter])
+        except StorageError:
+            if files := _own_files(adapter, root):
+                places.outside.append(Move(files, _free_folder(files)))
+        else:
+            places.inside.append(adapter)
+    if places.is_on_server and (files := redis_files(root, parts.context.group)):
+        places.inside.append(_Files(files))
+    return places
+
+
+def redis_files(data_dir: Path, group: str) -> list[Path]:
+    found = ((path, _REDIS_FILE.fullmatch(path.name)) for path in sorted(data_dir.glob("redis-*")))
+    return [path for path, match in found if match and unquote(match["group"]) == group]
+
+
+def _own_files(adapter: UsesDisk, root: Path) -> list[Path]:
+    """The files of ``adapter`` in a folder that may have others. The file with the store's identity comes last, so an
+    interrupted move leaves no part of a store that could be mistaken for an empty one."""
+    if isinstance(adapter, SegmentLogStorage):
+        names = ["manifest", r"[0-9]{8,20}\.seg"]
+    elif isinstance(adapter, FileSnapshotStorage):
+        names = [re.escape(CURRENT)]
+    else:
+        names = [re.escape(file.name) for file in adapter.local_files()]
+    if (given := adapter.local_folder()) is None or not names:
+        raise StorageError(f"{type(adapter).__name__} does not say which files are its own, and cannot erase its data")
+    own = re.compile(f"({'|'.join(names)})([-.].*)?")
+    files = [path for path in (root / given).glob("*") if own.fullmatch(path.name)]
+    return sorted(files, key=lambda path: (re.fullmatch(names[0], path.name) is not None, path))
+
+
+def _free_folder(files: list[Path]) -> Path:
+    """The first folder ``damaged-N`` that has none of ``files``, so that an interrupted move goes on in the same."""
+    folders = (files[0].parent / f"damaged-{number}" for number in count(1))
+    return next(each for each in folders if not any(os.path.lexists(each / file.name) for file in files))
