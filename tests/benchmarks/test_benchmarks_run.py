@@ -20,6 +20,7 @@ TOOLS = {
     "bench_cli_start --starts 1": r"\d ms",
     "bench_counts --smoke --cpu --load alone": r"leader: CPU µs +\d",
     "bench_engine --seconds 0.01": r"256 +\d",
+    "bench_file_checks --smoke": r"64 callers, entries: .* times",
     "bench_indexes large --smoke": r"start: \d.* times NoIndex",
     "bench_indexes inserts --smoke": r"FourIndexes: \d+ µs",
     "bench_overlapping_reports --smoke": r"\d+ elections; \d+ reports",
