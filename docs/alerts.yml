@@ -114,6 +114,40 @@ groups:
           summary: "The disk of {{ $labels.instance }} is nearly full, or will be within a day"
           description: Delete data or enlarge the disk. Writes are refused when a majority has no spare space.
 
+      - alert: RaftkitInodesLow
+        expr: raftkit_disk_free_inodes < 1000
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The disk of {{ $labels.instance }} has room for only {{ $value }} more files"
+          description: The node stops when it cannot create a file. Delete other files on that disk; df -i shows the inodes.
+
+      - alert: RaftkitRepaired
+        # A repair during a start may come before the first scrape.
+        expr: increase(raftkit_repairs_total[1h]) > 0 or (raftkit_repairs_total > 0 unless raftkit_repairs_total offset 1h)
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has repaired its files, or has rejoined empty"
+          description: Unless you ran raftkit node rejoin, its disk may be failing. raftkit cluster events says what was damaged.
+
+      - alert: RaftkitDamaged
+        expr: raftkit_damaged == 1
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} has damage that it cannot repair"
+          description: It may not start again. Its log says why. To replace its data, run raftkit node rejoin on its machine.
+
+      - alert: RaftkitFilesUnchecked
+        # A node reports no time until its first check is complete.
+        expr: >
+          time() - raftkit_last_file_check_timestamp_seconds > 2 * 86400
+          or (raftkit_damaged and raftkit_damaged offset 2d unless last_over_time(raftkit_last_file_check_timestamp_seconds[2d]))
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has not checked all its files for over two days"
+          description: Damage may go unnoticed until its next start. raftkit status says if the check fails.
+
       - alert: RaftkitQuotaLow
         expr: raftkit_state_bytes > 0.8 * raftkit_state_quota_bytes
         for: 10m

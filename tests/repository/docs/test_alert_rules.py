@@ -39,6 +39,10 @@ HEALTHY = {
     'raftkit_storage_flush_seconds_bucket{le="+Inf"}': "0+9",
     "raftkit_disk_spare_bytes": "50",
     "raftkit_disk_total_bytes": "100",
+    "raftkit_disk_free_inodes": "50000",
+    "raftkit_repairs_total": "0",
+    "raftkit_damaged": "0",
+    "raftkit_last_file_check_timestamp_seconds": "-100000",
     "raftkit_state_bytes": "50",
     "raftkit_state_quota_bytes": "100",
     "raftkit_refuses_writes": "0",
@@ -73,6 +77,12 @@ CASES = [
     ("StorageStalls", {"raftkit_storage_stalled": "1"}),
     ("SlowStorage", {'raftkit_storage_flush_seconds_bucket{le="0.05"}': "0"}),
     ("DiskLow", {"raftkit_disk_spare_bytes": "10"}),
+    ("InodesLow", {"raftkit_disk_free_inodes": "100"}),
+    ("Repaired", {"raftkit_repairs_total": "0+1"}),
+    ("Repaired", {"raftkit_repairs_total": "1"}),
+    ("Damaged", {"raftkit_damaged": "1"}),
+    ("FilesUnchecked", {"raftkit_last_file_check_timestamp_seconds": "-200000"}),
+    (None, {"raftkit_last_file_check_timestamp_seconds": None}),
     ("QuotaLow", {"raftkit_state_bytes": "90"}),
     ("WritesRefused", {"raftkit_refuses_writes": "1"}),
     ("MemoryHigh", {'process_resident_memory_bytes{job="raftkit"}': "3e9"}),
@@ -126,3 +136,26 @@ def test_each_fault_fires_its_alert_and_no_other(tmp_path):
     for words in (["check", "rules", RULES], ["test", "rules", file]):
         done = subprocess.run([PROMTOOL, *words], capture_output=True, text=True, check=False)
         assert done.returncode == 0, done.stdout + done.stderr
+
+
+@pytest.mark.slow
+@needs_promtool
+def test_after_two_days_an_old_repair_is_silent_and_a_node_that_never_finished_a_check_is_not(tmp_path):
+    series = {
+        'raftkit_damaged{instance="never"}': "0x600",
+        'raftkit_damaged{instance="restarted"}': "0x600",
+        'raftkit_last_file_check_timestamp_seconds{instance="restarted"}': "_x300 90000x280",
+        'raftkit_damaged{instance="new"}': "_x500 0x100",
+        "raftkit_repairs_total": "0 1x600",
+    }
+    firing = 'max by (alertname, instance) (ALERTS{alertname=~"Raftkit(FilesUnchecked|Repaired)"})'
+    expected = [{"labels": '{alertname="RaftkitFilesUnchecked", instance="never"}', "value": 1}]
+    case = {
+        "interval": "5m",
+        "input_series": [{"series": name, "values": values} for name, values in series.items()],
+        "promql_expr_test": [{"expr": firing, "eval_time": "49h", "exp_samples": expected}],
+    }
+    file = tmp_path / "cases.json"
+    file.write_text(json.dumps({"rule_files": [str(RULES)], "evaluation_interval": "1h", "tests": [case]}))
+    done = subprocess.run([PROMTOOL, "test", "rules", file], capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
