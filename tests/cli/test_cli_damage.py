@@ -109,7 +109,7 @@ async def test_every_view_shows_it_and_only_admins_see_paths(raftkit, tmp_path, 
             words = "has damage in its state machine"
         else:
             await lose_folder(cluster, raft)
-            words = "its log was deleted while it ran"
+            words = "has the state only in memory"
 
         async def said(*arguments, code=0):
             return await printed(raftkit, *arguments, "--token-file", "../token", at=cluster.address(other), code=code)
