@@ -136,11 +136,11 @@ async def test_every_view_shows_it_and_only_admins_see_paths(raftkit, tmp_path, 
 def test_init_writes_the_setting_once_and_only_with_join(raftkit):
     def setting(node_id):
         assert raftkit.json("config", "check", f"{node_id}/raftkit.toml")["data"]["warnings"] == []
-        return load_node_file(f"{node_id}/raftkit.toml").raft.get("rejoin_after_damage")
+        return load_node_file(f"{node_id}/raftkit.toml").rejoin_after_damage
 
     raftkit.json("node", "init", "n1=10.0.0.1", "--autopilot")
     first = Path("n1/raftkit.toml")
-    first.write_text(first.read_text() + "pre_vote = false\n")
+    first.write_text(first.read_text() + "[raft]\npre_vote = false\n")
     for words in (("n2=10.0.0.2", "--autopilot"), ("n3=10.0.0.3",)):
         assert "Warning" not in raftkit("node", "init", "--join", *words).stderr
     assert [setting(node_id) for node_id in ("n1", "n2", "n3")] == [True, True, None]
@@ -152,6 +152,6 @@ def test_init_writes_the_setting_once_and_only_with_join(raftkit):
 
 
 def test_check_and_doctor_refuse_the_setting_without_join(raftkit):
-    Path("n1.toml").write_text('[node]\nid = "n1"\n[raft]\nrejoin_after_damage = true\n')
+    Path("n1.toml").write_text('[node]\nid = "n1"\nrejoin_after_damage = true\n')
     for words, code in ((("config", "check", "n1.toml"), 9), (("doctor", "-c", "n1.toml"), 5)):
-        assert raftkit.json(*words, code=code)["error"]["message"] == "[raft] rejoin_after_damage needs join"
+        assert raftkit.json(*words, code=code)["error"]["message"] == "[node] rejoin_after_damage needs join"

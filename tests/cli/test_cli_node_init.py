@@ -192,15 +192,13 @@ def test_an_added_node_gets_the_class_and_the_shared_settings_of_its_cluster(raf
     raftkit.json("node", "init", "n1=10.0.0.1", "--autopilot", "--state-machine", "import:shop:Shop")
     first = Path("n1/raftkit.toml")
     node = '[node]\ngroup = "größe"\nservices = ["import:shop:Mailer"]\ntags = { zone = "a" }'
-    more = 'snapshot_policy = "logs:100"\npre_vote = false\nhold_levels = true\n[plugins]\ndisable = ["redis"]'
+    more = '[raft]\nsnapshot_policy = "logs:100"\npre_vote = false\nhold_levels = true\n[plugins]\ndisable = ["redis"]'
     first.write_text(first.read_text().replace("[node]", node) + more, encoding="utf-8")
     done = raftkit("node", "init", "n4=10.0.0.4", "--join", "--autopilot")
     assert ("The state machine is import:shop:Shop." in done.stderr, "Warning" in done.stderr) == (True, False)
     added = load_node_file("n4/raftkit.toml")
     assert (added.state_machine, added.group, added.services) == ("import:shop:Shop", "größe", ["import:shop:Mailer"])
-    assert added.raft == {
-        key: load_node_file(first).raft[key] for key in ("snapshot_policy", "pre_vote", "rejoin_after_damage")
-    }
+    assert added.raft == {key: load_node_file(first).raft[key] for key in ("snapshot_policy", "pre_vote")}
     assert (added.plugins_disable, added.tags) == (["redis"], {})
 
 

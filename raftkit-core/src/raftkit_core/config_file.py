@@ -4,6 +4,7 @@
 
     [node]           id = "n1"  cluster = "demo"  group = "east"  data_dir = "data/n1"
                      join = ["https://db:7401"]  tags = { zone = "b" }  services = ["presence"]
+                     rejoin_after_damage = true
     [storage]        url = "sqlite:n1.db"  snapshots = "file:snapshots"
     [network]        url = "http://0.0.0.0:7401?advertise=https://n1:7401"
     [state_machine]  name = "kv"
@@ -67,9 +68,10 @@ class NodeFile(msgspec.Struct, frozen=True, kw_only=True):
     tags: dict[str, str] = {}
     services: list[str] = []
     group: str | None = None
+    rejoin_after_damage: bool | None = None
 
     def config(self, overrides: Mapping[str, Any] | None = None) -> Config:
-        """Build the ``Config`` from the section ``[raft]`` and the key ``cluster`` of ``[node]``.
+        """Build the ``Config`` from the section ``[raft]`` and the two keys of ``[node]`` that it has.
 
         ``overrides`` (fields of ``Config``, from flags or the environment) take precedence, and may be written as in
         the file.
@@ -80,6 +82,8 @@ class NodeFile(msgspec.Struct, frozen=True, kw_only=True):
         values = dict(self.raft)
         if self.cluster is not None:
             values["cluster"] = self.cluster
+        if self.rejoin_after_damage is not None:
+            values["rejoin_after_damage"] = self.rejoin_after_damage
         try:
             values |= raft_values(overrides or {})
             if overrides and "cluster" in overrides:
@@ -101,6 +105,11 @@ class _NodeSection(msgspec.Struct, frozen=True):
     join: list[str] = []
     tags: dict[str, str] = {}
     services: list[str] = []
+    rejoin_after_damage: bool | None = None
+
+
+NODE_KEYS_OF_CONFIG = ("cluster", "rejoin_after_damage")
+"""The fields of ``Config`` that a file has in ``[node]``."""
 
 
 class _StorageSection(msgspec.Struct, frozen=True):
@@ -227,8 +236,9 @@ class _Reader:
         plugins = self._section("plugins", _PluginsSection)
         client = self._section("client", _ClientSection)
         raft = raft_values(self._tables.get("raft", {}), where="[raft] ")
-        if "cluster" in raft:
-            raise ConfigError("[raft] cluster belongs elsewhere", hint="write it as cluster in [node]")
+        for key in NODE_KEYS_OF_CONFIG:
+            if key in raft:
+                raise ConfigError(f"[raft] {key} belongs elsewhere", hint=f"write it as {key} in [node]")
         if node.id is not None and not is_node_id(node.id):
             _bad_node_id("[node] id", node.id)
         if node.cluster is not None:
@@ -259,6 +269,7 @@ class _Reader:
             join=node.join,
             tags=node.tags,
             services=node.services,
+            rejoin_after_damage=node.rejoin_after_damage,
         )
 
     def _check_names(self) -> None:

@@ -26,7 +26,7 @@ import totals
 from raftkit_cli.invocation.exit_codes import exit_code_of
 from raftkit_cli.invocation.failures import HINTS
 from raftkit_core.config import Config
-from raftkit_core.config_file import raft_text
+from raftkit_core.config_file import NODE_KEYS_OF_CONFIG, raft_text
 from raftkit_core.errors import ERRORS_BY_CODE
 from raftkit_http.api.envelope import status_of
 
@@ -38,7 +38,7 @@ def render_settings() -> str:
     lines = ["| key | default | meaning |", "|---|---|---|"]
     about = python_api.fields_of(Config)
     for field in msgspec.structs.fields(Config):
-        if field.name != "cluster":
+        if field.name not in NODE_KEYS_OF_CONFIG:
             default = raft_text(field.name, field.default) or '""'
             lines.append(f"| `{field.name}` | `{default}` | {cli_page.cell(about[field.name][1])} |")
     return "\n".join(lines) + "\n"

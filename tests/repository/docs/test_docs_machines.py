@@ -16,13 +16,14 @@ WRITE_FOLDERS, START_NODES, CHECK = re.split(r"\n[23]\. ", section("operate/depl
 CLASS_OPTION = "--state-machine import:boxoffice.office:Office"
 """Without it, the nodes run the key-value store. test_docs_tutorial.py deploys the class."""
 BOOTSTRAP = section("operate/members.md", "Bootstrap a cluster")
-REPLACE_DATA = section("operate/members.md", "Replace a node's data")
+REPLACE_DATA = section("operate/members.md", "Replace a node's data").partition("The node has forgotten")[0]
+WAIT_FOR_AUTOPILOT = "Then:\n\n```console\n$ raftkit autopilot show --wait 2m --node n3\n```\n\n"
 LOST_MAJORITY = section("operate/backup.md", "A lost majority")
 PAGES = {
     # test_docs_tutorial.py makes the copy, which is of the tutorial's cluster.
     "backup": without("operate/backup.md", "Copy production to a laptop", "A lost majority"),
     # test_docs_console.py sets the priority, on a local cluster. The survivor is the node that this page adds.
-    "members": without("operate/members.md", "Replace a node's data", "Autopilot", "Leader priority") + LOST_MAJORITY,
+    "members": without("operate/members.md", "Autopilot", "Leader priority") + LOST_MAJORITY,
     # test_docs_tutorial.py stops the node, because it also compares the verdicts.
     "monitoring": without("operate/monitoring.md", "Test an alert"),
     "security": section("operate/security.md"),
@@ -54,7 +55,7 @@ def test_the_commands_of_the_page_work(page: str, tmp_path: Path) -> None:
 def test_autopilot_adds_a_standby_and_takes_back_an_emptied_node(tmp_path: Path) -> None:
     with Machines(tmp_path) as machines:
         machines.read(WRITE_FOLDERS.replace(CLASS_OPTION, "--autopilot") + START_NODES)
-        machines.read(section("operate/members.md", "Autopilot") + REPLACE_DATA)
+        machines.read(section("operate/members.md", "Autopilot") + REPLACE_DATA + WAIT_FOR_AUTOPILOT)
 
 
 @pytest.mark.skipif(not BINARIES, reason=NO_SERVER)
@@ -75,7 +76,8 @@ def test_with_redis_a_nodes_data_is_replaced_and_a_lost_majority_recovered(tmp_p
                 file.write_text(f'{settings}[state_machine]\nname = "redis-kv://{where}"\n')
             machines.read(START_NODES + BOOTSTRAP + CHECK)
             store = server.command("HGET", "{raftkit:default/default/n3}:meta", "identity")
-            machines.read(REPLACE_DATA)
+            machines.read(typed("n3", "systemctl stop raftkit") + REPLACE_DATA)
+            machines.read(typed("n3", "systemctl start raftkit") + WAIT_FOR_AUTOPILOT)
             assert server.command("HGET", "{raftkit:default/default/n3}:meta", "identity") not in (store, None)
 
             stop = "systemctl stop raftkit"

@@ -33,9 +33,9 @@ FLIPS = 50
 SETTINGS = """
 [node]
 join = {seeds}
+rejoin_after_damage = true
 
 [raft]
-rejoin_after_damage = true
 snapshot_policy = "logs:1500"
 max_in_snapshot_log_to_keep = 1000
 """

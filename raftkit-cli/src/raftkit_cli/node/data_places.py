@@ -19,6 +19,7 @@ from raftkit_core.storage.interface import RaftLogStorage
 from raftkit_core.storage.memory import MemoryLogStorage, MemorySnapshotStorage
 from raftkit_core.storage.segments.files import give_to_folder_owner
 from raftkit_core.storage.segments.log_storage import SegmentLogStorage
+from raftkit_core.storage.segments.markers import Marker
 from raftkit_core.types.space import UsesDisk
 from raftkit_core.util.durable_files import make_durable_folder, sync_folder
 
@@ -79,6 +80,8 @@ def find_places(parts: Parts, folder: DataFolder) -> Places:
         except StorageError:
             if files := _own_files(adapter, root):
                 places.outside.append(Move(files, _free_folder(files)))
+            if isinstance(adapter, SegmentLogStorage):
+                places.inside.append(_Files([Marker(root, root / adapter.local_folder()).path]))
         else:
             places.inside.append(adapter)
     if places.is_on_server and (files := redis_files(root, parts.context.group)):
@@ -102,7 +105,7 @@ def _own_files(adapter: UsesDisk, root: Path) -> list[Path]:
         names = [re.escape(file.name) for file in adapter.local_files()]
     if (given := adapter.local_folder()) is None or not names:
         raise StorageError(f"{type(adapter).__name__} does not say which files are its own, and cannot erase its data")
-    own = re.compile(f"({'|'.join(names)})([-.].*)?")
+    own = re.compile(f"({'|'.join(names)})(\\.lock|-wal|-shm|-journal)?")
     files = [path for path in (root / given).glob("*") if own.fullmatch(path.name)]
     return sorted(files, key=lambda path: (re.fullmatch(names[0], path.name) is not None, path))
 

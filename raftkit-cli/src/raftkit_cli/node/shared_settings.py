@@ -13,12 +13,8 @@ from raftkit_core.errors import ConfigError
 from raftkit_core.plugins.url import AdapterUrl
 from raftkit_core.util.text_files import read_text
 
-_OF_ONE_NODE = ("accept_replay", "enable_elect", "hold_levels", "rejoin_after_damage")
-"""Keys of ``[raft]`` that an operator sets on single nodes, or that depend on the node's ``join``."""
-_REJOIN = """\
-# If damage keeps this node from starting, and the others have a quorum, it sets its data aside and rejoins empty.
-rejoin_after_damage = {}
-"""
+_OF_ONE_NODE = ("accept_replay", "enable_elect", "hold_levels")
+"""Keys of ``[raft]`` that an operator sets on single nodes."""
 
 
 class SharedSettings(NamedTuple):
@@ -38,12 +34,9 @@ class SharedSettings(NamedTuple):
     def lines(self, section: str) -> str:
         return "".join(f"{key} = {_toml(value)}\n" for key, value in self.sections.get(section, {}).items())
 
-    def own_sections(self, *, has_join: bool) -> str:
+    def own_sections(self) -> str:
         """The text of all sections but ``[node]``, which also has keys that are not shared."""
-        texts = {name: self.lines(name) for name in self.sections if name != "node"}
-        if has_join:
-            texts["raft"] = texts.get("raft", "") + _REJOIN.format(_toml(self.rejoins_after_damage))
-        return "".join(f"\n[{name}]\n{text}" for name, text in texts.items())
+        return "".join(f"\n[{name}]\n{self.lines(name)}" for name in self.sections if name != "node")
 
 
 def shared_settings(out: Path, state_machine: str | None) -> SharedSettings:
@@ -53,7 +46,7 @@ def shared_settings(out: Path, state_machine: str | None) -> SharedSettings:
     for path in sorted(out.glob("*/raftkit.toml")):
         with suppress(ConfigError):
             files[path.parent.name] = _shared_in(path)
-            rejoins &= load_node_file(path).raft.get("rejoin_after_damage") is not False
+            rejoins &= load_node_file(path).rejoin_after_damage is not False
     found = SharedSettings({"state_machine": {"name": state_machine}} if state_machine else {}, [], rejoins)
     for section in ("node", "state_machine", "raft", "plugins"):
         tables = {node_id: file[section] for node_id, file in files.items()}

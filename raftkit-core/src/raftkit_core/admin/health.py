@@ -516,7 +516,7 @@ def next_step(cluster: ClusterStatus) -> str | None:
         if any(cluster.counts(member.id) for member in cluster.members):
             start += "; if a majority lost its data for good: raftkit recover --choose"
         elif cluster.strangers and not gone:
-            start += "; if that is lost, begin a new cluster from a backup: raftkit snapshot restore"
+            start += "; if that is lost, bootstrap a new cluster from a backup: raftkit snapshot restore"
         return start
     rejoin = [status.id for status in cluster.reachable if status.needs_rejoin or status.id in cluster.strangers]
     if by_hand := [node_id for node_id in rejoin if not cluster.rejoins_by_itself(node_id)]:

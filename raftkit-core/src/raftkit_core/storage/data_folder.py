@@ -8,29 +8,31 @@ needs a rejoin from its first write. Such a store can never bootstrap a second c
 from __future__ import annotations
 
 import os
-import re
 import shutil
 from collections.abc import Sequence
 from contextlib import suppress
 from itertools import count
 from pathlib import Path
-from zlib import crc32
 
 import msgspec
 
 from raftkit_core.errors import NeedsRejoin, StorageError
-from raftkit_core.storage.file_snapshots import in_thread
+from raftkit_core.storage.file_snapshots import CURRENT, FileSnapshotStorage, in_thread
 from raftkit_core.storage.guard import StoreGuard, malformed_error
-from raftkit_core.storage.lock import StoreLock
+from raftkit_core.storage.lock import LOCK_SUFFIX, StoreLock
+from raftkit_core.storage.receipts import RECEIPTS_FILE, file_of_group
 from raftkit_core.storage.segments.files import give_to_folder_owner
+from raftkit_core.storage.segments.log_storage import SegmentLogStorage
+from raftkit_core.storage.segments.markers import Marker
 from raftkit_core.types.ids import DEFAULT_GROUP, NodeId
 from raftkit_core.types.space import UsesDisk
 from raftkit_core.types.units import human_bytes
 from raftkit_core.util.durable_files import make_durable_folder, sync_folder, write_durably
 
 REJOIN_FILE = "rejoining"
-_NODE_FILES = re.compile(r"receipts(-[0-9a-f]{8})?|segments-[0-9a-f]{8}|bootstrap-store-id|[0-9]{8,20}\.seg")
-"""What belongs to the former store in a data folder, although no adapter lists it."""
+BOOTSTRAP_MARKER = "bootstrap-store-id"
+_COMPANIONS = ("", LOCK_SUFFIX, "-wal", "-shm", "-journal")
+"""Suffixes of the files that belong to a listed one."""
 
 
 class RestartToRejoin(NeedsRejoin):
@@ -53,7 +55,8 @@ class DataFolder:
     def __init__(self, path: Path | None, node_id: NodeId, group: str = DEFAULT_GROUP) -> None:
         self.path = path
         self._node_id = node_id
-        self._name = REJOIN_FILE if group == DEFAULT_GROUP else f"{REJOIN_FILE}-{crc32(group.encode()):08x}"
+        self._group = group
+        self._name = file_of_group(REJOIN_FILE, group)
         self._folders: dict[int, Path] = {}
         self._guard = StoreGuard(path or "", subject="data folder")
 
@@ -138,23 +141,10 @@ class DataFolder:
         if self.path is None:
             raise StorageError("it has no data folder")
         root = self.path.resolve()
-        paths: list[Path] = []
-        prefixes: list[str] = []
+        paths = [root / file_of_group(RECEIPTS_FILE, self._group), root / BOOTSTRAP_MARKER]
         for adapter in adapters:
-            if (given := adapter.local_folder()) is None:
-                raise StorageError(f"the data of {type(adapter).__name__} is not in files, but perhaps on a server")
-            folder = (root / given).resolve()
-            if not folder.is_relative_to(root) or (folder != root and os.path.ismount(folder)):
-                raise StorageError(f"{folder} is outside its data folder, or on a disk of its own")
-            if folder != root:
-                paths.append(folder)
-            elif files := adapter.local_files():
-                prefixes += [re.escape(file.name) for file in files]
-            else:
-                raise StorageError(f"{type(adapter).__name__} does not say which files in {root} are its own")
-        named = re.compile("|".join([_NODE_FILES.pattern, *(f"{prefix}([-.].*)?" for prefix in prefixes)]))
-        paths += [path for path in (root.iterdir() if root.exists() else ()) if named.fullmatch(path.name)]
-        return sorted(set(paths))
+            paths += _own_paths(adapter, root)
+        return sorted({path for path in paths if os.path.lexists(path)})
 
     async def request_rejoin(self, adapters: Sequence[UsesDisk], reason: str) -> Rejoin:
         """Record that the data of ``adapters`` is to be set aside. Raises: as :meth:`paths_of`, but no OSError."""
@@ -250,6 +240,28 @@ def _is_gone(path: Path) -> bool:
     except OSError as error:
         return isinstance(error, FileNotFoundError | NotADirectoryError)
     return False
+
+
+def _own_paths(adapter: UsesDisk, root: Path) -> list[Path]:
+    """What ``adapter`` may have in the data folder ``root``. Raises: StorageError if it has data elsewhere."""
+    name = type(adapter).__name__
+    if (given := adapter.local_folder()) is None:
+        raise StorageError(f"the data of {name} is not in files, but perhaps on a server")
+    folder = (root / given).resolve()
+    files = [(root / file).resolve() for file in adapter.local_files()]
+    for path in (folder, *files):
+        if not path.is_relative_to(root) or (path != root and os.path.ismount(path)):
+            raise StorageError(f"{path} is outside its data folder, or on a disk of its own")
+    if isinstance(adapter, SegmentLogStorage):
+        own = [folder] if folder != root else [*root.glob("*.seg"), root / "manifest", root / f"manifest{LOCK_SUFFIX}"]
+        return [*own, Marker(root, folder).path]
+    if folder != root and (not files or isinstance(adapter, FileSnapshotStorage)):
+        return [folder]
+    if isinstance(adapter, FileSnapshotStorage):
+        return [root / CURRENT]
+    if not files:
+        raise StorageError(f"{name} does not say which files in {root} are its own")
+    return [file.with_name(file.name + suffix) for file in files for suffix in _COMPANIONS]
 
 
 def _size_of(path: Path) -> int:

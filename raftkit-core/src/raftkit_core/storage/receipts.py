@@ -25,9 +25,15 @@ from raftkit_core.util.durable_files import open_file, write_at
 
 log = logging.getLogger("raftkit.runtime")
 
+RECEIPTS_FILE = "receipts"
 RING_RECORDS = 8192
 _BODY = struct.Struct("<QII")
 _RECORD = struct.Struct(f"<{_BODY.size}sI")
+
+
+def file_of_group(name: str, group: str) -> str:
+    """The name of a file that each group in a data folder has."""
+    return name if group == DEFAULT_GROUP else f"{name}-{crc32(group.encode()):08x}"
 
 
 class Receipt(NamedTuple):
@@ -41,8 +47,7 @@ class ReceiptFile:
     logged once and never stops the node. ``identity`` is a function that returns the store's current identity."""
 
     def __init__(self, folder: Path, identity: Callable[[], StoreIdentity]) -> None:
-        group = identity().group
-        self._path = folder / ("receipts" if group == DEFAULT_GROUP else f"receipts-{crc32(group.encode()):08x}")
+        self._path = folder / file_of_group(RECEIPTS_FILE, identity().group)
         self._identity = identity
         self._descriptor: int | None = None
         self._seed = 0

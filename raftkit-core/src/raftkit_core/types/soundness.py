@@ -121,7 +121,7 @@ def lost_log_advice(node_id: str, is_last: bool) -> str:
     if is_last:
         return (
             f"save the state before {node_id} stops: raftkit snapshot save FILE --stale --node {node_id}; then stop it,"
-            " move its data folder away, and begin a new cluster: raftkit snapshot restore FILE"
+            " move its data folder away, and bootstrap a new cluster: raftkit snapshot restore FILE"
         )
     return f"{save_memory_advice(node_id)}; then, on its machine, replace its data: raftkit node rejoin"
 

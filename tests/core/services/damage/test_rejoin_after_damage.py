@@ -2,7 +2,6 @@
 
 import asyncio
 import shutil
-from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -15,6 +14,7 @@ from raftkit_core.kv.memory import KvStateMachine
 from raftkit_core.storage import data_folder
 from raftkit_core.storage.data_folder import DataFolder
 from raftkit_core.storage.file_snapshots import FileSnapshotStorage
+from raftkit_sqlite import SqliteLogStorage
 
 pytestmark = pytest.mark.slow
 
@@ -216,6 +216,17 @@ async def test_an_unusable_record_of_a_rejoin_moves_nothing(tmp_path, content):
     assert DataFolder(tmp_path, "n1").paths_of([FileSnapshotStorage(tmp_path / "snapshots")])[0].is_dir()
 
 
-async def test_the_setting_needs_join(tmp_path: Path):
+@pytest.mark.parametrize("place", [".", "db"])
+def test_files_beside_a_database_are_not_the_nodes(tmp_path, place):
+    own = [f"{place}/a.db{suffix}" for suffix in ("", "-wal", ".lock")] + ["receipts"]
+    others = [f"{place}/{name}" for name in ("a.db.backup", "a.db-2026.bak", "b.db")]
+    (tmp_path / place).mkdir(exist_ok=True)
+    for name in [*own, *others, "receipts-0123abcd", "segments-0123abcd"]:
+        (tmp_path / name).touch()
+    found = DataFolder(tmp_path, "n1").paths_of([SqliteLogStorage(f"{place}/a.db")])
+    assert found == sorted(tmp_path / name for name in own)
+
+
+async def test_the_setting_needs_join(tmp_path):
     with pytest.raises(ConfigError, match="rejoin_after_damage needs join"):
         await open_raft("n1", network="memory:", data_dir=tmp_path, config=Config(rejoin_after_damage=True))

@@ -351,8 +351,8 @@ class SegmentStore:
 
     def _note_leaders(self, record: Record) -> None:
         leaders = [each for each in self._leaders[-LEADERS_KEPT:] if each.index < record.first_index]
-        for first in [run.first for run in record.runs] or [record.last]:
-            if first is not None and (not leaders or leaders[-1].leader_id != first.leader_id):
+        for first in [run.first for run in record.runs] or ([] if record.last is None else [record.last]):
+            if not leaders or leaders[-1].leader_id != first.leader_id:
                 leaders.append(first)
         self._leaders = leaders
 
