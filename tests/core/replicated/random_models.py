@@ -346,6 +346,11 @@ def shown(value):
     return ("set", sorted(value)) if isinstance(value, set) else repr(value)
 
 
+def is_same(value, default):
+    """Whether nothing is lost if ``value`` is dropped. As for a default of 0 in a float, 1 and 1.0 are the same."""
+    return shown(value) == shown(default) or ({type(value), type(default)} == {int, float} and value == default)
+
+
 def carried(value, release):
     """Return a deep copy of ``value`` in the classes of ``release``, without running their code. A new field gets its
     default, and is not set."""
@@ -381,7 +386,7 @@ def edit(random, design, before, stored):
             record.fields["new"] = Field(type_, random.getrandbits(16), type_)
         case 3 if name != "n":
             del record.fields[name]
-            return any(field.default == REQUIRED or shown(each) != shown(before.default(field)) for each in values)
+            return any(field.default == REQUIRED or not is_same(each, before.default(field)) for each in values)
         case 4 if name != "n":
             field.type.is_optional = True
         case 5 if field.type.kind == "literal":
