@@ -66,17 +66,26 @@ class DataFolder:
         """Note the folders of the opened ``adapters``, and return whether there is anything to watch. A folder that
         does not exist now cannot vanish: a plugin may create its own later, or never."""
         folders = ((adapter, adapter.local_folder()) for adapter in adapters)
-        self._folders = {id(adapter): folder for adapter, folder in folders if folder and not _is_gone(folder)}
+        self._folders = {id(adapter): folder for adapter, folder in folders if folder and not self._is_gone(folder)}
         return bool(self._folders)
 
     def missing_path(self, adapter: UsesDisk) -> Path | None:
         """The folder of ``adapter``, or else one of its files, if that is certainly gone."""
         if (folder := self._folders.get(id(adapter))) is None:
             return None
-        if _is_gone(folder):
+        if self._is_gone(folder):
             return folder
         # The adapter stops listing a file before it deletes it.
-        return next((path for path in adapter.local_files() if _is_gone(path) and path in adapter.local_files()), None)
+        gone = filter(self._is_gone, adapter.local_files())
+        return next((path for path in gone if path in adapter.local_files()), None)
+
+    def _is_gone(self, path: Path) -> bool:
+        """Any other error, such as missing rights or a stale mount, proves nothing."""
+        try:
+            path.stat()
+        except OSError as error:
+            return isinstance(error, FileNotFoundError | NotADirectoryError)
+        return False
 
     async def look(self, adapters: Sequence[UsesDisk]) -> tuple[list[Path | None], Rejoin | None]:
         """Return :meth:`missing_path` of each adapter, and the rejoin in progress. Raises: StorageError."""
@@ -231,15 +240,6 @@ def use_data_folder(storage: object, folder: DataFolder) -> None:
 
 def data_folder_of(storage: object, path: Path | None, node_id: NodeId, group: str) -> DataFolder:
     return vars(storage).get("_data_folder") or DataFolder(path, node_id, group)
-
-
-def _is_gone(path: Path) -> bool:
-    """Any other error, such as missing rights or a stale mount, proves nothing."""
-    try:
-        path.stat()
-    except OSError as error:
-        return isinstance(error, FileNotFoundError | NotADirectoryError)
-    return False
 
 
 def _own_paths(adapter: UsesDisk, root: Path) -> list[Path]:

@@ -18,7 +18,7 @@ from raftkit_core.state_machine.interface import RaftStateMachine
 from raftkit_core.storage.interface import RaftLogStorage
 from raftkit_core.testing.inside import Inside
 from raftkit_core.testing.simulation.invariants import InvariantBroken
-from raftkit_core.testing.simulation.sim_disk import SimDisk, copy_of, member_of
+from raftkit_core.testing.simulation.sim_disk import SimDisk, copy_of, member_of, with_flipped_bit
 from raftkit_core.testing.simulation.sim_environment import SimEnvironment
 from raftkit_core.testing.simulation.sim_processes import SimProcesses
 from raftkit_core.types.ids import NodeId
@@ -386,16 +386,10 @@ def _damage(disk: SimDisk, random: Random) -> str:
         disk.rotten[random.choice(disk.entries).index] = None
     elif kind == "received":
         assert disk.kept is not None
-        disk.kept = (disk.kept[0], _changed(disk.kept[1], random))
+        disk.kept = (disk.kept[0], with_flipped_bit(disk.kept[1], random))
     else:
         disk.rotten[kind] = None
     if kind == "snapshot":
         assert disk.snapshot is not None
-        disk.snapshot = (disk.snapshot[0], _changed(disk.snapshot[1], random))
+        disk.snapshot = (disk.snapshot[0], with_flipped_bit(disk.snapshot[1], random))
     return kind
-
-
-def _changed(data: bytes | bytearray, random: Random) -> bytes:
-    changed = bytearray(data)
-    changed[random.randrange(len(changed))] ^= 1 << random.randrange(8)
-    return bytes(changed)

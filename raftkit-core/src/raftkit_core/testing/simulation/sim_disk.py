@@ -478,6 +478,12 @@ class SimSink(_MemorySink):
             self._disk.sinks.remove(self)
 
 
+def with_flipped_bit(data: bytes | bytearray, random: Random) -> bytes:
+    changed = bytearray(data)
+    changed[random.randrange(len(changed))] ^= 1 << random.randrange(8)
+    return bytes(changed)
+
+
 def rotten(disk: SimDisk, what: str) -> StorageCorrupt:
     return StorageCorrupt(f"the checksum of {what} on the disk of {disk.node_id} is wrong", subject="log", verb="read")
 

@@ -32,10 +32,10 @@ from raftkit_core.network.wire import (
     request_kind,
 )
 from raftkit_core.testing.simulation.trace import Trace
-from raftkit_core.types.autopilot import AnnounceResponse
+from raftkit_core.types.autopilot import Announcement, AnnounceResponse
 from raftkit_core.types.ids import NodeId
 from raftkit_core.types.messages import InstallSnapshotRequest, InstallSnapshotResponse
-from raftkit_core.types.snapshot import SnapshotSource
+from raftkit_core.types.snapshot import SnapshotMeta, SnapshotSource
 
 ARRIVAL_BURST_SECONDS = 0.002
 PROGRESS_SECONDS = 0.25
@@ -107,6 +107,9 @@ class SimHub(MemoryHub):
         self.contexts = contexts
         self.weather = Weather()
         self.lasting = LastingFaults()
+        self.on_snapshot_chunk: Callable[[NodeId, SnapshotMeta, int, bytes], None] = lambda src, meta, at, chunk: None
+        """Called with each chunk of a snapshot, and its offset, as its sender has read it."""
+        self.on_announcement: Callable[[Announcement], None] = lambda announcement: None
         self._held: dict[tuple[NodeId, NodeId], list[Callable[[], None]]] = {}
 
     def hold(self, src: NodeId, dst: NodeId) -> None:
@@ -377,7 +380,7 @@ class SimNetwork(MemoryNetwork):
         hub, src, dst = self._factory.hub, self._factory.node_id, self._address
         hub.trace.event("ask", src, (dst, "INSTALL_SNAPSHOT", request.meta))
         hub.observer.asks(src, dst, Kind.INSTALL_SNAPSHOT, request)
-        response = await super().stream_snapshot(request, _Damaging(source, hub), offer, progressed)
+        response = await super().stream_snapshot(request, _Damaging(source, hub, src), offer, progressed)
         return response
 
     async def _passage(self) -> None:
@@ -398,14 +401,17 @@ class SimNetwork(MemoryNetwork):
 class _Damaging(SnapshotSource):
     """The bytes of a snapshot, delayed and sometimes damaged on the way."""
 
-    def __init__(self, source: SnapshotSource, hub: SimHub) -> None:
+    def __init__(self, source: SnapshotSource, hub: SimHub, src: NodeId) -> None:
         self.meta = source.meta
+        self._src = src
         self._source = source
         self._hub = hub
 
     async def open(self, offset: int = 0, chunk_bytes: int = 1024 * 1024) -> Any:
         chunk_bytes = min(chunk_bytes, int(self._hub.weather.bandwidth) or chunk_bytes)  # progress in each second
         async for chunk in self._source.open(offset, chunk_bytes):
+            self._hub.on_snapshot_chunk(self._src, self.meta, offset, chunk)
+            offset += len(chunk)
             if bandwidth := self._hub.weather.bandwidth:
                 await asyncio.sleep(len(chunk) / bandwidth)
             corrupt = self._hub.weather.corrupt
@@ -444,6 +450,10 @@ class SimNetworkFactory(MemoryNetworkFactory):
     async def serve(self, group: str, service: RaftService) -> None:
         await super().serve(group, service)
         self._hub.serving[self._served_at] = self
+
+    async def announce(self, address: str, announcement: Announcement, timeout: float) -> AnnounceResponse:
+        self._hub.on_announcement(announcement)
+        return await super().announce(address, announcement, timeout)
 
     async def receive_announcement(self, body: bytes) -> AnnounceResponse:
         context = self._hub.contexts(self.node_id).copy()

@@ -126,6 +126,8 @@ class SimProcesses:
     ) -> None:
         self.sim = sim
         self._machine = machine
+        self.make_log = storage
+        self.make_snapshots: Callable[[SimDisk], RaftSnapshotStorage] = SimSnapshotStorage
         self.releases: dict[NodeId, Callable[[SimDisk], RaftStateMachine]] = {}
         """The release of the state machine that a node was last restarted with."""
         self.services: Sequence[Service] = ()
@@ -133,11 +135,13 @@ class SimProcesses:
         """The seeds and the tags of the nodes that are started with ``join``."""
         self.on_membership: Callable[[str, StoredMembership], None] = lambda process, membership: None
         """Called when the effective membership of a process has changed."""
+        self.explains_end: Callable[[Process, BaseException], bool] = lambda life, error: False
+        """Whether a process had a further valid reason to stop, or not to start."""
         self._watched: dict[NodeId, WatchedMachine] = {}
         self._plugins = plugins_of(
             SimPlugin(
-                log=lambda name: storage(sim.disk(name)),
-                snapshots=lambda name: SimSnapshotStorage(sim.disk(name)),
+                log=lambda name: self.make_log(sim.disk(name)),
+                snapshots=lambda name: self.make_snapshots(sim.disk(name)),
                 network=lambda name: SimNetworkFactory(
                     sim.hub, name, address=member_of(name) if sim.has_address(name) else name
                 ),
@@ -232,7 +236,8 @@ class SimProcesses:
             error = error.__cause__
         name = type(error).__name__
         if (
-            (isinstance(error, StorageError) and disk.failed)
+            self.explains_end(life, error)
+            or (isinstance(error, StorageError) and disk.failed)
             or (isinstance(error, StorageCorrupt | StoreLostWrites) and disk.rotten)
             or isinstance(error, Stopped)
             or (isinstance(error, LevelMismatch) and self.sim.oracle.levels.is_behind(life.node))
