@@ -7,7 +7,7 @@ import logging
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, TypeVar
 
-from raftkit_core.errors import PluginError
+from raftkit_core.errors import PluginError, StorageError
 from raftkit_core.runtime.views import StateView
 from raftkit_core.util.timeouts import CLOSE_SECONDS, bounded, cancelled
 
@@ -69,7 +69,9 @@ class Jobs:
         self._tasks.pop(task, None)
         if not task.cancelled() and (error := task.exception()) is not None and self._core.fatal is None:
             log.error("the job %s has failed", task.get_name())
-            self._core.fail(error)
+            # A node without a log can save nothing, but its memory may be the last copy of the state.
+            if not (self._core.file_faults.is_withdrawn and isinstance(error, StorageError)):
+                self._core.fail(error)
 
     async def close(self) -> None:
         """Cancel all jobs, then call the closers, last first. Whatever does not end in time is abandoned."""

@@ -93,7 +93,7 @@ class Identity:
     async def save_initial_digest(self, digest: str | msgspec.UnsetType) -> None:
         await self._change(lambda current: msgspec.structs.replace(current, initial_digest=digest))
 
-    async def save_snapshot_place(self, place: str) -> None:
+    async def save_snapshot_place(self, place: str | msgspec.UnsetType) -> None:
         await self._change(lambda current: msgspec.structs.replace(current, has_snapshot_in=place))
 
     async def save_format(self) -> None:

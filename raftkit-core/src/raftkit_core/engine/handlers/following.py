@@ -271,5 +271,8 @@ class FollowingHandler:
 
     def _respond_snapshot(self, request_id: RequestId, when: int) -> None:
         parts = self._parts
+        if parts.has_lost_log:  # it has vanished during the installation
+            parts.output.push(Respond(0, request_id, PeerBusy(f"the log of {parts.config.id} is gone")))
+            return
         response = InstallSnapshotResponse(parts.config.store_id, parts.state.vote)
         parts.output.push(Respond(when, request_id, response, parts.state.vote))

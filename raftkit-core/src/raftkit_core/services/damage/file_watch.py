@@ -10,8 +10,11 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from math import ceil
 from pathlib import Path
+
+from msgspec import UNSET, UnsetType
 
 from raftkit_core.errors import StorageError
 from raftkit_core.runtime.recovery import snapshot_place
@@ -80,6 +83,8 @@ class FileWatch:
 
     async def _run(self) -> None:
         core = self._core
+        if core.worker.machine.durable and core.engine.state.snapshot is None:
+            await self._save_snapshot_place(UNSET)  # this machine lets the log be purged without a snapshot
         while not core.file_faults.is_withdrawn:
             seen = core.engine.state.log.last
             if (rejoin := await self._look()) is not None and not rejoin.is_moved:
@@ -110,7 +115,7 @@ class FileWatch:
             if part == LOG and path == adapter.local_folder():
                 self._missing_log = path
                 core.file_faults.withdraw()
-            elif part not in self._repair.damaged and core.worker.applied is not None:
+            elif core.worker.applied is not None:
                 self._repair.found(part, damage_error(path, subject=part, verb="read", what="it is missing"))
         return rejoin
 
@@ -121,10 +126,16 @@ class FileWatch:
         return is_member and self._joining() is None and not core.contact.catch_up.is_behind(core.clock.monotonic())
 
     async def _list_snapshot(self) -> None:
-        if self._core.config.rejoin_after_damage and self._core.engine.state.snapshot is not None:
-            place = snapshot_place(self._snapshots)
-            if self._identity.current.has_snapshot_in != place:
-                await self._identity.save_snapshot_place(place)
+        """Record where the snapshot is. Behind a volatile machine that must not wait for the first snapshot, because
+        the purge follows at once."""
+        core = self._core
+        if not core.worker.machine.durable or core.engine.state.snapshot is not None:
+            await self._save_snapshot_place(snapshot_place(self._snapshots))
+
+    async def _save_snapshot_place(self, place: str | UnsetType) -> None:
+        if self._core.config.rejoin_after_damage and self._identity.current.has_snapshot_in != place:
+            with suppress(StorageError):  # a failed write has stopped the node, or has made it withdraw
+                await self._core.writer.in_turn(lambda: self._identity.save_snapshot_place(place))
 
     async def _live_without_log(self) -> None:
         """Rejoin if that is allowed, and otherwise wait for an operator."""
