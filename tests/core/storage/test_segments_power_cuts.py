@@ -8,12 +8,13 @@ import os
 import shutil
 import stat
 from collections import Counter
-from itertools import pairwise
+from contextlib import suppress
+from itertools import pairwise, product
 from random import Random
 
 import msgspec
 import pytest
-from segment_logs import Model, abandon, held_by, make_small, random_batch, store_in
+from segment_logs import Model, abandon, held_by, held_in, make_small, random_batch, store_in
 
 from raftkit_core.errors import StorageCorrupt, StorageError
 from raftkit_core.storage.segments import records, store
@@ -192,6 +193,8 @@ def live(disk, random, allowed):
                 log.shrink()
             if random.random() < 0.04:
                 log.scrub()
+            if random.random() < 0.04:
+                log.rewrite()
         assert held_by(log) == model
         log.close()
     except StorageError as error:
@@ -245,6 +248,52 @@ def test_nothing_acknowledged_is_lost_and_no_crash_looks_like_damage(tmp_path):
     counts = run(tmp_path, CUTS)
     print(dict(counts))
     assert all(counts[each] for each in ("torn", "reordered", "kill", "failed sync", "full disk")), counts
+
+
+def rewrite_until_the_fault(disk, random, fault, calls):
+    """Fill a log, and rewrite it with ``fault`` at the given call. A log that survives takes one more batch. Returns
+    what was acknowledged, and whether the fault has struck."""
+    log = store_in(disk.root)
+    try:
+        log.open()
+        log.save_identity(identity())
+        model = Model(identity())
+        for _ in range(random.choice((0, 3, 20))):
+            log.write(batch := random_batch(random, model))
+            model = model.after(batch)
+        disk.fault = fault
+        disk.calls_left = calls
+        with suppress(Ended, StorageError):
+            log.rewrite()
+        has_struck = disk.fault is None
+        disk.fault = None
+        if not disk.has_ended:
+            log.write(batch := random_batch(random, model))
+            model = model.after(batch)
+    finally:
+        abandon(log)
+    if disk.survivors is None:
+        disk.survivors = dict(disk.surviving(disk.root, disk.root.stat().st_ino))
+    return model, has_struck
+
+
+@pytest.mark.parametrize("fault", ["power cut", "kill", "failed sync", "full disk"])
+def test_a_fault_at_any_call_of_a_rewrite_and_then_a_power_cut_lose_nothing(tmp_path, fault):
+    struck = 0
+    for seed, calls in product(range(4), range(1, 20)):
+        random, root = Random(seed), tmp_path / f"{seed}-{calls}"
+        root.mkdir()
+        with pytest.MonkeyPatch.context() as patch:
+            disk = Disk(root, Random(f"{seed} {calls}"), patch, Counter())
+            try:
+                model, has_struck = rewrite_until_the_fault(disk, random, fault, calls)
+                disk.restart()
+            finally:
+                disk.close()
+        assert held_in(root) == model, f"seed {seed}, call {calls}"
+        assert not has_struck or calls < 19, "a rewrite has more calls than were tried"
+        struck += has_struck
+    assert struck >= 8
 
 
 def without_the_repair_at_open(patch):

@@ -100,6 +100,9 @@ class RaftLogStorage(UsesDisk, ABC):
       ``StorageError``. An existing store opens as usual.
     - **L13** What ``open`` finds is durable when it returns, unless ``context.read_only`` is set. A killed process may
       have left a write or the name of a file unsynced, and the node acknowledges whatever it finds.
+    - **L14** ``local_files``, ``check_files`` and ``rewrite_files`` are optional. Every listed file exists. If the
+      check passes and all entries can be read, the next ``open`` finds the same store. After a rewrite, an earlier
+      file is needed only for its entries. A crash during a rewrite loses nothing.
     """
 
     takes_columns: ClassVar[bool] = False

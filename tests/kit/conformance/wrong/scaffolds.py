@@ -16,6 +16,11 @@ def found_by(case, *edits):
     return Mistake(case, edits)
 
 
+def with_method(head, *body):
+    """Return the edit that adds a method to the storage."""
+    return "    def local_folder(", "\n        ".join([f"    {head}", *body]) + "\n\n    def local_folder("
+
+
 SYNC = "        os.fsync(descriptor)\n        self._size += len(data)"
 IDENTITY = "Record(identity=identity)"
 APPEND = "            self._append(record)\n"
@@ -59,6 +64,23 @@ STORAGE = {
         "    def local_folder(",
         "    exact_payload_bytes = True\n\n    async def payload_bytes(self, start, stop):\n"
         "        return self._entry_bytes\n\n    def local_folder(",
+    ),
+    "a listed file does not exist": found_by(
+        "l14_the_listed_files", *with_method("def local_files(self):", "return [self.path.with_suffix('.new')]")
+    ),
+    "the check reads only what is in memory": found_by(
+        "l14_a_store_that_passes",
+        *with_method("async def check_files(self, pause):", "self._check_open('read')", "return True"),
+    ),
+    "a repair only appends to the damaged file": found_by(
+        "l14_after_a_rewrite",
+        *with_method("async def rewrite_files(self):", "await self.save_identity(self._identity)", "return True"),
+    ),
+    "a repair rewrites the file in place": found_by(
+        "l14_a_crash_during",
+        *with_method("async def rewrite_files(self):", "return await self.scrub()"),
+        'self.path.with_name(self.path.name + ".new")',
+        "self.path",
     ),
     "entries are written before the vote": found_by(
         "l3_a_crash_during",

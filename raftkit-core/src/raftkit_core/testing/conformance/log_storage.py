@@ -9,7 +9,7 @@
 
 The tests are ``async def``; raftkit's pytest plugin runs them. Case numbers of openraft refer to the storage suite of
 openraft 0.9.22. Further cases are in ``log_batches`` (single batches), ``log_durability`` and ``log_crashes``
-(faults) and ``log_shapes`` (sequences of batches).
+(faults), ``log_repairs`` (optional methods) and ``log_shapes`` (sequences of batches).
 """
 
 from __future__ import annotations
@@ -40,6 +40,7 @@ from raftkit_core.testing.conformance.log_case import (
 )
 from raftkit_core.testing.conformance.log_crashes import LogCrashCases
 from raftkit_core.testing.conformance.log_durability import LogDurabilityCases
+from raftkit_core.testing.conformance.log_repairs import LogRepairCases
 from raftkit_core.testing.conformance.log_shapes import LogShapeCases
 from raftkit_core.testing.conformance.machine_case import JOINT
 from raftkit_core.types.adapter import AdapterContext
@@ -90,7 +91,9 @@ FULL_IDENTITY = StoreIdentity(
 """An identity in which no field has its default."""
 
 
-class LogStorageConformance(LogBatchCases, LogCrashCases, LogDurabilityCases, LogShapeCases, LogStorageCase):
+class LogStorageConformance(
+    LogBatchCases, LogCrashCases, LogDurabilityCases, LogRepairCases, LogShapeCases, LogStorageCase
+):
     """The kit for log storages. A subclass sets ``url`` or overrides ``opener()``.
 
     :class:`~raftkit_core.testing.conformance.log_case.LogStorageCase` describes all hooks.

@@ -437,6 +437,25 @@ class SnapshotStorageConformance(ConformanceKit):
             with pytest.raises(StorageCorrupt):
                 await storage.source()
 
+    async def test_n4_the_check_of_a_running_node_passes_until_the_snapshot_is_damaged(self) -> None:
+        opener = self.opener()
+        async with self.opened(opener) as storage:
+            await self._check_as_a_node_does(storage)
+            for index in (5, 8):
+                await published(storage, snapshot_meta(index, f"aa-0{index}"), b"s" * 50_000)
+                await self._check_as_a_node_does(storage)
+            await self.damage(opener)
+            with pytest.raises(StorageCorrupt):
+                await self._check_as_a_node_does(storage)
+
+    async def _check_as_a_node_does(self, storage: RaftSnapshotStorage) -> None:
+        """``local_files`` and ``check_files`` are optional. A listed file that is missing counts as damage."""
+        for path in storage.local_files():
+            assert storage.local_folder() in path.parents, f"{path} is not in local_folder()"
+            assert path.exists(), f"{path} is listed, but does not exist"
+        if not await storage.check_files(lambda: asyncio.sleep(0)) and await storage.current() is not None:
+            await self._bytes_of_current(storage)
+
     # --- N5: a kill, and then a power loss ----------------------------------------------------------------------------
 
     async def test_n5_what_a_start_finds_after_a_kill_survives_a_power_loss(self) -> None:
