@@ -111,6 +111,14 @@ _ALL_RULES = (
     _rule("S77", "autopilot promotes no node that was found wrong, was never right, hangs or is full", "oracle"),
     _rule("S78", "a node that was found wrong sends no snapshot", "oracle"),
     _rule("S79", "no right state is found wrong while most voters are right or known to be wrong", "oracle"),
+    _rule("S80", "no committed entry is lost with data that is damaged or set aside", "oracle"),
+    _rule("S81", "a node sends no damaged entry or snapshot", "oracle"),
+    _rule("S82", "a running node does not stop for damage that it can rebuild from its memory", "oracle"),
+    _rule("S83", "a repair that is counted leaves no damage that a start could meet", "oracle"),
+    _rule("S84", "data is set aside only for damage, and never during an unfinished rejoin", "oracle"),
+    _rule("S85", "data is set aside only after a quorum without that node has stored a new entry", "oracle"),
+    _rule("S86", "a store that follows a set-aside never bootstraps a cluster", "oracle"),
+    _rule("S87", "a node that knows that its log is gone acknowledges nothing and grants no vote", "oracle"),
     _rule("V1", "after the faults all members converge within 30 timeouts", "ending", "ring"),
     _rule("V2", "after the faults ten writes and ten reads succeed within 10 timeouts", "ending", "ring"),
     _rule("V3", "a random quorum converges and serves while the other nodes are down, mute or deaf", "ending", "ring"),
@@ -151,6 +159,8 @@ _ALL_RULES = (
     _rule("V32", "a watch of the time goes on in an idle cluster, even one that continues at another node", "oracle"),
     _rule("V40", "after the faults every lease that is not kept alive ends", "oracle"),
     _rule("V50", "with steady health and policy, autopilot reaches its goal and its steps end", "oracle"),
+    _rule("V60", "with damage on one node at a time, the cluster keeps its quorum", "oracle"),
+    _rule("V61", "a damaged node recovers by itself, unless its identity is unreadable or it was rejoining", "oracle"),
 )
 RULES: dict[str, Rule] = {rule.id: rule for rule in _ALL_RULES}
 

@@ -75,6 +75,7 @@ PROFILES = (
     "soundness",
     "lasting",
     "power",
+    "damage",
 )
 """The names of the fault mixes from which a scenario can be generated.
 
@@ -88,7 +89,8 @@ must elect a leader (missed_rejoin.py). In ``timers`` clients schedule and cance
 no operator helps, while nodes die, flap, leave and lose their disks, and the policy changes. In
 ``soundness`` they also get wrong states, full disks and hanging state machines. In ``lasting`` every seed ends with a
 fault that is never healed, as some seeds of ``mixed`` do. In ``power`` the state machine defers its syncs, while
-logs are purged and the power fails often.
+logs are purged and the power fails often. In ``damage`` bits flip and files vanish, and the nodes repair them or rejoin
+without an operator.
 """
 
 LASTING_IN_ANY_VOTER = (
@@ -130,6 +132,26 @@ _RATES: dict[str, dict[str, float]] = {
     "leases": {**_NETWORK, **_PROCESS, **_CALLS, "isolate": 0.25, "slow_disk": 0.2, "wipe": 0.05, "snapshot": 0.3},
     "autopilot": {**_UNATTENDED, "crash": 0.15, "power_loss": 0.1, "hang_disk": 0.08, "pause": 0.05, "transfer": 0.08},
     "soundness": {**_UNATTENDED, **_UNSOUND, "crash": 0.12, "hang_disk": 0.08, "full_disk": 0.03, "transfer": 0.1},
+    "damage": {
+        "flip_bit": 0.25,
+        "lose_file": 0.15,
+        "lose_log": 0.1,
+        "damage_sender": 0.08,
+        "damage_rejoin": 0.1,
+        "other_error": 0.1,
+        "crash": 0.15,
+        "power_loss": 0.05,
+        "partition": 0.06,
+        "isolate": 0.1,
+        "cut": 0.05,
+        "pause": 0.03,
+        "slow_disk": 0.04,
+        "hang_disk": 0.03,
+        "full_disk": 0.02,
+        "transfer": 0.1,
+        "snapshot": 0.3,
+        "purge": 0.15,
+    },
     "staged": {},
     "rejoins": {"transfer": 0.2, "elect": 0.3, "snapshot": 0.3, "purge": 0.2},
 }
@@ -152,6 +174,8 @@ def plan(seed: int, profile: str = "mixed", *, seconds: float = 10.0) -> Runtime
     kind = rotation[seed % len(rotation)] if profile in ("mixed", "bursts") else profile
     if kind == "soundness":  # it writes all the time, to show which nodes are wrong
         return _plan_autopilot(draw, seed, kind, seconds)
+    if kind == "damage":
+        return _with_quiet_periods(_plan_damage(draw, seed, seconds), kind)
     if kind == "autopilot":
         return _with_quiet_periods(_plan_autopilot(draw, seed, kind, seconds), kind)
     scenario = _plan(draw, seed, profile, kind, seconds)
@@ -281,6 +305,34 @@ def _plan_autopilot(draw: Random, seed: int, kind: str, seconds: float) -> Runti
         },
         autopilot=True,
         quiet=True,
+    )
+
+
+def _plan_damage(draw: Random, seed: int, seconds: float) -> RuntimeScenario:
+    """As for autopilot, but with enough writes that snapshots, sealed segments and lagging followers are common."""
+    spares = draw.choice((0, 0, 0, 1, 2))
+    faults, _, disks = plan_faults(draw, "damage", [f"n{number}" for number in range(1, 4 + spares)], seconds)
+    if seed % 4 == 3:  # it takes seconds, and later it must wait until no node has damage
+        faults.append(RuntimeAction(0.05, "damage_sender", LEADER, pick=seed))
+    return RuntimeScenario(
+        seed=seed,
+        voters=3,
+        spares=spares,
+        actions=sorted(faults + _operations(draw, seconds, _FEW_OPERATIONS, busy=3.0), key=lambda each: each.at_s),
+        seconds=seconds,
+        profile="damage",
+        weather=_some_weather(draw) if draw.random() < 0.15 else Weather(),
+        disks=disks,
+        machine=draw.choice(("kv", "kv", "durable-kv", "deferring-kv")),
+        config={
+            "heartbeat_interval_ms": 240,
+            "single_term_leader": draw.random() < 0.25,
+            "snapshot_every": draw.choice((6, 6, 20, 200)),
+            "max_in_snapshot_log_to_keep": draw.choice((0, 0, 5, 1000)),
+            "rejoin_after_damage": True,
+        },
+        autopilot=True,
+        quiet=draw.random() < 0.5,
     )
 
 
