@@ -107,9 +107,9 @@ class SimHub(MemoryHub):
         self.contexts = contexts
         self.weather = Weather()
         self.lasting = LastingFaults()
-        self.on_snapshot_chunk: Callable[[NodeId, SnapshotMeta, int, bytes], None] = lambda src, meta, at, chunk: None
+        self._on_snapshot_chunk: Callable[[NodeId, SnapshotMeta, int, bytes], None] = lambda src, meta, at, chunk: None
         """Called with each chunk of a snapshot, and its offset, as its sender has read it."""
-        self.on_announcement: Callable[[Announcement], None] = lambda announcement: None
+        self._on_announcement: Callable[[Announcement], None] = lambda announcement: None
         self._held: dict[tuple[NodeId, NodeId], list[Callable[[], None]]] = {}
 
     def hold(self, src: NodeId, dst: NodeId) -> None:
@@ -410,7 +410,7 @@ class _Damaging(SnapshotSource):
     async def open(self, offset: int = 0, chunk_bytes: int = 1024 * 1024) -> Any:
         chunk_bytes = min(chunk_bytes, int(self._hub.weather.bandwidth) or chunk_bytes)  # progress in each second
         async for chunk in self._source.open(offset, chunk_bytes):
-            self._hub.on_snapshot_chunk(self._src, self.meta, offset, chunk)
+            self._hub._on_snapshot_chunk(self._src, self.meta, offset, chunk)
             offset += len(chunk)
             if bandwidth := self._hub.weather.bandwidth:
                 await asyncio.sleep(len(chunk) / bandwidth)
@@ -452,7 +452,7 @@ class SimNetworkFactory(MemoryNetworkFactory):
         self._hub.serving[self._served_at] = self
 
     async def announce(self, address: str, announcement: Announcement, timeout: float) -> AnnounceResponse:
-        self._hub.on_announcement(announcement)
+        self._hub._on_announcement(announcement)
         return await super().announce(address, announcement, timeout)
 
     async def receive_announcement(self, body: bytes) -> AnnounceResponse:

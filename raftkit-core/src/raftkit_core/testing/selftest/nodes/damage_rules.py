@@ -52,8 +52,8 @@ class DamageJudge(AutopilotJudge):
 
     def attach(self) -> None:
         self._sim.processes.explains_end = self._explains_end
-        self._sim.hub.on_announcement = self._note_question
-        self._sim.hub.on_snapshot_chunk = self._check_chunk
+        self._sim.hub._on_announcement = self._note_question
+        self._sim.hub._on_snapshot_chunk = self._check_chunk
         for disk in self._disks.values():
             disk.on_rejoin = self._check_rejoin
             disk.on_published = lambda meta, data: self._published.__setitem__(meta.sha256, data)
