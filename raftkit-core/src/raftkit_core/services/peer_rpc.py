@@ -524,7 +524,7 @@ class PeerService:
         if isinstance(response, Busy):
             raise PeerBusy("another snapshot is being installed")
         if core.worker.has_installed and self._identity.current.initial_digest:
-            await self._identity.save_initial_digest(msgspec.UNSET)
+            await core.writer.in_turn(lambda: self._identity.save_initial_digest(msgspec.UNSET))
         return response
 
 

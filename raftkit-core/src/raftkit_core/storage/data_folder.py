@@ -19,7 +19,7 @@ import msgspec
 from raftkit_core.errors import NeedsRejoin, StorageError
 from raftkit_core.storage.file_snapshots import CURRENT, FileSnapshotStorage, in_thread
 from raftkit_core.storage.guard import StoreGuard, malformed_error
-from raftkit_core.storage.lock import LOCK_SUFFIX, StoreLock
+from raftkit_core.storage.lock import LOCK_SUFFIX, StoreLock, is_replaced
 from raftkit_core.storage.receipts import RECEIPTS_FILE, file_of_group
 from raftkit_core.storage.segments.files import give_to_folder_owner
 from raftkit_core.storage.segments.log_storage import SegmentLogStorage
@@ -73,7 +73,7 @@ class DataFolder:
         """The folder of ``adapter``, or else one of its files, if that is certainly gone."""
         if (folder := self._folders.get(id(adapter))) is None:
             return None
-        if self._is_gone(folder):
+        if self._is_gone(folder) or any(map(is_replaced, adapter.local_files())):
             return folder
         # The adapter stops listing a file before it deletes it.
         gone = filter(self._is_gone, adapter.local_files())

@@ -14,6 +14,7 @@ import time
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
+from weakref import WeakValueDictionary
 
 import msgspec
 
@@ -69,6 +70,7 @@ class StoreLock:
         close_in_children(self)
         self._is_reader = False
         self.descriptor = self._locked_file(node_id)
+        _writers[self._store] = self
         self._holder = Holder(node_id, os.getpid(), socket.gethostname())
         self.save_notes(_read_notes(self.descriptor))
 
@@ -180,6 +182,23 @@ class StoreLock:
         return StorageLocked(
             f"{self._store} is held by {holder}", verb="open", hint=f"stop that process first ({command}){another}"
         )
+
+
+_writers: WeakValueDictionary[Path, StoreLock] = WeakValueDictionary()
+"""The lock that this process has last taken to write each store."""
+
+
+def is_replaced(store: Path) -> bool:
+    """Whether this process writes to ``store``, but the path of its lock now names another file. A copy has then taken
+    the place of the store's folder, and the open files are gone."""
+    lock = _writers.get(store)
+    if lock is None or (descriptor := lock.descriptor) is None:
+        return False
+    try:
+        is_same = os.path.samestat(os.fstat(descriptor), lock.path.stat())
+    except OSError:
+        return False
+    return not is_same and lock.descriptor == descriptor
 
 
 def _read_record(fd: int) -> dict[str, Any]:

@@ -21,7 +21,16 @@ from raftkit_core.types.space import Space, UsesDisk
 
 pytestmark = pytest.mark.slow
 
+
+def replace_by_a_copy(folder):
+    copy = shutil.copytree(folder, folder.with_name("copy"))
+    shutil.rmtree(folder)
+    copy.rename(folder)
+
+
 DELETIONS = {
+    "replaced folder": ("segments:log", replace_by_a_copy),
+    "replaced folder of SQLite": ("sqlite:raft.db", replace_by_a_copy),
     "data folder": ("segments:log", shutil.rmtree),
     "log folder": ("segments:log", lambda folder: shutil.rmtree(folder / "log")),
     "moved folder": ("segments:log", lambda folder: folder.rename(folder.with_name("moved"))),
