@@ -18,7 +18,7 @@ from raftkit_core import Node
 from raftkit_core.errors import NeedsRejoin, Unreachable
 from raftkit_core.network.interface import RaftNetworkFactory
 from raftkit_core.services.damage import file_watch
-from raftkit_core.storage.data_folder import RestartToRejoin
+from raftkit_core.storage.data_folder import DataFolder, RestartToRejoin
 from raftkit_http.peer.network import HttpNetworkFactory
 
 pytestmark = pytest.mark.slow
@@ -274,3 +274,23 @@ async def test_commands_for_stopped_nodes_say_where_the_data_is(raftkit, tmp_pat
         said = await printed(raftkit, "storage", "verify", *store)
         assert "damaged-1 has data that was set aside" in said
         assert "Warning" not in said
+
+
+async def test_the_folder_of_another_node_is_left_alone(raftkit, tmp_path):
+    async with on_ports(tmp_path) as cluster:
+        other = cluster.rafts["n2"]
+        error = await command(raftkit, *rejoin(cluster, "n1", "--data-dir", cluster.folder("n2"), "--yes"), code=10)
+        assert "node n2 runs on" in error["message"]
+        assert not (cluster.folder("n2") / "rejoining").exists()
+
+        await cluster.stop("n1")
+        error = await command(
+            raftkit, *rejoin(cluster, "n1", "--data-dir", cluster.folder("n1").parent, "--yes"), code=10
+        )
+        assert "has no log, but" in error["message"]
+
+        # A storage plugin need not name the holder of its lock in the same words.
+        for node_id, store_id in (("n1", None), ("n2", "that of another cluster's n2")):
+            await DataFolder(cluster.folder("n2"), node_id).request_rejoin([], "a mistake", store_id)
+            await asyncio.sleep(10 * file_watch.LOOK_SECONDS * other._core.engine.config.timeout_factor)
+            assert not other.vitals().has_lost_log

@@ -281,6 +281,8 @@ class _Reader:
                 raise ConfigError(f"{name} must be a section, not {table!r}", hint=f"write [{name}] on its own line")
             known = SECTIONS[name].__struct_fields__
             for key in table:
+                if key not in known and key in NODE_KEYS_OF_CONFIG:
+                    raise ConfigError(f"unknown key {key!r} in [{name}]", hint="write it in [node]")
                 if key not in known:
                     _unknown(f"key {key!r} in [{name}]", key, known, f"keys of [{name}]")
 

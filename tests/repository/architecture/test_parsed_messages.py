@@ -63,6 +63,10 @@ MESSAGES = {
         ("raftkit_core/storage/segments/store.py", "* belongs to node *"),
         ("raftkit_sqlite/session.py", "* belongs to node *"),
     ],
+    "node rejoin got the folder of another node that runs": [
+        ("raftkit_cli/node/set_aside.py", "held by *node *"),
+        ("raftkit_core/storage/lock.py", "node {}, process *"),
+    ],
     "the target of a dry run is empty": [
         ("raftkit_core/offline/store.py", "there is no store of "),
         ("raftkit_core/offline/store.py", " is no database: "),

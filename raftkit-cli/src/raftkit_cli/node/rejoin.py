@@ -67,7 +67,7 @@ def _steps(plan: Plan, settings: NodeSettings, moves: str, deletes: str) -> Iter
     if plan.paths:
         yield f"{moves} to {plan.target}: {', '.join(path.name for path in plan.paths)}"
     else:
-        yield f"{settings.data_dir} has no data of {settings.node_id}"
+        yield f"{settings.data_dir} has no data of {settings.node_id}; if that is not its folder, give --data-dir"
     for move in plan.places.outside:
         yield f"{moves} to {move.target}: {len(move.files)} {'file' if len(move.files) == 1 else 'files'} beside it"
     for part, location in plan.erased.deleted.items() if plan.erased else ():

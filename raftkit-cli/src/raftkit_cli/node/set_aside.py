@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import copy
 import os
+import re
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -38,6 +39,8 @@ RESTART_SECONDS = 30.0
 RESTART_TIMEOUTS = 10
 """A running node gets ``RESTART_SECONDS`` and so many election timeouts to transfer its leadership and restart."""
 POLL_SECONDS = 0.2
+# parsed message: made in raftkit_core/storage/lock.py
+_HOLDER = re.compile(r"held by (?:.* of )?node ([\w.-]+), ")
 
 State = Literal["stopped", "running", "starting"]
 
@@ -53,6 +56,7 @@ class Plan:
     target: Path
     places: Places
     erased: erase.Plan | None
+    store_id: str | None
 
 
 @dataclass
@@ -110,7 +114,8 @@ async def plan_rejoin(settings: NodeSettings, endpoints: Sequence[str], patience
         is_autopilot_on = await peers.confirm_quorum(seeds, known, cluster_id, patience_s, is_running=is_running)
     name = earlier.folder if earlier is not None and (is_done or not earlier.is_moved) else folder.free_name()
     paths = [] if is_done else list(filter(os.path.lexists, paths))
-    return Plan(is_running, is_autopilot_on, is_done, paths, settings.data_dir / name, places, erased)
+    store_id = None if own is None else own.node.store_id
+    return Plan(is_running, is_autopilot_on, is_done, paths, settings.data_dir / name, places, erased, store_id)
 
 
 def _rejoin_in(folder: DataFolder) -> Rejoin | None:
@@ -144,7 +149,10 @@ async def _read_store(settings: NodeSettings, *, reads_entries: bool = True) -> 
 async def _check_is_own(settings: NodeSettings, store: _Store, places: Places) -> None:
     """Refuse settings that name another log than the node's, because the rest of its data would be moved."""
     problem = None
-    if store.identity is not None and store.identity.retired.startswith((MOVED, MOVING)):
+    holder = store.lock and _HOLDER.search(store.lock.message)
+    if holder and holder[1] != settings.node_id:
+        problem = f"node {holder[1]} runs on {settings.data_dir}, not {settings.node_id}"
+    elif store.identity is not None and store.identity.retired.startswith((MOVED, MOVING)):
         problem = f"this log is only a copy ({store.identity.retired})"
     elif not store.exists:
         other = copy.copy(settings)
@@ -155,8 +163,11 @@ async def _check_is_own(settings: NodeSettings, store: _Store, places: Places) -
                 problem = f"the folder has the log {other.storage}"
         if not places.is_on_server and redis_files(settings.data_dir, settings.group):
             problem = "the folder is that of a node with data on Redis"
+        for inner in settings.data_dir.glob("*/"):
+            if not inner.name.startswith("damaged-") and (inner / "raft.db").exists() and not problem:
+                problem = f"{settings.data_dir} has no log, but {inner} has one"
     if problem is not None:
-        hint = "give the --storage and --state-machine with which the node runs"
+        hint = "give the --data-dir, --storage and --state-machine with which the node runs"
         raise CliError("STORAGE", f"nothing was changed: {problem}", hint=hint)
 
 
@@ -197,7 +208,7 @@ async def carry_out(plan: Plan, settings: NodeSettings, warn: Callable[[str], No
     folder = _folder_of(settings)
     created = _create_folder(settings.data_dir, warn)
     if (earlier := _rejoin_in(folder)) is None or earlier.is_moved:
-        await folder.request_rejoin(plan.places.inside, REASON)
+        await folder.request_rejoin(plan.places.inside, REASON, plan.store_id)
     # A supervisor may have started the node since the plan. Any later start moves the data before it opens it.
     if plan.is_running or (await _read_store(settings, reads_entries=False)).lock is not None:
         if not plan.places.is_on_server and not plan.places.outside:

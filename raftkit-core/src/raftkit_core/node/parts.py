@@ -150,7 +150,7 @@ async def open_identity(
             single_term_leader=config.single_term_leader,
             machine=machine.name,
             format=STORE_FORMAT if machine.oldest_level > 1 else 1,
-            needs_rejoin=UNSET if rejoin is None else f"its former data was set aside in {rejoin.folder}",
+            needs_rejoin=UNSET if rejoin is None else _former_data(rejoin),
         )
         await handle.save_first(identity)
         return identity
@@ -179,6 +179,10 @@ async def open_identity(
         )
     check_stored_levels(identity, machine)
     return identity
+
+
+def _former_data(rejoin: Rejoin) -> str:
+    return f"its former data was set aside in {rejoin.folder}" if rejoin.paths else "its former data is lost"
 
 
 def _moved_to(retired: str) -> str:

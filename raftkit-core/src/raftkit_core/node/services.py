@@ -184,7 +184,8 @@ def build_services(
 
 def _report_repairs_of_start(parts: NodeParts, adapters: Adapters, repair: Repair) -> None:
     if (rejoin := adapters.rejoin) is not None and not rejoin.is_moved:
-        repair.repaired(f"has moved its data to the folder {rejoin.folder}, and rejoins empty: {rejoin.reason}")
+        done = f"has moved its data to the folder {rejoin.folder}" if rejoin.paths else "has no data left"
+        repair.repaired(f"{done}, and rejoins empty: {rejoin.reason}")
     for error in parts.skipped_damage:
         repair.announce(WARNING, f"has skipped damaged entries that it does not need, and {repair.describe_purge()}")
         repair.found(LOG, error)

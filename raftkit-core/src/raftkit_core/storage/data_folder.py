@@ -47,6 +47,9 @@ class Rejoin(msgspec.Struct, frozen=True):
     """Where the data goes, such as ``damaged-1``."""
     paths: list[str]
     is_moved: bool = False
+    node_id: NodeId | None = None
+    store_id: str | None = None
+    """The store without which the leader has confirmed a quorum, if that is known. Another one must not be moved."""
 
 
 class DataFolder:
@@ -112,7 +115,7 @@ class DataFolder:
             raise self._unreadable(str(error)) from None
         if any(Path(each).is_absolute() or ".." in Path(each).parts for each in (rejoin.folder, *rejoin.paths)):
             raise self._unreadable("it names a path outside the data folder")
-        return rejoin
+        return rejoin if rejoin.node_id in (None, self._node_id) else None
 
     def _unreadable(self, what: str) -> StorageError:
         error = malformed_error(f"{self.path}/{self._name}", subject="record of a rejoin", verb="read", what=what)
@@ -155,16 +158,17 @@ class DataFolder:
             paths += _own_paths(adapter, root)
         return sorted({path for path in paths if os.path.lexists(path)})
 
-    async def request_rejoin(self, adapters: Sequence[UsesDisk], reason: str) -> Rejoin:
+    async def request_rejoin(self, adapters: Sequence[UsesDisk], reason: str, store_id: str | None = None) -> Rejoin:
         """Record that the data of ``adapters`` is to be set aside. Raises: as :meth:`paths_of`, but no OSError."""
-        return await in_thread(self._request_rejoin, adapters, reason)
+        return await in_thread(self._request_rejoin, adapters, reason, store_id)
 
-    def _request_rejoin(self, adapters: Sequence[UsesDisk], reason: str) -> Rejoin:
+    def _request_rejoin(self, adapters: Sequence[UsesDisk], reason: str, store_id: str | None) -> Rejoin:
         with self._guard.translating("write"):
             paths = self.paths_of(adapters)
             assert self.path is not None, "otherwise there are no paths"
             root = self.path.resolve()
-            rejoin = Rejoin(reason, self.free_name(), [path.relative_to(root).as_posix() for path in paths])
+            names = [path.relative_to(root).as_posix() for path in paths]
+            rejoin = Rejoin(reason, self.free_name(), names, node_id=self._node_id, store_id=store_id)
             make_durable_folder(root)
             self._write(root, rejoin)
         return rejoin

@@ -41,6 +41,7 @@ class Holder(msgspec.Struct, frozen=True):
     host: str
 
     def __str__(self) -> str:
+        # parsed message: read in raftkit_cli/node/set_aside.py
         return f"node {self.node}, process {self.pid} on {self.host}"
 
 

@@ -87,7 +87,7 @@ class FileWatch:
             await self._save_snapshot_place(UNSET)  # this machine lets the log be purged without a snapshot
         while not core.file_faults.is_withdrawn:
             seen = core.engine.state.log.last
-            if (rejoin := await self._look()) is not None and not rejoin.is_moved:
+            if (rejoin := await self._look()) is not None and self._is_requested(rejoin):
                 await self._restart(restart_error(self._id, self._folder, rejoin))
                 return
             await self._list_snapshot()
@@ -119,6 +119,9 @@ class FileWatch:
                 self._repair.found(part, damage_error(path, subject=part, verb="read", what="it is missing"))
         return rejoin
 
+    def _is_requested(self, rejoin: Rejoin) -> bool:
+        return not rejoin.is_moved and rejoin.store_id in (None, self._identity.current.store_id)
+
     def _has_rejoined(self) -> bool:
         core = self._core
         record = core.engine.state.membership.committed.membership.nodes.get(self._id)
@@ -146,7 +149,7 @@ class FileWatch:
         refusal = None
         while True:
             try:
-                if (rejoin := (await self._folder.look([]))[1]) is None or rejoin.is_moved:
+                if (rejoin := (await self._folder.look([]))[1]) is None or not self._is_requested(rejoin):
                     known = [node.peer for member, node in core.engine.effective.nodes.items() if member != self._id]
                     rejoin = await self._rejoiner.request(self._identity.current, gone, known)
             except StorageError as error:

@@ -166,7 +166,7 @@ class FileDisk(SimDisk):
         self.damage = [each for each in self.damage if is_left(each)]
 
     def replaced(self, path: Path) -> None:
-        """The file ``path`` was written anew."""
+        """The file ``path`` was written again."""
         self.damage = [each for each in self.damage if each.path != path]
 
     def other_error(self, error: StorageError) -> StorageError:
@@ -192,7 +192,7 @@ class FileDisk(SimDisk):
         return not self.segments or next_index(self.last_log_id) - self.segments[-1].first_index >= self.segment_entries
 
     def begin_segment(self) -> None:
-        """Seal the active segment, and write the manifest anew."""
+        """Seal the active segment, and write the manifest again."""
         self._last_number += 1
         self.segments.append(Segment(LOG_FOLDER / f"{self._last_number:08}.seg", next_index(self.last_log_id)))
         self.replaced(MANIFEST)
@@ -421,11 +421,11 @@ class SimDataFolder(DataFolder):
     def lack_of_space(self, adapters: Sequence[UsesDisk], reserve_bytes: int) -> str | None:
         return "its disk is full" if self._disk.full else None
 
-    async def request_rejoin(self, adapters: Sequence[UsesDisk], reason: str) -> Rejoin:
+    async def request_rejoin(self, adapters: Sequence[UsesDisk], reason: str, store_id: str | None = None) -> Rejoin:
         disk = self._disk
         await disk.take_time(self._life)
         disk.on_rejoin(disk)
-        disk.rejoin = Rejoin(reason, f"damaged-{len(disk.set_aside) + 1}", [])
+        disk.rejoin = Rejoin(reason, f"damaged-{len(disk.set_aside) + 1}", [LOG_FOLDER.name])
         return disk.rejoin
 
     async def set_aside(self) -> Rejoin | None:

@@ -1,4 +1,4 @@
-"""Planted bugs in the repair of damaged files, and in the conditions under which a node sets its data aside."""
+"""Mutants in the repair of damaged files, and in the conditions under which a node sets its data aside."""
 
 from __future__ import annotations
 
