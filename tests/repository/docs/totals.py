@@ -29,6 +29,7 @@ def render() -> str:
     engine = _number(RELEASE, "--ring engine --seeds ")
     nodes = _number(RELEASE, "--ring runtime --seeds ")
     power = _number(RELEASE, "--profile power --seeds ")
+    damage = _number(RELEASE, "--profile damage --seeds ")
     clients = _number(RELEASE, "client_simulation --count ")
     kills = _number(SOAK, '"KILLS", "')
     cuts = _number(SOAK, '"POWER_CUTS", "')
@@ -38,6 +39,7 @@ def render() -> str:
     rows = [
         ("simulation of the Raft engine", f"{engine} new seeds", "`simulator`"),
         ("simulation of whole nodes", f"{nodes} new seeds, and {power} more with power cuts", "`simulator`"),
+        ("simulation of flipped bits and deleted files", f"{damage} new seeds", "`damage-simulator`"),
         ("simulation of clients", f"{clients} new seeds", "`client-simulator`"),
         ("mutation testing", score.summary(score.load()).removesuffix("."), "`mutations`"),
         (
