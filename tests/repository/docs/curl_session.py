@@ -24,8 +24,8 @@ NODES = {"n1": 7401, "n4": 7404}
 """The port that the page uses for each node."""
 CLASS_PORT = 7501
 """The port that the page uses for a cluster that runs :class:`Inventory`."""
-COMMAND = re.compile(r"""(?:'[^']*'|"(?:\\.|[^"\\])*"|.)*""")
-"""A shell command, which ends at the first line break outside quotes."""
+COMMAND = re.compile(r".*<<EOF\n(?s:.*?)\nEOF|.*")
+"""A shell command: one line, and its here-document."""
 STREAM_EVENTS = 3
 VARIABLES = {"SESSION": r'"session":"([0-9a-f-]+)"', "LEASE": r'raftkit.lease/1.*"id":(\d+)'}
 
@@ -49,7 +49,8 @@ class Example:
     def __init__(self, command: str, shown: str) -> None:
         self.command = command
         self.shown = shown
-        words = shlex.split(command)
+        line, _, here_document = command.removesuffix("EOF").partition("<<EOF\n")
+        words = shlex.split(line)
         assert words[0] == "curl", command
         self.method: str | None = None
         self.saves = False
@@ -72,7 +73,7 @@ class Example:
                     name, _, text = value.partition(":")
                     self.headers[name] = text.strip()
                 else:
-                    self.body = value.encode()
+                    self.body = (here_document if value == "@-" else value).encode()
                     if word == "--json":
                         self.headers |= dict.fromkeys(("Content-Type", "Accept"), "application/json")
                 at += 2
