@@ -35,20 +35,25 @@ def opening(start: Callable[P, Coroutine[Any, Any, Raft]]) -> Callable[P, Openin
     """Decorate an async function that starts a node, so that it returns an :class:`OpeningRaft` instead of a
     coroutine."""
 
-    async def start_or_rejoin(*args: P.args, **kwargs: P.kwargs) -> Raft:
-        try:
-            return await start(*args, **kwargs)
-        except RestartToRejoin:
-            if any(isinstance(each, _ADAPTERS) for each in kwargs.values()):
-                raise  # the program's own objects are closed, and its machine may hold a part of the replay
-        return await start(*args, **kwargs)
-
     @functools.wraps(start)
     def opened(*args: P.args, **kwargs: P.kwargs) -> OpeningRaft:
-        return OpeningRaft(lambda: start_or_rejoin(*args, **kwargs), lambda: address_of(*args, **kwargs))
+        has_objects = any(isinstance(each, _ADAPTERS) for each in kwargs.values())
+        return OpeningRaft(
+            lambda: _start_or_rejoin(lambda: start(*args, **kwargs), has_objects), lambda: address_of(*args, **kwargs)
+        )
 
     opened.__annotations__ = start.__annotations__ | {"return": "OpeningRaft"}
     return opened
+
+
+async def _start_or_rejoin(start: Callable[[], Coroutine[Any, Any, Raft]], has_objects: bool) -> Raft:
+    """The arguments stay inside ``start``, because error trackers collect local variables, and a URL has passwords."""
+    try:
+        return await start()
+    except RestartToRejoin:
+        if has_objects:
+            raise  # the program's own adapters are closed, and its machine may hold a part of the replay
+    return await start()
 
 
 class OpeningRaft:
