@@ -38,6 +38,7 @@ from raftkit_core.network.wire import ANSWER_TYPES, REQUEST_TYPES, FrameError, K
 from raftkit_core.plugins.url import AdapterUrl
 from raftkit_core.replicated.machine import machine_type
 from raftkit_core.sessions.state import Sessions
+from raftkit_core.storage.data_folder import Rejoin, decode_rejoin
 from raftkit_core.storage.snapshot_format import SnapshotDecoder, _decode_header
 from raftkit_core.system.commands import OpenSession, decode_system_command, encode_system_command
 from raftkit_core.testing.conformance.machine_case import batch_of
@@ -538,6 +539,9 @@ def _configuration() -> dict[str, Target]:
         ),
         "config.duration": Target(lambda data: parse_duration_ms(_text(data)), [b"250ms", b"5s"], (ValueError,), None),
         "config.size": Target(lambda data: parse_size_bytes(_text(data)), [b"64MiB", b"1024"], (ValueError,), None),
+        "rejoin.file": Target(
+            decode_rejoin, [msgspec.json.encode(Rejoin("damage", "damaged-1", ["log"]))], (ValueError,), written
+        ),
     }
 
 

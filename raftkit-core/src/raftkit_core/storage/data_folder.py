@@ -52,6 +52,17 @@ class Rejoin(msgspec.Struct, frozen=True):
     """The store without which the leader has confirmed a quorum, if that is known. Another one must not be moved."""
 
 
+def decode_rejoin(content: bytes) -> Rejoin:
+    """Raises: ValueError."""
+    try:
+        rejoin = msgspec.json.decode(content, type=Rejoin)
+    except RecursionError as error:
+        raise ValueError(str(error)) from None
+    if any(Path(each).is_absolute() or ".." in Path(each).parts for each in (rejoin.folder, *rejoin.paths)):
+        raise ValueError("it names a path outside the data folder")
+    return rejoin
+
+
 class DataFolder:
     """The data folder of one node; ``path`` is None if it has none. Methods that are not async block."""
 
@@ -110,11 +121,9 @@ class DataFolder:
             except (FileNotFoundError, NotADirectoryError):
                 return None
         try:
-            rejoin = msgspec.json.decode(content, type=Rejoin)
-        except (ValueError, RecursionError) as error:
+            rejoin = decode_rejoin(content)
+        except ValueError as error:
             raise self._unreadable(str(error)) from None
-        if any(Path(each).is_absolute() or ".." in Path(each).parts for each in (rejoin.folder, *rejoin.paths)):
-            raise self._unreadable("it names a path outside the data folder")
         return rejoin if rejoin.node_id in (None, self._node_id) else None
 
     def _unreadable(self, what: str) -> StorageError:
@@ -232,8 +241,8 @@ class DataFolder:
 def folder_set_aside(data_dir: Path) -> Path | None:
     """Where the former data of a node is going or has gone, while its rejoin lasts."""
     for path in data_dir.glob(REJOIN_FILE + "*"):
-        with suppress(OSError, ValueError, RecursionError):
-            return data_dir / msgspec.json.decode(path.read_bytes(), type=Rejoin).folder
+        with suppress(OSError, ValueError):
+            return data_dir / decode_rejoin(path.read_bytes()).folder
     return None
 
 
