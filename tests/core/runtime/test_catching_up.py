@@ -9,6 +9,7 @@ import pytest
 from raftkit_core.config import Config, SnapshotPolicy
 from raftkit_core.kv.memory import KvStateMachine
 from raftkit_core.node.raft import Raft
+from raftkit_core.services.damage.repair import FIRST_CHECK_SECONDS
 from raftkit_core.storage.interface import SnapshotSink
 from raftkit_core.storage.memory import MemorySnapshotStorage
 from raftkit_core.testing.cluster import memory_cluster
@@ -88,6 +89,7 @@ async def test_for_a_member_that_is_down_no_snapshot_is_read_and_no_log_kept() -
     config = Config(snapshot_policy=policy, max_in_snapshot_log_to_keep=20, purge_batch_size=1)
     async with memory_cluster(1, ["n2"], config=config, snapshots=Watched) as cluster:
         leader = cluster.raft("n1")
+        await asyncio.sleep(2 * FIRST_CHECK_SECONDS)  # the background check would read a snapshot too
         await cluster.kill("n2")
         for _ in range(60):
             await leader.client_write_many([Put(f"c{number}", b"v") for number in range(10)])

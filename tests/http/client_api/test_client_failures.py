@@ -461,7 +461,7 @@ async def test_the_hint_for_an_unreachable_node_depends_on_the_cause(authority: 
             # A TLS listener breaks the connection in the same way when it gets a plain-text request.
             broken.url: "give https://HOST:PORT",
             f"https://127.0.0.1:{plain.sockets[0].getsockname()[1]}": "plain HTTP as http://HOST:PORT",
-            closed: "raftkit local up",
+            closed: "start the nodes",
         }.items():
             async with HttpClusterClient([url], ca=authority.ca_file, timeout=0.4) as client:
                 with pytest.raises(Unreachable) as refused:
