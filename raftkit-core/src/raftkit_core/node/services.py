@@ -16,6 +16,7 @@ from raftkit_core.errors import PluginError, RaftError, Stopped
 from raftkit_core.locks.client import LockKeeper
 from raftkit_core.network.shared import shared_networks
 from raftkit_core.node.parts import Adapters, NodeParts
+from raftkit_core.node.sigterm import SIGTERM_LIMIT_SECONDS
 from raftkit_core.replicated.running.machine import ReplicatedMachine
 from raftkit_core.runtime.raft_core import RaftCore
 from raftkit_core.services.autopilot.announcer import Announcer, JoinSettings
@@ -198,8 +199,8 @@ DRAIN_POLL_SECONDS = 0.01
 CONCURRENT_TRANSFERS_MAX = 12
 """Groups at one address that transfer their leadership at a time. Each new leader must connect to its peers, and if a
 hundred did so at once, most would lose their election."""
-HANDOVER_WAIT_SECONDS = 3.0
-"""After this time, a group transfers its leadership even if it is not its turn."""
+HANDOVER_WAIT_SECONDS = SIGTERM_LIMIT_SECONDS / 2
+"""After this time, a group transfers its leadership even if it is not its turn, because it needs the rest to close."""
 
 _handovers: WeakValueDictionary[int, asyncio.Semaphore] = WeakValueDictionary()
 
