@@ -66,7 +66,7 @@ STORAGE = {
         "        return self._entry_bytes\n\n    def local_folder(",
     ),
     "a listed file does not exist": found_by(
-        "l14_the_listed_files", *with_method("def local_files(self):", "return [self.path.with_suffix('.new')]")
+        "l14_the_listed_files", "return [self.path]", "return [self.path.with_suffix('.new')]"
     ),
     "the check reads only what is in memory": found_by(
         "l14_a_store_that_passes",
