@@ -39,6 +39,7 @@ RULES = (
     Rule("kubernetes", ("kubernetes",)),
     Rule("many-clients", ("soak",), "suites/soak/test_1000_clients.py"),
     Rule("many-clients", ("soak",), "suites/soak/test_starting_clients.py"),
+    Rule("many-clients", ("process",), "core/node/test_groups_in_processes.py"),  # 300 nodes need both cores
     Rule("soak-keys", ("soak",), "suites/faults/test_faults_soak.py", "keys"),
     Rule("soak-class", ("soak",), "suites/faults/test_faults_soak.py", "class"),
     Rule("kills", ("soak",)),
