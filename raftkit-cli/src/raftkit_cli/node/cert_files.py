@@ -122,7 +122,8 @@ def check_replaceable(folder: Path, node_ids: Iterable[str]) -> None:
     """Check that the files for these nodes would replace neither the CA nor a certificate of a foreign CA, whose key
     could not be made again. Raises: ConfigError."""
     for node_id in node_ids:
-        cert_file, ca_file = folder / f"{node_id}.pem", folder / "ca.pem"
+        cert_file = folder / f"{node_id}.pem"
+        ca_file = folder / "ca.pem"
         if node_id.lower() == "ca":  # some file systems ignore case
             raise ConfigError(
                 f"the certificate of a node named {node_id} would replace the CA, {ca_file}",

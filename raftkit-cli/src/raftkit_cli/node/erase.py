@@ -174,7 +174,8 @@ def _belongs(request: Request, state: _State, log: _Log) -> bool:
 
 def _are_paired(request: Request) -> bool:
     """Whether both the log and the state are named, or both are the node's usual ones."""
-    given, usual = request.settings, request.usual
+    given = request.settings
+    usual = request.usual
     is_usual = (given.storage, given.state_machine) == (usual.storage, usual.state_machine)
     return is_usual or (request.names_log and request.names_state)
 

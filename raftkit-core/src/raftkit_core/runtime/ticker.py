@@ -47,6 +47,8 @@ class Ticker:
         return (self._next + self._phase) * self._period
 
     def _tick(self) -> None:
-        self._timer, self._last, self.is_idle = None, self._next, False
+        self._timer = None
+        self._last = self._next
+        self.is_idle = False
         self._late(self._loop.time() - self._due)
         self._ticked()

@@ -108,7 +108,8 @@ class FullSnapshots:
     async def _replace(self, error: StorageError) -> None:
         """Wait until the damaged snapshot is replaced, or an attempt to build one has failed."""
         core = self._core
-        state, builder = core.engine.state, core.worker.builder
+        state = core.engine.state
+        builder = core.worker.builder
         damaged = state.snapshot
         failures = builder.failures
         core.file_faults.snapshot_is_unreadable(error)

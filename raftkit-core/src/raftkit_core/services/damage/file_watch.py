@@ -100,7 +100,8 @@ class FileWatch:
 
     async def _look(self) -> Rejoin | None:
         """Act on missing files, and return the rejoin in progress."""
-        core, errors = self._core, self._core.stalls.errors
+        core = self._core
+        errors = core.stalls.errors
         try:
             missing, rejoin = await self._folder.look(list(self._parts.values()))
             if rejoin is not None and rejoin.is_moved and self._has_rejoined():

@@ -107,7 +107,8 @@ class Repair:
 
     async def _check(self, part: str, adapter: object, check: Callable[..., Awaitable[object]]) -> bool:
         """Return whether the check has come to a result."""
-        core, errors = self._core, self._core.stalls.errors
+        core = self._core
+        errors = core.stalls.errors
         repairs = self._events.counters.repairs
         try:
             await check(self._pause)

@@ -58,7 +58,8 @@ class TypeRecording:
             host.run(self._run, "stored-types")  # not only while leading: it must learn how a transfer has ended
 
     async def _run(self) -> None:
-        core, engine = self._core, self._engine
+        core = self._core
+        engine = self._engine
         leadership = None
         since = 0.0
         has_rebuilt = False
