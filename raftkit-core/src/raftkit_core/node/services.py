@@ -200,7 +200,7 @@ CONCURRENT_TRANSFERS_MAX = 12
 """Groups at one address that transfer their leadership at a time. Each new leader must connect to its peers, and if a
 hundred did so at once, most would lose their election."""
 HANDOVER_WAIT_SECONDS = SIGTERM_LIMIT_SECONDS / 2
-"""After this time, a group transfers its leadership even if it is not its turn, because it needs the rest to close."""
+"""The longest that a group waits for its turn to transfer leadership. It needs the other half of the limit to close."""
 
 _handovers: WeakValueDictionary[int, asyncio.Semaphore] = WeakValueDictionary()
 
