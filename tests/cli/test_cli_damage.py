@@ -5,7 +5,7 @@ from pathlib import Path
 
 import aiohttp
 import pytest
-from in_folders import flip, value_of
+from in_folders import damage_events, flip, value_of
 from on_ports import command, on_ports, printed
 from waiting import eventually
 
@@ -110,6 +110,7 @@ async def test_every_view_shows_it_and_only_admins_see_paths(raftkit, tmp_path, 
         else:
             await lose_folder(cluster, raft)
             words = "has the state only in memory"
+        await eventually(lambda: damage_events(raft))  # a lost log is announced at the next look at the files
 
         async def said(*arguments, code=0):
             return await printed(raftkit, *arguments, "--token-file", "../token", at=cluster.address(other), code=code)
