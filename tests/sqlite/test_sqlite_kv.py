@@ -6,8 +6,9 @@ import asyncio
 import os
 import random
 import re
+import shutil
 import sqlite3
-from contextlib import closing
+from contextlib import AsyncExitStack, closing
 from pathlib import Path
 
 import pytest
@@ -188,6 +189,21 @@ async def test_reading_a_view_fails_after_the_machine_is_closed(tmp_path: Path) 
     await machine.close()
     with pytest.raises((StorageError, RuntimeError)):
         await anext(view)
+
+
+@pytest.mark.parametrize("queries", [0, 1, 3])
+async def test_a_deleted_file_still_gives_its_keys_and_a_snapshot(queries, tmp_path):
+    machine = await made(tmp_path / "gone" / "kv.db")
+    async with AsyncExitStack() as running:
+        running.push_async_callback(machine.close)
+        for _ in range(queries):
+            await running.enter_async_context(machine._query_view())
+        shutil.rmtree(tmp_path / "gone")
+        assert machine.query(Get("k2")).value == b"v"
+        saved = await chunks_of(machine)
+    intact = await made(tmp_path / "kv.db")
+    assert saved == await chunks_of(intact)
+    await intact.close()
 
 
 async def test_a_list_limited_by_max_bytes_reads_no_extra_row_and_ends_its_transaction(

@@ -86,6 +86,7 @@ class SqliteKvStateMachine(KvMachineBase):
         self._store, self._gate = store, QueryGate(store, self._database)
         self._readers = Readers(self._path, inspects=context.read_only)
         try:
+            self._readers.keep_spare()
             self._key_connection = self._readers.take()
         except sqlite3.Error as error:
             raise translate(error, self._path, subject=_SUBJECT, verb="open") from error
@@ -185,7 +186,7 @@ class SqliteKvStateMachine(KvMachineBase):
         assert gate is not None, "opened with the store"
         await gate.enter()
         try:
-            view = self.snapshot()
+            view = self._view()
             try:
                 yield view
             finally:
@@ -203,7 +204,17 @@ class SqliteKvStateMachine(KvMachineBase):
         return View(self._readers, store.position.generation)
 
     def digest(self) -> Awaitable[str]:
-        return digest_of(self.snapshot())
+        return digest_of(self._view())
+
+    def _view(self) -> View:
+        """As :meth:`snapshot`, but leave the spare connection alone."""
+        self._opened()
+        assert self._readers is not None, "opened with the store"
+        try:
+            self._readers.keep_spare()
+        except sqlite3.Error as error:
+            raise translate(error, self._path, subject=_SUBJECT, verb="read") from error
+        return self.snapshot()
 
     # --- Space ------------------------------------------------------------------------------------------------------
 

@@ -47,12 +47,24 @@ class Readers:
     def take(self) -> sqlite3.Connection:
         """Return a connection without a transaction. Raises: sqlite3.Error, StorageError once closed."""
         self.require_open()
-        if self._idle:
-            return self._idle.pop()
+        return self._idle.pop() if self._idle else self._open()
+
+    def keep_spare(self) -> None:
+        """Make sure that the next :meth:`take` leaves a connection for a snapshot. A deleted file can be read only
+        through a connection that is open already, and may have the last copy of the state. Raises: sqlite3.Error."""
+        while len(self._idle) < 2:
+            self._idle.append(self._open())
+
+    def _open(self) -> sqlite3.Connection:
         connection = connect_to_inspect(self.path.resolve()) if self._inspects else self._connect()
         self._all.add(connection)
-        connection.execute("PRAGMA trusted_schema=0").fetchall()
-        connection.execute("PRAGMA cell_size_check=1").fetchall()
+        try:
+            connection.execute("PRAGMA trusted_schema=0").fetchall()
+            connection.execute("PRAGMA cell_size_check=1").fetchall()
+            connection.execute("PRAGMA user_version").fetchall()  # the first read opens the write-ahead log
+        except sqlite3.Error:
+            self._discard(connection)
+            raise
         return connection
 
     def _connect(self) -> sqlite3.Connection:
