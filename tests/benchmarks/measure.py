@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import multiprocessing
 import resource
 import statistics
 import sys
 import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
+from typing import Any
 
 import msgspec
 
@@ -81,6 +84,16 @@ def figure(what: str, unit: str, *values: float) -> Row:
     """A figure of raftkit that is no rate."""
     tell(f"{what}: {statistics.median(values):,.2f} {unit}")
     return Row(what, "raftkit", unit, [Sample(value) for value in values])
+
+
+async def in_new_process(function: Callable[..., Any], *arguments: Any, run: Callable[..., Any] = asyncio.run) -> Any:
+    """Return the result of a coroutine function whose memory and garbage collector no other case has touched."""
+    with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as process:
+        return await asyncio.wrap_future(process.submit(_run, run, function, *arguments))
+
+
+def _run(run: Callable[..., Any], function: Callable[..., Any], *arguments: Any) -> Any:
+    return run(function(*arguments))
 
 
 async def with_checkpoints(what: str, contenders: Mapping[str, Run], pace: Pace) -> list[Row]:

@@ -14,8 +14,6 @@ import msgspec
 from .measure import Row
 
 FILE = Path(__file__).with_name("results.md")
-SEPARATE_RUNS = "\n## Separate runs\n"
-"""The heading of the last section, which is written by hand."""
 COLUMNS = ("what", "who", "median", "unit", "lowest to highest", "p50 / p99 ms", "server CPU, µs per operation")
 
 
@@ -71,15 +69,14 @@ def update(case: str, section: Section, order: Iterable[str]) -> None:
     """Replace the figures of ``case``, so that an interrupted run keeps what it has measured."""
     sections = read()
     sections[case] = msgspec.structs.replace(section, notes=sections.get(case, section).notes)
-    text = FILE.read_text()
-    head = text.partition("\n## ")[0]
+    head = FILE.read_text().partition("\n## ")[0]
     cases = render({name: sections[name] for name in order if name in sections})
-    FILE.write_text(f"{head}\n{cases}{text[text.index(SEPARATE_RUNS) :]}")
+    FILE.write_text(f"{head}\n{cases}")
 
 
 def read() -> dict[str, Section]:
     sections = {}
-    for text in re.split(r"^## ", FILE.read_text().partition(SEPARATE_RUNS)[0], flags=re.MULTILINE)[1:]:
+    for text in re.split(r"^## ", FILE.read_text(), flags=re.MULTILINE)[1:]:
         name, conditions, rows, *notes = text.strip().split("\n\n")
         lines = [Line(*(cell.strip() for cell in line.split("|")[1:-1])) for line in rows.split("\n")[2:]]
         sections[name] = Section(conditions, lines, "\n\n".join(notes))

@@ -21,11 +21,8 @@ TOOLS = {
     "bench_counts --smoke --cpu --load alone": r"leader: CPU µs +\d",
     "bench_engine --seconds 0.01": r"256 +\d",
     "bench_file_checks --smoke": r"64 callers, entries: .* times",
-    "bench_indexes large --smoke": r"start: \d.* times NoIndex",
-    "bench_indexes inserts --smoke": r"FourIndexes: \d+ µs",
     "bench_overlapping_reports --smoke": r"\d+ elections; \d+ reports",
     "bench_peer_transport --mib 1 --appends 10": r"snapshot of 1 MiB .* ratio \d",
-    "bench_query_costs --smoke": r"after a removal +\d",
     "bench_redis_log --writes 10": r"256 +\d",
     "bench_retry_writes --rounds 1": r"one_thread: \d+ µs",
     "bench_run_on_leader rates --smoke": r"1 callers: \d",
@@ -55,10 +52,6 @@ def test_a_published_case_gives_figures(case):
 def test_a_tool_gives_figures(line):
     output = output_of(*f"benchmarks.{line}".split())
     assert re.search(TOOLS[line], output), output
-
-
-def test_the_deploy_of_indexes_gives_figures():
-    assert re.search(r"\d+ elections apart from", output_of("benchmarks.bench_indexes", "deploy", "--smoke"))
 
 
 def test_no_tool_is_left_out():

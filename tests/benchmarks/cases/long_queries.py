@@ -1,14 +1,10 @@
-"""The CPU time of queries of 1 ms to 1 s on 200,000 records, relative to that with ``query_threads = false``.
-
-uv run --directory tests python -m benchmarks.bench_query_costs [--query NAME]
+"""The CPU time of queries of 1 ms to 1 s on a large state, relative to that with ``query_threads = false``.
 
 Target: at most 3 times. For scans of many small sets, that is only an aim.
 """
 
 from __future__ import annotations
 
-import argparse
-import asyncio
 import gc
 import logging
 from dataclasses import dataclass
@@ -18,6 +14,8 @@ from time import process_time, thread_time
 
 from raftkit_core import Config, Replicated, command, query
 from raftkit_core.testing.cluster import memory_cluster
+
+from ..measure import Pace, Row, figure, in_new_process
 
 WORK_MS = 1, 10, 18, 22, 30, 50, 90, 110, 300, 1000
 
@@ -82,7 +80,15 @@ class Shop(Replicated, run_on="leader"):
         return sum(sum(tags) for tags in first(count, self.tags))
 
 
-QUERIES = "flat_look_ups", "nested_look_ups", "flat_scan", "nested_scan", "small_dicts_scan", "small_sets_scan"
+QUERIES = {
+    "flat_look_ups": "look-ups in a flat dict",
+    "nested_look_ups": "look-ups in nested dicts",
+    "flat_scan": "scan of a flat dict of records",
+    "nested_scan": "scan of dicts with four records each",
+    "small_dicts_scan": "scan of dicts with two numbers each",
+    "small_sets_scan": "scan of sets with two numbers each",
+}
+UNIT = "times the CPU time without threads"
 
 
 async def cost_ms(shop, name, count):
@@ -102,7 +108,7 @@ async def sweep(in_loop, with_threads, name, points):
         ratios.append(
             median([await cost_ms(with_threads, name, count) / await cost_ms(in_loop, name, count) for _ in runs])
         )
-    return "".join(f"{ratio:6.1f}" for ratio in ratios)
+    return ratios
 
 
 def lone_node(**settings):
@@ -110,26 +116,21 @@ def lone_node(**settings):
     return memory_cluster(1, machine=Shop, config=config)
 
 
-async def measure(names, is_smoke):
-    points = (1, 22) if is_smoke else WORK_MS
+async def measure(pace):
+    logging.disable(logging.WARNING)
+    points = WORK_MS if pace.warms_up else (1, 22)
     async with lone_node(query_threads=False) as one, lone_node() as other:
         shops = [Shop(await cluster.leader(), timeout=60) for cluster in (one, other)]
         for shop in shops:
-            for start in range(0, 1000 if is_smoke else 200_000, 1000):
+            for start in range(0, pace.keys // 5, 1000):
                 await shop.fill(start, start + 1000)
         gc.collect()
-        print(f"{'work in ms':32}" + "".join(f"{each:6}" for each in points))
-        for name in names:
-            print(f"{name:32}{await sweep(*shops, name, points)}", flush=True)
+        rows = [figure(what, UNIT, *await sweep(*shops, name, points)) for name, what in QUERIES.items()]
         for shop in shops:
             await shop.remove()  # a table with a gap is slower to copy
-        print(f"{'flat_look_ups after a removal':32}{await sweep(*shops, 'flat_look_ups', points)}")
+        ratios = await sweep(*shops, "flat_look_ups", points)
+        return [*rows, figure("look-ups in a flat dict, after a key was removed", UNIT, *ratios)]
 
 
-if __name__ == "__main__":
-    logging.disable(logging.WARNING)
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--query", choices=QUERIES, action="append")
-    parser.add_argument("--smoke", action="store_true")
-    options = parser.parse_args()
-    asyncio.run(measure(options.query or QUERIES, options.smoke))
+async def long_queries(pace: Pace) -> list[Row]:
+    return await in_new_process(measure, pace)

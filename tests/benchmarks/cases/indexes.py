@@ -1,18 +1,15 @@
 """What declared indexes cost, beside no index and beside a dict that the class keeps by hand.
 
-uv run --directory tests python -m benchmarks.bench_indexes {large,inserts,deploy} [--records N] [--smoke]
-
 ``large`` restores a snapshot in a process for each class, and reads and writes without a network or a disk.
 ``inserts`` writes to three nodes in one process. Both give CPU times. ``deploy`` gives three real nodes four indexes.
 """
 
-import argparse
 import asyncio
 import gc
 import heapq
 import json
+import os
 import tempfile
-from concurrent.futures import ProcessPoolExecutor
 from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
@@ -25,7 +22,6 @@ from statistics import median
 from time import monotonic, process_time
 from types import SimpleNamespace
 
-from benchmarks.cluster import LIMIT_SECONDS, TESTS, Servers, get, raftkit_servers, until
 from raftkit_core import Config, Replicated, command, index, query
 from raftkit_core.errors import RaftError
 from raftkit_core.replicated.machine import machine_type
@@ -35,6 +31,9 @@ from raftkit_core.testing import run_virtual
 from raftkit_core.testing.cluster import memory_cluster
 from raftkit_core.util.collector import COLLECTOR
 from raftkit_http import Client
+
+from ..cluster import LIMIT_SECONDS, TESTS, Servers, get, raftkit_servers, until
+from ..measure import Pace, Row, Sample, figure, in_new_process, resident_mib
 
 START = datetime(2026, 1, 1, tzinfo=UTC)
 SMALL = 1000
@@ -116,7 +115,7 @@ class FourIndexes(OneIndex):
         return {len(each) for each in (self.bookings, self.by_id, self.by_email, self.by_status, self.seats)}
 
 
-KINDS = NoIndex, ByHand, OneIndex, FourIndexes
+KINDS = {NoIndex: "no index", ByHand: "a dict by hand", OneIndex: "one index", FourIndexes: "four indexes"}
 OneIndex.__name__ = FourIndexes.__name__ = "NoIndex"  # a renamed class would convert the snapshot, which is slow
 
 # --- a large state ----------------------------------------------------------------------------------------------------
@@ -143,10 +142,6 @@ async def save(kind, size, path):
     path.write_bytes(b"".join([chunk async for chunk in machine.snapshot()]))
 
 
-def resident_mib():
-    return int(Path("/proc/self/status").read_text().split("VmRSS:")[1].split()[0]) / 1024
-
-
 async def start(machine, path):
     async def chunks():
         with path.open("rb") as file:
@@ -162,7 +157,11 @@ async def start(machine, path):
         await asyncio.sleep(0)
         longest = max(longest, process_time() - last)
     task.result()
-    return {"start, s": process_time() - began, "its longest step, ms": longest * 1000, "memory, MiB": resident_mib()}
+    return {
+        ("start from a snapshot", "s"): process_time() - began,
+        ("longest step of the start", "ms"): longest * 1000,
+        ("memory after the start", "MiB"): resident_mib([os.getpid()]),
+    }
 
 
 async def measure(kind, size, path):
@@ -182,39 +181,35 @@ async def measure(kind, size, path):
     dice = Random(1)
     pages = [[call("paid_page", dice.randrange(250, size)) for _ in range(50)] for _ in range(20)]
     if kind is FourIndexes:
-        found["a page of 20, µs"] = micros(machine.answer, pages)
-        found["the same for a thread, µs"] = micros(as_in_a_thread, pages)
+        found["a page of 20", "µs"] = micros(machine.answer, pages)
+        found["a page of 20 in a query's thread", "µs"] = micros(as_in_a_thread, pages)
     if kind is NoIndex:
-        found["a page of 20 by a scan, ms"] = micros(machine.answer, [pages[0][:1]]) / 1000
+        found["a page of 20 by a scan", "ms"] = micros(machine.answer, [pages[0][:1]]) / 1000
     copy = await machine.working_copy()
     for number, (inserts, looks) in enumerate([(1000, False), (200, True), (1000, True)]):
-        name = f"{inserts} inserts in a command{', each after a look-up' * looks}, ms"
-        found[name] = micros(run, [[call("load", size + 1000 * number, inserts, size, looks)]]) / 1000
+        if looks and kind is NoIndex:
+            continue
+        name = f"{inserts:,} inserts in a command{', each after a look-up' * looks}"
+        found[name, "ms"] = micros(run, [[call("load", size + 1000 * number, inserts, size, looks)]]) / 1000
     return found
 
 
-def run_async(function, *arguments):
-    return asyncio.run(function(*arguments))
+async def large(size):
+    async def measured(kind, records):
+        stored = ByHand if kind is ByHand else NoIndex
+        if not (path := Path(folder, f"{stored.__name__}{records}")).exists():
+            await in_new_process(save, stored, records, path)
+        found = await in_new_process(measure, kind, records, path)
+        return [
+            Row(f"{records:,} records: {what}", KINDS[kind], unit, [Sample(value)])
+            for (what, unit), value in found.items()
+        ]
 
-
-def large(size):
-    found = {}
-    with tempfile.TemporaryDirectory() as folder, ProcessPoolExecutor(1, max_tasks_per_child=1) as processes:
-        for kind, records in [(FourIndexes, SMALL), *((each, size) for each in KINDS)]:
-            stored = ByHand if kind is ByHand else NoIndex
-            if not (path := Path(folder, f"{stored.__name__}{records}")).exists():
-                processes.submit(run_async, save, stored, records, path).result()
-            figures = found[kind, records] = processes.submit(run_async, measure, kind, records, path).result()
-            print(f"{kind.__qualname__}, {records:,} records")
-            print(*(f"  {name}: {value:.1f}" for name, value in figures.items()), sep="\n", flush=True)
-    for name, kind, base in (
-        ("a page of 20, µs", FourIndexes, (FourIndexes, SMALL)),
-        ("the same for a thread, µs", FourIndexes, (FourIndexes, SMALL)),
-        ("memory, MiB", OneIndex, (ByHand, size)),
-        ("start, s", FourIndexes, (NoIndex, size)),
-    ):
-        ratio = found[kind, size][name] / found[base][name]
-        print(f"{name.partition(',')[0]}: {ratio:.2f} times {base[0].__qualname__} with {base[1]:,} records")
+    with tempfile.TemporaryDirectory() as folder:
+        rows = [row for kind in KINDS for row in await measured(kind, size)]
+        rows += [row for row in await measured(FourIndexes, SMALL) if "a page" in row.what]
+    order = [row.what for row in rows]
+    return sorted(rows, key=lambda row: order.index(row.what))
 
 
 # --- inserts ----------------------------------------------------------------------------------------------------------
@@ -232,11 +227,8 @@ async def inserts(size):
                 await asyncio.gather(*(app.hold(id, size) for id in range(first, first + 64)))
                 await cluster.applied((await cluster.leader()).metrics().value.last_applied.index)
                 times[kind].append((process_time() - began) / 64)
-    for kind, each in times.items():
-        ratio = median(each) / median(times[ByHand])
-        print(
-            f"{kind.__qualname__}: {median(each) * 1e6:.0f} µs for an insert on three nodes; {ratio:.2f} times ByHand"
-        )
+    what = "an insert into a small state, on three nodes together"
+    return [Row(what, KINDS[kind], "µs", [Sample(median(each) * 1e6)]) for kind, each in times.items()]
 
 
 # --- a rolling deploy -------------------------------------------------------------------------------------------------
@@ -246,7 +238,7 @@ class Deployed(Servers):
     release = "NoIndex"
 
     def own_flags(self, node_id):
-        return ["--storage", "segments:log", "--state-machine", f"import:benchmarks.bench_indexes:{self.release}"]
+        return ["--storage", "segments:log", "--state-machine", f"import:benchmarks.cases.indexes:{self.release}"]
 
 
 async def succeeds(call):
@@ -280,10 +272,11 @@ async def has_new_leader(url, former):
 
 
 async def restart_all(servers, client, rest_seconds):
-    """Always restart the leader if it has the old release, which is the hardest order. Return the number of
-    handovers, which are the changes of the leader that come sooner than an election timeout."""
+    """Always restart the leader if it has the old release, which is the hardest order. Return the seconds
+    of each restart, and the number of handovers: changes of the leader that come sooner than an election timeout."""
     servers.release = "FourIndexes"
     old = list(servers.urls)
+    restarts = []
     handovers = 0
     while old:
         leader = (await client.status()).leader
@@ -295,13 +288,12 @@ async def restart_all(servers, client, rest_seconds):
             await until(partial(has_new_leader, other, servers.urls[node_id]))
             waited_ms = (monotonic() - began) * 1000
             handovers += waited_ms < Config().election_timeout_min_ms
-            print(f"another node leads {waited_ms:.0f} ms after the signal to {node_id}")
         await asyncio.wait_for(servers.processes[node_id].wait(), LIMIT_SECONDS)
         await servers.start(node_id)
         await servers.leader()
-        print(f"{node_id} is ready again after {monotonic() - began:.0f} s", flush=True)
+        restarts.append(monotonic() - began)
         await asyncio.sleep(rest_seconds)
-    return handovers
+    return restarts, handovers
 
 
 async def deploy(size):
@@ -316,27 +308,19 @@ async def deploy(size):
         is_over = asyncio.Event()
         async with asyncio.TaskGroup() as tasks:
             writing = tasks.create_task(write_steadily(app, size, is_over))
-            handovers = await restart_all(servers, client, rest_seconds=size / 200_000)
+            restarts, handovers = await restart_all(servers, client, rest_seconds=size / 200_000)
             is_over.set()
         seconds = writing.result()
         elections = (await client.status()).term - term - handovers
         assert await app.counts() == {size + len(seconds)}
-        print(
-            f"{elections} elections apart from {handovers} handovers; {len(seconds)} writes,"
-            f" median {median(seconds) * 1000:.1f} ms, slowest {max(seconds) * 1000:.0f} ms"
-        )
+    what = f"a rolling deploy of four indexes on {size:,} records"
+    return [
+        figure(f"{what}: a node is ready again after", "s", *restarts),
+        figure(f"{what}: elections apart from the leadership transfers", "elections", elections),
+        figure(f"{what}: a write", "ms", *(each * 1000 for each in seconds)),
+    ]
 
 
-if __name__ == "__main__":
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("case", choices=["large", "inserts", "deploy"])
-    parser.add_argument("--records", type=int, default=1_000_000)
-    parser.add_argument("--smoke", action="store_true")
-    options = parser.parse_args()
-    records = SMALL if options.smoke else options.records
-    if options.case == "large":
-        large(records)
-    elif options.case == "inserts":
-        run_virtual(inserts(128 if options.smoke else 6400))
-    else:
-        asyncio.run(deploy(records))
+async def indexes(pace: Pace) -> list[Row]:
+    rows = await in_new_process(inserts, 6400 if pace.warms_up else 128, run=run_virtual)
+    return rows + await large(pace.keys) + await deploy(pace.keys)
