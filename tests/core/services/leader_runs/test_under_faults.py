@@ -101,13 +101,17 @@ class Clients:
 
     async def run(self, in_session):
         sim = self.sim
+        tasks = []
         while not self.is_over:
             await asyncio.sleep(0.2)
             if up := [node for node in sim.running if not sim.is_paused(node)]:
                 node = self.draw.choice(up)
                 task = sim.loop.create_task(self.work(sim.raft(node), in_session), context=sim.context(node).copy())
+                tasks.append(task)
                 await asyncio.wait([task], timeout=8)
-                assert not task.done() or task.cancelled() or task.exception() or task.result() == 900
+        _, unfinished = await asyncio.wait(tasks, timeout=30)  # the timeouts of one task add up to 25 s
+        assert not unfinished
+        assert all(task.cancelled() or task.exception() or task.result() == 900 for task in tasks)
 
 
 @pytest.mark.parametrize("seed", SEEDS)
