@@ -6,6 +6,7 @@ import pytest
 from deploying import recorded, snapshot, starts
 from random_edits import REQUIRED, Release
 
+from raftkit_core.replicated.editing.layouts import Edit
 from raftkit_core.testing.cluster import memory_cluster
 
 pytestmark = [pytest.mark.virtual_time, pytest.mark.slow]
@@ -28,6 +29,33 @@ async def test_an_edit_cannot_make_a_stored_default_unfit():
     async with memory_cluster(1, machine=(old := release("struct", b=(str | None, None)).app)) as cluster:
         await old(cluster.raft("n1")).add({"a": 1})
         assert not await starts(cluster, release("struct", b=(str, None)).app, "n1")
+
+
+@pytest.mark.parametrize("holder", ["deque", "dict"])
+@pytest.mark.parametrize("kind", ["dataclass", "short struct", "model", "frozen model"])
+async def test_a_field_that_holds_none_cannot_stop_being_optional(kind, holder):
+    old, new = (replace(release(kind, b=field), holder=holder).app for field in ((str | None, None), (str, "")))
+    async with memory_cluster(1, machine=old) as cluster:
+        await old(cluster.raft("n1")).add({"a": 1})
+        for _ in range(2):
+            assert not await starts(cluster, new, "n1")
+        assert await starts(cluster, old, "n1")
+        assert await old(cluster.raft("n1")).read() == ([{"a": 7, "b": None}], {})
+
+
+async def test_a_model_whose_none_an_earlier_release_let_through_still_opens(monkeypatch):
+    old, new = release("model", b=(str | None, None)).app, release("model", b=(str, "")).app
+    later = release("model", b=(str, ""), c=(int, 1)).app
+    async with memory_cluster(1, machine=old) as cluster:
+        await old(cluster.raft("n1")).add({"a": 1})
+        with monkeypatch.context() as earlier_release:
+            earlier_release.setattr(Edit, "keeps_unset_none", lambda self, field: True)
+            assert await starts(cluster, new, "n1")
+        await new(cluster.raft("n1")).add({"a": 0})
+        assert await starts(cluster, new, "n1", crash=True)
+        assert await starts(cluster, later, "n1")
+        rows = await cluster.raft("n1").read(lambda machine: [row.b for row in machine.get_state().rows])
+        assert rows == [None, ""]
 
 
 @pytest.mark.parametrize("holder", ["deque", "dict"])

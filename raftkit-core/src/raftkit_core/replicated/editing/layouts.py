@@ -318,6 +318,9 @@ class Edit(Reading):
         own = _field_line(field)
         return any(line == own for lines in self._stored.lines.values() for _, line in lines)
 
+    def keeps_unset_none(self, field: Any) -> bool:
+        return self.keeps_default(field)
+
     def check_member(self, member: Enum) -> None:
         kind = type(member)
         if kind not in self._shifts:
@@ -358,17 +361,30 @@ class Conversion(Edit):
     """An edit whose data is loaded as :meth:`attribute` and :meth:`call` return it, as that of a snapshot is.
 
     ``recorded`` has the stored types that the cluster had recorded, if any. Whatever else the snapshot has is only an
-    initial value or a default of the code that wrote it, and is dropped.
+    initial value or a default of the code that wrote it, and is dropped. ``is_accepted`` says that the node runs this
+    code already: a snapshot keeps its layout until the next one is built.
     """
 
-    def __init__(self, schema: Schema, encoded_layout: bytes, rules: Rules, recorded: Mapping[str, str]) -> None:
+    def __init__(
+        self,
+        schema: Schema,
+        encoded_layout: bytes,
+        rules: Rules,
+        recorded: Mapping[str, str],
+        is_accepted: bool = False,
+    ) -> None:
         super().__init__(schema, encoded_layout, rules)
+        self._is_accepted = is_accepted
         self._recorded = recorded
         if recorded:
             self._unrecorded = stored_types_of(schema).added_fields(recorded)
 
     def attribute(self, name: str, part: Raw) -> bytes | Raw | None:
         return None if self._recorded and name not in self._recorded else super().attribute(name, part)
+
+    def keeps_unset_none(self, field: Any) -> bool:
+        # Releases up to 0.1.17 accepted an edit that makes such a value unfit, and their data must still open.
+        return self._is_accepted or super().keeps_unset_none(field)
 
     def correct_fields(self, info: Any, mark: Mark, parts: dict[Any, Raw]) -> None:
         kind = class_of(info.cls)

@@ -139,9 +139,10 @@ class _Loader:
     def take(self, name: str, encoded: msgspec.Raw) -> None:
         if name == HEADER_FRAME:
             self.header = msgspec.msgpack.decode(encoded, type=Header)
+            is_accepted = self.edit is None
             self.edit = None
             if self.header.layout != encoded_layout(self._schema):
-                self.edit = Conversion(self._schema, self.header.layout, self._state.rules, self._recorded)
+                self.edit = Conversion(self._schema, self.header.layout, self._state.rules, self._recorded, is_accepted)
         elif name == TIMERS_FRAME and self.edit is not None and self.edit.changes_commands:
             timers = [
                 msgspec.structs.replace(each, body=self.edit.call(each.method, each.body, "a pending timer"))
