@@ -110,6 +110,26 @@ def test_calls_get_past_many_forgotten_connections(kind, first):
     simulate(scene)
 
 
+def test_a_write_gets_past_a_forgotten_connection_after_a_slow_one(kind):
+    async def scene(world, host):
+        async with kind([host.url], timeout=5) as client:
+            await client.kv_put("a", b"1")
+            usual = host.disk.latency
+            host.disk.at_once = 0
+            host.disk.latency = 2, 2
+            began = world.now()
+            await client.kv_put("a", b"2")
+            assert world.now() - began >= 2
+            host.disk.latency = usual
+            await asyncio.sleep(2)
+            for connection in world.network.connections_of("user"):
+                connection.drop()
+            await client.kv_put("a", b"3")
+            assert (await client.kv_get("a")).value == b"3"
+
+    simulate(scene)
+
+
 def test_a_slow_query_may_take_most_of_the_timeout_at_the_only_endpoint():
     async def scene(world, host):
         async with Client([host.url], timeout=5) as client:
