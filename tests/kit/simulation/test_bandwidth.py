@@ -39,3 +39,13 @@ async def test_a_narrow_link_that_dies_is_dropped_after_one_timeout():
         await asyncio.sleep(0.7)
         assert link._aborted
         await write
+
+
+async def test_a_restarted_node_connects_over_a_narrow_link():
+    async with Simulation(1) as sim:
+        leader = await sim.settle()
+        follower = next(each for each in sim.ids if each != leader)
+        sim.hub.weather.bandwidth = 4000
+        await sim.restart(follower)
+        await sim.raft(leader).kv_put("k", b"v")
+        assert (await sim.raft(follower).kv_get("k", timeout=20)).value == b"v"

@@ -37,6 +37,8 @@ from raftkit_core.types.ids import NodeId
 from raftkit_core.types.messages import InstallSnapshotRequest, InstallSnapshotResponse
 from raftkit_core.types.snapshot import SnapshotMeta, SnapshotSource
 
+HANDSHAKE_SHARE = 0.25
+"""How much of a handshake's size counts on a narrow link, because it has this share of the time that HTTP allows."""
 ARRIVAL_BURST_SECONDS = 0.002
 PROGRESS_SECONDS = 0.25
 NEVER_TWICE = frozenset({Kind.HELLO})
@@ -174,11 +176,14 @@ class _Direction:
         self._together: list[bytes] = []
         """Frames that have arrived but are held back briefly, so that they are delivered in one burst."""
         self._is_blocked = False
+        self._is_new = True
         self.closed = False
 
     def push(self, frame: bytes, *, twice: bool) -> None:
         hub = self._hub
         loop = asyncio.get_running_loop()
+        size = len(frame) * (HANDSHAKE_SHARE if self._is_new else 1)
+        self._is_new = False
         self._is_blocked |= len(frame) > hub.lasting.frame_limits.get((self._src, self._dst), inf)
         if self._is_blocked:
             return
@@ -188,7 +193,7 @@ class _Direction:
             held.append(lambda: self._arrive_at(loop.time() + 0.001, frame))
             return
         for delay in hub.delays(self._src, self._dst, answer=self._answer, twice=twice):
-            due = self._transmit(len(frame), loop) + delay
+            due = self._transmit(size, loop) + delay
             if not hub.weather.reorder or hub.random.random() >= hub.weather.reorder:
                 due = max(due, self._last + 1e-7)  # frames keep their order, as in a TCP stream
                 self._last = due
@@ -196,7 +201,7 @@ class _Direction:
                 hub.trace.seen("net.reorder")
             self._arrive_at(due, frame)
 
-    def _transmit(self, size: int, loop: asyncio.AbstractEventLoop) -> float:
+    def _transmit(self, size: float, loop: asyncio.AbstractEventLoop) -> float:
         """Return when the last of ``size`` bytes leaves. Until then, the receiver sees bytes arrive."""
         hub = self._hub
         if not hub.weather.bandwidth:
