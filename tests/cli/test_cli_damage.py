@@ -1,11 +1,11 @@
 """What operators see of damaged and deleted files, and how they save the state of such a node."""
 
-import shutil
 from pathlib import Path
 
 import aiohttp
 import pytest
 from in_folders import damage_events, flip, value_of
+from live_folders import delete_folder
 from on_ports import command, on_ports, printed
 from waiting import eventually
 
@@ -29,7 +29,7 @@ def short_waits(monkeypatch):
 
 
 async def lose_folder(cluster, raft):
-    shutil.rmtree(cluster.folder(raft.id))
+    delete_folder(cluster.folder(raft.id))
     await eventually(lambda: raft.vitals().has_lost_log and not raft.is_leader)
 
 

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 from adapter_matrix import STORAGES, Adapters, every_adapter, every_durable_machine, every_storage
+from live_folders import copy_folder
 from segment_logs import files_in
 
 from raftkit_core import Config, Node, open_raft
@@ -59,7 +60,7 @@ async def fill(adapters=SEGMENTS, names=("n1",)):
         await nodes[0].kv_put("after", b"last value")
         for each in nodes:
             await each.kv_get("after")
-        shutil.copytree("n1", "killed")
+        copy_folder(Path("n1"), Path("killed"))
     return index
 
 

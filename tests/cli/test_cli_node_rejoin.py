@@ -7,7 +7,8 @@ from types import SimpleNamespace
 
 import pytest
 from adapter_matrix import SERVERS, every_adapter, on
-from in_folders import POLICY, contents, flip
+from in_folders import POLICY, flip
+from live_folders import contents, delete_folder
 from msgspec import UNSET
 from msgspec.structs import replace
 from on_ports import command, on_ports, printed
@@ -100,7 +101,7 @@ async def test_a_running_leader_transfers_and_restarts(raftkit, tmp_path, is_del
     async with on_ports(tmp_path) as cluster:
         raft = await cluster.leader()
         if is_deleted:
-            shutil.rmtree(cluster.folder(raft.id))
+            delete_folder(cluster.folder(raft.id))
         restart = restart_when_asked(cluster, raft)
         text, _ = await asyncio.gather(printed(raftkit, *rejoin(cluster, raft.id, "--yes")), restart)
         assert f"{raft.id} runs with an empty store" in text

@@ -1,11 +1,11 @@
 """``raftkit node run`` restarts a node that must rejoin within its process. The nodes are those of ``node init``."""
 
-import shutil
 import signal
 import subprocess
 from contextlib import ExitStack
 
 import pytest
+from live_folders import delete_folder
 from waiting import until
 
 from raftkit_core.testing.ports import free_ports
@@ -49,7 +49,7 @@ def test_a_node_rejoins_on_request_and_after_a_deletion_without_a_new_process(tm
         assert f"{node_id} runs with an empty store" in done.stdout
         has_rejoined(node_id, 1)
 
-        shutil.rmtree(tmp_path / node_id / "data/log")
+        delete_folder(tmp_path / node_id / "data/log")
         has_rejoined(node_id, 2)
         assert sorted(path.name for path in (tmp_path / node_id / "data").glob("damaged-*")) == [
             "damaged-1",

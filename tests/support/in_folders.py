@@ -4,6 +4,7 @@ import asyncio
 import re
 from contextlib import asynccontextmanager
 
+from live_folders import contents
 from waiting import eventually
 
 from raftkit_core import AutopilotPolicy, Config, Node, open_raft
@@ -39,10 +40,6 @@ def flip_text(folder, text):
 
 def value_of(number):
     return f"<value {number}>".encode().ljust(200, b".")
-
-
-def contents(folder):
-    return {path.relative_to(folder): path.read_bytes() for path in folder.rglob("*") if path.is_file()}
 
 
 class InFolders:

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from live_folders import copy_folder
 
 from raftkit_core import Config, Node, open_raft
 from raftkit_core.errors import RaftError
@@ -46,7 +47,7 @@ async def crashed_folder(tmp_path: Path) -> Path:
             await raft.write(Put(f"second {number}", b"x" * 300))
         # An extra write that may be lost, because damage to the last transaction looks like a torn write.
         await raft.write(Put("last", b""))
-        shutil.copytree(live, crashed)
+        copy_folder(live, crashed)
     return crashed
 
 

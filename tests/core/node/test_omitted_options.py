@@ -9,6 +9,7 @@ from uuid import uuid4
 
 import pytest
 from click.testing import CliRunner
+from live_folders import copy_folder
 
 from raftkit_cli.main import cli
 from raftkit_core import Node, Replicated, command, open_raft
@@ -163,7 +164,7 @@ async def test_a_replay_that_differs_names_run_on(tmp_path, caplog):
     async with opened(tmp_path / "n1", state_machine=Everywhere) as raft:
         await raft.initialize(["n1"])
         await Everywhere(raft).add()
-        shutil.copytree(tmp_path / "n1", tmp_path / "crashed")
+        copy_folder(tmp_path / "n1", tmp_path / "crashed")
     async with opened(tmp_path / "crashed", state_machine=Everywhere) as raft:
         await Everywhere(raft).add()
     assert [line for line in caplog.messages if "is unchanged" in line and 'run_on="leader"' in line]

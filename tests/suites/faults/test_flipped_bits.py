@@ -16,7 +16,8 @@ from contextlib import asynccontextmanager, contextmanager, suppress
 from pathlib import Path
 
 import pytest
-from in_folders import contents, flip_text
+from in_folders import flip_text
+from live_folders import contents
 from nodes import SETTLE_S, RealCluster, RealNode, pick_leader_first, said, trial
 
 from raftkit_core import AutopilotPolicy, Node

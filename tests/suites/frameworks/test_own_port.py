@@ -11,6 +11,7 @@ from http.client import HTTPConnection
 from pathlib import Path
 
 import pytest
+from live_folders import contents
 from waiting import until
 
 from raftkit_core.testing.ports import free_ports
@@ -94,12 +95,8 @@ def test_an_instance_with_another_secret_gets_nothing(instances):
     instances.start("n3", RAFT_SECRET=SECRET.upper())
     instances.put("n1", "greeting", "private")
     until(lambda: "403" in instances.log("n3"), "the refusals")
-    assert not any(
-        b"private" in file.read_bytes() for file in (instances.folder / "data/n3").rglob("*.*") if file.is_file()
-    )
-    assert any(
-        b"private" in file.read_bytes() for file in (instances.folder / "data/n1").rglob("*.*") if file.is_file()
-    )
+    assert not any(b"private" in data for data in contents(instances.folder / "data/n3").values())
+    assert any(b"private" in data for data in contents(instances.folder / "data/n1").values())
 
 
 def test_the_command_reaches_a_second_port(instances):

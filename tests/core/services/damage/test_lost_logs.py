@@ -3,11 +3,11 @@
 import asyncio
 import errno
 import os
-import shutil
 from types import SimpleNamespace
 
 import pytest
 from in_folders import POLICY, damage_events, in_folders, value_of
+from live_folders import copy_folder, delete_folder
 from waiting import eventually
 
 from raftkit_core.admin.health import next_step, verdict, why_not_stop
@@ -23,18 +23,18 @@ pytestmark = pytest.mark.slow
 
 
 def replace_by_a_copy(folder):
-    copy = shutil.copytree(folder, folder.with_name("copy"))
-    shutil.rmtree(folder)
+    copy = copy_folder(folder, folder.with_name("copy"))
+    delete_folder(folder)
     copy.rename(folder)
 
 
 DELETIONS = {
     "replaced folder": ("segments:log", replace_by_a_copy),
     "replaced folder of SQLite": ("sqlite:raft.db", replace_by_a_copy),
-    "data folder": ("segments:log", shutil.rmtree),
-    "log folder": ("segments:log", lambda folder: shutil.rmtree(folder / "log")),
+    "data folder": ("segments:log", delete_folder),
+    "log folder": ("segments:log", lambda folder: delete_folder(folder / "log")),
     "moved folder": ("segments:log", lambda folder: folder.rename(folder.with_name("moved"))),
-    "data folder of SQLite": ("sqlite:raft.db", shutil.rmtree),
+    "data folder of SQLite": ("sqlite:raft.db", delete_folder),
     "database": ("sqlite:raft.db", lambda folder: (folder / "raft.db").unlink()),
     "write-ahead log": ("sqlite:raft.db", lambda folder: (folder / "raft.db-wal").unlink()),
 }
@@ -73,7 +73,7 @@ async def test_the_only_node_keeps_its_memory_even_if_a_write_fails_before_it_lo
         await cluster.write(5)
         raft = cluster.rafts["n1"]
         await cluster.snapshot(raft)
-        shutil.rmtree(cluster.folder("n1"))
+        delete_folder(cluster.folder("n1"))
         with pytest.raises(RaftError):
             await raft.write(Put("large", bytes(500_000)), timeout=1)  # this needs a new segment
         assert raft.fatal is None
@@ -89,7 +89,7 @@ async def test_a_node_without_a_log_rejoins_if_the_others_are_a_quorum(tmp_path)
     async with in_folders(tmp_path, policy=POLICY, rejoin_after_damage=True) as cluster:
         await cluster.write(50)
         lost = await cluster.leader()
-        shutil.rmtree(cluster.folder(lost.id))
+        delete_folder(cluster.folder(lost.id))
         await eventually(lambda: lost.fatal)
         assert isinstance(lost.fatal, NeedsRejoin)
         await cluster.stop(lost.id)
@@ -103,7 +103,7 @@ async def test_a_node_without_a_log_keeps_running_while_the_others_are_no_quorum
         await cluster.write(5)
         await cluster.stop((await cluster.follower()).id)
         lost = await cluster.follower()
-        shutil.rmtree(cluster.folder(lost.id))
+        delete_folder(cluster.folder(lost.id))
         await eventually(lambda: any("does not rejoin by itself" in each for each in damage_events(lost)))
         assert lost.fatal is None
         assert not (cluster.folder(lost.id) / "rejoining").exists()

@@ -5,7 +5,8 @@ import shutil
 from types import SimpleNamespace
 
 import pytest
-from in_folders import POLICY, contents, damage_events, flip, flip_text, in_folders
+from in_folders import POLICY, damage_events, flip, flip_text, in_folders
+from live_folders import contents
 from waiting import eventually
 
 from raftkit_core import Config, Node, open_raft

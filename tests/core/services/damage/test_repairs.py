@@ -2,10 +2,10 @@
 
 import asyncio
 import os
-import shutil
 
 import pytest
 from in_folders import damage_events, flip, flip_text, in_folders, value_of
+from live_folders import delete_folder
 from waiting import eventually
 
 from raftkit_core.admin.health import next_step, verdict
@@ -35,7 +35,7 @@ HARMS = {
     "bit in the snapshot": lambda folder: flip(folder / "snapshots/current.snapshot"),
     "cut snapshot": lambda folder: os.truncate(folder / "snapshots/current.snapshot", 100),
     "deleted snapshot": lambda folder: (folder / "snapshots/current.snapshot").unlink(),
-    "deleted snapshot folder": lambda folder: shutil.rmtree(folder / "snapshots"),
+    "deleted snapshot folder": lambda folder: delete_folder(folder / "snapshots"),
     "bit in the manifest": lambda folder: flip(folder / "log/manifest"),
     "deleted manifest": lambda folder: (folder / "log/manifest").unlink(),
     "bit in an old entry": lambda folder: flip_text(folder / "log", b"<value 3>"),
@@ -46,7 +46,7 @@ HARMS = {
     "deleted old segment": lambda folder: segments(folder)[0].unlink(),
     "cut active segment": lambda folder: os.truncate(segments(folder)[-1], 1000),
     "deleted active segment": lambda folder: segments(folder)[-1].unlink(),
-    "emptied log folder": lambda folder: [path.unlink() for path in (folder / "log").iterdir()],
+    "emptied log folder": lambda folder: [path.unlink(missing_ok=True) for path in (folder / "log").iterdir()],
 }
 
 
