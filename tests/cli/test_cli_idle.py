@@ -1,4 +1,4 @@
-"""An idle cluster of processes on SQLite syncs nothing: run with ``-m process``."""
+"""An idle cluster of processes syncs and writes nothing."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ import time
 from pathlib import Path
 
 import pytest
+from live_folders import contents
 
 from raftkit_cli.cluster.layout import ClusterFolder, LocalCluster
 from raftkit_core.testing.ports import free_ports
@@ -44,6 +45,8 @@ def test_a_minute_of_an_idle_cluster_syncs_and_writes_nothing(tmp_path: Path) ->
         time.sleep(3)
         pids = [node.pid for node in plan.nodes if node.pid is not None]
         assert len(pids) == 3
+        # A node's check of its files reads them, and Linux counts the first update of an access time as a write.
+        contents(folder.path)
         before = [written_bytes(pid) for pid in pids]
         # Strace also sees syncs that write nothing. Without strace, only written bytes are checked.
         if shutil.which("strace") is not None:
