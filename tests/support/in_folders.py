@@ -124,6 +124,8 @@ async def in_folders(root, count=3, *, storage="segments:log", state_machine="kv
         leader = await cluster.leader()
         if policy is not None:
             await leader.set_autopilot(policy)
+        # This late save replaces the manifest, and would undo a test's damage to it.
+        await eventually(lambda: all(raft._identity.current.levels for raft in cluster.rafts.values()))
         yield cluster
     finally:
         await asyncio.gather(*(raft.shutdown() for raft in cluster.rafts.values()))
