@@ -151,7 +151,7 @@ async def test_edited_programs_agree_with_plain_python(first):
 
 @pytest.mark.virtual_time
 async def test_programs_of_regression_seeds_agree_with_plain_python():
-    await check_seeds([42000077, 42001072, 230075070])
+    await check_seeds([39123912, 42000077, 42001072, 230075070])
 
 
 def wrong_marks(change):
