@@ -27,6 +27,9 @@ def copy_folder(folder, target):
 
 
 def delete_folder(folder):
-    assert folder.is_dir()
-    while folder.exists():
+    def is_deleted():
         shutil.rmtree(folder, ignore_errors=True)
+        return not folder.exists()
+
+    assert folder.is_dir()
+    until(is_deleted, f"the deletion of {folder}")

@@ -4,6 +4,8 @@ import os
 from contextlib import closing
 from typing import NamedTuple
 
+from live_folders import contents
+
 from raftkit_core.clock import SystemClock
 from raftkit_core.storage.interface import LogBatch, LogState
 from raftkit_core.storage.segments import files, store
@@ -123,15 +125,15 @@ def write_sample(data_dir, *, is_closed):
 
 
 def files_in(folder):
-    return {path: path.read_bytes() for path in sorted(folder.rglob("*")) if path.is_file()}
+    return {folder / path: content for path, content in contents(folder).items()}
 
 
-def put_back(folder, contents):
-    """Make the files below ``folder`` equal to ``contents``, a result of :func:`files_in`."""
+def put_back(folder, earlier):
+    """Make the files below ``folder`` equal to ``earlier``, a result of :func:`files_in`."""
     found = files_in(folder)
-    for path in found.keys() - contents.keys():
+    for path in found.keys() - earlier.keys():
         path.unlink()
-    for path, content in contents.items():
+    for path, content in earlier.items():
         if found.get(path) != content:
             path.unlink(missing_ok=True)
             path.write_bytes(content)
