@@ -43,8 +43,9 @@ def verdict_on(function: Any, caller: FrameType) -> str | None:
 
 
 def _is_bookkeeping(caller: FrameType) -> bool:
-    """Whether ``caller`` uses ``id`` or ``hash`` harmlessly: in ``__hash__``, ``__repr__`` or the standard library."""
-    return caller.f_code.co_name in ("__hash__", "__repr__") or package_of(caller) in sys.stdlib_module_names
+    """Whether ``caller`` uses ``id`` or ``hash`` harmlessly: to hash, show or copy, or in the standard library."""
+    is_harmless = caller.f_code.co_name in ("__hash__", "__repr__", "__deepcopy__", "model_copy")
+    return is_harmless or package_of(caller) in sys.stdlib_module_names
 
 
 def package_of(frame: FrameType) -> str:
