@@ -10,6 +10,7 @@ from random import Random, getrandbits
 from types import FrameType
 from typing import Any
 
+from raftkit_core.replicated.encoding.models import COPY_METHOD
 from raftkit_core.replicated.encoding.values import comparable
 from raftkit_core.util.profiling import in_new_thread, profiled
 
@@ -44,7 +45,7 @@ def verdict_on(function: Any, caller: FrameType) -> str | None:
 
 def _is_bookkeeping(caller: FrameType) -> bool:
     """Whether ``caller`` uses ``id`` or ``hash`` harmlessly: to hash, show or copy, or in the standard library."""
-    is_harmless = caller.f_code.co_name in ("__hash__", "__repr__", "__deepcopy__", "model_copy")
+    is_harmless = caller.f_code.co_name in ("__hash__", "__repr__", "__deepcopy__", COPY_METHOD)
     return is_harmless or package_of(caller) in sys.stdlib_module_names
 
 
