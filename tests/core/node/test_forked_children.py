@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -153,6 +154,23 @@ asyncio.run(main())
     ) as told:
         asyncio.run(SqliteLogStorage(path).open(context()))
     assert f"kill {heir}" in (told.value.hint or "")
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells who has a file open")
+async def test_a_store_is_reported_as_in_use_while_other_processes_end(tmp_path: Path, monkeypatch) -> None:
+    scandir, ended = os.scandir, []
+
+    def scandir_after_an_exit(path):
+        if re.fullmatch(r"/proc/\d+/fd", str(path)) and not ended:
+            ended.append(path)
+            raise FileNotFoundError(path)
+        return scandir(path)
+
+    monkeypatch.setattr(os, "scandir", scandir_after_an_exit)
+    async with opened(lambda: SqliteLogStorage(tmp_path / "n1.db")):
+        with pytest.raises(StorageLocked, match=f"node n1, process {os.getpid()}"):
+            await SqliteLogStorage(tmp_path / "n1.db").open(context())
+    assert ended
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="forks through libc")

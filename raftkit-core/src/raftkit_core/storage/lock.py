@@ -6,6 +6,7 @@ deleted on release, unless it was just created and the store then failed to open
 
 from __future__ import annotations
 
+import glob
 import os
 import re
 import socket
@@ -253,10 +254,10 @@ def _processes_with(path: Path) -> set[int]:
     """Processes that have ``path`` open and are visible to this user. Works only on Linux."""
     target = str(path.resolve())
     found: set[int] = set()
-    for link in Path("/proc").glob("[0-9]*/fd/*"):
+    for link in glob.iglob("/proc/[0-9]*/fd/*"):  # unlike Path.glob, it skips a process that ends meanwhile
         with suppress(OSError):
             if os.readlink(link) == target:
-                found.add(int(link.parts[2]))
+                found.add(int(Path(link).parts[2]))
     return found
 
 
