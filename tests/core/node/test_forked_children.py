@@ -158,7 +158,8 @@ asyncio.run(main())
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells who has a file open")
 async def test_a_store_is_reported_as_in_use_while_other_processes_end(tmp_path: Path, monkeypatch) -> None:
-    scandir, ended = os.scandir, []
+    scandir = os.scandir
+    ended = []
 
     def scandir_after_an_exit(path):
         if re.fullmatch(r"/proc/\d+/fd", str(path)) and not ended:
