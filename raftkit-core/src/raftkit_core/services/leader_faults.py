@@ -193,7 +193,8 @@ class LeaderFaults:
         """Transfer if voters with much faster disks are a quorum; otherwise every commit would still wait for a slow
         one. Most of this node's writes are compared with the mean of theirs, so disks that jitter alike move nothing.
         """
-        engine, own = self._engine, self._disk.usual_minimum
+        engine = self._engine
+        own = self._disk.usual_minimum
         has_written = self._disk.sampled_at > self._checked_sample_at
         self._checked_sample_at = self._disk.sampled_at
         if not engine.is_leader or not has_written or own is None or own <= engine.config.heartbeat_interval:

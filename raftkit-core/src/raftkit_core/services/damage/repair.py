@@ -162,7 +162,8 @@ class Repair:
         self.repaired(f"has repaired its {part}{how}")
 
     async def _repair_snapshot(self) -> None:
-        core, state = self._core, self._core.engine.state
+        core = self._core
+        state = core.engine.state
         damaged = state.snapshot
         core.file_faults.replace_snapshot()
         await self._until_built(lambda: state.snapshot is not None and state.snapshot is not damaged)
@@ -170,7 +171,8 @@ class Repair:
         self._finish(SNAPSHOT, ": it has built a new one")
 
     async def _repair_log(self) -> None:
-        core, state = self._core, self._core.engine.state
+        core = self._core
+        state = core.engine.state
         purged = state.log.purged
         is_rewritten = False
         try:
@@ -189,7 +191,8 @@ class Repair:
             self.announce(logging.ERROR, f"cannot tell whether its log would open again, so replace its data{done}")
 
     async def _purge_damaged_entries(self) -> None:
-        core, state = self._core, self._core.engine.state
+        core = self._core
+        state = core.engine.state
         end = state.log.last_index  # all later entries go to new files
         damaged = [index async for index, _ in unreadable_entries(core, _no_pause)]
         await self._purge(max(damaged, default=-1))  # a peer may wait for this before the rest can be committed
@@ -203,7 +206,8 @@ class Repair:
 
     async def _purge(self, index: int) -> None:
         """Purge the applied entries up to ``index``, and wait until that is durable."""
-        core, state = self._core, self._core.engine.state
+        core = self._core
+        state = core.engine.state
         if index < state.log.first_index:
             return
 
