@@ -32,6 +32,8 @@ def test_faults_break_no_invariant_and_the_cluster_recovers(first: int) -> None:
         (1331, "mixed"),
         # A checker wrongly required a leader that won late to hold entries that a newer leader had committed.
         (646, "mixed"),
+        # The harness did not shrink its requests as a node does, so retries to slow disks kept timing out.
+        (161847366, "mixed"),
     ],
 )
 def test_a_seed_that_once_failed_passes(seed: int, profile: str) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from itertools import pairwise
 from typing import Any
 
 import pytest
@@ -11,6 +12,7 @@ from cluster_steps import ALL
 from raftkit_core.config import Config, SnapshotPolicy
 from raftkit_core.errors import PayloadTooLarge
 from raftkit_core.network.disturbances import DROP
+from raftkit_core.testing import Simulation
 from raftkit_core.testing.cluster import memory_cluster
 from raftkit_core.types.entry import Entry
 from raftkit_core.types.ids import NodeId
@@ -113,6 +115,28 @@ async def test_a_follower_behind_a_link_that_drops_large_messages_catches_up() -
         await asyncio.wait_for(cluster.applied(last or 0, behind), 60)
         assert max(sizes) > 4 >= min(sizes)
         assert leader.metrics().value.current_leader == leader.id
+
+
+@pytest.mark.slow
+async def test_commits_go_on_if_two_writes_of_a_follower_exceed_the_timeout_of_an_append() -> None:
+    """Under steady load, a retry with the newest entries waits for the write in progress, and then for its own."""
+    async with Simulation(seed=1, config=Config(heartbeat_interval_ms=200)) as sim:
+        leader = await sim.settle()
+        dead, slow = (node for node in sim.ids if node != leader)
+        sim.crash(dead)
+        sim.disk(slow).at_once = 0.0
+        sim.disk(slow).latency = (1.78, 1.78)
+        committed_at = [sim.now]
+
+        async def write() -> None:
+            await sim.write(Put("k", b"v"), node=leader, timeout=60)
+            committed_at.append(sim.now)
+
+        async with asyncio.TaskGroup() as writers:
+            for _ in range(300):
+                writers.create_task(write())
+                await asyncio.sleep(0.1)
+        assert max(later - earlier for earlier, later in pairwise(committed_at)) < 10
 
 
 @pytest.mark.claim("api-heartbeat-interval", "openraft-large-heartbeat")

@@ -278,8 +278,8 @@ class ReplicationStream:
             self._fail_epoch(epoch, self._next_delay())
 
     def _shrink(self, epoch: int, count: int) -> None:
-        """Send fewer entries per request after several unanswered requests, because the network may be dropping only
-        large messages."""
+        """Send fewer entries per request after several unanswered requests. The network may be dropping only large
+        messages. Or the peer's disk is slow, and each retry waits for another write because it has newer entries."""
         if epoch <= self._failed_epoch or count == 0:
             return
         self._lost += 1

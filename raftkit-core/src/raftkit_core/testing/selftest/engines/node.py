@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -78,6 +78,8 @@ class HarnessNode:
         self.parked: list[tuple[int, Command]] = []
         self.requests: dict[RequestId, Asked] = {}
         self.reads: dict[RequestId, AskedRead] = {}
+        self.failed_appends: defaultdict[NodeId, dict[int, int]] = defaultdict(dict)
+        """For each peer, the epochs that have failed since its last acknowledgement, and the number of entries sent."""
         self.applied: LogId | None = None
         self.digest = 0
         self.committed: LogId | None = None
