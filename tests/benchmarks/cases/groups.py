@@ -20,6 +20,7 @@ from ..measure import Pace, Row, figure, resident_mib, share_of_a_core
 GROUPS_PER_FACTOR = 50
 """The timers of the larger number of groups grow with that number: with the defaults they would need many cores."""
 SETTLE_SECONDS = 3
+TRANSFER_SECONDS = 5
 SECONDS_MAX = 300
 
 
@@ -88,6 +89,7 @@ class Host:
         usual = Config()
         timers = ("heartbeat_interval_ms", "leader_lease_ms", "election_timeout_min_ms", "election_timeout_max_ms")
         self._config = Config(**{name: getattr(usual, name) * factor for name in timers})
+        self._transfer_seconds = TRANSFER_SECONDS * factor
         self._plugins = load_plugins()
         self._nodes: list[Raft] = []
 
@@ -112,7 +114,7 @@ class Host:
         names = list(self._members)
         for number, raft in enumerate(self._nodes):
             if raft.is_leader and (wanted := names[number % len(names)]) != self._node_id:
-                await raft.transfer_leader(wanted)
+                await raft.transfer_leader(wanted, timeout=self._transfer_seconds)
 
     async def leading(self) -> list[tuple[int, int]]:
         """Number and term of every group that this process leads."""
