@@ -136,10 +136,11 @@ def _python_build() -> str:
 def _conditions(pace: Pace) -> str:
     info = Path("/proc/cpuinfo").read_text()
     model = re.search(r"^model name\s*: (.+)", info, re.MULTILINE)
+    processor = re.sub(r"\(R\)|\(TM\)| Processor", "", model[1]) if model else platform.machine()
     return (
         f"raftkit {version('raftkit-core')} on CPython {platform.python_version()} ({_python_build()}),"
         f" etcd {etcd.version()}, PySyncObj {version('pysyncobj')}. Servers and clients share {os.cpu_count()} cores"
-        f" ({model[1] if model else platform.machine()}). {time.strftime('%Y-%m-%d')}, {pace.description}."
+        f" ({processor}). {time.strftime('%Y-%m-%d')}, {pace.description}."
     )
 
 
