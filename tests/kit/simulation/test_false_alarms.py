@@ -24,6 +24,10 @@ def test_a_wrong_state_that_reaches_most_voters_unnoticed_just_after_the_faults_
     assert run_seed(42000021, "soundness").violation is None
 
 
+def test_a_write_may_fail_before_the_leader_has_announced_the_commit_of_the_entry_that_replaced_it() -> None:
+    assert run_seed(145250191, seconds=60.0).violation is None
+
+
 def test_a_vote_request_may_leave_after_its_sender_has_learned_of_its_removal() -> None:
     assert engine_run.run_seed(28124586).violation is None
 

@@ -392,7 +392,8 @@ class Oracle(DiskRules, WireRules):
                 if entry.kind != NORMAL or value not in entry.payload or not _writes(entry, key, value):
                     continue
                 known = self.committed.get(entry.index)
-                if known is None or known.log_id == entry.log_id:
+                is_replaced = self._is_replaced(entry.log_id) if known is None else known.log_id != entry.log_id
+                if not is_replaced:
                     what = "which may still be committed" if known is None else "which is committed"
                     detail = f"says that {key}={value.decode()} failed; {disk.node_id} holds {entry.log_id}, {what}"
                     self.breach("S23", node, detail)

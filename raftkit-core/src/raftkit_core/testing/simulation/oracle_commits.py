@@ -209,6 +209,21 @@ class CommitRules(OracleRecords):
         governing = self._governing(disk, commit.index)
         return self._effective(leader).is_quorum(holders) or (governing is not None and governing.is_quorum(holders))
 
+    def _is_replaced(self, log_id: LogId) -> bool:
+        """Whether a leader has committed another entry at the index of ``log_id``, though it may not have said so yet.
+
+        Only acknowledgements to that leader count. Copies that a later leader has made do not commit its entries.
+        """
+        for leader_id, leader in self.leaders.items():
+            disk = self._disks.get(leader)  # the disk of a copied node may be gone
+            if disk is None or (other := disk.entry_at(log_id.index)) is None or other.log_id == log_id:
+                continue
+            for own in filter(disk.holds, self._ends_of(leader_id, other.log_id)):
+                acked = [node for node, acks in self.acks.items() if acks.get(leader_id, -1) >= own.index]
+                if self._is_held(leader, own, [member_of(node) for node in (leader, *acked)]):
+                    return True
+        return False
+
     def _takes_for_committed(self, node: NodeId, upto: LogId) -> None:
         """Check that ``node`` has a reason to treat ``upto`` as committed (S5).
 
