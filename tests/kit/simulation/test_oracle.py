@@ -9,12 +9,23 @@ import msgspec
 import pytest
 
 from raftkit_core.errors import StorageError
+from raftkit_core.kv.codec import KvCodec
 from raftkit_core.network.wire import Kind
 from raftkit_core.testing.builders import membership
 from raftkit_core.testing.simulation.oracle import Oracle
 from raftkit_core.testing.simulation.sim_disk import SimDisk
 from raftkit_core.testing.simulation.trace import Trace
-from raftkit_core.types.entry import BLANK, MEMBERSHIP, NORMAL, Entry, encode_membership
+from raftkit_core.types.entry import (
+    BLANK,
+    ENVELOPE_VERSION,
+    MEMBERSHIP,
+    NORMAL,
+    Entry,
+    Envelope,
+    encode_envelope,
+    encode_membership,
+)
+from raftkit_core.types.kv import KV_MACHINE, Put
 from raftkit_core.types.log_id import LogId
 from raftkit_core.types.membership import StoredMembership
 from raftkit_core.types.messages import (
@@ -493,4 +504,34 @@ def test_a_leader_commits_by_what_a_member_acknowledged_before_it_was_wiped(ackn
     world.disks["n2"] = SimDisk("n2", observer=world.oracle)
     assert world.broken == []
     world.oracle.applying("n1", 3, log[:1], {4: None})
+    assert world.broken == broken
+
+
+@pytest.mark.parametrize(
+    ("acknowledged", "broken"),
+    [(3, ["S23"]), (4, ["S23"]), (5, [])],
+    ids=["nothing new", "an entry of an earlier term", "an entry of the leader's term"],
+)
+def test_a_write_has_failed_only_once_another_entry_is_committed_in_its_place(acknowledged: int, broken: list) -> None:
+    """Figure 8 of the Raft paper. Until a quorum has n2's entry of term 4, n1 can be elected and commit the write."""
+    put = Envelope(ENVELOPE_VERSION, KV_MACHINE, 0, 0, 0, KvCodec().encode_command(Put("key", b"value")))
+    log = [entry(2, 4, node="n2"), entry(4, 5, node="n2")]
+    world = World()
+    world.elect("n2", 2)
+    world.write("n2", ("entry", log[0]))
+    for node in ("n1", "n3"):
+        world.write(node, ("vote", vote(3)))
+    world.grants("n3", 3, "n1", log_id(1, 3))
+    world.leads("n1", 3)
+    world.write("n1", ("entry", entry(3, 4, encode_envelope(put), kind=NORMAL)))
+    for node in ("n2", "n3"):
+        world.write(node, ("vote", vote(4, "n2")))
+    world.grants("n3", 4, "n2", log[0].log_id)
+    world.leads("n2", 4)
+    world.write("n2", ("entry", log[1]))
+    request = AppendEntriesRequest(vote(4, "n2", granted=True), None, [], None, 0)
+    world.write("n3", ("vote", request.vote), *(("entry", each) for each in log if each.index <= acknowledged))
+    world.oracle.answers("n3", "n2", Kind.APPEND_ENTRIES, request, Success("", world.disks["n3"].last_log_id))
+    assert world.broken == []
+    world.oracle.failed_for_certain("n1", "key", b"value")
     assert world.broken == broken
