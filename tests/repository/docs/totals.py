@@ -37,8 +37,9 @@ def render() -> str:
     requests = _number("tests/suites/etcd/test_same_as_etcd.py", "\nFULL = ")
     openraft = _number("tests/repository/claims/test_claims.py", "for count in counts) == ")
     rows = [
-        ("simulation of the Raft engine", f"{engine} new seeds", "`simulator`"),
-        ("simulation of whole nodes", f"{nodes} new seeds, and {power} more with power cuts", "`simulator`"),
+        ("simulation of the Raft engine", f"{engine} new seeds", "`engine-simulator`"),
+        ("simulation of whole nodes", f"{nodes} new seeds", "`node-simulator`"),
+        ("simulation of power cuts", f"{power} new seeds", "`power-simulator`"),
         ("simulation of flipped bits and deleted files", f"{damage} new seeds", "`damage-simulator`"),
         ("simulation of clients", f"{clients} new seeds", "`client-simulator`"),
         ("mutation testing", score.summary(score.load()).removesuffix("."), "`mutations`"),
