@@ -307,6 +307,27 @@ async def test_when_nobody_answers_every_endpoint_is_named_with_its_reason() -> 
             assert unreachable.value.hint == "start the nodes, or correct their addresses"
 
 
+@pytest.mark.slow
+async def test_a_last_try_that_times_out_does_not_hide_why_the_endpoint_failed_before() -> None:
+    connections: list[asyncio.StreamWriter] = []
+
+    async def break_then_hang(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        connections.append(writer)
+        if len(connections) <= 2:  # aiohttp repeats a GET once by itself
+            await reader.readuntil(b"\r\n\r\n")
+            writer.close()
+
+    async with await asyncio.start_server(break_then_hang, "127.0.0.1", 0) as server:
+        url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        async with HttpClusterClient([url], timeout=2) as client:
+            with pytest.raises(Unreachable) as unreachable:
+                await client.kv_put("k", b"v")
+        for writer in connections:
+            writer.close()
+    assert len(connections) > 2
+    assert unreachable.value.message == f"no node answers: {url} (the connection broke)"
+
+
 @pytest.mark.real_io
 async def test_a_name_that_does_not_resolve_is_unreachable(monkeypatch: pytest.MonkeyPatch) -> None:
     def unknown(*_: Any, **__: Any) -> Any:

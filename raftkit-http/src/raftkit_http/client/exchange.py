@@ -59,6 +59,7 @@ COMMON_HEADERS = {"Accept": JSON_TYPE, "Accept-Encoding": "identity", FAILOVER_H
 
 NO_TLS = "it does not speak TLS"
 BROKE = "the connection broke"
+NO_ANSWER = "no answer in time"
 MISDIRECTED = "the response to another request arrived"
 
 _requests = itertools.count()
@@ -456,5 +457,5 @@ def reason_of(error: BaseException) -> str:
     if isinstance(error, aiohttp.ServerDisconnectedError) or isinstance(os_error, ConnectionResetError):
         return BROKE
     if isinstance(error, TimeoutError):
-        return "no answer in time"
+        return NO_ANSWER
     return str(getattr(os_error, "strerror", None) or str(error) or type(error).__name__)
