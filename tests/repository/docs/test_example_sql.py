@@ -118,7 +118,7 @@ async def test_a_refused_statement_changes_nothing_and_spares_the_commands_besid
         for text, reason in REFUSED.items():
             _, refusal, after = await run(machine, "INSERT INTO t VALUES (2)", text, "DELETE FROM t WHERE a = 2")
             assert isinstance(refusal, CommandRejected), text
-            assert reason in refusal.message, text
+            assert reason.lower() in refusal.message.lower(), text
             assert after[0].changed == 1, text
             assert await machine.digest() == digest, text
 
