@@ -1,10 +1,11 @@
-"""Real nodes of this release and the previous one elect each other."""
+"""Real nodes of this release and an earlier one elect each other."""
 
 import fuse_disk
 import pytest
 from mixed_cluster import SEGMENTS, TODAY, Release, lead, started
 from nemeses import fuse_disks
 from nodes import RealCluster, trial
+from old_version import releases_since
 from waiting import eventually
 
 from raftkit_core.clock import SystemClock
@@ -16,7 +17,11 @@ from raftkit_core.types.log_id import LogId
 from raftkit_core.types.membership import Membership, Node
 from raftkit_core.types.vote import LeaderId, Vote
 
-pytestmark = [pytest.mark.released, pytest.mark.timeout(300), pytest.mark.parametrize("version", ["0.1.17"])]
+pytestmark = [
+    pytest.mark.released,
+    pytest.mark.timeout(300),
+    pytest.mark.parametrize("version", releases_since("0.1.17")),
+]
 
 
 async def test_older_voters_elect_a_learner_after_an_abandoned_promotion(version, old_python, tmp_path):

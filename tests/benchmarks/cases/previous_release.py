@@ -26,8 +26,8 @@ from .classes import call_in_leader
 from .containers import CALLS, FEW, SUBJECTS, Filled
 from .operating import Unwaiting, shell_command
 
-COMMIT = "53b838b8"
-VERSION = "0.1.17"
+COMMIT = "dbd1bade"
+VERSION = "0.1.18"
 PACKAGES = tuple(f"raftkit-{name}/src" for name in ("core", "sqlite", "http", "cli"))
 UNIT = f"times the CPU time of {VERSION}"
 PAIRS_MIN, PAIRS_MAX, STANDARD_ERROR = 4, 14, 0.02
