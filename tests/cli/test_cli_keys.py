@@ -253,6 +253,25 @@ def test_an_export_is_of_one_revision_or_says_that_it_is_not(run, monkeypatch: p
     assert (exact.exit_code == 0) == (refusal is None)
 
 
+def test_a_list_of_several_revisions_names_the_first(run, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A watch from a later revision would miss changes of the keys on the first page."""
+    read_range, revisions = key_ranges.read_range, []
+
+    async def read_and_change(client, query, consistency, revision=None):
+        if revision is not None:
+            raise errors.Compacted("too old")
+        result = await read_range(client, query, consistency)
+        revisions.append(result.revision)
+        await client.kv_put("a", b"changed")
+        return result
+
+    fill(run, "a", "b")
+    monkeypatch.setattr(key_ranges, "read_range", read_and_change)
+    monkeypatch.setattr(key_ranges, "MAX_KEYS_AT_ONCE", 1)
+    listed = json.loads(run("kv", "list", "--json").stdout)["data"]
+    assert listed["revision"] == revisions[0] < revisions[1]
+
+
 @settings(max_examples=15, derandomize=True)
 @given(st.dictionaries(st.text(min_size=1), st.binary(), max_size=5), st.sampled_from([None, 2]), st.integers(20, 60))
 def test_both_formats_are_read_whatever_the_chunks_are(keys: dict[str, bytes], indent: int | None, chunk: int) -> None:

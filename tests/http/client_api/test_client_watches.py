@@ -24,6 +24,31 @@ GREETING = b'event: progress\ndata: {"revision":5}\n\n'
 CHANGE = b'event: put\ndata: {"type":"put","key":"a","value":"1","revision":6,"previous_revision":0%b}\n\n'
 
 
+async def test_list_and_watch_delivers_the_writes_between_two_pages(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftkit_http.client.base.MAX_LIST_KEYS", 1)
+    (url,) = free_urls(1)
+    async with (
+        open_raft("n1", storage="memory:", network=url, initial_cluster={"n1": Node(url)}) as raft,
+        Client([url]) as client,
+    ):
+        await client.kv_transaction([Put("a", b"old"), Put("b", b"old")])
+        call = client._call
+
+        async def call_and_write(*arguments, **options):
+            answer = await call(*arguments, **options)
+            if getattr(answer, "more", False):
+                await raft.kv_put("a", b"new")
+            return answer
+
+        monkeypatch.setattr(client, "_call", call_and_write)
+        listed, changes = await client.list_and_watch()
+        await raft.kv_put("c", b"later")
+        async with aclosing(changes):
+            first = await anext(changes)
+    assert [(item.key, item.value) for item in listed] == [("a", b"old"), ("b", b"old")]
+    assert (first.key, first.value) == ("a", b"new")
+
+
 @pytest.mark.real_io
 async def test_the_largest_revision_is_delivered_whole(tmp_path: Path) -> None:
     async with cluster(tmp_path, machine="kv") as nodes, Client([nodes.urls["n1"]], timeout=30) as client:

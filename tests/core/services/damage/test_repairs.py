@@ -12,6 +12,7 @@ from raftkit_core.admin.health import next_step, verdict
 from raftkit_core.clock import SystemClock
 from raftkit_core.errors import StorageCorrupt, StorageFull
 from raftkit_core.services.damage import file_watch
+from raftkit_core.storage import file_snapshots
 from raftkit_core.storage.interface import LogBatch
 from raftkit_core.storage.segments.log_storage import SegmentLogStorage
 from raftkit_core.types.adapter import AdapterContext
@@ -68,6 +69,21 @@ async def test_the_only_node_repairs_its_files_and_starts_again(tmp_path, checks
         await cluster.has_all_keys("n1")
         await eventually(lambda: raft._services.status._repair.checked_at_ms)
         assert damage_events(raft) == []
+
+
+async def test_a_cut_snapshot_is_repaired_on_a_storage_that_checks_nothing(tmp_path, checks_often, monkeypatch):
+    async def read_to_the_end(self, offset=0, chunk_bytes=0):
+        yield path.read_bytes()[offset:]
+
+    monkeypatch.delattr(file_snapshots.FileSnapshotStorage, "check_files")
+    monkeypatch.setattr(file_snapshots._FileSource, "open", read_to_the_end)
+    async with in_folders(tmp_path, 1) as cluster:
+        path, raft = cluster.folder("n1") / "snapshots/current.snapshot", cluster.rafts["n1"]
+        await cluster.write(50)
+        await cluster.snapshot(raft)
+        os.truncate(path, path.stat().st_size - 1)
+        await repaired(raft)
+        assert "cut off" in damage_events(raft)[0]
 
 
 async def test_intact_files_pass_while_the_log_grows_and_is_purged(tmp_path, checks_often):
