@@ -32,6 +32,7 @@ def pages() -> list[Path]:
         ROOT / "README.md",
         ROOT / "ARCHITECTURE.md",
         ROOT / "CONTRIBUTING.md",
+        *sorted(ROOT.glob("raftkit-*/README.md")),
         *sorted((ROOT / "docs").rglob("*.md")),
     ]
 
