@@ -3,11 +3,12 @@
 
 UV := .uv/bin/uv
 UV_VERSION := 0.13.15
+DISTRIBUTIONS := $(patsubst %,dist/raftkit_%-*,core sqlite redis http cli)
 export PATH := $(CURDIR)/.uv/bin:$(PATH)
 export UV_CACHE_DIR ?= $(CURDIR)/.uv/cache
 unexport PYTHONDONTWRITEBYTECODE # every node's process would compile its imports again
 
-.PHONY: help demo test lint format docs ci release
+.PHONY: help demo test lint format docs dist ci release
 
 help: ## list these commands
 	@sed -n 's/^\([a-z]*\):.*## /make \1:/p' Makefile | awk -F: '{printf "%-14s%s\n", $$1, $$2}'
@@ -30,8 +31,13 @@ format: $(UV) ## format the code
 docs: $(UV) ## build the site into build/site
 	$(UV) run -q --group docs sphinx-build -aqW --keep-going -c docs . build/site
 
-ci: ## run all that must pass before a merge
-	.ci/run
+dist: $(UV) ## build and check the five sdists and wheels in dist/
+	rm -f $(DISTRIBUTIONS)
+	$(UV) build -q --all-packages --no-sources --out-dir dist
+	$(UV) run -q --group dist twine check --strict $(DISTRIBUTIONS)
+
+ci: ## run all that must pass before a merge, or the parts in ARGS
+	.ci/run $(ARGS)
 
 release: ## run all that must pass before a release, or the parts in ARGS
 	.ci/release $(ARGS)

@@ -26,6 +26,7 @@ from mixed_cluster import (
     upgrade_under_kills,
 )
 from nodes import RealCluster, said, trial
+from seeding import seeds
 
 from raftkit_core.errors import LevelTooLow
 from raftkit_core.types.membership import Node
@@ -74,7 +75,7 @@ async def test_a_lock_is_held_while_the_previous_release_is_replaced(
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("seed", range(1, 21))
+@pytest.mark.parametrize("seed", seeds(4, first=1))
 async def test_an_upgrade_under_kills_loses_and_doubles_nothing(
     seed: int, released_python: str, tmp_path: Path
 ) -> None:

@@ -163,7 +163,7 @@ async def test_one_broken_direction_between_two_nodes_stops_no_writes(seed: int,
         assert max(terms(cluster).values()) == settled, "elections have come to rest"
 
 
-@pytest.mark.parametrize("seed", range(2 * len(SEEDS)))
+@pytest.mark.parametrize("seed", seeds(4))
 async def test_a_connected_quorum_serves_whatever_the_other_links_do(seed: int) -> None:
     """Three random nodes are fully connected; the other two are dead, or have only one-way links, permanently."""
     random = Random(seed)

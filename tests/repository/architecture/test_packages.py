@@ -95,6 +95,11 @@ def test_every_package_is_typed_and_has_a_readme() -> None:
         assert len((package / "README.md").read_text().split("\n")) > 8, package.name
 
 
+@pytest.mark.parametrize("package", PACKAGES, ids=lambda package: package.name)
+def test_a_readme_has_no_link_that_breaks_on_a_package_index(package: Path) -> None:
+    assert re.findall(r"\](?:\(|: )(?!https://)\S+", (package / "README.md").read_text()) == []
+
+
 def test_public_names_of_the_core_are_the_stored_ones() -> None:
     stored = Path(__file__).with_name("public_names.txt").read_text().split()
     assert list(raftkit_core.__all__) == stored, "a name that goes or comes is a decision: change the list with it"
@@ -166,7 +171,7 @@ def test_the_top_level_holds_what_it_should_and_nothing_else() -> None:
         ".gitignore",
         ".gitattributes",
     }
-    assert top == files | {package.name for package in PACKAGES} | {"tests", "docs", ".ci"}
+    assert top == files | {package.name for package in PACKAGES} | {"tests", "docs", ".ci", ".github"}
 
 
 def test_the_contract_for_adapters_tells_public_names_from_internal_ones() -> None:

@@ -51,10 +51,18 @@ def test_every_collected_test_is_run_by_one_script(tmp_path, monkeypatch):
     assert by_default >= {"core", "cli", "http", "sqlite", "redis_storage"}
 
 
-def test_the_guide_names_every_part_of_the_release():
-    parts = re.findall(r"^part_([\w-]+)\(\)", (ROOT / ".ci/release").read_text(), re.MULTILINE)
-    table = (ROOT / "CONTRIBUTING.md").read_text().partition("### Before a release")[2]
-    assert re.findall(r"^\| `([\w-]+)` \|", table, re.MULTILINE) == parts
+def parts_of(script):
+    return re.findall(r"^part_([\w-]+)\(\)", (ROOT / ".ci" / script).read_text(), re.MULTILINE)
+
+
+def test_the_guide_names_every_part():
+    tables = (ROOT / "CONTRIBUTING.md").read_text().partition("### Before a merge")[2].partition("### Searching")[0]
+    assert re.findall(r"^\| `([\w-]+)` \|", tables, re.MULTILINE) == parts_of("run") + parts_of("release")
+
+
+def test_the_workflow_runs_every_part_that_a_merge_needs():
+    jobs = re.findall(r'"run ([\w -]+)"', (ROOT / ".github/workflows/ci.yml").read_text())
+    assert sorted(" ".join(jobs).split()) == sorted(parts_of("run"))
 
 
 @pytest.fixture

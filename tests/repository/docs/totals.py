@@ -31,21 +31,21 @@ def render() -> str:
     power = _number(RELEASE, "--profile power --seeds ")
     damage = _number(RELEASE, "--profile damage --seeds ")
     clients = _number(RELEASE, "client_simulation --count ")
-    kills = _number(SOAK, '"KILLS", "')
-    cuts = _number(SOAK, '"POWER_CUTS", "')
+    soak = (ROOT / SOAK).read_text()
+    kills, cuts = (sum(map(int, re.findall(rf"\({kind},.* (\d+)\),$", soak, re.M))) for kind in ("killed", "cut"))
     inputs = _number("tests/suites/fuzz/test_fuzz_decoders.py", "\nMANY = ")
     requests = _number("tests/suites/etcd/test_same_as_etcd.py", "\nFULL = ")
     openraft = _number("tests/repository/claims/test_claims.py", "for count in counts) == ")
     rows = [
-        ("simulation of the Raft engine", f"{engine} new seeds", "`engine-simulator`"),
-        ("simulation of whole nodes", f"{nodes} new seeds", "`node-simulator`"),
-        ("simulation of power cuts", f"{power} new seeds", "`power-simulator`"),
-        ("simulation of flipped bits and deleted files", f"{damage} new seeds", "`damage-simulator`"),
-        ("simulation of clients", f"{clients} new seeds", "`client-simulator`"),
+        ("simulation of the Raft engine", f"{engine} seeds", "`engine-simulator`"),
+        ("simulation of whole nodes", f"{nodes} seeds", "`node-simulator`"),
+        ("simulation of power cuts", f"{power} seeds", "`power-simulator`"),
+        ("simulation of flipped bits and deleted files", f"{damage} seeds", "`damage-simulator`"),
+        ("simulation of clients", f"{clients} seeds", "`client-simulator`"),
         ("mutation testing", score.summary(score.load()).removesuffix("."), "`mutations`"),
         (
             "real processes on the segment log",
-            f"{kills} kills and {cuts} power cuts, half with keys and half with a class",
+            f"{kills} kills and {cuts} power cuts of one node, a majority or all, both with keys and with a class",
             "`soak-keys`, `soak-class`",
         ),
         ("fuzzing", f"{inputs} damaged inputs for each decoder", "`fuzz`"),

@@ -21,21 +21,21 @@ from redis_storage.redis_servers import BINARIES, NO_SERVER, STRICT, RedisServer
 
 pytestmark = [pytest.mark.etcd, pytest.mark.timeout(3000)]
 
-SEED = seeds(1, first=1).start
+SEED = 1
 SHORT = 600
 FULL = 20_000
 
-Expected = Callable[[int], list[Exchange]]
+Expected = Callable[[int, int], list[Exchange]]
 
 
 @pytest.fixture(scope="module")
 def etcd_says(tmp_path_factory: pytest.TempPathFactory) -> Expected:
-    """etcd's transcript for a number of requests."""
+    """etcd's transcript for a number of requests and a seed."""
 
     @cache
-    def record(count: int) -> list[Exchange]:
+    def record(count: int, seed: int) -> list[Exchange]:
         with real_etcd(tmp_path_factory.mktemp("etcd")) as port:
-            return list(transcript([port], SEED, count))
+            return list(transcript([port], seed, count))
 
     return record
 
@@ -58,14 +58,17 @@ def machine(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[str]:
     [pytest.param(SHORT, marks=pytest.mark.short), FULL],
     ids=["short", "full"],
 )
-def test_three_nodes_respond_as_etcd_does(etcd_says: Expected, machine: str, count: int, tmp_path: Path) -> None:
-    expected = etcd_says(count)
+@pytest.mark.parametrize("seed", seeds(1, first=SEED))
+def test_three_nodes_respond_as_etcd_does(
+    etcd_says: Expected, machine: str, count: int, seed: int, tmp_path: Path
+) -> None:
+    expected = etcd_says(count, seed)
     with gateways(tmp_path / "nodes", machine) as nodes:
-        assert_equal(expected, transcript(nodes.ports, SEED, count))
+        assert_equal(expected, transcript(nodes.ports, seed, count))
 
 
 def test_the_requests_reach_every_outcome(etcd_says: Expected) -> None:
-    exchanges = etcd_says(FULL)
+    exchanges = etcd_says(FULL, SEED)
     errors = {exchange.response["message"] for exchange in exchanges if exchange.status != 200}
     assert {error.removeprefix("etcdserver: ") for error in errors} == {
         "duplicate key given in txn request",
@@ -117,7 +120,7 @@ def _the_past_is_the_present(patch: pytest.MonkeyPatch) -> None:
 async def test_a_short_run_finds_a_planted_difference(
     etcd_says: Expected, monkeypatch: pytest.MonkeyPatch, plant: Callable[[pytest.MonkeyPatch], None], found_in: str
 ) -> None:
-    expected = await asyncio.to_thread(etcd_says, SHORT)
+    expected = await asyncio.to_thread(etcd_says, SHORT, SEED)
     plant(monkeypatch)
     (port,) = free_ports(1)
     url = f"http://127.0.0.1:{port}"

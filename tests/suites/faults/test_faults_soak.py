@@ -1,29 +1,22 @@
-"""Real nodes on the segment log come through 500 kills and 200 power cuts. The run is resumable.
+"""Real nodes on the segment log survive kills and power cuts.
 
     uv run --group faults pytest -m soak tests/suites/faults/test_faults_soak.py -n 2 -rP
 
-Half of the faults strike nodes with keys, and half nodes with a class that runs on the leader. ``KILLS`` and
-``POWER_CUTS`` in the environment set other totals. Every round is a new cluster, seeded by its number. Its history must
-be linearizable, its nodes must come to one state, and nothing acknowledged may be missing or applied twice. Each test
-prints a table at its end; docs/reference/reliability.md gives the totals.
+Each seed is one round on a new cluster, once with keys and once with a class that runs on the leader. Its history must
+be linearizable, its nodes must come to one state, and nothing acknowledged may be missing or applied twice.
 """
 
 from __future__ import annotations
 
 import asyncio
-import os
 import random
-import time
-from collections import Counter
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 import pytest
 from fuse_disk import why_not
-from ledger import Ledger, percentile, say
 from nemeses import (
     PowerCuts,
     fuse_disks,
@@ -38,14 +31,12 @@ from nemeses import (
     slow,
     transfers,
 )
-from nodes import Nemesis, RealCluster, trial
+from nodes import Nemesis, RealCluster, said, trial
+from seeding import seeds
 from users import CLASS
 
 pytestmark = [pytest.mark.soak, pytest.mark.skipif(why_not() is not None, reason=why_not() or "")]
 
-KILLS = int(os.environ.get("KILLS", "500"))
-POWER_CUTS = int(os.environ.get("POWER_CUTS", "200"))
-SEED = 20261126
 MACHINES = {"keys": "kv", "class": CLASS}
 
 Scene = tuple[RealCluster, list[Nemesis]]
@@ -75,26 +66,23 @@ async def disturbed(folder: Path, machine: str, rounds: int) -> AsyncIterator[Sc
 
 
 KINDS: dict[str, tuple[Callable[[Path, str, int], AbstractAsyncContextManager[Scene]], int]] = {
-    "kills": (killed, 19),
-    "power cuts": (cut, 13),
-    "kill, restart, power cut": (partial(cut, after_kills=True), 13),
-    "kills, 5 nodes": (partial(killed, count=5), 12),
-    "links, pauses, hand-overs": (disturbed, 2),
+    "kills": (killed, 8),
+    "power cuts": (cut, 6),
+    "kill, restart, power cut": (partial(cut, after_kills=True), 3),
+    "kills, 5 nodes": (partial(killed, count=5), 6),
+    "links, pauses, transfers": (disturbed, 2),
 }
-"""The kinds of round, and how often each strikes."""
+"""The kinds of round, and how often each strikes. A strike hits one node, all nodes or a majority."""
 
 
-def next_kind(rounds: list[dict[str, Any]]) -> str | None:
-    """Each kind once, and then those whose faults are still lacking."""
-    if len(rounds) < len(KINDS):
-        return list(KINDS)[len(rounds)]
-    faults = total(rounds)
-    if faults["power cut"] < POWER_CUTS / len(MACHINES):
-        return "kill, restart, power cut" if len(rounds) % 2 else "power cuts"
-    return "kills" if faults["kill -9"] < KILLS / len(MACHINES) else None
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("seed", seeds(len(KINDS)))
+@pytest.mark.parametrize("name", MACHINES)
+def test_a_round_of_faults_loses_nothing(name: str, seed: int, tmp_path: Path) -> None:
+    asyncio.run(run_round(seed, MACHINES[name], tmp_path))
 
 
-async def run_round(ledger: Ledger, kind: str, machine: str, strikes: int, folder: Path) -> None:
+async def run_round(seed: int, machine: str, folder: Path) -> None:
     async def strike(cluster: RealCluster, chance: random.Random) -> None:
         await cluster.started()
         while not all(each.purged for each in (await cluster.statuses()).values()):
@@ -102,88 +90,10 @@ async def run_round(ledger: Ledger, kind: str, machine: str, strikes: int, folde
         for nemesis in nemeses:
             await nemesis(cluster, chance)
 
-    number, began = len(ledger.rounds), time.monotonic()
-    (folder := folder / f"round{number}").mkdir()
-    async with KINDS[kind][0](folder, machine, strikes) as (cluster, nemeses):
-        result = await trial(cluster, strike, seed=SEED + number, keep=ledger.folder, sessions=True)
-    entry = {
-        "round": number,
-        "kind": kind,
-        "faults": dict(cluster.counts),
-        "seconds": round(time.monotonic() - began, 1),
-        "operations": result.report.operations,
-        "outcomes": result.report.outcomes,
-        "acknowledged": result.acknowledged,
-        "lost": len(result.report.findings),
-        "undecided": len(result.report.undecided),
-        "recovery_s": round(result.recovery_s, 2),
-    }
-    ledger.add(entry)
-    say(f"round {number + 1}, {kind}: {entry['seconds']} s, {result.acknowledged} changes, {entry['faults']}")
-
-
-def conclude(ledger: Ledger, name: str) -> None:
-    table = table_of(ledger.rounds)
-    (ledger.folder / f"faults-{name}.md").write_text(table)
-    say(table)
-    assert all(entry["lost"] == entry["undecided"] == 0 for entry in ledger.rounds)
-
-
-@pytest.mark.timeout(7200)
-@pytest.mark.parametrize("name", MACHINES)
-def test_hundreds_of_kills_and_power_cuts_lose_nothing(name: str, tmp_path: Path) -> None:
-    ledger = Ledger(f"faults-{name}")
-    while (kind := next_kind(ledger.rounds)) is not None:
-        asyncio.run(run_round(ledger, kind, MACHINES[name], KINDS[kind][1], tmp_path))
-    conclude(ledger, name)
-
-
-@pytest.mark.parametrize(
-    ("name", "kind", "strikes"),
-    [("keys", "kills", 4), ("class", "kill, restart, power cut", 2), ("class", "links, pauses, hand-overs", 1)],
-)
-def test_a_small_round_loses_nothing(name: str, kind: str, strikes: int, tmp_path: Path) -> None:
-    ledger = Ledger("faults", tmp_path)
-    asyncio.run(run_round(ledger, kind, MACHINES[name], strikes, tmp_path))
-    conclude(ledger, name)
-    assert next_kind(ledger.rounds) is not None
-
-
-def total(rounds: list[dict[str, Any]]) -> Counter[str]:
-    counts: Counter[str] = Counter()
-    for entry in rounds:
-        counts.update(entry["faults"])
-    return counts
-
-
-def table_of(rounds: list[dict[str, Any]]) -> str:
-    lines = [
-        "| rounds of | count | faults | operations | changes acknowledged | unknown | lost | undecided | recovery |",
-        "|---|---|---|---|---|---|---|---|---|",
-    ]
-    for kind in dict.fromkeys(entry["kind"] for entry in rounds):
-        lines.append(_row(kind, [entry for entry in rounds if entry["kind"] == kind]))
-    lines.append(_row("**all**", rounds))
-    waits = [entry["recovery_s"] for entry in rounds]
-    lines.append("")
-    lines.append(
-        f"From the end of the faults to the next answered write: median {percentile(waits, 0.5):.2f} s, longest"
-        f" {max(waits):.2f} s (nodes that must be started included)."
-    )
-    return "\n".join(lines) + "\n"
-
-
-def _row(kind: str, rounds: list[dict[str, Any]]) -> str:
-    faults = ", ".join(f"{count} {name}" for name, count in sorted(total(rounds).items()))
-    cells = [
-        kind,
-        str(len(rounds)),
-        faults,
-        str(sum(entry["operations"] for entry in rounds)),
-        str(sum(entry["acknowledged"] for entry in rounds)),
-        str(sum(entry["outcomes"].get("unknown", 0) for entry in rounds)),
-        str(sum(entry["lost"] for entry in rounds)),
-        str(sum(entry["undecided"] for entry in rounds)),
-        f"{max(entry['recovery_s'] for entry in rounds):.2f} s",
-    ]
-    return "| " + " | ".join(cells) + " |"
+    kind = list(KINDS)[seed % len(KINDS)]
+    scene, strikes = KINDS[kind]
+    async with scene(folder, machine, strikes) as (cluster, nemeses):
+        result = await trial(cluster, strike, seed=seed, keep=folder, sessions=True)
+    print(f"{kind}: {dict(cluster.counts)}; {said(result)}; served again after {result.recovery_s:.2f} s")
+    assert not result.report.findings
+    assert not result.report.undecided

@@ -5,6 +5,7 @@ from itertools import pairwise
 from random import Random
 
 import pytest
+import seeding
 from mutate import mutated, packed
 from segment_logs import files_in, held_in, make_small, put_back, store_in, write_sample
 
@@ -14,7 +15,9 @@ from raftkit_core.storage.segments import manifest, store
 pytestmark = pytest.mark.slow
 
 SEEDS = pytest.mark.parametrize(
-    "seeds", [range(100), pytest.param(range(100, 10_000), marks=[pytest.mark.fuzz, pytest.mark.timeout(900)])], ids=str
+    "seeds",
+    [range(100), pytest.param(seeding.seeds(1600, first=100), marks=[pytest.mark.fuzz, pytest.mark.timeout(900)])],
+    ids=str,
 )
 
 

@@ -20,7 +20,6 @@ from typing import NamedTuple
 
 import aiohttp
 import pytest
-from ledger import say
 from many_clients import KEYS, VALUE
 from node_processes import Nodes, cluster
 
@@ -129,19 +128,19 @@ async def run_clients(size: Size, folder: Path) -> tuple[int, float]:
         for name in nodes.urls:
             await nodes.caught_up(client, name)
         await fill(client, size.fill)
-        say(f"with the keys: {told(memory(nodes))}")
+        print(f"with the keys: {told(memory(nodes))}")
         await fill_history(client, nodes, size.history)
         await asyncio.sleep(size.settle_seconds)
         before, terms_before = memory(nodes), await terms(client, nodes)
-        say(f"before: {told(before)}")
+        print(f"before: {told(before)}")
         outcomes = await use(nodes, size)
         peak = memory(nodes, "VmHWM")
         await asyncio.sleep(size.settle_seconds)
         after, terms_after = memory(nodes), await terms(client, nodes)
     for outcome, count in sorted(outcomes.items()):
-        say(f"{count:8d} {outcome}")
+        print(f"{count:8d} {outcome}")
     elections = max(terms_after) - min(terms_before)
-    say(f"{elections} elections; at most {told(peak)}; after: {told(after)}")
+    print(f"{elections} elections; at most {told(peak)}; after: {told(after)}")
     assert elections or not [outcome for outcome in outcomes if "unknown" in outcome]
     assert outcomes["write: done"], "the clients must have written"
     assert sum(outcomes.values()) > size.clients * size.seconds / 60, "the clients must have got answers"

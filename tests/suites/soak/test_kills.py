@@ -1,13 +1,11 @@
-"""200 kills of random nodes of ``raftkit local`` at seeded random moments, under writers.
+"""Kills random nodes of ``raftkit local`` at random moments, under writers. Each seed makes 10 kills.
 
-Resumable; prints as it goes; about 20 minutes.
-
-    uv run pytest -m soak tests/suites/soak/test_200_kills.py -n 0 -s
+    uv run pytest -m soak tests/suites/soak/test_kills.py -n 0 -s
 
 A round: wait a random moment, ``raftkit local kill`` a random node, measure how long until a write that was *sent
 after* the kill is acknowledged, wait another random moment, ``raftkit local restart``. Every 10 rounds, and at the end,
 every acknowledged key must be there with its value, and all nodes must hold one digest. A write whose outcome is
-unknown is never counted as acknowledged. One seed per batch of 10 rounds, so that a resumed run repeats nothing.
+unknown is never counted as acknowledged.
 """
 
 from __future__ import annotations
@@ -25,15 +23,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from ledger import Ledger, percentile, say
 from neighbouring_ports import base_port
+from seeding import seeds
 
 from raftkit_core.errors import RaftError
 from raftkit_http import Client
 
-KILLS = 200
-BATCH = 10
-SEED = 20261123
+KILLS_PER_SEED = 10
 WRITERS = 4
 NODES = ("n1", "n2", "n3")
 P99_SECONDS = 3.0
@@ -140,25 +136,26 @@ async def digests_agree(addresses: list[str]) -> bool:
     return False
 
 
-async def kill_batch(folder: Path, addresses: list[str], first: int, count: int) -> list[dict[str, Any]]:
-    """Kill nodes ``count`` times under load, then check the keys and digests."""
-    chance = random.Random(SEED + first)
-    prefix = f"batch{first:04d}"
+async def kill_batch(folder: Path, addresses: list[str], seed: int, count: int) -> list[float]:
+    """Kill nodes ``count`` times under load, then check the keys and digests. Return the seconds from each kill to the
+    next served write."""
+    chance = random.Random(seed)
+    prefix = f"batch{seed}"
     writers = Writers(addresses, prefix)
     tasks = [asyncio.create_task(writers.write_for_ever(number)) for number in range(WRITERS)]
-    rounds: list[dict[str, Any]] = []
+    pauses: list[float] = []
     place = ("--dir", str(folder / "cluster"))
     try:
         await asyncio.wait_for(writers.served_since(time.monotonic()), SETTLE_SECONDS)
-        for number in range(first, first + count):
+        for number in range(count):
             await asyncio.sleep(chance.uniform(0.1, 1.0))
             victim = chance.choice(NODES)
             killed = await asyncio.to_thread(raftkit, folder, "local", "kill", victim, *place)
             seconds = await asyncio.wait_for(writers.served_since(time.monotonic()), SETTLE_SECONDS)
             await asyncio.sleep(chance.uniform(0.0, 0.5))
             await asyncio.to_thread(raftkit, folder, "local", "restart", victim, "--wait", "50s", *place)
-            rounds.append({"kill": number, "victim": victim, "seconds": round(seconds, 3)})
-            say(f"kill {number + 1}: {victim}, next served write after {seconds:.2f} s")
+            pauses.append(seconds)
+            print(f"kill {number + 1}: {victim}, next served write after {seconds:.2f} s")
             assert killed["ok"]
     finally:
         for task in tasks:
@@ -167,46 +164,25 @@ async def kill_batch(folder: Path, addresses: list[str], first: int, count: int)
     missing = await missing_keys(addresses, writers.acknowledged, prefix)
     assert not missing, f"{len(missing)} acknowledged writes are lost: {missing[:10]}"
     assert await digests_agree(addresses), "the nodes hold different states"
-    rounds[-1] |= {
-        "acknowledged": len(writers.acknowledged),
-        "lost": len(missing),
-        "unknown": writers.unknown,
-        "refused": writers.refused,
-    }
-    say(
-        f"after kill {first + count}: {len(writers.acknowledged)} writes acknowledged, {len(missing)} lost,"
-        f" {writers.unknown} unknown; one digest on all nodes"
+    print(
+        f"seed {seed}: {len(writers.acknowledged)} acknowledged, {writers.unknown} unknown, {writers.refused} refused"
     )
-    return rounds
+    return pauses
 
 
 @pytest.mark.soak
 @pytest.mark.timeout(7200)
-def test_200_kills_lose_no_acknowledged_write(tmp_path: Path) -> None:
-    assert run_kills(Ledger("kills"), KILLS, tmp_path) <= P99_SECONDS
+@pytest.mark.parametrize("batches", [seeds(3)], ids=str)
+def test_kills_lose_no_acknowledged_write(batches: range, tmp_path: Path) -> None:
+    pauses = []
+    with local_cluster(tmp_path) as addresses:
+        for seed in batches:
+            pauses += asyncio.run(kill_batch(tmp_path, addresses, seed, KILLS_PER_SEED))
+    assert sorted(pauses)[int(0.99 * len(pauses))] <= P99_SECONDS
 
 
 @pytest.mark.soak
 @pytest.mark.short
 def test_two_kills_lose_no_acknowledged_write(tmp_path: Path) -> None:
-    run_kills(Ledger("kills", tmp_path), 2, tmp_path)
-
-
-def run_kills(ledger: Ledger, kills: int, tmp_path: Path) -> float:
-    """Return the 99th percentile of the seconds from a kill to the next served write."""
-    if len(ledger.rounds) < kills:
-        with local_cluster(tmp_path) as addresses:
-            while len(ledger.rounds) < kills:
-                first = len(ledger.rounds)
-                for entry in asyncio.run(kill_batch(tmp_path, addresses, first, min(BATCH, kills - first))):
-                    ledger.add(entry)
-    seconds = [entry["seconds"] for entry in ledger.rounds]
-    acknowledged = sum(entry.get("acknowledged", 0) for entry in ledger.rounds)
-    lost = sum(entry.get("lost", 0) for entry in ledger.rounds)
-    p99 = percentile(seconds, 0.99)
-    say(
-        f"kills: {len(ledger.rounds)}; {acknowledged} writes acknowledged, {lost} lost;"
-        f" next served write: median {percentile(seconds, 0.5):.2f} s, p99 {p99:.2f} s, longest {max(seconds):.2f} s\n"
-    )
-    assert lost == 0
-    return p99
+    with local_cluster(tmp_path) as addresses:
+        asyncio.run(kill_batch(tmp_path, addresses, 0, 2))

@@ -1,8 +1,6 @@
-"""200 kills and 100 pauses of holders, waiters and leaders, while processes count under locks.
+"""Kills and pauses holders, waiters and leaders, while processes count under locks. Each seed makes one round.
 
-Resumable; prints as it goes; about 12 minutes.
-
-    uv run pytest -m soak tests/suites/soak/test_200_lock_kills.py -n 0 -s
+    uv run pytest -m soak tests/suites/soak/test_lock_kills.py -n 0 -s
 
 A round hits the holder of each lock between its read and its write, a waiter of each lock, and the leader before and
 after them. Paused workers wake when another one has counted, and then try their stale write.
@@ -22,18 +20,16 @@ from signal import SIGCONT, SIGKILL, SIGSTOP, Signals
 
 import aiohttp
 import pytest
-from ledger import SOAK_DIR, Ledger, say
-from test_200_kills import digests_agree, local_cluster, raftkit
+from seeding import seeds
+from test_kills import digests_agree, local_cluster, raftkit
 from waiting import eventually
 
 from raftkit_http import Client
 
-ROUNDS = 25
 KINDS = ("async", "async", "sync", "sync", "shell")
 WORKERS = 3
 SIGNALS = [SIGKILL] * 8 + [SIGSTOP] * 4
 """The signals that one round sends."""
-SEED = 20261225
 SETTLE_SECONDS = 90.0
 WORKER = Path(__file__).with_name("lock_worker.py")
 
@@ -148,7 +144,7 @@ async def one_round(folder: Path, client: Client, locks: list[Counted], chance: 
     return happened
 
 
-async def rounds(folder: Path, urls: list[str], ledger: Ledger, count: int) -> None:
+async def run_rounds(folder: Path, urls: list[str], rounds: range) -> Counter[str]:
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with closing(writer), suppress(ConnectionError):
             if words := (await reader.readline()).decode().split():
@@ -165,32 +161,27 @@ async def rounds(folder: Path, urls: list[str], ledger: Ledger, count: int) -> N
         locks = [Counted(str(name), kind, server.sockets[0].getsockname()[1], urls) for name, kind in enumerate(KINDS)]
         try:
             await asyncio.gather(*(all_stand_in_line(counted, urls[0]) for counted in locks))
-            while (number := len(ledger.rounds)) < count:
-                before = totals()
-                happened = await one_round(folder, client, locks, random.Random(SEED + number))
+            for seed in rounds:
+                happened = await one_round(folder, client, locks, random.Random(seed))
                 await asyncio.gather(*(all_stand_in_line(counted, urls[0]) for counted in locks))
                 for counted in locks:
                     await counted.check(client)
-                ledger.add(happened + (totals() - before))
-                say(f"round {number + 1}/{count}: {dict(totals())}")
+                print(f"seed {seed}: {dict(happened)}; so far {dict(totals())}")
         finally:
             for worker in [worker for counted in locks for worker in counted.workers]:
                 worker.kill()
                 worker.wait()
     assert await digests_agree(urls), "the nodes hold different states"
+    return totals()
 
 
 @pytest.mark.soak
 @pytest.mark.timeout(7200)
-@pytest.mark.parametrize("count", [ROUNDS, 1])
+@pytest.mark.parametrize("rounds", [seeds(4)], ids=str)
 def test_kills_lose_and_double_no_update_under_a_lock(
-    count: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    rounds: range, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("RAFTKIT_CONFIG_DIR", str(tmp_path / "config"))
-    ledger = Ledger("lock-kills", SOAK_DIR if count == ROUNDS else tmp_path)
-    if len(ledger.rounds) < count:
-        with local_cluster(tmp_path) as urls:
-            asyncio.run(rounds(tmp_path, urls, ledger, count))
-    total = sum(map(Counter, ledger.rounds), Counter())
-    say(f"locks: no update lost or doubled; {dict(sorted(total.items()))}\n")
+    with local_cluster(tmp_path) as urls:
+        total = asyncio.run(run_rounds(tmp_path, urls, rounds))
     assert total["refused"], "no paused holder tried its write, so the fence was not tested"

@@ -1,0 +1,42 @@
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+  schedule:
+    - cron: "17 2 * * *"
+
+permissions:
+  contents: read
+
+jobs:
+  linux:
+    name: ${{ matrix.command }}
+    strategy:
+      fail-fast: false
+      matrix:
+        command: >-
+          ${{ fromJSON(github.event_name == 'schedule' && '["explore 60"]' ||
+          '["run lint site demo default wheels", "run slow", "run newest-release", "run hosts short simulators"]') }}
+    runs-on: ubuntu-latest
+    timeout-minutes: 90
+    container:
+      image: debian:bookworm
+      options: --init --privileged # the tests of real faults mount disks and make network namespaces
+    steps:
+      - run: apt-get update -qq && apt-get install -qq bzip2 git procps python3-dev python3-pip
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0 # the tests install earlier releases from the history
+      - run: git config --system --add safe.directory '*'
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+      - run: .ci/${{ matrix.command }}
+      - if: failure()
+        uses: actions/upload-artifact@v4
+        with:
+          name: ${{ matrix.command }}
+          path: sim-failures
+          if-no-files-found: ignore
