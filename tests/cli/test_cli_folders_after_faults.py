@@ -202,6 +202,7 @@ async def test_no_command_for_stopped_nodes_disturbs_a_running_one(raftkit, adap
 
 @every_storage
 @pytest.mark.parametrize("other", STORAGES)
+@pytest.mark.thorough(unless="segments")
 def test_a_log_moves_to_another_storage_and_back(raftkit, adapters, make_adapters, other):
     def move(source, target):
         before = raftkit.json("storage", "verify", *place, "--storage", source)["data"]

@@ -71,6 +71,7 @@ def test_the_option_and_the_context_select_the_group(serve, run):
 
 
 @pytest.mark.parametrize("first", ["default", "east"])
+@pytest.mark.thorough(unless="default")
 def test_status_and_health_cover_every_group(serve, run, raftkit, first):
     serve(first)
     west = serve("west")
@@ -110,6 +111,7 @@ def test_a_backup_leaves_no_group_out_in_silence(serve, run):
 
 @every_storage
 @pytest.mark.timeout(180)
+@pytest.mark.thorough(unless="segments")
 def test_a_named_group_goes_through_the_procedures_while_another_serves(adapters, stack, run):
     urls = free_urls(3)
     nodes = dict(zip(("n1", "n2", "n3"), urls, strict=True))

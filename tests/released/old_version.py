@@ -33,7 +33,7 @@ RELEASES = {
 }
 """Today's nodes must open what these commits stored, and share a cluster with their nodes."""
 NEWEST = list(RELEASES)[-1]
-"""Every test with this version as a parameter runs in ``.ci/run``; see ``tests/support/selection.py``."""
+"""The tests with this version as a parameter run in ``.ci/run``, unless they are marked ``thorough``."""
 PACKAGES = ("raftkit-core", "raftkit-sqlite", "raftkit-redis", "raftkit-http", "raftkit-cli")
 STEP_S = 300
 

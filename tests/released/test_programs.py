@@ -105,6 +105,7 @@ def test_the_tested_examples_pass(folder: Path) -> None:
 
 
 @pytest.mark.parametrize("name", PACKAGES)
+@pytest.mark.thorough(unless="ledger")
 def test_a_package_passes_its_tests(name: str, folder: Path) -> None:
     python(folder, *PYTEST, cwd=folder / name)
 

@@ -49,13 +49,29 @@ RULES = (
     Rule("default", ()),
 )
 """The first rule that matches a test decides its part."""
-PARTS = list(dict.fromkeys(rule.part for rule in RULES))
+PARTS = [*dict.fromkeys(rule.part for rule in RULES), "thorough"]
 ORDINARY = {"default", "slow"}
+BEFORE_A_MERGE = {*ORDINARY, "newest-release", "hosts", "short"}
 NOT_BY_DEFAULT = {marker for rule in RULES for marker in rule.markers}
 FILE_MARKERS = re.compile(r"^pytestmark = (?:\[$.*?^\]|[^\n]*)", re.MULTILINE | re.DOTALL)
 
 
 def part_of(item):
+    part = part_by_rules(item)
+    return "thorough" if part in BEFORE_A_MERGE and is_thorough(item) else part
+
+
+def is_thorough(item):
+    """The marker's ``only`` and ``unless`` are patterns for the id of the test's parameters."""
+    if (marker := item.get_closest_marker("thorough")) is None:
+        return False
+    parameters = item.callspec.id if hasattr(item, "callspec") else ""
+    if "unless" in marker.kwargs:
+        return not re.search(marker.kwargs["unless"], parameters)
+    return bool(re.search(marker.kwargs.get("only", ""), parameters))
+
+
+def part_by_rules(item):
     markers = {marker.name for marker in item.iter_markers()}
     values = item.callspec.params.values() if hasattr(item, "callspec") else ()
     parameters = [each for each in values if isinstance(each, str)]
@@ -76,10 +92,14 @@ def chosen_parts(config):
     return ORDINARY if config.args_source is pytest.Config.ArgsSource.ARGS else {"default"}
 
 
-def is_left_out_by_default(path):
-    """Whether the markers of the whole file keep all its tests out of the default run."""
-    found = FILE_MARKERS.search(path.read_text())
-    return found is not None and not NOT_BY_DEFAULT.isdisjoint(re.findall(r"pytest\.mark\.(\w+)", found[0]))
+def may_have_tests(path, part):
+    """False if the text of the file shows that none of its tests is in ``part``."""
+    text = path.read_text()
+    if part == "default":
+        found = FILE_MARKERS.search(text)
+        return found is None or NOT_BY_DEFAULT.isdisjoint(re.findall(r"pytest\.mark\.(\w+)", found[0]))
+    marker = {"newest-release": "released", "hosts": "hosts", "short": "short", "thorough": "thorough"}.get(part)
+    return marker is None or f"mark.{marker}" in text
 
 
 def pytest_addoption(parser):
@@ -87,9 +107,9 @@ def pytest_addoption(parser):
 
 
 def pytest_ignore_collect(collection_path, config):
-    """Importing the files of the other parts would take a fifth of the default run."""
-    if collection_path.match("test_*.py") and chosen_parts(config) == {"default"}:
-        return is_left_out_by_default(collection_path) or None
+    """Importing all files takes each worker ten seconds or more."""
+    if collection_path.match("test_*.py"):
+        return not any(may_have_tests(collection_path, part) for part in chosen_parts(config)) or None
     return None
 
 

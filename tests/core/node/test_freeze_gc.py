@@ -151,6 +151,7 @@ def test_without_the_setting_a_node_freezes_nothing_and_names_it_once(tmp_path):
 
 
 @pytest.mark.parametrize("kind", ["connections", "restores", "groups"])
+@pytest.mark.thorough(only="restores")
 def test_frozen_garbage_stays_bounded(kind):
     output = clean_commands.run(sys.executable, "frozen_soak.py", ROUNDS, kind, cwd=Path(__file__).parent, seconds=170)
     blocks = json.loads(output.splitlines()[-1])

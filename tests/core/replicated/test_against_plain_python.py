@@ -121,6 +121,7 @@ async def check(seed, monkeypatch, has_added=False):
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("has_added", [False, True], ids=["types of msgspec", "added types"])
 @pytest.mark.parametrize("first", SEEDS[::30])
+@pytest.mark.thorough(only="^30-")
 async def test_random_programs_agree_with_plain_python(first, has_added, monkeypatch):
     for seed in range(first, min(first + 30, SEEDS.stop)):
         await check(seed, monkeypatch, has_added)
@@ -165,6 +166,7 @@ BUGS_IN_ADDED_TYPES = {
 
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("bug", BUGS | BUGS_IN_ADDED_TYPES)
+@pytest.mark.thorough(only="ordered dicts")
 async def test_the_programs_find_a_planted_bug(bug, monkeypatch):
     monkeypatch.setattr(*(BUGS | BUGS_IN_ADDED_TYPES)[bug])
     with pytest.raises(AssertionError, match="seed"):  # noqa: PT012 - some seed finds it

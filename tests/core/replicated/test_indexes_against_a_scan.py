@@ -243,6 +243,7 @@ def plant(function, right, wrong, monkeypatch):
 
 
 @pytest.mark.parametrize("bug", PLANTED)
+@pytest.mark.thorough(only="old duplicates|an assigned dict")
 async def test_a_planted_bug_is_found(bug, monkeypatch):
     plant(*PLANTED[bug], monkeypatch)
     for seed in range(40):

@@ -157,6 +157,7 @@ async def snapshots(cluster):
 
 
 @pytest.mark.parametrize(("kind", "value", "history", "size"), CASES)
+@pytest.mark.thorough(unless="dataclass with code")
 async def test_stored_values_outlast_the_starts_of_later_days(imported, kind, value, history, size):
     app = imported(1, kind, value if history == "from the start" else None)
     async with memory_cluster(size, machine=app) as cluster:

@@ -166,6 +166,7 @@ def test_a_scaffold_passes_every_case_and_lacks_no_hook(kind, kit_of):
         for name in mistakes
     ],
 )
+@pytest.mark.thorough(only="network-a message has no")
 def test_a_mistake_fails_its_case(kind, name, kit_of):
     mistake = MISTAKES[kind][name]
     results = run_kit(kit_of(planted(kind, mistake.edits)), only=lambda case: mistake.case in case)

@@ -18,7 +18,8 @@ import selection
 
 def pytest_collection_finish(session):
     for item in session.items:
-        print("TEST", selection.part_of(item), selection.is_left_out_by_default(item.path), item.nodeid)
+        part = selection.part_of(item)
+        print("TEST", part, selection.may_have_tests(item.path, part), item.nodeid)
 """
 
 
@@ -31,6 +32,7 @@ def parts_run_by(script):
 def test_each_part_is_run_by_one_script():
     assert sorted(parts_run_by("run") + parts_run_by("release")) == sorted(selection.PARTS)
     assert parts_run_by("run") == ["default", "slow", "newest-release", "hosts", "short"]
+    assert set(parts_run_by("run")) == selection.BEFORE_A_MERGE
 
 
 @pytest.mark.slow
@@ -45,8 +47,8 @@ def test_every_collected_test_is_run_by_one_script(tmp_path, monkeypatch):
     assert {part for part, _, _ in tests} == {*parts_run_by("run"), *parts_run_by("release")}
     files = {path.relative_to(ROOT).as_posix() for path in ROOT.glob("tests/**/test_*.py")}
     assert {name.partition("::")[0] for _, _, name in tests} == files
-    assert [name for part, is_left_out, name in tests if part == "default" and is_left_out == "True"] == []
-    assert {part for part, _, name in tests if NEWEST in name} <= set(parts_run_by("run"))
+    assert [name for _, is_collected, name in tests if is_collected != "True"] == []
+    assert {part for part, _, name in tests if NEWEST in name} <= {*parts_run_by("run"), "thorough"}
     by_default = {name.split("/")[1] for part, _, name in tests if part == "default"}
     assert by_default >= {"core", "cli", "http", "sqlite", "redis_storage"}
 

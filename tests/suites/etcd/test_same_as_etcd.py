@@ -59,6 +59,7 @@ def machine(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[str]:
     ids=["short", "full"],
 )
 @pytest.mark.parametrize("seed", seeds(1, first=SEED))
+@pytest.mark.thorough(unless="memory")
 def test_three_nodes_respond_as_etcd_does(
     etcd_says: Expected, machine: str, count: int, seed: int, tmp_path: Path
 ) -> None:
