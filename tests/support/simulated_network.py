@@ -1,4 +1,4 @@
-"""TCP in memory: sockets with latency, flow control, partitions, resets and silent drops.
+"""TCP in memory: sockets with latency, bandwidth, flow control, partitions, resets and silent drops.
 
 :class:`Socket` replaces ``socket.socket``, so asyncio's own transports and every protocol above them run unchanged. A
 socket belongs to the simulated process in ``OWNER``, whose name is its host's name, ``#`` and a number.
@@ -19,6 +19,7 @@ from raftkit_core.testing.virtual_time import OWNER
 WINDOW_BYTES = 256 * 1024
 """A sender must wait while this many of its bytes are unread."""
 RETRANSMIT_SECONDS = 0.2
+PACKET_BYTES = 4096
 FIRST_DESCRIPTOR = 1_000_000
 """Above all real file descriptors."""
 
@@ -36,6 +37,8 @@ class Network:
         self.loop = loop
         self.seed = seed
         self.latency = (0.0002, 0.002)
+        self.links = {}
+        """The narrow links, by their sending and their receiving host."""
         self.cuts = set()
         """Pairs of a sending and a receiving host. What is sent between them is held up until the cut is removed."""
         self.powered_off = set()
@@ -65,6 +68,10 @@ class Network:
     def cut(self, sources, targets):
         self.cuts.update(itertools.product(sources, targets))
 
+    def narrow(self, sources, targets, bytes_per_second):
+        for hosts in itertools.product(sources, targets):
+            self.links[hosts] = Link(self, bytes_per_second)
+
     def partition(self, one_side, other_side):
         self.cut(one_side, other_side)
         self.cut(other_side, one_side)
@@ -77,6 +84,32 @@ class Network:
         self.ended.add(process)
         for each in [each for each in self.sockets.values() if each.process == process]:
             each.release(silently=silently)
+
+
+class Link:
+    """One direction between two hosts. The routes share its bandwidth: they take turns, with one packet each."""
+
+    def __init__(self, network, bytes_per_second):
+        self._network = network
+        self._bytes_per_second = bytes_per_second
+        self.queues = {}
+        self._is_busy = False
+
+    def send(self, route, size, *packet):
+        self.queues.setdefault(route, deque()).append((size, packet))
+        if not self._is_busy:
+            self._send_next()
+
+    def _send_next(self):
+        self._is_busy = bool(self.queues)
+        if self._is_busy:
+            queue = self.queues.pop(route := next(iter(self.queues)))
+            size, packet = queue.popleft()
+            if queue:
+                self.queues[route] = queue
+            seconds = size / self._bytes_per_second
+            route.travel(*packet, seconds)
+            self._network.loop.call_later(seconds, self._send_next, context=self._network.context)
 
 
 class Route:
@@ -93,17 +126,31 @@ class Route:
         self._packets = deque()
         self.is_dropped = False
 
-    def send(self, arrive, *arguments):
+    def send(self, arrive, *arguments, size=0):
         if self.is_dropped:
             return
+        if (link := self._network.links.get(self._hosts)) is None:
+            self.travel(arrive, arguments, 0)
+        else:
+            link.send(self, size, arrive, arguments)
+
+    def send_data(self, arrive, data):
+        step = PACKET_BYTES if self._hosts in self._network.links else WINDOW_BYTES
+        for start in range(0, len(data) or 1, step):
+            self.send(arrive, part := data[start : start + step], size=len(part))
+
+    def travel(self, arrive, arguments, seconds):
         network = self._network
-        self._packets.append((network.loop.time() + self._random.uniform(*network.latency), arrive, arguments))
+        seconds += self._random.uniform(*network.latency)
+        self._packets.append((network.loop.time() + seconds, arrive, arguments))
         if len(self._packets) == 1:
             self._wake_at(self._packets[0][0])
 
     def discard(self):
         """Lose the packets that are under way."""
         self._packets.clear()
+        if (link := self._network.links.get(self._hosts)) is not None:
+            link.queues.pop(self, None)
 
     def _wake_at(self, time):
         self._network.loop.call_at(time, self._deliver, time, context=self._network.context)
@@ -261,7 +308,7 @@ class Socket:
                 self._network.balancer.pass_packet(end)
         taken = bytes(data[: WINDOW_BYTES - self._unread])
         self._unread += len(taken)
-        self._route.send(self.peer._receive, taken)
+        self._route.send_data(self.peer._receive, taken)
         return len(taken)
 
     def sendmsg(self, buffers):

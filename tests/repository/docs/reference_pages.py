@@ -19,6 +19,7 @@ import cli_page
 import figures
 import limits_table
 import msgspec
+import overload_plot
 import python_api
 import served_metrics
 import totals
@@ -32,6 +33,7 @@ from raftkit_http.api.envelope import status_of
 
 ROOT = Path(__file__).resolve().parents[3]
 PART = re.compile(r"(<!-- generated: (?P<name>\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
+PLOT = ROOT / "docs/operate/overload.svg"
 
 
 def render_settings() -> str:
@@ -88,11 +90,12 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--write", action="store_true", help="write the pages instead of only naming stale ones")
     write = parser.parse_args().write
-    stale = [path for path in pages() if rendered(path.read_text()) != path.read_text()]
+    texts = {path: rendered(path.read_text()) for path in pages()} | {PLOT: overload_plot.render()}
+    stale = [path for path, text in texts.items() if text != path.read_text()]
     for path in stale:
         print(("written: " if write else "stale: ") + str(path.relative_to(ROOT)))
         if write:
-            path.write_text(rendered(path.read_text()))
+            path.write_text(texts[path])
     return 0 if write or not stale else 1
 
 

@@ -178,3 +178,7 @@ def test_pages_examples_and_templates_say_where_commands_run() -> None:
     classes = [each for file in files for each in re.findall(r"class \w+\(\s*Replicated\b[^)]*\):", file.read_text())]
     assert len(classes) > 10
     assert not [each for each in classes if "run_on=" not in each]
+
+
+def test_the_plot_shows_the_measured_figures() -> None:
+    assert reference.PLOT.read_text() == reference.overload_plot.render()

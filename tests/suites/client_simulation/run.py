@@ -56,7 +56,7 @@ def run(plan, *, is_verbose=False):
 def play(plan, *, is_verbose=False):
     history = History()
     with (
-        _logging_to(history.failures, is_verbose),
+        logging_to(history.failures, is_verbose),
         segment_folder() as folder,
         suppress(VirtualDeadlock),
         simulated_machine(plan.seed) as runner,
@@ -150,7 +150,7 @@ def _start_user(world, kind, workload):
 
 
 @contextmanager
-def _logging_to(failures, is_verbose):
+def logging_to(failures, is_verbose):
     """Add to ``failures`` every exception that is logged, which includes those of tasks that nobody awaits."""
 
     class Handler(logging.Handler):

@@ -93,7 +93,7 @@ def test_every_decoder_of_the_sources_is_fuzzed_or_named_here() -> None:
     reached = {
         "raftkit-core/src/raftkit_core/services/forwarding.py": "a forwarded body: refused as BadRequest, as api.*",
         "raftkit-core/src/raftkit_core/services/host.py": "only what it has just encoded",
-        "raftkit-core/src/raftkit_core/services/classes/leader_runs/held_calls.py": "only what it has just encoded",
+        "raftkit-core/src/raftkit_core/runtime/held_writes.py": "only what it has just encoded",
         "raftkit-core/src/raftkit_core/runtime/effect_entries.py": "an envelope, as entry.*",
         "raftkit-core/src/raftkit_core/storage/data_folder.py": "rejoin.file",
         "raftkit-core/src/raftkit_core/storage/lock.py": "the holder's own note, which only a message shows",

@@ -48,7 +48,9 @@ class _Inherited(NamedTuple):
 class SessionKeeper:
     """Session deadlines on the leader; does nothing on other nodes."""
 
-    def __init__(self, system: SystemMachine, leading: Leading) -> None:
+    def __init__(self, system: SystemMachine, leading: Leading, with_held_writes: Callable[[], set[int]] = set) -> None:
+        self._with_held_writes = with_held_writes
+        """Returns the sessions whose expiry would overtake their own writes."""
         self._system = system
         self._leading = leading
         self._leadership = 0
@@ -193,9 +195,11 @@ class SessionKeeper:
                 heappush(heap, (deadline, session_id))
             else:
                 due.append(session_id)
+        writing = self._with_held_writes() if due else ()
+        postponed = {each for each in due if each in writing and not self.is_evicted(each)}
         for session_id in due:
-            heappush(heap, (now, session_id))
-        return tuple(due)
+            heappush(heap, (now + 1.0 if session_id in postponed else now, session_id))
+        return tuple(each for each in due if each not in postponed)
 
     def _forget_expired(self) -> None:
         sessions = self._system.sessions

@@ -23,6 +23,7 @@ from raftkit_core.errors import (
     WaitTimeout,
 )
 from raftkit_core.replicated.schema import plain_call
+from raftkit_core.runtime.held_writes import JobCondition
 from raftkit_core.runtime.views import LeaderView
 from raftkit_core.runtime.write_limit import Quota
 from raftkit_core.services.forwarding import TRANSPORT_GRACE_SECONDS, Forwarder
@@ -108,8 +109,10 @@ class ServiceHost:
         core, logged = self._core, None
         await core.worker.wait_applied(index_of(core.engine.noop_log_id))
         while core.leading.is_ready and core.fatal is None:
+            leadership = LeadershipTerm(core, self._reads, self._writes)
+            leadership.condition = JobCondition(leader_id=leadership.condition.leader_id)
             try:
-                return await job(LeadershipTerm(core, self._reads, self._writes))
+                return await job(leadership)
             except RaftError as error:
                 logged = self._log_restart(name, error, logged)
             await asyncio.sleep(core.engine.config.heartbeat_interval)

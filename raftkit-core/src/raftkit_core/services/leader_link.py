@@ -14,6 +14,7 @@ from itertools import islice
 from raftkit_core.errors import ConfigError, NetworkError, RaftError, RPCTimeout, Unreachable
 from raftkit_core.network.interface import RaftNetwork
 from raftkit_core.runtime.views import PeersView
+from raftkit_core.services.forward_window import PROBE
 from raftkit_core.services.forwarding import TRANSPORT_GRACE_SECONDS
 from raftkit_core.services.host import ServiceHost
 from raftkit_core.types.ids import DEFAULT_GROUP, NodeId
@@ -22,8 +23,6 @@ from raftkit_core.types.soundness import CLOSED, LOSSY, SMALL_ONLY
 from raftkit_core.util.groups import current_group
 from raftkit_core.util.timeouts import until_set, within
 
-PROBE = "probe"
-"""No release has this operation, so every leader refuses it at once. That refusal is the wanted response."""
 LARGE_PROBE_BYTES = 10_000
 """More than a jumbo frame holds."""
 SMALL_SECONDS = 2.0

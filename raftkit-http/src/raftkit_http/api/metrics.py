@@ -14,6 +14,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.registry import Collector
 
 from raftkit_core.admin.status import NodeStatus
+from raftkit_core.runtime.overload import QueueCounts
 from raftkit_core.runtime.stats import BOUNDS, Durations, NodeStats
 from raftkit_core.types.metrics import METHOD_BOUNDS, MethodStats, NodeCounters
 
@@ -30,6 +31,7 @@ class Measured(NamedTuple):
     is_storage_stalled: bool
     watches: int
     sessions: int
+    queues: Mapping[str, QueueCounts] = {}
 
 
 class ApiMetrics:
@@ -266,6 +268,14 @@ class NodeCollector(Collector):
         yield gauge("storage_stalled", "1 while a log write takes too long.", measured.is_storage_stalled)
         yield gauge("watches", "Watches served by this node.", measured.watches)
         yield gauge("sessions", "Client sessions that are open, as this node has applied them.", measured.sessions)
+        about = "Requests that wait before they begin: `writes`, `forwarded` writes or `queries`."
+        waiting = GaugeMetricFamily("raftkit_overload_waiting", about, labels=["queue"])
+        refused = CounterMetricFamily("raftkit_overload_refused", "Requests that waited in vain.", labels=["queue"])
+        for queue, counts in measured.queues.items():
+            waiting.add_metric([queue], counts.waiting)
+            refused.add_metric([queue], counts.refused)
+        yield waiting
+        yield refused
         yield durations("storage_flush_seconds", "Durable writes of the log.", {(): figures.flush})
         yield durations("snapshot_seconds", "Building a snapshot.", {(): figures.snapshot})
         yield durations("read_index_seconds", "Confirming that a read is safe.", {(): figures.read_index})

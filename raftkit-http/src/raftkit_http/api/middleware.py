@@ -5,6 +5,7 @@
 
 A handler gets a :class:`Call` and returns a response. It need not catch errors or watch the time. An operation that
 changes the cluster's state is not interrupted if the client disconnects, and :meth:`ClientApi.close` waits for it.
+Only a request that still waits in the queue of an overloaded node is dropped then.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from aiohttp import web
 from raftkit_core import errors
 from raftkit_core.replicated.description import decode_large
 from raftkit_core.runtime.leader_contact import can_fail_over
+from raftkit_core.runtime.overload import caller_has_left
 from raftkit_core.types.ids import DEFAULT_GROUP
 from raftkit_core.types.kv import KV_MACHINE
 from raftkit_core.util.checkpoint import checkpoint
@@ -84,6 +86,8 @@ DEADLINE_GRACE_SECONDS = 1.0
 """Extra seconds after a request's deadline in which ``Raft`` may still return its own result or error. After that the
 handler is cancelled, and the client is told that its change may or may not have happened."""
 
+KEEP_ALIVE_PATHS = ("/keep-alive", "/keepalive")
+
 
 class ApiLimits(msgspec.Struct, frozen=True, kw_only=True):
     """Limits of a node for its clients, in seconds and counts."""
@@ -93,6 +97,7 @@ class ApiLimits(msgspec.Struct, frozen=True, kw_only=True):
     """The default timeout of admin routes. It is long because a learner may have to catch up first."""
     max_timeout: float = 300.0
     max_requests: int = 4096
+    """Keep-alives and admin requests are counted apart from the others, so that an overload does not refuse them."""
     max_waiting: int = 4096
     """Maximum number of requests that wait for a lock, or for a change of a lock's wait queue. They do not count
     towards ``max_requests``."""
@@ -200,6 +205,7 @@ class Call:
         self._budget_wait_seconds = min(api.limits.patience, self._half_time)
         # True if the handler already runs in a task from ``ClientApi.own``, which a disconnect does not cancel.
         self._owned = owned
+        self._range_began = 0.0
         self._held: list[tuple[ByteBudget, int]] = []
 
     @property
@@ -255,9 +261,14 @@ class Call:
         api, is_one_value = self.api, size <= self.raft.config.max_entry_bytes
         budget = api.returning if is_write else api.looking_up if is_one_value else api.reading
         if not budget.take_next(self.host, size):
-            await budget.wait(self.host, size, WAIT_SHARE * self.remaining)
+            needed = 1.5 * api._range_seconds if budget is api.reading else 0.0
+            await budget.wait(self.host, size, max(min(WAIT_SHARE * self.remaining, self.remaining - needed), 0.0))
+            if has_left(self.request)():
+                budget.release(self.host, size)
+                raise errors.Overloaded("the client has left while its request waited")
         self._held.append((budget, size))
         if budget is api.reading:
+            self._range_began = self.now()
             await checkpoint(1 / 2, line="ranges")  # many reads may be confirmed at the same moment
         self.require_response_budget()
 
@@ -278,6 +289,8 @@ class Call:
         """Release the bytes that the request has held in any budget."""
         while self._held:
             budget, size = self._held.pop()
+            if budget is self.api.reading:
+                self.api._range_seconds += (self.now() - self._range_began - self.api._range_seconds) / 8
             budget.release(self.host, size)
 
     async def change(self, operation: Coroutine[Any, Any, T]) -> T:
@@ -323,13 +336,16 @@ class Call:
         handler = asyncio.current_task(self.api.loop)
         assert handler is not None, "a handler runs in a task"
         self.api.changes.add(handler)
+        token = caller_has_left.set(has_left(self.request))
         try:
             return await operation()
         finally:
+            caller_has_left.reset(token)
             budget.release(self.host, size)
             self.api.changes.discard(handler)
 
     async def _releasing(self, operation: Callable[[], Coroutine[Any, Any, T]], size: int) -> T:
+        caller_has_left.set(has_left(self.request))  # this runs in a task of its own
         try:
             return await operation()
         finally:
@@ -371,6 +387,12 @@ class Call:
     @property
     def command_limit_bytes(self) -> int:
         return command_limit_bytes(self.raft)
+
+
+def has_left(request: web.Request) -> Callable[[], bool]:
+    """Return a function that says whether the client has closed its connection. It does not keep the request."""
+    transport = request.transport
+    return (lambda: True) if transport is None else transport.is_closing
 
 
 def command_limit_bytes(raft: Raft) -> int:
@@ -473,6 +495,9 @@ class ClientApi:
         self.watching = ByteBudget(self.limits.max_unsent_bytes // 2, "waiting to be read from watches")
         """The part of ``unsent`` that large events may take, so that slow watchers cannot cause refusals of reads."""
         self.requests = RunningRequests(self)
+        self._range_seconds = 0.0
+        """How long reads of ranges have lately taken. One that has to wait does not begin with less time left."""
+        self._urgent_requests = RunningRequests(self)
         self._waiting = 0
         self.changes: set[asyncio.Future[Any]] = set()
         """The tasks that :meth:`close` waits for."""
@@ -593,7 +618,8 @@ class ClientApi:
                 return await self._stream(route, call)
             if not route.any_host:
                 call.require_slot()
-            with self.admitted(count=route.role != "open" and not route.light), call.timeout():
+            is_counted = route.role != "open" and not route.light
+            with self._admitted(route.path, route.role, count=is_counted), call.timeout():
                 size = call.to_receive()
                 if size <= UNCOUNTED_BODY_BYTES:
                     return await route.handler(call)
@@ -669,6 +695,11 @@ class ClientApi:
         Raises: Stopped, Overloaded. In both cases the request has had no effect.
         """
         return self.requests if count else _UNCOUNTED
+
+    def _admitted(self, path: str, role: Role, *, count: bool) -> AbstractContextManager[None]:
+        if not count:
+            return _UNCOUNTED
+        return self._urgent_requests if role == "admin" or path.endswith(KEEP_ALIVE_PATHS) else self.requests
 
     @contextmanager
     def waiting(self, *, was_running: bool = False) -> Iterator[None]:

@@ -43,6 +43,8 @@ class Endpoints:
         """The term for which the leader was looked up. None after a node has failed: it must be looked up again."""
         self._failed: set[str] = set()
         self._answered: dict[str, float] = {}
+        self.last_change = ("", float("-inf"))
+        """The endpoint that has last acknowledged a change, and when."""
         self.has_connected = False
         """Whether any node has ever responded, which shows that the addresses are right."""
         self._order: list[str] | None = None
@@ -94,6 +96,13 @@ class Endpoints:
         if endpoint == self._leader:
             self._leader = None
         self._answered.pop(endpoint, None)
+
+    def timed_out(self, endpoint: str, seconds: float, now: float) -> None:
+        """Record a request without a result after ``seconds``. A node that has lately acknowledged other changes is
+        only busy, and writing through another node would add to its load."""
+        last, at = self.last_change
+        if last != endpoint or now - at > min(seconds / 2, WARM_SECONDS):
+            self.failed(endpoint)
 
     def refused(self, endpoint: str) -> None:
         """Record that ``endpoint`` responds but knows no leader. All other endpoints are now asked before it, even

@@ -144,6 +144,8 @@ class FifoSemaphore:
     def __init__(self, count: int) -> None:
         self._count = count
         self._free = count
+        self._is_overloaded = False
+        """Whether a call has waited in vain since the queue was last empty."""
         self._waiting: deque[asyncio.Future[bool]] = deque()
 
     def try_acquire(self) -> bool:
@@ -155,7 +157,8 @@ class FifoSemaphore:
 
     async def acquire(self, timeout: float) -> None:
         """Wait until fewer than ``count`` calls are running. The caller must call :meth:`release` afterwards. The wait
-        takes at most four fifths of ``timeout`` (seconds), so that time is left for the call itself.
+        takes at most four fifths of ``timeout`` (seconds), so that time is left for the call itself. In an overload
+        every call waits as long as it may, so then it may wait only half as long.
 
         Raises: QueueTimeout.
         """
@@ -164,7 +167,7 @@ class FifoSemaphore:
         loop = asyncio.get_running_loop()
         waiter: asyncio.Future[bool] = loop.create_future()
         self._waiting.append(waiter)
-        timer = loop.call_later(0.8 * timeout, _settle, waiter, False)
+        timer = loop.call_later((0.4 if self._is_overloaded else 0.8) * timeout, _settle, waiter, False)
         try:
             has_slot = await waiter
         except asyncio.CancelledError:
@@ -174,6 +177,7 @@ class FifoSemaphore:
         finally:
             timer.cancel()
         if not has_slot:
+            self._is_overloaded = bool(self._waiting)
             raise QueueTimeout(f"{self._count} calls of this client are under way already")
 
     def release(self) -> None:
@@ -182,6 +186,7 @@ class FifoSemaphore:
             if _settle(self._waiting.popleft(), True):
                 return
         self._free += 1
+        self._is_overloaded = False
 
 
 def _settle(waiter: asyncio.Future[bool], has_slot: bool) -> bool:

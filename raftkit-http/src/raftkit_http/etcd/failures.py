@@ -122,6 +122,8 @@ def _translate(error: BaseException, caller: Caller) -> tuple[Code, str]:
     for kind, code, message in _TRANSLATIONS:
         if isinstance(error, kind):
             return code, message or own_words
+    if isinstance(error, errors.Overloaded):
+        own_words = f"too many requests: {own_words}"
     # Clients ask another node after UNAVAILABLE, and do not assume that the request had no effect.
     if info.retryable or isinstance(error, errors.Fatal) or node_status_of(error) > 500:
         return Code.UNAVAILABLE, own_words

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from raftkit_core.admin.status import NodeStatus
 from raftkit_core.errors import Diverged, Fatal, NeedsRejoin, NoSpace, QuorumNotEnough, RaftError, Stopped, from_info
+from raftkit_core.node.server_access import queues_of
 from raftkit_core.types.soundness import flaws
 from raftkit_core.util.checkpoint import checkpoint
 from raftkit_http.api.envelope import failure, success
@@ -150,5 +151,7 @@ async def _measure(api: ClientApi) -> tuple[NodeStatus | None, Measured]:
     except (RaftError, TimeoutError):
         status = None
     raft = api.raft
-    own = Measured(raft.counters(), raft.stats(), raft.is_storage_stalled, len(api.watches), raft.session_count)
+    own = Measured(
+        raft.counters(), raft.stats(), raft.is_storage_stalled, len(api.watches), raft.session_count, queues_of(raft)
+    )
     return status, own

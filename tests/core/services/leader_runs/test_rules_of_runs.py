@@ -24,8 +24,8 @@ from raftkit_core.errors import (
     SessionFull,
     Stopped,
 )
+from raftkit_core.runtime import held_writes
 from raftkit_core.runtime.write_limit import Limit
-from raftkit_core.services.classes.leader_runs import held_calls
 from raftkit_core.services.classes.leader_runs.session_forecast import SessionForecast
 from raftkit_core.services.classes.leader_runs.slow_methods import QUICK_RUNS
 from raftkit_core.sessions.state import Limits
@@ -93,7 +93,7 @@ async def test_a_new_leader_holds_calls_until_it_has_applied_the_effects_of_the_
 
 @pytest.mark.parametrize("limit", ["count", "bytes"])
 async def test_held_calls_are_bounded_and_end_at_their_deadline(monkeypatch, limit):
-    monkeypatch.setattr(held_calls, "MAX_HELD", 10 if limit == "count" else 1000)
+    monkeypatch.setattr(held_writes, "MAX_HELD", 10 if limit == "count" else 1000)
     async with running(config=Config(max_uncommitted_bytes=10_500)) as (cluster, old):
         new = followers(cluster, old)[0]
         new._core.worker.hold_at(last_index(old) + 1)

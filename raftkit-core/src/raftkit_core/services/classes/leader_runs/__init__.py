@@ -1,7 +1,6 @@
 """Decides when the leader runs the commands of a class with ``run_on="leader"``.
 
 - ``runner`` runs each call, limits its time and size, and appends its effect.
-- ``held_calls`` is the bounded queue of the calls that wait to be run.
 - ``copy_keeper`` decides when the working copy is made and dropped.
 - ``slow_methods`` decides which methods need a thread.
 - ``session_forecast`` predicts whether a call's session will admit it.
@@ -12,9 +11,9 @@ It may import ``replicated``, and sees the loop through ``runtime/views.py``. Th
 
 A command that runs on the leader:
 
-1. ``held_calls.py:HeldCalls`` holds the call until ``copy_keeper.py:CopyKeeper`` has a working copy. That copy
-   (``replicated/leader/working_copy.py``) shares its containers with the committed state, and records what a command
-   changes.
+1. ``runtime/held_writes.py:HeldWrites`` holds the call until ``copy_keeper.py:CopyKeeper`` has a working copy. That
+   copy (``replicated/leader/working_copy.py``) shares its containers with the committed state, and records what a
+   command changes.
 2. ``session_forecast.py:SessionForecast.admits`` predicts whether the call's session will admit it.
 3. ``runner.py:LeaderRuns`` runs it, and appends its *effect* (the changes and the result) in the same loop step in
    which the working copy keeps it. The method gets a thread unless it is known to be quick. If it is slow after all, it

@@ -1,0 +1,91 @@
+"""Writes wait outside the log while the state machine is busy. The simulation of clients has the lasting overloads."""
+
+import asyncio
+from contextlib import asynccontextmanager
+
+import pytest
+
+from raftkit_core.errors import Overloaded, Stopped
+from raftkit_core.kv.memory import KvStateMachine
+from raftkit_core.testing.cluster import memory_cluster, outcome
+from raftkit_core.types.kv import Put
+from raftkit_core.types.session import SessionSerial
+
+pytestmark = pytest.mark.virtual_time
+
+
+class SlowKeys(KvStateMachine):
+    new_in = KvStateMachine.new_in
+
+    async def apply(self, batch):
+        await asyncio.sleep(len(batch.entries) / 20)
+        return super().apply(batch)
+
+
+@asynccontextmanager
+async def busy_leader():
+    """About eight seconds of work are held."""
+    async with memory_cluster(3, machine=SlowKeys) as cluster:
+        leader = await cluster.leader()
+        writes = []
+        for _ in range(240):
+            writes.append(asyncio.create_task(outcome(leader.kv_put("load", b"", timeout=60))))
+            await asyncio.sleep(1 / 80)
+        assert leader._core.queues.writes.waiting > 150
+        yield leader, asyncio.gather(*writes)
+    await asyncio.wait(writes)
+
+
+async def test_patient_writes_succeed_in_order_and_the_limit_ends():
+    async with busy_leader() as (leader, writes):
+        revisions = [each.revision for each in await writes]
+        assert revisions == sorted(revisions)
+        await asyncio.sleep(1)
+        assert not leader._core.backlog.is_limited
+        assert (leader._core.queues.writes.waiting, leader._core.queues.writes.refused) == (0, 0)
+
+
+async def test_an_impatient_write_is_refused_in_time_and_a_cancelled_one_is_dropped():
+    async with busy_leader() as (leader, _writes):
+        cancelled = asyncio.create_task(leader.kv_put("late", b"", timeout=60))
+        async with asyncio.timeout(2):
+            with pytest.raises(Overloaded, match="nothing was written"):
+                await leader.kv_put("late", b"", timeout=2)
+        cancelled.cancel()
+        await leader.kv_put("last", b"", timeout=60)
+        assert await leader.kv_get("late") is None
+        assert leader._core.queues.writes.refused == 1
+
+
+async def test_a_batch_stays_whole_while_sessions_pass_it():
+    async with busy_leader() as (leader, _writes):
+        batch = asyncio.create_task(leader.client_write_many([Put("k", b"")] * 60, timeout=60))
+        sessions = 0
+        while not batch.done():
+            async with leader.open_session():
+                sessions += 1
+        indexes = [each.log_id.index for each in batch.result()]
+        assert indexes == list(range(indexes[0], indexes[0] + 60))
+        assert sessions > 3
+
+
+async def test_a_conditional_write_of_the_application_waits_too():
+    async with busy_leader() as (leader, writes), leader.leadership() as term:
+        written = await term.write(Put("k", b""), timeout=60)
+        assert written.log_id.index > (await writes)[-1].revision
+
+
+async def test_a_session_does_not_expire_ahead_of_its_held_write():
+    async with busy_leader() as (leader, _writes):
+        session = await leader.open_session(ttl=2)
+        await session.abandon()
+        await leader.write(Put("k", b""), session=SessionSerial(session.ref, 1, 0), timeout=60)
+        await asyncio.sleep(2)
+        assert leader.session_count == 0
+
+
+async def test_held_writes_have_no_effect_after_a_shutdown():
+    async with busy_leader() as (leader, writes):
+        await leader.shutdown()
+        last = (await writes)[-1]
+        assert (type(last), last.outcome) == (Stopped, "not_applied")

@@ -1,0 +1,82 @@
+"""What single remote callers see of a busy cluster."""
+
+import asyncio
+from contextlib import AsyncExitStack, suppress
+
+import aiohttp
+import pytest
+from msgspec.structs import replace
+from simulated_machine import simulated_machine
+
+from raftkit_core.errors import Overloaded
+from raftkit_http import Client
+from raftkit_http.api import middleware
+from suites.client_simulation.cluster import spawn
+from suites.client_simulation.overload.bottlenecks import BOTTLENECKS, CAPACITY
+from suites.client_simulation.overload.run import started
+
+pytestmark = pytest.mark.slow
+
+
+def play(scene):
+    async def main():
+        async with AsyncExitStack() as stack:
+            cluster = await started(BOTTLENECKS["apply"], 0, stack)
+            BOTTLENECKS["apply"].narrow(cluster)
+            await scene(cluster, await stack.enter_async_context(aiohttp.ClientSession(cluster.leader.url)))
+
+    with simulated_machine(0) as runner:
+        runner.run(main())
+
+
+async def load(host, seconds):
+    """Begin patient writes that take ``seconds`` together."""
+    writes = []
+    for _ in range(seconds * CAPACITY):
+        writes.append(spawn(host.process, host.raft.kv_put("load/", b"", timeout=120)))
+        await asyncio.sleep(0.2 / CAPACITY)
+    return asyncio.gather(*writes)
+
+
+def test_a_forwarded_write_may_take_more_than_a_minute():
+    async def scene(cluster, http):
+        revisions = [each.revision for each in await (await load(cluster.members[2], 85))]
+        assert revisions == sorted(revisions)
+
+    play(scene)
+
+
+def test_a_write_leaves_the_queue_when_its_caller_closes_the_connection():
+    async def scene(cluster, http):
+        writes = await load(cluster.leader, 10)
+        with suppress(TimeoutError):
+            await http.put("/v1/kv/left?timeout_ms=60000", timeout=aiohttp.ClientTimeout(1))
+        async with Client([cluster.leader.url], timeout=60) as client:
+            with suppress(TimeoutError):
+                await asyncio.wait_for(client.kv_put("left", b""), 1)
+        assert (await http.put("/v1/kv/stayed?timeout_ms=60000")).status == 200
+        await writes
+        assert await cluster.leader.raft.kv_get("left") is None
+        assert 'raftkit_overload_refused_total{queue="writes"} 2.0' in await (await http.get("/metrics")).text()
+
+    play(scene)
+
+
+def test_waiting_writes_leave_room_for_keep_alives_and_admin_requests(monkeypatch):
+    limits = replace(middleware.ApiLimits(), max_requests=3)
+    monkeypatch.setattr(middleware, "ApiLimits", lambda **_: limits)
+
+    async def scene(cluster, http):
+        async with Client([cluster.leader.url], discover=False, lock_ttl=5) as client, client.lock("job"):
+            lease = await client.lease_grant(60)
+            writes = await load(cluster.leader, 20)
+            waiting = asyncio.gather(*(http.put("/v1/kv/k?timeout_ms=60000") for _ in range(3)))
+            await asyncio.sleep(0.1)
+            with pytest.raises(Overloaded, match="serves 3 requests"):
+                await client.kv_get("k", timeout=1)
+            await client.lease_keep_alive(lease)
+            await client.admin.set_priority("n3", 0)
+            assert not waiting.done()
+            await asyncio.gather(writes, waiting)
+
+    play(scene)
