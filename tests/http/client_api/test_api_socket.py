@@ -173,7 +173,7 @@ async def test_a_request_that_times_out_in_the_queue_changed_nothing(api_node: A
         for _ in range(6):
             number, ok, data = await receive(socket)
             answers[number] = ok or (data["code"], data["outcome"])
-        assert answers == dict.fromkeys(range(5), True) | {9: ("RPC_TIMEOUT", "not_applied")}
+        assert answers == dict.fromkeys(range(5), True) | {9: ("OVERLOADED", "not_applied")}
         assert "late" not in node.raft.data
 
 

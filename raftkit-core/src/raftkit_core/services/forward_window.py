@@ -51,7 +51,7 @@ class ForwardWindow:
         self._waiting = 0
         self._turn = asyncio.Lock()
         self._changed = asyncio.Event()
-        self._probes: set[asyncio.Task[None]] = set()
+        self._probes: dict[asyncio.Task[None], None] = {}
 
     @property
     def must_wait(self) -> bool:
@@ -119,8 +119,9 @@ class ForwardWindow:
     def _probe_if_due(self) -> None:
         if self._sent - max(self._probed, self._arrived) >= min(self._limit, FIRST_WINDOW_BYTES) / 4:
             self._probed = self._sent
-            self._probes.add(probe := asyncio.Task(self._probe(), name=f"probe {self._leader}"))
-            probe.add_done_callback(self._probes.discard)
+            probe = asyncio.Task(self._probe(), name=f"probe {self._leader}")
+            self._probes[probe] = None
+            probe.add_done_callback(self._probes.pop)
 
     async def _probe(self) -> None:
         position = self._sent
