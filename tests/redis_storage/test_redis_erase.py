@@ -320,3 +320,18 @@ def test_the_dry_run_of_a_migration_checks_the_server(replaced, start_redis, tmp
     assert "no-appendfsync-on-rewrite" in storage(*words, target)["error"]["message"]
     server.stop()
     assert storage(*words, target)["error"]["code"] == "STORAGE"
+
+
+def test_a_state_that_the_node_has_left_goes_once_that_is_certain(redis_server, store) -> None:
+    node = RedisNode(redis_server, store)
+    node.fill()
+    old = f"--storage={node.migrate('redis')}", f"--state-machine={node.machine}"
+    node.machine = node.storage.replace("redis:", "redis-kv:")
+    said = CliRunner().invoke(cli, ["storage", "erase", node.file(), *old, "--yes"]).output
+    assert "may use it" in said
+    assert "stop it, and repeat this" in said
+    node.check_data()
+    assert erased(node.file(), *old) == (["state_machine"], [])
+    assert node.keys() == []
+    with node.open() as raft:
+        assert raft.read(Get("a")).value == b"1"

@@ -1,7 +1,8 @@
 """Decides what ``raftkit storage erase`` deletes on a server, and deletes it.
 
 A state belongs to the log whose store id its membership records for the node. Different URLs prove nothing, because one
-server has many names.
+server has many names. A log keeps its id when it moves, so a state that the node has left still records it. Such a
+state is known by the newer one in the node's settings.
 
 A run must not make the next one delete more. Deleting a retired log destroys the proof that the node has moved. So if
 ``--storage`` names a log on a server, a state goes only while that log exists. And if the state is named alone, a
@@ -12,7 +13,7 @@ from __future__ import annotations
 
 import copy
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Literal, NoReturn
 
 from raftkit_cli.invocation.failures import CliError
@@ -26,9 +27,11 @@ from raftkit_core.state_machine.interface import RaftStateMachine
 from raftkit_core.storage.found import storage_of_command
 from raftkit_core.storage.interface import RaftLogStorage
 from raftkit_core.types.identity import StoreIdentity
+from raftkit_core.types.log_id import index_of
 
 Part = Literal["state_machine", "log"]
 
+_RUN_ONCE = "if the node has left it, let the node apply a write with its new settings, stop it, and repeat this"
 _NAME_THE_STATE = "if no node needs the state, name it with --state-machine, and leave out --storage"
 
 
@@ -78,6 +81,8 @@ class _State:
     location: str
     store_id: str | None = None
     refusal: RaftError | None = None
+    is_left: bool | None = False
+    """Whether the node has moved on to the state in its settings. None if that may be this one by another name."""
 
 
 async def plan_erase(request: Request) -> Plan:
@@ -87,6 +92,8 @@ async def plan_erase(request: Request) -> Plan:
     log = await _inspect_log(request.settings)
     others = await _other_logs(request, log)
     state = await _inspect_state(request.settings)
+    if state is not None and state.store_id is not None:
+        state = replace(state, is_left=await _has_left(request))
     deleted: dict[Part, str] = {}
     kept: dict[Part, Kept] = {}
     if state is not None:
@@ -129,8 +136,12 @@ def _why_state_stays(
 ) -> Kept | None:
     """Return None if the state is to be deleted. Raises: CliError; the state's ``refusal``."""
     for other in others:
-        if _may_use(request, other, state, log):
-            return Kept(state.location, f"the node uses it with its log at {other.url}")
+        if not _may_use(request, other, state, log):
+            continue
+        if state.is_left is None:
+            reason = f"the node may use it with its log at {other.url}: the state in its settings is not a newer one"
+            return Kept(state.location, reason, _RUN_ONCE)
+        return None if state.is_left else Kept(state.location, f"the node uses it with its log at {other.url}")
     if _belongs(request, state, log):
         return None
     if log.status == "copy":
@@ -205,6 +216,26 @@ async def _inspect_state(settings: NodeSettings) -> _State | None:
         return _State(location)
     node = membership.nodes.get(settings.node_id)
     return _State(location, None if node is None else node.store_id)
+
+
+async def _has_left(request: Request) -> bool | None:
+    """Whether the node's usual state is ahead of the named one, and has the same log. The usual one is read first, so
+    one state with two names is never ahead of itself."""
+    if request.settings.state_machine == request.usual.state_machine:
+        return False
+    found = []
+    for settings in (request.usual, request.settings):
+        try:
+            parts = adapters_of(settings, read_only=True)
+            if not parts.machine.durable:
+                return False
+            held = await applied_by(parts.machine, parts.context)
+        except RaftError:
+            return None
+        node = held.membership.membership.nodes.get(settings.node_id)
+        found.append((node and node.store_id, index_of(held.applied)))
+    (usual_log, usual_index), (named_log, named_index) = found
+    return (usual_log == named_log and usual_index > named_index) or None
 
 
 async def _other_logs(request: Request, log: _Log) -> list[_Log]:
