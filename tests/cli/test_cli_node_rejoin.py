@@ -16,7 +16,7 @@ from waiting import eventually
 
 from raftkit_cli.node import erase, set_aside
 from raftkit_core import Node
-from raftkit_core.errors import NeedsRejoin, Unreachable
+from raftkit_core.errors import ForwardToLeader, NeedsRejoin, Unreachable
 from raftkit_core.network.interface import RaftNetworkFactory
 from raftkit_core.services.damage import file_watch
 from raftkit_core.storage.data_folder import DataFolder, RestartToRejoin
@@ -295,3 +295,18 @@ async def test_the_folder_of_another_node_is_left_alone(raftkit, tmp_path):
             await DataFolder(cluster.folder("n2"), node_id).request_rejoin([], "a mistake", store_id)
             await asyncio.sleep(10 * file_watch.LOOK_SECONDS * other._core.engine.config.timeout_factor)
             assert not other.vitals().has_lost_log
+
+
+async def test_a_node_that_may_be_emptied_does_not_count_until_it_gives_that_up(raftkit, tmp_path):
+    async with on_ports(tmp_path) as cluster:
+        with DataFolder(cluster.folder("n2"), "n2").intending_to_rejoin():
+            error = await command(raftkit, *rejoin(cluster, "n3", "--yes", "--timeout", "1ms"), code=4)
+            assert error["message"].endswith("n2 may be emptied too")
+            error = await command(raftkit, *rejoin(cluster, "n2", "--yes"), code=10)
+            assert "another raftkit node rejoin" in error["message"]
+        assert not list(tmp_path.glob("*/rejoin*"))
+        await cluster.stop("n3")
+        await command(raftkit, *rejoin(cluster, "n3", "--yes"))
+        with pytest.raises(ForwardToLeader) as raised:
+            await (await cluster.start("n3")).kv_get("k", timeout=0.01)
+        assert "init" not in raised.value.hint

@@ -43,6 +43,7 @@ async def crashed_store(tmp_path: Path, options: SqliteOptions | None = None) ->
             await write(storage, LogBatch(vote=vote(term)))
             states.append(await storage.read_state())
             first = 3 * (term - 1)
+            shutil.copyfile(live / "n1.db.lock", tmp_path / "notes before the last sync")
             await write(storage, LogBatch(entries=entries(term, first, first + 3, b"x" * 3000)))
             states.append(await storage.read_state())
         return copy_store(live, tmp_path / "crashed"), states
@@ -216,6 +217,7 @@ async def test_any_sectors_missing_from_the_last_transaction_leave_the_state_bef
                 torn[begin:end] = bytes(end - begin) if case % 2 else older[begin - start : end - start]
         path = copy_store(crashed.parent, tmp_path / "torn")
         path.with_name("n1.db-wal").write_bytes(torn)
+        shutil.copyfile(tmp_path / "notes before the last sync", path.with_name("n1.db.lock"))
         assert await state_of(path) in (states[-2], states[-1]), case
 
 
@@ -249,10 +251,12 @@ async def test_remains_of_several_torn_transactions_are_no_damage(tmp_path: Path
             first = index_of(state.last_log_id) + 1
             await write(storage, LogBatch(vote=vote(state.vote.term + 1)))
             expected = await storage.read_state()
+            notes = live.joinpath("n1.db.lock").read_bytes()  # they change only after the sync
             torn_at = live.joinpath("n1.db-wal").stat().st_size
             await write(storage, LogBatch(entries=entries(9, first, first + pages, b"y" * 3900)))
             path = copy_store(live, tmp_path / "crashed")
         change(path.with_name("n1.db-wal"), torn_at + 1000, b"torn")
+        path.with_name("n1.db.lock").write_bytes(notes)
     assert await state_of(path) == expected
 
 

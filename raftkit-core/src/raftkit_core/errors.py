@@ -100,6 +100,15 @@ class Stopped(Fatal):
     code = "STOPPED"
 
 
+class CommitContradicted(Fatal, AssertionError):
+    """A leader's log differs from entries that this node knows to be committed, so other nodes have lost data."""
+
+    default_hint = (
+        "this node may have the only copy of committed entries, so keep its files, and do not let it rejoin; save its"
+        ' state with raftkit storage backup FILE, and see "Lost commits" under "Data corruption" in the manual'
+    )
+
+
 class ReplayDiffers(Fatal):
     """The code of a replicated class has changed, so that replaying the log would give an acknowledged command a
     different effect."""

@@ -227,7 +227,7 @@ class HighWaterMark:
 
 
 def witness_path(data_dir: Path, group: str) -> Path:
-    return data_dir / f"redis-{safe_name(group)}.witness"
+    return data_dir.resolve() / f"redis-{safe_name(group)}.witness"
 
 
 def safe_name(text: str) -> str:

@@ -31,6 +31,7 @@ from raftkit_core.types.log_id import index_of
 from raftkit_core.types.snapshot import SnapshotMeta
 from raftkit_core.util.digest import digest_of
 from raftkit_sqlite.database import Database
+from raftkit_sqlite.file_session import real_path
 from raftkit_sqlite.kv_gate import QueryGate
 from raftkit_sqlite.kv_rows import Rows
 from raftkit_sqlite.kv_session import KvSession, SqliteKvOptions, table_of
@@ -70,7 +71,7 @@ class SqliteKvStateMachine(KvMachineBase):
         """Raises: StorageLocked, IdentityError, StorageCorrupt, StorageError."""
         if self._opening is not None:
             raise StorageError(f"{self._path} is already open through this handle", subject=_SUBJECT, verb="open")
-        self._path = ((context.data_dir or Path()) / self._path).absolute()
+        self._path = real_path((context.data_dir or Path()) / self._path)
         self._opening = asyncio.Task(self._open(context), name=f"open {self._path}")
         self._closing = None
         try:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from zlib import crc32
 
 import msgspec
 
@@ -16,13 +17,18 @@ class WalNotes(msgspec.Struct, frozen=True, omit_defaults=True):
 
     ``wal``: confirmed writes are in the write-ahead log, so that file must exist. ``synced``: every transaction in it
     was synced before the next began, so that damage can be distinguished from an interrupted write. ``length``: the
-    file was at least this long. ``frames``: with deferred syncs, so many frames were synced.
+    file was at least this long. ``frames``: so many frames were synced. ``crc`` covers those two, so that a damaged
+    note refuses no store; releases up to 0.1.18 write none.
     """
 
     wal: bool = False
     synced: bool = False
     length: WalLength = WalLength()
     frames: SyncedFrames = SyncedFrames()
+    crc: int | None = None
+
+    def checksum(self) -> int:
+        return crc32(msgspec.json.encode((self.length, self.frames)))
 
 
 class FileLock(StoreLock):
@@ -42,6 +48,8 @@ class FileLock(StoreLock):
     def _read_notes(self) -> None:
         with suppress(msgspec.ValidationError):
             self._wal = msgspec.convert(self.notes, WalNotes)
+        if self._wal.crc is not None and self._wal.crc != self._wal.checksum():
+            self._wal = WalNotes(self._wal.wal, self._wal.synced)
 
     @property
     def expects_wal(self) -> bool:
@@ -88,6 +96,12 @@ class FileLock(StoreLock):
         a power loss leaves is harmless."""
         self._record(msgspec.structs.replace(self._wal, frames=frames), sync=False)
 
+    def expect_end(self, frames: SyncedFrames, length: WalLength) -> None:
+        """Both :meth:`expect_frames` and :meth:`expect_length`, with one write."""
+        self._record(WalNotes(self._wal.wal, self._wal.synced, length, frames), sync=False)
+
     def _record(self, notes: WalNotes, *, sync: bool) -> None:
+        if notes.wal:
+            notes = msgspec.structs.replace(notes, crc=notes.checksum())
         self._wal = notes
         self.save_notes(msgspec.to_builtins(notes), sync=sync)

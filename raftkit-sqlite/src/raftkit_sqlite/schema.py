@@ -27,7 +27,7 @@ SCRATCH_SUFFIX = ".new"
 
 SQLITE_MIN = (3, 37)
 """Needed for STRICT tables."""
-_DATABASE_MAGIC = b"SQLite format 3\0"
+DATABASE_MAGIC = b"SQLite format 3\0"
 SYNCHRONOUS = {"full": 2, "relaxed": 1}
 
 META_TABLE = """CREATE TABLE meta (
@@ -120,7 +120,7 @@ def check_header(path: Path, form: FileForm = LOG) -> bool:
                 path, subject="store", verb="open", what=f"{wal.name} exists, but the database itself does not"
             )
         return False
-    if len(header) < 100 or not header.startswith(_DATABASE_MAGIC):
+    if len(header) < 100 or not header.startswith(DATABASE_MAGIC):
         raise corrupt(path, subject="store", verb="open", what="it is not a SQLite database, or its header is damaged")
     application_id = int.from_bytes(header[68:72], "big")
     if application_id != form.application_id:

@@ -7,7 +7,8 @@ partly changed.
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing, suppress
 from itertools import chain
 from pathlib import Path
 
@@ -19,7 +20,8 @@ from raftkit_core.types.entry import Entry, indexes_of, payload_bytes
 from raftkit_core.types.identity import StoreIdentity
 from raftkit_core.types.log_id import LogId, index_of, next_index
 from raftkit_sqlite import schema
-from raftkit_sqlite.file_session import FileSession
+from raftkit_sqlite.database import connect_to_inspect
+from raftkit_sqlite.file_session import CHECKPOINT_BYTES, FileSession
 from raftkit_sqlite.options import SqliteOptions
 from raftkit_sqlite.records import Damaged, EntryRow, entry_of, rows_of
 from raftkit_sqlite.translate import corrupt, translate
@@ -68,6 +70,17 @@ class Session(FileSession):
         self._check_ends(connection, state)
         self.state = state
 
+    def _check_wal(self) -> None:
+        """A node needs its identity to rejoin after damage."""
+        try:
+            super()._check_wal()
+        except StorageError:
+            with suppress(StorageError, OSError, sqlite3.Error), closing(connect_to_inspect(self._path)) as rest:
+                store = self._meta(rest, schema.STORE_ROW, schema.store_decoder, subject="identity", start=0)
+                check_store_identity(store.identity, self._context, str(self._path))
+                self.identity = store.identity
+            raise
+
     def _check_owner(self, connection: sqlite3.Connection, store: schema.StoreRecord) -> None:
         """Refuse another node's store, or one of a newer format (clause L1). A file that was never used is assigned to
         this node."""
@@ -105,6 +118,14 @@ class Session(FileSession):
             )
         if expected[0] is not None and self._log_id_at(connection, last) != state.last_log_id:
             raise corrupt(self._path, subject="log", verb="open", what=f"entry {last} is not {state.last_log_id}")
+
+    def check(self, connection: sqlite3.Connection) -> Iterator[bool]:
+        """Yields after each step; other calls may run between the steps. Raises: StorageError."""
+        with self._guard.translating("read"):
+            yield from self._check_disk(connection)
+            self._meta(connection, schema.STORE_ROW, schema.store_decoder, subject="identity", start=0)
+            self._meta(connection, schema.VOTE_ROW, schema.vote_decoder, subject="vote", start=self._crc_start)
+            self._meta(connection, schema.BOUNDS_ROW, schema.bounds_decoder, subject="log", start=self._crc_start)
 
     def _log_id_at(self, connection: sqlite3.Connection, index: int) -> LogId:
         row = connection.execute(f"SELECT {_COLUMNS} FROM log WHERE idx = ?", (index,)).fetchone()
@@ -192,6 +213,7 @@ class Session(FileSession):
             connection, lambda: self._save_meta(connection, schema.STORE_ROW, record, start=0), subject="identity"
         )
         self.identity = identity
+        self._written_bytes += CHECKPOINT_BYTES  # the identity should survive the loss of the write-ahead log
 
     def _state_after(self, connection: sqlite3.Connection, batch: LogBatch) -> LogState:
         """The log's state after the batch. Raises if the entries would leave a hole, before anything is written."""

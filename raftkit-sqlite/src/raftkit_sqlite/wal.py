@@ -3,12 +3,13 @@
 SQLite replays a write-ahead log up to the first frame with a wrong checksum, and ignores the rest. That is right for a
 transaction that was interrupted by a power loss, but if an older frame is damaged, confirmed transactions are lost.
 Each transaction is synced before the next begins, so a wrong frame before a later transaction is damage. In the last
-transaction, damage and an interrupted write look the same.
+transaction, damage and an interrupted write look the same, so the number of synced frames is recorded outside of the
+log, as :class:`SyncedFrames`.
 
 A log that was cut short looks whole, so its length is recorded outside of it, as a :class:`WalLength`.
 
 If syncs are deferred, a power loss may tear any transaction after the last sync, and the node applies those again. Only
-the frames before that sync must be intact, so their number is recorded too, as :class:`SyncedFrames`.
+the frames before that sync must be intact.
 
 The format: https://sqlite.org/fileformat2.html#the_write_ahead_log
 """
@@ -17,13 +18,15 @@ from __future__ import annotations
 
 import os
 import struct
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from contextlib import suppress
 from itertools import count, islice
 from pathlib import Path
 from typing import BinaryIO, TypeAlias
 
 import msgspec
+
+from raftkit_core.util.durable_files import drop_cache, read_at
 
 Sums: TypeAlias = tuple[int, int]
 
@@ -35,6 +38,7 @@ _FRAME_HEADER_BYTES = 24
 _WAL_MAGIC = 0x377F0682  # its lowest bit: checksums are over big-endian words
 _MASK = 0xFFFFFFFF
 _SECTOR_BYTES = 512
+_PAGE_BYTES_MAX = 65536
 
 
 class WalLength(msgspec.Struct, frozen=True):
@@ -60,6 +64,35 @@ class SyncedFrames(msgspec.Struct, frozen=True):
 
     count: int = 0
     salts: str = ""
+
+
+def committed_end(descriptor: int, known: SyncedFrames) -> tuple[SyncedFrames, WalLength]:
+    """Find the end of the last transaction, which SQLite does not tell. It reads only the frames after the ``known``
+    ones. The log must have been empty when its writer began. Raises: OSError."""
+    header = read_at(descriptor, _WAL_HEADER_BYTES, 0)
+    if len(header) < _WAL_HEADER_BYTES:
+        return SyncedFrames(), WalLength()
+    salts = header[16:24]
+    frame_bytes = _FRAME_HEADER_BYTES + min(int.from_bytes(header[8:12]), _PAGE_BYTES_MAX)
+    committed = seen = known.count if known.salts == salts.hex() else 0
+    step = 4
+    while True:
+        frames = read_at(descriptor, (step - 1) * frame_bytes + 16, _WAL_HEADER_BYTES + seen * frame_bytes)
+        for start in range(0, step * frame_bytes, frame_bytes):
+            if frames[start + 8 : start + 16] != salts:
+                size = _WAL_HEADER_BYTES + committed * frame_bytes
+                return SyncedFrames(committed, salts.hex()), WalLength(size, salts.hex())
+            seen += 1
+            if frames[start + 4 : start + 8] != b"\0\0\0\0":
+                committed = seen
+        step = min(4 * step, 256)
+
+
+def checked_frames(path: Path) -> Generator[bytes, None, None]:
+    """Yield the intact frames, as the disk has them. Raises: OSError."""
+    with path.open("rb") as file:
+        drop_cache(file.fileno())
+        yield from _intact_frames(file, file.read(_WAL_HEADER_BYTES))
 
 
 def has_commit(path: Path) -> bool:

@@ -15,6 +15,7 @@ from raftkit_core.engine.commands import (
 )
 from raftkit_core.engine.engine import Engine
 from raftkit_core.engine.membership_state import MembershipState
+from raftkit_core.errors import CommitContradicted
 from raftkit_core.testing.builders import (
     engine_with,
     entry,
@@ -119,7 +120,7 @@ def test_a_prev_at_or_below_committed_never_conflicts_even_if_it_is_purged() -> 
 @pytest.mark.claim("api-defensive-7")
 def test_a_leader_that_contradicts_a_committed_entry_stops_the_node() -> None:
     engine = following()
-    with pytest.raises(AssertionError, match="contradicts committed"):
+    with pytest.raises(CommitContradicted, match=r"contradicts committed.*only copy"):
         append(engine, log_id(3, "n3", 2))
 
 

@@ -8,7 +8,7 @@ from snapshot_checks import DONE, installed, receive
 
 from raftkit_core.engine.commands import DeleteConflictLog, InstallSnapshot, PurgeLog, Respond, SaveVote, SendPreVote
 from raftkit_core.engine.membership_state import MembershipState
-from raftkit_core.errors import PeerBusy, StorageCorrupt
+from raftkit_core.errors import CommitContradicted, PeerBusy, StorageCorrupt
 from raftkit_core.testing.builders import entry, flush, log_id, membership, snapshot_meta, store_of, stored, vote
 from raftkit_core.types.messages import (
     AppendEntriesRequest,
@@ -123,7 +123,7 @@ def test_a_snapshot_below_committed_is_vouched_for_only_when_the_log_up_to_it_is
 def test_a_snapshot_that_contradicts_a_committed_entry_stops_the_node() -> None:
     """Neither the committed entry nor the snapshot is overwritten."""
     engine = following()
-    with pytest.raises(AssertionError, match="contradicts committed"):
+    with pytest.raises(CommitContradicted, match=r"contradicts committed.*only copy"):
         receive(engine, snapshot_meta(log_id(3, "n3", 2), THREE))
 
 

@@ -56,11 +56,11 @@ def calls_of(monkeypatch, owner, name):
     return calls
 
 
-def test_a_batch_is_one_write_and_one_sync_in_a_file_that_does_not_grow(log, tmp_path, monkeypatch):
+def test_a_batch_is_one_write_one_sync_and_a_note_in_a_file_that_does_not_grow(log, tmp_path, monkeypatch):
     append(log, 0, 1)
     before, calls = sizes(tmp_path), [calls_of(monkeypatch, os, name) for name in ("pwrite", "fdatasync", "fsync")]
     log.write(LogBatch(vote(2), None, log_id(1, 0), entries(2, 1, 5), log_id(2, 1)))
-    assert (len(calls[0]), len(calls[1] + calls[2]), sizes(tmp_path)) == (1, 1, before)
+    assert (len(calls[0]), len(calls[1] + calls[2]), sizes(tmp_path)) == (2, 1, before)
 
 
 @pytest.mark.slow

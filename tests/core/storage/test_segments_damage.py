@@ -4,6 +4,7 @@ By default one bit of every 37th byte is flipped; ``RAFTKIT_EVERY_BIT=1`` flips 
 """
 
 import errno
+import json
 import os
 import shutil
 from collections import Counter
@@ -27,6 +28,7 @@ def _small(monkeypatch):
 def judge(folder, is_closed, damages):
     """Try each damage on a new copy of the sample. ``damages`` yields a path, its new content and a description."""
     model, outcomes = write_sample(folder, is_closed=is_closed), Counter()
+    (folder / "log/manifest.lock").write_bytes(b"")  # a power cut may take the note of the synced end
     sound = files_in(folder)
     stored = {path: content for path, content in sound.items() if path.suffix == ".seg" or path.name == "manifest"}
     for path, content, where in damages(stored):
@@ -145,3 +147,13 @@ def test_a_torn_record_is_blanked_again_after_the_sync_of_its_blanking_has_faile
     log.open()
     log.close()
     assert "an incomplete record" in log.dropped
+
+
+@pytest.mark.parametrize("change", [{"synced": 10**6}, {"synced": "x"}, {"synced": None, "crc": None}])
+def test_a_damaged_note_refuses_no_store(tmp_path, change):
+    model = write_sample(tmp_path, is_closed=False)
+    lock = tmp_path / "log/manifest.lock"
+    notes = json.loads(lock.read_bytes())
+    assert notes["synced"] > 0
+    lock.write_text(json.dumps(notes | change))
+    assert held_in(tmp_path) == model

@@ -67,6 +67,10 @@ MESSAGES = {
         ("raftkit_cli/node/set_aside.py", "held by *node *"),
         ("raftkit_core/storage/lock.py", "node {}, process *"),
     ],
+    "node rejoin runs on another node too": [
+        ("raftkit_cli/node/peers.py", "may be emptied too"),
+        ("raftkit_core/services/autopilot/driver.py", "* may be emptied too"),
+    ],
     "the target of a dry run is empty": [
         ("raftkit_core/offline/store.py", "there is no store of "),
         ("raftkit_core/offline/store.py", " is no database: "),

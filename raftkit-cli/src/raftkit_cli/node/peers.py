@@ -90,6 +90,9 @@ class Peers:
         leaders = [each for each in _responses(answer) if each.leader == each.node_id and each.refusal is None]
         if leaders and answer.is_autopilot_on is None:
             return CliError("LEVEL_TOO_LOW", message, hint=by_hand)
+        # parsed message: made in raftkit_core/services/autopilot/driver.py
+        if message.endswith("may be emptied too"):
+            return CliError("NO_QUORUM", message, hint="replace one node at a time, and wait until it votes again")
         hint = "start or repair the other nodes"
         if not others:
             errors = (f"; {at}: {each.message}" for at, each in answer.outcomes.items() if isinstance(each, RaftError))

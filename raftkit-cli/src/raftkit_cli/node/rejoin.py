@@ -7,7 +7,7 @@ from typing import Any
 
 from raftkit_cli.invocation.options import Invocation
 from raftkit_cli.node.offline import run
-from raftkit_cli.node.set_aside import Plan, State, carry_out, plan_rejoin
+from raftkit_cli.node.set_aside import Plan, State, confirm_and_carry_out, plan_rejoin
 from raftkit_cli.node.settings import NodeSettings
 
 
@@ -29,9 +29,7 @@ def replace_data(invocation: Invocation, settings: NodeSettings, *, dry_run: boo
         if plan.is_running:
             out.note(f"{node_id} runs: it will transfer its leadership if it leads, and restart")
         invocation.confirm(f"Replace the data of {node_id}?")
-        if not invocation.yes:  # the quorum may have been lost while the question was open
-            plan = run(plan_rejoin(settings, endpoints, invocation.timeout_s))
-        state = run(carry_out(plan, settings, out.warn))
+        plan, state = run(confirm_and_carry_out(settings, endpoints, invocation.timeout_s, out.warn))
     by_itself = plan.is_autopilot_on and bool(settings.join)
     next_step = (
         f"raftkit autopilot show --wait 2m --node {node_id}" if by_itself else f"raftkit member rejoin {node_id}"

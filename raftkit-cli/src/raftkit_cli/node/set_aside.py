@@ -11,7 +11,7 @@ import copy
 import os
 import re
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal
@@ -201,18 +201,32 @@ async def _known_peers(settings: NodeSettings, store: _Store) -> list[str]:
 # --- the work ---------------------------------------------------------------------------------------------------------
 
 
-async def carry_out(plan: Plan, settings: NodeSettings, warn: Callable[[str], None]) -> State:
-    """Return the node's state afterwards. Raises: CliError, RaftError, OSError."""
+async def confirm_and_carry_out(
+    settings: NodeSettings, endpoints: Sequence[str], patience_s: float, warn: Callable[[str], None]
+) -> tuple[Plan, State]:
+    """Plan again, because only a confirmation that follows the node's intention is binding. Return the plan, and the
+    node's state afterwards. Raises: CliError, RaftError, OSError."""
+    folder = _folder_of(settings)
+    with ExitStack() as stack:
+        stack.callback(_remove_if_empty, _create_folder(settings.data_dir, warn))
+        try:
+            stack.enter_context(folder.intending_to_rejoin())
+        except StorageLocked as error:
+            message = f"nothing was changed: another raftkit node rejoin concerns {settings.node_id} right now"
+            raise CliError("STORAGE_LOCKED", message, hint="let it end, and then see: raftkit status") from error
+        plan = await plan_rejoin(settings, endpoints, patience_s)
+        return plan, await _carry_out(plan, settings, folder)
+
+
+async def _carry_out(plan: Plan, settings: NodeSettings, folder: DataFolder) -> State:
     if plan.is_done:
         return "running" if plan.is_running else "stopped"
-    folder = _folder_of(settings)
-    created = _create_folder(settings.data_dir, warn)
     if (earlier := _rejoin_in(folder)) is None or earlier.is_moved:
         await folder.request_rejoin(plan.places.inside, REASON, plan.store_id)
     # A supervisor may have started the node since the plan. Any later start moves the data before it opens it.
     if plan.is_running or (await _read_store(settings, reads_entries=False)).lock is not None:
         if not plan.places.is_on_server and not plan.places.outside:
-            return await _await_restart(settings, folder, created)
+            return await _await_restart(settings, folder)
         raise CliError(
             "STORAGE_LOCKED", f"{settings.node_id} has been started meanwhile", hint="stop it, and repeat this"
         )
@@ -237,7 +251,13 @@ def _create_folder(data_dir: Path, warn: Callable[[str], None]) -> list[Path]:
     return created
 
 
-async def _await_restart(settings: NodeSettings, folder: DataFolder, created: list[Path]) -> State:
+def _remove_if_empty(folders: list[Path]) -> None:
+    with suppress(OSError):
+        for path in folders:
+            path.rmdir()
+
+
+async def _await_restart(settings: NodeSettings, folder: DataFolder) -> State:
     """This does not look at the lock of the log meanwhile, because that could keep the node from taking it."""
     now = asyncio.get_running_loop().time
     seconds = RESTART_SECONDS + RESTART_TIMEOUTS * settings.config.election_timeout_max_ms / 1000
@@ -258,9 +278,6 @@ async def _await_restart(settings: NodeSettings, folder: DataFolder, created: li
             return "stopped"
     if not await folder.cancel_rejoin():  # at a later start, the leader's confirmation would be outdated
         return "starting"
-    with suppress(OSError):
-        for path in created:
-            path.rmdir()
     raise CliError(
         "TIMEOUT",
         f"nothing was changed: {settings.node_id} runs, but has not noticed the request within {seconds:.0f} s",

@@ -494,6 +494,8 @@ def next_step(cluster: ClusterStatus) -> str | None:
             "stop the nodes of the cluster that should not exist, save what was written to it, start them with empty"
             ' folders, then: raftkit member rejoin NODE; see "Split brain" in the manual'
         )
+    if back := [status.id for status in cluster.reachable if status.vitals.has_log_again]:
+        return f"restart {back[0]}, and leave its files where they are"
     if lost := [status.id for status in cluster.reachable if status.vitals.has_lost_log]:
         return lost_log_advice(lost[0], {member.id for member in cluster.members if member.voter} <= set(lost))
     if state == "no quorum" and _is_outdated(cluster):

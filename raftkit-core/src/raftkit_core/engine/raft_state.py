@@ -13,6 +13,7 @@ from raftkit_core.engine.log_id_list import LogIdList
 from raftkit_core.engine.log_sizes import LogSizes
 from raftkit_core.engine.log_times import LogTimes
 from raftkit_core.engine.membership_state import MembershipState
+from raftkit_core.errors import CommitContradicted
 from raftkit_core.types.log_id import LogId, index_of
 from raftkit_core.types.metrics import ServerState
 from raftkit_core.types.snapshot import SnapshotMeta
@@ -112,7 +113,8 @@ class RaftState:
         if committed is not None and log_id.index <= committed.index:
             known = self.log.get(log_id.index)
             # If a log id contradicts a committed entry, some node has lost data. Stop instead of overwriting the entry.
-            assert known is None or known == log_id, f"{log_id} contradicts committed {known}"
+            if known is not None and known != log_id:
+                raise CommitContradicted(f"{log_id} contradicts committed {known}, of which this may be the only copy")
             return True
         return self.log.get(log_id.index) == log_id
 

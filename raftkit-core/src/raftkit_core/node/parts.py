@@ -43,6 +43,7 @@ from raftkit_core.state_machine.interface import RaftStateMachine
 from raftkit_core.storage.data_folder import DataFolder, Rejoin
 from raftkit_core.storage.interface import RaftLogStorage, RaftSnapshotStorage
 from raftkit_core.storage.memory import MemoryLogStorage
+from raftkit_core.storage.places import real_path
 from raftkit_core.storage.read_back import CheckedHandle
 from raftkit_core.storage.receipts import ReceiptFile
 from raftkit_core.system.levels import ClusterLevels, check_stored_levels
@@ -99,6 +100,7 @@ class Adapters:
         if self.owns_network:
             shared_networks().use(self.network, self)
             closing(lambda: shared_networks().leave(self.network, self))
+        self.folder.note_configured([self.storage, self.snapshots, self.machine])
         self.rejoin = await self.folder.set_aside()
         handle = CheckedHandle(self.storage, context)
         closing(handle.close)
@@ -247,7 +249,7 @@ async def assemble(
     if data_dir is not None and not isinstance(storage, MemoryLogStorage):  # no other process replays such a log
         replay_check = ReplayCheck(
             identity.node_id,
-            ReceiptFile(data_dir, lambda: live_identity.current),
+            ReceiptFile(real_path(data_dir), lambda: live_identity.current),
             machine,
             accepted=config.accept_replay,
             last_index=index_of((await storage.read_state()).last_log_id),

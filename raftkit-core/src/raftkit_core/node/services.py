@@ -29,6 +29,7 @@ from raftkit_core.services.classes.leader_runs.type_recording import TypeRecordi
 from raftkit_core.services.classes.reads import ClassReads
 from raftkit_core.services.client_address import ClientAddress
 from raftkit_core.services.damage.file_watch import FileWatch
+from raftkit_core.services.damage.quorum_check import QuorumCheck
 from raftkit_core.services.damage.repair import Repair
 from raftkit_core.services.divergence.comparison import Comparison
 from raftkit_core.services.divergence.confirmation import Confirmation
@@ -105,6 +106,7 @@ def build_services(
     writes = Writes(core, machine, envelopes, forwarder, reads)
     host = ServiceHost(core, jobs, forwarder, reads, writes)
 
+    core.contact.use_identity(lambda: bool(identity.current.needs_rejoin))
     peer.on_forward = forwarder.serve
     peer.on_read_index = reads.serve_read_index
     host.run(peer.skips.run, "skips")
@@ -123,14 +125,29 @@ def build_services(
     ClientAddress(host, core, network)
     announcer = Announcer(host, core, identity, network, join, events, peer)
     rejoiner = adapters.rejoiner(core.config, join.seeds)
-    FileWatch(host, core, identity, adapters.folder, adapters.snapshots, repair, rejoiner, lambda: announcer.joining)
+    files = FileWatch(
+        host, core, identity, adapters.folder, adapters.snapshots, repair, rejoiner, lambda: announcer.joining
+    )
     view = NodeView(core, identity, announcer)
     members = MembershipChanges(host, core, identity, peer, network, view.wait)
     comparison = Comparison(host, core, identity, member, members)
     TypeRecording(host, core, levels, members, raising, events)
     confirmation = Confirmation(core, comparison.ask)
     health = HealthTracker(core, core.runner.snapshot_progress, comparison.finding)
-    autopilot = Autopilot(host, core, identity, network, events, peer, reads, raising, members, health, announcer)
+    autopilot = Autopilot(
+        host,
+        core,
+        identity,
+        network,
+        events,
+        peer,
+        reads,
+        raising,
+        members,
+        health,
+        announcer,
+        QuorumCheck(host, core, files),
+    )
     Priorities(host, core, members, join.tags)
     LeaderPreference(host, core, members, health, levels, autopilot.leaving, events)
     status = StatusService(

@@ -11,7 +11,8 @@ from raftkit_core.engine.engine import Engine
 from raftkit_core.errors import StorageError
 from raftkit_core.runtime.log_writer import LogWriter
 from raftkit_core.runtime.state_machine_worker import StateMachineWorker
-from raftkit_core.types.soundness import LOG, SNAPSHOT
+from raftkit_core.storage.guard import damage_behind
+from raftkit_core.types.soundness import LOG, SNAPSHOT, STATE_MACHINE
 
 
 class FileFaults:
@@ -36,6 +37,11 @@ class FileFaults:
         """Whether the node has stopped using its log. The engine learns that in the next iteration."""
         self.failed_write: StorageError | None = None
         """The error that has made it do so, if any."""
+        self.has_log_again = False
+        """Whether the files whose loss has made it withdraw are back."""
+        self.failed_apply: BaseException | None = None
+        """The damage that has ended the state machine's work, while the node asks whether it may rejoin."""
+        self.may_rejoin = False
 
     def use_repairs(self, found: Callable[[str, StorageError], None], lacks_log_file: Callable[[], bool]) -> None:
         """``found(part, error)`` starts a repair. ``lacks_log_file()`` blocks, and is called only after an error."""
@@ -44,6 +50,21 @@ class FileFaults:
 
     def snapshot_is_unreadable(self, error: StorageError) -> None:
         self._found(SNAPSHOT, error)
+
+    def machine_has_raised(self, error: BaseException) -> bool:
+        """Give the node a flaw if ``error`` shows damage in the data of its state machine. Return whether it does."""
+        if (damage := damage_behind(error)) is None or not self._worker.machine.durable:
+            return False
+        self._found(damage.subject if damage.subject in (LOG, SNAPSHOT) else STATE_MACHINE, damage)
+        return True
+
+    def worker_failed(self, error: BaseException) -> None:
+        """Stop the node. After damage it first tries to rejoin, because its next start may not meet that damage."""
+        if self.may_rejoin and self.machine_has_raised(error):
+            self.failed_apply = error
+            self.withdraw()
+        else:
+            self._fail(error)
 
     def repairs_entries(self, index: int, error: StorageError) -> bool:
         """Start a repair of the entries from ``index`` on. Returns False if they are not applied yet: the state lacks

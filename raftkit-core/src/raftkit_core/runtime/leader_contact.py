@@ -8,11 +8,12 @@ check. Nothing here changes the engine's state.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from contextvars import ContextVar
 
 from raftkit_core.clock import Clock
 from raftkit_core.engine.engine import Engine
-from raftkit_core.errors import QuorumNotEnough
+from raftkit_core.errors import ForwardToLeader, QuorumNotEnough
 from raftkit_core.runtime.catch_up import CatchUp
 
 WATCH_TIMEOUTS = 5
@@ -32,8 +33,20 @@ class LeaderContact:
         self._heard_at = self._woken_at = clock.monotonic()
         self.catch_up = CatchUp(engine, self._heard_at)
         self._has_heard = False
+        self._was_emptied: Callable[[], bool] = lambda: False
         self.call_failed = asyncio.Event()
         """Set when a call to the leader has got no response."""
+
+    def use_identity(self, was_emptied: Callable[[], bool]) -> None:
+        self._was_emptied = was_emptied
+
+    def no_cluster(self) -> ForwardToLeader:
+        """The error of a node without a membership."""
+        node_id = self._engine.config.id
+        hint = "see raftkit status; bootstrap a new cluster with raftkit cluster init, or initialize()"
+        if self._was_emptied():
+            hint = f"its data was replaced, so ask another node, and let it rejoin: raftkit member rejoin {node_id}"
+        return ForwardToLeader(f"{node_id} belongs to no cluster yet", hint=hint)
 
     def tick(self, now: float) -> bool:
         """Record whether this node is in contact with a leader, and return whether to wake the waiting callers.

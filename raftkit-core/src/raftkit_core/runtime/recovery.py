@@ -26,7 +26,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
+from os.path import realpath
 
+from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
 from raftkit_core.engine.log_id_list import LogIdList
@@ -37,6 +39,7 @@ from raftkit_core.engine.raft_state import RaftState
 from raftkit_core.errors import StorageCorrupt, StorageError, StoreLostWrites, rejoin_hint
 from raftkit_core.runtime.log_writer import read_stored
 from raftkit_core.runtime.state_machine_worker import APPLY_ENTRIES, StateMachineWorker
+from raftkit_core.state_machine.interface import RaftStateMachine
 from raftkit_core.storage.interface import LogBatch, LogState, RaftLogStorage, RaftSnapshotStorage
 from raftkit_core.types.entry import MEMBERSHIP, Entry, decode_membership, entries_of, payload_bytes
 from raftkit_core.types.identity import StoreIdentity
@@ -251,7 +254,8 @@ async def recover(
             f" {state}: a snapshot or the state machine's data was lost",
             hint=rejoin_hint(node_id),
         )
-        lost.is_damage = snapshot is None and identity.has_snapshot_in == snapshot_place(snapshots)
+        was_there = _is_same_place(identity.has_snapshot_in, state_place(worker.machine, snapshots))
+        lost.is_damage = was_there and (snapshot is None or worker.machine.durable)
         raise lost
     committed = max_log_id(log.committed, applied)
     if index_of(committed) > index_of(log.last_log_id):
@@ -304,9 +308,16 @@ async def recover(
     )
 
 
-def snapshot_place(snapshots: RaftSnapshotStorage) -> str:
-    """The value for ``StoreIdentity.has_snapshot_in``."""
-    return str(snapshots.local_folder() or "")
+def state_place(machine: RaftStateMachine, snapshots: RaftSnapshotStorage) -> str | UnsetType:
+    """The value for ``StoreIdentity.has_snapshot_in``: where the state is that replaces the purged entries."""
+    if not machine.durable:
+        return str(snapshots.local_folder() or "")
+    folder = machine.local_folder()
+    return UNSET if folder is None else str(min(machine.local_files(), default=folder))
+
+
+def _is_same_place(recorded: str | UnsetType, place: str | UnsetType) -> bool:
+    return isinstance(recorded, str) and isinstance(place, str) and realpath(recorded) == realpath(place)
 
 
 async def _restore_machine(worker: StateMachineWorker, snapshot: SnapshotMeta | None) -> None:

@@ -99,6 +99,8 @@ class SnapshotBuilder:
         self._retry = retry
         self.error: str | None = None
         """Why the last build failed. It quotes no exception of the state machine, whose text may contain data."""
+        self.reports_damage: Callable[[BaseException], bool] = lambda error: False
+        """Returns True if the node goes on with a flaw after this error."""
         self.failures = 0
         self._pause: asyncio.TimerHandle | None = None
         self._pause_seconds = BUILD_RETRY_SECONDS
@@ -181,7 +183,7 @@ class SnapshotBuilder:
         self._pause_seconds = BUILD_RETRY_SECONDS
 
     def _build_failed(self, error: BaseException) -> None:
-        if isinstance(error, StorageCorrupt) or not isinstance(error, Exception):
+        if (isinstance(error, StorageCorrupt) and not self.reports_damage(error)) or not isinstance(error, Exception):
             self._failed(error)
             return
         is_of_storage = isinstance(error, StorageError)

@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import os
 import shutil
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from itertools import count
 from pathlib import Path
 
@@ -19,7 +19,8 @@ import msgspec
 from raftkit_core.errors import NeedsRejoin, StorageError
 from raftkit_core.storage.file_snapshots import CURRENT, FileSnapshotStorage, in_thread
 from raftkit_core.storage.guard import StoreGuard, malformed_error
-from raftkit_core.storage.lock import LOCK_SUFFIX, StoreLock, is_replaced
+from raftkit_core.storage.lock import LOCK_SUFFIX, StoreLock, is_copy, is_held, is_replaced
+from raftkit_core.storage.places import Place
 from raftkit_core.storage.receipts import RECEIPTS_FILE, file_of_group
 from raftkit_core.storage.segments.files import give_to_folder_owner
 from raftkit_core.storage.segments.log_storage import SegmentLogStorage
@@ -30,6 +31,7 @@ from raftkit_core.types.units import human_bytes
 from raftkit_core.util.durable_files import make_durable_folder, sync_folder, write_durably
 
 REJOIN_FILE = "rejoining"
+INTENTION_FILE = "rejoin-intention"
 BOOTSTRAP_MARKER = "bootstrap-store-id"
 _COMPANIONS = ("", LOCK_SUFFIX, "-wal", "-shm", "-journal")
 """Suffixes of the files that belong to a listed one."""
@@ -67,31 +69,58 @@ class DataFolder:
     """The data folder of one node; ``path`` is None if it has none. Methods that are not async block."""
 
     def __init__(self, path: Path | None, node_id: NodeId, group: str = DEFAULT_GROUP) -> None:
-        self.path = path
+        self._configured = [] if path is None else [Place(path)]
+        self.path = self._configured[0].real if self._configured else None
+        self.last_redirection: str | None = None
+        """What the last :meth:`look` has found."""
         self._node_id = node_id
         self._group = group
         self._name = file_of_group(REJOIN_FILE, group)
-        self._folders: dict[int, Path] = {}
+        self._folders: dict[int, Place] = {}
         self._guard = StoreGuard(path or "", subject="data folder")
 
     # --- files that vanish --------------------------------------------------------------------------------------------
+
+    def note_configured(self, adapters: Sequence[UsesDisk]) -> None:
+        """Note where the paths of ``adapters`` lead, before they are opened and resolve them."""
+        root = self._configured[0].configured if self._configured else Path()
+        for adapter in adapters:
+            with suppress(Exception):  # a plugin need not know its folder yet
+                if (folder := adapter.local_folder()) is not None:
+                    self._configured.append(Place((root / folder).absolute()))
 
     def watch(self, adapters: Sequence[UsesDisk]) -> bool:
         """Note the folders of the opened ``adapters``, and return whether there is anything to watch. A folder that
         does not exist now cannot vanish: a plugin may create its own later, or never."""
         folders = ((adapter, adapter.local_folder()) for adapter in adapters)
-        self._folders = {id(adapter): folder for adapter, folder in folders if folder and not self._is_gone(folder)}
+        self._folders = {
+            id(adapter): Place(folder) for adapter, folder in folders if folder and not self._is_gone(folder)
+        }
         return bool(self._folders)
 
     def missing_path(self, adapter: UsesDisk) -> Path | None:
-        """The folder of ``adapter``, or else one of its files, if that is certainly gone."""
-        if (folder := self._folders.get(id(adapter))) is None:
+        """The folder of ``adapter``, or else one of its files, if that is certainly gone or replaced by a copy."""
+        if (place := self._folders.get(id(adapter))) is None:
             return None
-        if self._is_gone(folder) or any(map(is_replaced, adapter.local_files())):
-            return folder
+        if self._is_gone(place.real) or any(is_replaced(path) for path in _unredirected(place, adapter)):
+            return place.configured
         # The adapter stops listing a file before it deletes it.
-        gone = filter(self._is_gone, adapter.local_files())
+        gone = [path for path in adapter.local_files() if self._is_gone(place.locate(path))]
+        gone += filter(is_copy, _unredirected(place, adapter))
         return next((path for path in gone if path in adapter.local_files()), None)
+
+    def redirection(self) -> str | None:
+        """Say so if the next start would look for the data in another place."""
+        return next(filter(None, (place.redirection() for place in self._configured)), None)
+
+    def detachment(self) -> str | None:
+        places = (*self._configured[:1], *self._folders.values())
+        return next((f"the volume of {place.real} is detached" for place in places if place.is_detached()), None)
+
+    def is_back(self, adapter: UsesDisk) -> bool:
+        """Whether the very folder of ``adapter`` is in its place, with its files."""
+        place = self._folders.get(id(adapter))
+        return place is None or (self.missing_path(adapter) is None and place.is_same_folder())
 
     def _is_gone(self, path: Path) -> bool:
         """Any other error, such as missing rights or a stale mount, proves nothing."""
@@ -103,13 +132,40 @@ class DataFolder:
 
     async def look(self, adapters: Sequence[UsesDisk]) -> tuple[list[Path | None], Rejoin | None]:
         """Return :meth:`missing_path` of each adapter, and the rejoin in progress. Raises: StorageError."""
-        return await in_thread(lambda: ([self.missing_path(each) for each in adapters], self.read_rejoin()))
+
+        def look() -> tuple[list[Path | None], Rejoin | None]:
+            self.last_redirection = self.redirection()
+            return [self.missing_path(each) for each in adapters], self.read_rejoin()
+
+        return await in_thread(look)
 
     # --- setting data aside -------------------------------------------------------------------------------------------
 
     @property
     def rejoin_file(self) -> Path:
         return Path(self.path or "", self._name)
+
+    @contextmanager
+    def intending_to_rejoin(self) -> Iterator[None]:
+        """Keep this store from counting in the confirmations for other nodes. Ask for a confirmation and request the
+        rejoin within the block. The intention is a lock, so it ends with its process. Raises: StorageError."""
+        lock = self._intention()
+        lock.acquire(self._node_id)
+        try:
+            give_to_folder_owner(lock.path)
+            yield
+        finally:
+            lock.release(withdraw=True)
+
+    def _intention(self) -> StoreLock:
+        return StoreLock(Path(self.path or "", file_of_group(INTENTION_FILE, self._group)))
+
+    def has_intention(self) -> bool:
+        return self.path is not None and is_held(self._intention())
+
+    def may_be_set_aside(self) -> bool:
+        """The order matters, because the intention ends after the request is written. Raises: StorageError."""
+        return self.has_intention() or ((rejoin := self.read_rejoin()) is not None and not rejoin.is_moved)
 
     def read_rejoin(self) -> Rejoin | None:
         """Raises: StorageError."""
@@ -141,7 +197,7 @@ class DataFolder:
     def _obstacle(self, adapters: Sequence[UsesDisk], reserve_bytes: int) -> str | None:
         if self.read_rejoin() is not None:
             return "an earlier rejoin is unfinished"
-        return self.lack_of_space(adapters, reserve_bytes)
+        return self.detachment() or self.redirection() or self.lack_of_space(adapters, reserve_bytes)
 
     def lack_of_space(self, adapters: Sequence[UsesDisk], reserve_bytes: int) -> str | None:
         """Say so if the disk has no room for new data beside that of ``adapters``. Raises: StorageError."""
@@ -253,6 +309,11 @@ def use_data_folder(storage: object, folder: DataFolder) -> None:
 
 def data_folder_of(storage: object, path: Path | None, node_id: NodeId, group: str) -> DataFolder:
     return vars(storage).get("_data_folder") or DataFolder(path, node_id, group)
+
+
+def _unredirected(place: Place, adapter: UsesDisk) -> Sequence[Path]:
+    """The files of ``adapter``, unless it names them through a link that has changed."""
+    return adapter.local_files() if place.real == place.configured or place.redirection() is None else ()
 
 
 def _own_paths(adapter: UsesDisk, root: Path) -> list[Path]:

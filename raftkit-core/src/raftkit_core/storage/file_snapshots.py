@@ -22,6 +22,7 @@ from weakref import WeakSet
 from raftkit_core.errors import StorageCorrupt, StorageError, StorageLocked
 from raftkit_core.storage.guard import StoreGuard, damage_error
 from raftkit_core.storage.interface import RaftSnapshotStorage, SnapshotSink
+from raftkit_core.storage.places import real_path
 from raftkit_core.storage.snapshot_format import SnapshotDecoder, check_fits, check_snapshot_id
 from raftkit_core.types.adapter import AdapterContext
 from raftkit_core.types.log_id import log_id_lt
@@ -57,15 +58,14 @@ class FileSnapshotStorage(RaftSnapshotStorage):
         self._sources: set[_FileSource] = set()
         self._is_open = False
         self._owner = self._group = ""
-        self._real_folder = self.folder
-        """The folder without symbolic links, as it was when the storage was opened."""
+        self._configured = self.folder
 
     async def open(self, context: AdapterContext) -> None:
         """Remove leftovers of a crash, and check the whole published snapshot. Raises: StorageCorrupt, StorageError;
         StorageLocked if another Raft group of the node uses the folder."""
-        self._real_folder = self.folder.resolve()
+        self.folder = real_path(self._configured)
         for other in _open_storages:
-            is_same_node = other._owner == context.node_id and other._real_folder == self._real_folder
+            is_same_node = other._owner == context.node_id and other.folder == self.folder
             if is_same_node and other._group != context.group:
                 raise StorageLocked(
                     f"{self.folder} has the snapshots of group {other._group!r}",

@@ -12,7 +12,7 @@ from typing import TypeGuard
 
 import msgspec
 
-from raftkit_core.errors import StorageCorrupt, StorageError, StorageFull, StorageLocked, rejoin_hint
+from raftkit_core.errors import Fatal, StorageCorrupt, StorageError, StorageFull, StorageLocked, rejoin_hint
 
 
 class StoreGuard:
@@ -115,6 +115,12 @@ def malformed_error(location: Path | str, *, subject: str, verb: str, what: str)
         verb=verb,
         hint=rejoin_hint(),
     )
+
+
+def damage_behind(error: BaseException) -> StorageError | None:
+    """The damage that ``error`` is, or that has made a state machine fail with it."""
+    found = error.__cause__ if isinstance(error, Fatal) else error
+    return found if isinstance(found, StorageError) and found.is_damage else None
 
 
 def is_unreadable(error: BaseException) -> TypeGuard[StorageError]:

@@ -12,6 +12,7 @@ import re
 import socket
 import sys
 import time
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -63,6 +64,8 @@ class StoreLock:
         self._holder: Holder | None = None
         self._is_new = False
         self._is_reader = False
+        self._record_bytes = 0
+        self._watched: dict[Path, os.stat_result] = {}
 
     def acquire(self, node_id: NodeId) -> None:
         """Take the lock or fail, without waiting for its release. It works on a full disk if the lock file exists.
@@ -72,6 +75,7 @@ class StoreLock:
         close_in_children(self)
         self._is_reader = False
         self.descriptor = self._locked_file(node_id)
+        self._record_bytes = 0
         _writers[self._store] = self
         self._holder = Holder(node_id, os.getpid(), socket.gethostname())
         self.save_notes(_read_notes(self.descriptor))
@@ -96,11 +100,24 @@ class StoreLock:
         with suppress(OSError):
             try:
                 write_at(fd, content, 0)
-                os.ftruncate(fd, len(content))
+                if len(content) != self._record_bytes:
+                    os.ftruncate(fd, len(content))
+                    self._record_bytes = len(content)
             except OSError:
+                self._record_bytes = 0
                 os.ftruncate(fd, 0)
             if sync:
                 sync_data(fd)
+
+    def watch_files(self, paths: Iterable[Path]) -> None:
+        """Name the files that the holder keeps open for writing. If another file takes the place of one, as after
+        ``rsync``, the node treats that as a deletion. The adapter must also list them in ``local_files``."""
+        watched = {}
+        for path in paths:
+            with suppress(OSError):
+                watched[path] = self._watched.get(path) or path.stat()
+                _watchers[path] = self
+        self._watched = watched
 
     def _locked_file(self, node_id: NodeId) -> int:
         while True:
@@ -127,6 +144,7 @@ class StoreLock:
     def release(self, *, withdraw: bool = False) -> None:
         """Release the lock. Idempotent. ``withdraw`` also removes the lock file if this lock created it."""
         notice_fork()
+        self._watched = {}
         fd, self.descriptor = self.descriptor, None
         if fd is None:
             return
@@ -188,6 +206,33 @@ class StoreLock:
 
 _writers: WeakValueDictionary[Path, StoreLock] = WeakValueDictionary()
 """The lock that this process has last taken to write each store."""
+_watchers: WeakValueDictionary[Path, StoreLock] = WeakValueDictionary()
+
+
+def is_watched(path: Path) -> bool:
+    return (lock := _watchers.get(path)) is not None and path in lock._watched
+
+
+def is_copy(path: Path) -> bool:
+    """Whether this process writes to a file whose place at ``path`` another one has taken."""
+    lock = _watchers.get(path)
+    if lock is None or (opened := lock._watched.get(path)) is None:
+        return False
+    try:
+        return not os.path.samestat(opened, path.stat()) and lock._watched.get(path) is opened
+    except OSError:
+        return False
+
+
+def is_held(lock: StoreLock) -> bool:
+    """Whether any process has taken ``lock``. True if that cannot be found out."""
+    try:
+        with lock.path.open("rb") as file:
+            _lock(file.fileno(), shared=True)
+            _unlock(file.fileno())
+    except OSError as error:
+        return not isinstance(error, FileNotFoundError | NotADirectoryError)
+    return False
 
 
 def is_replaced(store: Path) -> bool:

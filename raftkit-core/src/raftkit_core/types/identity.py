@@ -71,8 +71,9 @@ class StoreIdentity(msgspec.Struct, frozen=True):
     """The digest of an application's own state machine before the first entry, until a peer's snapshot replaces the
     state. Nodes that differ in it have started with data that is not in the log."""
     has_snapshot_in: str | UnsetType = UNSET
-    """The folder in which a node with ``rejoin_after_damage`` has a snapshot, or writes one before it purges. If a
-    start misses the snapshot there, it was lost; otherwise the node may have been started with other settings."""
+    """The folder in which a node with ``rejoin_after_damage`` has a snapshot, or writes one before it purges; with a
+    durable state machine, the path of that machine's data. If a start misses the state there, it was lost; otherwise
+    the node may have been started with other settings."""
 
     @property
     def pending_skips(self) -> tuple[Skip, ...]:

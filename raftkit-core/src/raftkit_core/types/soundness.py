@@ -69,6 +69,8 @@ class Vitals(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The parts of its stored data with damage that is not repaired yet: ``log``, ``snapshot``, ``state machine``."""
     has_lost_log: bool = False
     """Whether its log was deleted while it ran, or is too damaged to be written. The state is then only in memory."""
+    has_log_again: bool = False
+    """Whether the same files are back in their place since then, so that it only needs a restart."""
 
 
 class Flaw(NamedTuple):
@@ -82,7 +84,9 @@ def flaws(vitals: Vitals, *, as_leader: bool = False) -> list[Flaw]:
     """Return what keeps a member from being healthy, causes before their effects. ``as_leader`` adds the flaws that
     concern only leadership."""
     found = []
-    if vitals.has_lost_log:
+    if vitals.has_log_again:
+        found.append(Flaw("lost", "has its files again, and needs a restart"))
+    elif vitals.has_lost_log:
         found.append(Flaw("lost", "has lost its log, and has the state only in memory"))
     if not vitals.is_reachable:
         found.append(Flaw("unreachable", "is not in contact with a leader"))
@@ -120,7 +124,8 @@ def lost_log_advice(node_id: str, is_last: bool) -> str:
     """All steps for a node that has lost its log. ``is_last`` means that no other voter has one."""
     if is_last:
         return (
-            f"save the state before {node_id} stops: raftkit snapshot save FILE --stale --node {node_id}; then stop it,"
+            "if its files were only moved or unmounted, put them back; otherwise save the state"
+            f" before {node_id} stops: raftkit snapshot save FILE --stale --node {node_id}; then stop it,"
             " move its data folder away, and bootstrap a new cluster: raftkit snapshot restore FILE"
         )
     return f"{save_memory_advice(node_id)}; then, on its machine, replace its data: raftkit node rejoin"

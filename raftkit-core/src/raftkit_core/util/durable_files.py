@@ -131,4 +131,13 @@ def write_at(descriptor: int, data: bytes | bytearray, offset: int) -> None:
         view = view[written:]
 
 
-__all__ = ["make_durable_folder", "open_file", "sync_data", "sync_folder", "write_at", "write_durably"]
+__all__ = [
+    "drop_cache",
+    "make_durable_folder",
+    "open_file",
+    "read_at",
+    "sync_data",
+    "sync_folder",
+    "write_at",
+    "write_durably",
+]

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from raftkit_core.engine.commands import AppendInputEntries, DeleteConflictLog, PurgeLog
 from raftkit_core.engine.parts import EngineParts
+from raftkit_core.errors import CommitContradicted
 from raftkit_core.types.entry import MEMBERSHIP, MIXED, Entries, decode_membership
 from raftkit_core.types.log_id import LogId, index_of
 from raftkit_core.types.membership import StoredMembership
@@ -33,8 +34,7 @@ class LogHandler:
     def truncate(self, since: int, now: float) -> bool:
         """Remove ``since`` and everything after it; return whether that changed the effective membership.
 
-        If ``since`` is at or below the commit index, an assertion stops the node, because committed entries would be
-        lost.
+        Raises: CommitContradicted if ``since`` is at or below the commit index, which stops the node.
         """
         self.cut(since, now)
         return self._parts.state.membership.truncate(since)
@@ -43,7 +43,10 @@ class LogHandler:
         """Remove the entry at index ``since`` and all later ones. Unlike :meth:`truncate`, leave it to the caller to
         update the memberships."""
         state = self._parts.state
-        assert since > index_of(state.committed), f"truncation at {since} below committed {state.committed}"
+        if since <= index_of(state.committed):
+            raise CommitContradicted(
+                f"truncation at {since} below committed {state.committed}, of which this may be the only copy"
+            )
         if since > state.log.last_index:
             return
         state.log.truncate(since)

@@ -248,7 +248,9 @@ class Announcer:
         if errors and not others:
             advice = "; join must name a running node" if me.cluster_id is None else ""
             raise Unreachable(f"no other node answers ({'; '.join(errors[:3])}){advice}")
-        raise Unreachable("no node that it has found belongs to a cluster; to bootstrap one: raftkit cluster init")
+        is_new = me.cluster_id is None and not me.needs_rejoin and not any(each.trace for each in others)
+        advice = "to bootstrap one: raftkit cluster init" if is_new else "start a node that has the data"
+        raise Unreachable(f"no node that it has found belongs to a cluster; {advice}")
 
     # --- leaving ------------------------------------------------------------------------------------------------------
 

@@ -4,6 +4,7 @@
 - ``repair.py`` runs those checks in the background, and rebuilds what is damaged from the state in memory.
 - ``file_watch.py`` notices files that vanish, and takes a node without a log out of its cluster.
 - ``rejoin.py`` decides whether a node that cannot be repaired may set its data aside.
+- ``quorum_check.py`` asks the members whether they will keep theirs.
 
 *Damage* is a failed checksum, or a listed file that is cut or missing from an existing folder. Only
 ``StorageError.is_damage`` says so, because edited types and an unmounted disk raise ``StorageCorrupt`` too.
@@ -26,7 +27,7 @@ because its memory may be the last copy of the state.
 At a start, ``runtime/recovery.py:recover`` skips damaged entries that the restored state already contains. It never
 skips damage that the storage reports when it opens, because a vote or a truncation may be lost with it.
 
-With ``rejoin_after_damage``, a node that cannot start or has withdrawn rejoins:
+With ``rejoin_after_damage``, a node rejoins if it cannot start, has withdrawn, or has a damaged state machine:
 
 1. ``rejoin.py:ask_for_quorum`` asks the leader to commit an entry without this node. ``rejoin.py:Rejoiner.request``
    checks the answer and the other conditions.

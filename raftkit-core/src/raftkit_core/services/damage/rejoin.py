@@ -1,8 +1,8 @@
 """Decides whether a node may set its data aside and rejoin empty.
 
 The data may be the last copy of an acknowledged write, unless a quorum without this node has it. A leader proves that
-by committing a new entry without the node, because whoever stores that entry stores all earlier ones. Any other answer
-means no. So of two damaged nodes in a cluster of three, neither gives its data up.
+by committing a new entry without the node, because whoever stores that entry stores all earlier ones
+(``quorum_check.py``). Any other answer means no. So of two damaged nodes of three, neither gives its data up.
 """
 
 from __future__ import annotations

@@ -74,10 +74,17 @@ class Repair:
             self._damaged[part] = deque(maxlen=ERRORS_KEPT)
             self.announce(logging.ERROR, f"has found damage in its {part}, so its disk may be failing: {error.message}")
         # A peer that waits has the same error reported again and again, which must not shorten the backoff.
-        if part in (LOG, SNAPSHOT) and error.message not in self._damaged[part]:
+        if error.message not in self._damaged[part]:
             self._damaged[part].append(error.message)
             self._reported.add(part)
             self._is_wanted.set()
+
+    def errors(self, part: str) -> list[str]:
+        return list(self._damaged.get(part, ()))
+
+    def forget(self, part: str) -> None:
+        del self._damaged[part]
+        self.announce(logging.WARNING, f"has the files of its {part} again")
 
     def repaired(self, how: str) -> None:
         self._events.counters.repairs += 1

@@ -151,6 +151,7 @@ class Member:
             has_given_way=self._faults.is_on_probation,
             initial_digest=self._identity.current.initial_digest or None,
             damaged=self._repair.damaged,
+            has_log_again=self._core.file_faults.has_log_again,
             has_lost_log=engine.has_lost_log,
         )
 
@@ -217,7 +218,7 @@ class Member:
         self._digest_due = now + min(max(pause, DIGEST_PAUSE_MIN), DIGEST_PAUSE_MAX)
 
     def digest_failed(self, error: Exception) -> None:
-        if self._core.fatal is None:
+        if self._core.fatal is None and not self._core.file_faults.machine_has_raised(error):
             effect = "this node's state is not compared with the others"
             self._core.stalls.errors.failed(self._core.worker.machine, "digest", error, effect, is_polled=True)
 

@@ -38,8 +38,9 @@ class SegmentLogStorage(RaftLogStorage):
     async def open(self, context: AdapterContext) -> StoreIdentity | None:
         if self._thread is not None:
             raise StorageError(f"{self._folder} is already open through this handle", verb="open")
-        self._folder = ((context.data_dir or Path()) / self._given).absolute()
-        self._thread = _StoreThread(SegmentStore(self._folder, context))
+        store = SegmentStore(((context.data_dir or Path()) / self._given).absolute(), context)
+        self._folder = store.folder
+        self._thread = _StoreThread(store)
         try:
             return await self._run(SegmentStore.open)
         except BaseException:

@@ -21,7 +21,8 @@ from raftkit_core.errors import IdentityError, StorageCorrupt, StorageError, rej
 from raftkit_core.storage.guard import StoreGuard, damage_error, malformed_error
 from raftkit_core.storage.identity import check_store_identity
 from raftkit_core.storage.interface import LogBatch, LogState
-from raftkit_core.storage.lock import StoreLock, is_in_place
+from raftkit_core.storage.lock import StoreLock, is_copy, is_in_place
+from raftkit_core.storage.places import real_path
 from raftkit_core.storage.segments.files import SegmentFiles, give_to_folder_owner
 from raftkit_core.storage.segments.manifest import Manifest, Segment, read_manifest, write_manifest
 from raftkit_core.storage.segments.markers import Marker, check_no_database, is_moving, put_placeholder
@@ -35,6 +36,7 @@ from raftkit_core.storage.segments.records import (
     runs_of,
     stored_bytes_max,
 )
+from raftkit_core.storage.segments.synced_end import note_of, noted_end
 from raftkit_core.types.adapter import AdapterContext
 from raftkit_core.types.entry import Entry, payload_bytes
 from raftkit_core.types.identity import StoreIdentity
@@ -72,11 +74,12 @@ class SegmentStore:
         self._is_manifest_saved = True
         self._leaders: list[LogId] = []
         """Where each leader's entries begin, among the records that this handle has read or written."""
-        self._folder = folder
+        self._marker = None if context.data_dir is None else Marker(context.data_dir, folder)
+        self._data_dir = None if context.data_dir is None else real_path(context.data_dir)
+        self.folder = folder = real_path(folder)
         self._context = context
         self._is_migration_target = is_moving.get()
         self._manifest_path = folder / "manifest"
-        self._marker = None if context.data_dir is None else Marker(context.data_dir, folder)
         self._lock = StoreLock(self._manifest_path)
         self._guard = StoreGuard(folder, subject="log")
         self._files = SegmentFiles(folder)
@@ -91,9 +94,9 @@ class SegmentStore:
 
     def open(self) -> StoreIdentity | None:
         with self._guard.translating("open"):
-            if not self._folder.is_dir():
+            if not self.folder.is_dir():
                 self._check_may_create()
-                self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+                self.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
             acquire = self._lock.acquire_to_read if self._context.read_only else self._lock.acquire
             acquire(self._context.node_id)
             try:
@@ -107,22 +110,22 @@ class SegmentStore:
 
     def _check_may_create(self) -> None:
         node_id, marker = self._context.node_id, self._marker
-        has_segments = self._folder.is_dir() and bool(self._files.numbers())
+        has_segments = self.folder.is_dir() and bool(self._files.numbers())
         if has_segments or (marker is not None and marker.path.exists()):
             raise StorageCorrupt(
-                f"{self._folder}: the log of {node_id} was here, but {self._manifest_path} is missing",
+                f"{self.folder}: the log of {node_id} was here, but {self._manifest_path} is missing",
                 verb="open",
                 hint=f"put the whole folder back, or mount its disk; otherwise {rejoin_hint(node_id)}",
             )
         if self._context.read_only or not self._context.creates:
             # parsed message: read in raftkit_core/offline/store.py
             raise StorageError(
-                f"there is no store of {node_id} at {self._folder}",
+                f"there is no store of {node_id} at {self.folder}",
                 verb="open",
                 hint="give the storage, the data folder and the id with which the node runs",
             )
-        if self._context.data_dir is not None and not self._is_migration_target:
-            check_no_database(self._context.data_dir)
+        if self._data_dir is not None and not self._is_migration_target:
+            check_no_database(self._data_dir)
 
     def _load(self) -> None:
         is_new = not self._manifest_path.exists()
@@ -136,7 +139,7 @@ class SegmentStore:
         if self._context.read_only:
             return
         self._put_placeholder()
-        make_durable_folder(self._folder)  # a killed process may have replaced the manifest without a sync
+        make_durable_folder(self.folder)  # a killed process may have replaced the manifest without a sync
         if is_new:
             self._save(self.manifest)
         if self.dropped:
@@ -149,17 +152,17 @@ class SegmentStore:
             self._update_marker()
 
     def _put_placeholder(self) -> None:
-        if self._context.creates and self._context.data_dir is not None:
-            put_placeholder(self._context.data_dir)
+        if self._context.creates and self._data_dir is not None:
+            put_placeholder(self._data_dir)
 
     def _adopt(self, found: Manifest) -> None:
         """Refuse the log of another node or group (clause L1). A folder that was never used belongs to nobody."""
         node_id, group = self._context.node_id, self._context.group
-        check_store_identity(found.identity, self._context, str(self._folder))
+        check_store_identity(found.identity, self._context, str(self.folder))
         if found.active and (found.node_id, found.group) != (node_id, group):
             # parsed message: read in raftkit_cli/subcommands/recover.py
             raise IdentityError(
-                f"{self._folder} belongs to node {found.node_id}, group {found.group}; "
+                f"{self.folder} belongs to node {found.node_id}, group {found.group}; "
                 f"this is node {node_id}, group {group}",
                 hint=f"start it as node {found.node_id}, or give node {node_id} a folder of its own",
             )
@@ -187,10 +190,21 @@ class SegmentStore:
                     break
                 last = self._end
                 self._note(record, end, sum(sum(map(len, run.payloads)) for run in record.runs))
+        self._check_noted_end(path)
         used = max(len(content.rstrip(b"\0")), self._end)
         if used > self._end:
             self.dropped = f"an incomplete record of {used - self._end} bytes at byte {self._end} of {path}"
         return content[last : self._end].ljust(used - last, b"\0") if used > manifest.synced_bytes else b"", last
+
+    def _check_noted_end(self, path: Path) -> None:
+        if self._end < (synced := noted_end(self.manifest, self._lock.notes)):
+            what = f"its records end at byte {self._end}, but were synced up to byte {synced}"
+            error = damage_error(path, subject="log", verb="open", what=what)
+            error.hint = (
+                f"{rejoin_hint(self._context.node_id)}. The only node of a cluster can instead accept the loss of its"
+                f" last writes: delete {self._lock.path}, and start it"
+            )
+            raise error
 
     def _reset_active(self) -> None:
         self._framing = Framing(self.manifest.salt, self.manifest.active)
@@ -201,6 +215,7 @@ class SegmentStore:
     def _continue_active(self, tail: bytes, offset: int) -> None:
         """Open the active segment for writing. The arguments are the result of :meth:`_load_active`."""
         self._descriptor = open_file(self._files.path(self.manifest.active), os.O_RDWR)
+        self._lock.watch_files([self._files.path(self.manifest.active)])
         if tail:
             found = read_at(self._descriptor, len(tail), offset)
             try:
@@ -211,6 +226,7 @@ class SegmentStore:
                 with suppress(OSError):
                     write_at(self._descriptor, found, offset)
                 raise
+            self._lock.save_notes(note_of(self.manifest, self._end))
 
     def _check_files(self) -> None:
         """Check that no segment is lost, and that the manifest lists the newest one."""
@@ -242,6 +258,7 @@ class SegmentStore:
                         self._replace_purged_segment()
                     if self._end > self.manifest.synced_bytes:
                         self._save(replace(self.manifest, synced_bytes=self._end))
+                    self._lock.save_notes({})
                     self._put_placeholder()  # the database that a migration has left there may be deleted by now
         finally:
             self._release(withdraw=False)
@@ -263,7 +280,7 @@ class SegmentStore:
         manifest = self.manifest
         if (identity.node_id, identity.group) != (manifest.node_id, manifest.group):
             raise IdentityError(
-                f"{self._folder} was opened for node {manifest.node_id}, group {manifest.group}; the identity to save "
+                f"{self.folder} was opened for node {manifest.node_id}, group {manifest.group}; the identity to save "
                 f"is of node {identity.node_id}, group {identity.group}"
             )
         with self._guard.writing():
@@ -315,7 +332,7 @@ class SegmentStore:
         for run in runs:
             if run.first.index != end + 1:
                 raise StorageError(
-                    f"{self._folder}: entry {run.first.index} cannot follow {end}: a log has no holes", subject="log"
+                    f"{self.folder}: entry {run.first.index} cannot follow {end}: a log has no holes", subject="log"
                 )
             end += len(run.payloads)
             last = LogId(run.first.leader_id, end)
@@ -335,6 +352,7 @@ class SegmentStore:
         write_at(self._descriptor, framed, self._end)
         sync_data(self._descriptor)
         self._note(record, self._end + len(framed), size_bytes)
+        self._lock.save_notes(note_of(self.manifest, self._end))
 
     def _note(self, record: Record, end: int, size_bytes: int) -> None:
         """Take account of the next record of the active segment, which has ``size_bytes`` of payload."""
@@ -372,6 +390,8 @@ class SegmentStore:
         except BaseException:
             os.close(descriptor)
             raise
+        # A sealed segment is read by its name, so from now on a copy is as good. An earlier copy lacks records.
+        self._lock.watch_files([*filter(is_copy, [self._files.path(number - 1)]), self._files.path(number)])
         self._close_active()
         self._descriptor = descriptor
         self._is_manifest_saved = False
@@ -394,7 +414,7 @@ class SegmentStore:
         try:
             yield
         except OSError as error:
-            log.warning("%s keeps space that it no longer needs: %s", self._folder, error)
+            log.warning("%s keeps space that it no longer needs: %s", self.folder, error)
 
     def _delete_purged(self) -> None:
         sealed, needed = self.manifest.sealed, self._needed()
@@ -428,6 +448,7 @@ class SegmentStore:
         with self._guard.writing():
             self._begin_segment(0, sum(map(stored_bytes_max, bodies)))
             self._close_active()
+            self._lock.watch_files(())
             path = self._files.path(self.manifest.active)
             content = bytearray(path.read_bytes()[: self._end])
             for body in bodies:
@@ -437,7 +458,7 @@ class SegmentStore:
             self._continue_active(*self._load_active())
             self._save(replace(self.manifest, sealed=(), synced_bytes=self._end))
             self._delete_leftovers()
-            sync_folder(self._folder)
+            sync_folder(self.folder)
 
     # --- Checking and repairing -------------------------------------------------------------------------------------
 
@@ -495,6 +516,7 @@ class SegmentStore:
             if self.manifest.active:
                 self._files.discard_spare(self.manifest.active + 1)
                 self._begin_segment(0, 0)
+                self._lock.watch_files([self._files.path(self.manifest.active)])
             else:
                 self._save(self.manifest)
             self._update_marker()
@@ -507,7 +529,7 @@ class SegmentStore:
         if start < stop and not first <= start <= last:
             held = f"entries {first} to {last} are there" if first <= last else "the log is empty"
             why = "is purged" if start < first else "does not exist"
-            raise StorageError(f"{self._folder}: entry {start} {why}: {held}", subject="log", verb="read")
+            raise StorageError(f"{self.folder}: entry {start} {why}: {held}", subject="log", verb="read")
         found: list[Entry] = []
         with closing(self._entries(start, min(stop, last + 1))) as entries:
             for entry in entries:
@@ -571,7 +593,7 @@ class SegmentStore:
                 spans.append((segment, first, stop))
                 stop = first
         if start < stop:
-            raise malformed_error(self._folder, subject="log", verb="read", what=f"no segment holds entry {start}")
+            raise malformed_error(self.folder, subject="log", verb="read", what=f"no segment holds entry {start}")
         return spans[::-1]
 
     def _needed(self) -> tuple[Segment, ...]:

@@ -139,6 +139,7 @@ _RATES: dict[str, dict[str, float]] = {
         "damage_sender": 0.08,
         "damage_rejoin": 0.1,
         "other_error": 0.1,
+        "rejoin_several": 0.1,
         "crash": 0.15,
         "power_loss": 0.05,
         "partition": 0.06,

@@ -107,7 +107,7 @@ RuntimeActionKind = Literal[
     "hold_lease", "renew_lease", "put_ttl", "change_keys", "read_range", "watch_range",
     "lose_disk", "leave", "flap_node", "set_policy",
     "misconfigure", "mend", "tamper", "fill_disk",
-    "flip_bit", "lose_file", "lose_log", "damage_sender", "damage_rejoin", "other_error",
+    "flip_bit", "lose_file", "lose_log", "damage_sender", "damage_rejoin", "other_error", "rejoin_several",
 ]  # fmt: skip
 
 

@@ -102,6 +102,8 @@ class FileDisk(SimDisk):
         """The content of the file that records a rejoin."""
         self.set_aside: list[dict[str, Any]] = []
         """The :meth:`image` of each former store."""
+        self.has_intention = False
+        """Whether an operator's command is about to request a rejoin."""
         self.on_rejoin: Callable[[FileDisk], None] = lambda disk: None
         """Called when the node records that it will set its data aside."""
         self.on_published: Callable[[SnapshotMeta, bytes], None] = lambda meta, data: None
@@ -417,6 +419,9 @@ class SimDataFolder(DataFolder):
 
     def read_rejoin(self) -> Rejoin | None:
         return self._disk.rejoin
+
+    def has_intention(self) -> bool:
+        return self._disk.has_intention
 
     def lack_of_space(self, adapters: Sequence[UsesDisk], reserve_bytes: int) -> str | None:
         return "its disk is full" if self._disk.full else None

@@ -71,6 +71,13 @@ async def _(*arguments: object) -> None:
     """A leader lets a node set its data aside without committing an entry first."""
 
 
+@mutant("confirmations-add-up", "safety", "runtime", profile="damage")
+@instead_of(DataFolder, "may_be_set_aside")
+def _(self: DataFolder) -> bool:
+    """A store that is about to be set aside counts in the confirmation for another."""
+    return False
+
+
 @mutant("rejoin-after-any-error", "safety", "runtime", profile="damage")
 @around(Rejoiner, "after_failed_start")
 async def _(original: Original[Any], self: Rejoiner, node_id: str, identity: Any, error: StorageError) -> None:

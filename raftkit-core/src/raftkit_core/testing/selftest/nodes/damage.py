@@ -86,6 +86,7 @@ class SimDamage(SimAutopilot):
             "lose_log": self._lose_log,
             "damage_rejoin": self._damage_rejoin,
             "other_error": self._cause_other_error,
+            "rejoin_several": self._rejoin_several,
         }
 
     @contextmanager
@@ -252,6 +253,41 @@ class SimDamage(SimAutopilot):
         if random.random() < 0.6 and node in self._sim.processes:
             self._sim.crash(node)
             await self._operator.start(node)
+
+    async def _rejoin_several(self, node: NodeId, action: RuntimeAction) -> None:
+        """Let operators replace the data of several running nodes, at nearly the same time."""
+        sim, random = self._sim, Random(action.pick)
+        while self._must_wait():  # noqa: ASYNC110
+            await asyncio.sleep(POLL_SECONDS)
+        self._is_turn_taken = True
+        spread = random.choice((0.0, 0.05, 1.0))
+        chosen = random.sample(list(sim.ids), random.randint(2, len(sim.ids)))
+        try:
+            await asyncio.gather(*(self._rejoin(each, random.uniform(0, spread)) for each in chosen))
+        finally:
+            self._is_turn_taken = False
+
+    async def _rejoin(self, node: NodeId, delay: float) -> None:
+        """Do what ``raftkit node rejoin`` does."""
+        await asyncio.sleep(delay)
+        sim, disk = self._sim, self._disks[node]
+        if node not in sim.running or node in self._harmed() or disk.identity is None:
+            return
+        folder = sim_files.SimDataFolder(disk)
+        known = [each.peer for each in sim.effective(node).membership.nodes.values()]
+        disk.has_intention = True
+        try:
+            answer = await rejoin.ask_for_quorum(sim.raft(node)._adapters.network, (), known, disk.identity, 1.0)
+            if answer.doubt is None and disk.rejoin is None:
+                await folder.request_rejoin((), "an operator has asked for it")
+                sim.trace.seen("rejoin.by_operator")
+                self._had_several |= len(self._harmed()) > 1
+            elif "emptied too" in (answer.doubt or ""):
+                sim.trace.seen("rejoin.refused_beside_another")
+        except RaftError:
+            pass  # the machine has crashed
+        finally:
+            disk.has_intention = False
 
     async def _cause_other_error(self, node: NodeId, action: RuntimeAction) -> None:
         random = Random(action.pick)

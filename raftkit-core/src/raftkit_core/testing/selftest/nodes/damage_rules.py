@@ -35,7 +35,7 @@ _REFUSALS = {
 
 
 class DamageJudge(AutopilotJudge):
-    """Checks rules S80 to S87 besides those of autopilot."""
+    """Checks rules S80 to S88 besides those of autopilot."""
 
     def __init__(self, sim: SimCluster, disks: Mapping[NodeId, FileDisk]) -> None:
         super().__init__(sim)
@@ -171,25 +171,42 @@ class DamageJudge(AutopilotJudge):
         oracle, node = self._sim.oracle, disk.node_id
         self._sim.trace.event("disk", node, "rejoin")
         self._sim.trace.seen("rejoin.running" if node in self._sim.running else "rejoin.at_start")
-        if not disk.damage:
+        if not disk.damage and not disk.has_intention:
             oracle.breach("S84", node, "sets its data aside, although no file is damaged")
-        elif disk.rejoin is not None:
+        elif disk.rejoin is not None and not disk.has_intention:
             oracle.breach("S84", node, f"sets its data aside again, before its rejoin {disk.rejoin.folder} has ended")
         elif not self._has_commit_without(node):
             oracle.breach("S85", node, "sets its data aside, but no quorum without it has stored a new entry")
+        elif not self._leaves_a_quorum(node):
+            oracle.breach("S88", node, "sets its data aside, but the other stores that stay are not a quorum")
+
+    def _leaves_a_quorum(self, node: NodeId) -> bool:
+        staying = [each for each, disk in self._disks.items() if disk.rejoin is None or disk.rejoin.is_moved]
+        staying = [each for each in staying if each != node]
+        return any(
+            members.is_quorum(
+                [each for each in staying if each in members.nodes and is_intact(self._sim, members, each)]
+            )
+            for members in self._memberships_since_question(node)
+        )
+
+    def _memberships_since_question(self, node: NodeId) -> list[Membership]:
+        sim = self._sim
+        self.membership()
+        _, known = self._asked_at.get((node, self._disks[node].life), (0, 0))
+        possible = self._memberships[max(known - 1, 0) :]
+        possible += [sim.effective(each).membership for each in sim.running if each != node]
+        return [members for members in possible if members.configs]
 
     def _has_commit_without(self, node: NodeId) -> bool:
         """Whether a quorum of the others has an entry that was first written after ``node`` had asked."""
         sim = self._sim
-        self.membership()
-        entries, memberships = self._asked_at.get((node, self._disks[node].life), (len(sim.oracle.chain), 0))
-        possible = self._memberships[max(memberships - 1, 0) :]
-        possible += [sim.effective(each).membership for each in sim.running if each != node]
+        own = self._disks[node]
+        entries, _ = self._asked_at.get((node, own.life), (len(sim.oracle.chain), 0))
+        possible = self._memberships_since_question(node)
         for log_id in islice(sim.oracle.chain, entries, None):
             holders = [each for each, disk in self._disks.items() if each != node and disk.holds(log_id)]
-            if not self._disks[node].holds(log_id) and any(
-                each.configs and each.is_quorum(holders) for each in possible
-            ):
+            if (own.has_intention or not own.holds(log_id)) and any(each.is_quorum(holders) for each in possible):
                 return True
         return False
 
