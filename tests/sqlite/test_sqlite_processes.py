@@ -81,7 +81,8 @@ def test_a_second_process_is_refused_at_once_and_told_node_process_and_host(tmp_
         error = asyncio.run(refused())
         assert not any(busy_timeouts), "SQLite would wait for the lock"
         assert f"node n1, process {pid} on {os.uname().nodename}" in error.message
-        stop = f"stop that process first (kill {pid} on {os.uname().nodename})"
+        stop = "if it is a command such as raftkit recover, let it end; else "
+        stop += f"stop that process first (kill {pid} on {os.uname().nodename})"
         assert error.hint == stop
         assert asyncio.run(refused("n2")).hint == f"{stop}, or give this node a data folder of its own"
         holder.stdin.close()

@@ -93,7 +93,7 @@ class Peers:
         # parsed message: made in raftkit_core/services/autopilot/driver.py
         if message.endswith("may be emptied too"):
             return CliError("NO_QUORUM", message, hint="replace one node at a time, and wait until it votes again")
-        hint = "start or repair the other nodes"
+        hint = "start or repair the other nodes, and let emptied ones rejoin first, as raftkit status says"
         if not others:
             errors = (f"; {at}: {each.message}" for at, each in answer.outcomes.items() if isinstance(each, RaftError))
             message += "".join(errors)

@@ -51,11 +51,11 @@ def replace_data(invocation: Invocation, settings: NodeSettings, *, dry_run: boo
             "running": f"{node_id} runs with an empty store",
         }
         out.line(now[state])
-        if plan.target.is_dir():
-            out.note(f"Delete {plan.target} once {node_id} has caught up.")
         out.note(
             f"{'Autopilot takes it back. To wait for that' if by_itself else 'Then give it its vote back'}: {next_step}"
         )
+        if plan.target.is_dir():
+            out.note(f"Delete {plan.target} once {node_id} has caught up.")
 
     data = _fields(plan) | {"node": node_id, "state": state, "applied": not dry_run, "next_step": next_step}
     out.result("node.rejoin", data, human)

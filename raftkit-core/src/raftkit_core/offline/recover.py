@@ -260,7 +260,8 @@ async def _check_unchanged(store: OfflineStore, plan: RecoveryPlan) -> None:
             f" vote {state.vote} now",
             subject="store",
             verb="read",
-            hint="make sure that nothing starts the node (a supervisor?), then run raftkit recover again",
+            hint="if another raftkit recover has just succeeded, follow its steps; otherwise make sure that nothing"
+            " starts the node (a supervisor?), then run raftkit recover again",
         )
 
 

@@ -200,7 +200,10 @@ class StoreLock:
         command = f"kill {holder.pid} on {holder.host}" if is_own else f"systemctl stop {service}"
         another = "" if holder.node == node_id else ", or give this node a data folder of its own"
         return StorageLocked(
-            f"{self._store} is held by {holder}", verb="open", hint=f"stop that process first ({command}){another}"
+            f"{self._store} is held by {holder}",
+            verb="open",
+            hint=f"if it is a command such as raftkit recover, let it end; else stop that process first ({command})"
+            + another,
         )
 
 

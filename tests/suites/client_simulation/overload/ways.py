@@ -80,6 +80,11 @@ class RetryingClients(Clients):
         return Client([host.url for host in self.cluster.members], retry_writes=True)
 
 
+class ImpatientClients(Clients):
+    def client(self):
+        return Client([host.url for host in self.cluster.members], retry_writes=True, timeout=2)
+
+
 class ClientsOfAFollower(Clients):
     def client(self):
         return Client([self.cluster.members[2].url], discover=False, retry_writes=True)
@@ -126,6 +131,7 @@ WAYS = {
     "embedded": Embedded,
     "client": Clients,
     "retrying": RetryingClients,
+    "impatient": ImpatientClients,
     "follower": Follower,
     "session": FollowerSession,
     "pinned": ClientsOfAFollower,

@@ -202,7 +202,7 @@ class SegmentStore:
             error = damage_error(path, subject="log", verb="open", what=what)
             error.hint = (
                 f"{rejoin_hint(self._context.node_id)}. The only node of a cluster can instead accept the loss of its"
-                f" last writes: delete {self._lock.path}, and start it"
+                f" last writes: copy its folder, delete {self._lock.path}, and start it"
             )
             raise error
 

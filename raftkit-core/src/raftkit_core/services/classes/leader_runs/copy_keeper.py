@@ -94,4 +94,6 @@ class CopyKeeper:
 
     def why_late(self) -> RaftError:
         """The error for a call that was held until its deadline."""
-        return self._obstacle() or Overloaded("the leader has not run the call in time; nothing was written")
+        return self._obstacle() or Overloaded(
+            "the leader has not run the call in time; nothing was written", hint="write less, or give a longer timeout"
+        )
