@@ -234,6 +234,16 @@ groups:
           summary: "{{ $labels.method }}() is stuck on {{ $labels.instance }}"
           description: The node's log says where. Restart the node if the method does not end.
 
+      - alert: RaftkitRefusesRequests
+        expr: >-
+          sum by (job, instance, group) (rate(raftkit_overload_refused_total[2m])) > 0
+          or sum by (job, instance, group) (rate(raftkit_client_requests_total{outcome=~"OVERLOADED|TOO_MANY_SESSIONS|NO_SPACE"}[2m])) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} keeps refusing requests"
+          description: Its log names the overload or the limit. raftkit_client_requests_total shows which token calls most.
+
       - alert: RaftkitLogDropped
         expr: increase(raftkit_log_lines_dropped_total[10m]) > 0
         labels: {severity: warning}

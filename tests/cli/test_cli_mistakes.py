@@ -13,7 +13,7 @@ import pytest
 from raftkit_cli.invocation.contexts import all_contexts
 from raftkit_cli.invocation.failures import failure_of
 from raftkit_cli.invocation.output import Output
-from raftkit_cli.node.log import NodeLog
+from raftkit_cli.node.log import capture_warnings
 from raftkit_core.errors import (
     AccessDenied,
     Fatal,
@@ -118,7 +118,7 @@ def test_an_expected_stop_shows_a_traceback_only_with_verbose(
     before = root.handlers[:], root.level
     try:
         for verbose, is_traced in ((0, False), (1, True)):
-            NodeLog("n1", Output(verbose=verbose)).capture_warnings()
+            capture_warnings(Output(verbose=verbose))
             logging.getLogger("raftkit.runtime").critical("node n1 stopped: %s", error, exc_info=error)
             told = capsys.readouterr().err
             assert f"CRITICAL raftkit.runtime: node n1 stopped: {error}" in told

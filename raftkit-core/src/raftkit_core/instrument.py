@@ -84,6 +84,7 @@ class Instruments(Instrument):
     def __init__(self, instruments: Iterable[Instrument] = ()) -> None:
         self.errors: Counter[tuple[str, str, str]] = Counter()
         self._listeners: dict[str, tuple[Callable[..., Any], ...]] = dict.fromkeys(_METHODS, ())
+        self._collectors: list[Any] = []
         self.is_tracing = False
         self.timer: StepTimer | None = None
         """Set by the node; reports instruments that block the event loop."""
@@ -91,7 +92,12 @@ class Instruments(Instrument):
             self.add(instrument)
 
     def add(self, instrument: Instrument) -> None:
-        """Add an instrument. Only methods that it overrides are called."""
+        """Add an instrument. Only methods that it overrides are called. If it has the method ``collect`` of a
+        Prometheus collector, its metrics are added to ``/metrics``."""
+        if isinstance(instrument, Instruments):
+            self._collectors += instrument._collectors
+        elif callable(getattr(instrument, "collect", None)):
+            self._collectors.append(instrument)
         for name in _METHODS:
             method = getattr(instrument, name, None)
             if callable(method) and getattr(method, "__func__", method) is not getattr(Instrument, name):

@@ -6,6 +6,7 @@ from prometheus_client import generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 
 from raftkit_core.admin.status import MemberStatus, NodeStatus, PeerStatus, StorageStatus
+from raftkit_core.runtime.overload import QueueCounts
 from raftkit_core.runtime.stats import NodeStats
 from raftkit_core.types.autopilot import AutopilotPolicy, AutopilotStatus
 from raftkit_core.types.membership import Node
@@ -21,6 +22,7 @@ def full_metrics() -> ApiMetrics:
     figures.called("append_entries", "n2", 0.01, False)
     metrics = ApiMetrics()
     metrics.request("/v1/kv", 200)
+    metrics.calls.add(("POST /v1/write", "ok", "app"), 1)
     metrics.proposal(0.01)
     metrics.proposal_failed("NO_QUORUM")
     metrics.watch_certificates(lambda: {"node": 1.0})
@@ -43,7 +45,7 @@ def full_metrics() -> ApiMetrics:
         methods=[MethodStats(name="add", kind="command")],
         autopilot=AutopilotStatus(leader="n1", policy=AutopilotPolicy()),
     )
-    metrics.update(status, Measured(NodeCounters(), figures, False, 0, 0))
+    metrics.update(status, Measured(NodeCounters(), figures, False, 0, 0, {"writes": QueueCounts()}))
     return metrics
 
 

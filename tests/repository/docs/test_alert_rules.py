@@ -52,6 +52,8 @@ HEALTHY = {
     "raftkit_peer_lag_entries": "10",
     "raftkit_leader_changes_total": "5",
     "raftkit_log_lines_dropped_total": "5",
+    "raftkit_overload_refused_total": "5",
+    'raftkit_client_requests_total{outcome="ok"}': "0+9",
     "raftkit_method_failures_total": "5",
     "raftkit_method_stuck": "0",
 }
@@ -98,6 +100,8 @@ CASES = [
     ("Diverged", {"raftkit_diverged": "1"}),
     ("TwoClusters", {"raftkit_other_clusters": "1"}),
     ("TwoClusters", {'raftkit_cluster_info{job="raftkit", instance="n5", name="prod", cluster_id="d"}': "1"}),
+    ("RefusesRequests", {"raftkit_overload_refused_total": "0+1"}),
+    ("RefusesRequests", {'raftkit_client_requests_total{outcome="TOO_MANY_SESSIONS"}': "0+1"}),
     ("LogDropped", {"raftkit_log_lines_dropped_total": "0+1"}),
     ("MethodFails", {"raftkit_method_failures_total": "0+1"}),
     ("MethodStuck", {"raftkit_method_stuck": "1"}),

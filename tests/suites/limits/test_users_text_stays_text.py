@@ -7,7 +7,7 @@ import pytest
 from raftkit_cli.invocation import output
 from raftkit_cli.invocation.failures import failure_of
 from raftkit_cli.invocation.output import Output
-from raftkit_cli.node.log import NodeLog
+from raftkit_cli.node.log import NodeLog, capture_warnings
 from raftkit_core.errors import CommandRejected
 from raftkit_core.replicated.running import machine
 
@@ -52,7 +52,7 @@ def test_only_records_begin_a_line_of_a_nodes_log(monkeypatch, capsys):
     for name in ("asyncio", "raftkit.audit", "raftkit.autopilot"):
         monkeypatch.setattr(logging.getLogger(name), "setLevel", lambda _: None)
     log = NodeLog("n1", Output())
-    log.capture_warnings()
+    capture_warnings(Output())
     monkeypatch.setattr(logging.getLogger("of_a_plugin"), "handlers", handlers)
     log_an_error("of_a_plugin")
     log.say(TEXT)

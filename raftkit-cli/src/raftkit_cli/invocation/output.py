@@ -32,6 +32,8 @@ class Output:
         self.color = color
         self.group: str | None = None
         """The group that suggested commands must name."""
+        self.log_fields: dict[str, Any] | None = None
+        """If set, the output is a log for a collector: each line is one JSON object with these fields too."""
 
     # --- results ------------------------------------------------------------------------------------------------
 
@@ -57,8 +59,17 @@ class Output:
         """Print a JSON document: indented on a terminal, else on one line."""
         import json
 
-        text = json.dumps(document, indent=2 if is_terminal(sys.stdout) else None)
-        click.echo(text)
+        if self.log_fields is not None:
+            click.echo(self.log_line("info" if document["ok"] else "error", document))
+        else:
+            click.echo(json.dumps(document, indent=2 if is_terminal(sys.stdout) else None))
+
+    def log_line(self, level: str, fields: dict[str, Any]) -> str:
+        import json
+        from datetime import datetime
+
+        time = datetime.now().astimezone().isoformat(timespec="milliseconds")
+        return json.dumps({"time": time, "level": level, **(self.log_fields or {}), **fields})
 
     def failure(self, verb: str, failure: Failure) -> None:
         """Print an error and its hint: with ``--json`` on stdout, else on stderr."""
@@ -92,6 +103,10 @@ class Output:
             sys.stdout.buffer.flush()
 
     def _echo(self, text: str, stream: TextIO) -> None:
+        if self.log_fields is not None:
+            level = "warning" if click.unstyle(text).startswith("Warning:") else "info"
+            click.echo(self.log_line(level, {"message": click.unstyle(text)}), file=stream)
+            return
         # click would remove colours in a pipe even with FORCE_COLOR or --color always.
         click.echo(self._harmless(text, stream), file=stream, color=self.is_coloured(stream))
 

@@ -248,6 +248,7 @@ def _node_data(cluster: ClusterStatus, node_id: str) -> dict[str, Any]:
             for name, level in answer.levels.items()
         },
         "uptime_ms": answer and answer.uptime_ms,
+        "settings": answer and dict(answer.settings),
         "pending_writes": answer and answer.pending_writes,
         "fatal": answer and answer.fatal,
         "needs_rejoin": answer and answer.needs_rejoin,

@@ -451,6 +451,7 @@ def _troubles(cluster: ClusterStatus) -> list[str]:
         troubles += [f"the {each.kind} {each.name}() is stuck on {node.id}" for each in node.methods if each.stuck]
         troubles += [f"the job {job} has failed on {node.id} within the last minute" for job in node.failing_jobs]
         troubles += [f"on {node.id}, {sentence}" for sentence in node.failing_methods]
+        troubles += [f"{node.id} {phrase}" for phrase in node.reached_limits]
         if node.snapshot_error is not None:
             troubles.append(f"{node.id} cannot build a snapshot: {node.snapshot_error}")
     if cluster.leader_status is not None and cluster.leader_status.refuses_writes:
@@ -550,6 +551,8 @@ def next_step(cluster: ClusterStatus) -> str | None:
         each.id for each in cluster.reachable if each.snapshot_error or each.failing_jobs or each.failing_methods
     ]:
         return f"read the error in the log of {failing[0]}; the node tries again by itself"
+    if any(status.reached_limits for status in cluster.reachable):
+        return "find who holds so many: raftkit session list, or raftkit lease list; max_leases can be raised"
     if any(status.space.is_quota_low for status in cluster.reachable):
         return "delete data or raise max_state_bytes"
     if len(cluster.token_groups) > 1:

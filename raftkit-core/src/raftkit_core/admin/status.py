@@ -173,6 +173,10 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The indexes that this node's replicated class declares. A restricted token gets none."""
     failing_methods: list[str] = []
     """A sentence for each method of an adapter that raises errors, such as ``digest``, with what is turned off."""
+    settings: dict[str, str] = {}
+    """The ``[raft]`` settings in force, written as in the file. Empty before 0.1.19."""
+    reached_limits: list[str] = []
+    """On the leader, a phrase for each limit that refuses new sessions or leases."""
     files_checked_at_ms: int | None = None
     """When the node last finished checking its snapshot and its log, by its own wall clock; None if it has not yet."""
 

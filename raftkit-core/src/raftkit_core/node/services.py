@@ -36,6 +36,7 @@ from raftkit_core.services.divergence.confirmation import Confirmation
 from raftkit_core.services.divergence.member import Member
 from raftkit_core.services.forwarding import Forwarder
 from raftkit_core.services.host import PluginHost, Service, ServiceHost
+from raftkit_core.services.incidents import Incidents
 from raftkit_core.services.jobs import Jobs, checked
 from raftkit_core.services.leader_faults import LeaderFaults
 from raftkit_core.services.leadership import LeadershipTerm, hold_leadership
@@ -64,6 +65,7 @@ class Services(NamedTuple):
     """The services to which ``Raft`` delegates. One that only has operations and jobs is not listed."""
 
     jobs: Jobs
+    incidents: Incidents
     forwarder: Forwarder
     reads: LinearizableReads
     class_reads: ClassReads | None
@@ -119,7 +121,7 @@ def build_services(
     raising = LevelRaising(host, core, levels, identity, events)
     locks = LockService(host, core, reads, sessions, levels, raising, identity)
     edits = EditService(host, core, member, raising)
-    LeaseService(host)
+    incidents = Incidents(host, core, events, LeaseService(host).is_full)
     TimerService(host, TimerGuard(MAX_ROUND, core.runner.begun_timer))
     data = DataService(host, core, reads, lambda: identity.current.cluster_id or "")
     ClientAddress(host, core, network)
@@ -162,6 +164,7 @@ def build_services(
         autopilot,
         jobs,
         repair,
+        incidents,
         core.runner.snapshot_sent_to,
     )
     held_sessions = HeldSessions(core, forwarder, writes, reads)
@@ -179,6 +182,7 @@ def build_services(
         service(PluginHost(core, jobs, forwarder, reads, writes, hold))
     return Services(
         jobs=jobs,
+        incidents=incidents,
         forwarder=forwarder,
         reads=reads,
         class_reads=class_reads,

@@ -108,7 +108,7 @@ def raftkit_register_services(registry: ServiceRegistry) -> None:
 @hookspec
 def raftkit_instruments(node_id: NodeId, config: Config) -> Instrument | Sequence[Instrument] | None:
     """Return instruments, objects that observe a node's activity, for a node that is about to start. Called once per
-    node.
+    node. A Prometheus collector may be among them; its metrics appear on ``/metrics``.
 
     If it raises, the node starts without the instruments of this plugin and logs the error.
     """

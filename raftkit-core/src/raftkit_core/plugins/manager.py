@@ -201,7 +201,7 @@ class LoadedPlugins:
         all plugins. A plugin that fails is logged and contributes none."""
         found: list[Instrument] = []
         for _, given in self.call_each("raftkit_instruments", node_id=node_id, config=config):
-            found += [given] if isinstance(given, Instrument) else given
+            found += [given] if isinstance(given, Instrument) or hasattr(given, "collect") else given
         return Instruments(found)
 
     def doctor_checks(self) -> list[DoctorCheck]:

@@ -46,7 +46,11 @@ class EventLog(Instrument):
         self._last = 0
         self._role: ServerState | None = None
         self._leader: NodeId | None = None
+        self._leader_changed_at = float("-inf")
         self.counters = NodeCounters()
+
+    def seconds_since_leader_change(self) -> float:
+        return self._clock.monotonic() - self._leader_changed_at
 
     def since(self, after: int = 0, limit: int = EVENTS_KEPT) -> list[NodeEvent]:
         """The first ``limit`` kept events with a number above ``after``."""
@@ -78,6 +82,7 @@ class EventLog(Instrument):
         if leader == self._leader:
             return
         self._leader = leader
+        self._leader_changed_at = self._clock.monotonic()
         if leader is None:
             self.add("leader", "knows no leader")
             return

@@ -40,3 +40,20 @@ class Queues(NamedTuple):
 def longest_wait(timeout: float, work_seconds: float) -> float:
     """How long a request may wait in a queue, if it will probably take ``work_seconds`` afterwards."""
     return timeout - min(1.25 * work_seconds + min(timeout / 4, RESPONSE_SECONDS), timeout / 2)
+
+
+class LastDelay:
+    """How long a step took when it was last slow."""
+
+    def __init__(self) -> None:
+        self._seconds = 0.0
+        self._ended_at = float("-inf")
+
+    def note(self, seconds: float, now: float) -> None:
+        if seconds > NOTICED_SECONDS and (seconds > self._seconds or now - self._ended_at > self._seconds):
+            self._seconds = seconds
+            self._ended_at = now
+
+    def since(self, time: float) -> float:
+        """That duration if it has ended after ``time``, else 0."""
+        return self._seconds if self._ended_at >= time else 0.0

@@ -18,6 +18,7 @@ from typing import Any, Protocol, TypeVar
 from raftkit_core.clock import Clock, SystemClock
 from raftkit_core.instrument import Instruments
 from raftkit_core.network.reply import Reply
+from raftkit_core.runtime.overload import LastDelay
 from raftkit_core.runtime.plugin_errors import PluginErrors
 from raftkit_core.runtime.stats import NodeStats
 from raftkit_core.state_machine.classes import ClassMachine
@@ -143,6 +144,9 @@ class StallDetector:
         self.now: Callable[[], float] = (SystemClock() if clock is None else clock).monotonic
         self._instruments = Instruments() if instruments is None else instruments
         self.figures = NodeStats()
+        self.last_stall = LastDelay()
+        self.last_stalled = ""
+        """The plugin's method that has last held the node up."""
         self.errors = PluginErrors(node_id, self.now)
         self._logged: dict[str, tuple[float, int]] = {}
         """Time of the last warning for each method, and the number skipped since."""
@@ -236,6 +240,8 @@ class StallDetector:
         self._log("", f"the event loop was blocked for {milliseconds:.0f} ms: {advice}")
 
     def _report(self, name: str, seconds: float, text: str) -> None:
+        self.last_stall.note(seconds, self.now())
+        self.last_stalled = name
         self._log(name, text)
         self._instruments.on_plugin_stall(name, seconds)
 

@@ -20,6 +20,7 @@ from raftkit_core.admin.status import (
     SnapshotProgress,
     StorageStatus,
 )
+from raftkit_core.config_file import NODE_KEYS_OF_CONFIG, raft_text
 from raftkit_core.errors import RaftError, Stopped
 from raftkit_core.runtime.events import EventLog
 from raftkit_core.runtime.metrics import Wait, Watch, Watchers
@@ -29,6 +30,7 @@ from raftkit_core.services.autopilot.driver import Autopilot
 from raftkit_core.services.damage.repair import Repair
 from raftkit_core.services.divergence.member import Member, pause_for_digest
 from raftkit_core.services.host import ServiceHost
+from raftkit_core.services.incidents import Incidents
 from raftkit_core.services.jobs import Jobs
 from raftkit_core.services.peer_rpc import PeerService
 from raftkit_core.services.store_identity import Identity
@@ -231,11 +233,18 @@ class StatusService:
         autopilot: Autopilot,
         jobs: Jobs,
         repair: Repair,
+        incidents: Incidents,
         snapshot_sent_to: Callable[[NodeId], tuple[int, int] | None],
     ) -> None:
         self._snapshot_sent_to = snapshot_sent_to
         self._jobs = jobs
         self._repair = repair
+        self._incidents = incidents
+        self._settings = {
+            key: raft_text(key, getattr(core.config, key))
+            for key in core.config.__struct_fields__
+            if key not in NODE_KEYS_OF_CONFIG
+        }
         self._host, self._core, self._view, self._levels, self._storage = host, core, view, levels, storage
         self._events, self._peer, self._member, self._autopilot = events, peer, member, autopilot
         self._started_at = core.clock.monotonic()
@@ -359,6 +368,8 @@ class StatusService:
             snapshot_failures=core.worker.builder.failures,
             failing_methods=core.stalls.errors.current,
             files_checked_at_ms=self._repair.checked_at_ms,
+            settings=self._settings,
+            reached_limits=list(self._incidents.reached_limits().values()),
             failing_jobs=self._jobs.failing,
             refused_snapshot=self._peer.refused_snapshot,
             refuses_writes=core.write_limit.refusal if core.engine.is_leader else None,

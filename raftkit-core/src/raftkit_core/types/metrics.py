@@ -95,8 +95,8 @@ class RaftServerMetrics(msgspec.Struct, frozen=True):
 class NodeEvent(msgspec.Struct, frozen=True):
     """An event on a node. ``number`` grows with every event, even across restarts.
 
-    ``kind``: role, leader, election, membership, snapshot, stall, divergence, space, damage, autopilot or fatal.
-    ``at_ms`` is the node's own wall clock.
+    ``kind``: role, leader, election, membership, snapshot, stall, divergence, space, damage, autopilot, peer, overload,
+    limit or fatal. ``at_ms`` is the node's own wall clock.
     """
 
     number: int

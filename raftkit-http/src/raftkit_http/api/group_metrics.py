@@ -8,17 +8,25 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
-from prometheus_client import CollectorRegistry
 from prometheus_client.core import Metric, Sample
+from prometheus_client.registry import Collector
 from prometheus_client.utils import floatToGoString
 
 from raftkit_core.util.checkpoint import checkpoint
 
 _format_number: Callable[[float], str] = floatToGoString
+_TEXT_TYPES = {
+    "counter": ("_total", "counter"),
+    "info": ("_info", "gauge"),
+    "stateset": ("", "gauge"),
+    "gaugehistogram": ("", "histogram"),
+    "unknown": ("", "untyped"),
+}
+"""The suffix of the name, and the type, that the text format has for a type of the client library."""
 _OF_THE_PROCESS = ("process_", "raftkit_certificate_", "raftkit_token_")
 
 
-async def expose_groups(registries: Mapping[str, CollectorRegistry]) -> bytes:
+async def expose_groups(registries: Mapping[str, Collector]) -> bytes:
     """Return the page for the groups' registries. The metrics of the process appear once, without the label."""
     page = _Page()
     for position, (group, registry) in enumerate(registries.items()):
@@ -38,8 +46,8 @@ class _Page:
         self._lines: dict[str, list[str]] = {}
 
     def add(self, family: Metric, labels: Mapping[str, str]) -> None:
-        name = f"{family.name}_total" if family.type == "counter" else family.name
-        lines = self._lines_of(name, family.type, family.documentation)
+        suffix, kind = _TEXT_TYPES.get(family.type, ("", family.type))
+        lines = self._lines_of(family.name + suffix, kind, family.documentation)
         created = f"{family.name}_created"  # the format has no such sample, so it is a gauge of its own
         for sample in family.samples:
             section = self._lines_of(created, "gauge", family.documentation) if sample.name == created else lines

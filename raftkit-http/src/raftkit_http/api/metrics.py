@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import accumulate
 from typing import NamedTuple
 
-from prometheus_client import CollectorRegistry, ProcessCollector, generate_latest
+from prometheus_client import CollectorRegistry, ProcessCollector
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
@@ -17,6 +17,7 @@ from raftkit_core.admin.status import NodeStatus
 from raftkit_core.runtime.overload import QueueCounts
 from raftkit_core.runtime.stats import BOUNDS, Durations, NodeStats
 from raftkit_core.types.metrics import METHOD_BOUNDS, MethodStats, NodeCounters
+from raftkit_http.api.plugin_metrics import WithPlugins, page_of
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
@@ -48,8 +49,19 @@ class ApiMetrics:
         self._tokens = ExpiryCollector("token", "Unix time at which an access token expires, if it has an expiry.")
         self.registry.register(self._tokens)
         ProcessCollector(registry=self.registry)
-        self._requests = Counts("raftkit_http_requests", "Answered client requests.", ["route", "status"])
+        self._requests = Counts(
+            "raftkit_http_requests",
+            "Answered HTTP requests. `raftkit_client_requests_total` counts all calls.",
+            ["route", "status"],
+        )
         self.registry.register(self._requests)
+        self.calls = Counts(
+            "raftkit_client_requests",
+            "Client requests, including each call in a frame. `outcome` is `ok` or an error code.",
+            ["operation", "outcome", "token"],
+        )
+        self.registry.register(self.calls)
+        self.all = WithPlugins(self.registry)
         self._proposals = ProposalCollector()
         self.registry.register(self._proposals)
         self._failed = Counts("raftkit_proposals_failed", "Writes that failed, by error code.", ["reason"])
@@ -78,7 +90,7 @@ class ApiMetrics:
         """Return the metrics in the Prometheus text format. ``status`` is None if the node did not report its status in
         time; the status gauges are then left out."""
         self.update(status, measured)
-        return generate_latest(self.registry)
+        return page_of(self.all)
 
     def update(self, status: NodeStatus | None, measured: Measured) -> None:
         self._node.status = status
@@ -97,10 +109,11 @@ class Counts(Collector):
         self._created: dict[tuple[object, ...], float] = {}
 
     def add(self, labels: tuple[object, ...], count: int) -> None:
-        if labels not in self._counts:
-            self._counts[labels] = 0
+        try:
+            self._counts[labels] += count
+        except KeyError:
+            self._counts[labels] = count
             self._created[labels] = time.time()
-        self._counts[labels] += count
 
     def collect(self) -> Iterator[Metric]:
         family = CounterMetricFamily(self._name, self._help_text, labels=self._labels)

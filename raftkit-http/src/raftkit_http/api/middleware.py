@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import re
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import cached_property
@@ -21,6 +22,7 @@ import msgspec
 from aiohttp import web
 
 from raftkit_core import errors
+from raftkit_core.node.server_access import collectors_of
 from raftkit_core.replicated.description import decode_large
 from raftkit_core.runtime.leader_contact import can_fail_over
 from raftkit_core.runtime.overload import caller_has_left
@@ -40,6 +42,7 @@ from raftkit_http.api.decode import (
 from raftkit_http.api.disconnects import release_frames
 from raftkit_http.api.envelope import failure, node_status_of
 from raftkit_http.api.metrics import ApiMetrics
+from raftkit_http.api.request_log import OK, SLOW_REQUEST_SECONDS, RequestLog
 from raftkit_http.api.sending import DeferredResponse, refuse_body, send_in_pieces
 from raftkit_http.api.shared_watches import SharedWatches
 from raftkit_http.api.timeouts import Timeout, Timeouts
@@ -206,6 +209,8 @@ class Call:
         # True if the handler already runs in a task from ``ClientApi.own``, which a disconnect does not cancel.
         self._owned = owned
         self._range_began = 0.0
+        self._began = api.now()
+        """Slowness counts from this time, which is later if the request waits on purpose."""
         self._held: list[tuple[ByteBudget, int]] = []
 
     @property
@@ -230,6 +235,7 @@ class Call:
         If the client has set a deadline, the wait is shortened to end before it. Otherwise the whole wait is allowed,
         and the default deadline is extended by ``seconds``.
         """
+        self._began += seconds
         if self._is_deadline_given:
             return min(seconds, max(WAIT_SHARE * self.remaining, self.remaining - DEADLINE_GRACE_SECONDS))
         self._deadline += seconds
@@ -359,6 +365,7 @@ class Call:
     async def body(self, limit_bytes: int) -> bytes:
         """Read the body. Raises: as :func:`read_body`."""
         body = await read_body(self.request, limit_bytes)
+        self._began = self.now()  # a slow upload says nothing about the node
         self.body_bytes = len(body)
         await self.take_turn()
         return body
@@ -472,6 +479,8 @@ class ClientApi:
         self.limits = ApiLimits(max_unsent_bytes=raft.config.max_unsent_bytes) if limits is None else limits
         self.metrics = ApiMetrics()
         self.metrics.watch_tokens(self.access.expiry_times)
+        self.metrics.all.plugins = collectors_of(raft)
+        self._log = RequestLog(raft, raft.id, self.metrics.calls, lambda: self.now())
         self.expiring_certificates: Callable[[], list[str]] = list
         self.timeouts = Timeouts()
         self.closing = False
@@ -550,19 +559,21 @@ class ClientApi:
     def guarded(self, route: Route) -> Callable[[web.Request], Awaitable[web.StreamResponse]]:
         """Wrap the handler of ``route`` for aiohttp: authorise the request, apply the limits, and turn every error into
         a response."""
+        operation = _operation_of(route)
 
         async def handle(request: web.Request) -> web.StreamResponse:
             caller, connection = NOBODY, request.get(CONNECTION)
-            response: web.StreamResponse | None = None
+            response: web.StreamResponse
             try:
                 caller = self.access.identify(
                     request, route.role, self.now(), any_host=route.any_host, secret_of=route.secret_of
                 )
                 caller.require(route.role)
             except errors.AccessDenied as error:
-                response = _refused(route, request, error)
-            if response is None:
-                response = await self._respond(route, request, caller, connection)
+                response, outcome = _refused(route, request, error), error.code
+            else:
+                response, outcome = await self._respond(route, request, caller, connection)
+            self._log.count(operation, outcome, caller.name, request.remote or "")
             if self.closing or self.raft.is_stopping or (connection is not None and connection.is_surplus):
                 response.force_close()  # so that a proxy sends no further request on this connection
             self.metrics.request(route.path, response.status)
@@ -610,46 +621,41 @@ class ClientApi:
 
     async def _respond(
         self, route: Route, request: web.Request, caller: Caller, connection: GuardedConnection | None
-    ) -> web.StreamResponse:
+    ) -> tuple[web.StreamResponse, str]:
+        """Return the response, and its outcome for the metrics."""
         call: Call | None = None
         try:
             call = self._call(route, request, caller, connection)
             if route.long_lived:
-                return await self._stream(route, call)
+                return _with_outcome(await self._stream(route, call))
             if not route.any_host:
                 call.require_slot()
             is_counted = route.role != "open" and not route.light
             with self._admitted(route.path, route.role, count=is_counted), call.timeout():
                 size = call.to_receive()
                 if size <= UNCOUNTED_BODY_BYTES:
-                    return await route.handler(call)
+                    return _with_outcome(await route.handler(call))
                 await call.occupy(self.received, size)
                 try:
-                    return await route.handler(call)
+                    return _with_outcome(await route.handler(call))
                 finally:
                     self.received.release(call.host, size)
-        except BodyTooSlow as error:
-            return route.failure(request, error, caller=caller, status=408)
-        except UnsupportedBody as error:
-            return route.failure(request, error, caller=caller, status=415)
-        except errors.PreconditionFailed as error:
-            return route.failure(
-                request, error, caller=caller, status=412 if has_precondition_header(request) else None
-            )
         except errors.RaftError as error:
-            log.debug("%s %s for %s: %s: %s", route.method, route.path, caller.name, error.code, error.message)
-            response = route.failure(request, error, caller=caller)
-            if isinstance(error, errors.QuorumNotEnough | errors.Diverged) and can_fail_over.get():
-                response.force_close()  # a load balancer may give the next connection to another node
-            return response
+            return _failure(route, request, error, caller), error.code
         except TimeoutError:
-            return route.failure(request, self._timeout_error(call), caller=caller)
+            late = self._timeout_error(call)
+            return route.failure(request, late, caller=caller), late.code
         except Exception as error:
             log.exception("%s %s failed", route.method, route.path)
-            return route.failure(request, error, caller=caller, status=node_status_of(error))
+            response = route.failure(request, error, caller=caller, status=node_status_of(error))
+            return response, errors.to_info(error).code
         finally:
             if call is not None:
                 call.release()
+                seconds = self.now() - call._began
+                # An admin's request may wait for a member to catch up, and the audit log has it.
+                if seconds > SLOW_REQUEST_SECONDS and not route.long_lived and route.role not in ("admin", "backup"):
+                    self._log.slow(_operation_of(route), caller.name, call.host, call.body_bytes, seconds)
 
     async def _stream(self, route: Route, call: Call) -> web.StreamResponse:
         """Run a long-lived handler. If it fails after the header was sent, close the connection: an error document
@@ -729,6 +735,28 @@ class ClientApi:
         return errors.RPCTimeout(
             "not finished within the deadline; nothing was changed", hint="raise timeout_ms", outcome="not_applied"
         )
+
+
+def _operation_of(route: Route) -> str:
+    return route.method + " " + re.sub(r":[^}/]*}", "}", route.path)
+
+
+def _with_outcome(response: web.StreamResponse) -> tuple[web.StreamResponse, str]:
+    return response, OK if response.status < 400 else str(response.status)
+
+
+def _failure(route: Route, request: web.Request, error: errors.RaftError, caller: Caller) -> web.Response:
+    if isinstance(error, BodyTooSlow):
+        return route.failure(request, error, caller=caller, status=408)
+    if isinstance(error, UnsupportedBody):
+        return route.failure(request, error, caller=caller, status=415)
+    if isinstance(error, errors.PreconditionFailed):
+        return route.failure(request, error, caller=caller, status=412 if has_precondition_header(request) else None)
+    log.debug("%s %s for %s: %s: %s", route.method, route.path, caller.name, error.code, error.message)
+    response = route.failure(request, error, caller=caller)
+    if isinstance(error, errors.QuorumNotEnough | errors.Diverged) and can_fail_over.get():
+        response.force_close()  # a load balancer may give the next connection to another node
+    return response
 
 
 def _refused(route: Route, request: web.Request, error: errors.AccessDenied) -> web.Response:

@@ -137,7 +137,7 @@ async def get_metrics(call: Call) -> web.Response:
         measured = await asyncio.gather(*map(_measure, groups.values()))
         for api, each in zip(groups.values(), measured, strict=True):
             api.metrics.update(*each)
-        body = await expose_groups({group: api.metrics.registry for group, api in groups.items()})
+        body = await expose_groups({group: api.metrics.all for group, api in groups.items()})
     else:
         body = call.api.metrics.expose(*await _measure(call.api))
     return web.Response(body=body, headers={"Content-Type": CONTENT_TYPE})
