@@ -19,7 +19,9 @@ from suites.client_simulation.overload.ways import WAYS
 pytestmark = pytest.mark.slow
 
 CASES = [
-    *itertools.product(["apply", "disk", "link"], WAYS, PATTERNS),
+    *itertools.product(["apply", "disk", "link"], [way for way in WAYS if way != "impatient"], PATTERNS),
+    # Between waves, what impatient callers have left behind is too little work to use the capacity.
+    *itertools.product(["apply", "disk", "link"], ["impatient"], ["twice", "tenfold", "transfer"]),
     *itertools.product(["ranges"], ["embedded", "client", "follower", "etcd"], PATTERNS),
     *itertools.product(["reports"], ["embedded", "client", "retrying", "pinned", "http"], PATTERNS),
     *itertools.product(["class"], ["embedded", "retrying", "follower"], PATTERNS),
