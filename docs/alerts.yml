@@ -224,7 +224,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.method }}() fails on {{ $labels.instance }}"
-          description: Read the traceback in the node's log.
+          description: The node's log has the traceback, or says that the method took too long.
 
       - alert: RaftkitMethodStuck
         expr: raftkit_method_stuck > 0
@@ -238,10 +238,11 @@ groups:
         expr: >-
           sum by (job, instance, group) (rate(raftkit_overload_refused_total[2m])) > 0
           or sum by (job, instance, group) (rate(raftkit_client_requests_total{outcome=~"OVERLOADED|TOO_MANY_SESSIONS|NO_SPACE"}[2m])) > 0
+          or sum by (job, instance, group) (avg_over_time(raftkit_overload_waiting[2m])) > 16
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} keeps refusing requests"
+          summary: "{{ $labels.instance }} keeps refusing or delaying requests"
           description: Its log names the overload or the limit. raftkit_client_requests_total shows which token calls most.
 
       - alert: RaftkitLogDropped

@@ -122,8 +122,36 @@ def test_an_overload_has_a_beginning_and_an_end(play):
         await asyncio.sleep(15)
 
     began, ended = [line for line in play(scene) if "overloaded" in line]
-    assert re.search(r"writes wait, probably for the state machine .* most refused ones are of anyone from 127", began)
+    assert re.search(r"writes wait, probably for the state machine .* most are of anyone from 127", began)
     assert "no longer" in ended
+
+
+@pytest.mark.parametrize(("callers", "lines"), [(4, 0), (30, 2)])
+def test_an_overload_without_a_refusal_is_logged_too(play, callers, lines):
+    async def call(client, number):
+        await asyncio.sleep(number / 7)
+        for _ in range(40):
+            await client.kv_put("load/", b"")
+
+    async def scene(cluster, client):
+        BOTTLENECKS["apply"].narrow(cluster)
+        await asyncio.gather(*(call(client, number) for number in range(callers)))
+        await asyncio.sleep(15)
+
+    found = [line for line in play(scene) if "overloaded" in line]
+    assert len(found) == lines
+    assert all(re.search("delays requests.* most are of anyone|no longer", line) for line in found)
+
+
+def test_the_probes_of_a_client_are_not_counted(play):
+    async def scene(cluster, client):
+        for _ in range(8):
+            await client.kv_put("k", b"")
+            await asyncio.sleep(4)
+        calls = await calls_of(cluster.leader)
+        assert {operation for operation, _ in calls if "POST" in operation} == {"POST /v1/write"}
+
+    play(scene)
 
 
 @pytest.mark.parametrize("what", ["leases", "sessions"])

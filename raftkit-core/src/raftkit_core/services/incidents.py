@@ -29,7 +29,10 @@ LEADERLESS_TIMEOUTS = 4
 FLAPPING_SECONDS = 600.0
 SETTLED_SECONDS = 60.0
 """An incident that returns within ``FLAPPING_SECONDS`` ends only after it has been absent for this long."""
-REFUSED_CALLERS_MAX = 64
+CALLERS_MAX = 64
+DELAYED_CALLS_MIN = 16
+"""So many delayed calls in each of two polls are an overload if others still wait. No refusal may show it, because a
+``Client`` then sends less, and refuses the rest itself."""
 
 
 class _Core(LogView, PeersView, QueueView, WriteLimitView, Protocol): ...
@@ -65,17 +68,22 @@ class Incidents:
         self._followers: dict[NodeId, float] = {}
         """Since when this node has led each peer."""
         self._refusals = 0
-        self._refused_at = -inf
+        self._overloaded_at = -inf
         self._refused_callers: Counter[str] = Counter()
+        self._delayed_callers: Counter[str] = Counter()
+        self._was_saturated = False
         host.run(self._run, "incidents")
 
     # --- what servers and the status ask ------------------------------------------------------------------------------
 
     def note_refusal(self, caller: str, count: int) -> None:
         """Record that a server has answered ``count`` requests with ``Overloaded``."""
-        is_known = caller in self._refused_callers or len(self._refused_callers) < REFUSED_CALLERS_MAX
-        if is_known and self._core.write_limit.pause is None:
-            self._refused_callers[caller] += count
+        if self._core.write_limit.pause is None:
+            _add(self._refused_callers, caller, count)
+
+    def note_delay(self, caller: str, count: int) -> None:
+        """Record that a server has taken noticeably long to answer ``count`` pipelined calls."""
+        _add(self._delayed_callers, caller, count)
 
     def reached_limits(self) -> dict[str, str]:
         """On the leader, what is refused because of a limit, and a phrase that says so."""
@@ -195,19 +203,23 @@ class Incidents:
 
     def _overload(self, now: float) -> Iterator[_Finding]:
         refusals = sum(counts.refused for counts in self._core.queues)
-        callers = self._refused_callers
-        if refusals > self._refusals or callers:
-            self._refusals = refusals
-            self._refused_at = now
-        if now - self._refused_at < OVERLOAD_LASTS_SECONDS:
-            waiting = [f"{each.waiting} {name}" for name, each in self._core.queues._asdict().items() if each.waiting]
-            text = "is overloaded, and refuses requests"
+        refused, self._refused_callers = self._refused_callers, Counter()
+        delayed, self._delayed_callers = self._delayed_callers, Counter()
+        waiting = [f"{each.waiting} {name}" for name, each in self._core.queues._asdict().items() if each.waiting]
+        is_refusing = refusals > self._refusals or bool(refused)
+        is_saturated = delayed.total() >= DELAYED_CALLS_MIN
+        if is_refusing or (waiting and is_saturated and self._was_saturated):
+            self._overloaded_at = now
+        self._refusals = refusals
+        self._was_saturated = is_saturated
+        if now - self._overloaded_at < OVERLOAD_LASTS_SECONDS:
+            text = f"is overloaded, and {'refuses' if is_refusing else 'delays'} requests"
             if waiting:
                 text += f"; {', '.join(waiting)} wait, probably for {self.likely_cause(self._poll_seconds)}"
-            most = f"; most refused ones are of {callers.most_common(1)[0][0]}" if callers else ""
-            ending = f"is no longer overloaded: it has refused nothing for {OVERLOAD_LASTS_SECONDS:.0f} s"
+            callers = refused + delayed
+            most = f"; most are of {callers.most_common(1)[0][0]}" if callers else ""
+            ending = f"is no longer overloaded: it has kept up for {OVERLOAD_LASTS_SECONDS:.0f} s"
             yield _Finding("overload", ending, text, now, most)
-            callers.clear()
 
     def _limits(self, now: float) -> Iterator[_Finding]:
         if not self._engine.is_leader:
@@ -218,6 +230,11 @@ class Incidents:
 
 
 _HAS_LEADER = "has a leader again"
+
+
+def _add(callers: Counter[str], caller: str, count: int) -> None:
+    if caller in callers or len(callers) < CALLERS_MAX:
+        callers[caller] += count
 
 
 def _reaches(peer: NodeId) -> str:

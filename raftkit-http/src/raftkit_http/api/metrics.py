@@ -135,7 +135,7 @@ class ProposalCollector(Collector):
     def collect(self) -> Iterator[Metric]:
         family = HistogramMetricFamily(
             "raftkit_proposal_seconds",
-            "Time from a write's arrival at this node's client API to its result.",
+            "Time from a successful write's arrival at this node's client API to its result.",
             buckets=list(zip([*map(repr, _BUCKETS), "+Inf"], accumulate(self.counts), strict=True)),
             sum_value=self.sum_seconds,
         )

@@ -42,6 +42,10 @@ class RequestLog:
                 token = "(other)"
         self._add((operation, outcome, token), calls)
 
+    def delayed(self, token: str, host: str, calls: int) -> None:
+        if self._incidents is not None:
+            self._incidents.note_delay(f"{token} from {host}", calls)
+
     def slow(self, operation: str, token: str, host: str, size_bytes: int, seconds: float, calls: int = 1) -> None:
         now = self._now()
         if now < self._logged_at + SLOW_LINE_SECONDS:
@@ -51,7 +55,7 @@ class RequestLog:
         text = f"a slow request of {token} from {host}: {operation}, {size}, took {seconds:.1f} s"
         if self._incidents is not None:
             text += f"; the likely cause is {self._incidents.likely_cause(seconds)}"
-        if self._unlogged:
+        if self._unlogged and now < self._logged_at + 2 * SLOW_LINE_SECONDS:  # else they were of another incident
             text += f"; {self._unlogged} more were slow since the last such line"
         log.warning("node %s: %s", self._node_id, text)
         self._logged_at = now
