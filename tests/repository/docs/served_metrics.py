@@ -18,6 +18,7 @@ from raftkit_http.api.metrics import ApiMetrics, Measured
 def full_metrics() -> ApiMetrics:
     """Return the metrics of a node that has a value for each."""
     figures = NodeStats()
+    figures.slow_commands["add"] = 1
     figures.called("append_entries", "n2", 0.01, True)
     figures.called("append_entries", "n2", 0.01, False)
     metrics = ApiMetrics()
