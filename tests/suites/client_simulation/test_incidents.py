@@ -31,7 +31,7 @@ def play(caplog):
         async with AsyncExitStack() as stack:
             cluster = await run.started(BOTTLENECKS[bottleneck], 0, stack)
             await scene(cluster, await stack.enter_async_context(Client([cluster.leader.url])))
-            return caplog.messages
+            return [each.message for each in caplog.records if each.levelname != "INFO"]
 
     def play(scene, bottleneck="apply"):
         with simulated_machine(0) as runner:

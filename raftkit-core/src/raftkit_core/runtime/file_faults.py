@@ -41,12 +41,19 @@ class FileFaults:
         """Whether the files whose loss has made it withdraw are back."""
         self.failed_apply: BaseException | None = None
         """The damage that has ended the state machine's work, while the node asks whether it may rejoin."""
-        self.may_rejoin = False
+        self._may_rejoin = False
 
     def use_repairs(self, found: Callable[[str, StorageError], None], lacks_log_file: Callable[[], bool]) -> None:
         """``found(part, error)`` starts a repair. ``lacks_log_file()`` blocks, and is called only after an error."""
         self._found = found
         self._lacks_log_file = lacks_log_file
+
+    def allow_rejoin(self) -> None:
+        """A service acts on ``failed_apply`` from now on."""
+        self._may_rejoin = True
+
+    def note_log_files(self, *, are_back: bool) -> None:
+        self.has_log_again = are_back
 
     def snapshot_is_unreadable(self, error: StorageError) -> None:
         self._found(SNAPSHOT, error)
@@ -60,7 +67,7 @@ class FileFaults:
 
     def worker_failed(self, error: BaseException) -> None:
         """Stop the node. After damage it first tries to rejoin, because its next start may not meet that damage."""
-        if self.may_rejoin and self.machine_has_raised(error):
+        if self._may_rejoin and self.machine_has_raised(error):
             self.failed_apply = error
             self.withdraw()
         else:

@@ -41,14 +41,19 @@ async def a_follower(sim):
     return next(node for node in sim.ids if node != leader)
 
 
-async def test_the_place_of_the_snapshot_is_saved_in_turn_with_the_log():
-    async with on_file_disks(machine_on=DurableKv) as sim:
-        node = await a_follower(sim)
-        disk = sim.disk(node)
-        sim.raft(node).trigger().snapshot()
-        await sim.eventually(lambda: disk.snapshot, "a snapshot")
+async def test_the_place_of_the_snapshot_is_saved_in_turn_with_the_log(monkeypatch):
+    async def late(self, usual=file_watch.FileWatch._list_state):
+        await is_writing.wait()
+        await usual(self)
+
+    is_writing = asyncio.Event()
+    monkeypatch.setattr(file_watch.FileWatch, "_list_state", late)
+    async with on_file_disks() as sim:
+        disk = sim.disk(await a_follower(sim))
         disk.hung = True
         await sim.write(Put("a", b"2"))
+        await sim.run_for(0.1)
+        is_writing.set()
         await sim.run_for(0.5)
         assert not disk.identity.has_snapshot_in
         disk.hung = False

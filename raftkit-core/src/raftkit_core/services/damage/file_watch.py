@@ -78,7 +78,8 @@ class FileWatch:
         identity.survives = core.file_faults.survives
         repair.cannot_rewrite_log = self._withdraw_if_missing
         if folder.watch(list(self._parts.values())):
-            core.file_faults.may_rejoin = core.config.rejoin_after_damage
+            if core.config.rejoin_after_damage:
+                core.file_faults.allow_rejoin()
             host.run(self._run, "file-watch")
 
     async def keeps_data(self, timeout: float) -> bool:
@@ -217,7 +218,7 @@ class FileWatch:
             is_back = await in_thread(self._is_back)
             if is_back and not core.file_faults.has_log_again:
                 self._repair.announce(logging.WARNING, "has its files again; restart it, and leave them where they are")
-            core.file_faults.has_log_again = is_back
+            core.file_faults.note_log_files(are_back=is_back)
         await self._restart(restart_error(self._id, self._folder, rejoin))
 
     def _is_back(self) -> bool:
