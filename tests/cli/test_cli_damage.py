@@ -56,6 +56,7 @@ async def test_create_replaces_a_current_snapshot_that_is_damaged(raftkit, tmp_p
     ("count", "urls", "is_current"),
     [(1, {}, False), (1, {}, True), (1, SQLITE, False), (1, DURABLE, False), (3, {}, False), (3, DURABLE, True)],
 )
+@pytest.mark.thorough(only="^3-")
 async def test_a_node_without_a_folder_gives_a_backup_with_every_key(raftkit, tmp_path, count, urls, is_current):
     async with on_ports(tmp_path, count, urls=lambda node_id: urls) as cluster:
         raft = await cluster.leader()

@@ -160,6 +160,7 @@ def holders_of_the_secret(adapters, name):
 
 
 @every_adapter
+@pytest.mark.thorough(unless="segments|sqlite-kv")
 def test_the_procedure_removes_deleted_data_from_all_files_of_a_cluster(raftkit, adapters):
     index = asyncio.run(fill(adapters, THREE))
     assert all(holders_of_the_secret(adapters, name) for name in THREE)
@@ -184,6 +185,7 @@ def test_scrub_fails_if_the_snapshot_is_too_old_or_the_adapter_cannot_do_it(raft
 
 
 @every_adapter
+@pytest.mark.thorough(unless="segments|redis-kv")
 async def test_no_command_for_stopped_nodes_disturbs_a_running_one(raftkit, adapters):
     async def run(line, code=10):
         return await asyncio.to_thread(raftkit.json, *line.split(), code=code)
@@ -245,6 +247,7 @@ async def purge_beyond_the_snapshot(adapters):
 
 @every_adapter
 @pytest.mark.parametrize("way", ["restore and recover", "migrate"])
+@pytest.mark.thorough(keep_one_in=3)
 def test_a_node_goes_on_in_another_folder_with_other_servers(raftkit, adapters, make_adapters, request, way):
     asyncio.run(fill(adapters))
     asyncio.run(purge_beyond_the_snapshot(adapters))

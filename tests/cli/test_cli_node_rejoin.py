@@ -62,6 +62,7 @@ async def restart_when_asked(cluster, raft):
 
 
 @every_adapter
+@pytest.mark.thorough(unless="segments|redis-kv")
 async def test_a_stopped_node_starts_empty_on_every_adapter(raftkit, tmp_path, adapters):
     def urls(node_id):
         return adapters.options() if node_id == "n1" else {}

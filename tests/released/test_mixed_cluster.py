@@ -161,6 +161,7 @@ async def test_an_application_is_upgraded_together_with_raftkit(released_python:
 
 @last_releases_and("0.1.0")
 @pytest.mark.parametrize("leads", ["released", "today"])
+@pytest.mark.thorough(only="released")
 async def test_a_snapshot_is_understood_by_the_other_version(
     leads: str, version: str, old_python: str, tmp_path: Path
 ) -> None:
@@ -182,6 +183,7 @@ async def test_a_snapshot_is_understood_by_the_other_version(
 
 @last_releases_and("0.1.0")
 @pytest.mark.parametrize("leads", ["released", "today"])
+@pytest.mark.thorough(only="today")
 async def test_members_of_the_other_version_are_added_and_removed(
     leads: str, version: str, old_python: str, tmp_path: Path
 ) -> None:
@@ -204,6 +206,7 @@ async def test_members_of_the_other_version_are_added_and_removed(
 
 @last_releases_and("0.1.0")
 @pytest.mark.parametrize("nodes", ["released", "today"])
+@pytest.mark.thorough(only="today")
 async def test_commands_of_the_other_version_are_served(
     nodes: str, version: str, old_python: str, tmp_path: Path
 ) -> None:

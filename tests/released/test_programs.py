@@ -70,6 +70,7 @@ def test_a_program_of_0_1_0_runs(name: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("release", "name"), distinct_programs(*releases_since("0.1.13")))
+@pytest.mark.thorough(keep_one_in=4)
 def test_a_program_of_a_later_release_runs(release: str, name: str, tmp_path: Path) -> None:
     place = unpack(release, tmp_path) / "programs"
     run_as_described((place / name).read_text(), place)
@@ -105,7 +106,7 @@ def test_the_tested_examples_pass(folder: Path) -> None:
 
 
 @pytest.mark.parametrize("name", PACKAGES)
-@pytest.mark.thorough(unless="ledger")
+@pytest.mark.thorough
 def test_a_package_passes_its_tests(name: str, folder: Path) -> None:
     python(folder, *PYTEST, cwd=folder / name)
 

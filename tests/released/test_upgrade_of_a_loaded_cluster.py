@@ -48,7 +48,7 @@ async def stored(client: Client) -> dict[str, int]:
 
 @pytest.mark.parametrize("machine", ["kv", "sqlite-kv"])
 @pytest.mark.parametrize("version", releases_since("0.1.13"))
-@pytest.mark.thorough(only="sqlite")
+@pytest.mark.thorough
 async def test_all_data_and_a_lock_outlast_the_upgrade(
     version: str, machine: str, old_python: str, tmp_path: Path
 ) -> None:

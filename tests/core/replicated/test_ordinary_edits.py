@@ -175,6 +175,7 @@ def folder(first_run, tmp_path):
 
 
 @pytest.mark.parametrize("name", EDITS)
+@pytest.mark.thorough(keep_one_in=3)
 async def test_an_edit_starts_keeps_the_past_and_can_be_taken_back(folder, name):
     async with running(folder, EDITS[name]) as (ledger, module):
         assert await ledger.report() == (BOOKED, 990, 2)

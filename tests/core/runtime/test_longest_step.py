@@ -223,6 +223,7 @@ def test_every_public_raft_method_is_measured_or_listed_as_constant_cost() -> No
 
 
 @pytest.mark.parametrize("operation", OPERATIONS)
+@pytest.mark.thorough(keep_one_in=2)
 async def test_no_operation_blocks_the_event_loop(operation: str, monkeypatch: pytest.MonkeyPatch) -> None:
     async with memory_cluster(1) as cluster:
         leader = await cluster.leader()

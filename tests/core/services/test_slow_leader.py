@@ -54,6 +54,7 @@ async def test_a_leader_with_a_slow_disk_transfers_to_a_fast_voter(nodes, also_s
 
 
 @pytest.mark.parametrize("pause", [0.5, 20])
+@pytest.mark.thorough(only="20")
 async def test_a_preferred_node_stays_away_while_its_disk_is_slow_and_returns_afterwards(pause):
     async with led_by_n1(priority=5) as sim:
         before = term(sim)

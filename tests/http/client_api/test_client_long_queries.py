@@ -62,6 +62,7 @@ async def events(count):
 
 
 @pytest.mark.parametrize("count", [1, 2])
+@pytest.mark.thorough(only="1")
 async def test_a_query_runs_once_and_has_the_whole_timeout(tmp_path, count):
     async with client_of(tmp_path, lambda url: [url, url.replace("127.0.0.1", "localhost")][:count]) as client:
         with pytest.raises(WaitTimeout, match=r"report\(\) did not end in time"):

@@ -29,6 +29,7 @@ def test_every_mutant_has_a_recorded_seed_or_test() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mutant", sorted(TESTED))
+@pytest.mark.thorough(keep_one_in=3)
 def test_mutants_without_a_seed_are_found_by_their_test(mutant: str) -> None:
     here = Path(__file__).parent
     command = [

@@ -38,6 +38,7 @@ def test_one_seed_gives_one_trace_in_every_process() -> None:
 
 
 @pytest.mark.parametrize("profile", PROFILES)
+@pytest.mark.thorough(keep_one_in=3)
 def test_a_run_of_every_profile_finds_nothing(profile: str) -> None:
     report = run_seed(1, profile, seconds=5.0)
     assert report.violation is None

@@ -49,6 +49,7 @@ def run(python, host, clusters, folder):
 
 
 @pytest.mark.parametrize("host", HOSTS)
+@pytest.mark.thorough(only="anyio_cancellation|second_ctrl_c|odd_folder|with_freeze_gc|profilers")
 def test_a_host_is_served_and_left_alone(host, clusters, tmp_path):
     pytest.importorskip("freezegun", reason="needs `uv run --group hosts`")
     if host == "eager_tasks" and sys.version_info < (3, 12):
@@ -58,6 +59,7 @@ def test_a_host_is_served_and_left_alone(host, clusters, tmp_path):
 
 @pytest.mark.parametrize("host", ON_OTHER_PYTHONS)
 @pytest.mark.parametrize("variable", ["NEWEST_PYTHON", "FREE_THREADED_PYTHON"])
+@pytest.mark.thorough(unless="NEWEST_PYTHON-eager|FREE_THREADED_PYTHON-own")
 def test_a_host_on_another_python_is_served_and_left_alone(variable, host, clusters, tmp_path, tmp_path_factory):
     def install(folder):
         packages = [ROOT / f"raftkit-{name}" for name in ("core", "sqlite", "http")]

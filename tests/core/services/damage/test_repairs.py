@@ -52,6 +52,7 @@ HARMS = {
 
 
 @pytest.mark.parametrize("harm", HARMS)
+@pytest.mark.thorough(keep_one_in=3)
 async def test_the_only_node_repairs_its_files_and_starts_again(tmp_path, checks_often, harm):
     async with in_folders(tmp_path, 1) as cluster:
         await cluster.write(600)
@@ -112,6 +113,7 @@ async def test_a_repair_purges_no_further_than_it_must_and_says_how_far(tmp_path
 
 @pytest.mark.parametrize("state_machine", ["kv", "sqlite-kv"])
 @pytest.mark.parametrize("part", ["snapshot", "log"])
+@pytest.mark.thorough(unless="log-kv|snapshot-sqlite")
 async def test_a_leader_that_cannot_read_what_a_follower_needs_sends_a_new_snapshot(tmp_path, part, state_machine):
     async with in_folders(tmp_path, state_machine=state_machine) as cluster:
         await cluster.write(1)

@@ -76,6 +76,7 @@ async def rewound(adapters, kind, index, *options):
 
 @every_storage
 @pytest.mark.parametrize("kind", [LeaderPrices, Prices])
+@pytest.mark.thorough(unless="segments")
 async def test_any_moment_of_the_history_can_be_restored(adapters, kind):
     moments, url = [], f"http://127.0.0.1:{free_ports(1)[0]}"
     async with running(adapters, "n1", kind, url, history_bytes=2**20) as raft, raft.open_session() as session:

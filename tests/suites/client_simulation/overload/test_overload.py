@@ -32,10 +32,8 @@ IN_EVERY_RUN = {
     ("apply", "embedded", "tenfold"),
     ("apply", "retrying", "transfer"),
     ("disk", "http", "waves"),
-    ("link", "retrying", "twice"),
     ("ranges", "etcd", "twice"),
     ("class", "follower", "twice"),
-    ("uplink", "session", "twice"),
 }
 MUTANTS = {
     "log_has_no_limit": ((Backlog, "room", lambda self: (inf, inf)), "apply/client/twice", "capacity_is_used"),
