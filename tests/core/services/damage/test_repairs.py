@@ -74,15 +74,16 @@ async def test_the_only_node_repairs_its_files_and_starts_again(tmp_path, checks
 
 async def test_a_cut_snapshot_is_repaired_on_a_storage_that_checks_nothing(tmp_path, checks_often, monkeypatch):
     async def read_to_the_end(self, offset=0, chunk_bytes=0):
-        yield path.read_bytes()[offset:]
+        yield path.read_bytes()[offset : cuts.pop() if cuts else None]
 
+    cuts = []  # a cut in the file itself would already fail when it is opened
     monkeypatch.delattr(file_snapshots.FileSnapshotStorage, "check_files")
     monkeypatch.setattr(file_snapshots._FileSource, "open", read_to_the_end)
     async with in_folders(tmp_path, 1) as cluster:
         path, raft = cluster.folder("n1") / "snapshots/current.snapshot", cluster.rafts["n1"]
         await cluster.write(50)
         await cluster.snapshot(raft)
-        os.truncate(path, path.stat().st_size - 1)
+        cuts.append(-1)
         await repaired(raft)
         assert "cut off" in damage_events(raft)[0]
 
