@@ -81,8 +81,6 @@ def test_the_compiled_wheel_has_the_same_files_plus_native_modules(pure_wheel: W
     assert pure_wheel.files <= native_wheel.files
 
 
-@pytest.mark.short
-@pytest.mark.thorough
 def test_every_typed_module_of_the_engine_runs_as_native_code(native_python: Path, tmp_path: Path) -> None:
     found = json.loads(run(native_python, "-c", WHERE, json.dumps(sorted(NATIVE | STRUCTS)), cwd=tmp_path))
     assert found["compiled"] is True
