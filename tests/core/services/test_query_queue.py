@@ -37,7 +37,8 @@ async def test_blocking_queries_take_turns_with_writes_and_late_ones_do_not_star
     runs = []
 
     def report(machine):
-        runs.append(time.sleep(0.01))
+        time.sleep(0.01)  # blocks the event loop on purpose, as a query that computes does
+        runs.append(machine)
 
     async with memory_cluster(1) as cluster:
         raft = await cluster.leader()

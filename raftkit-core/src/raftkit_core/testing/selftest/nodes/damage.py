@@ -112,7 +112,8 @@ class SimDamage(SimAutopilot):
 
     async def _try_to_bootstrap(self, node: NodeId) -> None:
         """Do what a program does that initializes a cluster whenever it finds its store empty."""
-        sim, disk = self._sim, self._disks[node]
+        sim = self._sim
+        disk = self._disks[node]
         if node in sim.running and disk.set_aside and disk.last_log_id is None:
             try:
                 await sim.loop.create_task(sim.raft(node).initialize([node]), context=sim.context(node).copy())
@@ -200,7 +201,8 @@ class SimDamage(SimAutopilot):
 
     async def _damage_sender(self, node: NodeId, action: RuntimeAction) -> None:
         """Let a follower lag, and damage what the leader must send just before the follower returns."""
-        sim, random = self._sim, Random(action.pick)
+        sim = self._sim
+        random = Random(action.pick)
         while self._must_wait():  # noqa: ASYNC110
             await asyncio.sleep(POLL_SECONDS)
         self._is_turn_taken = True
@@ -222,7 +224,8 @@ class SimDamage(SimAutopilot):
 
     async def _lose_log(self, node: NodeId, action: RuntimeAction) -> None:
         """Delete the log of a running node. Often a second node is then away, so that the first one is needed."""
-        sim, random = self._sim, Random(action.pick)
+        sim = self._sim
+        random = Random(action.pick)
         node = await self._victim(node, random)
         if node not in sim.running or self._disks[node].is_gone(LOG_FOLDER):
             return
@@ -256,7 +259,8 @@ class SimDamage(SimAutopilot):
 
     async def _rejoin_several(self, node: NodeId, action: RuntimeAction) -> None:
         """Let operators replace the data of several running nodes, at nearly the same time."""
-        sim, random = self._sim, Random(action.pick)
+        sim = self._sim
+        random = Random(action.pick)
         while self._must_wait():  # noqa: ASYNC110
             await asyncio.sleep(POLL_SECONDS)
         self._is_turn_taken = True
@@ -270,7 +274,8 @@ class SimDamage(SimAutopilot):
     async def _rejoin(self, node: NodeId, delay: float) -> None:
         """Do what ``raftkit node rejoin`` does."""
         await asyncio.sleep(delay)
-        sim, disk = self._sim, self._disks[node]
+        sim = self._sim
+        disk = self._disks[node]
         if node not in sim.running or node in self._harmed() or disk.identity is None:
             return
         folder = sim_files.SimDataFolder(disk)

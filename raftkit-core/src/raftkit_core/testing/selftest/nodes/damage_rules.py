@@ -113,7 +113,8 @@ class DamageJudge(AutopilotJudge):
 
     def _explains_end(self, life: Process, error: BaseException) -> bool:
         """Whether the files explain why a process has stopped or has not started. Reports a needless stop."""
-        sim, disk = self._sim, self._disks[life.node]
+        sim = self._sim
+        disk = self._disks[life.node]
         if isinstance(error, NeedsRejoin):
             return disk.rejoin is not None and not disk.rejoin.is_moved
         if not isinstance(error, StorageError):
@@ -144,7 +145,8 @@ class DamageJudge(AutopilotJudge):
 
     def _check_repairs(self, node: NodeId) -> None:
         """For each repair that the node has counted since the last look, check that no older damage is left."""
-        sim, disk = self._sim, self._disks[node]
+        sim = self._sim
+        disk = self._disks[node]
         life, count = sim.processes[node], sim.raft(node).counters().repairs
         known, judged = self._repairs.get(node, (life, 0))
         self._repairs[node] = life, count
