@@ -1,5 +1,6 @@
 """A FastAPI application whose three instances replicate keys over their own port. See docs/plugins/network.md."""
 
+import asyncio
 import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -35,6 +36,8 @@ async def lifespan(app: FastAPI) -> AsyncIterator[None]:
 
 
 app = FastAPI(lifespan=lifespan)
+app.state.session = None
+session_lock = asyncio.Lock()
 app.mount(PATH, endpoint)
 
 
@@ -45,7 +48,12 @@ async def raft_error(request: Request, error: RaftError) -> JSONResponse:
 
 @app.put("/notes/{key}")
 async def put_note(key: str, request: Request) -> int:
-    written = await app.state.raft.kv_put(key, await request.body())
+    text = await request.body()
+    # A server that stops closes its WebSockets first. In a session, a write whose response was lost is safely repeated.
+    async with session_lock:
+        if app.state.session is None or app.state.session.is_expired:
+            app.state.session = await app.state.raft.open_session()
+    written = await app.state.session.kv_put(key, text)
     return int(written.revision)
 
 

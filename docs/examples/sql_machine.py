@@ -33,10 +33,12 @@ from raftkit_core.types.log_id import LogId
 from raftkit_core.types.membership import StoredMembership
 from raftkit_core.types.snapshot import SnapshotMeta
 from raftkit_core.util.digest import digest_of
-from raftkit_core.util.durable_files import make_durable_folder
+from raftkit_core.util.durable_files import make_durable_folder, sync_data
 
 T = TypeVar("T")
 
+WAL_BYTES = 16 * 1024 * 1024
+"""The ``-wal`` file grows during a restore, and while a snapshot is read. Later writes shorten it to this size."""
 SCHEMA = [
     "CREATE TABLE IF NOT EXISTS raft_state (owner BLOB NOT NULL, applied BLOB NOT NULL, membership BLOB NOT NULL)",
     "CREATE TABLE IF NOT EXISTS raft_records (key BLOB PRIMARY KEY, value BLOB NOT NULL) WITHOUT ROWID",
@@ -54,6 +56,7 @@ class SqlMachine(RaftStateMachine):
 
     def __init__(self, path: Path) -> None:
         self.path = path
+        self._wal = Path(f"{path}-wal")
         self._lock = StoreLock(path)
         self._guard = StoreGuard(path, subject="state machine")
         self._writer: sqlite3.Connection | None = None
@@ -63,7 +66,8 @@ class SqlMachine(RaftStateMachine):
         """Used in the event loop, for short reads. It sees only committed transactions."""
         self._snapshots: WeakSet[RowSnapshot] = WeakSet()
         self._queries = asyncio.Semaphore(2)
-        """Slow queries must not take all threads, because writes need one too."""
+        """Slow queries must leave the processor to writes."""
+        self._entrance = asyncio.Lock()
 
     # --- Open and close (M9, M11) ----------------------------------------------------------------------------------
 
@@ -85,7 +89,8 @@ class SqlMachine(RaftStateMachine):
         db.execute("PRAGMA journal_mode = WAL")  # readers and the writer do not wait for each other (M3)
         db.execute("PRAGMA synchronous = FULL")  # a commit survives a power loss (M5)
         db.execute("PRAGMA fullfsync = ON")  # also on macOS
-        db.execute("PRAGMA wal_checkpoint").fetchall()  # syncs the last commit of a killed process (M12)
+        db.execute(f"PRAGMA journal_size_limit = {WAL_BYTES}")
+        self._sync_wal()  # a killed process may have left its last commit unsynced (M12)
         with db:
             db.execute("BEGIN IMMEDIATE")
             for statement in SCHEMA:
@@ -97,6 +102,11 @@ class SqlMachine(RaftStateMachine):
                 db.execute("INSERT INTO raft_state VALUES (?, ?, ?)", [msgpack.encode(each) for each in first])
         self._rules = Rules(db, is_replicated=True)
         self._reader = self._connect()
+
+    def _sync_wal(self) -> None:
+        """Make all commits durable. A checkpoint would sync nothing while a reader keeps it from copying."""
+        with suppress(FileNotFoundError), self._wal.open("r+b") as wal:
+            sync_data(wal.fileno())
 
     def _connect(self) -> sqlite3.Connection:
         return sqlite3.connect(self.path, isolation_level=None, check_same_thread=False, cached_statements=0)
@@ -219,8 +229,24 @@ class SqlMachine(RaftStateMachine):
         if not isinstance(query, Select):
             raise CommandRejected(f"{type(query).__name__} is not a query of this state machine")
         self._opened(self._reader)
-        async with self._queries:
+        async with self._entrance:
+            await self._shorten_wal()
+            await self._queries.acquire()
+        try:
             return await in_thread(self._select, query)
+        finally:
+            self._queries.release()
+
+    async def _shorten_wal(self) -> None:
+        """SQLite restarts its log only when nobody reads it, so queries that always overlap would let it grow."""
+        if self._wal.stat().st_size > 2 * WAL_BYTES:
+            async with self._queries, self._queries:
+                await self._write(self._checkpoint)
+
+    def _checkpoint(self, db: sqlite3.Connection) -> None:
+        with closing(sqlite3.connect(self.path, timeout=0)) as impatient:  # writes must not wait for a snapshot
+            impatient.execute("PRAGMA checkpoint_fullfsync = ON")
+            impatient.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
 
     def _select(self, query: Select) -> Outcome:
         """A query runs on one node, so it may use any function, and the clock may end it."""

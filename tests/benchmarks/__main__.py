@@ -28,6 +28,7 @@ from .cases import (
     containers,
     groups,
     indexes,
+    large_database,
     large_state,
     lock_queue,
     long_queries,
@@ -68,6 +69,7 @@ CASES: dict[str, Callable[[Pace], Awaitable[list[Row]]]] = {
     "operating": operating.operating,
     "lock-queue": lock_queue.lock_queue,
     "large-state": large_state.large_state,
+    "large-database": large_database.large_database,
     "many-keys": many_keys.many_keys,
     "groups": groups.idle_groups,
 }

@@ -416,8 +416,8 @@ def rejoin_hint(node_id: str = "ID") -> str:
     return (
         f"keep the files; if a majority of the others has the data, start {node_id} with an empty store:"
         f" raftkit node rejoin, and without autopilot then raftkit member rejoin {node_id}; if not,"
-        " use a node with sound data: raftkit recover; if there is none, use the newest snapshots/current.snapshot of"
-        " the nodes' folders, or else a backup: raftkit snapshot restore"
+        " use a node with sound data: raftkit recover; if there is none, use a backup, or a newer"
+        " snapshots/current.snapshot if a node has one: raftkit snapshot restore"
     )
 
 

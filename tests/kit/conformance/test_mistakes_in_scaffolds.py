@@ -8,7 +8,7 @@ import tarfile
 from pathlib import Path
 
 import pytest
-from wrong.scaffolds import MISTAKES
+from wrong.scaffolds import MISTAKES, deferring
 
 from raftkit_cli.plugins.scaffold import check_name, render, write_package
 from raftkit_core.testing.conformance.kit import check_released, resources
@@ -18,6 +18,7 @@ from raftkit_core.testing.run_kit import run_kit, summary
 pytestmark = pytest.mark.slow
 
 SAMPLE = {
+    "a checkpoint as the sync",
     "entries are written before the vote",
     "data and position in two transactions",
     "probes are not passed on",
@@ -137,6 +138,12 @@ def test_a_leaked_socket_fails_one_case_that_can_be_waived(kit_of):
     assert 'waived_hooks = ("stuck_sockets",)' in failed.text
     kit.waived_hooks = ("stuck_sockets",)
     assert run_kit(kit, only=lambda case: case == failed.case)[0].is_not_shown
+
+
+def test_a_sync_of_the_wal_file_works_beside_a_reader(kit_of):
+    kit = kit_of(planted("state-machine", deferring("self._sync_wal()")))
+    [result] = run_kit(kit, only=lambda case: "m13_a_sync_works_while" in case)
+    assert result.outcome == "passed", result.text
 
 
 def test_a_strict_kit_needs_a_power_loss_even_without_python_files(kit_of):

@@ -1,5 +1,6 @@
 """The replicated SQL in ``docs/examples`` refuses what would make nodes differ, and its snapshots lose nothing."""
 
+import asyncio
 import importlib
 import sys
 from contextlib import asynccontextmanager
@@ -174,3 +175,17 @@ async def test_a_query_only_reads_and_ends_in_time(opened, example, monkeypatch)
         monkeypatch.setattr(example, "QUERY_SECONDS", 0)
         with pytest.raises(CommandRejected, match="interrupted"):
             await select(machine, "WITH RECURSIVE r(n) AS (SELECT 1 UNION ALL SELECT n FROM r) SELECT count(*) FROM r")
+
+
+@pytest.mark.slow
+async def test_queries_shorten_a_long_wal_file_once_no_snapshot_needs_it(example, opened, monkeypatch):
+    monkeypatch.setattr(example, "WAL_BYTES", 100_000)
+    async with opened() as machine:
+        await run(machine, "CREATE TABLE t (id INTEGER PRIMARY KEY, data BLOB)")
+        reading = machine.snapshot()
+        await run(machine, "INSERT INTO t VALUES (1, zeroblob(500000))")
+        assert await select(machine, "SELECT count(*) FROM t") == [[1]]
+        assert machine._wal.stat().st_size > 500_000
+        reading.close()
+        assert await asyncio.gather(*(select(machine, "SELECT count(*) FROM t") for _ in range(5))) == [[[1]]] * 5
+        assert machine._wal.stat().st_size == 0

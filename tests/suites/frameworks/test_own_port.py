@@ -6,9 +6,11 @@ import shlex
 import shutil
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from http.client import HTTPConnection
 from pathlib import Path
+from threading import Event
 
 import pytest
 from live_folders import contents
@@ -84,6 +86,37 @@ def test_notes_survive_the_end_of_each_instance(instances):
         instances.put(other, name, "stopped")
         instances.start(name)
         until(lambda name=name: instances.ask(name, "GET", f"/notes/{name}") == (200, '"stopped"'), "the catch-up")
+
+
+def test_a_graceful_stop_fails_no_write_at_the_other_instances(instances):
+    def write(name, is_done):
+        while not is_done.is_set():
+            responses.append(instances.ask(name, "PUT", f"/notes/{name}", "text"))
+
+    def more_writes():
+        goal = len(responses) + 50
+        until(lambda: len(responses) > goal, "more writes")
+
+    responses = []
+    for name in instances.ports:
+        instances.start(name)
+    instances.put("n1", "greeting", "hello")
+    for stopped in instances.ports:  # one of them leads
+        is_done = Event()
+        with ThreadPoolExecutor(8) as pool:
+            writers = [pool.submit(write, name, is_done) for name in [*instances.ports] * 4 if name != stopped]
+            try:
+                more_writes()
+                instances.processes[stopped].terminate()
+                instances.processes[stopped].wait(60)
+                more_writes()
+            finally:
+                is_done.set()
+        for writer in writers:
+            writer.result()
+        instances.start(stopped)
+        instances.put(stopped, "greeting", "again")
+    assert [each for each in responses if each[0] != 200] == []
 
 
 def test_an_instance_with_another_secret_gets_nothing(instances):

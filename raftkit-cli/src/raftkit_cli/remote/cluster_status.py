@@ -11,6 +11,7 @@ from contextlib import suppress
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from raftkit_cli.invocation.failures import CliError
 from raftkit_cli.invocation.shell_hints import is_about_ca
@@ -42,7 +43,7 @@ async def collect_status(
 
     Raises: Unreachable when no endpoint answers.
     """
-    asked = await client.status(digest=digest)
+    asked = await client.status()
     answers: dict[str, NodeStatus | None] = {asked.id: asked}
     errors: dict[str, str] = {}
     refusing: set[str] = set()
@@ -50,14 +51,12 @@ async def collect_status(
 
     async def ask_members() -> None:
         missing = [member for member in cluster.members if member.id not in answers]
-        await asyncio.gather(
-            *(_ask(client, member, cluster, refusing, per_node_s=per_node_s, digest=digest) for member in missing)
-        )
+        await asyncio.gather(*(_ask(client, member, cluster, refusing, per_node_s=per_node_s) for member in missing))
 
     known = {member.node.client_address for member in asked.members}
     further = [each for each in endpoints if each not in known] if len(endpoints) > 1 else []
     found, _ = await asyncio.gather(
-        asyncio.gather(*(_status_at(client, each, per_node_s, digest) for each in further)), ask_members()
+        asyncio.gather(*(_status_at(client, each, per_node_s) for each in further)), ask_members()
     )
     for answer in filter(None, found):
         if _is_outsider(answer, asked):
@@ -68,13 +67,36 @@ async def collect_status(
     await ask_members()  # ask the members that the leader lists but the first node did not
     order = {member.id: position for position, member in enumerate(cluster.members)}
     cluster.answers = dict(sorted(answers.items(), key=lambda item: (order.get(item[0], len(order)), item[0])))
+    if digest:
+        await asyncio.gather(*(_add_digest(client, cluster, status) for status in cluster.reachable))
     return cluster
 
 
-async def _status_at(client: ClusterClient, address: str, seconds: float, digest: bool) -> NodeStatus | None:
+async def _add_digest(client: ClusterClient, cluster: ClusterStatus, status: NodeStatus) -> None:
+    """Ask a node that is known to answer again. That may take the client's whole timeout."""
+    address = next((each.node.client_address for each in cluster.members if each.id == status.id), None)
+    try:
+        if status is cluster.asked or address is None:
+            found = await client.status(digest=True)
+        else:
+            found = await client.status_of(address, digest=True)
+        if found.id != status.id and address is not None:  # a load balancer
+            found = await client.status_of(address, digest=True)
+    except AccessDenied:
+        raise
+    except RaftError as error:
+        found = replace(status, digest_error=error.message)
+    if (found.id, found.cluster_id) != (status.id, status.cluster_id):
+        found = replace(status, digest_error=f"{found.id} has answered in its place")
+    elif found.digest is None and found.digest_error is None:
+        found = replace(found, digest_error="its state machine has none, or needs over 10 s, the limit of its release")
+    cluster.answers[status.id] = found
+
+
+async def _status_at(client: ClusterClient, address: str, seconds: float) -> NodeStatus | None:
     with suppress(RaftError, TimeoutError):
         async with asyncio.timeout(seconds):
-            return await client.status_of(address, digest=digest)
+            return await client.status_of(address)
     return None
 
 
@@ -95,7 +117,7 @@ async def find_leader(client: ClusterClient, endpoints: Sequence[str] = ()) -> t
         return status, status
     named = next((member for member in status.members if member.id == status.leader != status.id), None)
     if named is not None:
-        answer = await _status_at(client, named.node.client_address, PER_NODE_S, False)
+        answer = await _status_at(client, named.node.client_address, PER_NODE_S)
         if answer is not None and _leads_a_quorum(answer) and not _is_outsider(answer, status):
             return status, answer
     if not status.members:
@@ -125,7 +147,7 @@ async def freshest_address(client: ClusterClient, endpoints: Sequence[str], warn
     if leader is not None and leader.id != asked.id:
         for address in (member.node.client_address for member in leader.members if member.id == leader.id):
             # The leader's listed address may not be reachable from this host.
-            if await _status_at(client, address, PER_NODE_S, False):
+            if await _status_at(client, address, PER_NODE_S):
                 warn_about(leader, warn)
                 return address
     warn_about(asked, warn)
@@ -157,13 +179,12 @@ async def _ask(
     refusing: set[str],
     *,
     per_node_s: float,
-    digest: bool,
 ) -> None:
     answers, errors = cluster.answers, cluster.errors
     answers[member.id] = None
     try:
         async with asyncio.timeout(per_node_s):
-            answer = await client.status_of(member.node.client_address, digest=digest)
+            answer = await client.status_of(member.node.client_address)
     except RaftError as error:
         errors[member.id] = error.message
         # The node is running, but it rejects our credentials or we do not trust its certificate.
@@ -254,4 +275,5 @@ def _node_data(cluster: ClusterStatus, node_id: str) -> dict[str, Any]:
         "needs_rejoin": answer and answer.needs_rejoin,
         "joining": answer and answer.joining,
         "digest": answer and answer.digest,
+        "digest_error": answer and answer.digest_error,
     }

@@ -5,7 +5,9 @@ from __future__ import annotations
 import sys
 from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, Mapping, Sequence
-from typing import Any, ClassVar, Literal
+from typing import Any, ClassVar, Literal, TypeVar
+
+from msgspec import to_builtins
 
 from raftkit_core.admin.status import (
     GroupsStatus,
@@ -23,7 +25,10 @@ from raftkit_core.types.kv import KeyList, KeyValue, KvCommand, KvEvent, WriteRe
 from raftkit_core.types.membership import Node
 from raftkit_core.types.methods import MethodList
 from raftkit_core.types.operations import EditPrepared
+from raftkit_core.util.typed_results import command_result, query_result
 from raftkit_core.util.upgrade_hints import client_hint, upgrade_hint
+
+T = TypeVar("T")
 
 Consistency = Literal["linearizable", "lease", "stale"]
 
@@ -185,6 +190,14 @@ class ClusterClient(LockClient, ABC):
     async def read(self, query: Any, consistency: Consistency = "linearizable") -> Any:
         """Run a query of the cluster's state machine, given as JSON-like data; returns its result in the same form."""
         raise ConfigError(f"{type(self).__name__} cannot send queries", hint=client_hint(self))
+
+    async def execute(self, command: Any, result_type: type[T]) -> T:
+        """Write a command, which may be an object of its class, and return its result as a ``result_type``."""
+        return command_result(await self.write(to_builtins(command)), result_type)
+
+    async def query(self, query: Any, result_type: type[T], *, consistency: Consistency = "linearizable") -> T:
+        """Run a query, which may be an object of its class, and return its result as a ``result_type``."""
+        return query_result(await self.read(to_builtins(query), consistency), result_type)
 
     async def list_methods(self) -> MethodList:
         """Describe the commands and queries of the replicated class that the cluster runs. Any other state machine has

@@ -14,9 +14,11 @@ from raftkit_core.admin.status import MemberStatus, NodeStatus, OtherCluster, Sn
 from raftkit_core.types.autopilot import AutopilotStatus
 from raftkit_core.types.divergence import (
     DIGEST,
+    OTHER_LEVELS_ADVICE,
     REPLAY,
     UNEQUAL_START_ADVICE,
     Divergence,
+    describe_other_levels,
     describe_unequal_start,
     one_for_each_node,
 )
@@ -307,12 +309,23 @@ def verdict(cluster: ClusterStatus) -> tuple[str, str]:
     if (leader := cluster.leader_status) is not None and leader.other_values:
         state = "degraded" if state == "healthy" and leader.has_computed_values else state
         sentence += f"; {leader.other_values}"
-    if alarms := cluster.diverged:
+    if cluster.diverged:
         state = "diverged" if state in ("healthy", "degraded") else state
-        sentence = "; ".join(filter(None, [*map(str, alarms), cluster.unequal_start, sentence]))
+        sentence = f"{divergence_sentence(cluster)}; {sentence}"
     if others := cluster.other_clusters:
         return "split", f"{split_sentence(cluster.asked, others)}; in that of {cluster.asked.id}, {sentence}"
     return state, sentence
+
+
+def divergence_sentence(cluster: ClusterStatus) -> str:
+    """The alarms, and their probable cause."""
+    return "; ".join(filter(None, [*map(str, cluster.diverged), _other_levels(cluster) or cluster.unequal_start]))
+
+
+def _other_levels(cluster: ClusterStatus) -> str | None:
+    name = cluster.asked.state_machine
+    newest = {node.id: node.levels[name].newest for node in cluster.reachable if name in node.levels}
+    return describe_other_levels(cluster.diverged, newest)
 
 
 def class_warnings(cluster: ClusterStatus) -> list[str]:
@@ -501,6 +514,8 @@ def next_step(cluster: ClusterStatus) -> str | None:
         return lost_log_advice(lost[0], {member.id for member in cluster.members if member.voter} <= set(lost))
     if state == "no quorum" and _is_outdated(cluster):
         return "ask a current member: raftkit -e URL status"
+    if state == "diverged" and _other_levels(cluster):
+        return OTHER_LEVELS_ADVICE
     if state == "diverged":
         return UNEQUAL_START_ADVICE if cluster.unequal_start else _step_after_divergence(cluster.diverged)
     if state == "no leader":

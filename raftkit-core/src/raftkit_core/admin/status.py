@@ -129,6 +129,8 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The version of the plugin that provides the state machine; empty if the application has made it."""
     levels: dict[str, LevelStatus] = {}
     digest: str | None = None
+    digest_error: str | None = None
+    """Why a digest that was asked for is missing."""
     diverged: list[Divergence] = []
     space: Space = Space()
     refuses_writes: str | None = None

@@ -106,6 +106,11 @@ class RaftState:
         """Whether this node has never voted or held an entry."""
         return self.log.last is None and self.vote == ZERO_VOTE
 
+    @property
+    def has_usable_snapshot(self) -> bool:
+        """Whether there is a snapshot that the log reaches back to."""
+        return self.snapshot is not None and index_of(self.snapshot.last_log_id) >= index_of(self.log.purged)
+
     def has_log_id(self, log_id: LogId) -> bool:
         """Whether this log holds ``log_id``. True for every committed one, since committed entries are the same
         everywhere."""

@@ -148,7 +148,11 @@ class RaftAdmin(RaftObserver):
 
     async def get_snapshot(self) -> SnapshotSource | None:
         """Open this node's current snapshot for reading; return None if there is none. The result stays readable until
-        it is closed. If the snapshot is damaged, the node first builds a new one."""
+        it is closed. If the snapshot is damaged, the node first builds a new one.
+
+        Beside a durable state machine, a snapshot is deleted once the log has left it behind. Fetch it within a
+        minute."""
+        self._services.obsolete_snapshots.note_download()
         return await FullSnapshots(self._core, self._adapters.snapshots, self._service).published()
 
     async def install_full_snapshot(

@@ -17,6 +17,7 @@ from raftkit_core.node.services import Services
 from raftkit_core.runtime.events import EVENTS_KEPT
 from raftkit_core.runtime.metrics import Wait, Watch
 from raftkit_core.runtime.stats import NodeStats
+from raftkit_core.services.status import STATUS_DIGEST_SECONDS
 from raftkit_core.types.ids import NodeId
 from raftkit_core.types.log_id import LogId, index_of, log_id_le
 from raftkit_core.types.membership import Node
@@ -153,11 +154,12 @@ class RaftObserver:
         self._core.check_running()
         return not self._core.engine.state.is_pristine
 
-    async def status(self, *, digest: bool = False) -> NodeStatus:
+    async def status(self, *, digest: bool = False, timeout: float = STATUS_DIGEST_SECONDS) -> NodeStatus:
         """Return the status of this node, without waiting for its queued work or its disk. With ``digest``, the status
-        includes a hash of the state machine's state, for which the whole state is read."""
+        includes a hash of the state machine's state, for which the whole state is read. If that takes longer than
+        ``timeout`` seconds, ``digest_error`` says so."""
         self._core.check_loop()
-        return await self._services.status.status(digest)
+        return await self._services.status.status(digest, timeout)
 
     def report_tokens(self, fingerprint: Callable[[], str | None]) -> None:
         """For transports that serve clients: let the status show ``fingerprint()`` as ``tokens_fingerprint``."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, nullcontext, suppress
+from copy import copy
 from dataclasses import dataclass
 from pathlib import Path
 from random import Random
@@ -23,12 +24,12 @@ from raftkit_core.network.interface import RaftNetworkFactory
 from raftkit_core.network.shared import shared_networks
 from raftkit_core.replicated.leader.machine import LeaderMachine
 from raftkit_core.runtime.events import EventLog
-from raftkit_core.runtime.index_jump import may_jump, publish_ahead
+from raftkit_core.runtime.index_jump import jump_before_loading, may_jump, publish_ahead
 from raftkit_core.runtime.log_writer import LogWriter
 from raftkit_core.runtime.peers import PeerTable
 from raftkit_core.runtime.pending import WaitingClients
 from raftkit_core.runtime.raft_core import RaftCore
-from raftkit_core.runtime.recovery import recover
+from raftkit_core.runtime.recovery import needs_snapshot, recover
 from raftkit_core.runtime.replay_check import ReplayCheck
 from raftkit_core.runtime.stalls import StallDetector
 from raftkit_core.runtime.state_machine_worker import StateMachineWorker
@@ -108,9 +109,14 @@ class Adapters:
         identity = self.identity = await opened(self.storage, opening)
         self.storage = handle.storage
         closing(self.snapshots.close)
-        await opened(self.snapshots, self.snapshots.open(context))
+        if not self.machine.durable:
+            await opened(self.snapshots, self.snapshots.open(context))
         closing(self.machine.close)
         await opened(self.machine, self.machine.open(context))
+        if self.machine.durable:  # only its position tells whether the snapshot must be read
+            context = copy(context)
+            context.needs_snapshot = await opened(self.machine, needs_snapshot(self.storage, self.machine))
+            await opened(self.snapshots, self.snapshots.open(context))
         return identity
 
 
@@ -272,9 +278,10 @@ async def assemble(
         if identity.needs_index_jump and identity.pending_skips:  # they were requested in the former cluster
             await live_identity.save_skips([skip for skip in identity.skips or () if skip.state != "pending"])
         worker.hold_at(min((skip.log_id.index for skip in live_identity.current.pending_skips), default=None))
+        has_jumped = await jump_before_loading(storage, snapshots, machine, identity, clock.wall)
         state = await recover(storage, snapshots, worker, identity, config.history_bytes > 0, skipped_damage.append)
         if identity.needs_index_jump:
-            if may_jump(identity, state):
+            if not has_jumped and may_jump(identity, state):
                 await publish_ahead(worker, snapshots, identity, clock.wall())
                 _discard_state(machine)
                 state = await recover(storage, snapshots, worker, identity)

@@ -45,6 +45,7 @@ from raftkit_core.services.level_raising import LevelRaising
 from raftkit_core.services.local_locks import LocalLockCalls
 from raftkit_core.services.locks import LockService
 from raftkit_core.services.membership import MembershipChanges
+from raftkit_core.services.obsolete_snapshots import ObsoleteSnapshots
 from raftkit_core.services.preference import LeaderPreference
 from raftkit_core.services.priorities import Priorities
 from raftkit_core.services.reads import LinearizableReads
@@ -75,6 +76,7 @@ class Services(NamedTuple):
     view: NodeView
     member: Member
     space: SpaceMonitor
+    obsolete_snapshots: ObsoleteSnapshots
     raising: LevelRaising
     locks: LockService
     edits: EditService
@@ -113,10 +115,11 @@ def build_services(
     peer.on_read_index = reads.serve_read_index
     host.run(peer.skips.run, "skips")
     space = SpaceMonitor(host, core, jobs, (adapters.storage, adapters.snapshots, machine), events)
+    obsolete_snapshots = ObsoleteSnapshots(host, core, adapters.snapshots, identity, space)
     faults = LeaderFaults(host, core, events, core.runner.reading_since)
     repair = Repair(host, core, adapters.snapshots, events)
     _report_repairs_of_start(parts, adapters, repair)
-    member = Member(host, core, jobs, events, identity, space, faults, repair)
+    member = Member(host, core, jobs, events, identity, space, faults, repair, levels)
     core.use_alarms(member.found_wrong, member.act_on_alarms)
     raising = LevelRaising(host, core, levels, identity, events)
     locks = LockService(host, core, reads, sessions, levels, raising, identity)
@@ -191,6 +194,7 @@ def build_services(
         view=view,
         member=member,
         space=space,
+        obsolete_snapshots=obsolete_snapshots,
         raising=raising,
         locks=locks,
         edits=edits,

@@ -27,7 +27,7 @@ from raftkit_core.replicated.leader.machine import LeaderMachine
 from raftkit_core.replicated.running.machine import ReplicatedMachine
 from raftkit_core.replicated.running.snapshots import HEADER_FRAME, Header
 from raftkit_core.replicated.running.state import State
-from raftkit_core.runtime.snapshots import prepare_restore
+from raftkit_core.runtime.snapshots import adopt_levels
 from raftkit_core.state_machine.levels import Levels
 from raftkit_core.state_machine.nesting import with_stack_headroom
 from raftkit_core.storage.snapshot_format import read_snapshot
@@ -170,7 +170,7 @@ class _Check:
                 message = f"{machine.name} is at level {self._level}, and this code needs {oldest} or higher"
                 raise LevelMismatch(message, hint="first deploy a release that knows both")
             machine.check_edit(self._header.layout, self._level)
-            prepare_restore(machine, self._system)
+            adopt_levels(machine, self._system)
             await self._require_distinct_keys(path)
             await machine.restore(meta, reader.machine_chunks())
             if machine.has_other_hash:

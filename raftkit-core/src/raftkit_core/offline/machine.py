@@ -9,6 +9,7 @@ import msgspec
 
 from raftkit_core.errors import StorageError
 from raftkit_core.offline.store import OfflineStore, Progress, ProgressListener, no_progress
+from raftkit_core.runtime.snapshots import adopt_levels
 from raftkit_core.state_machine.interface import AppliedState, RaftStateMachine
 from raftkit_core.storage.snapshot_format import SnapshotHeader, encode_snapshot, read_snapshot
 from raftkit_core.system.commands import SetFoundWrong
@@ -127,6 +128,7 @@ async def _publish(
 ) -> SnapshotMeta:
     system = SystemMachine()
     system.restore_records(held.records)
+    adopt_levels(machine, system)
     meta = SnapshotMeta(held.applied, held.membership, snapshot_id, system.time_ms)
     header = SnapshotHeader.of(meta, cluster_id=store.identity.cluster_id, machine=machine.name)
     sink = await store.snapshots.sink(snapshot_id)

@@ -29,6 +29,8 @@ async def scrub_store(store: OfflineStore, machine: RaftStateMachine, context: A
     node_id = context.node_id
     snapshot = await store.snapshots.current()
     last = None if snapshot is None else snapshot.last_log_id
+    if last is None and machine.durable:  # it deletes a snapshot that the log has left behind
+        last = (await store.log.read_state()).last_purged
     hint = f"start the node, let it catch up, and run: raftkit snapshot create --node {node_id}"
     if last is None or last.index < index:
         raise StorageError(f"{node_id} has no snapshot that reaches index {index}", subject="snapshot", hint=hint)

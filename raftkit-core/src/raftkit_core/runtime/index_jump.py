@@ -10,13 +10,19 @@ The index only ever jumps forward, and only on a node that is the sole voter.
 
 from __future__ import annotations
 
+from collections.abc import AsyncIterator, Callable
+from contextlib import AsyncExitStack
+
 from raftkit_core.engine.raft_state import RaftState
 from raftkit_core.runtime.snapshots import write_snapshot
 from raftkit_core.runtime.state_machine_worker import StateMachineWorker
-from raftkit_core.storage.interface import RaftSnapshotStorage
-from raftkit_core.storage.snapshot_format import SnapshotHeader
+from raftkit_core.state_machine.interface import RaftStateMachine
+from raftkit_core.storage.interface import RaftLogStorage, RaftSnapshotStorage
+from raftkit_core.storage.snapshot_format import SnapshotHeader, read_snapshot
+from raftkit_core.system.machine import SystemMachine
 from raftkit_core.types.identity import StoreIdentity
-from raftkit_core.types.log_id import LogId
+from raftkit_core.types.log_id import LogId, index_of
+from raftkit_core.types.membership import Membership, StoredMembership
 from raftkit_core.types.snapshot import SnapshotMeta
 
 INDEXES_PER_SECOND = 2**20
@@ -44,12 +50,48 @@ def may_jump(identity: StoreIdentity, state: RaftState) -> bool:
     """Whether this node may jump its log index: it must be the sole voter, its storage must have the id that the
     membership records for it, and it must have applied its whole log. The storage id is checked because copied data may
     belong to a cluster that is still running."""
-    membership = state.membership.effective.membership
+    return _is_sole_voter(identity, state.membership.effective.membership) and state.applied == state.log.last
+
+
+def _is_sole_voter(identity: StoreIdentity, membership: Membership) -> bool:
     return (
         tuple(membership.voter_ids) == (identity.node_id,)
         and membership.nodes[identity.node_id].store_id == identity.store_id
-        and state.applied == state.log.last
     )
+
+
+async def jump_before_loading(
+    storage: RaftLogStorage,
+    snapshots: RaftSnapshotStorage,
+    machine: RaftStateMachine,
+    identity: StoreIdentity,
+    wall: Callable[[], float],
+) -> bool:
+    """If the snapshot is all that the node has, as after a restore, copy it to the target of the jump, so that the
+    machine loads it only once. Returns whether that was done."""
+    if not identity.needs_index_jump or (saved := await snapshots.current()) is None:
+        return False
+    has_later_entries = index_of((await storage.read_state()).last_log_id) > index_of(saved.last_log_id)
+    has_own_data = machine.durable and (await machine.applied_state()).applied is not None
+    if has_later_entries or has_own_data or not _is_sole_voter(identity, saved.membership.membership):
+        return False
+    source = await snapshots.source()
+    assert source is not None, "it is current"
+
+    async def until_closed(chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+        async for chunk in chunks:
+            yield chunk
+        await readers.aclose()  # Windows cannot replace an open file
+
+    async with AsyncExitStack() as readers:
+        readers.push_async_callback(source.close)
+        reader = await read_snapshot(source.open(0))
+        system = SystemMachine()
+        system.restore(reader.system)
+        meta = _jump(saved.last_log_id, saved.membership, system, wall())
+        header = SnapshotHeader.of(meta, cluster_id=identity.cluster_id, machine=reader.header.machine)
+        await write_snapshot(snapshots, meta, header, system.encode(), until_closed(reader.machine_chunks()))
+    return True
 
 
 async def publish_ahead(
@@ -57,9 +99,14 @@ async def publish_ahead(
 ) -> None:
     """Save the applied state as a snapshot whose last index is the target of the jump. Recovery then purges the log up
     to that index, so that new entries follow it."""
-    assert worker.applied is not None, "a cluster has at least its membership"
-    ahead = LogId(worker.applied.leader_id, index_after_jump(worker.applied.index, wall))
-    worker.system.keep_tokens_after_jump(ahead.index - worker.applied.index)
-    meta = SnapshotMeta(ahead, worker.membership, f"{ahead.term:x}-{ahead.index:x}", worker.system.time_ms)
+    meta = _jump(worker.applied, worker.membership, worker.system, wall)
     header = SnapshotHeader.of(meta, cluster_id=identity.cluster_id, machine=worker.machine.name)
     await write_snapshot(snapshots, meta, header, worker.system.encode(), worker.machine.snapshot())
+
+
+def _jump(last: LogId | None, membership: StoredMembership, system: SystemMachine, wall: float) -> SnapshotMeta:
+    """Adjust ``system``, and describe the snapshot at the target of the jump."""
+    assert last is not None, "a cluster has at least its membership"
+    ahead = LogId(last.leader_id, index_after_jump(last.index, wall))
+    system.keep_tokens_after_jump(ahead.index - last.index)
+    return SnapshotMeta(ahead, membership, f"{ahead.term:x}-{ahead.index:x}", system.time_ms)

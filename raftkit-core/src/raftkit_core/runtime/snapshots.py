@@ -19,6 +19,7 @@ same log id. It is published, that is, made the node's current snapshot, whole o
 7. ``state_machine_worker.py:StateMachineWorker._install`` first makes the snapshot durable, and then restores the
    machine from it.
 8. ``engine/handlers/following.py:FollowingHandler.on_snapshot_installed`` updates the log and the membership.
+9. Beside a durable machine, ``services/obsolete_snapshots.py`` deletes it once the log has left it behind.
 
 After a failed transfer, ``replication.py:ReplicationStream.snapshot_failed`` backs off, and the leader probes the peer
 again.
@@ -31,9 +32,11 @@ import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import aclosing
 
+from msgspec import DecodeError
+
 from raftkit_core.config import MIB
 from raftkit_core.engine.commands import ReplicateSnapshot
-from raftkit_core.errors import Fatal, StorageCorrupt, StorageError, StorageFull
+from raftkit_core.errors import Fatal, LevelMismatch, StorageCorrupt, StorageError, StorageFull
 from raftkit_core.runtime.replication import ReplicationStream
 from raftkit_core.runtime.stalls import Busy, StallDetector, timed_chunks
 from raftkit_core.state_machine.classes import ClassMachine
@@ -44,6 +47,7 @@ from raftkit_core.storage.guard import is_unreadable, lacks_files
 from raftkit_core.storage.interface import RaftSnapshotStorage
 from raftkit_core.storage.snapshot_format import SnapshotHeader, encode_snapshot, read_snapshot
 from raftkit_core.system.machine import SYSTEM_MACHINE, SystemMachine
+from raftkit_core.types.divergence import OTHER_LEVELS_ADVICE
 from raftkit_core.types.ids import NodeId
 from raftkit_core.types.log_id import LogId, index_of
 from raftkit_core.types.membership import StoredMembership
@@ -236,7 +240,7 @@ async def restore(
     """Restore the application's state machine and raftkit's system machine from the current snapshot. Returns its
     metadata, or None if there is no snapshot.
 
-    Raises: Fatal, StorageCorrupt, or what the state machine raises. The system machine is unchanged in that case.
+    Raises: Fatal, LevelMismatch, StorageCorrupt, or what the machine raises. The system machine is then unchanged.
     """
     source = await snapshots.source()
     if source is None:
@@ -256,17 +260,32 @@ async def restore(
                 verb="read",
             )
         decoded = SystemMachine()
-        decoded.restore(reader.system)
-        prepare_restore(machine, decoded)
-        await stalls.call(machine, "restore_all", source.meta, reader.machine_chunks(), decoded.records())
+        try:
+            decoded.restore(reader.system)
+            adopt_levels(machine, decoded)
+            await stalls.call(machine, "restore_all", source.meta, reader.machine_chunks(), decoded.records())
+        except (StorageCorrupt, DecodeError) as error:
+            if reader.has_failed or getattr(error, "subject", "snapshot") != "snapshot":
+                raise
+            raise _from_other_code(machine, source.meta, error) from error
         system.restore(reader.system)
     finally:
         await source.close()
     return source.meta
 
 
-def prepare_restore(machine: RaftStateMachine, system: SystemMachine) -> None:
-    """Give ``machine`` the levels and the recorded types of a snapshot. Raises: LevelMismatch if it lacks them."""
+def _from_other_code(machine: RaftStateMachine, meta: SnapshotMeta, error: Exception) -> LevelMismatch:
+    """A machine gets only bytes that have passed their checksum, so it is no damage if it cannot read them."""
+    reason = (error.message if isinstance(error, StorageCorrupt) else str(error)).removeprefix("damaged snapshot: ")
+    return LevelMismatch(
+        f"the snapshot at index {index_of(meta.last_log_id)} has correct checksums, but this code of {machine.name}"
+        f" cannot read it, so newer code has probably written it: {reason}",
+        hint=f"start this node with that code; {OTHER_LEVELS_ADVICE}",
+    )
+
+
+def adopt_levels(machine: RaftStateMachine, system: SystemMachine) -> None:
+    """Give ``machine`` the levels and the recorded types of ``system``. Raises: LevelMismatch if it lacks them."""
     Levels.of(machine).check(system.level(machine.name))
     if isinstance(machine, EffectMachine):
         machine.check_stored_types(system.stored_types)
@@ -274,7 +293,8 @@ def prepare_restore(machine: RaftStateMachine, system: SystemMachine) -> None:
         machine.last_effect = system.last_effect
     if isinstance(machine, ClassMachine):
         machine.system_level = system.level(SYSTEM_MACHINE)
-        machine.cluster_level = system.level(machine.name)
+    machine.cluster_level = system.level(machine.name)
+    machine.cluster_id_base = system.id_base
 
 
 class _SentSnapshot(SnapshotSource):

@@ -15,10 +15,11 @@ import logging
 import os
 import shutil
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from raftkit_core.config import Never
+from raftkit_core.config import Config, Never
 from raftkit_core.engine.engine import Engine
 from raftkit_core.runtime.events import EventLog
 from raftkit_core.runtime.views import WriteLimitView
@@ -54,6 +55,8 @@ WORTH_SHARE = 0.02
 WORTH_BYTES = 1024 * 1024
 """When disk space runs short, a state machine that stores its own data gets a new snapshot if its state is this many
 bytes smaller than the old snapshot."""
+_PURGE_SETTINGS = ("snapshot_policy", "max_in_snapshot_log_to_keep", "max_in_snapshot_log_bytes_to_keep")
+_DEFAULTS = Config()
 
 
 class Disk(NamedTuple):
@@ -93,6 +96,12 @@ class SpaceMonitor:
         self._compacted_bytes = 0
         """The size of the state at the last compaction."""
         self._releasing: asyncio.Task[None] | None = None
+        self._storage = next((each for each in adapters if isinstance(each, RaftLogStorage)), None)
+        has_defaults = all(getattr(core.config, name) == getattr(_DEFAULTS, name) for name in _PURGE_SETTINGS)
+        self._may_keep_log = has_defaults and self._storage is not None and self._storage.local_folder() is not None
+        self._spare_log_bytes = 0
+        self._former_state_bytes = _size_of_files(core.worker.machine) if core.worker.machine.durable else 0
+        """Stands in for the snapshot's size while a durable machine has none."""
         host.handle(MeasureSpace, self._measure, SpaceReport)
         if self._folders or core.config.max_state_bytes:
             core.write_limit.on_half_way(self._is_wanted.set)
@@ -156,7 +165,7 @@ class SpaceMonitor:
         core = self._core
         log_ids = self._core.engine.state.log
         start = log_ids.first_index if core.worker.machine.durable else self._snapshot_index + 1
-        storage = next((each for each in self._adapters if isinstance(each, RaftLogStorage)), None)
+        storage = self._storage
         try:
             size_bytes = 0 if storage is None else storage.overhead_bytes(start)
         except Exception as error:
@@ -171,7 +180,25 @@ class SpaceMonitor:
         byte since its last snapshot."""
         if state_bytes is not None:
             return state_bytes
-        return self._snapshot_bytes + self._core.engine.state.log_sizes.after(self._snapshot_index)
+        return self._last_known_bytes + self._core.engine.state.log_sizes.after(self._snapshot_index)
+
+    def note_deleted_snapshot(self, size_bytes: int) -> None:
+        self._former_state_bytes = size_bytes
+
+    @property
+    def _last_known_bytes(self) -> int:
+        return self._snapshot_bytes or self._former_state_bytes
+
+    def _offer_spare_log(self) -> None:
+        """Let the leader keep as much log for absent members as the state is large, in half of the disk's room."""
+        core, space = self._core, self.latest
+        size_bytes = 0
+        if self._may_keep_log and space.spare_disk_bytes is not None and not space.is_disk_low:
+            room_bytes = (space.spare_disk_bytes + core.engine.state.log_sizes.held) // 2
+            size_bytes = min(space.state_bytes or self._last_known_bytes, room_bytes)
+        if size_bytes != self._spare_log_bytes:
+            self._spare_log_bytes = size_bytes
+            core.notify(core.event(Engine.handle_spare_log_bytes), size_bytes)
 
     @property
     def _snapshot_bytes(self) -> int:
@@ -244,6 +271,7 @@ class SpaceMonitor:
             self._measure_log()
             await self._update()
             self._report_changes()
+            self._offer_spare_log()
             if self.latest.is_disk_low and self.latest.needed_bytes:
                 self._free_space()
             await self._pause(seen)
@@ -300,6 +328,12 @@ class SpaceMonitor:
     def _announce(self, level: int, message: str) -> None:
         log.log(level, "node %s %s", self._id, message)
         self._events.add("space", message)
+
+
+def _size_of_files(adapter: UsesDisk) -> int:
+    with suppress(Exception):  # the file watch reports it
+        return sum(path.stat().st_size for path in adapter.local_files())
+    return 0
 
 
 def fullest_disk(folders: Sequence[Path]) -> Disk:

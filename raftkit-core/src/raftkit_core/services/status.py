@@ -28,7 +28,7 @@ from raftkit_core.runtime.views import PeersView, QueueView, WriteLimitView
 from raftkit_core.services.autopilot.announcer import Announcer
 from raftkit_core.services.autopilot.driver import Autopilot
 from raftkit_core.services.damage.repair import Repair
-from raftkit_core.services.divergence.member import Member, pause_for_digest
+from raftkit_core.services.divergence.member import DIGEST_SECONDS, Member, pause_for_digest
 from raftkit_core.services.host import ServiceHost
 from raftkit_core.services.incidents import Incidents
 from raftkit_core.services.jobs import Jobs
@@ -177,6 +177,9 @@ STORAGE_INFO_SECONDS = 0.5
 STATUS_DIGEST_SECONDS = 10.0
 """Seconds after which the status is returned without the hash (digest) of the state machine's state."""
 
+_Position = tuple[RaftMetrics, SnapshotMeta | None, int]
+"""The metrics, the snapshot and the cluster time of one moment."""
+
 
 def _index(log_id: LogId | None) -> int | None:
     return None if log_id is None else log_id.index
@@ -281,42 +284,40 @@ class StatusService:
             return None
         return SnapshotProgress(step="building", done_bytes=written_bytes)
 
-    async def status(self, digest: bool) -> NodeStatus:
+    def _read_position(self) -> _Position:
+        return self._view.metrics(), self._core.engine.state.snapshot, self._core.worker.system.time_ms
+
+    async def _take_digest(self) -> tuple[_Position, str | None]:
+        core, machine = self._core, self._core.worker.machine
+        async with self._member.digesting, pause_for_digest(machine) as done:
+            position, taken = await core.worker.between_batches(
+                lambda: (self._read_position(), core.stalls.timed(machine, "digest", machine.digest_in_steps)),
+                until=done,
+            )
+            found = await within(taken, DIGEST_SECONDS, "a digest") if isinstance(taken, Awaitable) else taken
+        core.stalls.errors.succeeded(machine, "digest")
+        return position, found
+
+    async def status(self, digest: bool, timeout: float = STATUS_DIGEST_SECONDS) -> NodeStatus:
         """Build the node's status. All log positions are read at the same moment. With ``digest``, the status includes
         a hash of the whole state at the reported applied index."""
         core, view, machine = self._core, self._view, self._core.worker.machine
+        deadline = asyncio.get_running_loop().time() + timeout
         storage_status = await _storage_status(self._storage, core)
-
-        def read_state() -> tuple[RaftMetrics, SnapshotMeta | None, int]:
-            return view.metrics(), core.engine.state.snapshot, core.worker.system.time_ms
-
-        found = None
+        position = found = digest_error = None
         if digest:
             try:
-                async with asyncio.timeout(STATUS_DIGEST_SECONDS):
-                    await self._member.digesting.acquire()
-                try:
-                    async with pause_for_digest(machine) as done:
-                        async with asyncio.timeout(STATUS_DIGEST_SECONDS):
-                            (m, snapshot, time_ms), taken = await core.worker.between_batches(
-                                lambda: (read_state(), core.stalls.timed(machine, "digest", machine.digest_in_steps)),
-                                until=done,
-                            )
-                        found = (
-                            await within(taken, STATUS_DIGEST_SECONDS, "a digest")
-                            if isinstance(taken, Awaitable)
-                            else taken
-                        )
-                        core.stalls.errors.succeeded(machine, "digest")
-                finally:
-                    self._member.digesting.release()
-            except (TimeoutError, RaftError):
-                digest = False  # return the status without a digest
+                async with asyncio.timeout_at(deadline):
+                    position, found = await self._take_digest()
+                digest_error = None if found is not None else f"{machine.name} has no method digest"
+            except TimeoutError:
+                digest_error = f"it takes longer than {timeout:.3g} s; give a longer timeout"
+            except RaftError as error:
+                digest_error = f"it has failed with {error.code}"
             except Exception as error:
-                digest = False
+                digest_error = f"it has raised {type(error).__name__}, whose traceback is in the node's log"
                 self._member.digest_failed(error)
-        if not digest:
-            m, snapshot, time_ms = read_state()
+        m, snapshot, time_ms = position or self._read_position()
         membership, identity, vitals = m.membership.membership, view.identity.current, self._member.vitals()
         is_piloting = core.engine.is_leader and core.fatal is None and self._autopilot.store.policy is not None
         class_machine = machine if isinstance(machine, ClassMachine) else None
@@ -362,6 +363,7 @@ class StatusService:
             other_values=self._levels.other_values() if core.engine.is_leader else None,
             has_computed_values=core.engine.is_leader and self._levels.has_computed_values,
             digest=found,
+            digest_error=digest_error,
             diverged=one_for_each_node(self._member.alarms),
             space=vitals.space,
             snapshot_error=core.worker.builder.error,

@@ -288,9 +288,10 @@ class RaftStateMachine(UsesDisk, ABC, Generic[BatchT, ResultsT]):
     query_type: ClassVar[Any] = None
     """Type of the queries that remote clients may send; None if they may send none."""
     cluster_level: int = 1
-    """During ``apply``, the cluster's feature level: the version of this machine that all nodes currently follow. If a
-    release changes what a command does, ``apply`` must check this level, so that old and new nodes compute the same
-    state."""
+    """The cluster's feature level: the version of this machine that all nodes currently follow. It is right at every
+    call of ``apply``, ``snapshot`` and ``digest``; in a restore it is the snapshot's. It is not known yet in ``open``.
+    If a release changes what a command does or stores, ``apply`` must check it, so that old and new nodes compute the
+    same state. A durable machine's first batch at a new level has no entries."""
     cluster_id_base: int = 0
     """During ``apply``, a number below 2**52 that is the same on all nodes and differs between clusters. Add a log
     index to it for an id that means nothing in another cluster. It is 0 until ``system/1`` has reached level 5."""

@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hashlib
+import logging
 import os
 import shutil
 import stat
@@ -34,6 +35,7 @@ from raftkit_core.util.loop_thread import start_in_thread
 
 T = TypeVar("T")
 
+log = logging.getLogger("raftkit.runtime")
 
 CURRENT = "current.snapshot"
 PIECE_BYTES = 1024 * 1024
@@ -41,6 +43,7 @@ SYNC_BYTES = 2 * PIECE_BYTES
 """Sync a growing file after this many bytes. One sync of a gigabyte at the end would keep the disk busy for a second or
 more, and the log could not sync meanwhile."""
 CHECK_STEP_BYTES = 256 * 1024
+HEADER_STEP_BYTES = 256
 
 
 _open_storages: WeakSet[FileSnapshotStorage] = WeakSet()
@@ -61,8 +64,8 @@ class FileSnapshotStorage(RaftSnapshotStorage):
         self._configured = self.folder
 
     async def open(self, context: AdapterContext) -> None:
-        """Remove leftovers of a crash, and check the whole published snapshot. Raises: StorageCorrupt, StorageError;
-        StorageLocked if another Raft group of the node uses the folder."""
+        """Remove leftovers of a crash, and check the published snapshot if it is needed. Raises: StorageCorrupt,
+        StorageError; StorageLocked if another Raft group of the node uses the folder."""
         self.folder = real_path(self._configured)
         for other in _open_storages:
             is_same_node = other._owner == context.node_id and other.folder == self.folder
@@ -73,10 +76,10 @@ class FileSnapshotStorage(RaftSnapshotStorage):
                 )
         self._owner, self._group = context.node_id, context.group
         _open_storages.add(self)
-        await in_thread(self._open, context.read_only)
+        await in_thread(self._open, context)
 
-    def _open(self, read_only: bool) -> None:
-        if not read_only:
+    def _open(self, context: AdapterContext) -> None:
+        if not context.read_only:
             with _translated("open", self.folder):
                 make_durable_folder(self.folder)  # also syncs the name of the published snapshot (clause N5)
             with contextlib.suppress(OSError):  # they only take space
@@ -90,9 +93,20 @@ class FileSnapshotStorage(RaftSnapshotStorage):
                 self._is_open = True
                 return
         try:
-            self._current = check_file(fd, path)
+            self._current = check_file(fd, path) if context.needs_snapshot else _read_header(fd, path)
+        except StorageCorrupt as error:
+            if context.needs_snapshot or not error.is_damage:
+                raise
+            log.error(
+                "node %s deletes a snapshot that it does not need; its disk may be failing: %s",
+                self._owner,
+                error.message,
+            )
         finally:
             os.close(fd)
+        if self._current is None:
+            with _translated("write", path):
+                path.unlink()
         self._is_open = True
 
     def _remove_leftovers(self) -> None:
@@ -143,9 +157,10 @@ class FileSnapshotStorage(RaftSnapshotStorage):
 
     async def check_files(self, pause: Callable[[], Awaitable[None]]) -> bool:
         self._check_open("read")
-        if (checked := self._current) is None:
-            return True
-        fd = await in_thread(self._open_current, undo=os.close)
+        async with self._publishing:
+            if (checked := self._current) is None:
+                return True
+            fd = await in_thread(self._open_current, undo=os.close)
         try:
             await in_thread(drop_cache, fd)
             steps = _verified_pieces(fd, self.folder / CURRENT, SnapshotDecoder(), CHECK_STEP_BYTES)
@@ -182,6 +197,22 @@ class FileSnapshotStorage(RaftSnapshotStorage):
             offset = os.lseek(fd, 0, os.SEEK_END)
         sink = self._sinks[snapshot_id] = _FileSink(self, snapshot_id, fd, path, offset)
         return sink
+
+    async def delete_obsolete(self, meta: SnapshotMeta) -> None:
+        self._check_open("write")
+        async with self._publishing:
+            if self._current is not None and self._current.snapshot_id == meta.snapshot_id and not self._sources:
+                await in_thread(self._delete_current)
+
+    def _delete_current(self) -> None:
+        """It needs no sync: if a power loss brings the file back, it is deleted again."""
+        current, self._current = self._current, None  # first, because every listed file must exist
+        with _translated("write", self.folder / CURRENT):
+            try:
+                (self.folder / CURRENT).unlink(missing_ok=True)
+            except OSError:
+                self._current = current
+                raise
 
     async def size_bytes(self) -> int:
         return await in_thread(self._size_bytes)
@@ -380,6 +411,15 @@ def check_file(fd: int, path: Path) -> SnapshotMeta:
         size += len(data)
         digest.update(data)
     return decoder.finish().meta(size_bytes=size, sha256=digest.hexdigest())
+
+
+def _read_header(fd: int, path: Path) -> SnapshotMeta:
+    """As :func:`check_file`, but read only the beginning, and leave the digest empty."""
+    decoder = SnapshotDecoder()
+    pieces = _verified_pieces(fd, path, decoder, HEADER_STEP_BYTES)
+    while decoder.header is None:
+        next(pieces)
+    return decoder.header.meta(size_bytes=os.fstat(fd).st_size, sha256="")
 
 
 def _verified_pieces(fd: int, path: Path, decoder: SnapshotDecoder, piece_bytes: int) -> Iterator[bytes]:

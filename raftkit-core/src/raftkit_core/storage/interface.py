@@ -84,7 +84,7 @@ class RaftLogStorage(UsesDisk, ABC):
     - **L4** ``entries[0].index`` is the last index plus one, after truncate and purge; no holes, ever. A batch that
       would make a hole is refused with ``StorageError`` before anything is written.
     - **L5** A purge beyond the last entry leaves an empty log whose last log id is the purged one. A purge or
-      truncation never moves the last purged log id back.
+      truncation never moves the last purged log id back. The space of purged entries is freed or used again.
     - **L6** A cancelled caller leaves no partial write: the write is done completely or not at all.
     - **L7** A failed ``write`` or ``save_identity`` raises ``StorageError`` and is never retried. It leaves the handle
       unusable: every later write raises ``StorageError`` too. A compaction that fails a write counts as a failed write.
@@ -260,9 +260,11 @@ class RaftSnapshotStorage(UsesDisk, ABC):
     - **N1** Publishing is atomic: after a crash the old or the new snapshot is current, never none or half of one.
     - **N2** Publishing is monotonic: a snapshot older than the current one is dropped, and the current one returned.
     - **N3** A transfer resumes by snapshot id and offset; bytes are checked as a whole before they are published.
-    - **N4** A damaged snapshot is found when opened and is a ``StorageCorrupt``.
+    - **N4** A damaged snapshot is found when opened and is a ``StorageCorrupt``. If ``context.needs_snapshot`` is
+      False, ``open`` may leave that to ``source``, or delete the damaged snapshot.
     - **N5** The snapshot that ``open`` finds is durable when it returns, unless ``context.read_only`` is set. A killed
       process may have left it unsynced, and the node purges the log that it covers.
+    - **N6** ``delete_obsolete`` is optional. It deletes no other snapshot than the given one, and ends no reader.
     """
 
     @abstractmethod
@@ -287,6 +289,13 @@ class RaftSnapshotStorage(UsesDisk, ABC):
 
     @abstractmethod
     async def size_bytes(self) -> int: ...
+
+    async def delete_obsolete(self, meta: SnapshotMeta) -> None:
+        """Delete the current snapshot if it has the id of ``meta``. A node with a durable state machine calls this once
+        it cannot use the snapshot, and again while ``current`` returns it. The default keeps it.
+
+        Raises: StorageError.
+        """
 
     async def free_bytes(self) -> int | None:
         """Free space for snapshots; None if unknown."""

@@ -242,6 +242,13 @@ class MemorySnapshotStorage(RaftSnapshotStorage):
             self.disk.kept = None
         return _MemorySink(self.disk, snapshot_id, data)
 
+    async def delete_obsolete(self, meta: SnapshotMeta) -> None:
+        if self.disk.snapshot is not None and self.disk.snapshot[0].snapshot_id == meta.snapshot_id:
+            self._delete_current()
+
+    def _delete_current(self) -> None:
+        self.disk.snapshot = None
+
     async def size_bytes(self) -> int:
         published = 0 if self.disk.snapshot is None else len(self.disk.snapshot[1])
         return published + (0 if self.disk.kept is None else len(self.disk.kept[1]))

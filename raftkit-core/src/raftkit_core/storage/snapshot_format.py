@@ -232,6 +232,8 @@ class SnapshotReader:
         self._decoder = decoder
         self._source = source
         self._ready = ready
+        self.has_failed = False
+        """Whether :meth:`machine_chunks` has found damage."""
 
     async def machine_chunks(self) -> AsyncIterator[bytes]:
         """Yield the state machine's chunks. StorageCorrupt may be raised at any point, even after the last chunk, so do
@@ -239,10 +241,14 @@ class SnapshotReader:
         ready, self._ready = self._ready, []
         for chunk in ready:
             yield chunk
-        async for data in self._source:
-            for chunk in self._decoder.feed(data):
-                yield chunk
-        self._decoder.finish()
+        try:
+            async for data in self._source:
+                for chunk in self._decoder.feed(data):
+                    yield chunk
+            self._decoder.finish()
+        except StorageCorrupt:
+            self.has_failed = True
+            raise
 
 
 async def read_snapshot(source: AsyncIterator[bytes]) -> SnapshotReader:

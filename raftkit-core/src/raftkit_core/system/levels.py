@@ -345,6 +345,12 @@ class ClusterLevels:
         ``level`` of the built-in system machine."""
         return peer in self._heard and self._heard[peer].get(SYSTEM_MACHINE, OLDER).newest < level
 
+    def newest_of_members(self) -> dict[NodeId, int]:
+        """The newest level of the application's machine that this node knows, and each member that it has heard."""
+        name, members = self._machine.name, self._members()
+        heard = {peer: said.get(name, OLDER).newest for peer, said in self._heard.items() if peer in members}
+        return heard | {self._node_id: self._machine.newest}
+
     def stored_types_of(self, node: NodeId) -> tuple[int, int]:
         """The summary of the stored types that ``node`` reported when it last connected."""
         if node == self._node_id:

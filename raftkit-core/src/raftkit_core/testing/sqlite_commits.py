@@ -3,7 +3,8 @@
 SQLite syncs in C, where Python cannot see it. So this module follows the statements of each connection that
 ``sqlite3.connect`` makes, and applies SQLite's own rules (https://sqlite.org/pragma.html#pragma_synchronous): a commit
 is durable with ``synchronous=FULL`` and a journal on the disk. Other commits are lost, until a durable commit, a
-checkpoint or a sync of the file or its write-ahead log follows.
+checkpoint or a sync of the file or its write-ahead log follows. A checkpoint syncs only if it copies something into the
+database file, which a reader can prevent.
 """
 
 from __future__ import annotations
@@ -29,6 +30,9 @@ class _Database:
         self.before_unsynced: dict[str, bytes] | None = None
         """The files as they were before the first commit that is not durable yet."""
         self.is_synced_at_close = False
+        self.before_last_commit = b""
+        """The database file as it was before the last commit that is not durable yet."""
+        self.checkpoints_sync = False
 
     def files(self) -> dict[str, bytes]:
         """Return the database and its journal, by the suffix of their names."""
@@ -51,7 +55,8 @@ class _Database:
     def durable_files(self) -> dict[str, bytes]:
         now = self.files()
         is_closed = self.is_synced_at_close and "-wal" not in now
-        return now if self.before_unsynced is None or is_closed else self.before_unsynced
+        is_copied = self.checkpoints_sync and "-wal" in now and now[""] != self.before_last_commit
+        return now if self.before_unsynced is None or is_closed or is_copied else self.before_unsynced
 
 
 class SqliteCommits:
@@ -114,7 +119,9 @@ class SqliteCommits:
             syncs = settings["synchronous"] not in ("0", "off", "no", "false")
             if pragma := _PRAGMA.match(text):
                 if pragma[1] == "wal_checkpoint" and syncs:
-                    database.before_unsynced = None
+                    database.checkpoints_sync = True
+                    if database.wal_key() is None:
+                        database.before_unsynced = None
                 elif pragma[2]:
                     settings[pragma[1]] = pragma[2]
             elif has_written and (_ENDS.match(text) or not connection.in_transaction):
@@ -123,6 +130,7 @@ class SqliteCommits:
                     self._named(database.path)
                 is_durable = is_safe and settings["synchronous"] not in ("1", "normal")
                 database.before_unsynced = None if is_durable else database.durable_files()
-                database.is_synced_at_close = is_safe
+                database.before_last_commit = b"" if is_durable else database.files()[""]
+                database.is_synced_at_close = database.checkpoints_sync = is_safe
 
         return before

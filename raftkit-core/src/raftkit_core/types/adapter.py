@@ -24,6 +24,9 @@ class AdapterContext:
     receives_copy: bool = False
     """Whether a restore or a migration opens the store to fill it. ``data_dir`` may then hold the files of another
     store of this node."""
+    needs_snapshot: bool = True
+    """False if the node's durable state machine and its log have everything, so that the snapshot storage need not
+    read its snapshot in ``open``."""
 
     def __init__(
         self,

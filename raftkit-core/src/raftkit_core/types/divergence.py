@@ -13,6 +13,10 @@ UNEQUAL_START_ADVICE = (
     'do not delete the data of a node: only a snapshot copies it to the others; see "Start from existing data" in the'
     " manual"
 )
+OTHER_LEVELS_ADVICE = (
+    "keep the data: until the level rises, newer code must compute and store the same as older code, and migrate only"
+    ' then; see "Change the schema" in the manual'
+)
 
 
 class Divergence(msgspec.Struct, frozen=True):
@@ -59,6 +63,18 @@ def describe_unequal_start(initial_digests: Mapping[NodeId, str | None]) -> str 
         return None
     fewest, *others = (" ".join(nodes) for nodes in sorted(groups.values(), key=len))
     return f"{fewest} started with other data than {' and '.join(others)}, and that data is not in the log"
+
+
+def describe_other_levels(alarms: Iterable[Divergence], newest: Mapping[NodeId, int]) -> str | None:
+    """Return a sentence if the nodes that differ know other levels than the rest. ``newest`` has the newest level of
+    the state machine that each node knows."""
+    named = {each.node for each in alarms if each.check != REPLAY}
+    differing = {level for node, level in newest.items() if node in named}
+    agreeing = {level for node, level in newest.items() if node not in named}
+    if not differing or differing & agreeing or len(differing | agreeing) < 2:
+        return None
+    known = ", ".join(f"{node} knows {level}" for node, level in sorted(newest.items()))
+    return f"the nodes that differ know different levels ({known})"
 
 
 __all__ = ["Divergence"]

@@ -246,19 +246,24 @@ class HttpClusterClient(WriteCalls, ReadCalls, KeyCalls, DataCalls, ClusterClien
         return self
 
     async def status(self, *, digest: bool = False) -> NodeStatus:
-        status = await self._call(_get_status(digest), NodeStatus)
+        now = asyncio.get_running_loop().time
+        deadline = now() + self._timeout
+        status = await self._call(_get_status(False), NodeStatus)
         if not status.members:
-            status = await self._status_of_member(digest) or status
+            status = await self._status_of_member() or status
         self._endpoints.learn(status.members)
+        if digest:  # it may be slow, so the node that has answered gets all the time
+            only = self._endpoints.last_answered
+            return await self._call(_get_status(True), NodeStatus, only=only, timeout=deadline - now())
         return status
 
-    async def _status_of_member(self, digest: bool) -> NodeStatus | None:
+    async def _status_of_member(self) -> NodeStatus | None:
         """Ask the remaining endpoints for their status, and return the first status that lists members, or None. The
         node that was asked first may list none because it has lost its data."""
         for endpoint in self._endpoints.order()[1:]:
             try:
                 status = await self._call(
-                    _get_status(digest), NodeStatus, only=endpoint, timeout=min(1.0, self._timeout)
+                    _get_status(False), NodeStatus, only=endpoint, timeout=min(1.0, self._timeout)
                 )
             except RaftError:
                 continue

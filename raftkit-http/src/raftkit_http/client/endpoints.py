@@ -80,6 +80,10 @@ class Endpoints:
         order = self._order
         return order if order is not None and order[0] in self._answered else None
 
+    @property
+    def last_answered(self) -> str | None:
+        return self._preferred
+
     def answered(self, endpoint: str, now: float) -> None:
         if endpoint != self._preferred or endpoint in self._failed:
             self._preferred = endpoint

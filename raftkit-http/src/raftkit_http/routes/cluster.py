@@ -56,7 +56,7 @@ route = Routes()
 async def get_status(call: Call) -> web.Response:
     if digest := call.query.flag("digest"):
         rights.require_unrestricted(call, "the digest of the whole state")
-    status = await call.raft.status(digest=digest)
+    status = await call.raft.status(digest=digest, timeout=call.remaining)
     status = replace(
         status,
         expiring_certificates=call.api.expiring_certificates(),

@@ -34,6 +34,9 @@ ONLY_NEW_FOLDERS = (
 )
 
 STORAGE = {
+    "a purge deletes nothing": found_by(
+        "l5_the_space", "REWRITE_BYTES_MIN = 4 * 1024 * 1024", "REWRITE_BYTES_MIN = 2**60"
+    ),
     "open does not sync what it finds": found_by("l13_what_a_start", "os.fsync(self._descriptor)  # a killed", "#"),
     "a folder that exists counts as durable": found_by("l13_what_a_start", *ONLY_NEW_FOLDERS),
     "no sync": found_by("l2_entries_survive_a_power", SYNC, "        self._size += len(data)"),
@@ -292,7 +295,20 @@ EXECUTE = "    if command.amount <= 0:\n"
 LIVES = "m5_every_promise_holds"
 BEGIN_RESTORE = "    def _begin_restore(self, db: sqlite3.Connection) -> None:\n"
 
+
+def deferring(sync):
+    """Return the edit that lets the state machine defer its syncs."""
+    return with_method(
+        "def defer_syncs(self):",
+        'self._writer.execute("PRAGMA synchronous = NORMAL")',
+        f"return lambda: self._write(lambda db: {sync})",
+    )
+
+
 MACHINE = {
+    "a checkpoint as the sync": found_by(
+        "m13_a_sync_works_while", *deferring('db.execute("PRAGMA wal_checkpoint").fetchall()')
+    ),
     "data and position in two transactions": found_by("m5_a_crash_leaves", SAVE, "            db.commit()\n" + SAVE),
     "two transactions, seen by kills alone": found_by(
         "m5_a_killed_process", SAVE, "            db.commit()\n            __import__('time').sleep(0.005)\n" + SAVE

@@ -23,6 +23,8 @@ async def check_snapshot(core: LogView, snapshots: RaftSnapshotStorage, pause: P
         return
     source = await snapshots.source()
     if source is None:
+        if not core.engine.state.has_usable_snapshot:  # the node has just deleted it
+            return
         raise damage_error(type(snapshots).__name__, subject="snapshot", verb="read", what="it is missing")
     try:
         decoder = SnapshotDecoder()

@@ -21,8 +21,15 @@ from raftkit_core.services.space import SpaceMonitor
 from raftkit_core.services.store_identity import Identity
 from raftkit_core.state_machine.classes import ClassMachine
 from raftkit_core.state_machine.interface import RaftStateMachine
+from raftkit_core.system.levels import ClusterLevels
 from raftkit_core.system.outcomes import run_on_advice
-from raftkit_core.types.divergence import REPLAY, Divergence, one_for_each_node
+from raftkit_core.types.divergence import (
+    OTHER_LEVELS_ADVICE,
+    REPLAY,
+    Divergence,
+    describe_other_levels,
+    one_for_each_node,
+)
 from raftkit_core.types.ids import NodeId
 from raftkit_core.types.kv import KV_MACHINE
 from raftkit_core.types.operations import CompareState, StateReport
@@ -68,6 +75,7 @@ class Member:
         space: SpaceMonitor,
         faults: LeaderFaults,
         repair: Repair,
+        levels: ClusterLevels,
     ) -> None:
         self._core = core
         self._jobs = jobs
@@ -75,6 +83,7 @@ class Member:
         self._space = space
         self._faults = faults
         self._repair = repair
+        self._levels = levels
         self._is_cluster_full = False
         self._events = events
         self._id = core.engine.config.id
@@ -238,7 +247,8 @@ class Member:
         alarms = one_for_each_node(self.alarms)
         for alarm in alarms:
             if alarm not in self._announced:
-                advice = run_on_advice(self._core.worker.machine)
+                cause = describe_other_levels(alarms, self._levels.newest_of_members())
+                advice = f"; {cause}; {OTHER_LEVELS_ADVICE}" if cause else run_on_advice(self._core.worker.machine)
                 log.error("node %s: %s%s", self._id, alarm, advice)
                 self._events.add("divergence", f"sees that {alarm}")
         for node in sorted({each.node for each in self._announced} - {each.node for each in alarms}):

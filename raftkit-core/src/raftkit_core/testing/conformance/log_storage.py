@@ -17,12 +17,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from contextlib import suppress
+from random import Random
 
 import pytest
 
 from raftkit_core.errors import IdentityError, StorageCorrupt, StorageError
-from raftkit_core.storage.interface import LogBatch, LogState
-from raftkit_core.testing.conformance.kit import JUMPED, changed, own_threads, refused_as_locked
+from raftkit_core.storage.interface import LogBatch, LogState, RaftLogStorage
+from raftkit_core.testing.conformance.kit import JUMPED, changed, not_shown, own_threads, refused_as_locked
 from raftkit_core.testing.conformance.log_batches import LogBatchCases
 from raftkit_core.testing.conformance.log_case import (
     NODE,
@@ -89,6 +90,10 @@ FULL_IDENTITY = StoreIdentity(
     has_snapshot_in="snapshots",
 )
 """An identity in which no field has its default."""
+
+PURGED_MIB = 256
+FREED_SPACE = "freed_space"
+"""The name in ``waived_hooks`` for a store that frees the space of purged entries only after some time."""
 
 
 class LogStorageConformance(
@@ -213,6 +218,30 @@ class LogStorageConformance(
             assert await read_all(again, 6, 9) == entries(2, 6, 8) + entries(3, 8, 9)
         finally:
             await again.close()
+
+    async def test_l5_the_space_of_purged_entries_is_freed_or_used_again(self) -> None:
+        """A store may do that late, so the case writes until it has seen it."""
+        if FREED_SPACE in self.waived_hooks:
+            not_shown("that purged entries free their space")
+        random = Random(5)
+        async with opened(self.opener()) as storage:
+            before = await self._used_bytes(storage)
+            for count in range(1, PURGED_MIB + 1):
+                await write(storage, LogBatch(entries=entries(1, count - 1, count, random.randbytes(2**20))))
+                await write(storage, LogBatch(purge_upto=log_id(1, count - 2) if count > 1 else None))
+                if count % 16 == 0 and await self._used_bytes(storage) - before < count * 2**19:
+                    return
+        raise AssertionError(
+            f"L5: {PURGED_MIB} MiB were written and purged, and the store still takes over half of that. Delete purged"
+            f' entries; if a background job does so later, set waived_hooks = ("{FREED_SPACE}",)'
+        )
+
+    async def _used_bytes(self, storage: RaftLogStorage) -> int:
+        size_bytes = 0
+        for path in self.folder.rglob("*") if storage.local_folder() is not None else ():
+            with suppress(FileNotFoundError):
+                size_bytes += path.stat().st_size
+        return size_bytes or (await storage.info()).size_bytes
 
     async def test_l2_the_vote_read_back_is_the_one_last_written(self) -> None:
         """Checked before and after reopening the store (case 17 of openraft's storage suite)."""

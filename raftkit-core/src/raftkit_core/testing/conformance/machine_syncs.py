@@ -15,12 +15,38 @@ from raftkit_core.testing.conformance.dirty_pages import check_synced
 from raftkit_core.testing.conformance.kit import within
 from raftkit_core.testing.conformance.machine_case import WRITE_S, Opener, apply, batch_of
 from raftkit_core.testing.conformance.machine_crashes import MachineCrashCases
+from raftkit_core.util.timeouts import cancelled
+
+SLOW_READER_SECONDS = 7.0
+"""Longer than SQLite waits for a reader by default, after which a checkpoint gives up without an error."""
+
+_Sync = Callable[[], Awaitable[None]]
 
 
-def _deferred(machine: RaftStateMachine) -> Callable[[], Awaitable[None]]:
+def _deferred(machine: RaftStateMachine) -> _Sync:
     sync = machine.defer_syncs()
     assert sync is not None, "defer_syncs has returned a function for another handle"
     return sync
+
+
+async def _beside_a_snapshot(machine: RaftStateMachine, sync: _Sync, write: Callable[[], Awaitable[object]]) -> None:
+    """Write and sync while a snapshot is open. The sync may wait for its reader, which ends after a while."""
+    chunks = machine.snapshot()
+
+    async def write_and_sync() -> None:
+        await sync()  # a checkpoint still syncs while it has something to copy
+        await write()
+        await sync()
+
+    syncing = asyncio.Task(write_and_sync())
+    try:
+        await asyncio.wait([syncing], timeout=SLOW_READER_SECONDS)
+        async with within(WRITE_S, "a sync ends"):
+            async for _ in chunks:
+                pass
+            await syncing
+    finally:
+        await cancelled(syncing)
 
 
 class MachineSyncCases(MachineCrashCases):
@@ -40,9 +66,9 @@ class MachineSyncCases(MachineCrashCases):
             sync = _deferred(machine) if is_deferred else None
 
             async def write(number: int, marker: bytes) -> None:
-                await apply(machine, batch_of(number + 1, self.commands(1), records=[(b"marker", marker)]))
-                if sync is not None:
-                    await sync()
+                batch = batch_of(number + 1, self.commands(1), records=[(b"marker", marker)])
+                step = partial(apply, machine, batch)
+                await (step() if sync is None else _beside_a_snapshot(machine, sync, step))
 
             await check_synced(self.folder, write)
 
@@ -64,6 +90,19 @@ class MachineSyncCases(MachineCrashCases):
                 power.cut()
             power.restore()
         await self._check_recovery(opener, script, 3, 4)
+
+    async def test_m13_a_sync_works_while_a_snapshot_is_being_read(self) -> None:
+        """``PRAGMA wal_checkpoint`` does not; sync the ``-wal`` file instead."""
+        await self._deferring_opener()
+        script, opener = await self._script(2), self.opener()
+        with self.power() as power:
+            async with self.opened(opener) as machine:
+                sync = _deferred(machine)
+                await script.steps[0].perform(machine)
+                await _beside_a_snapshot(machine, sync, partial(script.steps[1].perform, machine))
+                power.cut()
+            power.restore()
+        await self._check_recovery(opener, script, 2, 2)
 
     async def test_m13_a_crash_leaves_the_state_after_some_whole_batch(self) -> None:
         await self._deferring_opener()

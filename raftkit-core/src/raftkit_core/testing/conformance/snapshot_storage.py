@@ -143,6 +143,26 @@ class SnapshotStorageConformance(ConformanceKit):
             assert current.snapshot_id == "aa-20"
             assert await self._bytes_of_current(storage) == await container(snapshot_meta(20, "aa-20"), b"20")
 
+    async def test_n6_only_the_named_snapshot_is_deleted_and_its_reader_goes_on(self) -> None:
+        opener = self.opener()
+        async with self.opened(opener) as storage:
+            old = await published(storage, snapshot_meta(3, "aa-03"))
+            new = await published(storage, snapshot_meta(9, "bb-09"))
+            await storage.delete_obsolete(old)
+            assert await storage.current() == new
+            source = await storage.source()
+            assert source is not None
+            await storage.delete_obsolete(new)
+            assert b"".join([chunk async for chunk in source.open(0)]) == await container(snapshot_meta(9, "bb-09"))
+            await source.close()
+            await storage.delete_obsolete(new)
+            left = await storage.current()
+            assert left == new or (left is None and await storage.source() is None)
+            assert all(path.exists() for path in storage.local_files())
+        async with self.opened(opener) as storage:
+            assert await storage.current() == left
+            assert await published(storage, snapshot_meta(12, "cc-12")) == await storage.current()
+
     async def test_n1_an_unfinished_snapshot_is_never_current(self) -> None:
         opener = self.opener()
         async with self.opened(opener) as storage:

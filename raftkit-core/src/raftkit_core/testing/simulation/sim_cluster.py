@@ -13,13 +13,14 @@ from raftkit_core.config import Config
 from raftkit_core.engine.progress import ProgressState
 from raftkit_core.errors import WaitTimeout
 from raftkit_core.node.raft import Raft
-from raftkit_core.replicated.machine import MachineChoice, machine_maker
+from raftkit_core.replicated.machine import MachineChoice
 from raftkit_core.state_machine.interface import RaftStateMachine
 from raftkit_core.storage.interface import RaftLogStorage
 from raftkit_core.testing.inside import Inside
 from raftkit_core.testing.simulation.invariants import InvariantBroken
 from raftkit_core.testing.simulation.sim_disk import SimDisk, copy_of, member_of, with_flipped_bit
 from raftkit_core.testing.simulation.sim_environment import SimEnvironment
+from raftkit_core.testing.simulation.sim_machine import without_files
 from raftkit_core.testing.simulation.sim_processes import SimProcesses
 from raftkit_core.types.ids import NodeId
 from raftkit_core.types.log_id import index_of
@@ -149,7 +150,7 @@ class SimCluster(SimEnvironment):
         if node_id in self.processes:
             self.crash(node_id)
         if machine is not None:
-            self.processes.releases[node_id] = lambda disk: machine_maker(machine)()
+            self.processes.releases[node_id] = without_files(machine)
         elif machine_on is not None:
             self.processes.releases[node_id] = machine_on
         self.trace.event("fault", node_id, "restart")

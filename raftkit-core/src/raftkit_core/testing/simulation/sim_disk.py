@@ -142,6 +142,17 @@ class SimDisk(MemoryDisk):
     def snapshot_last(self) -> LogId | None:
         return None if self.snapshot is None else self.snapshot[0].last_log_id
 
+    def forget_snapshot(self) -> None:
+        """The snapshot is gone, and the node needs none. The safety checks still need its membership."""
+        assert self.snapshot is not None, "there was one"
+        stored = self.snapshot[0].membership
+        at = index_of(stored.log_id)
+        if at <= index_of(self.last_purged):
+            later = [each for each in self.memberships if index_of(each[0]) > at]
+            self.memberships = [(stored.log_id, stored.membership), *later]
+        self.snapshot = None
+        self.rotten.pop("snapshot", None)
+
     def entry_at(self, index: int) -> Entry | None:
         position = index - next_index(self.last_purged)
         return self.entries[position] if 0 <= position < len(self.entries) else None
@@ -433,6 +444,10 @@ class SimSnapshotStorage(MemorySnapshotStorage):
         sink = SimSink(self.disk, snapshot_id, bytes(plain._data), self._life)
         self.disk.sinks.append(sink)
         return sink
+
+    def _delete_current(self) -> None:
+        if self._life == self.disk.life:
+            self.disk.forget_snapshot()
 
 
 class SimSink(_MemorySink):

@@ -255,14 +255,7 @@ class FileDisk(SimDisk):
         self.told_of_loss_at = None
 
     def forget_snapshot(self) -> None:
-        """A start has found no snapshot, and needs none. The safety checks still need its membership."""
-        assert self.snapshot is not None, "it has vanished"
-        stored = self.snapshot[0].membership
-        at = index_of(stored.log_id)
-        if at <= index_of(self.last_purged):
-            later = [each for each in self.memberships if index_of(each[0]) > at]
-            self.memberships = [(stored.log_id, stored.membership), *later]
-        self.snapshot = None
+        super().forget_snapshot()
         self.replaced(SNAPSHOT_FILE)
 
     def move_aside(self) -> None:

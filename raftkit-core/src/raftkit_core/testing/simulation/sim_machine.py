@@ -9,18 +9,19 @@ from __future__ import annotations
 import asyncio
 from abc import abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from inspect import signature
 from typing import Any, ClassVar, Protocol, TypeAlias
 
 import msgspec
 
-from raftkit_core.errors import CommandRejected, IdentityError, StorageError, StorageLocked
+from raftkit_core.errors import CommandRejected, ConfigError, IdentityError, StorageError, StorageLocked
 from raftkit_core.kv.memory import KvStateMachine
 from raftkit_core.kv.memory_state import MemoryState
 from raftkit_core.kv.rules import decide
+from raftkit_core.replicated.machine import MachineChoice, machine_maker
 from raftkit_core.state_machine.interface import AppliedState, ApplyBatch, RaftStateMachine
 from raftkit_core.state_machine.levels import Levels
 from raftkit_core.state_machine.simple import SimpleStateMachine
-from raftkit_core.system.machine import SystemMachine
 from raftkit_core.testing.simulation.sim_disk import Part, SimDisk, rotten
 from raftkit_core.types.adapter import AdapterContext
 from raftkit_core.types.entry import Entry
@@ -29,6 +30,26 @@ from raftkit_core.types.keys import KV_LEVELS_4
 from raftkit_core.types.kv import KV_MACHINE, CompareAndSet, Delete, Get, KeyValue, KvCommand, Put, WriteResult
 from raftkit_core.types.log_id import LogId, index_of
 from raftkit_core.types.snapshot import SnapshotMeta
+
+
+def without_files(machine: MachineChoice) -> Callable[[SimDisk], RaftStateMachine]:
+    """Return a function that makes ``machine``. Raises: ConfigError for a URL, or a factory that needs a folder."""
+    if _needs_arguments(make := machine_maker(machine)):
+        raise ConfigError(
+            f"machine= takes a class or function without arguments, not {machine!r}: the simulator has no real files or"
+            " servers, so it cannot run a durable state machine",
+            hint="test that with StateMachineConformance and check_upgrade, and on real nodes of open_raft",
+        )
+    return lambda disk: make()
+
+
+def _needs_arguments(make: Callable[..., object]) -> bool:
+    """Also true if it cannot be called at all."""
+    try:
+        signature(make).bind()
+    except TypeError:
+        return True
+    return False
 
 
 class MachineObserver(Protocol):
@@ -118,13 +139,7 @@ class WatchedMachine:
         self._under_way = False
         self.index = index_of(meta.last_log_id)
         if meta.last_log_id is not None:
-            system, level = SystemMachine(), self.machine.cluster_level
-            system.restore_records(records)
-            # The digest may depend on the level (feature version). The node has not switched to the snapshot's level
-            # yet, so switch to it just for the digest.
-            self.machine.cluster_level = system.level(self.machine.name)
             self._observer.applied(self.node, meta.last_log_id, self.digest())
-            self.machine.cluster_level = level
 
     async def applied_state(self) -> AppliedState:
         state = await self._applied_state()

@@ -13,9 +13,9 @@ from functools import wraps
 from typing import Any
 
 from raftkit_core.config import AnyReadPolicy, Config, chosen_policy
-from raftkit_core.errors import ConfigError, Fatal, LogReversion, QuorumNotEnough
+from raftkit_core.errors import Fatal, LogReversion, QuorumNotEnough
 from raftkit_core.kv.memory import KvStateMachine
-from raftkit_core.replicated.machine import MachineChoice, machine_maker
+from raftkit_core.replicated.machine import MachineChoice
 from raftkit_core.services.host import Service
 from raftkit_core.services.query_watch import comparable
 from raftkit_core.state_machine.interface import RaftStateMachine
@@ -28,6 +28,7 @@ from raftkit_core.testing.simulation.sim_checks import SAMPLE_SECONDS, PeriodicC
 from raftkit_core.testing.simulation.sim_client import SimClient, SimClients, SimSession
 from raftkit_core.testing.simulation.sim_cluster import SimCluster
 from raftkit_core.testing.simulation.sim_disk import SimDisk, SimLogStorage
+from raftkit_core.testing.simulation.sim_machine import without_files
 from raftkit_core.types.ids import NodeId
 from raftkit_core.util.lasting_watch import LastingWatch
 
@@ -57,11 +58,7 @@ class Simulation(SimCluster):
         initialize: bool = True,
         services: Sequence[Service] = (),
     ) -> None:
-        if not callable(machine):
-            raise ConfigError(
-                f"machine= takes a class or function, not {machine!r}: the simulator has no real files or servers",
-                hint="test a durable state machine with StateMachineConformance, and on real nodes of open_raft",
-            )
+        make = without_files(machine)
         ids = [f"n{number}" for number in range(1, nodes + 1)] if isinstance(nodes, int) else list(nodes)
         super().__init__(
             seed,
@@ -69,7 +66,7 @@ class Simulation(SimCluster):
             Config() if config is None else config,
             voters=ids[:voters],
             storage=storage,
-            machine=(lambda disk: machine_maker(machine)()) if machine_on is None else machine_on,
+            machine=make if machine_on is None else machine_on,
         )
         self.processes.services = services
         self.clients = SimClients(self)
