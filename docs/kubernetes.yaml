@@ -22,6 +22,18 @@ spec:
   maxUnavailable: 1
   selector: {matchLabels: {app: raftkit}}
 ---
+apiVersion: v1
+kind: ConfigMap
+metadata: {name: raftkit} # a pod reads it when it starts
+data:
+  raftkit.toml: |
+    [node]
+    join = ["https://raftkit:7401"] # the Service's name resolves to the addresses of all pods
+    rejoin_after_damage = true
+
+    [raft]
+    # max_state_bytes = "2GiB"
+---
 apiVersion: apps/v1
 kind: StatefulSet
 metadata: {name: raftkit}
@@ -57,16 +69,15 @@ spec:
           env:
             - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
             - {name: NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
-          # The name of the Service, in --join, resolves to the addresses of all pods.
           # If the volumes of an existing cluster have a SQLite log, write --storage=sqlite:raft.db.
           args:
             - node
             - run
+            - --config=/settings/raftkit.toml
             - --id=$(POD)
             - --data-dir=/data/node
             - --storage=segments:log
             - --network=https://0.0.0.0:7401?advertise=https://$(POD).raftkit.$(NAMESPACE).svc:7401
-            - --join=https://raftkit:7401
             - --ca=/secrets/ca.pem
             - --tokens=/secrets/tokens
             - --cert=/identity/node.pem
@@ -81,11 +92,15 @@ spec:
             {readOnlyRootFilesystem: true, allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
           volumeMounts:
             - {name: data, mountPath: /data}
+            - {name: settings, mountPath: /settings, readOnly: true}
+            - {name: tmp, mountPath: /tmp} # for exports, and for SQLite
             - {name: secrets, mountPath: /secrets, readOnly: true}
             # A pod sees only its own key.
             - {name: identities, mountPath: /identity/node.pem, subPathExpr: $(POD).pem, readOnly: true}
             - {name: identities, mountPath: /identity/node.key, subPathExpr: $(POD).key, readOnly: true}
       volumes:
+        - {name: settings, configMap: {name: raftkit}}
+        - {name: tmp, emptyDir: {}}
         - name: secrets
           secret:
             secretName: raftkit

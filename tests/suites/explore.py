@@ -58,6 +58,12 @@ SEARCHES = [
         8,
         "python tests/suites/client_simulation --count {count} --first {first}",
     ),
+    Search(
+        "leases: long ones",
+        ("leases",),
+        16,
+        "python tests/suites/client_simulation --long-leases --count {count} --first {first}",
+    ),
     seeded(("clients",), 6, "suites/client_simulation/test_shared_watches.py", "http/rights/test_nothing_outside.py"),
     classes(100, "edited_programs", "against_plain_python", "copier"),
     classes(40, "leader_programs", "queries_beside_writes", "rows"),

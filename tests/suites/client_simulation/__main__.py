@@ -13,7 +13,7 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).parents[2]))
 sys.path.insert(0, str(Path(__file__).parents[2] / "support"))
 
-from suites.client_simulation.plan import LeaderPlan, plan_of
+from suites.client_simulation.plan import LeaderPlan, LeasePlan, plan_of
 from suites.client_simulation.planted import (
     PLANTED,
     SEEDS_FILE,
@@ -35,6 +35,7 @@ def main():
     parser.add_argument("--jobs", type=int, default=2, help="the number of processes (default: 2)")
     parser.add_argument("--verbose", action="store_true", help="print the nodes' logs, the faults and every call")
     parser.add_argument("--leader", action="store_true", help="use the recommended set-up for all seeds, not half")
+    parser.add_argument("--long-leases", action="store_true", help="run only leases of minutes, with few calls")
     parser.add_argument("--retry-writes", action="store_true", help="give all clients retry_writes, not half")
     mode = parser.add_mutually_exclusive_group()
     mode.add_argument("--ci", action="store_true", help="also find each planted fault")
@@ -60,7 +61,7 @@ def run_seeds(pool, options):
             failed += 1
             command = f"uv run python tests/suites/client_simulation --first {report.seed} --count 1"
             command += f" --plant {options.plant}" if options.plant else " --leader" * options.leader
-            command += " --retry-writes" * options.retry_writes
+            command += " --retry-writes" * options.retry_writes + " --long-leases" * options.long_leases
             print(f"{report}\n  repeat it: {command}", flush=True)
     for label, count in sorted(totals.items()):
         print(f"{count:>10,} {label}")
@@ -71,7 +72,7 @@ def run_seeds(pool, options):
 def run_seed(options, seed):
     if options.plant:
         return run_planted(options.plant, seed, is_verbose=options.verbose)
-    plan = (LeaderPlan if options.leader else plan_of)(seed)
+    plan = (LeasePlan if options.long_leases else LeaderPlan if options.leader else plan_of)(seed)
     plan.retrying_share = 1.0 if options.retry_writes else 0.5
     return run(plan, is_verbose=options.verbose)
 

@@ -220,3 +220,33 @@ class LeaderPlan:
 
     def __str__(self):
         return f"leader: {', '.join(scene.__name__ for scene in self.scenes)}"
+
+
+class LeasePlan:
+    """A quarter of an hour with few calls, in which leases of some minutes meet faults."""
+
+    has_segments, has_keys = False, True
+    balanced_share, retrying_share = Plan.balanced_share, Plan.retrying_share
+    pauses = (1, 40), (150, 400), (150, 400)
+    workloads = (leases.abandon_long_leases,) * 2
+    gateway_workloads = (leases.abandon_long_leases,)
+    machines = (HangingKv,) * 4
+    quiet_seconds = 100
+
+    def __init__(self, seed):
+        random = Random(f"{seed}/plan")
+        self.seed = seed
+        self.coverage = Counter({"long leases that have outlived a fault": 1})
+        compacting = COMPACTING | {"snapshot_policy": LogsSinceLast(20)}
+        self.config = Config(**SLOW_TIMING, **(compacting if random.random() < 0.5 else {}))
+        usual = [scenes.transfer_leader, scenes.crash, scenes.lose_quorum, scenes.pause, scenes.partition]
+        rare = [scenes.deposed_leader_returns, scenes.hang_machine, scenes.hang_disk, scenes.rolling_restart]
+        rare += [operations.restore, operations.recover, operations.replace_member]
+        self.scenes = [*random.choices(usual, k=3), random.choice(rare)]
+        random.shuffle(self.scenes)
+
+    async def ending(self, world):
+        await asyncio.sleep(300)
+
+    def __str__(self):
+        return f"long leases: {', '.join(scene.__name__ for scene in self.scenes)}"

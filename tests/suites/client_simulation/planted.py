@@ -16,6 +16,7 @@ import pytest
 import raftkit_http.client.watch
 from raftkit_core.engine.log_times import LogTimes
 from raftkit_core.services.classes.watched_queries import WatchedQueries
+from raftkit_core.services.lease_dating import LeaseDating
 from raftkit_core.services.leases import LeaseService
 from raftkit_core.system.machine import SystemMachine
 from raftkit_core.types.keys import LeaseStatus
@@ -23,7 +24,7 @@ from raftkit_http.client.retry import Attempt
 from raftkit_http.routes.frames import FrameServer, ManyQueries
 from suites.client_simulation import deploys, operations, scenes
 from suites.client_simulation import planted_on_the_leader as leader
-from suites.client_simulation.plan import LeaderPlan, Plan
+from suites.client_simulation.plan import LeaderPlan, LeasePlan, Plan
 from suites.client_simulation.run import run
 from suites.client_simulation.workloads import ledger
 
@@ -38,7 +39,7 @@ class PlantedFault:
     rule: str
     """The rule that must find it."""
     can_occur: Callable[[Plan], bool] = lambda plan: True
-    make_plan: Callable[[int], Plan | LeaderPlan] = Plan
+    make_plan: Callable[[int], Plan | LeaderPlan | LeasePlan] = Plan
     needs_its_rule: bool = False
     """Whether a seed counts only if no other rule is violated."""
 
@@ -118,6 +119,12 @@ PLANTED = {
         [(LeaseService, "keep", _renew_only_after_the_wait)],
         "renewed_leases_survive",
         lambda plan: plan.scenes[:2] == [scenes.hang_machine] * 2,
+    ),
+    "new_leader_gives_the_full_time_again": PlantedFault(
+        [(LeaseDating, "age_seconds", lambda *_: 0)], "long_leases_expire_on_time", make_plan=LeasePlan
+    ),
+    "keep_alive_is_not_stored": PlantedFault(
+        [(LeaseDating, "covers_keep_alive", lambda *_: True)], "leases_never_expire_early", make_plan=LeasePlan
     ),
     "leader_runs_before_it_has_caught_up": _on_the_leader(
         [leader.runs_before_it_has_caught_up], "leaders_waste_no_run", deploys.busy_leader_falls

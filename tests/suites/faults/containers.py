@@ -30,10 +30,6 @@ set -e
 root=$1 data=$2 files=$3 hosts=$4 name=$5 needed=$6; shift 6
 hostname "$name"
 mount -t tmpfs tmpfs "$root"
-for path in /usr /bin /sbin /lib /lib64 /etc $needed; do
-  if [ -L "$path" ]; then cp -d "$path" "$root$path"
-  elif [ -d "$path" ]; then mkdir -p "$root$path"; mount -o bind,ro "$path" "$root$path"; fi
-done
 mkdir -p "$root/proc" "$root/dev" "$root/data"
 mount -t proc proc "$root/proc"
 mount --rbind /dev "$root/dev"
@@ -41,7 +37,11 @@ mount --bind "$data" "$root/data"
 for pair in $files; do
   source=${{pair%:*}} target=$root${{pair#*:}}
   if [ -d "$source" ]; then mkdir -p "$target"; else mkdir -p "${{target%/*}}"; touch "$target"; fi
-  mount -o bind,ro "$source" "$target"
+  if [ "$target" = "$root/tmp" ]; then mount --bind "$source" "$target"; else mount -o bind,ro "$source" "$target"; fi
+done
+for path in /usr /bin /sbin /lib /lib64 /etc $needed; do
+  if [ -L "$path" ]; then cp -d "$path" "$root$path"
+  elif [ -d "$path" ]; then mkdir -p "$root$path"; mount -o bind,ro "$path" "$root$path"; fi
 done
 mount --bind "$hosts" "$root/etc/hosts"
 mount -o remount,ro "$root"
@@ -87,8 +87,8 @@ class Container:
         program: Sequence[str] = RAFTKIT,
         files: Mapping[str, Path] | None = None,
     ) -> None:
-        """Start ``program`` with these arguments in a new container. ``files`` are mounted read-only, by their path in
-        the container."""
+        """Start ``program`` with these arguments in a new container. ``files`` are mounted by their path in the
+        container; only ``/tmp`` is writable."""
         assert self._process is None, f"{self.name} runs already"
         needed = {sys.prefix, sys.base_prefix, *(path for path in sys.path if os.path.isdir(path))}
         needed |= {str(Path(__file__).resolve().parents[3])}

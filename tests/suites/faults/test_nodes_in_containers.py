@@ -16,6 +16,7 @@ import pytest
 from containers import USER, Container, why_not
 from namespaces import HUB, Namespaces
 from redis_servers import BINARIES, NO_SERVER
+from unattended import settings_of_the_manifest
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(300)]
 
@@ -151,6 +152,8 @@ def test_a_stateful_set_starts_serves_and_is_updated_pod_by_pod(machines: Machin
         os.chown(file, 0, USER)
         file.chmod(0o440)
 
+    settings = machines.secrets.with_name("pod.toml")
+    settings.write_text(settings_of_the_manifest())
     running: set[str] = set()
 
     def start(name: str) -> None:
@@ -163,6 +166,7 @@ def test_a_stateful_set_starts_serves_and_is_updated_pod_by_pod(machines: Machin
         ]
         machines.hosts.write_text("127.0.0.1 localhost\n" + "".join(known))
         own = {f"/identity/node.{end}": machines.secrets / f"{name}.{end}" for end in ("pem", "key")}
+        own["/settings/raftkit.toml"] = settings
         machines.nodes[name].start(*_pod_arguments(name), host=name, files={"/secrets": machines.secrets, **own})
 
     def until_ready(name: str) -> None:

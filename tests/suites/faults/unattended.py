@@ -32,7 +32,6 @@ ZONES = {f"raftkit-{number}": zone for number, zone in enumerate("abcababcabc")}
 STRANGER = "stranger"
 ADDRESSES = {name: f"127.0.1.{number}" for number, name in enumerate([*ZONES, STRANGER], 1)}
 SETTINGS = """
-[raft]
 heartbeat_interval_ms = "250ms"
 election_timeout_min_ms = "2s"
 election_timeout_max_ms = "3s"
@@ -43,6 +42,11 @@ purge_batch_size = 1
 """Timeouts for a loaded machine, and a short log, so that later nodes need a snapshot."""
 PHASE_SECONDS = 150
 SIOCSIFFLAGS, IFF_UP = 0x8914, 1
+
+
+def settings_of_the_manifest() -> str:
+    """They end with the table ``[raft]``."""
+    return MANIFEST.read_text().partition("raftkit.toml: |\n")[2].partition("---")[0]
 
 
 def pods(*numbers: int) -> list[str]:
@@ -76,10 +80,11 @@ class Orchestrator:
             text = block[2].replace("$(POD)", name).replace("0.0.0.0", ADDRESSES[name])
             text = text.replace("=/data/", f"=data/{name}/").replace("=/secrets/", "=secrets/")
             text = text.replace(".$(NAMESPACE).svc", "").replace("=/identity/node.", f"=secrets/{name}.")
+            text = text.replace("=/settings/raftkit.toml", "=settings.toml")
             arguments = [line.strip().removeprefix("- ") for line in text.splitlines()]
             with Path(f"{name}.log").open("ab") as log:
                 self.running[name] = subprocess.Popen(
-                    [*PROGRAM, *arguments, "-c", "settings.toml", "--tag", f"zone={ZONES.get(name, 'a')}"],
+                    [*PROGRAM, *arguments, "--tag", f"zone={ZONES.get(name, 'a')}"],
                     stdin=subprocess.DEVNULL,
                     stdout=log,
                     stderr=log,
@@ -271,5 +276,5 @@ async def main() -> None:
 
 if __name__ == "__main__":
     isolate()
-    Path("settings.toml").write_text(SETTINGS)
+    Path("settings.toml").write_text(settings_of_the_manifest() + SETTINGS)
     asyncio.run(main())

@@ -134,6 +134,11 @@ class ContainerKubelet(Kubelet):
             return re.sub(r"\$\((\w+)\)", lambda found: values[found[1]], text)
 
         volumes = {each["name"]: self._secret(pod, each) for each in pod["spec"]["volumes"] if "secret" in each}
+        volumes |= {
+            each["name"]: self._folder(pod, each)
+            for each in pod["spec"]["volumes"]
+            if each.keys() & {"configMap", "emptyDir"}
+        }
         files = {
             mount["mountPath"]: volumes[mount["name"]] / expanded(mount.get("subPathExpr", ""))
             for mount in container["volumeMounts"]
@@ -143,6 +148,17 @@ class ContainerKubelet(Kubelet):
         if container["image"] in self.images:
             files["/app"], program = self.images[container["image"]], ["env", "PYTHONPATH=/app", *program]
         self.containers[name].start(*map(expanded, container["args"]), host=name, program=program, files=files)
+
+    def _folder(self, pod: Any, volume: Any) -> Path:
+        """Make the folder of a ConfigMap, or an empty one."""
+        folder = self.folder / f"{pod['metadata']['uid']}-{volume['name']}"
+        folder.mkdir()
+        if "configMap" in volume:
+            for name, text in self.plane.call(f"{DEFAULT}/configmaps/{volume['configMap']['name']}")["data"].items():
+                (folder / name).write_text(text)
+        else:
+            folder.chmod(0o777)
+        return folder
 
     def _secret(self, pod: Any, volume: Any) -> Path:
         """Write the files of a secret's volume, and return their folder."""

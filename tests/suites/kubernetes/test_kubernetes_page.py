@@ -100,14 +100,23 @@ def operator(tmp_path: Path) -> Iterator[Operator]:
 
 
 def test_the_procedures_of_the_page_work(operator: Operator) -> None:
+    manifest = operator.folder / "kubernetes.yaml"
+    newest = manifest.read_text()
+    without_settings = re.sub(r".*name: (settings|tmp),.*\n", "", newest)  # as in 0.1.18
+    manifest.write_text(re.sub("--config=.*", "--join=https://raftkit:7401", without_settings))
     operator.follow("Three nodes on Kubernetes")
     seen = operator.type("kubectl exec raftkit-1 -- find /secrets /identity -type f").split()
     assert sorted(seen) == ["/identity/node.key", "/identity/node.pem", "/secrets/ca.pem", "/secrets/tokens"]
     operator.follow("Connect a program")
     assert operator.run_program() == PODS
 
+    manifest.write_text(newest.replace("# max_state_bytes", "max_state_bytes"))
     operator.follow("Update")
-    assert sorted(operator.kubelet.stopped) == sorted([(name, 2) for name in PODS] * 2)
+    assert sorted(operator.kubelet.stopped) == sorted([(name, 2) for name in PODS] * 3)
+    assert "2GiB" in operator.type("rk status --json")
+    operator.type("kubectl exec raftkit-1 -- mktemp")
+    operator.type("kubectl exec raftkit-1 -- rm -r /data/node/log")
+    operator.type("until kubectl exec raftkit-1 -- sh -c 'ls /data/node/log' && rk health; do sleep 1; done")
     operator.follow("Back up")
     operator.type("rk kv put after-backup 1")
     operator.follow("Work on the data of stopped nodes")

@@ -3,10 +3,10 @@
 A key's expiry:
 
 1. A lease is a row of ``kv/1``. ``apply.py:apply_entries`` creates it, and reports it with the results of its batch.
-2. On the leader, ``lease_timers.py:LeaseTimers`` holds its deadline. A new leader reads all leases, and gives each a
-   full time to live.
+2. On the leader, ``lease_timers.py:LeaseTimers`` holds its deadline. A new leader reads all leases, and gives each up
+   to a minute again. It counts longer ones from their dates in ``system/lease_dates.py:LeaseDates``.
 3. ``services/leases.py:LeaseService.keep`` confirms the leadership and moves the deadline, unless the expiry may be in
-   the log already.
+   the log already. For a long lease, a renewal in the log must cover that moment first.
 4. ``services/leases.py:LeaseService._expire`` proposes ``ExpireLeases``, one entry at a time, and every node deletes
    the leases and their keys.
 

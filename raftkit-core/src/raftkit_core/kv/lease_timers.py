@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Container
 from heapq import heappop, heappush
+from math import inf
 
 from raftkit_core.types.keys import MAX_EXPIRED_LEASES, Lease
 
@@ -14,14 +15,19 @@ STEP_LEASES = 2000
 class LeaseTimers:
     """When each lease may expire. Times are in seconds."""
 
-    def __init__(self, now: float) -> None:
+    def __init__(self, now: float, grace: float = inf) -> None:
         self._timers: dict[int, tuple[float, int]] = {}
         """For each lease, when it was last renewed, and its time to live in milliseconds."""
         self._order: list[tuple[float, int]] = []
         """A heap of ``(deadline, lease id)``. A renewal does not update it, so the real deadline may be later."""
         self._former_order: list[tuple[float, int]] = []
         """The rest of an earlier heap, whose living leases move to ``_order`` in steps."""
-        self._restarted_at = now
+        self.grace = grace
+        """How much of its time to live a lease gets again when its holder may have been unable to renew it."""
+        self._restarted_at = -inf
+        self._fully_restarted_at = -inf
+        """The last restart without a limit by ``grace``."""
+        self.restart_all(now)
         self.expiring: dict[int, None] = {}
         """The leases whose expiry may be in the log. They must not be renewed."""
 
@@ -44,16 +50,24 @@ class LeaseTimers:
     def renew(self, lease_id: int, now: float) -> None:
         self._timers[lease_id] = now, self.ttl_ms(lease_id)
 
+    def spare(self, lease_id: int, now: float) -> None:
+        """As :meth:`renew`, but for at most ``grace``."""
+        renewed_at, ttl_ms = self._timers[lease_id]
+        self._timers[lease_id] = max(renewed_at, now - max(ttl_ms / 1000 - self.grace, 0)), ttl_ms
+
     def restart_all(self, since: float) -> None:
-        """Give every lease at least its full time to live from ``since`` on."""
+        """Give every lease its time to live from ``since`` on, but at most ``grace``. None loses time."""
         self._restarted_at = max(self._restarted_at, since)
+        if self.grace == inf:
+            self._fully_restarted_at = self._restarted_at
 
     def ttl_ms(self, lease_id: int) -> int:
         return self._timers[lease_id][1]
 
     def deadline(self, lease_id: int) -> float:
         renewed_at, ttl_ms = self._timers[lease_id]
-        return max(renewed_at, self._restarted_at) + ttl_ms / 1000
+        ttl = ttl_ms / 1000
+        return max(renewed_at + ttl, self._fully_restarted_at + ttl, self._restarted_at + min(ttl, self.grace))
 
     def seconds_to_next(self, now: float) -> float | None:
         """No lease is due before this time has passed; None if there is no lease."""
@@ -61,7 +75,7 @@ class LeaseTimers:
 
     def collect_due(self, now: float, kept: Container[int] = ()) -> bool:
         """Add leases whose time is over to ``expiring``, up to as many as one entry may expire. Those in ``kept`` are
-        renewed instead. Returns whether another call could add more."""
+        spared instead. Returns whether another call could add more."""
         if not self._former_order and len(self._order) > 2 * len(self._timers) + STEP_LEASES:
             # Drop revoked leases, which would otherwise stay in memory until their deadline.
             self._former_order, self._order = self._order, []
@@ -79,7 +93,7 @@ class LeaseTimers:
             if lease_id not in self._timers:
                 continue
             if lease_id in kept:
-                self.renew(lease_id, now)
+                self.spare(lease_id, now)
             if (deadline := self.deadline(lease_id)) > now:
                 heappush(heap, (deadline, lease_id))
             else:

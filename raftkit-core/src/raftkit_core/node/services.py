@@ -124,7 +124,8 @@ def build_services(
     raising = LevelRaising(host, core, levels, identity, events)
     locks = LockService(host, core, reads, sessions, levels, raising, identity)
     edits = EditService(host, core, member, raising)
-    incidents = Incidents(host, core, events, LeaseService(host).is_full)
+    leases = LeaseService(host, core, lambda: identity.current.cluster_id or "")
+    incidents = Incidents(host, core, events, leases.is_full)
     TimerService(host, TimerGuard(MAX_ROUND, core.runner.begun_timer))
     data = DataService(host, core, reads, lambda: identity.current.cluster_id or "")
     ClientAddress(host, core, network)
@@ -256,13 +257,27 @@ async def release_node(parts: NodeParts, adapters: Adapters, services: Services)
     node = f"node {parts.core.engine.config.id}"
     await parts.core.shutdown()
     await services.reads.close()
+    await _release_network(node, adapters)
+    await bounded(parts.identity.close(), CLOSE_SECONDS, f"{node}: its identity")
+    await services.confirmation.close()
+    await _release_files(node, adapters)
+
+
+async def release_adapters(node_id: str, adapters: Adapters) -> None:
+    """Close what can still be closed of a node whose event loop is gone."""
+    await _release_network(f"node {node_id}", adapters)
+    await _release_files(f"node {node_id}", adapters)
+
+
+async def _release_network(node: str, adapters: Adapters) -> None:
     if adapters.owns_network:
         await bounded(shared_networks().leave(adapters.network, adapters), CLOSE_SECONDS, f"{node}: its network")
+
+
+async def _release_files(node: str, adapters: Adapters) -> None:
     await bounded(adapters.machine.close(), CLOSE_SECONDS, f"{node}: its state machine")
     await bounded(adapters.snapshots.close(), CLOSE_SECONDS, f"{node}: its snapshots")
-    await bounded(parts.identity.close(), CLOSE_SECONDS, f"{node}: its identity")
     await bounded(adapters.storage.close(), CLOSE_SECONDS, f"{node}: its log")
-    await services.confirmation.close()
     COLLECTOR.detach(adapters)
     release_threads()
 

@@ -185,6 +185,12 @@ class StoreLock:
                 verb="open",
                 hint=f"find it with: fuser {self.path}",
             )
+        if (holder.pid, holder.host) == (os.getpid(), socket.gethostname()):
+            return StorageLocked(
+                f"{self._store} is held by {holder}, which is this process",
+                verb="open",
+                hint="first stop that node with raft.shutdown(), or give this node a data folder of its own",
+            )
         living = _processes_with(self.path) if holder.host == socket.gethostname() else set()
         if holder.pid not in living and living - {os.getpid()}:
             named = " ".join(map(str, sorted(living - {os.getpid()})))

@@ -122,6 +122,21 @@ class RecordTypes(msgspec.Struct, frozen=True, array_like=True, tag="record_type
     types: dict[str, str]
 
 
+class DateLeases(msgspec.Struct, frozen=True, array_like=True, tag="lease_dates"):
+    """Change the dates of the leases of ``kv/1`` in the cluster ``cluster_id``; see :mod:`.lease_dates`.
+
+    The leases up to the id ``mark`` were granted before this entry. The lease ``renewed`` may be kept alive for
+    ``ahead_ms`` after it without a further entry. 0 stands for no lease.
+    """
+
+    cluster_id: str
+    mark: Floor = 0
+    renewed: Floor = 0
+    ahead_ms: Floor = 0
+    unused_marks: tuple[Serial, ...] = ()
+    unused_renewals: tuple[Serial, ...] = ()
+
+
 # The result of Enter (a lock request) is normally ``(token, slot)``: the fencing token, which is 0 while the request
 # waits, and a number from 0 that distinguishes simultaneous holders. The result is None if the lock is taken and the
 # request must not wait, and ``TooManyPlaces`` if there are too many lock requests.
@@ -140,6 +155,7 @@ SystemCommand: TypeAlias = (
     | SetBarred
     | SetFoundWrong
     | RecordTypes
+    | DateLeases
 )
 
 _encoder = msgspec.msgpack.Encoder()

@@ -1,8 +1,8 @@
 """The system machine: raftkit's own state machine, which every cluster runs beside the application's.
 
 Its state consists of cluster time (the timestamp of the last entry), the feature versions (levels) of the machines, the
-client sessions (:mod:`raftkit_core.sessions.state`) with their lock requests (:mod:`raftkit_core.locks.state`), and the
-bases of fencing tokens and of ids. Unknown commands are refused, on every node alike.
+client sessions (:mod:`raftkit_core.sessions.state`) with their lock requests (:mod:`raftkit_core.locks.state`), the
+dates of long leases, and the bases of fencing tokens and of ids. Unknown commands are refused, on every node alike.
 
 For each entry in log order, the node calls :meth:`observe`, then ``sessions.admit`` for session writes, and
 :meth:`apply` for entries addressed to :data:`SYSTEM_MACHINE`. When the user's machine has applied the batch, it calls
@@ -27,6 +27,7 @@ from raftkit_core.state_machine.levels import Levels
 from raftkit_core.system.autopilot import AutopilotState
 from raftkit_core.system.commands import (
     CloseSession,
+    DateLeases,
     EvictSession,
     ExpireSessions,
     Leave,
@@ -44,6 +45,7 @@ from raftkit_core.system.commands import (
     encode_system_command,
     encode_system_result,
 )
+from raftkit_core.system.lease_dates import LEASE_RECORD, LeaseDates
 from raftkit_core.system.outcomes import OUTCOMES_LEVEL
 from raftkit_core.types.autopilot import AutopilotPolicy
 from raftkit_core.types.divergence import Divergence
@@ -69,6 +71,8 @@ FOUND_WRONG_LEVEL = VALUES_LEVEL
 """The same feature version added the record of the members whose state was found wrong."""
 EFFECTS_LEVEL = VALUES_LEVEL
 """The same feature version added the entries and records for commands that run on the leader."""
+LEASE_DATES_LEVEL = 6
+"""The feature version from which long leases keep their remaining time when the leader changes."""
 
 SYSTEM_LEVELS = Levels(
     SYSTEM_MACHINE,
@@ -87,6 +91,7 @@ SYSTEM_LEVELS = Levels(
             SetBarred,
         ],
         VALUES_LEVEL: [SetFoundWrong, Divergence, RecordTypes],
+        LEASE_DATES_LEVEL: [DateLeases],
     },
 )
 """What each feature version of the system machine added. New commands need a new version."""
@@ -250,6 +255,8 @@ class SystemMachine:
             return _unknown(log_id)
         if isinstance(command, RecordTypes) and self.level(SYSTEM_MACHINE) < EFFECTS_LEVEL:
             return _unknown(log_id)
+        if isinstance(command, DateLeases) and self.level(SYSTEM_MACHINE) < LEASE_DATES_LEVEL:
+            return _unknown(log_id)
         if isinstance(command, NoteWallClock):
             self._wall_offset_ms = command.wall_ms - time_ms
         self.places.wall_ms = 0 if self._wall_offset_ms is None else time_ms + self._wall_offset_ms
@@ -277,6 +284,9 @@ class SystemMachine:
                 return None
             case RecordTypes():
                 self.stored_types = command.types
+                return None
+            case DateLeases():
+                self.lease_dates.apply(command, self.time_ms)
                 return None
             case CloseSession():
                 return self._end(log_id, [command.session]) == 1
@@ -331,6 +341,9 @@ class SystemMachine:
         """Return the key-value records of this state that changed since the last call; the value None marks a deleted
         record. An application state machine that stores its own data saves them with that data."""
         changes = self.sessions.take_changes() + self.places.take_changes()
+        if dates := self.lease_dates.changes:
+            changes += dates.items()
+            dates.clear()
         if self.time_ms != self._sealed_time_ms:
             self._sealed_time_ms = self.time_ms
             changes.append((TIME_RECORD, msgspec.msgpack.encode(self.time_ms)))
@@ -351,13 +364,13 @@ class SystemMachine:
         :meth:`seal` if the application's state machine does not store the records."""
         self.sessions.drop_changes()
         self.places.drop_changes()
+        self.lease_dates.changes.clear()
 
     def _records(self) -> dict[bytes, bytes]:
         """The state as key-value records, without the record for cluster time."""
         singles = {each.key: record for each in _SINGLES if (record := each.record(getattr(self, each.attribute)))}
-        return (
-            self.sessions.records() | self.places.records() | self._level_records() | singles | self._outcome_records()
-        )
+        tables = self.sessions.records() | self.places.records() | self.lease_dates.records()
+        return tables | self._level_records() | singles | self._outcome_records()
 
     def _outcome_records(self) -> dict[bytes, bytes]:
         return {OUTCOMES_RECORD: msgspec.msgpack.encode(self.outcome_hash)} if self.hashes_outcomes else {}
@@ -393,7 +406,8 @@ class SystemMachine:
         levels = _starting_with(LEVEL_RECORD, records)
         places = _starting_with(LOCK_RECORD, records)
         sessions = _starting_with(SESSION_RECORD, records) | _starting_with(RESULT_RECORD, records)
-        known = {*levels, *places, *sessions, OUTCOMES_RECORD, *(each.key for each in _SINGLES)}
+        dates = _starting_with(LEASE_RECORD, records)
+        known = {*levels, *dates, *places, *sessions, OUTCOMES_RECORD, *(each.key for each in _SINGLES)}
         unknown = [key for key in records if key not in known]
         if unknown:
             raise StorageCorrupt(
@@ -410,6 +424,7 @@ class SystemMachine:
         )
         outcome_hash = _decode(records[OUTCOMES_RECORD], int) if OUTCOMES_RECORD in records else 0
         self.sessions, self.places = Sessions.from_records(sessions), LockTable.from_records(places)
+        self.lease_dates = LeaseDates(dates)
         self._levels = self._sealed_levels = reached
         for each, value in zip(_SINGLES, singles, strict=True):
             setattr(self, each.attribute, value)

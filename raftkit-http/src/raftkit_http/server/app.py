@@ -49,7 +49,7 @@ class HttpServer:
         """``listeners`` is the number of HTTP servers that the node runs. They divide the available file descriptors
         among them."""
         self.listen = listen
-        self.app = web.Application(client_max_size=CLIENT_BODY_BYTES_MAX, middlewares=[_track_request], logger=logger)
+        self.app = web.Application(client_max_size=CLIENT_BODY_BYTES_MAX, logger=logger)
         self.listener: Listener | None = None
         self._tls = tls
         self._listeners = listeners
@@ -75,7 +75,7 @@ class HttpServer:
         """Add routes (``web.get("/v1/status", handler)``, …). Raises: ConfigError once the server has started."""
         if self.started or self._closed:
             raise ConfigError("routes must be added before the HTTP server starts")
-        self.app.add_routes(list(routes))
+        self.app.add_routes(list(map(_tracked, routes)))
 
     def on_close(self, callback: Callable[[], Awaitable[None]]) -> None:
         """Call ``callback`` at the beginning of ``close``."""
@@ -188,7 +188,13 @@ def _listen_error(listen: Address, error: OSError) -> Exception:
     )
 
 
-@web.middleware
+def _tracked(route: web.AbstractRouteDef) -> web.AbstractRouteDef:
+    """This is no middleware, because aiohttp caches those with their application, and would keep closed nodes."""
+    if not isinstance(route, web.RouteDef):
+        return route
+    return web.route(route.method, route.path, partial(_track_request, handler=route.handler), **route.kwargs)
+
+
 async def _track_request(request: web.Request, handler: Handler) -> web.StreamResponse:
     """Report the start and the end of each request to its :class:`GuardedConnection`, which needs them to tell whether
     the connection is idle."""

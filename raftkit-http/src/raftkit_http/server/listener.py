@@ -267,9 +267,9 @@ class Listener:
     async def stop_accepting(self) -> None:
         """Close the sockets that listen. Idempotent."""
         tasks, self._tasks = self._tasks, []
-        for task in tasks:
-            task.cancel()
         try:
+            for task in tasks:
+                task.cancel()  # fails if its event loop is closed
             if tasks:
                 await asyncio.wait(tasks)
         finally:

@@ -4,6 +4,8 @@ from raftkit_core.errors import LeaseNotFound
 from suites.client_simulation.rules import Violation, at_least, at_most, rule
 
 LATE_SECONDS = 3
+SHORT_SECONDS = 60
+LATE_SECONDS_PER_CHANGE = 120
 HARMLESS_FAULTS = {"hang_machine", "hang_disk", "graceful_stop", "transfer_leader"}
 """During these a quorum is well, and the holder can reach it."""
 
@@ -45,6 +47,22 @@ def leases_expire(history):
                 raise Violation(f"a lease of {lease.ttl} s, last renewed by {last:.3f}, has not expired", read)
             if read.ok and not read.result.records:
                 yield "expired leases"
+
+
+@rule
+def long_leases_expire_on_time(history):
+    """Each fault counts as time without a leader, and as one change. A new cluster gives the full time again."""
+    for lease in history.of("lease"):
+        if lease.ttl <= SHORT_SECONDS:
+            continue
+        for read in (each for each in lease.reads if each.ok):
+            last = max(history.clusters[read.cluster].time, *(call.returned for call in [lease.put, *lease.renewals]))
+            faults = [each for each in history.faults if each.ended > last and each.began < read.called]
+            late = sum(each.ended - each.began + LATE_SECONDS_PER_CHANGE for each in faults)
+            if read.result.records and read.called > last + at_most(lease.ttl + late) + LATE_SECONDS:
+                raise Violation(f"a lease of {lease.ttl} s, last renewed by {last:.3f}, is late", *faults, read)
+            if faults and not read.result.records:
+                yield "long leases that have outlived a fault"
 
 
 def _leases_with_ends(history):

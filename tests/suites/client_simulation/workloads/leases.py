@@ -41,6 +41,26 @@ async def abandon_leases(user):
         grants.append(lease.grant)
 
 
+async def abandon_long_leases(user):
+    """Keep several leases of some minutes. Renew each a few times, or never, and then read its key until it is gone."""
+
+    async def live():
+        if (lease := await _grant(user, ttl=user.random.choice([61, 90, 200, 450]))) is None:
+            return
+        lease.returned = lease.called
+        for _ in range(user.random.choice([0, 0, 1, 3])):
+            await asyncio.sleep(user.random.uniform(0, user.random.choice([29, lease.ttl])))
+            await _renew(user, lease)
+        await asyncio.sleep(user.random.uniform(0, lease.ttl / 2))
+        lease.statuses.append(await user.call("lease_status", user.client.lease_status(lease.id), uses=lease.grant))
+        await _see_it_expire(user, lease, 20)
+
+    async with asyncio.TaskGroup() as leases:
+        while True:
+            leases.create_task(live())
+            await user.think(120)
+
+
 async def put_with_ttl(user):
     while True:
         await user.think(6)
@@ -75,8 +95,8 @@ def _is_gone(lease):
     return any(isinstance(renewal.error, LeaseNotFound) for renewal in lease.renewals)
 
 
-async def _see_it_expire(user, lease):
+async def _see_it_expire(user, lease, longest_pause=3):
     lease.returned = lease.called  # it was never renewed steadily
     while not (lease.reads and lease.reads[-1].ok and not lease.reads[-1].result.records):
-        await asyncio.sleep(user.random.uniform(0, 3))
+        await asyncio.sleep(user.random.uniform(0, longest_pause))
         lease.reads.append(await read(user, "lease/", Range(lease.key)))
