@@ -209,7 +209,7 @@ async def test_status_and_events_name_no_files_below_admin(api_node: Any, tmp_pa
         raft = s.node.raft
         plain = raft.status
 
-        async def status(digest: bool = False, timeout: float = 10.0) -> NodeStatus:
+        async def status(digest: bool = False) -> NodeStatus:
             return msgspec.structs.replace(
                 await plain(digest),
                 fatal=f"{PRIVATE}: the disk is full",

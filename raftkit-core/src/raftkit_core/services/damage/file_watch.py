@@ -90,6 +90,8 @@ class FileWatch:
 
         with suppress(StorageError, TimeoutError):
             is_kept = not await within(in_thread(may_go), timeout, "a look at the data folder")
+            if not is_kept:
+                await within(self._look(), timeout, "a look at the data folder")  # act on a loss at once
             return is_kept and not self._repair.damaged and not self._core.file_faults.is_withdrawn
         return False
 

@@ -48,4 +48,6 @@ REGRESSIONS = (
     Regression(
         "runtime", 40000241, "a hanging leader left a repaired node on record as wrong", "soundness", seconds=10.0
     ),
+    Regression("runtime", 26127164, "a machine that defers its syncs depended on its snapshot", "damage", seconds=30.0),
+    Regression("runtime", 760889195, "a check of the quorum saw a lost log, and did not act", "damage", seconds=30.0),
 )
