@@ -37,6 +37,8 @@ class Network:
         self.loop = loop
         self.seed = seed
         self.latency = (0.0002, 0.002)
+        self.distances = {}
+        """The seconds that a packet takes beyond ``latency``, by its sending and its receiving host."""
         self.links = {}
         """The narrow links, by their sending and their receiving host."""
         self.cuts = set()
@@ -71,6 +73,10 @@ class Network:
     def narrow(self, sources, targets, bytes_per_second):
         for hosts in itertools.product(sources, targets):
             self.links[hosts] = Link(self, bytes_per_second)
+
+    def separate(self, one_side, other_side, round_trip):
+        for one, other in itertools.product(one_side, other_side):
+            self.distances[one, other] = self.distances[other, one] = round_trip / 2
 
     def partition(self, one_side, other_side):
         self.cut(one_side, other_side)
@@ -141,7 +147,7 @@ class Route:
 
     def travel(self, arrive, arguments, seconds):
         network = self._network
-        seconds += self._random.uniform(*network.latency)
+        seconds += self._random.uniform(*network.latency) + network.distances.get(self._hosts, 0)
         self._packets.append((network.loop.time() + seconds, arrive, arguments))
         if len(self._packets) == 1:
             self._wake_at(self._packets[0][0])

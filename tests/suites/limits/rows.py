@@ -240,7 +240,8 @@ ROUTES = {
     "POST /v1/discover": [Case(lambda url: {"seed": url})],
     **dict.fromkeys(("GET /v1", "GET /openapi.json", "GET /ui", "GET /livez", "GET /readyz", "GET /metrics"), PLAIN),
     **dict.fromkeys(
-        ("GET /v1/members", "GET /v1/groups", "GET /v1/leader", "GET /v1/events", "GET /v1/autopilot"), PLAIN
+        ("GET /v1/members", "GET /v1/groups", "GET /v1/links", "GET /v1/leader", "GET /v1/events", "GET /v1/autopilot"),
+        PLAIN,
     ),
     "* /{tail}": [Case(path="/" + "a/" * 4000, outcomes=(404,))],
     # The etcd gateway

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator
-from functools import partial
 
 from raftkit_cli.invocation.failures import CliError
 from raftkit_cli.invocation.options import Invocation
 from raftkit_cli.remote.client import with_client
 from raftkit_cli.remote.cluster_status import collect_status
+from raftkit_core.admin.client import ClusterClient
 from raftkit_core.admin.health import ClusterStatus
 from raftkit_core.errors import RaftError
 from raftkit_core.plugins import DoctorFinding
@@ -32,19 +32,53 @@ SHOULD_BE_EQUAL = (
     "feed_bytes",
 )
 """If one of these differs, the cluster's behaviour depends on which node leads or is asked."""
+_SLOW_LINKS_HINT = (
+    "raise heartbeat_interval_ms, leader_lease_ms, election_timeout_min_ms and election_timeout_max_ms on every node;"
+    ' see "Slow links" in the manual'
+)
 
 
 def examine_cluster(invocation: Invocation) -> list[DoctorFinding]:
     """A cluster need not run yet, so its absence is a finding only if the command line has named it."""
     seconds = invocation.timeout_s
+
+    async def ask(client: ClusterClient) -> tuple[ClusterStatus, list[DoctorFinding]]:
+        cluster = await collect_status(client, per_node_s=seconds / 2)
+        return cluster, await examine_links(client, cluster)
+
     try:
-        cluster = with_client(invocation, partial(collect_status, per_node_s=seconds / 2), limit_s=2 * seconds)
+        cluster, of_links = with_client(invocation, ask, limit_s=3 * seconds + 5)
     except (RaftError, CliError) as error:
         absent = DoctorFinding("warning", f"the nodes' settings were not compared: {error}", hint="see: raftkit status")
         return [absent] if invocation.endpoints or invocation.context else []
     names = sorted(node.id for node in cluster.reachable if node.settings)
     agreed = [DoctorFinding("ok", f"the shared settings are equal on {', '.join(names)}")] if len(names) > 1 else []
-    return list(_differences(cluster)) or agreed
+    return (list(_differences(cluster)) or agreed) + of_links
+
+
+async def examine_links(client: ClusterClient, cluster: ClusterStatus) -> list[DoctorFinding]:
+    """Say whether any voters that run could elect a leader among themselves."""
+    try:
+        links = await client.measure_links()
+    except RaftError as error:
+        return [DoctorFinding("warning", f"the links between the nodes were not measured: {error.message}")]
+    running = {node.id for node in cluster.reachable} | {link.source for link in links}
+    found: dict[frozenset[str], DoctorFinding] = {}
+    for link in links:
+        pair = frozenset((link.source, link.target))
+        if link.round_trip_ms is None and link.target in running:
+            hint = f"check the firewall and the address; if they are far apart, {_SLOW_LINKS_HINT}"
+            found[pair] = DoctorFinding("warning", f"{link.source} cannot connect to {link.target} in time", hint=hint)
+        elif (link.round_trip_ms or 0) > link.limit_ms:
+            text = (
+                f"a round trip between {link.source} and {link.target} takes {link.round_trip_ms} ms, and the timeouts"
+                f" allow {link.limit_ms} ms, so an election may fail"
+            )
+            found.setdefault(pair, DoctorFinding("warning", text, hint=_SLOW_LINKS_HINT))
+    times = [link.round_trip_ms for link in links if link.round_trip_ms is not None]
+    if times and not found:
+        return [DoctorFinding("ok", f"a round trip between voters takes at most {max(*times, 1)} ms")]
+    return list(found.values())
 
 
 def _differences(cluster: ClusterStatus) -> Iterator[DoctorFinding]:

@@ -14,6 +14,7 @@ from raftkit_core.admin.status import (
     MembershipResult,
     NodeReport,
     NodeStatus,
+    PeerLink,
     PlacesStatus,
     SessionsStatus,
 )
@@ -69,6 +70,10 @@ class ClusterClient(LockClient, ABC):
     async def list_groups(self, address: str | None = None) -> GroupsStatus | None:
         """Return the groups at ``address``, or at the first endpoint that answers; None if that node cannot tell."""
         return None
+
+    async def measure_links(self) -> list[PeerLink]:
+        """Let each voter measure its round trip to the others. Voters that cannot, or are down, are left out."""
+        return []
 
     async def check_ready(self, address: str) -> str:
         """Return the id of the node at ``address`` if it can serve requests now. Does not retry. Raises: the error that

@@ -87,6 +87,17 @@ class OtherCluster(msgspec.Struct, frozen=True, kw_only=True):
     cluster_id: str
 
 
+class PeerLink(msgspec.Struct, frozen=True, kw_only=True):
+    """The link from one voter to another, as ``source`` has measured it."""
+
+    source: str
+    target: str
+    round_trip_ms: int | None
+    """None if ``target`` has not answered."""
+    limit_ms: int
+    """The longest round trip at which the timeouts of ``source`` still let it win an election."""
+
+
 class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     """Status of one node. Indexes are None if there is no such entry; times are in milliseconds.
 
@@ -284,6 +295,7 @@ __all__ = [
     "NodeReport",
     "NodeStatus",
     "OtherCluster",
+    "PeerLink",
     "PeerStatus",
     "PlaceStatus",
     "PlacesStatus",

@@ -16,7 +16,7 @@ import asyncio
 import logging
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Sequence
-from math import ceil
+from math import ceil, inf
 from typing import Any
 
 from raftkit_core.errors import (
@@ -66,6 +66,9 @@ is one of ``ABOUT_THE_PEER``."""
 AS_LONG_AS_CLIENTS_WAIT = RAISED_AS_ITSELF
 """Kinds of calls whose timeout does not prove that the connection is dead: the client may have set a short timeout, or
 the peer may be waiting for a quorum."""
+SILENT_PEER_SECONDS = 1.0
+"""The time for a probe. A client's call waits no longer for a connection either, because another node may lead by
+then. Like the dial timeout, it grows with the election timeout."""
 AS_LONG_AS_BYTES_FLOW = frozenset({Kind.APPEND_ENTRIES, Kind.SNAPSHOT_OFFSET})
 """Kinds of calls that may be large, or wait behind large ones. Their timeout restarts with each sign of progress:
 a response to an earlier call, or the peer's report that a frame is still arriving."""
@@ -203,7 +206,11 @@ class CallLane:
         self.target = target
         self._service = service
         self._dial = dial
-        self._dial_timeout = dial_timeout * getattr(service, "timeout_factor", 1.0)
+        factor = getattr(service, "timeout_factor", 1.0)
+        self._dial_timeout = dial_timeout * factor
+        self._silent_seconds = min(dial_timeout, SILENT_PEER_SECONDS) * factor
+        self._impatience: asyncio.TimerHandle | None = None
+        self._quickest = inf
         self._body_bytes_max = max_frame_bytes - FRAME_OVERHEAD_BYTES
         self._calls: dict[int, _Call] = {}
         self._call_bytes = 0
@@ -309,10 +316,28 @@ class CallLane:
         if self._dialling is None:
             self._dialling = asyncio.Task(self._connect(), name=f"dial {self.target}")
             self._dialling.add_done_callback(self._dialled)
+            if self._silent_seconds < self._dial_timeout:
+                self._refuse_clients_later()
+
+    def _refuse_clients_later(self) -> None:
+        if self._impatience is not None:
+            self._impatience.cancel()
+        self._impatience = asyncio.get_running_loop().call_later(self._silent_seconds, self._refuse_clients)
+
+    def _refuse_clients(self) -> None:
+        """Fail the clients' calls that wait for the connection. The attempt goes on, and a retry may use it."""
+        if self._connection is None and self._dialling is not None:
+            self._refuse_clients_later()
+            waiting = [number for number, call in self._calls.items() if call.kind in AS_LONG_AS_CLIENTS_WAIT]
+            for call in list(map(self._forget, waiting)):
+                call.set_exception(Unreachable(f"no connection to {self.target} within {self._silent_seconds:g} s"))
+            self._unsent = [each for each in self._unsent if each[0] in self._calls]
 
     def _dialled(self, task: asyncio.Task[None]) -> None:
         if self._dialling is task:
             self._dialling = None
+        if self._dialling is None and self._impatience is not None:
+            self._impatience.cancel()
         if task.cancelled():
             if not self._closed and (self._calls or self._hello_waiters):
                 self._start_dialling()  # a call arrived after the connection attempt was cancelled, so connect again
@@ -426,7 +451,9 @@ class CallLane:
         del self._calls[frame.request_id]
         connection.answered_id = frame.request_id
         self._call_bytes -= call.size
-        call.seconds = connection.heard_at - call.sent_at
+        call.seconds = seconds = connection.heard_at - call.sent_at
+        if seconds < self._quickest:
+            self._quickest = seconds
         if error is None:
             call.set_result(response)
         else:
@@ -482,7 +509,7 @@ class CallLane:
                 self._drop(_unreachable(self.target, error))
 
         body = encode_request(Kind.HELLO, self._service.local_hello(self.target))
-        self.call(Kind.HELLO, body, self._dial_timeout).then(answered)
+        self.call(Kind.HELLO, body, self._silent_seconds).then(answered)
 
     # --- Book-keeping -----------------------------------------------------------------------------------------------
 

@@ -54,6 +54,10 @@ class LaneNetwork(RaftNetwork):
     def is_closed(self) -> bool:
         return self._closed
 
+    @property
+    def _round_trip(self) -> float:
+        return min(self._control._quickest, self._data._quickest)
+
     async def hello(self, timeout: float) -> HelloResponse:
         return await self._control.hello(timeout)
 

@@ -42,6 +42,7 @@ from raftkit_core.services.leader_faults import LeaderFaults
 from raftkit_core.services.leadership import LeadershipTerm, hold_leadership
 from raftkit_core.services.leases import LeaseService
 from raftkit_core.services.level_raising import LevelRaising
+from raftkit_core.services.links import Links
 from raftkit_core.services.local_locks import LocalLockCalls
 from raftkit_core.services.locks import LockService
 from raftkit_core.services.membership import MembershipChanges
@@ -81,6 +82,7 @@ class Services(NamedTuple):
     locks: LockService
     edits: EditService
     announcer: Announcer
+    links: Links
     members: MembershipChanges
     confirmation: Confirmation
     status: StatusService
@@ -135,7 +137,8 @@ def build_services(
         host, core, identity, adapters.folder, adapters.snapshots, repair, rejoiner, lambda: announcer.joining
     )
     view = NodeView(core, identity, announcer)
-    members = MembershipChanges(host, core, identity, peer, network, view.wait)
+    links = Links(host, core)
+    members = MembershipChanges(host, core, identity, peer, network, view.wait, links)
     comparison = Comparison(host, core, identity, member, members)
     TypeRecording(host, core, levels, members, raising, events)
     confirmation = Confirmation(core, comparison.ask)
@@ -200,6 +203,7 @@ def build_services(
         locks=locks,
         edits=edits,
         announcer=announcer,
+        links=links,
         members=members,
         confirmation=confirmation,
         status=status,
@@ -225,6 +229,7 @@ DRAIN_POLL_SECONDS = 0.01
 CONCURRENT_TRANSFERS_MAX = 12
 """Groups at one address that transfer their leadership at a time. Each new leader must connect to its peers, and if a
 hundred did so at once, most would lose their election."""
+HANDOVER_CONNECT_SECONDS = 2.5
 HANDOVER_WAIT_SECONDS = SIGTERM_LIMIT_SECONDS / 2
 """The longest that a group waits for its turn to transfer leadership. It needs the other half of the limit to close."""
 
@@ -304,7 +309,8 @@ async def _transfer_leadership(core: RaftCore, members: MembershipChanges, netwo
                 with suppress(TimeoutError):
                     async with asyncio.timeout(HANDOVER_WAIT_SECONDS):
                         await stack.enter_async_context(semaphore)
-                await members.transfer_leader(timeout=core.config.election_timeout_max_ms / 1000)
+                timeout = core.config.election_timeout_max_ms / 1000
+                await members.transfer_leader(timeout=timeout, preparing=HANDOVER_CONNECT_SECONDS)
             return True
     return False
 

@@ -10,6 +10,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
+from math import inf
 from typing import Any, get_args
 
 from raftkit_core.errors import NetworkError, RaftError, RPCTimeout
@@ -227,6 +228,12 @@ class PeerTable:
         client = self._factory.connect(target, node, self._service)
         self._clients[target] = (node, client)
         return client
+
+    def round_trip(self, target: NodeId) -> float:
+        """The seconds of the quickest call to ``target``; 0 if that is unknown."""
+        _, client = self._clients.get(target, (None, None))
+        seconds = client._round_trip if isinstance(client, LaneNetwork) else inf
+        return 0.0 if seconds == inf else seconds
 
     def renew(self, target: NodeId) -> None:
         """Use a new connection for the next call to ``target``: the old one may lead to a process that is no longer at

@@ -84,7 +84,11 @@ class LeaderLink:
         """It takes a connection of its own, because a frame that gets stuck would hold up the clients' writes."""
         node = self._core.engine.effective.nodes[leader]
         with suppress(ConfigError), self._core.peers.separate(leader, node) as client:
-            if await self._is_answered(client, 0, SMALL_SECONDS):
+            began = self._core.clock.monotonic()
+            is_open = await self._is_answered(client, 0, SMALL_SECONDS)
+            left = SMALL_SECONDS - (self._core.clock.monotonic() - began) / self._factor
+            # A call is refused after half of that time if its connection is still being opened.
+            if is_open or (0 < left < SMALL_SECONDS * 0.6 and await self._is_answered(client, 0, left)):
                 return None if await self._is_answered(client, LARGE_PROBE_BYTES, LARGE_SECONDS) else SMALL_ONLY
         return CLOSED
 

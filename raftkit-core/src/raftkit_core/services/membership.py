@@ -44,6 +44,7 @@ from raftkit_core.runtime.metrics import Wait
 from raftkit_core.runtime.views import QueueView
 from raftkit_core.services.forwarding import TRANSPORT_GRACE_SECONDS
 from raftkit_core.services.host import ServiceHost
+from raftkit_core.services.links import Links
 from raftkit_core.services.peer_rpc import PeerService
 from raftkit_core.services.store_identity import Identity
 from raftkit_core.system.levels import first_payloads
@@ -93,8 +94,10 @@ class MembershipChanges:
         service: PeerService,
         network: RaftNetworkFactory,
         wait: Callable[[float], Wait],
+        links: Links,
     ) -> None:
         self._core = core
+        self._links = links
         self._identity = identity
         self._service = service
         self._network = network
@@ -526,16 +529,21 @@ class MembershipChanges:
         assert done.membership is not None, "the result of a membership entry is its membership"
         return MembershipDone(done.log_id, done.membership)
 
-    async def transfer_leader(self, to: NodeId | None = None, *, timeout: float) -> NodeId:
+    async def transfer_leader(self, to: NodeId | None = None, *, timeout: float, preparing: float = 0.0) -> NodeId:
         """Leader only: transfer leadership to ``to``. If ``to`` is None, try the voters that answer, the most
-        up-to-date first, until one takes over. Returns the new leader's id.
+        up-to-date first, until one takes over. Returns the new leader's id. The members may take ``preparing`` seconds
+        beyond ``timeout`` to connect to each other; by default they get a part of ``timeout``.
 
         Raises: ForwardToLeader, TransferFailed (this node accepts writes again).
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout
+        await self._links.prepare_transfer(to, preparing or timeout / 2)
+        if preparing:
+            deadline = loop.time() + timeout
         try:
-            target: NodeId = await self._core.ask(timeout, self._core.event(Engine.handle_transfer_leader), to)
+            left = round(deadline - loop.time(), 3)
+            target: NodeId = await self._core.ask(left, self._core.event(Engine.handle_transfer_leader), to)
 
             def is_done(m: RaftMetrics) -> bool:
                 return m.current_leader == target if to is not None else m.current_leader not in (None, self._id)

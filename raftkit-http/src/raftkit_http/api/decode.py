@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Literal, NoReturn, TypeVar
 from urllib.parse import parse_qsl, unquote_to_bytes
@@ -50,7 +51,7 @@ class BodyTooSlow(BadRequest):
     """The body did not arrive in time (HTTP 408)."""
 
 
-async def read_body(request: web.Request, limit_bytes: int) -> bytes:
+async def read_body(request: web.Request, limit_bytes: int, arriving: Callable[[], None] | None = None) -> bytes:
     """Read the body. It is refused as soon as it is known to be larger than ``limit_bytes``.
 
     Raises: RequestTooLarge, BodyTooSlow, BadRequest if the body breaks off; UnsupportedBody if the body is compressed,
@@ -72,6 +73,8 @@ async def read_body(request: web.Request, limit_bytes: int) -> bytes:
                 if size > limit_bytes:
                     raise _too_large(limit_bytes)
                 chunks.append(chunk)
+                if arriving is not None:
+                    arriving()
     except TimeoutError:
         raise BodyTooSlow(f"the body did not arrive within {BODY_SECONDS:g} s") from None
     except ConnectionError as error:

@@ -15,7 +15,7 @@ import logging
 import re
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from functools import cached_property
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
@@ -47,7 +47,7 @@ from raftkit_http.api.sending import DeferredResponse, refuse_body, send_in_piec
 from raftkit_http.api.shared_watches import SharedWatches
 from raftkit_http.api.timeouts import Timeout, Timeouts
 from raftkit_http.protocol.frames import abort
-from raftkit_http.protocol.schema import FAILOVER_HEADER, GROUP_HEADER, JSON_TYPE, REQUEST_ID_HEADER
+from raftkit_http.protocol.schema import FAILOVER_HEADER, GROUP_HEADER, JSON_TYPE, REQUEST_ID_HEADER, UPLOAD_HEADER
 from raftkit_http.server.access import (
     ANYONE,
     NOBODY,
@@ -104,7 +104,7 @@ class ApiLimits(msgspec.Struct, frozen=True, kw_only=True):
     max_waiting: int = 4096
     """Maximum number of requests that wait for a lock, or for a change of a lock's wait queue. They do not count
     towards ``max_requests``."""
-    max_socket_window: int = 256
+    max_socket_window: int = 1024
     max_socket_waiting: int = 1024
     max_sockets: int = 2048
     max_watches: int = 2048
@@ -364,7 +364,11 @@ class Call:
 
     async def body(self, limit_bytes: int) -> bytes:
         """Read the body. Raises: as :func:`read_body`."""
-        body = await read_body(self.request, limit_bytes)
+        upload = self.request.headers.get(UPLOAD_HEADER)
+        try:
+            body = await read_body(self.request, limit_bytes, partial(self.api.uploads.add, upload) if upload else None)
+        finally:
+            self.api.uploads.discard(upload or "")
         self._began = self.now()  # a slow upload says nothing about the node
         self.body_bytes = len(body)
         await self.take_turn()
@@ -490,6 +494,8 @@ class ClientApi:
         """Further such functions, for the WebSockets of plugins."""
         self.listing = asyncio.Lock()
         """A plugin may hold this while it builds a long list. raftkit's own routes use the budget ``reading``."""
+        self.uploads: set[str] = set()
+        """The requests of which bytes have arrived since their client last asked."""
         self.long_queries: set[str] = set()
         """The ids that clients have given the long queries that wait or run."""
         self.watches: set[asyncio.Task[None]] = set()

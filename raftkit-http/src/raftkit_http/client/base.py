@@ -25,6 +25,7 @@ from raftkit_core.admin.status import (
     MembershipResult,
     NodeReport,
     NodeStatus,
+    PeerLink,
     PlacesStatus,
     SessionsStatus,
 )
@@ -101,6 +102,7 @@ from raftkit_http.client.exchange import (
     Lost,
     NotSent,
     Outgoing,
+    Progress,
     check_loop,
     exchange,
     make_session,
@@ -120,6 +122,7 @@ from raftkit_http.protocol.schema import (
     EvictedAnswer,
     HealthAnswer,
     KeyValueAnswer,
+    LinksAnswer,
     ListAnswer,
     MembersAnswer,
     QueryResult,
@@ -227,7 +230,9 @@ class HttpClusterClient(WriteCalls, ReadCalls, KeyCalls, DataCalls, ClusterClien
                     endpoints.learn(answer.data.members)
                     endpoints.discover_at = loop.time() + DISCOVER_SECONDS
 
-        if self._discovering is None or self._discovering.done():
+        if endpoints.is_fixed:
+            endpoints.discover_at = loop.time() + DISCOVER_SECONDS
+        elif self._discovering is None or self._discovering.done():
             endpoints.discover_at = loop.time() + 1.0  # retry after a second if this attempt fails
             self._discovering = asyncio.Task(ask())
 
@@ -280,6 +285,14 @@ class HttpClusterClient(WriteCalls, ReadCalls, KeyCalls, DataCalls, ClusterClien
             return await self._call(Outgoing(method="GET", path="/v1/groups"), GroupsStatus, only=address)
         except NotFound:  # a node before 0.1.16
             return None
+
+    async def measure_links(self) -> list[PeerLink]:
+        await self.status()  # it may be slow, so a node that answers gets all the time
+        only, outgoing = self._endpoints.last_answered, Outgoing(method="GET", path="/v1/links")
+        try:
+            return (await self._call(outgoing, LinksAnswer, only=only)).links
+        except NotFound:  # a node before 0.1.19
+            return []
 
     async def check_ready(self, address: str) -> str:
         """Return the id of the node at ``address`` if it is ready. Uses ``/readyz``, which needs no token."""
@@ -802,14 +815,15 @@ class HttpClusterClient(WriteCalls, ReadCalls, KeyCalls, DataCalls, ClusterClien
         up. ``tried`` is a first try that the caller has made."""
         session, endpoints = self._http(), self._endpoints
         seconds = self._timeout if timeout is None else timeout
-        query = PatientQuery(session) if into is QueryResult else None
+        progress = Progress()
+        query = PatientQuery(session, progress) if into is QueryResult else None
 
         def send(endpoint: str, timeout: float, attempt_timeout: float) -> Awaitable[Answer[T]]:
             if changes:
                 return send_change(session, endpoints, endpoint, outgoing, into, timeout)
             if query is not None:
                 return query.exchange(endpoint, outgoing, into, timeout, attempt_timeout)
-            return exchange(session, endpoint, outgoing, into, timeout, attempt_timeout)
+            return exchange(session, endpoint, outgoing, into, timeout, attempt_timeout, progress=progress)
 
         is_hedged = not changes and only is None and len(endpoints.order()) == 1
         first = Attempt(endpoints, seconds, changes=changes, only=only, divides_time=not is_hedged)
@@ -823,6 +837,7 @@ class HttpClusterClient(WriteCalls, ReadCalls, KeyCalls, DataCalls, ClusterClien
         async def second() -> T:
             if query is not None:
                 await query.silence(endpoints.order()[0], share)
+            await progress.silence(share)
             retire_connections(session, endpoints.order()[0])
             return await Attempt(endpoints, first.remaining()).run(send)
 

@@ -22,13 +22,13 @@ def normalize(endpoint: str) -> str:
 
 
 class Endpoints:
-    """The endpoints of a client. They are asked in this order: the leader if it is known, the node that answered last,
-    the configured nodes, the members learned from responses (unless ``fixed``)."""
+    """The endpoints of a client. They are asked in this order: the first one if it is near, the leader if it is known,
+    the node that answered last, the configured nodes, the members learned from responses (unless ``fixed``)."""
 
     def __init__(self, configured: Sequence[str], *, fixed: bool = False, secret: bool = False) -> None:
         """``secret`` means that requests contain an access token. The client then ignores members to which the token
         would travel unencrypted."""
-        self._fixed = fixed
+        self.is_fixed = fixed
         self._secret = secret
         self._configured = list(dict.fromkeys(normalize(endpoint) for endpoint in configured))
         if not self._configured:
@@ -37,6 +37,8 @@ class Endpoints:
         self.need_tls = any(endpoint.startswith("https:") for endpoint in self._configured)
         for endpoint in self._configured:
             self.checked(endpoint)
+        self.first = self._configured[0]
+        self._near: str | None = None
         self._preferred: str | None = None
         self._leader: str | None = None
         self.leader_term: int | None = None
@@ -52,7 +54,7 @@ class Endpoints:
         self.discover: Callable[[str], None] | None = None
         """A callback that fetches the list of members. It is called with the endpoint that has just responded, once the
         time ``discover_at`` has been reached."""
-        self.discover_at = float("inf" if fixed else "-inf")
+        self.discover_at = float("inf" if fixed and len(self._configured) == 1 else "-inf")
 
     def checked(self, address: str) -> str:
         """Convert ``address`` to the form ``http://host:port`` or ``https://host:port``. Raises: ConfigError if it is
@@ -70,7 +72,12 @@ class Endpoints:
         if self._order is None:
             self._order = sorted(
                 self._known(),
-                key=lambda endpoint: (endpoint in self._failed, endpoint != self._leader, endpoint != self._preferred),
+                key=lambda each: (
+                    each in self._failed,
+                    each != self._near,
+                    each != self._leader,
+                    each != self._preferred,
+                ),
             )
         return self._order
 
@@ -94,7 +101,26 @@ class Endpoints:
         if now >= self.discover_at and self.discover is not None:
             self.discover(endpoint)
 
+    def keep_to_first(self, is_near: bool) -> None:
+        """Ask the first endpoint even before the leader, until it fails; or stop doing so."""
+        self._near = self.first if is_near else None
+        self._order = None
+        if is_near:
+            self._failed.discard(self.first)
+
+    def alternative(self) -> str | None:
+        """The endpoint that is used in place of the first one, or would be if that were not near."""
+        best = self._leader if self._near else self.order()[0]
+        return None if best == self.first else best
+
+    def usable(self, address: str) -> str | None:
+        """The endpoint of a member's ``address``; None if that is invalid or must not be used."""
+        allowed = (each for each in self._addresses([address]) if not self.is_fixed or each in self._configured)
+        return next(allowed, None)
+
     def failed(self, endpoint: str) -> None:
+        if endpoint == self._near:
+            self._near = None
         self._failed.add(endpoint)
         self._order = self.leader_term = None
         if endpoint == self._leader:
@@ -111,6 +137,8 @@ class Endpoints:
     def refused(self, endpoint: str) -> None:
         """Record that ``endpoint`` responds but knows no leader. All other endpoints are now asked before it, even
         those that failed earlier. Otherwise a node that is not a member yet would always be asked first."""
+        if endpoint == self._near:
+            self._near = None
         self._failed = {endpoint}
         self._order = self.leader_term = None
 
@@ -120,9 +148,7 @@ class Endpoints:
 
     def prefer(self, address: str) -> None:
         """Ask ``address`` first, because a node has named it as the leader. An invalid address is ignored."""
-        for endpoint in self._addresses([address]):
-            if self._fixed and endpoint not in self._configured:
-                continue
+        if (endpoint := self.usable(address)) is not None:
             self._preferred = self._leader = endpoint
             self._order = None
             self._failed.discard(endpoint)
@@ -140,7 +166,7 @@ class Endpoints:
     def remember(self, addresses: Iterable[str]) -> None:
         """Replace the addresses learned from earlier responses by ``addresses``, leaving out those to which the access
         token would be sent unencrypted."""
-        if self._fixed:
+        if self.is_fixed:
             return
         learned = self._addresses(addresses)
         if learned:

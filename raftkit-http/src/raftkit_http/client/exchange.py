@@ -11,7 +11,8 @@ import io
 import itertools
 import os
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, nullcontext
 from math import inf
 from types import SimpleNamespace
 from typing import Any, Generic, TypeVar
@@ -35,16 +36,26 @@ from raftkit_core.errors import (
     RequestTooLarge,
     from_info,
 )
+from raftkit_core.util.timeouts import cancelled
 from raftkit_http.client.credentials import Credentials
 from raftkit_http.client.resolver import DetachedResolver
 from raftkit_http.protocol.certificates import why_refused
 from raftkit_http.protocol.printable import clean
 from raftkit_http.protocol.results import MSGPACK, RESULTS_HEADER
-from raftkit_http.protocol.schema import FAILOVER_HEADER, GROUP_HEADER, JSON_TYPE, MAX_ANSWER_BYTES, REQUEST_ID_HEADER
+from raftkit_http.protocol.schema import (
+    FAILOVER_HEADER,
+    GROUP_HEADER,
+    JSON_TYPE,
+    MAX_ANSWER_BYTES,
+    REQUEST_ID_HEADER,
+    UPLOAD_HEADER,
+)
 
 T = TypeVar("T")
 
 STREAM_FROM_BYTES = 256 * 1024
+WATCHED_UPLOAD_BYTES = 32 * 1024
+UPLOAD_PROBE_SECONDS = 0.2
 CONNECT_SECONDS = 2.0
 CONCURRENT_REQUESTS_MAX = 100
 """Maximum number of concurrent requests of one client, each on its own connection. Further requests wait."""
@@ -93,6 +104,17 @@ class Oversized(Lost):
     def __init__(self, size: int | None) -> None:
         super().__init__(f"the answer is larger than {MAX_ANSWER_BYTES} bytes")
         self.size = size
+
+
+class Progress:
+    """When bytes of a large request or response were last known to flow."""
+
+    moved_at = -inf
+
+    async def silence(self, seconds: float) -> None:
+        """Return once none have flowed for ``seconds``."""
+        while (left := self.moved_at + seconds - asyncio.get_running_loop().time()) > 0.001:  # noqa: ASYNC110
+            await asyncio.sleep(left)
 
 
 class Outgoing(msgspec.Struct, frozen=True, kw_only=True):
@@ -309,11 +331,12 @@ async def exchange(
     timeout: float,
     attempt_timeout: float = float("inf"),
     around: Callable[[Awaitable[Answer[T]]], Awaitable[Answer[T]]] | None = None,
+    progress: Progress | None = None,
 ) -> Answer[T]:
     """Send a request to ``endpoint`` and decode its response as ``into``. ``session`` comes from :func:`make_session`.
 
-    ``timeout`` (seconds) includes the wait for a free connection of this client; ``attempt_timeout`` does not.
-    ``around`` wraps what follows that wait.
+    ``timeout`` (seconds) includes the wait for a free connection of this client; ``attempt_timeout`` does not, and
+    limits only silence. ``around`` wraps what follows that wait. ``progress`` hears of the bytes that flow.
 
     Raises: NotSent, Lost; ConfigError if the client is closed.
     """
@@ -324,8 +347,8 @@ async def exchange(
     began = now()
     await connections.slots.acquire(timeout)
     try:
-        left = min(began + timeout - now(), attempt_timeout)
-        response = _exchange(session, endpoint, outgoing, into, max(left, 0.001))
+        left = max(began + timeout - now(), 0.001)
+        response = _exchange(session, endpoint, outgoing, into, left, min(left, max(attempt_timeout, 0.001)), progress)
         answer = await (response if around is None else around(response))
         if isinstance(answer.error, OF_ONE_NODE):
             retire_connections(session, endpoint)
@@ -338,20 +361,40 @@ async def exchange(
 
 
 async def _exchange(
-    session: aiohttp.ClientSession, endpoint: str, outgoing: Outgoing, into: type[T], timeout: float
+    session: aiohttp.ClientSession,
+    endpoint: str,
+    outgoing: Outgoing,
+    into: type[T],
+    timeout: float,
+    share: float,
+    progress: Progress | None,
 ) -> Answer[T]:
     credentials = credentials_of(session)
     token = credentials.token()
+    now = asyncio.get_running_loop().time
+    deadline = now() + timeout
+    limit = asyncio.timeout(share)
+    is_upload = len(outgoing.body or b"") > WATCHED_UPLOAD_BYTES and (share < timeout or progress is not None)
+
+    def moved() -> None:
+        if progress is not None:
+            progress.moved_at = now()
+        if share < timeout and not limit.expired():
+            limit.reschedule(min(now() + share, deadline))
+
     # aiohttp's total timeout is not used, because it swallows a cancellation that arrives at the same moment.
-    limits = aiohttp.ClientTimeout(total=None, connect=min(CONNECT_SECONDS, timeout / 2))
+    limits = aiohttp.ClientTimeout(total=None, connect=min(CONNECT_SECONDS, share / 2))
     # The node gets a slightly shorter deadline, because its error is more informative than a local timeout.
     url = f"{endpoint}{outgoing.path}"
-    params = {"timeout_ms": str(max(int(timeout * 900), 1))}
+    params = {"timeout_ms": str(max(int((timeout if is_upload else share) * 900), 1))}
     headers = {"Content-Type": outgoing.content_type, **outgoing.headers} if outgoing.body is not None else {}
     sent_id = headers[REQUEST_ID_HEADER] = str(request_id())
+    if is_upload:
+        headers[UPLOAD_HEADER] = sent_id
     try:
         async with (
-            asyncio.timeout(timeout),
+            limit,
+            _watching_upload(session, endpoint, sent_id, moved) if is_upload else nullcontext(),
             session.request(
                 outgoing.method,
                 url,
@@ -365,13 +408,42 @@ async def _exchange(
             if response.headers.get(REQUEST_ID_HEADER, sent_id) != sent_id:  # nodes before 0.1.16 do not repeat it
                 response.close()
                 raise Lost(MISDIRECTED)
-            answer = await answer_of(response, into)
+            answer = decode_answer(response, await _read(response, moved), into)
             credentials.retry_if_replaced(answer.error, token)
             return answer
     except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError, aiohttp.InvalidURL) as error:
         raise not_sent(error) from error
     except (aiohttp.ClientError, TimeoutError, OSError) as error:
         raise Lost(reason_of(error)) from error
+
+
+@asynccontextmanager
+async def _watching_upload(
+    session: aiohttp.ClientSession, endpoint: str, name: str, moved: Callable[[], None]
+) -> AsyncIterator[None]:
+    """Keep asking the node whether the request ``name`` is arriving. The sockets' buffers hide that."""
+
+    async def ask() -> None:
+        while True:
+            await asyncio.sleep(UPLOAD_PROBE_SECONDS)
+            if await is_confirmed(session, endpoint, UPLOAD_HEADER, name):
+                moved()
+
+    asking = asyncio.Task(ask())
+    try:
+        yield
+    finally:
+        await cancelled(asking)
+
+
+async def is_confirmed(session: aiohttp.ClientSession, endpoint: str, header: str, name: str) -> bool:
+    """Whether the node says that the request with ``name`` in ``header`` makes progress."""
+    try:
+        options = authenticated(session, endpoint, {header: name})
+        async with session.get(f"{endpoint}/livez", allow_redirects=False, **options) as response:
+            return header in response.headers
+    except (aiohttp.ClientError, OSError, ConfigError):
+        return False
 
 
 def _streamed(body: bytes | None) -> bytes | io.BytesIO | None:
@@ -385,7 +457,7 @@ async def answer_of(response: aiohttp.ClientResponse, into: type[T]) -> Answer[T
     return decode_answer(response, await _read(response), into)
 
 
-async def _read(response: aiohttp.ClientResponse) -> bytes:
+async def _read(response: aiohttp.ClientResponse, moved: Callable[[], None] = lambda: None) -> bytes:
     announced = response.content_length or 0
     chunks: list[bytes] = []
     size = 0
@@ -395,6 +467,8 @@ async def _read(response: aiohttp.ClientResponse) -> bytes:
             chunks.append(chunk)
             if size > MAX_ANSWER_BYTES:
                 break
+            if size != announced:
+                moved()
     if max(announced, size) > MAX_ANSWER_BYTES:
         response.close()
         if response.status == 200 and REQUEST_ID_HEADER in response.headers:  # it comes from a node

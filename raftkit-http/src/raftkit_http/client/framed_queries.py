@@ -118,6 +118,7 @@ class FramedQueries:
 
         # Silence may mean a slow node or a dead connection. So the frame keeps all the time, beside a POST.
         async def beside() -> QueryResult | Tried:
+            await pipeline.silence(share_of(left, 3))
             data.replace_connections(endpoint, pipeline)
             try:
                 return await self._post(query, policy, deadline - data.now(), None)

@@ -18,15 +18,16 @@ from aiohttp import WSMsgType
 
 from raftkit_http.client.exchange import BROKE, NotSent, authenticated
 from raftkit_http.protocol.frames import DIRECT_HEADERS, FrameProtocol
-from raftkit_http.protocol.schema import ALL_ANSWERED, MAX_ANSWER_BYTES
+from raftkit_http.protocol.schema import ALL_ANSWERED, MAX_ANSWER_BYTES, PART, PARTS_HEADER
 
 FRAMES_HEADER = "Raftkit-Frames"
 LINK_CLOSE_SECONDS = 1.0
+_PARTS = {PARTS_HEADER: "1"}
 
 SocketAddress = tuple[str, int] | tuple[str, int, int, int]
 Received = Callable[[list[memoryview]], None]
 """Gets the frames that arrived together, which are valid until it returns. An empty frame is the last one of a node
-that stops: the requests that it has not answered had no effect."""
+that stops: the requests that it has not answered had no effect. The frame ``PART`` says that bytes are flowing."""
 
 
 class NoUpgrade(NotSent):
@@ -55,7 +56,7 @@ class Link(Protocol):
 def upgrade_headers() -> dict[str, str]:
     """Return the headers of a WebSocket handshake that asks for the direct connection."""
     key = base64.b64encode(os.urandom(16)).decode()
-    return {"Upgrade": "websocket", "Sec-WebSocket-Version": "13", "Sec-WebSocket-Key": key, **DIRECT_HEADERS}
+    return {"Upgrade": "websocket", "Sec-WebSocket-Version": "13", "Sec-WebSocket-Key": key, **DIRECT_HEADERS, **_PARTS}
 
 
 def is_direct(header: Callable[[str], str | None]) -> bool:
@@ -75,7 +76,7 @@ async def open_link(session: aiohttp.ClientSession, url: str, received: Received
     try:
         timeout = aiohttp.ClientWSTimeout(ws_close=LINK_CLOSE_SECONDS)
         socket = await session.ws_connect(
-            url, max_msg_size=MAX_ANSWER_BYTES, timeout=timeout, **authenticated(session, url, {})
+            url, max_msg_size=MAX_ANSWER_BYTES, timeout=timeout, **authenticated(session, url, _PARTS)
         )
     except aiohttp.WSServerHandshakeError as refusal:
         raise refusal_of(refusal.status) from refusal
@@ -105,6 +106,7 @@ class DirectLink:
             received=received,
             broken=lambda _: self._frames.abort(),
             lost=ended,
+            receiving=lambda: received([memoryview(PART)]),
         )
 
     def send(self, frame: bytes) -> None:
@@ -142,7 +144,16 @@ class WebSocketLink:
             await self._socket.send_bytes(await self._unsent.get())
 
     async def _read(self, received: Received) -> None:
+        parts = bytearray()
         while (message := await self._socket.receive()).type is WSMsgType.BINARY and message.data:
-            received([memoryview(message.data)])
+            frame = message.data
+            if frame == PART:
+                frame, parts = parts or PART, bytearray()
+            elif frame.startswith(PART):
+                parts += frame[1:]
+                frame = PART
+                if len(parts) > MAX_ANSWER_BYTES:
+                    return
+            received([memoryview(frame)])
         if message.type is WSMsgType.CLOSE and message.extra == ALL_ANSWERED:
             received([memoryview(b"")])

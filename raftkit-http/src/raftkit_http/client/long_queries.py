@@ -11,7 +11,7 @@ from typing import TypeVar
 import aiohttp
 from msgspec.structs import replace
 
-from raftkit_http.client.exchange import Answer, Lost, Outgoing, authenticated, exchange, reason_of
+from raftkit_http.client.exchange import Answer, Lost, Outgoing, Progress, exchange, is_confirmed, reason_of
 from raftkit_http.client.retry import hedged
 from raftkit_http.protocol.schema import CONFIRM_HEADER, QUERY_HEADER
 
@@ -21,7 +21,8 @@ T = TypeVar("T")
 class PatientQuery:
     """A query with a random id. While it has no response, the client asks its node whether that id is running."""
 
-    def __init__(self, session: aiohttp.ClientSession) -> None:
+    def __init__(self, session: aiohttp.ClientSession, progress: Progress) -> None:
+        self._progress = progress
         self._session = session
         self._header = {QUERY_HEADER: os.urandom(8).hex()}
 
@@ -38,23 +39,22 @@ class PatientQuery:
 
         headers = {**outgoing.headers, **self._header, CONFIRM_HEADER: str(max(int(share * 900), 1))}
         outgoing = replace(outgoing, headers=headers)
-        return exchange(self._session, endpoint, outgoing, into, timeout, around=stay if share < timeout else None)
+        return exchange(
+            self._session,
+            endpoint,
+            outgoing,
+            into,
+            timeout,
+            around=stay if share < timeout else None,
+            progress=self._progress,
+        )
 
     async def silence(self, endpoint: str, share: float) -> None:
         """Return when the node has not confirmed the query for ``share`` seconds, of which half have passed."""
         with suppress(TimeoutError):
             async with asyncio.timeout(share / 2) as limit:
                 while True:
-                    if await self._is_running(endpoint):
+                    if await is_confirmed(self._session, endpoint, QUERY_HEADER, self._header[QUERY_HEADER]):
                         limit.reschedule(asyncio.get_running_loop().time() + share)
                     await asyncio.sleep(share / 3)
-
-    async def _is_running(self, endpoint: str) -> bool:
-        if self._session.closed:
-            return False
-        options = authenticated(self._session, endpoint, dict(self._header))
-        try:
-            async with self._session.get(f"{endpoint}/livez", allow_redirects=False, **options) as response:
-                return QUERY_HEADER in response.headers
-        except (aiohttp.ClientError, OSError):
-            return False
+        await self._progress.silence(share)

@@ -36,7 +36,7 @@ from raftkit_http.client.queue import Kind
 from raftkit_http.client.request_frames import PROBE_FRAME, PROBE_ID, answers_of, decode_reply, encode_frame
 from raftkit_http.client.transport import DATA_SOCKET
 from raftkit_http.protocol.frames import LENGTH_BYTES
-from raftkit_http.protocol.schema import MAX_ANSWER_BYTES
+from raftkit_http.protocol.schema import MAX_ANSWER_BYTES, PART
 
 T = TypeVar("T")
 
@@ -62,16 +62,23 @@ class ThreadSockets:
         close_in_children(self)
 
     def ask(
-        self, endpoint: str, kind: Kind, group: str | None, item: Any, timeout: float, address_of: AddressOf
+        self,
+        endpoint: str,
+        kind: Kind,
+        group: str | None,
+        item: Any,
+        timeout: float,
+        address_of: AddressOf,
+        whole: float = 0.0,
     ) -> Answer[Any] | NotSent | Lost | None:
         """Send one request, and return its response or why there is none. Returns None if no socket is free,
-        or if the address for a new one is unknown."""
+        or if the address for a new one is unknown. While bytes flow, ``timeout`` restarts, up to ``whole``."""
         try:
             taken = self._free.pop()
         except IndexError:
             return None
         try:
-            return taken.ask(endpoint, kind, group, item, timeout, address_of)
+            return taken.ask(endpoint, kind, group, item, timeout, address_of, whole)
         except (NotSent, Lost) as error:
             return error
         finally:
@@ -130,10 +137,18 @@ class ThreadSocket:
         self._closing = threading.RLock()
         self._is_interrupted = False
         self._deadline = 0.0
+        self._read_at = 0.0
         self.heard_at = float("-inf")
 
     def ask(
-        self, endpoint: str, kind: Kind, group: str | None, item: Any, timeout: float, address_of: AddressOf
+        self,
+        endpoint: str,
+        kind: Kind,
+        group: str | None,
+        item: Any,
+        timeout: float,
+        address_of: AddressOf,
+        whole: float = 0.0,
     ) -> Answer[Any] | None:
         """Returns None if nothing was sent for lack of an address. Raises: NotSent, NoUpgrade, Lost."""
         now = monotonic()
@@ -151,7 +166,7 @@ class ThreadSocket:
             failure = Lost
             frame_id = request_id()
             self._send(encode_frame(frame_id, kind, group, [item], deadline - monotonic()), deadline)
-            answer, is_reusable = self._answer(frame_id, kind, item, deadline)
+            answer, is_reusable = self._answer(frame_id, kind, item, deadline, max(deadline, now + whole))
             if answer.error is not None and self._credentials.retry_if_replaced(answer.error, self._token):
                 is_reusable = False
             if is_reusable and not isinstance(answer.error, OF_ONE_NODE):
@@ -167,19 +182,28 @@ class ThreadSocket:
             if self._ready_for is None:
                 self.close()
 
-    def _answer(self, frame_id: int, kind: Kind, item: Any, deadline: float) -> tuple[Answer[Any], bool]:
+    def _answer(self, frame_id: int, kind: Kind, item: Any, deadline: float, end: float) -> tuple[Answer[Any], bool]:
         """Wait for the response, and probe a node that stays silent. Also returns whether nothing else is to come."""
         is_probing = False
+        share = deadline - monotonic()
         while True:
+            read_before = self._read_at
             try:
                 frame = self._receive(
                     min(deadline, monotonic() + (PROBE_AFTER_SECONDS / 2 if is_probing else PROBE_AFTER_SECONDS))
                 )
             except TimeoutError as error:
-                if is_probing or self._is_alarm(error) or monotonic() >= deadline:
+                if self._is_alarm(error):
+                    raise
+                if self._read_at != read_before:
+                    deadline = min(self._read_at + share, end)
+                    continue
+                if is_probing or monotonic() >= deadline:
                     raise
                 self._send(PROBE_FRAME, deadline)
                 is_probing = True
+                continue
+            if frame == PART:
                 continue
             reply = decode_reply(frame)
             if reply.id == frame_id:
@@ -234,11 +258,12 @@ class ThreadSocket:
             if end > MAX_ANSWER_BYTES:
                 raise ValueError("the frame is too large")
             unread += self._read(deadline)
+            self._read_at = monotonic()
         if end == LENGTH_BYTES:
             raise NotSent("it is shutting down")
         frame = unread[LENGTH_BYTES:end]
         del unread[:end]
-        self.heard_at = monotonic()
+        self.heard_at = self._read_at
         return frame
 
     def _write(self, data: bytes, deadline: float) -> None:

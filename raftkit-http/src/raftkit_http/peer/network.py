@@ -52,10 +52,10 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("raftkit_http.network")
 
-DIAL_TIMEOUT = 1.0
-"""Seconds to connect to a peer and get its response to the hello, the first message, which identifies this node."""
-
-
+DIAL_TIMEOUT = 3.0
+"""Seconds to connect to a peer and get its response to the hello, the first message, which identifies this node.
+With TLS that takes four round trips."""
+DIAL_TURN_SECONDS = 0.25
 RELOAD_INTERVAL = 2.0
 """Seconds between checks whether the files with certificates and tokens have changed."""
 
@@ -75,7 +75,7 @@ class HttpNetwork(LaneNetwork):
             max_frame_bytes = LANES[name][1]
 
             async def dial(connection: Connection) -> Link:
-                async with self._gate.turn(DIAL_TIMEOUT / 4):
+                async with self._gate.turn(DIAL_TURN_SECONDS):
                     link = await dial_frames(
                         factory.session,
                         f"{self._base}/{name}",

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from raftkit_core.admin.status import GroupsStatus, MembershipResult, NodeStatus
 from raftkit_core.errors import BadRequest, NotFound
+from raftkit_core.node.server_access import links_of, status_of
 from raftkit_core.types.log_id import LogId, parse_log_id
 from raftkit_core.types.membership import AddVoterIds, Node, RemoveNodes, ReplaceAllVoters, SetNodes
 from raftkit_core.types.operations import (
@@ -31,6 +32,7 @@ from raftkit_http.protocol.schema import (
     InitializeAnswer,
     InitializeRequest,
     LeaderAnswer,
+    LinksAnswer,
     MembersAnswer,
     MoveMemberRequest,
     PrepareEditRequest,
@@ -56,7 +58,7 @@ route = Routes()
 async def get_status(call: Call) -> web.Response:
     if digest := call.query.flag("digest"):
         rights.require_unrestricted(call, "the digest of the whole state")
-    status = await call.raft.status(digest=digest, timeout=call.remaining)
+    status = await status_of(call.raft, digest=digest, timeout=call.remaining)
     status = replace(
         status,
         expiring_certificates=call.api.expiring_certificates(),
@@ -100,6 +102,11 @@ async def get_leader(call: Call) -> web.Response:
     leader = metrics.current_leader
     node = None if leader is None else metrics.membership.membership.nodes.get(leader)
     return success(call.request, "leader", LeaderAnswer(leader=leader, node=node, term=metrics.current_term))
+
+
+@route("GET", "/v1/links", "monitor", "Measure the round trips between all voters", answers={"links": LinksAnswer})
+async def get_links(call: Call) -> web.Response:
+    return success(call.request, "links", LinksAnswer(links=await links_of(call.raft, call.remaining)))
 
 
 @route(

@@ -18,7 +18,7 @@ from raftkit_http.api.group_metrics import expose_groups
 from raftkit_http.api.metrics import CONTENT_TYPE, Measured
 from raftkit_http.api.middleware import Call, ClientApi
 from raftkit_http.api.redact import info_for
-from raftkit_http.protocol.schema import QUERY_HEADER, HealthAnswer
+from raftkit_http.protocol.schema import QUERY_HEADER, UPLOAD_HEADER, HealthAnswer
 from raftkit_http.routes import rights
 from raftkit_http.routes.declare import Routes
 from raftkit_http.server.access import ANYONE
@@ -47,6 +47,9 @@ async def get_livez(call: Call) -> web.Response:
     response = success(call.request, "health", HealthAnswer(node=call.raft.id, alive=True))
     if call.request.headers.get(QUERY_HEADER) in call.api.long_queries:
         response.headers[QUERY_HEADER] = "running"
+    if (upload := call.request.headers.get(UPLOAD_HEADER, "")) in call.api.uploads:
+        call.api.uploads.remove(upload)
+        response.headers[UPLOAD_HEADER] = "arriving"
     return response
 
 

@@ -34,7 +34,7 @@ from raftkit_core.util.timeouts import cancelled, forget
 
 T = TypeVar("T")
 
-DIAL_SECONDS = 1.0
+DIAL_SECONDS = 3.0
 """The time to connect and get the response to the hello. It grows with the node's election timeout."""
 
 Dial = Callable[[], Awaitable[QueuedConnection]]
