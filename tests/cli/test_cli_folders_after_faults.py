@@ -145,7 +145,7 @@ def test_the_advice_for_the_last_damaged_folder_leads_to_its_own_snapshot(raftki
     for words in (("storage", "verify", *flags()), ("recover", "n1", "--storage", "segments:log")):
         hint = raftkit.json(*words, code=10)["error"]["hint"]
         places = [
-            hint.index(way) for way in ("node rejoin", "member rejoin", "raftkit recover", "current.snapshot", "backup")
+            hint.index(way) for way in ("node rejoin", "member rejoin", "raftkit recover", "backup", "current.snapshot")
         ]
         assert places == sorted(places)
     Path("n1").rename("old")

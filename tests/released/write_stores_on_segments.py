@@ -65,7 +65,7 @@ async def later(name, raft, clock):
     """End all that lasts an hour, and return the state."""
     if name.startswith("keys"):
         return await with_leases.two_hours_later(name, raft, clock, [])
-    clock.ahead += 1.5 * HOUR
+    await clock.jump(1.5 * HOUR, raft)
     await OnLeader(raft).cache.size().until(lambda size: size == 0, timeout=60)
     await with_leases.until(lambda: raft.read(lambda of: of.next_due_ms() > of.time_ms), bool)
     return await OnLeader(raft).everything()

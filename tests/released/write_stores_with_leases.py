@@ -48,6 +48,12 @@ class MovableClock:
 
     ahead = 0.0
 
+    async def jump(self, seconds: float, raft: Raft) -> None:
+        """Not during a write of the log, which the node would take for a stalled disk."""
+        while raft._core.engine.state.io.idle_since() is not None:  # noqa: ASYNC110
+            await asyncio.sleep(0.001)
+        self.ahead += seconds
+
     def monotonic(self) -> float:
         return SystemClock().monotonic() + self.ahead
 
@@ -95,7 +101,7 @@ async def two_hours_later(name: str, raft: Raft, clock: MovableClock, receipts: 
         return (await content(name, raft))["state"]
     shop = Shop(raft)
     assert [await shop.jobs.ack(receipt) for receipt in receipts * 2] == [True, True, False, False]
-    clock.ahead += 2 * HOUR
+    await clock.jump(2 * HOUR, raft)
     await until(shop.carts.size, lambda size: size == len(HALVES))
     await until(shop.jobs.counts, lambda jobs: jobs.delayed == jobs.taken == 0)
     return json.loads(await shop.everything()) | {"worked": json.loads(await shop.work())}

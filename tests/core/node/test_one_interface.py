@@ -55,6 +55,7 @@ EXTRAS = {
     "lock": {"on_lost"},
     "semaphore": {"on_lost"},
     "elect": {"on_lost"},
+    "status": {"timeout"},
     "survey": {"timeout"},
     "evict_session": {"timeout"},
     "list_places": {"address"},

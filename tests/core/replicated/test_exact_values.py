@@ -133,7 +133,7 @@ async def test_a_retry_is_recognised_across_the_rise_of_the_level_and_nothing_is
         for node_id in ("n1", "n2", "n3"):
             await cluster.stop(node_id)
             await cluster.start(node_id, config=Config())
-        await cluster.eventually(lambda: all(each.machine.system_level == 5 for each in cluster.rafts.values()), "5")
+        await cluster.eventually(lambda: all(each.machine.system_level >= 5 for each in cluster.rafts.values()), "5")
         for raft in cluster.rafts.values():
             assert (await raft.write(call, session=SessionSerial(session.ref, 1, 0))).log_id == first.log_id
             await Bank(raft).add(DEBIT)

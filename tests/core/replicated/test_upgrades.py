@@ -138,7 +138,7 @@ async def test_a_cluster_begins_at_the_newest_level_that_all_founders_know(last,
         await cluster.applied(1)
         for raft in cluster.rafts.values():
             status = await raft.status()
-            assert {name: each.level for name, each in status.levels.items()} == {"system/1": 5, "stock/1": level}
+            assert {name: each.level for name, each in status.levels.items()} == {"system/1": 6, "stock/1": level}
             assert status.applied == 1
 
 
@@ -169,7 +169,7 @@ async def test_an_upgrade_under_faults_raises_no_alarm_but_a_real_divergence_doe
             await sim.disturb(2)
             await sim.restart(node, machine=Stock2)
         await sim.disturb(3)
-        await sim.eventually(lambda: all(sim.machine(node).system_level == 5 for node in sim.ids), "level 5")
+        await sim.eventually(lambda: all(sim.machine(node).system_level >= 5 for node in sim.ids), "level 5")
         await sim.eventually(lambda: all(sim.machine(node).cluster_level == 2 for node in sim.ids), "level 2")
         writing.cancel()
         await asyncio.wait([writing])

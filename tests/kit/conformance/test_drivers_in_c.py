@@ -31,7 +31,7 @@ class LmdbLog(MemoryLogStorage):
 
 class RocksMachine(RaftStateMachine):
     name, durable, codec = "rocks/1", True, MsgspecCodec(int, int)
-    snapshot = restore = None
+    restore = None
 
     def __init__(self, folder, mode):
         self.folder, self.mode = folder, mode
@@ -47,6 +47,9 @@ class RocksMachine(RaftStateMachine):
             writes.put(key, value)
         self.db.write(writes, self.options)
         return results
+
+    async def snapshot(self):
+        yield b""
 
     def defer_syncs(self):
         async def sync():

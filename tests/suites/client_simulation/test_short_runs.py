@@ -3,6 +3,7 @@
 import os
 import subprocess
 import sys
+from copy import copy
 from pathlib import Path
 
 import pytest
@@ -50,6 +51,8 @@ def falsifications_of_keys(history):
     foreign = next(call for call in history.having("uses") if call.cluster != call.uses.cluster)
     at_the_end = {"called": history.ended, "returned": history.ended + 1}
     last_read = done(expired.reads)[-1]
+    a_day_later = copy(last_read)
+    a_day_later.called, a_day_later.result = history.ended + 86_400, replace(last_read.result, records=[0])
     stop = next(fault for fault in history.faults if fault.name == "graceful_stop")
     patient = next(user for user, options in history.options.items() if options["timeout"] >= 5)
     last_get = done(history.of("get"))[-1]
@@ -72,6 +75,7 @@ def falsifications_of_keys(history):
         "gateway_watches_outlast_a_lost_quorum": (watch, {"errors": [(history.ended, StreamEnded())]}),
         "empty_nodes_do_not_answer": (last_read, {"result": replace(last_read.result, revision=0)}),
         "leases_never_expire_early": (expired, {"ttl": 60}),
+        "long_leases_expire_on_time": (expired, {"ttl": 61, "reads": [a_day_later]}),
         "renewed_leases_survive": (renewed, {"revoked": None, "returned": history.ended}),
         "leases_expire": (last_read, {"called": history.ended, "result": replace(last_read.result, records=[0])}),
         "holders_do_not_overlap": (holds[-2], {"returned": history.ended}),
