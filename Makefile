@@ -22,7 +22,7 @@ test: $(UV) ## run the default tests
 lint: $(UV) ## check style, types and imports
 	$(UV) run -q ruff check .
 	$(UV) run -q ruff format --check .
-	$(UV) run -q mypy
+	for system in linux darwin win32; do $(UV) run -q mypy --platform $$system --cache-dir .mypy_cache/$$system || exit; done
 	$(UV) run -q lint-imports
 
 format: $(UV) ## format the code

@@ -7,7 +7,6 @@ import asyncio
 import os
 import platform
 import re
-import resource
 import shutil
 import sys
 import sysconfig
@@ -43,6 +42,9 @@ from .cases import (
     watches_and_ranges,
 )
 from .measure import FULL, ON_SQLITE, SMOKE, SQLITE, Pace, Row, tell
+
+if sys.platform != "win32":
+    import resource
 
 CASES: dict[str, Callable[[Pace], Awaitable[list[Row]]]] = {
     "records": records.commands,

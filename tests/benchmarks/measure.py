@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import mmap
 import multiprocessing
-import resource
 import statistics
 import sys
 import time
@@ -167,7 +167,7 @@ def cpu_seconds(pids: Iterable[int]) -> float:
 
 def resident_mib(pids: Iterable[int]) -> float:
     pages = sum(int(Path(f"/proc/{pid}/statm").read_text().split()[1]) for pid in pids)
-    return pages * resource.getpagesize() / 2**20
+    return pages * mmap.PAGESIZE / 2**20
 
 
 async def share_of_a_core(pids: Sequence[int], seconds: float) -> float:

@@ -10,7 +10,7 @@ import pytest
 
 pytestmark = pytest.mark.slow
 
-HEAVY = {"aiohttp", "redis", "aiosqlite", "rich", "msgspec", "pluggy", "asyncio", "platformdirs"}
+HEAVY = {"aiohttp", "redis", "aiosqlite", "rich", "msgspec", "pluggy", "asyncio", "platformdirs", "psutil"}
 
 PROGRAM = """
 import sys

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import json
 import os
-import signal
 import socket
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -14,13 +15,11 @@ from typing import Any
 import pytest
 
 from raftkit_cli.cluster.layout import ClusterFolder, LocalCluster, default_dir, free_ports, is_port_free, tail
-from raftkit_cli.cluster.process import kill_now, send, start_token, state_of, wait_gone
+from raftkit_cli.cluster.process import NODE_COMMAND, send
 from raftkit_cli.invocation.contexts import all_contexts, remember_local, save_context
 from raftkit_cli.invocation.failures import CliError
 from raftkit_cli.invocation.options import Invocation
 from raftkit_cli.node.settings import with_etcd_api
-
-needs_proc = pytest.mark.skipif(not Path("/proc/self/stat").exists(), reason="needs /proc")
 
 
 def make_folder(path: Path, ports: list[int] | None = None) -> ClusterFolder:
@@ -37,7 +36,7 @@ def make_folder(path: Path, ports: list[int] | None = None) -> ClusterFolder:
 
 def test_the_state_file_round_trips(tmp_path: Path) -> None:
     folder = make_folder(tmp_path)
-    folder.cluster.nodes[1].pid, folder.cluster.nodes[1].token = 4711, "token"
+    folder.cluster.nodes[1].pid = 4711
     folder.save()
     loaded = ClusterFolder.load(tmp_path)
     assert loaded is not None
@@ -145,32 +144,53 @@ def test_free_ports_are_free_and_different() -> None:
 
 
 @pytest.fixture
-def sleeper() -> Iterator[subprocess.Popen[bytes]]:
-    with subprocess.Popen([sys.executable, "-c", "import sys; sys.stdin.read()"], stdin=subprocess.PIPE) as process:
-        yield process
+def running(tmp_path: Path) -> Iterator[ClusterFolder]:
+    """A cluster in which an idle process has the command line of n1."""
+    folder = make_folder(tmp_path / "local")
+    folder.save()
+    node = folder.cluster.nodes[0]
+    command = [sys.executable, "-c", "input('.')", *NODE_COMMAND, *folder.arguments(node)]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, cwd=folder.path) as process:
+        process.stdout.read(1)
+        node.pid = process.pid
+        folder.save()
+        yield folder
         process.kill()
 
 
-@needs_proc
-def test_a_process_is_known_by_pid_and_start_time(sleeper: subprocess.Popen[bytes]) -> None:
-    token = start_token(sleeper.pid)
-    assert state_of(sleeper.pid, token) == "running"
-    assert state_of(sleeper.pid, "another start") == "gone"
-    assert not kill_now(sleeper.pid, "another start")
-    assert sleeper.poll() is None
-    assert state_of(None, None) == "gone"
+def test_a_pid_of_another_program_node_or_cluster_is_not_signalled(running, tmp_path):
+    first, second, third = running.cluster.nodes
+    other = make_folder(tmp_path / "other")
+    other.cluster.nodes[0].pid, second.pid, third.pid = first.pid, first.pid, os.getpid()
+    other.save()
+    assert [running.state(each) for each in (first, second, third)] == ["running", "gone", "gone"]
+    assert (other.stop_all(), running.stop(second), running.kill(third)) == ({"n1": "gone"}, "gone", False)
+    assert running.stop(first) == "stopped"
 
 
-@needs_proc
-def test_paused_and_running_processes_are_distinguished_and_a_zombie_is_gone(sleeper: subprocess.Popen[bytes]) -> None:
-    token = start_token(sleeper.pid)
-    assert send(sleeper.pid, token, signal.SIGSTOP)
-    os.waitpid(sleeper.pid, os.WUNTRACED)
-    assert state_of(sleeper.pid, token) == "paused"
-    assert send(sleeper.pid, token, signal.SIGCONT)
-    assert kill_now(sleeper.pid, token)
-    assert wait_gone(sleeper.pid, token, timeout_s=60)  # nobody has reaped it yet
-    assert not send(sleeper.pid, token, signal.SIGTERM)
+def test_a_node_that_an_earlier_release_has_started_is_found(running):
+    state = json.loads((running.path / "cluster.json").read_text())
+    state["nodes"][0]["token"] = "Thu Dec 31 10:00:00 2026"
+    (running.path / "cluster.json").write_text(json.dumps(state))
+    assert ClusterFolder.load(running.path).stop_all() == {"n1": "stopped"}
+
+
+@pytest.mark.needs("moving open files")
+def test_a_node_is_found_after_its_folder_was_moved(running, tmp_path):
+    assert ClusterFolder.load(running.path.rename(tmp_path / "moved")).stop_all() == {"n1": "stopped"}
+
+
+def test_paused_and_running_processes_are_distinguished_and_a_zombie_is_gone(running):
+    node = running.cluster.nodes[0]
+    process = running.process(node)
+    for action, state in (("suspend", "paused"), ("resume", "running")):
+        assert send(process, action)
+        deadline = time.monotonic() + 10
+        while running.state(node) != state:
+            assert time.monotonic() < deadline
+            time.sleep(0.01)
+    assert running.kill(node)  # nobody reaps it yet
+    assert not send(process, "terminate")
 
 
 def test_the_etcd_api_is_remembered_and_passed_to_every_node(tmp_path: Path) -> None:
@@ -182,11 +202,7 @@ def test_the_etcd_api_is_remembered_and_passed_to_every_node(tmp_path: Path) -> 
     assert all("--etcd-api" in loaded.arguments(node) for node in loaded.cluster.nodes)
 
 
-@needs_proc
-def test_the_etcd_api_cannot_be_added_while_nodes_run(raftkit: Any, tmp_path: Path) -> None:
-    folder = make_folder(tmp_path / "local")
-    folder.cluster.nodes[0].pid, folder.cluster.nodes[0].token = os.getpid(), start_token(os.getpid())
-    folder.save()
+def test_the_etcd_api_cannot_be_added_while_nodes_run(raftkit: Any, running: ClusterFolder) -> None:
     document = raftkit.json("local", "up", "--etcd-api", code=9, endpoint=None)
     assert "raftkit local down" in document["error"]["hint"]
 

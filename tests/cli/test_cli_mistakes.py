@@ -5,6 +5,7 @@ from __future__ import annotations
 import gzip
 import logging
 import signal
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -148,7 +149,10 @@ def test_everything_that_is_missing_is_installed_by_one_command(raftkit: Any, mo
     monkeypatch.setattr(LoadedPlugins, "find", find)
     error = raftkit.json("demo", "--storage", "sqlite:", code=9)["error"]
     assert error["message"] == "no storage is called sqlite; no network is called http"
-    assert error["hint"] == "in raftkit's source folder: pip install ./raftkit-core ./raftkit-sqlite ./raftkit-http"
+    assert (
+        error["hint"] == f"for the environment {sys.prefix}, in raftkit's source folder: "
+        "pip install ./raftkit-core ./raftkit-sqlite ./raftkit-http"
+    )
 
 
 @pytest.mark.slow

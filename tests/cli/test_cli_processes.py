@@ -164,9 +164,9 @@ def test_an_interrupted_demo_leaves_no_process(number: signal.Signals, shell: Sh
 
 
 def is_alive(pid: int) -> bool:
-    from raftkit_cli.cluster.process import state_of
+    from raftkit_cli.cluster.process import find, state_of
 
-    return state_of(pid, None) != "gone"
+    return state_of(find(pid)) != "gone"
 
 
 def test_the_nodes_of_a_killed_demo_exit(shell: Shell) -> None:

@@ -74,7 +74,7 @@ class RedisServer:
         """kill -9, and wait until it is gone."""
         self.stop(signal.SIGKILL)
 
-    def stop(self, signal_number: int = signal.SIGKILL) -> None:
+    def stop(self, signal_number: int = getattr(signal, "SIGKILL", signal.SIGTERM)) -> None:
         process, self._process = self._process, None
         if process is not None:
             process.send_signal(signal_number)

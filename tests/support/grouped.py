@@ -1,7 +1,6 @@
 """Nodes of several groups at one address. As a program: ``grouped.py async|blocking FOLDER ID URL,… GROUP,… PAUSE``."""
 
 import asyncio
-import resource
 import sys
 import time
 from contextlib import AsyncExitStack, ExitStack
@@ -38,6 +37,8 @@ def serve_blocking(openings, pause):
 
 
 if __name__ == "__main__":
+    import resource
+
     form, folder, node, urls, groups, pause = sys.argv[1:]
     resource.setrlimit(resource.RLIMIT_NOFILE, (4096, 4096))
     openings = [opening(Path(folder), urls.split(","), group, node) for group in groups.split(",")]

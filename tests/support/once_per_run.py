@@ -1,7 +1,8 @@
 """Work that is done once in a run of pytest, however many workers it has."""
 
-import fcntl
 import os
+
+from filelock import FileLock
 
 
 def once_per_run(tmp_path_factory, name, work):
@@ -9,8 +10,7 @@ def once_per_run(tmp_path_factory, name, work):
     base = tmp_path_factory.getbasetemp()
     folder = (base.parent if "PYTEST_XDIST_WORKER" in os.environ else base) / name
     folder.mkdir(exist_ok=True)
-    with (folder / "result.txt").open("a+") as record:
-        fcntl.flock(record, fcntl.LOCK_EX)
+    with FileLock(folder / "result.lock"), (folder / "result.txt").open("a+") as record:
         record.seek(0)
         if not (result := record.read()):
             record.write(result := str(work(folder)))

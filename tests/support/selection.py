@@ -37,6 +37,7 @@ RULES = (
     Rule("faults", ("faults",)),
     Rule("frameworks", ("frameworks",)),
     Rule("fuzz", ("fuzz",)),
+    Rule("laptops", ("laptops",)),
     Rule("kubernetes", ("kubernetes",)),
     Rule("many-clients", ("soak",), "suites/soak/test_1000_clients.py"),
     Rule("many-clients", ("soak",), "suites/soak/test_starting_clients.py"),
@@ -98,11 +99,11 @@ def chosen_parts(config):
 
 def may_have_tests(path, part):
     """False if the text of the file shows that none of its tests is in ``part``."""
-    text = path.read_text()
+    text = path.read_text(encoding="utf-8")
     if part == "default":
         found = FILE_MARKERS.search(text)
         return found is None or NOT_BY_DEFAULT.isdisjoint(re.findall(r"pytest\.mark\.(\w+)", found[0]))
-    marker = {"newest-release": "released", "hosts": "hosts", "short": "short", "thorough": "thorough"}.get(part)
+    marker = part if part in ("hosts", "laptops", "short", "thorough") else {"newest-release": "released"}.get(part)
     return marker is None or f"mark.{marker}" in text
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import time
 from collections.abc import Callable
 from functools import partial
@@ -20,16 +21,19 @@ class Clock(Protocol):
         ...
 
 
-_BOOTTIME = getattr(time, "CLOCK_BOOTTIME", None)
+if sys.platform == "linux":
+    _monotonic = partial(time.clock_gettime, time.CLOCK_BOOTTIME)
+elif sys.platform == "darwin":
+    _monotonic = partial(time.clock_gettime, time.CLOCK_MONOTONIC)
+else:
+    _monotonic = time.monotonic
 
 
 class SystemClock:
-    """The system's clocks. Uses ``CLOCK_BOOTTIME`` if available, so that a leader knows after a sleep that its lease is
-    over."""
+    """The system's clocks. Unlike ``time.monotonic`` on Linux and macOS, they count the time asleep, so that a leader
+    or a lock's holder knows after a sleep that its time is over."""
 
-    monotonic: Callable[[], float] = (
-        staticmethod(time.monotonic) if _BOOTTIME is None else staticmethod(partial(time.clock_gettime, _BOOTTIME))
-    )
+    monotonic: Callable[[], float] = staticmethod(_monotonic)
     """Bound directly to the system call, without a wrapper, because every write reads it several times."""
 
     def wall(self) -> float:

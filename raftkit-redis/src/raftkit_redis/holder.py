@@ -12,6 +12,7 @@ from __future__ import annotations
 import datetime
 import os
 import socket
+import sys
 from pathlib import Path
 
 import msgspec
@@ -88,6 +89,8 @@ def is_known_dead(holder: Holder, me: Holder) -> bool:
 
 
 def _is_running(pid: int) -> bool:
+    if sys.platform == "win32":
+        return True  # signal 0 is Ctrl-C there, so only the file lock can tell
     try:
         os.kill(pid, 0)
     except ProcessLookupError:

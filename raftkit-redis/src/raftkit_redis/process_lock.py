@@ -8,7 +8,6 @@ restarted since.
 from __future__ import annotations
 
 import os
-import sys
 
 from raftkit_core.errors import StorageError, StorageLocked
 from raftkit_core.storage.lock import StoreLock
@@ -25,8 +24,6 @@ class ProcessLock(StoreLock):
     def take(self, node_id: NodeId) -> str:
         """Lock the file, and return an id that identifies it on this machine. Returns "" if the file cannot be locked,
         for example because another process has locked it."""
-        if sys.platform == "win32":
-            return ""
         try:
             self.acquire(node_id)
         except StorageError as error:

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import itertools
 import os
-import resource
 import statistics
+import sys
 import tempfile
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
@@ -25,6 +25,9 @@ from .beside_etcd import ALONE, LOADS, POSTS, PUT, post, with_clients, write_blo
 from .classes import call_in_leader
 from .containers import CALLS, FEW, SUBJECTS, Filled
 from .operating import Unwaiting, shell_command
+
+if sys.platform != "win32":
+    import resource
 
 COMMIT = "dbd1bade"
 VERSION = "0.1.18"

@@ -3,7 +3,6 @@
 import asyncio
 import contextvars
 import os
-import pty
 import signal
 import subprocess
 import sys
@@ -21,6 +20,9 @@ from raftkit_core.testing.cluster import memory_cluster
 from raftkit_core.testing.ports import free_urls
 from raftkit_core.types.kv import Put
 from raftkit_http import Client
+
+if sys.platform != "win32":
+    import pty
 
 process = pytest.mark.process
 OPEN = {

@@ -157,7 +157,7 @@ asyncio.run(main())
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells who has a file open")
-async def test_a_store_is_reported_as_in_use_while_other_processes_end(tmp_path: Path, monkeypatch) -> None:
+def test_a_store_is_reported_as_in_use_while_other_processes_end(tmp_path: Path, monkeypatch) -> None:
     scandir = os.scandir
     ended = []
 
@@ -168,9 +168,14 @@ async def test_a_store_is_reported_as_in_use_while_other_processes_end(tmp_path:
         return scandir(path)
 
     monkeypatch.setattr(os, "scandir", scandir_after_an_exit)
-    async with opened(lambda: SqliteLogStorage(tmp_path / "n1.db")):
-        with pytest.raises(StorageLocked, match=f"node n1, process {os.getpid()}"):
-            await SqliteLogStorage(tmp_path / "n1.db").open(context())
+    command = [sys.executable, "-c", NODE, "memory:", str(tmp_path)]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as node:
+        try:
+            assert node.stdout.readline() == b"ready\n"
+            with pytest.raises(StorageLocked, match=f"node n1, process {node.pid}"):
+                asyncio.run(SqliteLogStorage(tmp_path / "n1.db").open(context()))
+        finally:
+            node.kill()
     assert ended
 
 

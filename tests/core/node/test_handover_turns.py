@@ -20,7 +20,7 @@ class Transfers:
         self.running = 0
         self.most = 0
 
-    async def transfer_leader(self, timeout):
+    async def transfer_leader(self, timeout, preparing):
         self.running += 1
         self.most = max(self.most, self.running)
         await asyncio.sleep(TRANSFER_SECONDS)

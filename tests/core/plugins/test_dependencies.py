@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from importlib import metadata
 from typing import Any
 
@@ -32,7 +33,10 @@ def test_a_dependency_that_is_too_old_is_named(url: str, needs: str, package: st
     pretend(needs, "0.19.0")
     with pytest.raises(BrokenPlugin, match=f"it needs {needs} [0-9.]+ or later, 0.19.0 is installed") as refused:
         load_plugins().log_storage(url, context)
-    assert refused.value.hint == f"in raftkit's source folder: pip install ./raftkit-core ./{package}"
+    assert (
+        refused.value.hint == f"for the environment {sys.prefix}, in raftkit's source folder: "
+        f"pip install ./raftkit-core ./{package}"
+    )
 
 
 @pytest.mark.parametrize("version", ["8.2.1", "8.2.1rc1", "8.10", "9"])

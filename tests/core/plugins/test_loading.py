@@ -212,7 +212,7 @@ def test_an_unknown_scheme_lists_what_is_known(site: Any, context: Any) -> None:
     assert refused.value.message == "no log storage is called 'lmdb'; known: alpha, import, memory, segments"
 
 
-INSTALL = "in raftkit's source folder: pip install ./raftkit-core"
+INSTALL = f"for the environment {sys.prefix}, in raftkit's source folder: pip install ./raftkit-core"
 
 
 @pytest.mark.parametrize(

@@ -49,7 +49,7 @@ async def test_a_purge_waits_for_the_sync_and_writes_do_not():
         assert (raft.machine.syncs, disk.machine.applied.index) == (2, last)
 
 
-async def test_what_a_snapshot_covers_is_purged_without_a_sync():
+async def test_what_a_snapshot_covers_is_purged_only_after_a_sync_too():
     async with memory_cluster(1, machine=lambda: Gated(SimDisk("n1")), config=Config(purge_batch_size=1)) as cluster:
         raft = await cluster.leader()
         covered = await put(raft, 5)
@@ -57,8 +57,9 @@ async def test_what_a_snapshot_covers_is_purged_without_a_sync():
         await raft.wait(5).metrics(lambda now: now.snapshot is not None)
         raft.trigger().purge_log(await put(raft, 5))
         await asyncio.sleep(1)
-        assert raft.metrics().value.purged.index == covered
+        assert raft.metrics().value.purged is None, "the node would depend on its snapshot"
         raft.machine.gate.set()
+        await raft.wait(5).metrics(lambda now: index_of(now.purged) >= covered)
 
 
 async def test_after_a_power_loss_the_node_replays_commands_and_sessions():

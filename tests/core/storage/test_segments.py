@@ -205,7 +205,8 @@ def test_a_database_that_is_deleted_while_the_log_is_open_is_replaced_by_the_pla
     assert b"This is no database" in (tmp_path / "raft.db").read_bytes()
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files away")
+@pytest.mark.needs("owners and modes of files")
+@pytest.mark.skipif(os.name == "posix" and os.geteuid() != 0, reason="only root can give files away")
 def test_the_files_that_root_makes_belong_to_the_owner_of_the_folder(log, tmp_path):
     os.chown(tmp_path / "log", 1234, 1234)
     append(log, 0, 20)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import fcntl
 import os
 from pathlib import Path
 
@@ -50,6 +49,7 @@ def test_a_failed_replacement_leaves_the_old_file_alone(tmp_path: Path, monkeypa
     [(None, 0), (errno.ENOTSUP, 1), (errno.EIO, 0)],
     ids=["synced", "unknown to the file system", "failed"],
 )
+@pytest.mark.needs("fcntl")
 def test_macos_flushes_the_drive_cache(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, sync: object, answer: int | None, fsyncs: int
 ) -> None:
@@ -62,7 +62,7 @@ def test_macos_flushes_the_drive_cache(
         return 0
 
     monkeypatch.setattr(durable_files, "_FULL_SYNC", FULL_SYNC)
-    monkeypatch.setattr(fcntl, "fcntl", full_sync)
+    monkeypatch.setattr("fcntl.fcntl", full_sync)
     monkeypatch.setattr(os, "fsync", lambda descriptor: calls.append("fsync"))
     monkeypatch.delattr(os, "fdatasync", raising=False)
     with (tmp_path / "file").open("wb") as file:

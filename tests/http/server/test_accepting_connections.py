@@ -6,7 +6,6 @@ import asyncio
 import errno
 import gc
 import logging
-import resource
 import socket
 from contextlib import AsyncExitStack, suppress
 from types import SimpleNamespace
@@ -71,7 +70,7 @@ async def test_the_listener_pauses_and_resumes_when_file_descriptors_run_out(mon
     ("soft", "listeners", "allowed"),
     [
         (20_000, 1, 4096),
-        (resource.RLIM_INFINITY, 2, 4096),
+        (None, 2, 4096),
         (4096 + 256, 1, 4096),
         (1024, 1, 768),
         (1024, 2, 384),
@@ -79,11 +78,14 @@ async def test_the_listener_pauses_and_resumes_when_file_descriptors_run_out(mon
         (100, 1, 64),
     ],
 )
+@pytest.mark.needs("limits of open files")
 async def test_a_listener_keeps_within_the_descriptors_of_the_process(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, soft: int, listeners: int, allowed: int
 ) -> None:
     caplog.set_level(logging.INFO)
-    monkeypatch.setattr(resource, "getrlimit", lambda what: (soft, 50_000))
+    import resource
+
+    monkeypatch.setattr(resource, "getrlimit", lambda what: (soft or resource.RLIM_INFINITY, 50_000))
     assert connections_allowed(4096, listeners) == allowed
     told = [record.getMessage() for record in caplog.records]
     assert bool(told) == (allowed < 4096)
@@ -92,7 +94,7 @@ async def test_a_listener_keeps_within_the_descriptors_of_the_process(
 
 @pytest.mark.claim("threat-N14")
 async def test_a_flood_leaves_descriptors_for_storage_and_peers(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(resource, "getrlimit", lambda what: (descriptors.RESERVED + 8, 50_000))
+    monkeypatch.setattr("resource.getrlimit", lambda what: (descriptors.RESERVED + 8, 50_000))
     monkeypatch.setattr(descriptors, "CONNECTIONS_MIN", 1)
     async with listening() as server, AsyncExitStack() as stack:
         assert server.listener is not None

@@ -4,7 +4,6 @@ A machine is the folder ``$MACHINES/ADDRESS``, and ssh names it in ``$MACHINE``.
 holds a lock on its log while it runs.
 """
 
-import fcntl
 import os
 import re
 import shlex
@@ -13,6 +12,9 @@ import subprocess
 import sys
 import time
 from pathlib import Path
+
+if sys.platform != "win32":
+    import fcntl
 
 UNITS = "etc/systemd/system"
 PATIENT = '\n[raft]\nelection_timeout_min_ms = "2s"\nelection_timeout_max_ms = "3s"\n'

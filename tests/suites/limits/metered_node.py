@@ -2,7 +2,6 @@
 
 import asyncio
 import os
-import resource
 import signal
 import subprocess
 import sys
@@ -13,6 +12,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from raftkit_core.testing.ports import free_urls
+
+if sys.platform != "win32":
+    import resource
 
 MIB = 1024 * 1024
 BUDGET_MIB = 1024

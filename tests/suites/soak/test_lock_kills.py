@@ -26,6 +26,8 @@ from waiting import eventually
 
 from raftkit_http import Client
 
+pytestmark = pytest.mark.soak
+
 KINDS = ("async", "async", "sync", "sync", "shell")
 WORKERS = 3
 SIGNALS = [SIGKILL] * 8 + [SIGSTOP] * 4
@@ -175,7 +177,6 @@ async def run_rounds(folder: Path, urls: list[str], rounds: range) -> Counter[st
     return totals()
 
 
-@pytest.mark.soak
 @pytest.mark.timeout(7200)
 @pytest.mark.parametrize("rounds", [seeds(4)], ids=str)
 def test_kills_lose_and_double_no_update_under_a_lock(

@@ -1,127 +1,101 @@
-"""Finds and stops a process by its pid and its start time.
+"""Finds and stops the process of a local node.
 
-The system can reuse a pid for another process; together with the start time it is unique. If the system does not
-provide start times, only the pid is used.
+The system reuses pids, so a node is known by its command line. Unlike a start time, that depends on no clock.
 """
 
 from __future__ import annotations
 
 import os
-import signal
 import subprocess
+import sys
 import time
+from contextlib import suppress
+from itertools import pairwise
 from pathlib import Path
-from typing import Literal
+from typing import Any, Literal
+
+import psutil
 
 ProcessState = Literal["running", "paused", "gone"]
 
-_BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
+NODE_COMMAND = ("-m", "raftkit_cli", "node", "run")
+KILL_SECONDS = 5.0
+
+DETACHED: dict[str, Any]
+"""Arguments of ``Popen`` with which a Ctrl-C in the terminal does not reach the child."""
+if sys.platform == "win32":
+    DETACHED = {"creationflags": subprocess.CREATE_NEW_PROCESS_GROUP | subprocess.CREATE_NO_WINDOW}
+else:
+    DETACHED = {"start_new_session": True}
 
 
-def start_token(pid: int) -> str | None:
-    """Return a string that distinguishes this process from a later process with the same pid.
-
-    Returns None if the process has ended or cannot be identified.
-    """
-    stat = _linux_stat(pid)
-    if stat is not None:
-        # The list begins at field 3 of /proc/PID/stat, so this is field 22: the start time, counted from boot.
-        # The boot id tells apart processes of different boots.
-        return f"{stat[19]}@{_boot_id()}"
-    if Path("/proc/self/stat").exists() or os.name != "posix":
+def find(pid: int) -> psutil.Process | None:
+    try:
+        return psutil.Process(pid)
+    except (psutil.Error, ValueError, OverflowError):
         return None
-    return _ps(pid, "lstart")
 
 
-def _boot_id() -> str:
-    try:
-        return _BOOT_ID.read_text(encoding="ascii").strip()
-    except OSError:
-        return ""
+def is_node(process: psutil.Process, node_id: str, folder: Path) -> bool:
+    """Whether ``process`` is that node of the cluster in ``folder``, which may have been moved since its start."""
+    with suppress(psutil.Error, OSError):
+        pairs = list(pairwise(process.cmdline()))
+        if not {*pairwise(NODE_COMMAND), ("--id", node_id)}.issubset(pairs):
+            return False
+        with suppress(OSError, KeyError):
+            if Path(dict(pairs)["--data-dir"]).parent.parent.samefile(folder):
+                return True
+        return os.path.samefile(process.cwd(), folder)
+    return False
 
 
-def _linux_stat(pid: int) -> list[str] | None:
-    """Return the fields of /proc/PID/stat that follow the command name, or None if the file cannot be read."""
-    try:
-        text = Path(f"/proc/{pid}/stat").read_text(encoding="utf-8", errors="replace")
-    except OSError:
-        return None
-    return text.rpartition(")")[2].split()
+def state_of(process: psutil.Process | None) -> ProcessState:
+    """A zombie counts as gone."""
+    with suppress(psutil.NoSuchProcess):
+        if process is not None and process.is_running():
+            status = process.status()
+            if status not in (psutil.STATUS_ZOMBIE, psutil.STATUS_DEAD):
+                return "paused" if status in (psutil.STATUS_STOPPED, psutil.STATUS_TRACING_STOP) else "running"
+    return "gone"
 
 
-def _ps(pid: int, field: str) -> str | None:
-    try:
-        done = subprocess.run(
-            ["ps", "-o", f"{field}=", "-p", str(pid)], capture_output=True, text=True, timeout=5, check=False
-        )
-    except (OSError, subprocess.TimeoutExpired):
-        return None
-    return done.stdout.strip() or None
-
-
-def state_of(pid: int | None, token: str | None) -> ProcessState:
-    """Return the state of the process. ``token`` is its earlier :func:`start_token`. A zombie, or another process that
-    reuses the pid, counts as gone."""
-    if pid is None:
-        return "gone"
-    stat = _linux_stat(pid)
-    if stat is not None:
-        if stat[0] in ("Z", "X") or (token is not None and start_token(pid) != token):
-            return "gone"
-        return "paused" if stat[0] in ("T", "t") else "running"
-    if os.name != "posix":
-        return _state_elsewhere(pid)
-    letters = _ps(pid, "stat")
-    if letters is None or letters.startswith("Z") or (token is not None and start_token(pid) != token):
-        return "gone"
-    return "paused" if letters.startswith("T") else "running"
-
-
-def _state_elsewhere(pid: int) -> ProcessState:
-    try:
-        done = subprocess.run(
-            ["tasklist", "/FI", f"PID eq {pid}", "/NH"], capture_output=True, text=True, timeout=10, check=False
-        )
-    except (OSError, subprocess.TimeoutExpired):
-        return "gone"
-    return "running" if str(pid) in done.stdout else "gone"
-
-
-def send(pid: int, token: str | None, number: int) -> bool:
-    """Send a signal to the process. Returns False if it has ended."""
-    if state_of(pid, token) == "gone":
+def send(process: psutil.Process | None, action: Literal["terminate", "kill", "suspend", "resume"]) -> bool:
+    """Signal the process. Returns False if it has ended. Raises: PermissionError."""
+    if process is None or state_of(process) == "gone":
         return False
     try:
-        os.kill(pid, number)
-    except ProcessLookupError:
+        getattr(process, action)()
+    except psutil.NoSuchProcess:
         return False
+    except psutil.AccessDenied:
+        raise PermissionError(f"process {process.pid} belongs to another user") from None
     return True
 
 
-def kill_now(pid: int, token: str | None) -> bool:
-    """Kill the process with SIGKILL. Returns False if it had already ended."""
-    return send(pid, token, getattr(signal, "SIGKILL", signal.SIGTERM))
+def kill_now(process: psutil.Process | None) -> bool:
+    """Kill the process, and wait for its end. Returns False if it had already ended."""
+    was_running = send(process, "kill")
+    _wait_gone(process, KILL_SECONDS)
+    return was_running
 
 
-def wait_gone(pid: int, token: str | None, *, timeout_s: float) -> bool:
-    """Wait until the process has ended. Returns False if it still runs after ``timeout_s``."""
-    deadline = time.monotonic() + timeout_s
-    while state_of(pid, token) != "gone":
+def stop(process: psutil.Process | None, *, grace_s: float) -> Literal["stopped", "killed", "gone"]:
+    """SIGTERM, then SIGKILL after ``grace_s``. Windows has no SIGTERM, so there the process ends at once."""
+    if state_of(process) == "paused":
+        send(process, "resume")
+    if not send(process, "terminate"):
+        return "gone"
+    if _wait_gone(process, grace_s):
+        return "stopped"
+    kill_now(process)
+    return "killed"
+
+
+def _wait_gone(process: psutil.Process | None, seconds: float) -> bool:
+    """``Process.wait`` would also wait for a zombie that its parent does not reap."""
+    deadline = time.monotonic() + seconds
+    while state_of(process) != "gone":
         if time.monotonic() >= deadline:
             return False
         time.sleep(0.02)
     return True
-
-
-def stop(pid: int, token: str | None, *, grace_s: float) -> Literal["stopped", "killed", "gone"]:
-    """SIGTERM, then SIGKILL after ``grace_s``. A paused process is resumed, so that it can handle SIGTERM."""
-    if state_of(pid, token) == "gone":
-        return "gone"
-    send(pid, token, signal.SIGTERM)
-    if hasattr(signal, "SIGCONT"):
-        send(pid, token, signal.SIGCONT)
-    if wait_gone(pid, token, timeout_s=grace_s):
-        return "stopped"
-    kill_now(pid, token)
-    wait_gone(pid, token, timeout_s=5.0)
-    return "killed"

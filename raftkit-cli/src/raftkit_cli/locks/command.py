@@ -112,7 +112,8 @@ class LockedCommand:
             self._process.kill()
             self._process.wait()
         pid = self._reported(b"started")
-        if pid is not None and self._process.returncode:  # the supervisor was killed, so it cannot clean up
+        if sys.platform != "win32" and pid is not None and self._process.returncode:
+            # The supervisor was killed, so it cannot clean up.
             alive = [pid, *descendants(pid)] if self._reported(b"exited") is None else []
             for each in (*alive, -pid):
                 send(each, signal.SIGKILL)
@@ -133,6 +134,8 @@ class LockedCommand:
 
 
 def _has_terminal() -> bool:
+    if sys.platform == "win32":
+        return False
     try:
         os.close(os.open("/dev/tty", os.O_RDONLY | os.O_NONBLOCK))
     except OSError:

@@ -29,6 +29,7 @@ import subprocess
 import sys
 import time
 from contextlib import suppress
+from typing import TYPE_CHECKING
 
 REAP_POLL_S = 0.02
 KILLED_S = 5.0
@@ -79,6 +80,9 @@ def environment() -> dict[str, str]:
             if name == "LC_CTYPE":
                 found[name] = value
     return found
+
+
+assert sys.platform != "win32" or not TYPE_CHECKING  # the rest never runs there
 
 
 def _start(command: list[str]) -> subprocess.Popen[bytes]:

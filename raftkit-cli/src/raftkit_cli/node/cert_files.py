@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 from raftkit_core.admin.tokens import write_private
 from raftkit_core.errors import ConfigError
 from raftkit_core.util.text_files import read_text
+from raftkit_core.util.upgrade_hints import ENVIRONMENT
 
 if TYPE_CHECKING:
     from cryptography import x509
@@ -186,7 +187,7 @@ def _cryptography() -> tuple[Any, Any, Any, Any]:
         from cryptography.hazmat.primitives.asymmetric import ec
     except ImportError:
         raise ConfigError(
-            "making certificates needs the package cryptography", hint="pip install cryptography"
+            "making certificates needs the package cryptography", hint=f"for {ENVIRONMENT}: pip install cryptography"
         ) from None
     return x509, ec, serialization, hashes
 

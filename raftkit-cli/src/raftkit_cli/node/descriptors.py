@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import sys
 
 log = logging.getLogger("raftkit.node")
 
@@ -15,10 +16,10 @@ def raise_limit() -> None:
 
     The default on many systems is only 1,024.
     """
-    try:
-        import resource
-    except ImportError:  # not a POSIX system
+    if sys.platform == "win32":
         return
+    import resource
+
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     unlimited = resource.RLIM_INFINITY
     raised = WANTED if hard == unlimited else min(WANTED, hard)

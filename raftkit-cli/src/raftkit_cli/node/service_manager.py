@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import socket
+import sys
 
 SEND_SECONDS = 1.0
 """Timeout in seconds for sending a notification, in case systemd does not read from its socket."""
@@ -34,7 +35,7 @@ class ServiceManager:
             self._send("STATUS=" + text.replace("\n", " "))
 
     def _send(self, assignment: str) -> None:
-        if self._address is None:
+        if sys.platform == "win32" or self._address is None:
             return
         address = "\0" + self._address[1:] if self._address[0] == "@" else self._address  # an abstract socket
         try:

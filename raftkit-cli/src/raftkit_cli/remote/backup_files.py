@@ -133,7 +133,7 @@ def record_success(file: Path, backups: list[Taken]) -> None:
         text += "".join(f"raftkit_backup_{name}{{{labels}}} {value}\n" for labels, value in samples.items())
     scratch = file.with_name(f".{file.name}.tmp")
     with translated(file, "write"):
-        scratch.write_text(text, encoding="utf-8")
+        scratch.write_text(text, encoding="utf-8", newline="\n")
         scratch.replace(file)
 
 

@@ -116,6 +116,11 @@ class CsvRows:
         ]
         counts = Counter(filter(None, names))
         takes_others = any(each.get("additionalProperties") for each in self._records) and counts.keys() & fields
+        if len(counts) == 1 < len(fields) and not counts.keys() & fields and None not in names:
+            raise ValueError(
+                f"{next(iter(counts))[:60]!r} is none of the fields {', '.join(fields)}; if it is a title, delete all"
+                " lines above the header"
+            )
         for name, count in counts.items():
             if name not in fields and not takes_others:
                 raise ValueError(

@@ -17,6 +17,7 @@ from __future__ import annotations
 import hmac
 import os
 import re
+import sys
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
@@ -33,10 +34,8 @@ from raftkit_core.util.durable_files import write_durably
 from raftkit_core.util.text_files import TooLarge, decode_text, read_bytes
 from raftkit_core.util.token_secrets import new_secret
 
-try:
+if sys.platform != "win32":
     import fcntl
-except ImportError:  # not a POSIX system
-    fcntl = None  # type: ignore[assignment]
 
 Role = Literal["read", "write", "admin", "monitor", "backup"]
 """``monitor`` sees status and metrics, ``backup`` also saves snapshots. ``read`` sees status, metrics and data, and
@@ -377,7 +376,7 @@ def changing(path: Path) -> Iterator[None]:
 
     Raises: ConfigError if another process keeps the lock, or the folder cannot be used.
     """
-    if fcntl is None:
+    if sys.platform == "win32":
         yield
         return
     try:
@@ -400,7 +399,8 @@ def changing(path: Path) -> Iterator[None]:
 
 def _locked(folder: int) -> bool:
     try:
-        fcntl.flock(folder, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        if sys.platform != "win32":
+            fcntl.flock(folder, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
         return False
     except OSError:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 from raftkit_core.errors import BadAdapterUrl, BrokenPlugin, RaftError
 from raftkit_core.plugins.url import AdapterUrl, did_you_mean
 from raftkit_core.state_machine.interface import RaftStateMachine
+from raftkit_core.util.upgrade_hints import ENVIRONMENT
 
 if TYPE_CHECKING:
     from raftkit_core.types.adapter import AdapterContext
@@ -77,9 +78,11 @@ def _import(module_name: str, url: AdapterUrl) -> Any:
         if module_name == missing or module_name.startswith(missing + "."):
             raise BrokenPlugin(
                 f"{url}: there is no module {missing!r}",
-                hint="install it, or set PYTHONPATH to the folder that holds it",
+                hint=f"install it in {ENVIRONMENT}, or set PYTHONPATH to the folder that holds it",
             ) from error
-        raise BrokenPlugin(f"{url}: {module_name} needs the module {missing!r}", hint="install it") from error
+        raise BrokenPlugin(
+            f"{url}: {module_name} needs the module {missing!r}", hint=f"install it in {ENVIRONMENT}"
+        ) from error
     except (Exception, SystemExit) as error:
         raise BrokenPlugin(f"{url}: importing {module_name} failed: {type(error).__name__}: {error}") from error
 

@@ -31,6 +31,7 @@ NAME_WAIT_S = 0.2
 file."""
 _LOCK_BYTE = 1 << 30
 """On Windows a locked byte cannot be read, so lock one far behind the holder's name."""
+_CREATE = os.O_CREAT | getattr(os, "O_BINARY", 0)
 _RECORD_BYTES = 512
 """The record is padded to one sector, so that an update is atomic and does not change the file's size."""
 
@@ -123,7 +124,7 @@ class StoreLock:
         while True:
             try:
                 self._is_new = not self.path.exists()
-                fd = os.open(self.path, (os.O_RDONLY if self._is_reader else os.O_RDWR) | os.O_CREAT, 0o600)
+                fd = os.open(self.path, (os.O_RDONLY if self._is_reader else os.O_RDWR) | _CREATE, 0o600)
             except OSError as error:
                 raise StorageError(
                     f"cannot create the lock file {self.path}: {error.strerror or error}",

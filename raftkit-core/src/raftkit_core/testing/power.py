@@ -1,6 +1,6 @@
 """Simulates a power loss for stores written in Python, by discarding all file changes that were not synced.
 
-``os.fsync`` and ``os.fdatasync`` are patched while a folder is watched. A file keeps the content that it had at its
+The calls that sync a file are patched while a folder is watched. A file keeps the content that it had at its
 last sync. A folder keeps the names that it had at its own last sync, so a later rename or new file is undone. That is
 the harshest reading of POSIX, so a store that survives here survives on every file system. Writers in C do not sync
 through Python and cannot be watched, except for SQLite: see ``sqlite_commits``.
@@ -13,12 +13,14 @@ import shutil
 import stat
 import threading
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from types import TracebackType
 from typing import Any, NamedTuple, TypeAlias
 
+from raftkit_core.testing.open_files import path_of, watched_syncs
 from raftkit_core.testing.sqlite_commits import SqliteCommits
+from raftkit_core.util.durable_files import read_at
 
 Files: TypeAlias = dict[Path, bytes | None]
 """The content of each file below a folder, and None for each subfolder. Parents come first."""
@@ -46,20 +48,18 @@ class UnsyncedFiles:
         self._lock = threading.Lock()
         self._contents: dict[_Key, bytes] = {}
         self._names: dict[_Key, dict[str, _Key]] = {}
-        self._kept_open: list[int] = []
+        self._kept_open: dict[_Key, int] = {}
+        """An open file keeps its inode, so no other file gets its key."""
         self._survivors: Files | None = None
-        self._real: dict[str, Callable[[int], None]] = {}
+        self._patches = ExitStack()
         self.before_sync: Callable[[int | None], None] = lambda descriptor: None
         """Called in the writing thread before each sync, and with None before each transaction of SQLite."""
         self._sqlite = SqliteCommits(folder, lambda: self.before_sync(None), self._remember_name)
 
     def __enter__(self) -> UnsyncedFiles:
         for path in [self.folder, *self.folder.rglob("*")]:
-            self._remember(os.open(path, os.O_RDONLY))
-        for name in ("fsync", "fdatasync"):
-            if hasattr(os, name):
-                self._real[name] = getattr(os, name)
-                setattr(os, name, self._watched(self._real[name]))
+            self._remember(self._open(path))
+        self._patches.enter_context(watched_syncs(self._sync))
         self._sqlite.start()
         return self
 
@@ -67,9 +67,8 @@ class UnsyncedFiles:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self._sqlite.stop()
-        for name, function in self._real.items():
-            setattr(os, name, function)
-        for descriptor in self._kept_open:
+        self._patches.close()
+        for descriptor in self._kept_open.values():
             os.close(descriptor)
         self._kept_open.clear()
 
@@ -96,7 +95,8 @@ class UnsyncedFiles:
         """Put back the files that a kill has left. What was unsynced then is unsynced again."""
         put_back(self.folder, killed.files)
         new_keys = {key: _key(path.stat()) for path, key in killed.keys.items()}
-        self._kept_open += [os.open(path, os.O_RDONLY) for path in killed.keys]
+        for path in killed.keys:
+            self._open(path)
 
         def renewed(key: _Key) -> _Key:
             return new_keys.get(key, (-1, key[1]))  # a deleted file must not share its key with a new one
@@ -132,25 +132,26 @@ class UnsyncedFiles:
         assert self._survivors is not None, "cut() comes first"
         put_back(self.folder, self._survivors)
 
-    def _watched(self, sync: Callable[[int], None]) -> Callable[[Any], None]:
-        def watched(descriptor: Any) -> None:
-            number = descriptor if isinstance(descriptor, int) else descriptor.fileno()
-            if _key(os.fstat(number)) in self._parents:
-                return
-            self.before_sync(number)
-            sync(descriptor)
-            with self._lock:
-                if self._survivors is None:
-                    self._remember(os.dup(number))
-                    self._sqlite.synced(_key(os.fstat(number)))
+    def _sync(self, name: str, sync: Callable[[Any], object], descriptor: Any) -> None:
+        number = descriptor if isinstance(descriptor, int) else descriptor.fileno()
+        if (key := _key(os.fstat(number))) in self._parents:
+            return
+        self.before_sync(number)
+        sync(descriptor)
+        with self._lock:
+            if self._survivors is None:
+                if key not in self._kept_open:
+                    self._kept_open[key] = os.dup(number)
+                self._remember(self._kept_open[key])
+                self._sqlite.synced(key)
 
-        return watched
+    def _open(self, path: Path) -> int:
+        if (key := _key(path.stat())) not in self._kept_open:
+            self._kept_open[key] = os.open(path, os.O_RDONLY)
+        return self._kept_open[key]
 
     def _remember(self, descriptor: int) -> None:
-        """Record the current content of this file or folder as durable. Keep it open, so that its inode is
-        not reused.
-        """
-        self._kept_open.append(descriptor)
+        """Record the current content of this file or folder as durable."""
         found = os.fstat(descriptor)
         if stat.S_ISDIR(found.st_mode):
             with os.scandir(descriptor) as entries:
@@ -214,10 +215,9 @@ def _key(found: os.stat_result) -> _Key:
 
 def _read_whole(descriptor: int, size: int) -> bytes:
     try:
-        return os.pread(descriptor, size, 0)
+        return read_at(descriptor, size, 0)
     except OSError:  # the descriptor is write-only, so reopen the file for reading
-        with open(f"/proc/self/fd/{descriptor}", "rb") as handle:
-            return handle.read()
+        return Path(path_of(descriptor)).read_bytes() if os.fstat(descriptor).st_nlink else b""
 
 
 __all__ = ["Killed"]

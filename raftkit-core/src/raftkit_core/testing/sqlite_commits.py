@@ -17,6 +17,8 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import unquote, urlsplit
 
+from raftkit_core.util.durable_files import read_at
+
 _PRAGMA = re.compile(r"\s*pragma\s+(?:main\.)?(synchronous|journal_mode|wal_checkpoint)\b(?:\s*[=(]\W*(\w+))?")
 _ENDS = re.compile(r"\s*(commit|end|release)\b")
 _WRITES = re.compile(r"\s*(insert|update|delete|replace|create|drop|alter|pragma\s+user_version(?=\s*=))\b")
@@ -36,7 +38,7 @@ class _Database:
 
     def files(self) -> dict[str, bytes]:
         """Return the database and its journal, by the suffix of their names."""
-        found = {"": os.pread(self.descriptor, os.fstat(self.descriptor).st_size, 0)}
+        found = {"": read_at(self.descriptor, os.fstat(self.descriptor).st_size, 0)}
         for suffix in _JOURNALS:
             try:
                 found[suffix] = Path(f"{self.path}{suffix}").read_bytes()

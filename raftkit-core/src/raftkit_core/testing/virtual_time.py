@@ -44,6 +44,7 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
         self._frozen: dict[str, list[asyncio.Handle]] = {}
         self._virtual_selector = _TimeSelector(self)
         super().__init__(self._virtual_selector)
+        self._clock_resolution = 1e-9  # asyncio would run timers early by that of the real clock: 16 ms on Windows
         self._virtual_selector.is_closed_to_files = True  # the loop has registered its own wake-up pipe by now
 
     def time(self) -> float:

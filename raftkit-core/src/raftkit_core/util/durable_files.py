@@ -46,15 +46,14 @@ def sync_data(descriptor: int) -> None:
 
 
 def _full_sync(descriptor: int) -> bool:
-    if sys.platform == "win32" or _FULL_SYNC is None:
-        return False
-    try:
-        fcntl.fcntl(descriptor, _FULL_SYNC)
-    except OSError as error:
-        if error.errno in _NO_FULL_SYNC:
-            return False
-        raise
-    return True
+    if sys.platform != "win32" and _FULL_SYNC is not None:
+        try:
+            fcntl.fcntl(descriptor, _FULL_SYNC)
+            return True
+        except OSError as error:
+            if error.errno not in _NO_FULL_SYNC:
+                raise
+    return False
 
 
 def sync_folder(folder: Path) -> None:
@@ -104,7 +103,7 @@ def write_durably(path: Path, content: bytes) -> None:
 
 def drop_cache(descriptor: int, offset: int = 0, size: int = 0) -> None:
     """Let the next read of this range come from the disk, where the system allows that. Size 0 means to the end."""
-    if hasattr(os, "posix_fadvise"):
+    if sys.platform == "linux":
         with suppress(OSError):
             os.posix_fadvise(descriptor, offset, size, os.POSIX_FADV_DONTNEED)
 
@@ -112,7 +111,7 @@ def drop_cache(descriptor: int, offset: int = 0, size: int = 0) -> None:
 def read_at(descriptor: int, size: int, offset: int) -> bytes:
     """Read at most ``size`` bytes from ``offset``. On Windows this moves the file position: use one thread at a
     time."""
-    if hasattr(os, "pread"):
+    if sys.platform != "win32" and hasattr(os, "pread"):
         return os.pread(descriptor, size, offset)
     os.lseek(descriptor, offset, os.SEEK_SET)
     return os.read(descriptor, size)

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
-INSTALL_PREFIX = "in raftkit's source folder: pip install "
+import sys
+
+ENVIRONMENT = f"the environment {sys.prefix}"
+"""After ``uv tool install`` or pipx, this is not the one in which the user's ``pip`` installs."""
+INSTALL_PREFIX = f"for {ENVIRONMENT}, in raftkit's source folder: pip install "
 _OUR_ADAPTERS = ("raftkit-http", "raftkit-redis", "raftkit-sqlite")
 
 

@@ -7,6 +7,7 @@ import http.client
 import io
 import socket
 import ssl
+import sys
 import threading
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -73,6 +74,8 @@ class ThreadSockets:
     ) -> Answer[Any] | NotSent | Lost | None:
         """Send one request, and return its response or why there is none. Returns None if no socket is free,
         or if the address for a new one is unknown. While bytes flow, ``timeout`` restarts, up to ``whole``."""
+        if sys.platform == "win32" and threading.current_thread() is threading.main_thread():
+            return None  # Ctrl-C would not end the wait for a socket
         try:
             taken = self._free.pop()
         except IndexError:

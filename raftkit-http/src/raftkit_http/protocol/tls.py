@@ -11,6 +11,7 @@ import logging
 import os
 import ssl
 import stat
+import sys
 from pathlib import Path
 
 from raftkit_core.errors import ConfigError
@@ -229,7 +230,7 @@ def warn_if_readable(path: Path) -> None:
         found = os.stat(path)
     except OSError:
         return
-    if os.name != "posix":
+    if sys.platform == "win32":
         return
     others = stat.S_IRWXO | (stat.S_IRWXG if found.st_uid == os.geteuid() else stat.S_IWGRP)
     if found.st_mode & others and path not in _warned:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import sys
 
 logger = logging.getLogger("raftkit_http.descriptors")
 
@@ -17,10 +18,10 @@ FEW = 256
 def connections_allowed(wanted: int, listeners: int = 1) -> int:
     """Return the connection limit for one listener: ``wanted``, or less if the process may not open enough files.
     ``listeners`` is the number of listeners that share the file descriptors."""
-    try:
-        import resource
-    except ImportError:  # not a POSIX system
+    if sys.platform == "win32":
         return wanted
+    import resource
+
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft == resource.RLIM_INFINITY:
         return wanted

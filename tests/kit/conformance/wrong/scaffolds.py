@@ -21,7 +21,7 @@ def with_method(head, *body):
     return "    def local_folder(", "\n        ".join([f"    {head}", *body]) + "\n\n    def local_folder("
 
 
-SYNC = "        os.fsync(descriptor)\n        self._size += len(data)"
+SYNC = "        sync_data(descriptor)\n        self._size += len(data)"
 IDENTITY = "Record(identity=identity)"
 APPEND = "            self._append(record)\n"
 REMOVED = "l2_every_promise_holds"
@@ -37,7 +37,7 @@ STORAGE = {
     "a purge deletes nothing": found_by(
         "l5_the_space", "REWRITE_BYTES_MIN = 4 * 1024 * 1024", "REWRITE_BYTES_MIN = 2**60"
     ),
-    "open does not sync what it finds": found_by("l13_what_a_start", "os.fsync(self._descriptor)  # a killed", "#"),
+    "open does not sync what it finds": found_by("l13_what_a_start", "sync_data(self._descriptor)  # a killed", "#"),
     "a folder that exists counts as durable": found_by("l13_what_a_start", *ONLY_NEW_FOLDERS),
     "no sync": found_by("l2_entries_survive_a_power", SYNC, "        self._size += len(data)"),
     "the name of a new file is not synced": found_by(
@@ -52,8 +52,8 @@ STORAGE = {
         "l3_a_crash_while_megabytes",
         "        scratch.replace(self.path)\n",
         "",
-        "        os.close(old)\n",
-        "        os.close(old)\n        scratch.replace(self.path)\n",
+        "os.O_TRUNC)\n",
+        "os.O_TRUNC)\n        scratch.replace(self.path)\n",
     ),
     "a rewrite drops the identity": found_by(
         "l2_a_purge_of_megabytes", "identity=self._identity, batch=left", "batch=left"
@@ -114,7 +114,7 @@ STORAGE = {
     "a failed sync is ignored": found_by(
         "l7_a_failed_sync",
         SYNC,
-        "        try:\n            os.fsync(descriptor)\n        except OSError:\n            pass\n        self._size += len(data)",
+        "        try:\n            sync_data(descriptor)\n        except OSError:\n            pass\n        self._size += len(data)",
     ),
     "memory changes before the disk": found_by(
         "l7_a_failed_write_is_not",
@@ -146,8 +146,9 @@ STORAGE = {
         "l2_what_was_acknowledged",
         "self._lock.acquire(context.node_id)",
         "self._lock.acquire(context.node_id)\n        os.mkdir(f'{self.path}.held')",
-        "            os.close(descriptor)\n",
-        "            os.close(descriptor)\n            os.rmdir(f'{self.path}.held')\n",
+        "        self._lock.release()\n",
+        "        if self._lock.descriptor is not None:\n            os.rmdir(f'{self.path}.held')\n"
+        "        self._lock.release()\n",
     ),
     "there is no lock": found_by("l1_an_opener_in_another", "self._lock.acquire(context.node_id)", "pass"),
     "the lock is taken after the repair": found_by(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import shutil
+import sys
 from contextlib import suppress
 from pathlib import Path
 from threading import Thread
@@ -24,7 +25,7 @@ _SEGMENT_NAME = re.compile(r"([0-9]{8,20})\.seg")
 
 def give_to_folder_owner(path: Path) -> None:
     """If root has made the file ``path``, as in ``sudo raftkit storage skip``, let the node's user have it."""
-    if hasattr(os, "geteuid") and os.geteuid() == 0:
+    if sys.platform != "win32" and os.geteuid() == 0:
         with suppress(OSError):  # some file systems have no owners
             folder = path.parent.stat()
             os.chown(path, folder.st_uid, folder.st_gid, follow_symlinks=False)

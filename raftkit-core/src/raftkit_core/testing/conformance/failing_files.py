@@ -15,11 +15,13 @@ from typing import Any
 
 import pytest
 
+from raftkit_core.testing.open_files import watched_syncs
+
 REPEATS_MAX = 3
 """Of a series of equal calls on one file, such as the writes that fill it, only so many are counted."""
 LOCKS = ("flock", "lockf")
 OS_FUNCTIONS = (
-    *("open", "write", "writev", "pwrite", "pwritev", "fsync", "fdatasync"),
+    *("open", "write", "writev", "pwrite", "pwritev"),
     *("ftruncate", "truncate", "posix_fallocate", "replace", "rename", "unlink", "remove"),
 )
 
@@ -52,7 +54,7 @@ def watched_operations(folder: Path, before: Callable[[int], object]) -> Iterato
             before(len(calls) - 1)
         return real(target, *more, **options)
 
-    with pytest.MonkeyPatch.context() as patch:
+    with pytest.MonkeyPatch.context() as patch, watched_syncs(counted):
         for module, names in ((os, OS_FUNCTIONS), (sys.modules.get("fcntl"), LOCKS)):
             for name in names:
                 if hasattr(module, name):

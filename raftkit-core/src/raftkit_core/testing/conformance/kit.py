@@ -14,7 +14,7 @@ import secrets
 import textwrap
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
-from contextlib import AbstractContextManager, asynccontextmanager, contextmanager, suppress
+from contextlib import AbstractContextManager, asynccontextmanager, contextmanager
 from contextvars import ContextVar
 from pathlib import Path
 from typing import Any, ClassVar, NoReturn, Protocol, TypeVar
@@ -26,6 +26,7 @@ from raftkit_core.errors import StorageError, StorageLocked
 from raftkit_core.plugins import load_plugins
 from raftkit_core.testing import ports
 from raftkit_core.testing.conformance.double_faults import Use, loss_after_kill
+from raftkit_core.testing.open_files import CAN_WATCH_FILES, open_descriptors
 from raftkit_core.testing.power import UnsyncedFiles, files_in, put_back
 from raftkit_core.types.adapter import AdapterContext
 from raftkit_core.types.ids import DEFAULT_GROUP, NodeId
@@ -197,7 +198,7 @@ class ConformanceKit:
 
         This is for cases with many lives, for which a ``power`` that restarts a server would be too slow.
         """
-        if not self.python_files:
+        if not (self.python_files and CAN_WATCH_FILES):
             yield lambda: None
             return
         with self._watched_files() as files:
@@ -218,6 +219,8 @@ class ConformanceKit:
                 """,
                 hook,
             )
+        if not CAN_WATCH_FILES:
+            not_shown("what a power loss or a faulty disk does, because Windows cannot sync folders or move open files")
         return UnsyncedFiles(self.folder)
 
     async def store_exists(self, opener: Any) -> bool:
@@ -379,14 +382,12 @@ def own_threads() -> set[threading.Thread]:
 
 
 def resources(folder: Path) -> set[str]:
-    """Name the threads, the sockets and the open files below ``folder``. Only Linux shows the last two."""
+    """Name the threads, the sockets and the open files below ``folder``. Windows shows only threads."""
     found = {f"thread {each.name} {each.ident}" for each in own_threads()}
-    reserved = {str(each.fileno()) for each in ports.RESERVATIONS}
-    for link in Path("/proc/self/fd").glob("*"):
-        with suppress(OSError):
-            target = str(link.readlink())
-            if target.startswith(("socket:", str(folder.resolve()))) and link.name not in reserved:
-                found.add(f"{target} (descriptor {link.name})")
+    reserved = {each.fileno() for each in ports.RESERVATIONS}
+    for descriptor, target in open_descriptors().items():
+        if target.startswith(("socket:", str(folder.resolve()))) and descriptor not in reserved:
+            found.add(f"{target} (descriptor {descriptor})")
     return found
 
 
@@ -394,6 +395,8 @@ async def check_released(folder: Path, before: set[str]) -> None:
     """Assert that no :func:`resources` are left but those of ``before``. The event loop closes sockets with a delay."""
     for _ in range(200):
         if not (left := resources(folder) - before):
+            if not CAN_WATCH_FILES:
+                not_shown("that close leaves no file or socket open, because Windows does not list them")
             return
         await asyncio.sleep(0.01)
     raise AssertionError(f"left open after close: {', '.join(sorted(left))}")

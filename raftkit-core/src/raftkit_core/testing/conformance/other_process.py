@@ -16,7 +16,7 @@ import traceback
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 import msgspec
 
@@ -57,7 +57,7 @@ def other_process(url: str | None, folder: Path, hash_seed: int = 1) -> Iterator
     """Return a function that runs a job on the adapter at ``url``, and returns what the job has reported."""
     if url is None:
         not_shown("what happens in a second process, or at a kill", 'url = "myplugin:data"  # as given to a node')
-    if not hasattr(os, "fork"):
+    if sys.platform == "win32" or not hasattr(os, "fork"):
         not_shown("what happens in a second process, or at a kill, because this system cannot fork")
     command = [sys.executable, "-m", __name__, url, str(folder)]
     env = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path), "PYTHONHASHSEED": str(hash_seed)}
@@ -92,6 +92,9 @@ async def after_kill(check: Callable[[], Awaitable[Any]]) -> Any:
         except StorageLocked:
             await asyncio.sleep(0.05)
     return await check()
+
+
+assert sys.platform != "win32" or not TYPE_CHECKING  # the rest never runs there
 
 
 def _serve(url: str, folder: Path) -> None:

@@ -10,6 +10,7 @@ A shorter scenario is kept if ``fails`` returns true for it. Results are cached,
 from __future__ import annotations
 
 import os
+import sys
 import time
 from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
@@ -251,6 +252,8 @@ def _side_by_side(fails: Callable[[Any], bool], scenarios: list[Any]) -> list[bo
 
 def _fork(fails: Callable[[Any], bool], scenario: Any) -> tuple[int, int]:
     """Run ``fails(scenario)`` in a child process. Returns its id and a pipe that yields 1 (fails) or 0 (passes)."""
+    if sys.platform == "win32":
+        raise NotImplementedError
     reader, writer = os.pipe()
     process = os.fork()
     if process:
