@@ -8,6 +8,8 @@ import pytest
 
 from raftkit_cli.node.descriptors import WANTED, raise_limit
 
+resource = pytest.importorskip("resource", reason="not applicable: Windows lacks limits of open files")
+
 
 @pytest.mark.claim("threat-N14")
 @pytest.mark.parametrize(
