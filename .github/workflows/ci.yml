@@ -40,3 +40,18 @@ jobs:
           name: ${{ matrix.command }}
           path: sim-failures
           if-no-files-found: ignore
+
+  laptop:
+    name: ${{ matrix.system }}
+    strategy:
+      fail-fast: false
+      matrix:
+        system: [macos-latest, windows-latest]
+    runs-on: ${{ matrix.system }}
+    timeout-minutes: 45
+    env:
+      PYTHONUTF8: "1" # the tests read the project's own files
+    steps:
+      - uses: actions/checkout@v4
+      - uses: astral-sh/setup-uv@v5
+      - run: uv run pytest --quiet --part default --part laptops

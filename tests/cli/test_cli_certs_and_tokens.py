@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import json
 import ssl
 from datetime import datetime, timedelta
 from pathlib import Path
 from typing import Any
 
 import pytest
+from systems import has_mode
 
 from raftkit_cli.node import cert_files
 from raftkit_core.admin.tokens import read_tokens
@@ -32,7 +34,7 @@ def test_certs_dev_makes_a_ca_once_and_files_only_the_owner_can_read(raftkit: An
         *("ca.pem", "ca.key", "n1.pem", "n1.key", "n2.pem", "n2.key", "n3.pem", "n3.key")
     }
     for path in (here / "certs").iterdir():
-        assert path.stat().st_mode & 0o777 == 0o600, path
+        assert has_mode(path, 0o600), path
     context = ssl.create_default_context(cafile=here / "certs/ca.pem")
     context.load_cert_chain(here / "certs/n3.pem", here / "certs/n3.key")
     shown = raftkit.json("certs", "show", "certs/n1.pem")["data"]["certificates"][0]
@@ -97,7 +99,7 @@ def test_a_token_goes_to_a_file_of_the_owner_or_is_shown_once(raftkit: Any, here
     made = raftkit("token", "new", "ops", "--role", "admin")
     secret = (here / "ops.token").read_text().strip()
     assert secret not in made.stdout + made.stderr
-    assert (here / "ops.token").stat().st_mode & 0o777 == 0o600
+    assert has_mode(here / "ops.token", 0o600)
     found = read_tokens(here / "tokens").find(secret)
     assert found is not None
     assert (found.name, found.role) == ("ops", "admin")
@@ -151,7 +153,7 @@ def test_a_context_brings_its_ca_and_its_token(raftkit: Any, here: Path) -> None
     assert raftkit.cluster.options[-1]["ca"] == here / "ca.pem"
     assert "canary" not in status.stdout + status.stderr
     contexts = raftkit("context", "list", "--json").stdout
-    assert str(here / "ca.pem") in contexts
+    assert json.dumps(str(here / "ca.pem")) in contexts
     assert "canary" not in contexts
 
 

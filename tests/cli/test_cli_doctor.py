@@ -47,6 +47,7 @@ def test_a_folder_that_cannot_be_written_is_an_error(raftkit: Any, monkeypatch: 
     assert "--data-dir" in document["error"]["hint"]
 
 
+@pytest.mark.needs("owners and modes of files")
 def test_a_slow_disk_low_space_and_loose_permissions_are_warnings(
     raftkit: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:

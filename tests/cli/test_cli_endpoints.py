@@ -102,7 +102,7 @@ def test_the_hint_names_the_context_whose_token_was_not_sent(prod: dict[str, Pat
 
 def test_the_token_of_a_file_given_by_c_is_sent_to_an_explicit_endpoint(raftkit: Any, tmp_path: Path) -> None:
     (tmp_path / "t").write_text("c4nary")
-    Path("nodes.toml").write_text(f'[client]\nendpoints = ["fake://n9"]\ntoken_file = "{tmp_path / "t"}"\n')
+    Path("nodes.toml").write_text(f'[client]\nendpoints = ["fake://n9"]\ntoken_file = "{tmp_path.as_posix()}/t"\n')
     assert raftkit("-c", "nodes.toml", "status").exit_code == 0
     assert raftkit.cluster.endpoints == [["fake://n1"]]
     assert raftkit.cluster.options[-1]["token"] == "c4nary"

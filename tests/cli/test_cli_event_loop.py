@@ -51,6 +51,7 @@ def test_uvloop_is_taken_where_it_is_installed_and_wanted() -> None:
 
 
 @pytest.mark.usefixtures("missing")
+@pytest.mark.needs("uvloop")
 def test_nothing_needs_uvloop_unless_it_is_asked_for_by_name() -> None:
     assert loop_factory("auto") is None
     assert loop_factory("asyncio") is None

@@ -125,6 +125,18 @@ def test_a_transaction_runs_one_of_its_branches(run) -> None:
     assert stored(run) == {"owner": b"ann"}
 
 
+def test_a_file_name_in_place_of_a_prefix_gets_a_hint(run):
+    assert "--output keys.jsonl" in run("kv", "export", "keys.jsonl").stderr
+    run("kv", "put", "keys.jsonl", "1")
+    assert "--output" not in run("kv", "export", "keys.jsonl").stderr + run("kv", "export", "jobs/").stderr
+
+
+def test_a_missing_temporary_folder_is_named(run, monkeypatch):
+    monkeypatch.setattr("tempfile.tempdir", None)
+    monkeypatch.setattr("tempfile._candidate_tempdir_list", lambda: ["missing"])
+    assert "TMPDIR" in run("kv", "import", "-", stdin=b'{"key": "a", "value": "b"}').stderr
+
+
 def test_an_export_is_imported_with_its_values_and_times_to_live(run) -> None:
     values = {"a\nb": b"", "binary": bytes(range(256)), "text": "\u2028\r\n\0🚀".encode()}
     for key, value in values.items():

@@ -180,6 +180,7 @@ def test_a_node_is_found_after_its_folder_was_moved(running, tmp_path):
     assert ClusterFolder.load(running.path.rename(tmp_path / "moved")).stop_all() == {"n1": "stopped"}
 
 
+@pytest.mark.needs("the state of a suspended process")
 def test_paused_and_running_processes_are_distinguished_and_a_zombie_is_gone(running):
     node = running.cluster.nodes[0]
     process = running.process(node)

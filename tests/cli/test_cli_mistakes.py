@@ -35,7 +35,7 @@ def test_an_unwritable_path_is_not_an_unexpected_error(raftkit: Any, words: str)
     Path("a-file").touch()
     error = raftkit.json(*words.split(), code=9)["error"]
     assert "a-file" in error["message"]
-    assert "Not a directory" in error["message"]
+    assert ("already exists" if sys.platform == "win32" else "Not a directory") in error["message"]
     assert "check that its folder exists and that this user may write there" in error["hint"]
 
 

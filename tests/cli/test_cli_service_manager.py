@@ -46,7 +46,7 @@ def test_a_node_says_when_it_is_ready_what_it_does_and_that_it_stops(manager: so
     ]
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="abstract sockets are Linux's")
+@pytest.mark.skipif(sys.platform != "linux", reason="not applicable: abstract sockets are Linux's")
 def test_the_socket_may_be_an_abstract_one() -> None:
     name = f"raftkit-test-{os.getpid()}"
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as listening:

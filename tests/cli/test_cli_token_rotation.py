@@ -4,6 +4,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
+from systems import has_mode
 
 from raftkit_cli.invocation.endpoints import Target
 from raftkit_cli.invocation.options import Invocation
@@ -35,7 +36,7 @@ def test_both_secrets_have_the_name_and_the_rights_of_one_line(raftkit, secrets)
     found = map(read_tokens(TOKENS).find, secrets)
     assert [(token.name, token.role, token.prefixes) for token in found] == [("app", "write", ("b/",))] * 2
     assert years(secrets) == [2140, 2150]
-    assert Path("app.new.token").stat().st_mode & 0o777 == 0o600
+    assert has_mode(Path("app.new.token"), 0o600)
     assert raftkit("token", "list").stdout.count("app (new secret)") == 1
 
 

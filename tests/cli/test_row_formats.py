@@ -135,6 +135,8 @@ REFUSED = [
     ("json", '[{"id":1}]\n[{"id":2}]', "after the end of the array"),
     ("json", '{"id":1}', "not a JSON array"),
     ("csv", "1,2\n", "line 1: the header has '1', which is none of the fields id, price"),
+    ("csv", "Orders in May\nid,note\n1,a\n", "if it is a title, delete all lines above the header"),
+    ("csv", "Orders;;\n\nid;note\n1;a\n", "if it is a title"),
     ("csv", "id,ID\n", "'id' twice"),
     ("csv", "id,note\n1,a\nid,note\n", "line 3: it repeats the header"),
     ("csv", 'id,note\n1,"a\nb"\n2\n', "line 4: it has only the cell '2'"),

@@ -225,7 +225,9 @@ async def test_a_valid_frame_gets_its_response_even_if_garbage_follows() -> None
 
 
 @pytest.mark.real_io
-@pytest.mark.skipif(not hasattr(socket, "TCP_CONGESTION"), reason="this system lets nobody choose how TCP paces itself")
+@pytest.mark.skipif(
+    not hasattr(socket, "TCP_CONGESTION"), reason="not applicable: this system lets nobody choose how TCP paces itself"
+)
 @pytest.mark.parametrize("source", ["127.0.0.1", "127.0.0.2"])
 async def test_pacing_is_switched_off_on_loopback_only(source: str) -> None:
     with (

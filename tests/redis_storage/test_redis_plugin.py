@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import subprocess
 import sys
@@ -37,7 +38,13 @@ def test_loading_the_plugin_imports_no_driver() -> None:
 
 def test_a_url_sets_address_and_options() -> None:
     found = options("rediss://u:pw@h:7000/2?prefix=n1&durability=relaxed&takeover&timeout_ms=2s&ca=/c.pem")
-    assert (found.host, found.port, found.database, found.tls, found.ca) == ("h", 7000, 2, True, "/c.pem")
+    assert (found.host, found.port, found.database, found.tls, found.ca) == (
+        "h",
+        7000,
+        2,
+        True,
+        os.path.abspath("/c.pem"),
+    )
     assert (found.durability, found.takeover, found.timeout_s) == ("relaxed", True, 2.0)
     assert (found.username, found.read_password()) == ("u", "pw")
     assert (found.meta_key, found.log_key) == ("{n1}:meta", "{n1}:log")
@@ -91,6 +98,7 @@ def test_a_vote_stored_in_another_field_is_damage() -> None:
         codec.decode_log_id("purged", codec.encode_vote(Vote(LeaderId(3, "n1"), True)))
 
 
+@pytest.mark.needs("/proc")
 def test_only_a_process_known_to_be_gone_counts_as_dead() -> None:
     me = this_process(CONTEXT)
     change = msgspec.structs.replace

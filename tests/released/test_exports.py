@@ -74,6 +74,7 @@ async def test_a_released_export_gives_the_released_rows(release, form):
 
 @each_release
 @pytest.mark.parametrize("form", KINDS)
+@pytest.mark.needs("paths with slashes", only="typed")
 async def test_a_released_feed_gives_the_released_rows(release, form):
     feed = recorded(release, "feed")
     async with replaying(feed) as client:

@@ -283,6 +283,7 @@ async def test_while_a_node_holds_the_file_another_sqlite_program_cannot_write(t
 
 
 @pytest.mark.claim("threat-T16")
+@pytest.mark.needs("owners and modes of files")
 async def test_a_relative_path_is_under_the_data_folder_and_only_the_owner_may_read(tmp_path: Path) -> None:
     at = AdapterContext("n1", clock=SystemClock(), data_dir=tmp_path / "node")
     storage = SqliteLogStorage("deep/n1.db")

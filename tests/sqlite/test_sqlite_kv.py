@@ -192,6 +192,7 @@ async def test_reading_a_view_fails_after_the_machine_is_closed(tmp_path: Path) 
 
 
 @pytest.mark.parametrize("queries", [0, 1, 3])
+@pytest.mark.needs("moving open files")
 async def test_a_deleted_file_still_gives_its_keys_and_a_snapshot(queries, tmp_path):
     machine = await made(tmp_path / "gone" / "kv.db")
     async with AsyncExitStack() as running:

@@ -31,7 +31,7 @@ def make_small(monkeypatch):
     monkeypatch.setattr(files, "SEGMENT_BYTES_MAX", 8192)
     monkeypatch.setattr(files, "Thread", NoThread)
     monkeypatch.setattr(store, "MARK_BYTES", 700)
-    monkeypatch.setattr("raftkit_core.util.durable_files._FULL_SYNC", None)
+    monkeypatch.setattr("raftkit_core.util.durable_files._FULL_SYNC", None, raising=False)
     for name in ("fsync", "fdatasync"):
         monkeypatch.setattr(os, name, lambda descriptor: None, raising=False)
 

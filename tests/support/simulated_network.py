@@ -9,6 +9,7 @@ import errno
 import itertools
 import os
 import socket
+import sys
 from collections import Counter, deque
 from contextvars import Context
 from random import Random
@@ -308,6 +309,8 @@ class Socket:
         if self._error:
             raise error_of(self._error)
         if self._unread >= WINDOW_BYTES:
+            if sys.platform == "win32":
+                return 0  # after the error, a selector loop without sendmsg drops the data; Windows uses another loop
             raise BlockingIOError
         for end in (self, self.peer):
             if end.balanced_at is not None and end.peer is not None:

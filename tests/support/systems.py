@@ -13,6 +13,11 @@ LACKED_BY = {
     "fcntl": {WINDOWS},
     "limits of open files": {WINDOWS},
     "owners and modes of files": {WINDOWS},
+    "O_NOFOLLOW": {WINDOWS},
+    "paths with slashes": {WINDOWS},
+    "syncs of folders": {WINDOWS},
+    "the state of a suspended process": {WINE},
+    "uvloop": {WINDOWS},
     "fork": {WINDOWS},
     "moving open files": {WINDOWS},
 }
@@ -36,3 +41,8 @@ def pytest_runtest_setup(item):
     for marker in item.iter_markers("needs"):
         if re.search(marker.kwargs.get("only", ""), item.name.partition("[")[2]):
             require(*marker.args)
+
+
+def has_mode(path, mode):
+    """Always true on a system without modes."""
+    return path.stat().st_mode & 0o777 == mode or not has("owners and modes of files")

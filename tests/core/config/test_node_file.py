@@ -182,7 +182,7 @@ def test_absolute_paths_stay_and_plugin_is_another_word_for_name(tmp_path: Path)
     loaded = parse_node_file(
         '[node]\ndata_dir = "/var/n1"\n[state_machine]\nplugin = "sqlite-kv:kv.db"', folder=tmp_path
     )
-    assert (loaded.data_dir, loaded.state_machine) == (Path("/var/n1"), "sqlite-kv:kv.db")
+    assert (loaded.data_dir, loaded.state_machine) == (Path(tmp_path.anchor, "var/n1"), "sqlite-kv:kv.db")
 
 
 @pytest.mark.slow

@@ -237,7 +237,7 @@ def test_a_command_run_under_a_lock_inherits_file_descriptors_and_receives_signa
 
 @process
 @pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
-@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL, signal.SIGSTOP])
+@pytest.mark.parametrize("number", [each for each in signal.Signals if each.name in ("SIGTERM", "SIGKILL", "SIGSTOP")])
 def test_a_daemon_child_of_the_command_is_stopped_before_the_lock_is_released(locked, raft, number):
     command = locked("setsid sleep 100 & echo $!", "--ttl", "3s")
     daemon = int(command.stdout.readline())

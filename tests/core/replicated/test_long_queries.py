@@ -366,8 +366,10 @@ async def test_a_long_watched_query_pauses_in_proportion():
         assert 50 < World.loop.time() - began < 60
 
 
-async def test_a_setting_keeps_all_queries_in_the_loop():
-    async with books(config=Config(query_threads=False)) as (app, _):
+@pytest.mark.parametrize("has_gil", [True, False])
+async def test_a_setting_or_a_python_without_the_gil_keeps_all_queries_in_the_loop(has_gil, monkeypatch):
+    monkeypatch.setattr("raftkit_core.services.classes.queries._has_gil", lambda: has_gil)
+    async with books(config=Config(query_threads=not has_gil)) as (app, _):
         await app.audit()
         assert World.runs == ["loop"]
         assert await ask(app, lambda app: type(app.amounts.keys())) == repr(type({}.keys()))

@@ -86,6 +86,7 @@ async def test_a_published_snapshot_survives_a_restart(tmp_path: Path) -> None:
 
 
 @pytest.mark.claim("threat-T16")
+@pytest.mark.needs("owners and modes of files")
 async def test_only_the_owner_can_read_the_files(tmp_path: Path) -> None:
     async with _storage(tmp_path) as storage:
         await _publish(storage, _meta(5))
@@ -241,6 +242,7 @@ async def test_an_id_that_is_no_safe_file_name_is_refused(tmp_path: Path, snapsh
 
 
 @pytest.mark.claim("threat-T16")
+@pytest.mark.needs("O_NOFOLLOW")
 async def test_symbolic_links_are_not_followed(tmp_path: Path) -> None:
     victim = tmp_path / "victim"
     victim.write_text("precious")
@@ -267,7 +269,7 @@ async def test_a_full_disk_ends_the_sink_and_keeps_the_old_snapshot(
         old = await _publish(storage, _meta(4, "cc"))
         sink = await storage.sink("aa-01")
         with monkeypatch.context() as patch:
-            patch.setattr(file_snapshots.os, "pwrite", no_space)
+            patch.setattr(file_snapshots.os, "pwrite", no_space, raising=False)
             with pytest.raises(StorageFull, match="No space left"):
                 await sink.write(b"data")
         with pytest.raises(StorageError, match="already finished"):

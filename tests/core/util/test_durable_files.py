@@ -17,6 +17,7 @@ FULL_SYNC = 51
 """Value of ``fcntl.F_FULLFSYNC`` on macOS."""
 
 
+@pytest.mark.needs("syncs of folders")
 def test_a_replaced_file_survives_a_power_loss_under_its_name(tmp_path: Path) -> None:
     path = tmp_path / "new" / "folder" / "marker"
     with UnsyncedFiles(tmp_path) as disk:
@@ -37,6 +38,7 @@ def test_a_failed_replacement_leaves_the_old_file_alone(tmp_path: Path, monkeypa
         raise OSError(errno.EIO, "input/output error")
 
     monkeypatch.setattr(os, "fsync", fail)
+    monkeypatch.setattr(durable_files, "_FULL_SYNC", None, raising=False)
     with pytest.raises(OSError, match="input/output error"):
         write_durably(path, b"second")
     assert path.read_bytes() == b"first"

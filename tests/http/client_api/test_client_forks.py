@@ -123,7 +123,7 @@ async def test_an_async_client_refuses_calls_in_another_process(api_node, monkey
     async with api_node() as node, Client([node.url], discover=False) as client:
         await client.kv_put("k", b"parent")
         with monkeypatch.context() as patch:
-            patch.setattr(client, "_process", os.getppid())
+            patch.setattr(client, "_process", os.getpid() + 1)
             for call in client.kv_put("k", b"child"), client.kv_get("k"), client.status():
                 with pytest.raises(ConfigError, match="forked"):
                     await call

@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+from systems import has_mode
 
 from raftkit_core.admin import tokens as tokens_module
 from raftkit_core.admin.tokens import new_token, parse_tokens, read_tokens, revoke_token
@@ -19,7 +20,7 @@ from raftkit_http.server.access import Access
 def test_a_token_is_stored_as_a_hash_in_a_private_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = tmp_path / "tokens"
     secrets = [new_token(path, name, "read") for name in ("a", "b", "c")]
-    assert path.stat().st_mode & 0o777 == 0o600
+    assert has_mode(path, 0o600)
     assert not any(secret in path.read_text() for secret in secrets)
     assert all(len(secret) > 40 for secret in secrets)
     compared: list[tuple[bytes, bytes]] = []

@@ -93,6 +93,7 @@ async def test_a_listener_keeps_within_the_descriptors_of_the_process(
 
 
 @pytest.mark.claim("threat-N14")
+@pytest.mark.needs("limits of open files")
 async def test_a_flood_leaves_descriptors_for_storage_and_peers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("resource.getrlimit", lambda what: (descriptors.RESERVED + 8, 50_000))
     monkeypatch.setattr(descriptors, "CONNECTIONS_MIN", 1)

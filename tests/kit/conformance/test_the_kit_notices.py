@@ -47,6 +47,7 @@ def test_wrong_snapshots_fail_the_case_that_names_their_fault(adapter: type[Righ
     assert any(result.outcome == "failed" for result in results), summary(results)
 
 
+@pytest.mark.needs("syncs of folders")
 def test_snapshot_files_whose_folder_is_not_synced_at_open_fail(monkeypatch) -> None:
     make = file_snapshots.make_durable_folder
     monkeypatch.setattr(file_snapshots, "make_durable_folder", lambda folder: folder.exists() or make(folder))

@@ -26,9 +26,9 @@ def test_a_stall_advances_the_loop_and_node_clocks_only_a_little() -> None:
         loop, clock = asyncio.get_running_loop(), SystemClock()
         began = loop.time()
         time.sleep(STALL)  # noqa: ASYNC251 (that is the stall)
-        assert 0 < loop.time() - began <= TURN_SECONDS_MAX
+        assert began < loop.time() <= began + TURN_SECONDS_MAX
         await asyncio.sleep(0)
-        assert loop.time() - began <= 3 * TURN_SECONDS_MAX
+        assert round(loop.time() - began, 6) <= 3 * TURN_SECONDS_MAX
         before, told, after = loop.time(), clock.monotonic(), loop.time()
         assert before <= told <= after
 

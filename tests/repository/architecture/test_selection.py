@@ -24,9 +24,9 @@ def pytest_collection_finish(session):
 
 
 def parts_run_by(script):
-    """The parts that the script runs whole, with no other filter on their line."""
+    """The parts that the script runs whole, with no other filter on their line. One may run on several systems."""
     line = r"^[^#\n]*--part ([\w-]+)(?: -n \d| --quiet|; }|\"| \$\{strict\[\*\]\})*$"
-    return re.findall(line, (ROOT / ".ci" / script).read_text(), re.MULTILINE)
+    return list(dict.fromkeys(re.findall(line, (ROOT / ".ci" / script).read_text(), re.MULTILINE)))
 
 
 def test_each_part_is_run_by_one_script():

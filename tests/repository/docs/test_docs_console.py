@@ -75,7 +75,7 @@ def session(page: Path) -> list[str]:
     return lines[lines.index("local up") : len(lines) - lines[::-1].index("local down")]
 
 
-SESSIONS = {str(page.relative_to(ROOT)): session(page) for page in PAGES if session(page)}
+SESSIONS = {page.relative_to(ROOT).as_posix(): session(page) for page in PAGES if session(page)}
 
 
 @pytest.mark.process

@@ -49,7 +49,7 @@ def blocks(language: str) -> list[tuple[str, str]]:
         for match in FENCE.finditer(text):
             if match["language"] == language and not NOT_RUN.search(paragraph_before(match)):
                 line = text.count("\n", 0, match.start()) + 1
-                found.append((f"{page.relative_to(ROOT)}:{line}", textwrap.dedent(match["body"])))
+                found.append((f"{page.relative_to(ROOT).as_posix()}:{line}", textwrap.dedent(match["body"])))
     return found
 
 

@@ -26,6 +26,7 @@ def python(tmp_path):
         """Return what Python prints. Not through a pipe, which nodes would keep open under Wine."""
         variables["PYTHONPATH"] = os.pathsep.join(filter(None, [str(path), os.environ.get("PYTHONPATH")]))
         variables["PYTHONUTF8"] = "0"  # the tests need it on Windows, but users do not have it
+        variables["INHERITS_FILE_LIMIT"] = ""  # for the imitation of macOS: as from a terminal
         variables["RAFTKIT_CONFIG_DIR"] = str(tmp_path / "config")
         with (tmp_path / "out").open("w") as out, (tmp_path / "errors").open("w") as errors:
             streams = {"stdin": subprocess.DEVNULL, "stdout": out, "stderr": errors}

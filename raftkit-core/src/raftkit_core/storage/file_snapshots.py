@@ -28,7 +28,16 @@ from raftkit_core.storage.snapshot_format import SnapshotDecoder, check_fits, ch
 from raftkit_core.types.adapter import AdapterContext
 from raftkit_core.types.log_id import log_id_lt
 from raftkit_core.types.snapshot import SnapshotMeta, SnapshotSource
-from raftkit_core.util.durable_files import drop_cache, open_file, read_at, sync_data, sync_file, write_at
+from raftkit_core.util.durable_files import (
+    drop_cache,
+    open_file,
+    open_replaceable,
+    read_at,
+    replace_file,
+    sync_data,
+    sync_file,
+    write_at,
+)
 from raftkit_core.util.durable_files import make_durable_folder as make_durable_folder  # plugins import it from here
 from raftkit_core.util.durable_files import sync_folder as sync_folder
 from raftkit_core.util.loop_thread import start_in_thread
@@ -151,7 +160,7 @@ class FileSnapshotStorage(RaftSnapshotStorage):
         path = self.folder / CURRENT
         with _translated("open", path):
             try:
-                return open_file(path, os.O_RDONLY)
+                return open_replaceable(path)
             except FileNotFoundError:
                 raise damage_error(path, subject="snapshot", verb="read", what="this file is missing") from None
 
@@ -261,7 +270,7 @@ class FileSnapshotStorage(RaftSnapshotStorage):
         with _translated("publish", sink.path):
             sync_file(sink.fd)
             sink.close_file()  # Windows cannot rename an open file
-            sink.path.replace(self.folder / CURRENT)
+            replace_file(sink.path, self.folder / CURRENT)
             self._current = found
             sync_folder(self.folder)
         with contextlib.suppress(OSError):  # they only take space

@@ -149,9 +149,10 @@ class StoreLock:
         fd, self.descriptor = self.descriptor, None
         if fd is None:
             return
+        is_unwanted = (withdraw or self._is_reader) and self._is_new
         try:
-            if (withdraw or self._is_reader) and self._is_new:
-                with suppress(OSError):  # Windows cannot remove an open file
+            if is_unwanted:
+                with suppress(OSError):
                     self.path.unlink()
             if not self.notes and not self._is_reader:
                 with suppress(OSError):
@@ -160,6 +161,9 @@ class StoreLock:
             self._holder = None
             _unlock(fd)
             os.close(fd)
+        if sys.platform == "win32" and is_unwanted:
+            with suppress(OSError):  # it deletes no open file: not ours above, and not that of a new holder now
+                self.path.unlink()
 
     def close_in_child(self) -> None:
         """Close the lock file in a forked child, without unlocking it. The child shares the parent's lock, so unlocking

@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import errno
 import os
+import shutil
 import sys
 import tempfile
+import time
 from contextlib import suppress
 from pathlib import Path
 
@@ -20,6 +22,7 @@ if sys.platform != "win32":
     """The fcntl command that also flushes the drive's cache. It exists only on macOS, where fsync leaves data in that
     cache."""
 
+_REPLACE_RETRIES = 200 if sys.platform == "win32" else 0
 _NO_FULL_SYNC = (errno.ENOTSUP, errno.EINVAL, errno.ENOTTY)
 """Errors of file systems without F_FULLFSYNC, such as network file systems."""
 
@@ -27,6 +30,27 @@ _NO_FULL_SYNC = (errno.ENOTSUP, errno.EINVAL, errno.ENOTTY)
 def open_file(path: Path, flags: int) -> int:
     """As os.open, but never follows a link or translates line ends. A new file has mode 0600."""
     return os.open(path, flags | getattr(os, "O_NOFOLLOW", 0) | getattr(os, "O_BINARY", 0), 0o600)
+
+
+def open_replaceable(path: Path) -> int:
+    """Open a file for reading, so that it can be replaced or deleted meanwhile. On Windows that takes a copy."""
+    descriptor = open_file(path, os.O_RDONLY)
+    if sys.platform == "win32":
+        with open(descriptor, "rb") as original, tempfile.TemporaryFile() as copy:
+            shutil.copyfileobj(original, copy)
+            descriptor = os.dup(copy.fileno())
+    return descriptor
+
+
+def replace_file(source: Path, target: Path) -> None:
+    """As os.replace. Windows refuses that while anybody looks at either file, as a virus scanner or a ``stat`` does,
+    so there it is retried for a moment."""
+    for _ in range(_REPLACE_RETRIES):
+        with suppress(PermissionError):
+            source.replace(target)
+            return
+        time.sleep(0.01)
+    source.replace(target)
 
 
 def sync_file(descriptor: int) -> None:
@@ -94,7 +118,7 @@ def write_durably(path: Path, content: bytes) -> None:
             sync_file(descriptor)
         finally:
             os.close(descriptor)
-        scratch.replace(path)
+        replace_file(scratch, path)
     except BaseException:
         scratch.unlink(missing_ok=True)
         raise
@@ -135,6 +159,7 @@ __all__ = [
     "make_durable_folder",
     "open_file",
     "read_at",
+    "replace_file",
     "sync_data",
     "sync_folder",
     "write_at",

@@ -45,15 +45,15 @@ STORAGE = {
     ),
     "the rename of a rewrite is not synced": found_by(
         "l3_a_crash_while_megabytes",
-        "scratch.replace(self.path)\n        sync_folder(self.path.parent)",
-        "scratch.replace(self.path)",
+        "replace_file(scratch, self.path)\n        sync_folder(self.path.parent)",
+        "replace_file(scratch, self.path)",
     ),
     "a rewrite renames before it writes": found_by(
         "l3_a_crash_while_megabytes",
-        "        scratch.replace(self.path)\n",
+        "        replace_file(scratch, self.path)\n",
         "",
         "os.O_TRUNC)\n",
-        "os.O_TRUNC)\n        scratch.replace(self.path)\n",
+        "os.O_TRUNC)\n        replace_file(scratch, self.path)\n",
     ),
     "a rewrite drops the identity": found_by(
         "l2_a_purge_of_megabytes", "identity=self._identity, batch=left", "batch=left"
@@ -170,8 +170,8 @@ STORAGE = {
     ),
     "a failed rename is ignored": found_by(
         "l7_whichever",
-        "scratch.replace(self.path)",
-        "with __import__('contextlib').suppress(OSError):\n            scratch.replace(self.path)",
+        "replace_file(scratch, self.path)",
+        "with __import__('contextlib').suppress(OSError):\n            replace_file(scratch, self.path)",
     ),
     "a rewrite keeps one page of entries": found_by(
         "l2_a_long_log", "list(self._entries), self._c", "self._entries[:10_000], self._c"

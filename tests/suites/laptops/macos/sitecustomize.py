@@ -119,5 +119,6 @@ selectors.DefaultSelector = Kqueue
 os.register_at_fork(after_in_child=Kqueue.close_all)
 socket.socket.bind = bind
 
-if os.environ.setdefault("FIRST_IMITATED_PROCESS", str(os.getpid())) == str(os.getpid()):  # the others inherit a limit
+if not os.environ.get("INHERITS_FILE_LIMIT"):
+    os.environ["INHERITS_FILE_LIMIT"] = "1"
     resource.setrlimit(resource.RLIMIT_NOFILE, (OPEN_FILES, resource.getrlimit(resource.RLIMIT_NOFILE)[1]))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import sys
+import shutil
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -42,12 +42,12 @@ def _make(url: AdapterUrl, context: AdapterContext) -> RaftLogStorage:
 def raftkit_doctor_checks() -> Iterable[DoctorCheck]:
     from raftkit_core.plugins import DoctorCheck
 
-    return [DoctorCheck("shelf: file locks", _check_locks)]
+    return [DoctorCheck("shelf: free space", _check_space)]
 
 
-def _check_locks(data_dir: Path | None) -> Iterable[DoctorFinding]:
+def _check_space(data_dir: Path | None) -> Iterable[DoctorFinding]:
     from raftkit_core.plugins import DoctorFinding
 
-    if sys.platform == "win32":
-        return [DoctorFinding("error", "shelf needs POSIX file locks", hint="run it on Linux or macOS")]
-    return [DoctorFinding("ok", "this system has file locks")]
+    if data_dir is not None and data_dir.exists() and shutil.disk_usage(data_dir).free < 2**30:
+        return [DoctorFinding("warning", "a rewrite of the file may not fit", hint="keep 1 GiB free")]
+    return [DoctorFinding("ok", "there is room to rewrite the file")]
