@@ -4,7 +4,7 @@ import runpy
 
 import pytest
 
-from raftkit_core.testing import memory_cluster
+from raftkit_core.testing.cluster import memory_cluster
 
 CELL = """
 from raftkit_core import Replicated, command
