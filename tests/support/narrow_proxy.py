@@ -5,9 +5,10 @@ from contextlib import asynccontextmanager, suppress
 
 
 class NarrowProxy:
-    """Its connections share ``bytes_per_second``, in turns of 10 ms. Responses are not limited."""
+    """Its connections share ``bytes_per_second``, in turns of 10 ms. Only one direction is limited."""
 
-    def __init__(self, target_port, bytes_per_second):
+    def __init__(self, target_port, bytes_per_second, *, limits_responses=False):
+        self._limits_responses = limits_responses
         self.bytes_per_second = bytes_per_second
         self.carried = 0
         self._target_port = target_port
@@ -32,8 +33,8 @@ class NarrowProxy:
     async def _join(self, reader, writer):
         try:
             responses, requests = await asyncio.open_connection("127.0.0.1", self._target_port)
-            self._tasks.append(asyncio.create_task(self._carry(reader, requests, is_narrow=True)))
-            await self._carry(responses, writer, is_narrow=False)
+            self._tasks.append(asyncio.create_task(self._carry(reader, requests, is_narrow=not self._limits_responses)))
+            await self._carry(responses, writer, is_narrow=self._limits_responses)
         finally:
             writer.close()
 

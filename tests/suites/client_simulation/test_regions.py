@@ -153,6 +153,15 @@ def test_the_doctor_looks_at_the_link_between_followers(far, between_followers, 
     assert ("election_timeout_min_ms" in (finding.hint or "")) == (between_followers > 0.3)
 
 
+def test_the_doctor_names_a_voter_whose_links_it_could_not_measure(far):
+    async def main(world):
+        await world.stop("n3")
+        async with world.client("n1", "n1") as client:
+            return await examine_links(client, await collect_status(client, per_node_s=2))
+
+    assert [each.message[:17] for each in far(main, 0.1) if each.level == "warning"] == ["no answer from n3"]
+
+
 async def longest_write_during(world, host, operation):
     async with world.client(host, host, discover=False) as client:
         await client.kv_put("key", b"")

@@ -34,7 +34,7 @@ SHOULD_BE_EQUAL = (
 """If one of these differs, the cluster's behaviour depends on which node leads or is asked."""
 _SLOW_LINKS_HINT = (
     "raise heartbeat_interval_ms, leader_lease_ms, election_timeout_min_ms and election_timeout_max_ms on every node;"
-    ' see "Slow links" in the manual'
+    ' "Slow links" in the manual has values, also for --timeout'
 )
 
 
@@ -61,7 +61,8 @@ async def examine_links(client: ClusterClient, cluster: ClusterStatus) -> list[D
     try:
         links = await client.measure_links()
     except RaftError as error:
-        return [DoctorFinding("warning", f"the links between the nodes were not measured: {error.message}")]
+        text = f"the links between the nodes were not measured: {error.message}"
+        return [DoctorFinding("warning", text, hint="if they are far apart, add --timeout 30s")]
     running = {node.id for node in cluster.reachable} | {link.source for link in links}
     found: dict[frozenset[str], DoctorFinding] = {}
     for link in links:
@@ -76,9 +77,13 @@ async def examine_links(client: ClusterClient, cluster: ClusterStatus) -> list[D
             )
             found.setdefault(pair, DoctorFinding("warning", text, hint=_SLOW_LINKS_HINT))
     times = [link.round_trip_ms for link in links if link.round_trip_ms is not None]
+    findings = list(found.values())
     if times and not found:
-        return [DoctorFinding("ok", f"a round trip between voters takes at most {max(*times, 1)} ms")]
-    return list(found.values())
+        findings.append(DoctorFinding("ok", f"a round trip between voters takes at most {max(*times, 1)} ms"))
+    if silent := sorted({link.target for link in links if link.round_trip_ms is None} - running):
+        text = f"no answer from {', '.join(silent)}, whose links were not measured"
+        findings.append(DoctorFinding("warning", text, hint="see: raftkit status"))
+    return findings
 
 
 def _differences(cluster: ClusterStatus) -> Iterator[DoctorFinding]:
