@@ -519,7 +519,7 @@ def next_step(cluster: ClusterStatus) -> str | None:
     if state == "diverged":
         return UNEQUAL_START_ADVICE if cluster.unequal_start else _step_after_divergence(cluster.diverged)
     if state == "no leader":
-        return "check again in a second: raftkit status"
+        return "check again in a second: raftkit status; if that lasts, measure the links: raftkit doctor"
     gone = [m.id for m in cluster.members if cluster.answers.get(m.id) is None and not cluster.works_unseen(m.id)]
     gone = [node_id for node_id in gone if node_id not in cluster.absent_standbys]
     if gone and cluster.leads_a_quorum and cluster.quorum()[0] < cluster.quorum()[1]:
