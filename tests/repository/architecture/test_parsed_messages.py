@@ -44,6 +44,10 @@ MESSAGES = {
         ("raftkit_http/api/decode.py", "unknown query parameter {}"),
     ],
     "an older node lacks a group": [("raftkit_http/client/exchange.py", "no group ")],  # made before 0.1.16
+    "a deploy is no overload": [
+        ("raftkit_core/sessions/retry.py", "other stored types"),
+        ("raftkit_core/services/classes/leader_runs/copy_keeper.py", "the leader {} has other stored types *"),
+    ],
     "a URL is too long": [
         ("raftkit_http/client/exchange.py", "a line is too long"),
         ("raftkit_http/server/app.py", "a line is too long*"),

@@ -175,3 +175,8 @@ def test_each_planted_fault_has_seeds_whose_plans_can_find_it():
     for name, seeds in recorded_seeds().items():
         fault = PLANTED[name]
         assert {fault.can_occur(fault.make_plan(seed)) for seed in seeds} == {True}, f"run it with --record {name}"
+
+
+@pytest.mark.slow
+def test_a_write_that_a_deploy_has_held_up_is_repeated_until_its_deadline():
+    assert judge(play(LeaderPlan(776642361)))[0] == {}

@@ -86,6 +86,7 @@ class CopyKeeper:
             )
         if not self._has_recorded_types():
             why = f": {values}" if (values := self._levels.other_values()) else ""
+            # parsed message: read in sessions/retry.py
             return Overloaded(
                 f"the leader {own} has other stored types than the cluster has recorded{why}; nothing was written",
                 hint="finish the deploy, or roll it back",
