@@ -56,7 +56,8 @@ class StateDeque(deque[UserValue], Container):
 
     def _touch(self, index: int, old: UserValue) -> None:
         if not self.before:
-            self.transaction.keep_for_views(self)
+            if self.transaction.views:
+                self.transaction.keep_for_views(self)
             self.transaction.enlist(self)
         self.before.setdefault(self.first + index, old)
 
