@@ -44,7 +44,7 @@ class OrderedKeys(Generic[K]):
             self._is_shared.append(False)
             return
         at = bisect_right(self._firsts, key, 1) - 1
-        part = self._own(at)
+        part = self._own(at) if self._is_shared[at] else self._lists[at]
         insort(part, key)
         if key < self._firsts[at]:
             self._firsts[at] = key
@@ -124,8 +124,11 @@ def keys_from(parts: list[list[K]], start: K) -> Iterator[K]:
 
 def count_between(parts: list[list[K]], low: K, high: K) -> int:
     """Return the number of keys in ``parts`` from ``low`` on that are less than ``high``."""
-    (first, skipped), (last, taken) = _locate(parts, low), _locate(parts, high)
-    return sum(map(len, parts[first:last])) - skipped + taken if low < high else 0
+    first, skipped = _locate(parts, low)
+    if first == len(parts) or not parts[first][skipped] < high:
+        return 0
+    last, taken = _locate(parts, high)
+    return sum(map(len, parts[first:last])) - skipped + taken
 
 
 def key_before(parts: list[list[K]], high: K, count: int) -> K | None:
