@@ -12,7 +12,7 @@ from typing import Any, Literal
 
 import msgspec
 
-from raftkit_core.errors import LevelMismatch, NotApplied, RaftError
+from raftkit_core.errors import LevelMismatch, NotApplied, RaftError, SerialReused
 from raftkit_core.sessions.state import Remembered
 from raftkit_core.state_machine.effects import LARGE_EFFECT_BYTES, EffectMachine
 from raftkit_core.system.machine import SystemMachine
@@ -21,11 +21,15 @@ from raftkit_core.types.entry import EFFECTS, NORMAL, EffectEnvelope, Entries, E
 from raftkit_core.types.log_id import LogId
 
 
-class _PlainEffect(EffectEnvelope, frozen=True):
+class _Effect(EffectEnvelope, frozen=True):
     machine: Literal["<effect>"]
+
+
+class _PlainEffect(_Effect, frozen=True):
     session: Literal[0]
 
 
+_decode = msgspec.msgpack.Decoder(_Effect).decode
 _decode_plain = msgspec.msgpack.Decoder(_PlainEffect).decode
 _base, _body = attrgetter("base"), attrgetter("body")
 
@@ -57,6 +61,13 @@ class EffectEntries:
         if not found or not self._fits(bases[0]) or bases[1:] != list(range(entries.first.index, entries.last.index)):
             return None
         return list(map(self._machine.decode_effect, map(_body, found)))
+
+    def envelopes_of(self, entries: Entries) -> list[EffectEnvelope] | None:
+        """None unless all ``entries`` are effects."""
+        try:
+            return list(map(_decode, entries.payloads)) if entries.kind == NORMAL else None
+        except DECODE_ERRORS:
+            return None
 
     def admit(self, log_id: LogId, entry: EffectEnvelope) -> Remembered | RaftError | None:
         """Return None if the effect must be applied, and otherwise the outcome for its caller."""
@@ -96,11 +107,12 @@ class EffectEntries:
     def _in_session(
         self, log_id: LogId, entry: Envelope, check: int, refusal: RaftError | None
     ) -> Remembered | RaftError | None:
-        once = entry.session, entry.serial, entry.acknowledged_floor
-        known = self._system.sessions.remembered(entry.session, entry.serial)
-        if known is not None and self._may_be_retry(entry, check, known):
-            check = known.check
-        return self._system.sessions.admit(log_id, *once, check, self._encode_result, log_id.index, refusal)
+        sessions, session, serial = self._system.sessions, entry.session, entry.serial
+        floor = entry.acknowledged_floor
+        seen = sessions.admit(log_id, session, serial, floor, check, self._encode_result, log_id.index, refusal)
+        if type(seen) is SerialReused and (known := sessions.remembered(session, serial)) is not None:
+            return known if self._may_be_retry(entry, check, known) else seen
+        return seen
 
     def _may_be_retry(self, entry: Envelope, check: int, known: Remembered) -> bool:
         """Before the switch, a call also had the arguments that were not passed. So a call that entered the log cannot
