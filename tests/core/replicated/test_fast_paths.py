@@ -19,8 +19,7 @@ from raftkit_core.replicated.encoding.values import Backup, encode
 from raftkit_core.replicated.leader import effects, working_copy
 from raftkit_core.replicated.leader.working_copy import _WorkingState, _WorkingTimers
 from raftkit_core.replicated.machine import machine_type
-from raftkit_core.replicated.running import codec, state
-from raftkit_core.replicated.running.codec import CallCodec
+from raftkit_core.replicated.running import state
 from raftkit_core.replicated.running.frozen import FrozenRun
 from raftkit_core.replicated.running.machine import PreparedQuery
 from raftkit_core.replicated.running.state import State
@@ -215,17 +214,6 @@ PATHS = {
     "hash of a record": FastPath(on_leader("add_item", SIZE), (effects, "entry_hash"), (effects, "PLAIN", ())),
     "hash of plain entries": FastPath(
         on_leader("put_all"), (hashing, "entry_hash"), (hashing, "are_plain", returning(False))
-    ),
-    "encoding of a plain call": FastPath(
-        encode_plain_call,
-        (CallCodec, "decode_request"),
-        (CallCodec, "_simple", property(returning(()), returning(None))),
-    ),
-    "decoding of a short call": FastPath(
-        on_leader("put", 1, 2), (CallCodec, "_require_known_fields"), (codec, "_SHORT_BYTES", 0)
-    ),
-    "decoding of a wrapped call": FastPath(
-        decode_wrapped_call, (CallCodec, "_validated"), (CallCodec, "_decode_immutable", returning(None))
     ),
     # The first record is lent alone, which enlists the dict.
     "scan of records": FastPath(scan_in_the_loop, (State, "lend"), (State, "copier", returning(None)), calls=1),

@@ -1,4 +1,6 @@
-"""The leader decodes a short call in fewer steps than a long one, and with the same result."""
+"""The leader accepts arguments in any order, and refuses those that do not fit."""
+
+from contextlib import nullcontext
 
 import msgspec
 import pytest
@@ -6,7 +8,6 @@ from tills import running
 
 from raftkit_core import Replicated, command
 from raftkit_core.errors import BadCommand
-from raftkit_core.replicated.running import codec
 
 pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
@@ -32,16 +33,7 @@ class Counter(Replicated, name="counter/1", run_on="leader"):
         ([], False),
     ],
 )
-async def test_both_ways_give_the_same_call_or_the_same_refusal(call, is_valid, monkeypatch):
-    def decoded():
-        try:
-            return True, leader.machine.codec.decode_command(msgspec.msgpack.encode(call))
-        except BadCommand as error:
-            return False, str(error)
-
+async def test_a_call_is_decoded_or_refused(call, is_valid):
     async with running(machine=Counter) as (_, leader):
-        assert not leader.machine.has_slow_calls
-        short = decoded()
-        monkeypatch.setattr(codec, "_SHORT_BYTES", 0)
-        assert short == decoded()
-        assert short[0] == is_valid
+        with nullcontext() if is_valid else pytest.raises(BadCommand):
+            assert leader.machine.codec.decode_command(msgspec.msgpack.encode(call)).amount == 2
