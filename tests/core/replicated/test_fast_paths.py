@@ -10,12 +10,12 @@ from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
 
-import msgspec
 import pytest
 from working_copies import Leader, no_checkpoints
 
 from raftkit_core import Replicated, command, index, query
-from raftkit_core.replicated.encoding.values import Backup, encode
+from raftkit_core.replicated.encoding.copying import Shape
+from raftkit_core.replicated.encoding.values import Backup
 from raftkit_core.replicated.leader import effects, working_copy
 from raftkit_core.replicated.leader.working_copy import _WorkingState, _WorkingTimers
 from raftkit_core.replicated.machine import machine_type
@@ -23,7 +23,6 @@ from raftkit_core.replicated.running import state
 from raftkit_core.replicated.running.frozen import FrozenRun
 from raftkit_core.replicated.running.machine import PreparedQuery
 from raftkit_core.replicated.running.state import State
-from raftkit_core.replicated.schema import Exact
 from raftkit_core.replicated.tracking import hashing, shared_view
 from raftkit_core.replicated.tracking.containers import ABSENT, StateDict
 from raftkit_core.replicated.tracking.shared_view import SharedView
@@ -81,8 +80,9 @@ class Shop(Replicated, run_on="leader"):
         del self.counts[key]
 
     @command
-    def add_item(self, key: int) -> None:
+    def add_item(self, key: int) -> Item:
         self.items[key] = Item(key)
+        return self.items[key]
 
     @command
     def read_item(self, key: int) -> int:
@@ -145,15 +145,6 @@ def replace_on_every_node():
     return partial(counts_machine().apply, call(Counts, "put", 1, 2))
 
 
-def encode_plain_call():
-    return partial(counts_machine().codec.encode_command, call(Counts, "put", 1, 2))
-
-
-def decode_wrapped_call():
-    body = encode(Exact(msgspec.Raw(encode(call(Shop, "put", 1, 2)))))
-    return partial(filled_shop().machine.codec.decode_command, body)
-
-
 def schedule_on_leader():
     leader = filled_shop()
     return lambda: leader.keep(leader.run(call(Shop, "put_later", 1)))
@@ -181,7 +172,7 @@ class FastPath(NamedTuple):
 
 PATHS = {
     "one assignment on the leader": FastPath(
-        on_leader("put", 1, 2), (State, "prepare"), (_WorkingState, "_only_assignment", returning(None))
+        on_leader("put", 1, 2), (_WorkingState, "_record_changes"), (_WorkingState, "_only_assignment", returning(None))
     ),
     "one assignment on every node": FastPath(
         replace_on_every_node, (State, "prepare"), (State, "_prepare_assignment", returning(None))
@@ -196,6 +187,9 @@ PATHS = {
     ),
     "record that was only read": FastPath(
         on_leader("read_item", 1), (State, "_restored"), (working_copy, "is_unchanged", returning(False))
+    ),
+    "record that is encoded once": FastPath(
+        on_leader("add_item", SIZE), (State, "_restored"), (Shape, "exact_copier", property(returning(None)))
     ),
     "flat record": FastPath(on_leader("add_item", SIZE), (state, "objects_in"), (state, "is_flat", returning(False))),
     "plain arguments of an inner command": FastPath(

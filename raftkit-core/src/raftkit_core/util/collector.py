@@ -187,15 +187,18 @@ class FreezeAdvice:
         self._generation = 0 if sysconfig.get_config_var("Py_GIL_DISABLED") else 2
         """Without the GIL, each collection is a full one, and counts as generation 0."""
         self._full_collections = self._count()
+        self._younger_collections = gc.get_count()[1:]
         self._has_warned = False
 
     def _count(self) -> int:
         return int(gc.get_stats()[self._generation]["collections"])
 
     def timer_was_late(self, seconds: float) -> None:
-        before = self._full_collections
-        self._full_collections = self._count()
-        is_long = seconds > max(self._election_timeout / 2, WARNING_SECONDS_MIN)
+        is_long = seconds > WARNING_SECONDS_MIN and seconds > self._election_timeout / 2
+        if (younger := gc.get_count()[1:]) == self._younger_collections and not is_long:
+            return  # the process is idle, and the statistics are slow to read
+        self._younger_collections = younger
+        before, self._full_collections = self._full_collections, self._count()
         if is_long and self._full_collections > before and not self._has_warned and not COLLECTOR.is_freezing:
             self._has_warned = True
             log.warning(

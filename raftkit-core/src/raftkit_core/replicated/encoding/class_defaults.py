@@ -6,14 +6,14 @@ msgspec leaves such a default in the class. So ``vars()`` lacks the field, and s
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any, TypeAlias
 
 from msgspec import UNSET, inspect
 
 from raftkit_core.replicated.encoding import stored_form
-from raftkit_core.replicated.encoding.datatypes import members_of
+from raftkit_core.replicated.encoding.datatypes import FieldsType, members_of
 from raftkit_core.replicated.encoding.readers import Reader
 from raftkit_core.replicated.encoding.records import RecordType, record_of, records_in
 from raftkit_core.replicated.encoding.rules import Rules
@@ -22,7 +22,7 @@ from raftkit_core.replicated.encoding.values import ATOMS, ENCODING_ERRORS
 Fill: TypeAlias = Callable[[Any], None]
 
 
-def filler_of(info: Any, *, may_be_stored: bool) -> Fill | None:
+def filler_of(info: inspect.Type, *, may_be_stored: bool) -> Fill | None:
     """Return a function that completes the dataclasses in a value of this type, in place; None if none can lack a
     field. If the value ``may_be_stored``, a default that does not fit its type stays in the class."""
     return _Fillers(may_be_stored).of(info)
@@ -35,19 +35,20 @@ class _Fillers:
         self._may_be_stored = may_be_stored
         self._records: dict[int, Fill] = {}
 
-    def of(self, info: Any) -> Fill | None:
+    def of(self, info: inspect.Type) -> Fill | None:
         if not any(each.class_defaults for each in records_in(info)):
             return None
         info, *others = members = members_of(info)
         if others:
             return self._of_any(members)
-        if hasattr(info, "fields"):
+        if isinstance(info, FieldsType):
             return self._records.get(id(info)) or self._of_record(info, record_of(info))
         if isinstance(info, inspect.DictType):
             return _of_dict(self.of(info.key_type), self.of(info.value_type))
-        return _of_items(self._of_any(getattr(info, "item_types", None) or [info.item_type]))
+        assert isinstance(info, inspect.TupleType | inspect.CollectionType), "no other type holds records"
+        return _of_items(self._of_any(info.item_types if isinstance(info, inspect.TupleType) else [info.item_type]))
 
-    def _of_any(self, infos: list[Any]) -> Fill:
+    def _of_any(self, infos: Sequence[inspect.Type]) -> Fill:
         fillers = list(filter(None, map(self.of, infos)))
 
         def fill(value: Any) -> None:
@@ -56,7 +57,7 @@ class _Fillers:
 
         return fillers[0] if len(fillers) == 1 else fill
 
-    def _of_record(self, info: Any, record: RecordType | None) -> Fill:
+    def _of_record(self, info: FieldsType, record: RecordType | None) -> Fill:
         kind = dict if record is None else record.kind  # a TypedDict is a plain dict
         get: Any = dict.get if record is None else getattr
         defaults = {} if record is None else self._defaults(info, record)
@@ -78,7 +79,7 @@ class _Fillers:
         inner.extend((field.name, found) for field in info.fields if (found := self.of(field.type)))
         return fill
 
-    def _defaults(self, info: Any, record: RecordType) -> dict[str, Any]:
+    def _defaults(self, info: FieldsType, record: RecordType) -> dict[str, Any]:
         found = {}
         for field in info.fields:
             if field.name not in record.class_defaults or getattr(record.kind, field.name) is UNSET:
