@@ -24,6 +24,26 @@ exclude_patterns = [  # pointers, which keep the paths that releases name
     for page in DOCS.rglob("*.md")
     if page.read_text().startswith("This page has moved to ")
 ]
+LANGUAGES = {
+    ".py": "python",
+    ".toml": "toml",
+    ".yml": "yaml",
+    ".yaml": "yaml",
+    ".json": "json",
+    ".sh": "bash",
+    ".diff": "diff",
+    ".conf": "nginx",
+    "file": "docker",
+}
+"""A linked file whose name has one of these endings becomes a page."""
+source_suffix = dict.fromkeys([".md", *LANGUAGES], "markdown")
+include_patterns += [
+    (page.parent / target).resolve().relative_to(DOCS.parent).as_posix()
+    for pattern in include_patterns
+    for page in DOCS.parent.glob(pattern.replace("**", "**/*"))
+    for target in re.findall(r"\]\(([\w./-]+)\)", page.read_text())
+    if target.endswith(tuple(LANGUAGES))
+]
 extensions = ["myst_parser"]
 myst_heading_anchors = 4
 smartquotes = False  # they would turn --force into a dash and a word
@@ -63,6 +83,15 @@ def _shorten_contents(app: Sphinx, name: str, source: list[str]) -> None:
         source[0] = "---\ntocdepth: 3\n---\n" + source[0]
 
 
+def _show_file(app: Sphinx, name: str, source: list[str]) -> None:
+    file = Path(app.env.doc2path(name)).name
+    for ending, language in LANGUAGES.items():
+        if file.endswith(ending):
+            head = f"---\norphan: true\n---\n# `{file}`\n\n{{download}}`Download it <{file}>`"
+            source[0] = f"{head}\n\n`````{language}\n{source[0]}\n`````\n"
+
+
 def setup(app: Sphinx) -> None:
+    app.connect("source-read", _show_file)
     app.connect("source-read", _shorten_contents)
     app.connect("source-read", _add_navigation)

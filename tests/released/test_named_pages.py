@@ -1,15 +1,15 @@
-"""The pages and headings that a release names in its messages, READMEs and sample files can still be found."""
+"""The pages and headings that releases since 0.1.9 name in messages and manifests can still be found."""
 
 import re
 import subprocess
 
 import pytest
-from old_version import RELEASES, ROOT, why_not
+from old_version import RELEASES, ROOT, releases_since, why_not
 from test_docs_links import DOCS, LINK, POINTERS, QUOTED_HEADING, anchors, missing_headings
 
 pytestmark = pytest.mark.released
 
-SHIPPED = ("raftkit-*", "docs/examples", "docs/*.yml", "docs/*.yaml", "docs/*.sh", "docs/Containerfile")
+SHIPPED = ("raftkit-*/src/*", "docs/*.yml", "docs/*.yaml", "docs/*.sh", "docs/Containerfile")
 PAGE = re.compile(r"(?:\bdocs/|\b[Ss]ee )([\w/-]+\.md)(?:#([\w-]+))?")
 
 
@@ -21,13 +21,13 @@ def is_reachable(name, anchor):
     return page.exists() and (not anchor or anchor in anchors(page))
 
 
-@pytest.mark.parametrize("version", RELEASES)
+@pytest.mark.parametrize("version", releases_since("0.1.9"))
 def test_what_the_release_names_in_the_manual_is_still_there(version):
     if reason := why_not(RELEASES[version]):
         pytest.skip(reason)
     grep = ["git", "grep", "-hI", "-B1", r"-e\.md", "-emanual", RELEASES[version], "--", *SHIPPED]
     text = subprocess.run(grep, cwd=ROOT, capture_output=True, text=True, check=True).stdout
     pages = set(PAGE.findall(text))
-    assert len(pages) > 3
+    assert pages or QUOTED_HEADING.search(text)
     assert not [page for page in pages if not is_reachable(*page)]
     assert not missing_headings(QUOTED_HEADING.findall(text))

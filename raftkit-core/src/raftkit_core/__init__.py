@@ -135,9 +135,11 @@ _find, __dir__ = lazy_names(
 )
 
 
-def __getattr__(name: str) -> object:
-    if name == "__version__":
-        from importlib.metadata import version
+if not TYPE_CHECKING:  # or type checkers would accept every name
 
-        return version("raftkit-core")
-    return _find(name)
+    def __getattr__(name: str) -> object:
+        if name == "__version__":
+            from importlib.metadata import version
+
+            return version("raftkit-core")
+        return _find(name)

@@ -35,13 +35,14 @@ keep_importable(MOVED)
 __all__ = ["Client", "HttpClusterClient", "HttpSession", "SyncClient", "SyncSession", "status_of"]
 
 
-__getattr__, __dir__ = lazy_names(
-    __name__,
-    {
-        ".api.envelope": "status_of",
-        ".client.base": "HttpClusterClient",
-        ".client.blocking": "SyncClient SyncSession",
-        ".client.pipelined": "Client",
-        ".client.session": "HttpSession",
-    },
-)
+if not TYPE_CHECKING:  # or type checkers would accept every name
+    __getattr__, __dir__ = lazy_names(
+        __name__,
+        {
+            ".api.envelope": "status_of",
+            ".client.base": "HttpClusterClient",
+            ".client.blocking": "SyncClient SyncSession",
+            ".client.pipelined": "Client",
+            ".client.session": "HttpSession",
+        },
+    )

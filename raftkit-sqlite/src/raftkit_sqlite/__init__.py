@@ -18,12 +18,13 @@ if TYPE_CHECKING:
 __all__ = ["SqliteKvOptions", "SqliteKvStateMachine", "SqliteLogStorage", "SqliteOptions"]
 
 
-__getattr__, __dir__ = lazy_names(
-    __name__,
-    {
-        ".kv_machine": "SqliteKvStateMachine",
-        ".kv_session": "SqliteKvOptions",
-        ".log_storage": "SqliteLogStorage",
-        ".options": "SqliteOptions",
-    },
-)
+if not TYPE_CHECKING:  # or type checkers would accept every name
+    __getattr__, __dir__ = lazy_names(
+        __name__,
+        {
+            ".kv_machine": "SqliteKvStateMachine",
+            ".kv_session": "SqliteKvOptions",
+            ".log_storage": "SqliteLogStorage",
+            ".options": "SqliteOptions",
+        },
+    )

@@ -83,11 +83,12 @@ def headlines() -> str:
 
 
 def beside_etcd(*cases: str) -> str:
-    """A row for each measurement in which raftkit differs from etcd."""
+    """A row for each measurement in which raftkit differs from etcd, and always for the single durable write."""
     lines, rows = _lines(*cases), []
     for ours in (line for line in lines if line.who in (RAFTKIT, BLOCKING)):
         all_of = {line.who: line for line in lines if line.what == ours.what}
-        if any(_differ(all_of[who], ours) for who in (PYTHON, NATIVE) if who in all_of):
+        is_basic = (ours.what, ours.who) == (f"durable writes: {ALONE.name}", RAFTKIT)
+        if is_basic or any(_differ(all_of[who], ours) for who in (PYTHON, NATIVE) if who in all_of):
             what = ours.what + ours.who.removeprefix(RAFTKIT)
             others = [_rate(all_of[who], ours) if who in all_of else "" for who in (PYTHON, NATIVE)]
             rows.append((what, ours.median, *others, all_of[ours.who + ON_SQLITE].median))

@@ -18,6 +18,7 @@ from enum import Enum
 from fnmatch import fnmatchcase
 from functools import cache
 from importlib import import_module
+from itertools import groupby
 from pathlib import Path
 from types import ModuleType
 from typing import Any, NamedTuple, Protocol
@@ -48,6 +49,24 @@ OPENINGS = {
     "plugins": ("The three contracts", ("RaftLogStorage", "RaftStateMachine", "RaftNetwork", "RaftNetworkFactory")),
 }
 """The title and the names of the section that opens a page. All other names stand under their module."""
+
+BY_TASK = ("Raft", "SyncRaft", "Client", "SyncClient")
+TASKS = {
+    "Read and write": "execute query write write_many read watch_query open_session export changes call_* call",
+    "Keys": "kv_put kv_get kv_* watch list_and_watch watch_range lease_*",
+    "Locks and elections": "lock semaphore elect elected leadership register members watch_members line list_places"
+    " list_sessions evict_session",
+    "Administration": "__init__ admin initialize discover add_learner change_membership remove_nodes move_member set_*"
+    " transfer_leader leave autopilot_status *_snapshot prepare_edit state_* reload shutdown stopped close",
+    "Status": "status status_of wait wait_for_recovery metrics id group config cluster_id store_id current_leader"
+    " is_leader is_initialized fatal events stats vitals survey measure_links list_groups list_methods check_ready",
+    "openraft's names": "client_write* ensure_linearizable get_read_log_id get_snapshot install_full_snapshot trigger"
+    " runtime_config *_metrics with_raft_state external_request append_entries vote pre_vote",
+    "For servers and tools": "*",
+}
+"""Patterns for the members of the classes ``BY_TASK``, in their order. An exact name wins over a pattern."""
+FOR_SERVERS = ("raftkit_core.services.classes.*", "raftkit_core.services.queries", "raftkit_core.services.status")
+"""These modules stand with the adapters' helpers."""
 
 SHOWS_INTERNALS = ("Inside",)
 """Classes whose purpose is to show internal objects to tests."""
@@ -128,6 +147,8 @@ def _public_ids() -> set[int]:
 
 
 def page_of(module: ModuleType) -> str:
+    if any(fnmatchcase(module.__name__, each) for each in FOR_SERVERS):
+        return "adapter_helpers"
     return next(
         page for page, patterns in PAGES.items() if any(fnmatchcase(module.__name__, each) for each in patterns)
     )
@@ -186,7 +207,34 @@ def render(page: str) -> str:
     for module in public_modules():
         if page_of(module) == page:
             lines += _module(module, page)
-    return "\n".join(lines)
+    return _with_links("\n".join(lines), page)
+
+
+def _with_links(text: str, page: str) -> str:
+    """Link the names of public classes, outside code blocks and their own section."""
+    counts = Counter(home.name for home in _homes().values())
+    known = {home.name: thing for thing, home in _homes().items() if counts[home.name] == 1}
+    section = ""
+
+    def link(found: re.Match[str]) -> str:
+        nonlocal section
+        section = found["section"] or section
+        return _link(known[found["name"]], page) if found["name"] in known.keys() - {section} else found[0]
+
+    return re.sub(r"(?ms)^```.*?^```|^### (?P<section>\w+)|(?<!\[)`(?P<name>[A-Z]\w+|open_raft)`", link, text)
+
+
+def _task_of(member: str) -> tuple[int, str]:
+    """The position of a member of the classes ``BY_TASK``, and its task."""
+    patterns = [(pattern, task) for task, text in TASKS.items() for pattern in text.split()]
+    fitting = [(each != member, at, task) for at, (each, task) in enumerate(patterns) if fnmatchcase(member, each)]
+    return min(fitting)[1:]
+
+
+def _index(name: str, members: list[str]) -> Iterator[str]:
+    """Links to the ``members`` that have a heading."""
+    for task, group in groupby(members, lambda member: _task_of(member)[1] if name in BY_TASK else "Members"):
+        yield from (f"**{task}:** " + ", ".join(f"[`{each}`](#{name.lower()}{each.lower()})" for each in group), "")
 
 
 def _module(module: ModuleType, page: str) -> Iterator[str]:
@@ -281,10 +329,13 @@ def _described(thing: Any) -> Iterator[str]:
     for member, (how, about) in _members(thing).items():
         above = [base for base in thing.__mro__[1:] if base in _homes() and member in _members(base)]
         same = [base for base in above if _members(base)[member] == (how, about)]
-        if same:
+        if same and name not in BY_TASK:
             inherited[same[-1]].append(f"`{member}`")
         else:
-            members[member] = how, "" if any(_members(base)[member][1] == about for base in above) else about
+            is_repeated = name not in BY_TASK and any(_members(base)[member][1] == about for base in above)
+            members[member] = how, "" if is_repeated else about
+    if name in BY_TASK:
+        members = {member: members[member] for member in sorted(members, key=_task_of)}
     headed = {member: text for member, text in members.items() if text[1] and member not in fields_of(thing)}
     body = []
     for member, (how, about) in members.items():
@@ -300,6 +351,7 @@ def _described(thing: Any) -> Iterator[str]:
         notes.append(f"**It works with** {', '.join(uses)}.")
     notes += [f"**From {_link(base, page)}:** {', '.join(names)}." for base, names in inherited.items()]
     yield from (line for note in notes for line in (note, ""))
+    yield from _index(name, list(headed)) if len(headed) > 3 else ()
     for member, (how, about) in headed.items():
         yield from (f"#### {name}.{member}".replace("__init__", r"\_\_init\_\_"), "", *_code(how), about, "")
 

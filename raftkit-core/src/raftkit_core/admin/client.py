@@ -92,12 +92,14 @@ class ClusterClient(LockClient, ABC):
         return status.id
 
     @abstractmethod
-    async def initialize(self, members: dict[str, Node]) -> None: ...
+    async def initialize(self, members: dict[str, Node]) -> None:
+        """Bootstrap a new cluster, with ``members`` as its voters."""
 
     @abstractmethod
     async def add_learner(
         self, node_id: str, node: Node, *, blocking: bool = True, if_membership: str | None = None
-    ) -> MembershipResult: ...
+    ) -> MembershipResult:
+        """Add a member without a vote. With ``blocking``, wait until it has caught up."""
 
     @abstractmethod
     async def change_membership(
@@ -151,7 +153,8 @@ class ClusterClient(LockClient, ABC):
         """Transfer leadership to ``to`` (None: the most up-to-date voter). Returns the new leader's id."""
 
     @abstractmethod
-    async def trigger_snapshot(self, address: str | None = None) -> None: ...
+    async def trigger_snapshot(self, address: str | None = None) -> None:
+        """Ask the node at ``address`` (None: the first that answers) to build a snapshot."""
 
     def read_snapshot(self, address: str | None = None) -> AsyncGenerator[bytes, None]:
         """Yield the bytes of the newest snapshot of the node at ``address`` (None: the first that answers).

@@ -171,10 +171,13 @@ class RaftAdmin(RaftObserver):
     # --- server side of the RPCs, for transports --------------------------------------------------------------------
 
     async def append_entries(self, request: AppendEntriesRequest, peer: PeerIdentity) -> AppendEntriesResponse:
+        """For transports: handle a leader's entries or heartbeat."""
         return await self._service.append_entries(request, peer)
 
     async def vote(self, request: VoteRequest, peer: PeerIdentity) -> VoteResponse:
+        """For transports: handle a candidate's request for a vote."""
         return await self._service.vote(request, peer)
 
     async def pre_vote(self, request: VoteRequest, peer: PeerIdentity) -> VoteResponse:
+        """For transports: say whether this node would grant the vote, and change nothing."""
         return await self._service.pre_vote(request, peer)

@@ -134,6 +134,7 @@ class SyncRaft(SyncCalls):
 
     @property
     def id(self) -> str:
+        """The id of this node, such as ``n1``."""
         return self._raft.id
 
     @property

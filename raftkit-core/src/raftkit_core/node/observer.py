@@ -44,10 +44,12 @@ class RaftObserver:
 
     @property
     def id(self) -> NodeId:
+        """The id of this node, such as ``n1``."""
         return self._core.engine.config.id
 
     @property
     def config(self) -> Config:
+        """The settings of this node."""
         return self._core.config
 
     @property
@@ -75,6 +77,7 @@ class RaftObserver:
 
     @property
     def group(self) -> str:
+        """The name of this node's Raft group."""
         return self._service.group
 
     @property

@@ -46,13 +46,14 @@ __all__ = [
 ]
 
 
-__getattr__, __dir__ = lazy_names(
-    __name__,
-    {
-        ".hookspecs": "DoctorCheck DoctorFinding hookimpl hookspec",
-        ".manager": "LoadedPlugins load_plugins",
-        ".plugin": "PluginInfo",
-        ".registry": "ClientRegistry NetworkRegistry ServiceRegistry StateMachineRegistry StorageRegistry",
-        ".url": "AdapterUrl convert_options",
-    },
-)
+if not TYPE_CHECKING:  # or type checkers would accept every name
+    __getattr__, __dir__ = lazy_names(
+        __name__,
+        {
+            ".hookspecs": "DoctorCheck DoctorFinding hookimpl hookspec",
+            ".manager": "LoadedPlugins load_plugins",
+            ".plugin": "PluginInfo",
+            ".registry": "ClientRegistry NetworkRegistry ServiceRegistry StateMachineRegistry StorageRegistry",
+            ".url": "AdapterUrl convert_options",
+        },
+    )

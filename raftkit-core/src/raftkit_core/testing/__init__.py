@@ -42,19 +42,20 @@ __all__ = [
 ]
 
 
-__getattr__, __dir__ = lazy_names(
-    __name__,
-    {
-        ".conformance.log_storage": "LogStorageConformance",
-        ".conformance.network": "NetworkConformance",
-        ".conformance.snapshot_storage": "SnapshotStorageConformance",
-        ".conformance.state_machine": "StateMachineConformance",
-        ".power": "UnsyncedFiles",
-        ".recording_service": "BytesSource RecordingService",
-        ".rehearsal": "advance rehearse",
-        ".simulation.invariants": "InvariantBroken",
-        ".simulation.simulation": "Simulation",
-        ".upgrades": "check_upgrade",
-        ".virtual_time": "VirtualTimeLoop run_virtual",
-    },
-)
+if not TYPE_CHECKING:  # or type checkers would accept every name
+    __getattr__, __dir__ = lazy_names(
+        __name__,
+        {
+            ".conformance.log_storage": "LogStorageConformance",
+            ".conformance.network": "NetworkConformance",
+            ".conformance.snapshot_storage": "SnapshotStorageConformance",
+            ".conformance.state_machine": "StateMachineConformance",
+            ".power": "UnsyncedFiles",
+            ".recording_service": "BytesSource RecordingService",
+            ".rehearsal": "advance rehearse",
+            ".simulation.invariants": "InvariantBroken",
+            ".simulation.simulation": "Simulation",
+            ".upgrades": "check_upgrade",
+            ".virtual_time": "VirtualTimeLoop run_virtual",
+        },
+    )

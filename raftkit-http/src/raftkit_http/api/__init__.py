@@ -26,10 +26,11 @@ if TYPE_CHECKING:
 __all__ = ["ClientApi", "attach"]
 
 
-__getattr__, __dir__ = lazy_names(
-    __name__,
-    {
-        ".middleware": "ClientApi",
-        "raftkit_http.routes.table": "attach",
-    },
-)
+if not TYPE_CHECKING:  # or type checkers would accept every name
+    __getattr__, __dir__ = lazy_names(
+        __name__,
+        {
+            ".middleware": "ClientApi",
+            "raftkit_http.routes.table": "attach",
+        },
+    )

@@ -1,0 +1,33 @@
+"""The code with which a plugin page opens is that of a plugin that the tests run."""
+
+import inspect
+import re
+from pathlib import Path
+
+import pytest
+
+from raftkit_cli.plugins.scaffold import check_name, render
+from raftkit_core import Raft, SyncRaft
+from raftkit_http import Client, SyncClient
+
+DOCS = Path(__file__).parents[3] / "docs"
+ONE_FILE = (DOCS / "examples/onefile_storage.py").read_text()
+EXCERPTS = {
+    "log-storage": (2, ONE_FILE),
+    "writing-a-plugin": (1, ONE_FILE),
+    "durable-state-machine": (1, (DOCS / "examples/depot.py").read_text()),
+    "network": (1, render("network", check_name("wire"))["src/raftkit_wire/network.py"]),
+}
+
+
+@pytest.mark.parametrize("page", EXCERPTS)
+def test_a_plugin_page_opens_with_code_from_its_plugin(page):
+    count, source = EXCERPTS[page]
+    blocks = re.findall(r"(?ms)^```\w+\n(.*?)^```", (DOCS / f"plugins/{page}.md").read_text())
+    for block in blocks[:count]:
+        assert " ".join(block.split()) in " ".join(source.split())
+
+
+@pytest.mark.parametrize("kind", [Raft, SyncRaft, Client, SyncClient])
+def test_every_public_member_has_a_docstring(kind):
+    assert not [name for name in dir(kind) if name[0] != "_" and not inspect.getdoc(getattr(kind, name))]
