@@ -4,6 +4,7 @@ background thread, and waits for the result."""
 from __future__ import annotations
 
 import functools
+import inspect
 from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Sequence
 from contextlib import suppress
 from typing import Any, Concatenate, ParamSpec, Self, TypeVar
@@ -36,6 +37,7 @@ def blocking(method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]) -> C
         result: T = self._run(lambda wrapped: getattr(wrapped, name)(*args, **kwargs))
         return result
 
+    call.__doc__ = method.__doc__ or inspect.getdoc(method)  # it may be inherited
     return call
 
 
