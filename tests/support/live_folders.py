@@ -9,8 +9,9 @@ from waiting import until
 def contents(folder):
     found = {}
     for path in sorted(folder.rglob("*")):
-        with suppress(FileNotFoundError, IsADirectoryError):
-            found[path.relative_to(folder)] = path.read_bytes()
+        with suppress(FileNotFoundError):
+            if not path.is_dir():
+                found[path.relative_to(folder)] = path.read_bytes()
     return found
 
 

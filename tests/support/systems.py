@@ -15,6 +15,8 @@ LACKED_BY = {
     "owners and modes of files": {WINDOWS},
     "O_NOFOLLOW": {WINDOWS},
     "paths with slashes": {WINDOWS},
+    "pwrite": {WINDOWS},
+    "shared file locks in Python": {WINDOWS},
     "syncs of folders": {WINDOWS},
     "the state of a suspended process": {WINE},
     "uvloop": {WINDOWS},

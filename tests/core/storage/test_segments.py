@@ -56,6 +56,7 @@ def calls_of(monkeypatch, owner, name):
     return calls
 
 
+@pytest.mark.needs("pwrite")
 def test_a_batch_is_one_write_one_sync_and_a_note_in_a_file_that_does_not_grow(log, tmp_path, monkeypatch):
     append(log, 0, 1)
     before, calls = sizes(tmp_path), [calls_of(monkeypatch, os, name) for name in ("pwrite", "fdatasync", "fsync")]
@@ -110,6 +111,7 @@ def disk(monkeypatch):
     return disk
 
 
+@pytest.mark.needs("pwrite")
 def test_on_a_full_disk_a_write_fails_but_the_log_opens_and_can_be_purged(log, disk, tmp_path):
     append(log, 0, 100)
     disk.is_full = True
@@ -180,6 +182,7 @@ def test_a_log_that_is_closed_after_a_complete_purge_keeps_no_entry(log, tmp_pat
     assert not any(PAYLOAD[:50] in content for content in files_in(tmp_path).values())
 
 
+@pytest.mark.needs("shared file locks in Python")
 def test_a_node_and_a_command_that_inspects_keep_each_other_out(log, tmp_path):
     with closing(store.SegmentStore(tmp_path / "log", changed(context(), read_only=True))) as reader:
         with pytest.raises(StorageLocked, match="held by node n1"):
