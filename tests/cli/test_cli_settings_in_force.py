@@ -35,7 +35,7 @@ async def test_status_has_the_settings_and_doctor_names_those_that_differ(raftki
         nodes = (await command(raftkit, "status", at=cluster.address("n1")))["nodes"]
         assert [node["id"] for node in nodes if node["settings"]["max_leases"] == "7"] == ["n3"]
         findings = (await command(raftkit, "doctor", at=cluster.address("n1")))["findings"]
-        (found,) = [str(each) for each in findings if "cluster" in each.values()]
+        (found,) = [str(each) for each in findings if "cluster" in each.values() and "round trip" not in str(each)]
         assert "max_leases differs" in found
         assert "on n1 n2, 7 on n3" in found
 

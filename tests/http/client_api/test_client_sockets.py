@@ -26,9 +26,9 @@ def posted(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     paths: list[str] = []
     read_body = guard.read_body
 
-    def noting(request: Any, limit_bytes: int) -> Any:
+    def noting(request: Any, *more: Any) -> Any:
         paths.append(request.path)
-        return read_body(request, limit_bytes)
+        return read_body(request, *more)
 
     monkeypatch.setattr(guard, "read_body", noting)
     return paths

@@ -101,6 +101,7 @@ ROWS: dict[str, list[Row]] = {
     **{f"GET /v1/{path}": [Row("monitor", SAME)] for path in ("groups", "members", "leader", "autopilot")},
     "GET /v1/status": [Row("monitor", SAME), Row("monitor", DENIED, path=lambda it, my: "/v1/status?digest=1")],
     "GET /v1/cluster": [Row("monitor", FILTERED)],
+    "GET /v1/links": [Row("monitor", DENIED)],
     "GET /v1/events": [Row("monitor", DENIED)],
     "GET /metrics": [Row("monitor", DENIED)],
     "POST /v1/snapshot": [Row("backup", DENIED, {})],

@@ -3,7 +3,6 @@
 import importlib
 import re
 import sys
-import textwrap
 from pathlib import Path
 
 import pytest
@@ -26,15 +25,6 @@ DOCS = Path(__file__).resolve().parents[3] / "docs"
 def test_the_page_has_a_row_for_each_clause(page, interface):
     rows = re.findall(r"^\| ([A-Z]\d+) \|", (DOCS / f"plugins/{page}.md").read_text(), re.MULTILINE)
     assert rows == list(clauses_of(interface))
-
-
-@pytest.mark.parametrize(
-    ("page", "example", "indent"),
-    [("log-storage", "shelf/src/raftkit_shelf/plugin.py", ""), ("durable-state-machine", "depot.py", "    ")],
-)
-def test_the_excerpt_is_a_part_of_its_example(page, example, indent):
-    excerpt = re.search(r"^```py\n(.*?)^```$", (DOCS / f"plugins/{page}.md").read_text(), re.DOTALL | re.MULTILINE)[1]
-    assert textwrap.indent(excerpt, indent) in (DOCS / "examples" / example).read_text()
 
 
 @pytest.mark.slow

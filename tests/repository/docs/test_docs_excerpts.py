@@ -28,6 +28,12 @@ def test_a_plugin_page_opens_with_code_from_its_plugin(page):
         assert " ".join(block.split()) in " ".join(source.split())
 
 
+def test_the_options_of_the_storage_are_those_of_its_example():
+    section = (DOCS / "plugins/log-storage.md").read_text().partition("## Add a URL option")[2]
+    excerpt = re.search(r"(?ms)^```py\n(.*?)^```", section)[1]
+    assert excerpt in (DOCS / "examples/shelf/src/raftkit_shelf/plugin.py").read_text()
+
+
 @pytest.mark.parametrize("kind", [Raft, SyncRaft, Client, SyncClient])
 def test_every_public_member_has_a_docstring(kind):
     assert not [name for name in dir(kind) if name[0] != "_" and not inspect.getdoc(getattr(kind, name))]

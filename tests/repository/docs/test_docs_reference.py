@@ -80,7 +80,9 @@ def test_the_python_api_shows_how_to_use_a_name(page: str, name: str, text: str)
 
 def test_an_inherited_method_is_described_once_and_named_by_the_subclass() -> None:
     assert "#### WriteCalls.kv_delete\n" in _section("applications", "WriteCalls")
-    for name in ("Raft", "Client"):
+    for name in ("Raft", "Client"):  # these show all their members, by task
+        assert re.search(rf"\*\*Keys:.*\(#{name.lower()}kv_delete\)", _section("applications", name))
+    for name in ("Session", "HttpSession"):
         (line,) = re.findall(r"^.*(?:\.kv_delete$|`kv_delete`)", _section("applications", name), re.M)
         assert line.startswith("**From [`WriteCalls`](#writecalls):**")
 

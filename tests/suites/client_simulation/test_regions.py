@@ -95,6 +95,7 @@ def far(tmp_path):
                 assert await spawn("n1", world.rafts["n1"].admin.transfer_leader("n1")) == "n1"
                 return await main(world)
             finally:
+                world.network.cuts.clear()  # a real kernel would give up on unsent data; this one never does
                 await asyncio.gather(*map(world.stop, list(world.rafts)))
                 await asyncio.sleep(40)  # TLS connections take a round trip to close, or a timeout
 

@@ -261,7 +261,7 @@ def validating_again(target, correction, corrected=paths.Target.corrected):
 
 
 PLANTED = {
-    "defaults stay in the class": (Shape, "_as_committed", lambda shape, value: value),
+    "defaults stay in the class": (Shape, "_fill_stored", property(lambda shape: None)),
     "exports ignore the layout": (ExportRows, "_use_layout", lambda rows, layout: None),
     "the feed ignores the layout": (EffectRows, "_use_layout", lambda rows, layout: None),
     "paths lose their type": (Place, "inner", lambda place: Place()),

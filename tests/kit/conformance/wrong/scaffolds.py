@@ -109,7 +109,7 @@ STORAGE = {
         "l9_a_missing_entry", "                    self._check(record.batch)\n", "                    pass\n"
     ),
     "a short write is taken for a whole one": found_by(
-        "l2_a_write_that_the_system", "while written < len(data):", "if data:"
+        "l2_a_write_that_the_system", "write_at(descriptor, data", "os.pwrite(descriptor, data"
     ),
     "a failed sync is ignored": found_by(
         "l7_a_failed_sync",
