@@ -137,7 +137,7 @@ async def test_a_sync_client_may_be_closed_while_another_thread_begins_a_call(
 
         monkeypatch.setattr(LoopThread, "call_soon", interrupted)
         try:
-            client.kv_get("k")
+            client.kv_list()  # unlike kv_get, it always needs the event loop
         except RaftError as error:
             told.append(error.code)
         monkeypatch.setattr(LoopThread, "call_soon", submit)

@@ -106,6 +106,7 @@ async def get_leader(call: Call) -> web.Response:
 
 @route("GET", "/v1/links", "monitor", "Measure the round trips between all voters", answers={"links": LinksAnswer})
 async def get_links(call: Call) -> web.Response:
+    rights.require_unrestricted(call, "the links between the nodes")
     return success(call.request, "links", LinksAnswer(links=await links_of(call.raft, call.remaining)))
 
 

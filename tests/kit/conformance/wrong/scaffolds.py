@@ -176,8 +176,10 @@ STORAGE = {
     "a rewrite keeps one page of entries": found_by(
         "l2_a_long_log", "list(self._entries), self._c", "self._entries[:10_000], self._c"
     ),
-    "a rewrite releases the lock": found_by(REMOVED, "os.close(old)", "os.close(old)\n        self._lock.release()"),
-    "a rewrite leaves the old file open": found_by(REMOVED, "        os.close(old)\n", ""),
+    "a rewrite releases the lock": found_by(
+        REMOVED, "os.close(new)", "os.close(new)\n            self._lock.release()"
+    ),
+    "a rewrite leaves the old file open": found_by(REMOVED, "self._close_file()  # Windows", "#"),
     "a rewrite of an empty log forgets the purged id": found_by(
         REMOVED, "None, self._last_purged, list(", "None, self._last_purged if self._entries else None, list("
     ),
@@ -256,10 +258,10 @@ STORAGE = {
     ),
     "the store is closed during a rewrite": found_by(
         "l8_entries_that_stay",
-        "        descriptor = os.open(scratch,",
-        "        old, self._descriptor = self._descriptor, None\n        descriptor = os.open(scratch,",
-        'self._check_open("write"), descriptor, 0',
-        "old, descriptor, 0",
+        "        new = open_file(",
+        "        self._is_open = False\n        new = open_file(",
+        "os.O_RDWR), len(data)",
+        "os.O_RDWR), len(data)\n        self._is_open = True",
     ),
     "zeros count as the end of the file": found_by(
         "l9_a_changed_byte",
