@@ -415,8 +415,9 @@ def rejoin_hint(node_id: str = "ID") -> str:
     only if a majority of the other nodes has the data, because otherwise that could create a second cluster."""
     return (
         f"keep the files; if a majority of the others has the data, start {node_id} with an empty store:"
-        f" raftkit node rejoin, and without autopilot then raftkit member rejoin {node_id}; if not,"
-        " use a node with sound data: raftkit recover; if there is none, use a backup, or a newer"
+        f" raftkit node rejoin, and without autopilot then raftkit member rejoin {node_id}; start nodes that are"
+        " only down; if the majority is gone for good,"
+        " use a node with intact data: raftkit recover; if there is none, use a backup, or a newer"
         " snapshots/current.snapshot if a node has one: raftkit snapshot restore"
     )
 

@@ -33,7 +33,6 @@ USUAL_WORDS = {
 
 EXCEPTIONS = (
     "(nodes that half work)",  # messages of earlier releases quote this heading
-    "use a node with sound data",  # part of a parsed message
     "| sound | In a few",  # the glossary explains that message
     "this is no command of",  # a session may store this error, so all releases must agree on its text
 )
