@@ -21,6 +21,7 @@ from raftkit_core.testing.virtual_time import OWNER
 from raftkit_core.types.security import Security
 from raftkit_http import Client
 from raftkit_http.client import links
+from raftkit_http.client.transport import DataPath
 from suites.client_simulation.cluster import spawn
 
 pytestmark = pytest.mark.slow
@@ -271,3 +272,29 @@ def test_a_download_that_stops_is_given_up_after_its_share(far, call):
             return await world.timed(getattr(client, call)("large"))
 
     assert 2.3 < far(main, 0) < 3
+
+
+@pytest.mark.parametrize("fault", ["none", "reset", "silence"])
+@pytest.mark.parametrize("round_trip", [0.02, 0.4])
+def test_a_write_whose_retries_are_armed_late_ends_as_if_they_were_armed_at_once(far, round_trip, fault, monkeypatch):
+    async def write(world):
+        async with world.client("app", *NODES, retry_writes=True) as client:
+            before = [await client.kv_put("key", b"") for _ in range(10)][-1].revision
+            await asyncio.sleep(1)
+            writing = spawn("app", world.timed(client.kv_cas("key", b"", b"once")))
+            await asyncio.sleep(0.9 * round_trip)
+            for each in world.network.connections_of("app") if fault != "none" else ():
+                each.reset() if fault == "reset" else each.drop()
+            seconds = await writing
+            for each in world.network.connections_of("app"):
+                each.reset()
+            assert (await client.kv_get("key")).revision == before + 1
+            return seconds
+
+    async def main(world):
+        world.network.separate(["app"], NODES, round_trip)
+        late = await write(world)
+        monkeypatch.setattr(DataPath, "ready_for", lambda *_: None)
+        assert late == pytest.approx(await write(world), abs=0.11)
+
+    far(main, 0)
