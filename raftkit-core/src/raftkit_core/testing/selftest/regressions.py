@@ -48,6 +48,7 @@ REGRESSIONS = (
     Regression(
         "runtime", 40000241, "a hanging leader left a repaired node on record as wrong", "soundness", seconds=10.0
     ),
+    Regression("runtime", 520616825, "a keep-alive at a copy of the leader counted as heard", "stores", seconds=30.0),
     Regression("runtime", 26127164, "a machine that defers its syncs depended on its snapshot", "damage", seconds=30.0),
     Regression("runtime", 760889195, "a check of the quorum saw a lost log, and did not act", "damage", seconds=30.0),
 )

@@ -101,7 +101,8 @@ class SimSession(ClientSession):
         deadline = loop.time() + timeout
         was_evicted = self.id in self._sim.oracle.sessions.evicted
         raft = self._node()
-        if self.is_counted_on and raft.id == self._sim.leader_now():
+        # A copy of the leader has its id too, but passes nothing on.
+        if self.is_counted_on and raft.id == self._sim.leader_now() and raft is self._sim.raft(raft.id):
             lasts = self.ttl * (1 - self._sim.config.max_clock_drift)
             self._sim.oracle.sessions.heard(self.id, Inside(raft).engine.vote.leader_id, loop.time() + lasts)
         await raft.call(KeepSession(self.ref), timeout=timeout)
