@@ -107,7 +107,9 @@ class EffectEntries:
     def _in_session(
         self, log_id: LogId, entry: Envelope, check: int, refusal: RaftError | None
     ) -> Remembered | RaftError | None:
-        sessions, session, serial = self._system.sessions, entry.session, entry.serial
+        sessions = self._system.sessions
+        session = entry.session
+        serial = entry.serial
         floor = entry.acknowledged_floor
         seen = sessions.admit(log_id, session, serial, floor, check, self._encode_result, log_id.index, refusal)
         if type(seen) is SerialReused and (known := sessions.remembered(session, serial)) is not None:
