@@ -15,7 +15,7 @@ from simulated_machine import simulated_machine
 from raftkit_cli.remote.cluster_status import collect_status
 from raftkit_cli.remote.doctor import examine_links
 from raftkit_core import Config, Node, open_raft
-from raftkit_core.errors import RaftError
+from raftkit_core.errors import LeaseNotFound, RaftError
 from raftkit_core.testing.simulation.sim_disk import SimDisk, SimLogStorage, SimSnapshotStorage
 from raftkit_core.testing.virtual_time import OWNER
 from raftkit_core.types.security import Security
@@ -296,5 +296,19 @@ def test_a_write_whose_retries_are_armed_late_ends_as_if_they_were_armed_at_once
         late = await write(world)
         monkeypatch.setattr(DataPath, "ready_for", lambda *_: None)
         assert late == pytest.approx(await write(world), abs=0.11)
+
+    far(main, 0)
+
+
+def test_a_refusal_on_a_new_connection_ends_the_wait_on_a_dead_one(far):
+    async def main(world):
+        async with world.client("app", "n1", discover=False) as client:
+            lease = await client.lease_grant(1)
+            await client.lease_keep_alive(lease)
+            for each in world.network.connections_of("app"):
+                each.drop()
+                world.loop.call_later(10, each.reset)
+            with pytest.raises(LeaseNotFound):
+                await client.lease_keep_alive(lease)
 
     far(main, 0)

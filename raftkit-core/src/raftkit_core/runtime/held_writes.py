@@ -21,6 +21,7 @@ from raftkit_core.runtime.backlog import Backlog
 from raftkit_core.runtime.inbox import MAX_JOINED, MAX_QUEUED, ClientWrite, refuse
 from raftkit_core.runtime.overload import QueueCounts, caller_has_left, longest_wait
 from raftkit_core.runtime.pending import DEADLINE_SWEEP_SECONDS
+from raftkit_core.sessions.retry import shows_overload
 from raftkit_core.types.condition import WriteCondition
 from raftkit_core.types.entry import Envelope
 
@@ -202,7 +203,7 @@ class HeldWrites:
         for future in futures:
             if not future.done():
                 future.set_exception(error := make_error())
-                if isinstance(error, Overloaded):
+                if shows_overload(error):
                     self._counts.refused += 1
                     self._backlog.note_refusal(now)
 

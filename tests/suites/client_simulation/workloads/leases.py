@@ -30,6 +30,7 @@ async def abandon_leases(user):
     while True:
         if (lease := await _grant(user, ttl=user.random.choice([2, 3, 5]))) is None:
             continue
+        lease.returned = lease.called  # it is never renewed steadily, even if the run ends before it expires
         for grant in grants[-2:]:
             await user.call("keep_alive", user.client.lease_keep_alive(grant.result.id), uses=grant)
         for _ in range(user.random.randrange(3)):
