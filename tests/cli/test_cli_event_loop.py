@@ -57,7 +57,7 @@ def test_nothing_needs_uvloop_unless_it_is_asked_for_by_name() -> None:
     assert loop_factory("asyncio") is None
     with pytest.raises(ConfigError, match="not installed") as caught:
         loop_factory("uvloop")
-    assert caught.value.hint == INSTALL
+    assert caught.value.hint == f"for the environment {sys.prefix}: {INSTALL}"
 
 
 @pytest.mark.usefixtures("installed")
