@@ -1,6 +1,7 @@
 """What an ordinary program does with raftkit: first with nodes of its own, then as a client of another process."""
 
 import asyncio
+import sys
 import threading
 import time
 from contextlib import AsyncExitStack
@@ -48,8 +49,9 @@ class Shop(Replicated, run_on="leader"):
 
     @query
     def report(self, buyer: str) -> int:
-        """Scans until it is moved to a thread."""
-        while threading.current_thread().name != "raftkit-query":
+        """Scans until it is moved to a thread, which happens only under the GIL."""
+        has_gil = getattr(sys, "_is_gil_enabled", lambda: True)()
+        while has_gil and threading.current_thread().name != "raftkit-query":
             time.sleep(0.001)
             len(self.orders)
         found = sum(order.buyer == buyer for order in self.orders.values())
