@@ -25,6 +25,7 @@ from raftkit_core.types.operations import KeepLease
 def _(patch: Patch) -> None:
     """A keep-alive is confirmed, but the lease keeps its deadline."""
     patch.set(LeaseTimers, "renew", lambda self, lease_id, now: None)
+    patch.set(LeaseTimers, "spare", lambda self, lease_id, now: None)
 
 
 @mutant("keep-alive-at-a-deposed-leader", "safety", "runtime", profile="leases")
