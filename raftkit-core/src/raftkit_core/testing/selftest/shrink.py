@@ -253,7 +253,7 @@ def _side_by_side(fails: Callable[[Any], bool], scenarios: list[Any]) -> list[bo
 def _fork(fails: Callable[[Any], bool], scenario: Any) -> tuple[int, int]:
     """Run ``fails(scenario)`` in a child process. Returns its id and a pipe that yields 1 (fails) or 0 (passes)."""
     if sys.platform == "win32":
-        raise NotImplementedError
+        raise NotImplementedError("Windows cannot fork")  # for the type check: the caller never gets here
     reader, writer = os.pipe()
     process = os.fork()
     if process:
