@@ -103,6 +103,7 @@ async def test_a_cluster_is_upgraded_node_by_node_and_then_uses_leases(
 
             # The node that misses these writes gets the lease in a snapshot.
             cluster.kill("n1")
+            assert await client.kv_get("old")  # unlike a write, a read is repeated if the client was still using n1
             for number in range(250):
                 await client.kv_put(f"more/{number % 5}", b"", lease=lease.id)
             cluster.start("n1")
