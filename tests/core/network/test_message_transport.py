@@ -16,9 +16,12 @@ from raftkit_core.errors import (
     ConfigError,
     NetworkError,
     RaftError,
+    RPCError,
     UnknownOption,
     Unreachable,
 )
+from raftkit_core.network.messages.accepting import INSTALL_KEEPALIVE_SECONDS
+from raftkit_core.network.messages.connection import ErrorTranslator, QueuedConnection
 from raftkit_core.plugins.transport import MessageConnection, MessageTransport
 from raftkit_core.testing.conformance.network_case import BEAT, announced, append
 from raftkit_core.testing.recording_service import BytesSource, RecordingService
@@ -158,6 +161,33 @@ async def test_a_marker_for_the_end_is_named_and_not_read_for_ever(monkeypatch, 
         with pytest.raises(Unreachable, match="must return bytes or raise EOFError, but gave NoneType"):
             await announce(caller)
     assert "library_errors" not in caplog.text
+
+
+async def test_endless_empty_messages_do_not_block_the_event_loop(monkeypatch, caplog):
+    class Ended(End):
+        reads = 0
+
+        async def receive(self, max_bytes):
+            self.reads += 1
+            assert self.reads < 100_000
+            return b""
+
+    monkeypatch.setattr(Queues, "dial", lambda self, address: asyncio.sleep(0, Ended(None, asyncio.Queue(), "n2")))
+    async with pair() as (caller, _):
+        with pytest.raises(RPCError):
+            await caller.peer.heartbeat(BEAT, SECONDS)
+    assert "Ended.receive keeps giving empty messages" in caplog.text
+
+
+@pytest.mark.virtual_time
+async def test_the_keepalives_of_a_long_installation_may_arrive_in_bursts():
+    incoming = asyncio.Queue()
+    connection = QueuedConnection(End(incoming, None, None), ErrorTranslator("Queues", ()), "n2")
+    for _ in range(10):
+        await asyncio.sleep(600 * INSTALL_KEEPALIVE_SECONDS)
+        for _ in range(600):
+            incoming.put_nowait(b"")
+            assert await connection.receive(1) == b""
 
 
 async def test_a_dial_that_gives_no_connection_is_named(monkeypatch, caplog):

@@ -180,3 +180,4 @@ def test_a_mistake_fails_its_case(kind, name, kit_of):
     failures = [result.text for result in results if result.outcome == "failed"]
     print(*failures, sep="\n")
     assert failures, summary(results)
+    assert "pytest-timeout" not in str(failures), "the kit has hung"

@@ -8,6 +8,7 @@ import logging
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Awaitable, Callable
+from math import inf
 
 from raftkit_core.errors import BrokenPlugin, NetworkError, RaftError
 from raftkit_core.util.timeouts import bounded
@@ -15,6 +16,8 @@ from raftkit_core.util.timeouts import bounded
 log = logging.getLogger("raftkit_core.network.messages")
 
 CONNECTION_CLOSE_SECONDS = 2.0
+EMPTY_BURST_MAX = 1000
+"""So many empty messages may arrive at once. A peer sends at most one a second, while it installs a snapshot."""
 
 
 class MessageConnection(ABC):
@@ -81,6 +84,8 @@ class QueuedConnection:
         self._name = name
         self._queue: deque[bytes] = deque()
         self._sending: asyncio.Task[None] | None = None
+        self._empty_due = -inf
+        """When the last empty message was due, at one a second."""
         self.failure: NetworkError | None = None
 
     def send(self, message: bytes) -> None:
@@ -144,11 +149,21 @@ class QueuedConnection:
                 raise BrokenPlugin(
                     f"{name}.receive must return bytes or raise EOFError, but gave {type(message).__name__}"
                 )
+            if not message:
+                self._count_empty()
             if len(message) > max_bytes:
                 raise EOFError(f"a message has {len(message)} bytes, the limit is {max_bytes}")
         except Exception as error:
             raise self._broken(error) from error
         return bytes(message)
+
+    def _count_empty(self) -> None:
+        """A socket gives empty reads for ever after its end, without yielding to the event loop."""
+        now = asyncio.get_running_loop().time()
+        self._empty_due = max(self._empty_due + 1, now)
+        if self._empty_due > now + EMPTY_BURST_MAX:
+            name = type(self._connection).__name__
+            raise BrokenPlugin(f"{name}.receive keeps giving empty messages; at the end it must raise EOFError")
 
     def stop_sending(self) -> None:
         """Drop what is queued, and all later messages."""
