@@ -60,6 +60,8 @@ def other_process(url: str | None, folder: Path, hash_seed: int = 1) -> Iterator
     if sys.platform == "win32" or not hasattr(os, "fork"):
         not_shown("what happens in a second process, or at a kill, because this system cannot fork")
     command = [sys.executable, "-m", __name__, url, str(folder)]
+    if os.environ.get("PYTHONHASHSEED") == str(hash_seed):  # the two processes must hash differently
+        hash_seed += 1
     env = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path), "PYTHONHASHSEED": str(hash_seed)}
     env["TZ"] = "FAR-23:59"  # the local date is another one, even for code in C
     with (
