@@ -153,7 +153,7 @@ class SqlMachine(RaftStateMachine):
                     db.execute("BEGIN IMMEDIATE")
                     for earlier, result in zip(batch.entries, results, strict=False):
                         if not isinstance(result, CommandRejected):
-                            self._execute(db, earlier)
+                            self._repeat(earlier)
             self._save_position(db, batch.last_log_id, batch.membership, batch.seal(results))
         return results
 
@@ -170,6 +170,11 @@ class SqlMachine(RaftStateMachine):
         finally:
             if db.in_transaction:
                 db.execute("RELEASE command")
+
+    def _repeat(self, entry: AppliedEntry) -> None:
+        self._rules.time_ms = entry.time_ms
+        for statement in entry.command.statements:
+            self._rules.run_unchecked(statement)
 
     def _save_position(
         self,

@@ -8,7 +8,8 @@ A command is refused if it uses:
   instead, or use ``cluster_time_ms()`` and ``RETURNING``. Queries may use all functions.
 - ``BEGIN``, ``COMMIT``, ``SAVEPOINT``, ``ATTACH``, ``PRAGMA``, ``ANALYZE``, temporary or virtual tables, or the state
   machine's own tables.
-- ``OR ROLLBACK`` or ``RAISE(ROLLBACK)`` to undo the whole batch. The batch's earlier commands then run again.
+- ``OR ROLLBACK`` or ``RAISE(ROLLBACK)`` to undo the whole batch. The batch's earlier commands then run again each
+  time, so prefer ``ABORT``.
 - the largest rowid or ``AUTOINCREMENT``, because SQLite goes on with random rowids, or reports a full disk.
 - recursion. Commands have no timeout, which would end them on some nodes only, so a slow one delays all writes.
 
@@ -78,6 +79,13 @@ class Rules:
 
     def run(self, statement: Statement) -> Outcome:
         """Raises: CommandRejected if the statement is at fault; sqlite3.Error if the disk is."""
+        outcome = self.run_unchecked(statement)
+        if self._is_replicated:
+            _check_rowids(self._db)
+        return outcome
+
+    def run_unchecked(self, statement: Statement) -> Outcome:
+        """Leaves out the costly check of rowids, which a repeated statement has already passed."""
         self._first = self._reason = None
         changes = self._db.total_changes
         self._db.set_authorizer(self._authorize)
@@ -93,8 +101,6 @@ class Rules:
         finally:
             self._db.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, limit)
             self._db.set_authorizer(None)
-        if self._is_replicated:
-            _check_rowids(self._db)
         return Outcome(rows, self._db.total_changes - changes)
 
     def _forbidden(self, name: str) -> Callable[..., None]:

@@ -64,6 +64,7 @@ def test_some_quick_cases_of_the_kit_pass(example):
 
 
 @pytest.mark.process
+@pytest.mark.timeout(600)  # each case has a limit of its own
 def test_the_whole_kit_passes(example):
     check_kit(lambda name: True)
 
