@@ -7,6 +7,7 @@ import sys
 import urllib.request
 
 import pytest
+from waiting import until
 
 from raftkit_cli.node import streams
 from raftkit_cli.node.streams import DroppingWriter
@@ -79,7 +80,7 @@ def test_a_node_serves_counts_and_stops_while_its_output_is_not_read(raftkit, fl
         subprocess.Popen([sys.executable, "-c", program, *words, *flags], stdout=sink, stderr=sink) as node,
     ):
         try:
-            assert any(raftkit("kv", "put", "key", "value", endpoint=url).exit_code == 0 for _ in range(200))
+            until(lambda: raftkit("kv", "put", "key", "value", endpoint=url).exit_code == 0, "the node serves")
             with urllib.request.urlopen(f"{url}/metrics", timeout=30) as response:
                 assert re.search(rb"^raftkit_log_lines_dropped_total [1-9]", response.read(), re.MULTILINE)
             node.terminate()

@@ -15,6 +15,7 @@ import aiohttp
 import pytest
 from node_processes import Nodes, cluster
 
+from raftkit_core.errors import LeaseNotFound
 from raftkit_core.testing.ports import free_ports
 from raftkit_http import Client
 
@@ -103,6 +104,8 @@ async def test_rules_and_dashboard_use_served_metrics_and_a_lost_quorum_fires_an
         await api.wait_for("sum(raftkit_has_leader)", 3)
         for number in range(30):
             await client.kv_put("k", str(number).encode())
+            with pytest.raises(LeaseNotFound):  # for the panel of failed calls
+                await client.kv_put("k", b"", lease=404)
             await asyncio.sleep(0.1)
         for panel in dashboard["panels"]:
             for target in panel["targets"]:
