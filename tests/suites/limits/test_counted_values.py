@@ -54,6 +54,13 @@ def test_both_formats_accept_exactly_what_the_settings_allow(inner, indent):
             check(Config(max_request_objects=objects - 1))
 
 
+def test_numbers_with_thousands_of_digits_count_as_many_values():
+    for document in ([10**3999] * 124, [10**998] * 1000, [str(10**3999)] * 1000):
+        assert decode_json(json.dumps(document).encode(), list) == document
+    with pytest.raises(RequestTooLarge, match="max_request_values"):
+        decode_json(json.dumps([10**4000 - 1] * 125).encode(), list)
+
+
 async def responses(url, frames):
     async with websocket(url) as connection:
         for number, frame in enumerate(frames):

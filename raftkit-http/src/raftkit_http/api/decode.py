@@ -32,6 +32,11 @@ MAX_PARAMETERS = 32
 
 DEFAULT_CONFIG = Config()
 
+LONG_NUMBER_DIGITS = 1000
+LONG_NUMBER_VALUES = 100
+"""So many digits of one number count as so many further values, because Python converts them in quadratic time."""
+_DIGITS_TO_ZEROS = bytes.maketrans(b"123456789", b"000000000")
+
 BODY_SECONDS = 20.0
 """Deadline for the whole body, because a slow sender occupies memory."""
 
@@ -141,9 +146,10 @@ def _count_values(body: bytes, most: int) -> tuple[int, int]:
     parts = plain.split(b'"', 4 * most + 1)
     if len(parts) > 4 * most + 1:  # a value has at most four quotation marks, with those of its name
         return most + 1, 0
-    outside = b"0".join(parts[::2]).translate(None, b" \t\r\n")
+    outside = b"0".join(parts[::2]).translate(_DIGITS_TO_ZEROS, b" \t\r\n")
     objects = outside.count(b"[") + outside.count(b"{")
-    return 1 + outside.count(b",") + objects - outside.count(b"[]") - outside.count(b"{}"), objects
+    values = 1 + outside.count(b",") + objects - outside.count(b"[]") - outside.count(b"{}")
+    return values + LONG_NUMBER_VALUES * outside.count(b"0" * LONG_NUMBER_DIGITS), objects
 
 
 def _unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
