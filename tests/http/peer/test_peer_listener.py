@@ -300,6 +300,33 @@ async def test_a_connection_with_an_unfinished_handshake_is_closed(
         await server.close()
 
 
+@pytest.mark.slow
+@pytest.mark.real_io
+async def test_a_tls_connection_that_was_closed_twice_disturbs_neither_the_sweep_nor_a_stop(monkeypatch, authority):
+    """That happens for a moment if both ends close at once, as after a balancer's health check."""
+    monkeypatch.setattr(listener_module, "SWEEP_INTERVAL", 0.01)
+
+    async def close_before_aiohttp(request):
+        request.transport.close()
+        return web.Response()
+
+    def check_health():
+        sock = socket.create_connection(("127.0.0.1", server.port), timeout=AMPLE)
+        sock = ssl.create_default_context(cafile=authority.ca_file).wrap_socket(sock, server_hostname="127.0.0.1")
+        sock.sendall(b"GET / HTTP/1.0\r\n\r\n")
+        assert sock.recv(1) == b""
+        return sock
+
+    server = HttpServer(Address("127.0.0.1", 0, "https"), TlsContexts(authority.node("n1")).server(ssl.CERT_NONE))
+    server.add_routes([web.get("/", close_before_aiohttp)])
+    await server.start()
+    with await asyncio.to_thread(check_health):
+        await asyncio.sleep(0.05)
+        has_ended = [task.done() for task in server.listener._tasks]
+        await server.close()
+    assert has_ended == [False, False]
+
+
 @pytest.mark.real_io
 async def test_closing_runs_the_callbacks_once_and_is_idempotent() -> None:
     ended: list[str] = []

@@ -281,16 +281,28 @@ def _ignore(_: object) -> None:
 def bytes_unsent(transport: asyncio.WriteTransport) -> int:
     """Bytes that were written and not sent. With TLS this includes the buffer of the underlying transport, which
     asyncio does not count."""
+    if _is_detached(transport):
+        return 0
     size = transport.get_write_buffer_size()
     below: asyncio.WriteTransport | None = getattr(getattr(transport, "_ssl_protocol", None), "_transport", None)
     return size if below is None else size + below.get_write_buffer_size()
 
 
 def abort(transport: asyncio.WriteTransport) -> None:
-    """Close the transport at once. Skips a TLS transport that is already closed, because aborting it raises an error in
-    early releases of Python 3.11."""
-    if getattr(transport, "_ssl_protocol", transport) is not None:
+    """Close the transport at once."""
+    if not _is_detached(transport):
         transport.abort()
+
+
+def resume_reading(transport: asyncio.ReadTransport) -> None:
+    if not _is_detached(transport):
+        transport.resume_reading()
+
+
+def _is_detached(transport: asyncio.BaseTransport) -> bool:
+    """Whether this is a TLS transport of asyncio that was closed twice, such as by both ends at once. Its methods then
+    raise AttributeError, even before its protocol learns that the connection is lost."""
+    return getattr(transport, "_ssl_protocol", transport) is None
 
 
 def _probe_idle_connections(sock: socket.socket) -> None:
