@@ -6,6 +6,7 @@ from waiting import eventually
 
 from raftkit_core import Config, SnapshotPolicy
 from raftkit_core.services import space
+from raftkit_core.types.log_id import index_of
 
 pytestmark = pytest.mark.slow
 
@@ -44,6 +45,8 @@ async def test_only_a_short_absence_costs_no_snapshot(machine, case, needs_snaps
             await leader.kv_put("other", bytes(50_000), timeout=30)
         await cluster.write(200)
         if case == "a requested purge":
+            # A purge ends at the last finished snapshot.
+            await eventually(lambda: leader.machine.durable or index_of(leader.metrics().value.snapshot) > last)
             leader.trigger().purge_log(last + 100)
         for raft in cluster.rafts.values():
             if needs_snapshot or raft is not leader:
