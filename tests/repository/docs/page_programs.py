@@ -72,13 +72,13 @@ def run_beside_a_node(program: str, folder: Path) -> None:
 def run_three(program: str, folder: Path) -> list[str]:
     """Run ``program`` three times, as nodes n1, n2 and n3. Each process prints a line when it serves, and runs until it
     is stopped. Return these lines."""
+    words, options = command(program, folder)
     running = []
     lines = []
     try:
         for node in ("n1", "n2", "n3"):
-            words, options = command(program, folder, node)
             with (folder / f"{node}.log").open("w") as log:
-                running.append(subprocess.Popen(words, stdout=subprocess.PIPE, stderr=log, **options))
+                running.append(subprocess.Popen([*words, node], stdout=subprocess.PIPE, stderr=log, **options))
         for node, process in zip(("n1", "n2", "n3"), running, strict=True):
             assert process.stdout is not None
             lines.append(process.stdout.readline())
