@@ -17,7 +17,8 @@ from raftkit_http import Client
 ORDERS = 2000
 SECONDS = 60
 """The timeout of each call."""
-QUICK = {"heartbeat_interval_ms": 20, "election_timeout_min_ms": 200, "election_timeout_max_ms": 220}
+QUICK = {"heartbeat_interval_ms": 20, "election_timeout_min_ms": 200}
+"""``election_timeout_max_ms`` keeps its default, because it also limits the time of a command."""
 
 observers = []
 """Functions that are called at several moments of the work."""
