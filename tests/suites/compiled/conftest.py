@@ -87,4 +87,5 @@ def native_python(folder: Path, native_wheel: Wheel) -> Path:
     run("uv", "venv", "-q", "--python", sys.executable, place)
     tools = [f"{name}=={version(name)}" for name in SAME_AS_HERE]
     run("uv", "pip", "install", "-q", "--python", python, native_wheel.path, *tools)
+    run("uv", "pip", "install", "-q", "--python", python, "--no-deps", ROOT / "raftkit-cli")  # for tests/conftest.py
     return python
