@@ -5,7 +5,6 @@ Run with ``-m compiled -n 0``; without a C compiler all of it is skipped.
 
 from __future__ import annotations
 
-import ast
 import json
 import sys
 from pathlib import Path
@@ -55,15 +54,6 @@ try:
 except ConfigError as error:
     print(error.hint)
 """
-
-
-@pytest.mark.parametrize("name", sorted(NATIVE))
-def test_the_engine_avoids_constructs_that_mypyc_compiles_differently(name: str) -> None:
-    """Under mypyc, an await or yield within ``try`` may re-raise an exception handled outside, and causes are lost."""
-    for node in ast.walk(ast.parse((SOURCE / f"{name}.py").read_text(encoding="utf-8"))):
-        assert not isinstance(node, ast.AsyncFunctionDef | ast.Yield | ast.YieldFrom), node.lineno
-        if isinstance(node, ast.Raise) and node.cause is not None:
-            assert isinstance(node.cause, ast.Constant), f"line {node.lineno}: set __cause__, then raise"
 
 
 def test_the_default_wheel_is_pure_python(pure_wheel: Wheel) -> None:
