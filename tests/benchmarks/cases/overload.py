@@ -25,6 +25,8 @@ LOADS = (0.5, 1, 2, 3)
 CLIENTS = 4
 CALLERS = 2048
 """Fewer would understate the capacity, because their batches are smaller."""
+CAPACITY_TIMEOUT = 60
+"""On a slow core, so many callers wait longer than the default timeout allows. The offered loads have the default."""
 SECONDS = 10
 """A load is offered for twice this time, and the second half counts."""
 UNIT = "% of the capacity acknowledged"
@@ -50,7 +52,7 @@ async def overload(pace: Pace) -> list[Row]:
     seconds = SECONDS if pace.warms_up else pace.seconds
     rows = []
     for who in SUBJECTS:
-        async with _cluster(who) as (call, pids):
+        async with _cluster(who, timeout=CAPACITY_TIMEOUT) as (call, pids):
             capacity = await closed_loop([call] * CALLERS, seconds, pids, warm_up_calls=2)
         rows.append(Row("capacity", who, "per second", [capacity]))
         for load in LOADS if pace.warms_up else LOADS[:1]:
@@ -61,7 +63,7 @@ async def overload(pace: Pace) -> list[Row]:
 
 
 @asynccontextmanager
-async def _cluster(who: str) -> AsyncIterator[tuple[Call, list[int]]]:
+async def _cluster(who: str, **options: float) -> AsyncIterator[tuple[Call, list[int]]]:
     start, call = SUBJECTS[who]
     cores = os.sched_getaffinity(0)
     numbers = itertools.count()
@@ -71,7 +73,7 @@ async def _cluster(who: str) -> AsyncIterator[tuple[Call, list[int]]]:
         servers = await stack.enter_async_context(start())
         os.sched_setaffinity(0, {max(cores)})
         url = await servers.leader()
-        clients = itertools.cycle([await stack.enter_async_context(Client([url])) for _ in range(CLIENTS)])
+        clients = itertools.cycle([await stack.enter_async_context(Client([url], **options)) for _ in range(CLIENTS)])
         gc.collect()
         gc.disable()  # with 100,000 waiting callers, its pauses would interrupt the load
         stack.callback(gc.enable)
