@@ -535,3 +535,22 @@ def test_a_write_has_failed_only_once_another_entry_is_committed_in_its_place(ac
     assert world.broken == []
     world.oracle.failed_for_certain("n1", "key", b"value")
     assert world.broken == broken
+
+
+@pytest.mark.parametrize("is_announced", [True, False], ids=["announced", "applied"])
+def test_an_entry_that_the_leader_purges_before_it_announces_the_commit_leaves_no_gap(is_announced: bool) -> None:
+    world = World()
+    body = KvCodec().encode_command(Put("key", b""))
+    of_no_open_session = entry(
+        1, 5, encode_envelope(Envelope(ENVELOPE_VERSION, KV_MACHINE, 2, 1, 0, body)), kind=NORMAL
+    )
+    for node in world.members:
+        world.write(node, ("entry", entry(1, 4)), ("entry", of_no_open_session))
+    world.write("n1", ("snapshot", (meta(log_id(1, 4)), b"")), ("purge", log_id(1, 4)))
+    if is_announced:
+        world.leads("n1", 1, commit=log_id(1, 5))
+        assert world.broken == []
+        assert world.oracle.sessions.reaches == {5: False}
+    world.oracle.applying("n1", 3, [of_no_open_session], {5: None})
+    assert list(world.oracle.committed) == [0, 1, 2, 3, 4, 5]
+    assert world.broken == ["S23"]

@@ -111,6 +111,7 @@ class DiskRules(CommitRules, DiskObserver):
         known = self.chain.get(at)
         if known is None:
             self.chain[at] = (prev, stamp)
+            self._appended[at] = entry
             self.levels.appended(disk.node_id, entry, self._last_membership(disk)[1])
         elif known != (prev, stamp):
             self.breach("S8", disk.node_id, f"{at} after {prev}, elsewhere after {known[0]}, or with another payload")

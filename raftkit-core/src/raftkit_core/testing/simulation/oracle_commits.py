@@ -70,6 +70,8 @@ class OracleRecords:
         """For each process, the last log ids of the candidates that have asked it for a vote or a pre-vote."""
         self.grants: dict[LeaderId, dict[NodeId, None]] = {}
         self.chain: dict[LogId, tuple[LogId | None, int]] = {}
+        self._appended: dict[LogId, Entry] = {}
+        """Every entry that a disk ever held. A leader may purge one before it announces the commit."""
         self.committed: dict[int, Entry] = {}
         self.committed_under: dict[int, LeaderId] = {}
         """For each index, the newest leader that can have committed it.
@@ -180,14 +182,8 @@ class CommitRules(OracleRecords):
             holders = self._holders(leader, commit)
             members = self._effective(leader)
             self.breach("S5", leader, f"commits {commit}, durable only at {holders} of {members.configs}")
-        for node in self._disks:
-            entry = self._disks[node].entry_at(commit.index)
-            if entry is not None and entry.log_id == commit:
-                for index in range(self.committed_index + 1, commit.index + 1):
-                    below = self._disks[node].entry_at(index)
-                    if below is not None:
-                        self._committed(leader, below)
-                return
+        if commit in self._appended:
+            self._committed(leader, self._appended[commit])
 
     def _holders(self, leader: NodeId, commit: LogId) -> list[NodeId]:
         """Return the members that have the entry ``commit`` on disk, or that have acknowledged it to ``leader``."""
@@ -283,16 +279,26 @@ class CommitRules(OracleRecords):
         return None if disk.snapshot is None else disk.snapshot[0].membership.membership
 
     def _committed(self, node: NodeId, entry: Entry) -> None:
-        """``node`` treats ``entry`` as committed. S6: no other entry was committed at its index."""
+        """``node`` treats ``entry`` and all before it as committed. S6: no other entry was committed at its index."""
         index = entry.log_id.index
         known = self.committed.get(index)
         if known is None:
-            self.committed[index] = entry
-            self.committed_under[index] = self._disks[node].held_vote.leader_id
+            for each in [*self._unrecorded_before(entry.log_id), entry]:
+                self.committed[each.index] = each
+                self.committed_under[each.index] = self._disks[node].held_vote.leader_id
             self.committed_index = max(self.committed_index, index)
             self.sessions.follow(self.committed)
         elif known is not entry and known != entry:
             self.breach("S6", node, f"commits {entry.log_id}, elsewhere {known.log_id} is committed")
+
+    def _unrecorded_before(self, log_id: LogId) -> list[Entry]:
+        """Return the entries between the last recorded commit and ``log_id``, in log order."""
+        entries = []
+        previous = self.chain[log_id][0] if log_id in self.chain else None
+        while previous in self._appended and previous.index not in self.committed:
+            entries.append(self._appended[previous])
+            previous = self.chain[previous][0]
+        return entries[::-1]
 
     def applying(self, node: NodeId, before: int, log: Sequence[Entry], results: Mapping[int, Any]) -> None:
         """Check ``log``, a batch of entries that the state machine of ``node`` has just applied.
