@@ -24,6 +24,7 @@ exclude_patterns = [  # pointers, which keep the paths that releases name
     for page in DOCS.rglob("*.md")
     if page.read_text().startswith("This page has moved to ")
 ]
+exclude_patterns += ["build", ".*"]  # Sphinx follows links, and the drive of Wine in build/tools leads to /
 LANGUAGES = {
     ".py": "python",
     ".toml": "toml",
