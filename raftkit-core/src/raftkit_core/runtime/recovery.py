@@ -231,7 +231,8 @@ async def count_applied(
 
 async def needs_snapshot(storage: RaftLogStorage, machine: RaftStateMachine) -> bool:
     """Whether a durable machine is outside of the log, so that only a snapshot can connect the two."""
-    log, applied = await storage.read_state(), (await machine.applied_state()).applied
+    log = await storage.read_state()
+    applied = (await machine.applied_state()).applied
     return not index_of(log.last_purged) <= index_of(applied) <= index_of(log.last_log_id)
 
 

@@ -94,7 +94,8 @@ class LeaseDating:
 
     def age_seconds(self, lease_id: int, now: float) -> float:
         """The last acknowledged grant or keep-alive is at least this old."""
-        stored, time_ms = self._stored, self._core.engine.cluster_time_ms(now) or 0
+        stored = self._stored
+        time_ms = self._core.engine.cluster_time_ms(now) or 0
         date_ms = stored.renewals.get(lease_id, stored.marks.get(self._mark_of(lease_id), time_ms))
         return max(time_ms - date_ms - _ROUNDING_MS, 0) / 1000
 

@@ -191,7 +191,8 @@ class SpaceMonitor:
 
     def _offer_spare_log(self) -> None:
         """Let the leader keep as much log for absent members as the state is large, in half of the disk's room."""
-        core, space = self._core, self.latest
+        core = self._core
+        space = self.latest
         size_bytes = 0
         if self._may_keep_log and space.spare_disk_bytes is not None and not space.is_disk_low:
             room_bytes = (space.spare_disk_bytes + core.engine.state.log_sizes.held) // 2
@@ -223,7 +224,8 @@ class SpaceMonitor:
     def _free_space(self) -> None:
         """Compact the data if that frees more than ``WORTH_SHARE`` of the disk, or if a write of the maximum size would
         be refused. Then shrink the storage's files."""
-        core, space = self._core, self.latest
+        core = self._core
+        space = self.latest
         outdated_bytes = 0 if space.state_bytes is None else max(self._snapshot_bytes - space.state_bytes, 0)
         is_worth_it = core.engine.state.log_sizes.held + outdated_bytes > (space.total_bytes or 0) * WORTH_SHARE
         is_full = (space.spare_disk_bytes or 0) < DISK_BYTES_PER_BYTE * core.config.max_entry_bytes

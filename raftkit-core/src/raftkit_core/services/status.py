@@ -288,7 +288,8 @@ class StatusService:
         return self._view.metrics(), self._core.engine.state.snapshot, self._core.worker.system.time_ms
 
     async def _take_digest(self) -> tuple[_Position, str | None]:
-        core, machine = self._core, self._core.worker.machine
+        core = self._core
+        machine = self._core.worker.machine
         async with self._member.digesting, pause_for_digest(machine) as done:
             position, taken = await core.worker.between_batches(
                 lambda: (self._read_position(), core.stalls.timed(machine, "digest", machine.digest_in_steps)),

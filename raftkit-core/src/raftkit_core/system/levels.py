@@ -347,7 +347,8 @@ class ClusterLevels:
 
     def newest_of_members(self) -> dict[NodeId, int]:
         """The newest level of the application's machine that this node knows, and each member that it has heard."""
-        name, members = self._machine.name, self._members()
+        name = self._machine.name
+        members = self._members()
         heard = {peer: said.get(name, OLDER).newest for peer, said in self._heard.items() if peer in members}
         return heard | {self._node_id: self._machine.newest}
 

@@ -288,7 +288,8 @@ class HttpClusterClient(WriteCalls, ReadCalls, KeyCalls, DataCalls, ClusterClien
 
     async def measure_links(self) -> list[PeerLink]:
         await self.status()  # it may be slow, so a node that answers gets all the time
-        only, outgoing = self._endpoints.last_answered, Outgoing(method="GET", path="/v1/links")
+        only = self._endpoints.last_answered
+        outgoing = Outgoing(method="GET", path="/v1/links")
         try:
             return (await self._call(outgoing, LinksAnswer, only=only)).links
         except NotFound:  # a node before 0.1.19

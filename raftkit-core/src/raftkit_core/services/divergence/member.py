@@ -191,7 +191,8 @@ class Member:
         return StateReport(index, outcome_hash, self._digest, received, self.vitals(), self._core.disk_speed.mean)
 
     async def _take_digest(self, index: int) -> None:
-        core, machine = self._core, self._core.worker.machine
+        core = self._core
+        machine = self._core.worker.machine
         began: float | None = None
         running: asyncio.Future[Any] | None = None
 

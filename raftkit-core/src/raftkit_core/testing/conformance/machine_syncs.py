@@ -94,7 +94,8 @@ class MachineSyncCases(MachineCrashCases):
     async def test_m13_a_sync_works_while_a_snapshot_is_being_read(self) -> None:
         """``PRAGMA wal_checkpoint`` does not; sync the ``-wal`` file instead."""
         await self._deferring_opener()
-        script, opener = await self._script(2), self.opener()
+        script = await self._script(2)
+        opener = self.opener()
         with self.power() as power:
             async with self.opened(opener) as machine:
                 sync = _deferred(machine)
@@ -107,7 +108,8 @@ class MachineSyncCases(MachineCrashCases):
     async def test_m13_a_crash_leaves_the_state_after_some_whole_batch(self) -> None:
         await self._deferring_opener()
         files = self._watched_files()
-        script, opener = await self._script(2), self.opener()
+        script = await self._script(2)
+        opener = self.opener()
         with files:
             crashes = CrashStates(files)
             async with self.opened(opener) as machine:
