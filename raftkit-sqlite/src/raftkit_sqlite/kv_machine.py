@@ -113,7 +113,7 @@ class SqliteKvStateMachine(KvMachineBase):
             if database is not None:
                 try:
                     if store is not None:
-                        await database.run(store.finish)
+                        await database.run_last(store.finish)
                 except sqlite3.Error:
                     pass  # the next open reads the write-ahead log
                 finally:
