@@ -182,7 +182,7 @@ class HighWaterMark:
     async def close(self) -> None:
         """Sync and close. Idempotent. Ignores a failed sync, since nothing more is written."""
         later, self._later = self._later, None
-        if later is not None:
+        if later is not None and not later.get_loop().is_closed():
             later.cancel()
             await asyncio.wait([later])
         if self._file < 0:

@@ -38,6 +38,7 @@ from raftkit_redis import codec, kv_scripts
 from raftkit_redis.kv_session import VIEWS_MAX, KvSession
 from raftkit_redis.kv_view import CurrentRows, StateChanged, TooManyReads, View
 from raftkit_redis.link import Argument
+from raftkit_redis.loop_lock import LoopLock
 from raftkit_redis.options import RedisOptions
 from raftkit_redis.reader import FencedReader
 from raftkit_redis.scripts import Script
@@ -70,7 +71,7 @@ class RedisKvStateMachine(KvMachineBase):
         self._reader: FencedReader | None = None
         self._guard = StoreGuard(options.location, subject=_SUBJECT)
         self._is_closed = False
-        self._lock = asyncio.Lock()
+        self._lock = LoopLock()
         self._applied = -1
         self._generation = 0
         self._generations = {0}
@@ -109,7 +110,7 @@ class RedisKvStateMachine(KvMachineBase):
             raise
 
     async def _open(self, connection: KvSession, context: AdapterContext) -> None:
-        async with self._lock:
+        async with self._lock():
             if await connection.open() is None:
                 identity = StoreIdentity(
                     node_id=context.node_id,
@@ -130,7 +131,7 @@ class RedisKvStateMachine(KvMachineBase):
         await uncancelled(self._close())
 
     async def _close(self) -> None:
-        async with self._lock:
+        async with self._lock():
             if self._connection is None or self._is_closed:
                 return
             self._is_closed = True
@@ -162,7 +163,7 @@ class RedisKvStateMachine(KvMachineBase):
         return uncancelled(self._apply(batch))
 
     async def _apply(self, batch: ApplyBatch) -> Sequence[Any]:
-        async with self._lock:
+        async with self._lock():
             connection = self._alive()
             await self._end_abandoned()
             self._loading = None
@@ -235,7 +236,7 @@ class RedisKvStateMachine(KvMachineBase):
 
     async def _read_view(self, read: Callable[[KvTable], Awaitable[T]], most_reads: float) -> tuple[T, int]:
         async with self._query_views:
-            async with self._lock:
+            async with self._lock():
                 view, applied = self.snapshot(), self._applied
             view.reads_left = most_reads
             try:
@@ -276,14 +277,14 @@ class RedisKvStateMachine(KvMachineBase):
 
     async def _begun(self) -> None:
         """Wait until the writes that have already begun are finished."""
-        async with self._lock:
+        async with self._lock():
             return
 
     async def _end_view(self, slot: int) -> None:
         await uncancelled(self._end_views([slot]))
 
     async def _end_views(self, slots: Sequence[int]) -> None:
-        async with self._lock:
+        async with self._lock():
             if not self._is_closed and self._guard.failure is None:
                 await self._forget(slots)
 
@@ -341,7 +342,7 @@ class RedisKvStateMachine(KvMachineBase):
             raise
 
     async def _begin_load(self) -> int:
-        async with self._lock:
+        async with self._lock():
             self._alive()
             generation = max(self._generations) + 1
             self._generations.add(generation)
@@ -352,14 +353,14 @@ class RedisKvStateMachine(KvMachineBase):
             return generation
 
     async def _load(self, generation: int, rows: Sequence[Argument]) -> None:
-        async with self._lock:
+        async with self._lock():
             self._require_loading(generation)
             await self._change(kv_scripts.LOAD, self._alive().names.cells(generation), rows)
 
     async def _switch(
         self, generation: int, meta: SnapshotMeta, records: Mapping[bytes, bytes], has_level_3: bool
     ) -> None:
-        async with self._lock:
+        async with self._lock():
             self._require_loading(generation)
             arguments: list[Argument] = [
                 codec.encode_log_id("applied", meta.last_log_id) if meta.last_log_id is not None else b"",
@@ -374,7 +375,7 @@ class RedisKvStateMachine(KvMachineBase):
             await self._tidy([])
 
     async def _abandon_load(self) -> None:
-        async with self._lock:
+        async with self._lock():
             self._loading = None
             if self._unused_generations() and self._guard.failure is None and not self._is_closed:
                 await self._tidy([])

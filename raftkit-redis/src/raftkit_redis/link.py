@@ -49,11 +49,12 @@ class RedisLink:
         self._options = options
         self._client_name = client_name
         self._connection: Any = None
+        self._loop: asyncio.AbstractEventLoop | None = None
 
     async def is_clean(self) -> bool:
-        """Whether the connection is open and has no unexpected data to read, such as an end of file."""
+        """Whether the connection is open in this event loop, and has nothing to read, such as an end of file."""
         connection = self._connection
-        if connection is None or not connection.is_connected:
+        if connection is None or not connection.is_connected or self._loop is not asyncio.get_running_loop():
             return False
         probe = getattr(connection, "can_read", None) or connection.can_read_destructive
         try:
@@ -95,6 +96,7 @@ class RedisLink:
         else:
             connection = Connection(**arguments)
         self._connection = connection
+        self._loop = asyncio.get_running_loop()
         try:
             async with asyncio.timeout(options.timeout_s):
                 await connection.connect()
@@ -110,7 +112,7 @@ class RedisLink:
             return
         try:
             await connection.disconnect(nowait=True)
-        except (driver.RedisError, OSError) as error:
+        except (driver.RedisError, OSError, RuntimeError) as error:  # the last if its event loop is closed
             logger.debug("closing the connection to %s: %s", self._options.location, error)
 
     async def call(self, *command: Argument) -> Any:

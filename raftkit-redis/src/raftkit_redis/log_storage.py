@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from typing import Any
 
 from raftkit_core.errors import StorageCorrupt, StorageError, StoreLostWrites, rejoin_hint
@@ -15,6 +14,7 @@ from raftkit_core.types.log_id import LogId, next_index
 from raftkit_redis import codec, scripts
 from raftkit_redis.high_water_mark import HighWaterMark, Record, witness_path
 from raftkit_redis.link import Argument
+from raftkit_redis.loop_lock import LoopLock
 from raftkit_redis.options import RedisOptions
 from raftkit_redis.reader import FencedReader
 from raftkit_redis.scripts import Script
@@ -42,7 +42,7 @@ class RedisLogStorage(RaftLogStorage):
         self._vote = b""
         self._purged = b""
         self._last = b""
-        self._lock = asyncio.Lock()
+        self._lock = LoopLock()
         self._reader: FencedReader | None = None
 
     def __repr__(self) -> str:
@@ -69,7 +69,7 @@ class RedisLogStorage(RaftLogStorage):
             raise
 
     async def _open(self, connection: FencedSession, context: AdapterContext) -> StoreIdentity | None:
-        async with self._lock:
+        async with self._lock():
             identity = await self._open_locked(connection)
             if not context.read_only:
                 await self._save_high_water_mark(sync=True)
@@ -88,7 +88,7 @@ class RedisLogStorage(RaftLogStorage):
         await uncancelled(self._close())
 
     async def _close(self) -> None:
-        async with self._lock:
+        async with self._lock():
             if self._connection is None:
                 return
             self._closed = True
@@ -107,7 +107,7 @@ class RedisLogStorage(RaftLogStorage):
         await uncancelled(self._save_identity(identity))
 
     async def _save_identity(self, identity: StoreIdentity) -> None:
-        async with self._lock:
+        async with self._lock():
             await self._commit(scripts.IDENTITY, [codec.encode_identity(identity)], subject="identity")
             self._store_id = identity.store_id
             await self._save_high_water_mark(sync=True)
@@ -116,7 +116,7 @@ class RedisLogStorage(RaftLogStorage):
         await uncancelled(self._write(batch))
 
     async def _write(self, batch: LogBatch) -> None:
-        async with self._lock:
+        async with self._lock():
             if batch.is_empty:
                 self._alive()
                 return

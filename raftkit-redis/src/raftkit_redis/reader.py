@@ -11,6 +11,7 @@ from redis import exceptions as driver
 from raftkit_core.errors import StorageError, StorageLocked
 from raftkit_redis.high_water_mark import lost_writes
 from raftkit_redis.link import Argument, RedisLink
+from raftkit_redis.loop_lock import LoopLock
 from raftkit_redis.options import RedisOptions
 from raftkit_redis.scripts import Script
 from raftkit_redis.session import RECONNECT_PAUSE_S, FencedSession, check_status
@@ -23,7 +24,7 @@ class FencedReader:
     def __init__(self, options: RedisOptions, client_name: str) -> None:
         self._options = options
         self._link = RedisLink(options, client_name)
-        self._lock = asyncio.Lock()
+        self._lock = LoopLock()
         self._is_closed = False
 
     async def ask(
@@ -66,7 +67,7 @@ class FencedReader:
         """Wait up to the timeout for a server that is away or loads its data. Raises: StorageError or a subclass."""
         now = asyncio.get_running_loop().time
         deadline = now() + self._options.timeout_s
-        async with self._lock:
+        async with self._lock():
             while not self._is_closed:
                 try:
                     if not await self._link.is_clean():
@@ -81,5 +82,5 @@ class FencedReader:
 
     async def close(self) -> None:
         self._is_closed = True
-        async with self._lock:
+        async with self._lock():
             await self._link.disconnect()
