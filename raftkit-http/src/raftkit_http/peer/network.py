@@ -346,6 +346,14 @@ class HttpNetworkFactory(RaftNetworkFactory):
     async def close(self) -> None:
         async with self._starting:  # a serve that is under way would listen after the close
             self._closed = True
+        if not self.server.is_loop_closed:
+            await self._end_tasks_and_connections()
+        if self.clients is not self.server:
+            await self.clients.close()
+        await self.server.close()
+        self.encoder.clear()
+
+    async def _end_tasks_and_connections(self) -> None:
         if self._refreshing is not None:
             self._refreshing.cancel()
         for network in list(self.networks):
@@ -361,10 +369,6 @@ class HttpNetworkFactory(RaftNetworkFactory):
         if session is not None:
             await session.close()
         await self._names.close()
-        if self.clients is not self.server:
-            await self.clients.close()
-        await self.server.close()
-        self.encoder.clear()
 
 
 def _etcd_routes() -> list[Route]:

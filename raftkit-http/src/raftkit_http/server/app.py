@@ -63,6 +63,11 @@ class HttpServer:
         return self._runner is not None
 
     @property
+    def is_loop_closed(self) -> bool:
+        """Whether the event loop was closed while the server ran. :meth:`close` then only closes the sockets."""
+        return self.listener is not None and self.listener.is_loop_closed
+
+    @property
     def port(self) -> int:
         """The port listened on; before ``start`` the configured one (0: the system chooses one)."""
         return self.listen.port if self._port is None else self._port
@@ -129,6 +134,9 @@ class HttpServer:
         if runner is None:
             return
         assert self.listener is not None, "it was started with the runner"
+        if self.is_loop_closed:
+            self.listener.close_without_loop()
+            return
         await self.listener.stop_accepting()
         for callback in self._on_close:
             await callback()

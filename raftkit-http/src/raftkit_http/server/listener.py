@@ -218,6 +218,11 @@ class Listener:
         return [str(sock.getsockname()[0]) for sock in self._sockets]
 
     @property
+    def is_loop_closed(self) -> bool:
+        """Whether the event loop was closed while this listened."""
+        return any(task.get_loop().is_closed() for task in self._tasks)
+
+    @property
     def connections(self) -> int:
         return len(self._slots)
 
@@ -270,7 +275,7 @@ class Listener:
         tasks, self._tasks = self._tasks, []
         try:
             for task in tasks:
-                task.cancel()  # fails if its event loop is closed
+                task.cancel()
             if tasks:
                 await asyncio.wait(tasks)
         finally:
@@ -308,6 +313,10 @@ class Listener:
     def close_in_child(self) -> None:
         """Close sockets that a forked child has inherited. Otherwise the port would stay in use after the parent has
         died, and the parent's clients would hang."""
+        self.close_without_loop()
+
+    def close_without_loop(self) -> None:
+        """Close all sockets. The event loop must never run again."""
         self._close_sockets()
         for accepted in self._slots.connections():
             accepted.socket.close()
