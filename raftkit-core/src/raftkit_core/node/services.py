@@ -60,7 +60,7 @@ from raftkit_core.sessions.client import WRITE_TIMEOUT
 from raftkit_core.types.log_id import index_of
 from raftkit_core.types.soundness import LOG
 from raftkit_core.util.collector import COLLECTOR
-from raftkit_core.util.loop_thread import release_threads
+from raftkit_core.util.loop_thread import join_threads, release_threads
 from raftkit_core.util.timeouts import CLOSE_SECONDS, bounded
 
 
@@ -269,10 +269,12 @@ async def release_node(parts: NodeParts, adapters: Adapters, services: Services)
     await _release_files(node, adapters)
 
 
-async def release_adapters(node_id: str, adapters: Adapters) -> None:
-    """Close what can still be closed of a node whose event loop is gone."""
-    await _release_network(f"node {node_id}", adapters)
-    await _release_files(f"node {node_id}", adapters)
+async def release_adapters(node_id: str, adapters: Adapters, closed: asyncio.AbstractEventLoop) -> None:
+    """Close what can still be closed of a node whose event loop is ``closed``."""
+    node = f"node {node_id}"
+    await _release_network(node, adapters)
+    await bounded(join_threads(closed), CLOSE_SECONDS, f"{node}: its threads")  # they may still write to its files
+    await _release_files(node, adapters)
 
 
 async def _release_network(node: str, adapters: Adapters) -> None:
