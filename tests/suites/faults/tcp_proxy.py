@@ -94,11 +94,13 @@ class Proxy:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
-    async def _accepted(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        task = asyncio.current_task()
-        assert task is not None
+    def _accepted(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        task = asyncio.create_task(self._serve(reader, writer))  # Python 3.11 logs an error if its own is cancelled
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
+        task.add_done_callback(lambda _: writer.transport.abort())
+
+    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         port = writer.get_extra_info("peername")[1]
         source = await asyncio.to_thread(self._links.owner_of, port)
         connection = Connection(self._links, source, self._node_id)
@@ -142,10 +144,9 @@ class Connection:
         finally:
             for pump in pumps:
                 pump.cancel()
+            if backward is not None:
+                backward.transport.abort()
             await asyncio.gather(*pumps, return_exceptions=True)
-            for stream in (writer, backward):
-                if stream is not None:
-                    stream.transport.abort()
 
     async def _pump(
         self,

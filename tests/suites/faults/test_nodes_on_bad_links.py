@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 import sys
 from pathlib import Path
 
 import pytest
 from nemeses import LinkNemesis, garbles, on, one_way, partitions, proxied, repeats, slow
 from nodes import said, trial
-from tcp_proxy import Frames
+from tcp_proxy import Frames, Links, Proxy
 from users import CLASS
+
+from raftkit_core.testing.ports import free_ports
 
 pytestmark = [
     pytest.mark.faults,
@@ -46,3 +49,24 @@ def test_the_proxy_finds_whole_frames() -> None:
     plain = Frames()
     assert plain.feed(b"PUT /x HTTP/1.1\r\n\r\nbody") == [(b"PUT /x HTTP/1.1\r\n\r\nbody", False)]
     assert plain.feed(b"more") == [(b"more", False)]
+
+
+@pytest.mark.parametrize("steps", range(12))
+async def test_the_proxy_may_close_while_a_connection_ends(steps):
+    accepted = asyncio.Queue()
+    front, back = free_ports(2)
+    async with await asyncio.start_server(lambda *streams: accepted.put_nowait(streams), "127.0.0.1", back):
+        proxy = Proxy(Links(lambda _: None), "n1", back)
+        await proxy.start(front)
+        _, caller = await asyncio.open_connection("127.0.0.1", front)
+        caller.write(b"hello\r\n\r\n")
+        reader, writer = await accepted.get()
+        await reader.readuntil(b"\r\n\r\n")
+        caller.close()
+        for _ in range(steps):
+            await asyncio.sleep(0)
+        await proxy.close()
+        try:
+            assert await asyncio.wait_for(reader.read(), 10) == b""
+        finally:
+            writer.close()
