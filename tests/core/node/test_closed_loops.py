@@ -7,7 +7,7 @@ import subprocess
 import sys
 
 import pytest
-from redis_servers import BINARIES, NO_SERVER, STRICT, RedisServer
+from adapter_matrix import DURABLE, on
 
 from raftkit_core.testing.ports import free_ports
 
@@ -101,22 +101,12 @@ def output_of(program, *arguments, folder):
     return done.stdout.split()
 
 
-@pytest.fixture(params=["segments", "sqlite", "redis"])
-def adapters(request, tmp_path_factory):
-    if request.param != "redis":
-        yield ("segments:log", "kv") if request.param == "segments" else ("sqlite:raft.db", "sqlite-kv")
-        return
-    if not BINARIES:
-        pytest.skip(NO_SERVER)
-    server = RedisServer(BINARIES[min(BINARIES)], tmp_path_factory.mktemp("redis"), dict(STRICT))
-    server.start()
-    yield f"redis://127.0.0.1:{server.port}/0", f"redis-kv://127.0.0.1:{server.port}/0"
-    server.stop()
-
-
+@on("segments", *DURABLE)
 def test_a_busy_cluster_starts_again_with_all_acknowledged_writes(adapters, tmp_path):
+    # A takeover would hide a Redis store that was not released.
+    stores = [url.replace("takeover=true", "takeover=false") for url in (adapters.storage(), adapters.machine())]
     urls = [f"http://127.0.0.1:{port}" for port in free_ports(2)]
-    assert output_of(BUSY, *adapters, *urls, folder=tmp_path) == ["True"] * 4
+    assert output_of(BUSY, *stores, *urls, folder=tmp_path) == ["True"] * 4
 
 
 @pytest.mark.parametrize(
