@@ -112,7 +112,7 @@ class RedisLink:
             return
         try:
             await connection.disconnect(nowait=True)
-        except (driver.RedisError, OSError, RuntimeError) as error:  # the last if its event loop is closed
+        except (driver.RedisError, OSError, RuntimeError) as error:  # a closed event loop raises RuntimeError
             logger.debug("closing the connection to %s: %s", self._options.location, error)
 
     async def call(self, *command: Argument) -> Any:
