@@ -16,7 +16,7 @@ def ticking(period, ticks, rest=0.0):
         ticks.append(asyncio.get_running_loop().time())
         ticker.arm(rest)
 
-    ticker = Ticker(period, 0.25, ticked, lambda seconds: None)
+    ticker = Ticker(period, 0.25, ticked, lambda seconds: None, pytest.fail)
     ticker.arm()
     return ticker
 
@@ -75,7 +75,7 @@ async def test_the_ticker_works_with_timer_handles_that_do_not_say_when_they_are
     monkeypatch.setattr(loop, "call_at", call_at)
     ticked = asyncio.Event()
     late: list[float] = []
-    ticker = Ticker(0.001, 0, ticked.set, late.append)
+    ticker = Ticker(0.001, 0, ticked.set, late.append, pytest.fail)
     ticker.arm()
     await asyncio.wait_for(ticked.wait(), 5)
     ticker.stop()

@@ -17,6 +17,7 @@ from raftkit_core.errors import NetworkError, RaftError, RPCTimeout
 from raftkit_core.network.interface import RaftNetwork, RaftNetworkFactory, RaftService
 from raftkit_core.network.lanes import LaneNetwork
 from raftkit_core.network.reply import Reply, failed_reply
+from raftkit_core.runtime.callbacks import fatal_on_error
 from raftkit_core.runtime.plugin_errors import PluginErrors
 from raftkit_core.runtime.stalls import StallDetector
 from raftkit_core.runtime.stats import NodeStats
@@ -50,7 +51,10 @@ class PeerMethod:
     here.
     """
 
-    def __init__(self, network: RaftNetwork, name: str, stalls: StallDetector) -> None:
+    def __init__(
+        self, network: RaftNetwork, name: str, stalls: StallDetector, failed: Callable[[BaseException], None]
+    ) -> None:
+        self._fail = failed
         self.network = network
         self._name = name
         self._peer = getattr(network, "target", "")
@@ -94,6 +98,7 @@ class PeerMethod:
         future.add_done_callback(self._plugin_ended)
         return reply
 
+    @fatal_on_error
     def _plugin_replied(self, response: Reply[Any], asked: tuple[Reply[Any], float]) -> None:
         reply, began = asked
         if response.failed:
@@ -101,6 +106,7 @@ class PeerMethod:
         else:
             self._answer(reply, response.outcome, began)
 
+    @fatal_on_error
     def _plugin_ended(self, future: asyncio.Future[Any]) -> None:
         adapted = self._adapted.pop(future, None)
         if adapted is None:
@@ -146,7 +152,8 @@ class PeerCalls:
     """Runs independent calls to peers. Each call's ``done`` callback runs once, unless :meth:`cancel` is called
     first."""
 
-    def __init__(self, stalls: StallDetector) -> None:
+    def __init__(self, stalls: StallDetector, failed: Callable[[BaseException], None]) -> None:
+        self._fail = failed
         self._stalls = stalls
         self._methods: dict[tuple[str, str], PeerMethod] = {}
         self._pending: dict[Reply[Any], PeerMethod] = {}
@@ -161,11 +168,12 @@ class PeerCalls:
         key = (getattr(network, "target", ""), name)
         method = self._methods.get(key)
         if method is None or method.network is not network:
-            method = self._methods[key] = PeerMethod(network, name, self._stalls)
+            method = self._methods[key] = PeerMethod(network, name, self._stalls, self._fail)
         reply = method.start(request, timeout)
         self._pending[reply] = method
         reply.then(self._replied, (method, done, argument))
 
+    @fatal_on_error
     def _replied(self, reply: Reply[Any], asked: tuple[PeerMethod, Done, Any]) -> None:
         method, done, argument = asked
         self._pending.pop(reply, None)

@@ -20,6 +20,7 @@ from raftkit_core.engine.commands import Replicate, ReplicateSnapshot, SendHeart
 from raftkit_core.errors import NetworkError, PayloadTooLarge, RPCError, RPCTimeout, StorageError
 from raftkit_core.network.interface import RaftNetwork
 from raftkit_core.network.reply import Reply, failed_reply
+from raftkit_core.runtime.callbacks import fatal_on_error
 from raftkit_core.runtime.log_writer import LogWriter
 from raftkit_core.runtime.peers import PeerCalls, PeerMethod, PeerTable
 from raftkit_core.runtime.stalls import StallDetector
@@ -134,19 +135,19 @@ class ReplicationStream:
         self._requests = requests
         self._on_response = answered
         self._on_failure = epoch_failed
-        self._failed = failed
+        self._fail = failed
         self._lease_ms = lease_ms
         self._max_payload_bytes = max_payload_bytes
         self._max_bytes_inflight = max_bytes_inflight
         self._base_timeout = base_timeout
         self._queue: deque[tuple[Replicate, LogId | None]] = deque()
         self._inflight_bytes = 0
-        self._append = PeerMethod(network, "append_entries", stalls)
+        self._append = PeerMethod(network, "append_entries", stalls, failed)
         self._inflight = 0
         self._reading: asyncio.Task[None] | None = None
         self.reading_since: float | None = None
         self._now = stalls.now
-        self._timers: dict[asyncio.TimerHandle, None] = {}
+        self._timers: dict[int, asyncio.TimerHandle] = {}
         self._failed_epoch = -1
         self._backoff: Iterator[float] | None = None
         self._entries_limit = 0
@@ -195,6 +196,7 @@ class ReplicationStream:
                 self._requests.make(command, prev, start, stop, entries, self._lease_ms, self._base_timeout),
             )
 
+    @fatal_on_error
     def _read_done(self, command: Replicate, start: int, task: asyncio.Task[None]) -> None:
         self._reading = None
         self.reading_since = None
@@ -210,7 +212,7 @@ class ReplicationStream:
             self._peers.failed(self.target, error)
             self._fail_epoch(command.epoch, self._next_delay())
         elif error is not None:
-            self._failed(error)
+            self._fail(error)
             return
         self._pump()
 
@@ -230,6 +232,7 @@ class ReplicationStream:
 
     # --- responses ----------------------------------------------------------------------------------------------------
 
+    @fatal_on_error
     def _on_reply(self, reply: Reply[AppendEntriesResponse], sent: tuple[Replicate, Outgoing]) -> None:
         command, outgoing = sent
         self._inflight -= 1
@@ -299,17 +302,12 @@ class ReplicationStream:
             return
         self._failed_epoch = epoch
         self._queue.clear()
-        self._report(epoch, delay)
+        self._timers[epoch] = asyncio.get_running_loop().call_later(delay, self._report_failure, epoch)
 
-    def _report(self, epoch: int, delay: float) -> None:
-        loop = asyncio.get_running_loop()
-
-        def report() -> None:
-            self._timers.pop(timer, None)
-            self._on_failure(self.period, self.target, epoch)
-
-        timer = loop.call_later(delay, report)
-        self._timers[timer] = None
+    @fatal_on_error
+    def _report_failure(self, epoch: int) -> None:
+        del self._timers[epoch]
+        self._on_failure(self.period, self.target, epoch)
 
     # --- snapshots --------------------------------------------------------------------------------------------------
 
@@ -336,7 +334,7 @@ class ReplicationStream:
         """Stop at once: send and report nothing more. Does not wait for the peer."""
         self._closed = True
         self._queue.clear()
-        for timer in self._timers:
+        for timer in self._timers.values():
             timer.cancel()
         self._timers.clear()
         if self._reading is not None:
@@ -358,9 +356,11 @@ class HeartbeatSender:
         peers: PeerTable,
         stalls: StallDetector,
         answered: Callable[[SendHeartbeat, NodeId, AppendEntriesResponse], None],
+        failed: Callable[[BaseException], None],
         lease_ms: int,
         timeout: float,
     ) -> None:
+        self._fail = failed
         self._stalls = stalls
         self._peers = peers
         self._on_response = answered
@@ -380,7 +380,7 @@ class HeartbeatSender:
         client = client_of(target)
         calls = self._calls.get(target)
         if calls is None:
-            calls = self._calls[target] = PeerCalls(self._stalls)
+            calls = self._calls[target] = PeerCalls(self._stalls, self._fail)
         if client is None or len(calls) >= MAX_INFLIGHT:
             return
         matching = dict(command.peers)[target]

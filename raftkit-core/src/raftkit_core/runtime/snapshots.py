@@ -37,6 +37,7 @@ from msgspec import DecodeError
 from raftkit_core.config import MIB
 from raftkit_core.engine.commands import ReplicateSnapshot
 from raftkit_core.errors import Fatal, LevelMismatch, StorageCorrupt, StorageError, StorageFull
+from raftkit_core.runtime.callbacks import fatal_on_error
 from raftkit_core.runtime.replication import ReplicationStream
 from raftkit_core.runtime.stalls import Busy, StallDetector, timed_chunks
 from raftkit_core.state_machine.classes import ClassMachine
@@ -91,7 +92,7 @@ class SnapshotBuilder:
         self._new_snapshot_id = new_snapshot_id
         self._cluster_id = cluster_id
         self._built = built
-        self._failed = failed
+        self._fail = failed
         self.task: asyncio.Task[SnapshotMeta] | None = None
         self.published: LogId | None = None
         """Last log id of the last snapshot built or restored here."""
@@ -168,6 +169,7 @@ class SnapshotBuilder:
     def _chunks_ended(self) -> None:
         self.busy = None
 
+    @fatal_on_error
     def _build_done(self, task: asyncio.Task[SnapshotMeta]) -> None:
         """Finish a build. The listener is called last, since the engine may start the next build at once."""
         self.task = self.busy = self.written_bytes = None
@@ -188,7 +190,7 @@ class SnapshotBuilder:
 
     def _build_failed(self, error: BaseException) -> None:
         if (isinstance(error, StorageCorrupt) and not self.reports_damage(error)) or not isinstance(error, Exception):
-            self._failed(error)
+            self._fail(error)
             return
         is_of_storage = isinstance(error, StorageError)
         if self.error is None:
@@ -201,6 +203,7 @@ class SnapshotBuilder:
         self._pause = asyncio.get_running_loop().call_later(seconds, self._pause_is_over)
         self._built(None)
 
+    @fatal_on_error
     def _pause_is_over(self) -> None:
         self._pause = None
         self._retry()
@@ -341,7 +344,7 @@ class SnapshotTransfers:
         self._snapshots = snapshots
         self._on_sent = sent
         self._unreadable = unreadable
-        self._failed = failed
+        self._fail = failed
         self._chunk_timeout = chunk_timeout
         self._chunk_bytes = chunk_bytes
         self._tasks: dict[NodeId, asyncio.Task[None]] = {}
@@ -385,6 +388,7 @@ class SnapshotTransfers:
         stream.snapshot_succeeded()
         self._on_sent(command, source.meta.last_log_id, response)
 
+    @fatal_on_error
     def _done(self, task: asyncio.Task[None], command: ReplicateSnapshot, stream: ReplicationStream) -> None:
         self._all.pop(task, None)
         if self._tasks.get(stream.target) is task:
@@ -397,7 +401,7 @@ class SnapshotTransfers:
             self._unreadable(error)
             stream.snapshot_failed(command, error)
         elif isinstance(error, StorageError) and not lacks_files(error):
-            self._failed(error)
+            self._fail(error)
         elif error is not None:
             stream.snapshot_failed(command, error)
 

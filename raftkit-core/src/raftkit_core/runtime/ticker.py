@@ -10,12 +10,22 @@ import asyncio
 from collections.abc import Callable
 from math import ceil
 
+from raftkit_core.runtime.callbacks import fatal_on_error
+
 
 class Ticker:
     """Calls ``ticked`` once after each :meth:`arm`, and before that ``late`` with the seconds by which the timer fired
     late. ``phase`` is the fraction of the period by which all ticks are shifted."""
 
-    def __init__(self, period: float, phase: float, ticked: Callable[[], None], late: Callable[[float], None]) -> None:
+    def __init__(
+        self,
+        period: float,
+        phase: float,
+        ticked: Callable[[], None],
+        late: Callable[[float], None],
+        failed: Callable[[BaseException], None],
+    ) -> None:
+        self._fail = failed
         self._period = period
         self._phase = phase
         self._ticked = ticked
@@ -46,6 +56,7 @@ class Ticker:
     def _due(self) -> float:
         return (self._next + self._phase) * self._period
 
+    @fatal_on_error
     def _tick(self) -> None:
         self._timer = None
         self._last = self._next

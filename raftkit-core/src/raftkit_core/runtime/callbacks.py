@@ -1,0 +1,34 @@
+"""Stops the node when one of the runtime's own callbacks fails.
+
+The event loop would only log the error. The callback's work would stay half done, and a stream or the log writer would
+wait for ever in a node that looks healthy.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import wraps
+from typing import Protocol, TypeVar, TypeVarTuple
+
+
+class _Part(Protocol):
+    @property
+    def _fail(self) -> Callable[[BaseException], None]:
+        """Stops the node."""
+
+
+Part = TypeVar("Part", bound=_Part)
+Arguments = TypeVarTuple("Arguments")
+
+
+def fatal_on_error(method: Callable[[Part, *Arguments], None]) -> Callable[[Part, *Arguments], None]:
+    """Mark a method that a timer, a future or a reply calls. Its error goes to ``self._fail``."""
+
+    @wraps(method)
+    def guarded(self: Part, /, *arguments: *Arguments) -> None:
+        try:
+            method(self, *arguments)
+        except Exception as error:
+            self._fail(error)
+
+    return guarded
