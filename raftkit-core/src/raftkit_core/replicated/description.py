@@ -33,6 +33,7 @@ from raftkit_core.replicated.running.machine import ReplicatedMachine
 from raftkit_core.replicated.schema import Method, MethodCall, Schema
 from raftkit_core.state_machine.interface import RaftStateMachine
 from raftkit_core.types.methods import DEFINITIONS, MethodInfo, MethodList, ParameterInfo
+from raftkit_core.util.shortage import raise_if_shortage
 
 _T = TypeVar("_T")
 _TIMES: dict[type, str] = {msgspec.inspect.DateTimeType: "date-time", msgspec.inspect.TimeType: "time"}
@@ -128,6 +129,7 @@ def _convert(data: Any, type_: Any) -> Any:
     except msgspec.ValidationError as error:
         raise ValueError(error) from error
     except Exception as error:  # from the __post_init__ of a record
+        raise_if_shortage(error)
         raise ValueError(refusal_of(error).message) from error
     if (unknown := unknown_field(data, value)) is not None:
         raise ValueError(f"it has no field {unknown!r}")
@@ -172,7 +174,8 @@ def _json_schemas(types: list[Any]) -> tuple[Sequence[dict[str, Any]], dict[str,
         name = re.sub(r"[^\w.]", "_", f"{kind.__module__}.{kind.__qualname__}", flags=re.ASCII)
         try:
             models[name] = _with_base64(schema_hook(kind))
-        except Exception:  # pydantic cannot describe the type of every field
+        except Exception as error:  # pydantic cannot describe the type of every field
+            raise_if_shortage(error)
             models[name] = {"type": "object"}
         return {"$ref": DEFINITIONS + name}
 

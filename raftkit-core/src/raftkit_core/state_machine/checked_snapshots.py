@@ -16,6 +16,7 @@ from raftkit_core.errors import StorageError
 from raftkit_core.state_machine.nesting import with_stack_headroom
 from raftkit_core.state_machine.shapes import Shape, changed_type, record_used_as_key, shape_of, unstorable_value
 from raftkit_core.state_machine.state_parts import EncodedState
+from raftkit_core.util.shortage import raise_if_shortage
 
 UNREADABLE = (msgspec.MsgspecError, ValueError, TypeError, RecursionError)
 """Errors of :func:`decode_state`. A TypeError means a key that is not hashable, or a type that msgspec refuses."""
@@ -60,7 +61,8 @@ def _checked(
             decoded = decode_state(small, state_type)
             for path, kinds in shape_of(decoded).items() if is_first else ():
                 after.setdefault(path, set()).update(kinds)
-    except Exception:  # a slice may break a rule of the whole, such as a length or a __post_init__
+    except Exception as error:  # a slice may break a rule of the whole, such as a length or a __post_init__
+        raise_if_shortage(error)
         after = shape_of(_decoded_whole(encoded, before, state_type))
     if (changed := changed_type(before, after)) is not None:
         on_other_types(changed)

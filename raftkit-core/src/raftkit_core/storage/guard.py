@@ -13,6 +13,7 @@ from typing import TypeGuard
 import msgspec
 
 from raftkit_core.errors import Fatal, StorageCorrupt, StorageError, StorageFull, StorageLocked, rejoin_hint
+from raftkit_core.util.shortage import is_shortage
 
 
 class StoreGuard:
@@ -88,9 +89,11 @@ def translate_error(error: Exception, location: Path | str, *, subject: str, ver
             verb=verb,
             hint=f"close the program that has it open; find it with: fuser {location}",
         )
-    if cause in _NO_ACCESS:
+    if is_shortage(error):
+        hint = "raise the process's limit of memory or open files, then restart the node"
+    elif cause in _NO_ACCESS:
         hint = f"check that this user may write {location} and its folder"
-    elif cause in (errno.EIO, errno.EFBIG, errno.EMFILE, "SQLITE_IOERR"):
+    elif cause in (errno.EIO, errno.EFBIG, "SQLITE_IOERR"):
         hint = "look at the system log for disk errors and limits, then restart the node"
     elif cause in ("SQLITE_ERROR", "SQLITE_CONSTRAINT"):
         hint = "if the adapter is your own, fix its SQL: a restart alone would meet the same error"

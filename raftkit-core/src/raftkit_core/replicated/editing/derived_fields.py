@@ -8,6 +8,7 @@ from typing import Any
 from raftkit_core.replicated.encoding import models
 from raftkit_core.replicated.encoding.records import RecordType, record_type
 from raftkit_core.replicated.encoding.values import comparable, deep_copy, objects_in
+from raftkit_core.util.shortage import raise_if_shortage
 
 
 def stale_fields(value: Any) -> Iterator[str]:
@@ -24,7 +25,8 @@ def _stale_in(kind: RecordType, record: Any) -> set[str]:
         once = _after_its_code(kind, record)
         changed = _differences(kind, record, once)
         return changed and changed - _differences(kind, once, _after_its_code(kind, once))
-    except Exception:  # code that refuses a stored record derives nothing for it
+    except Exception as error:  # code that refuses a stored record derives nothing for it
+        raise_if_shortage(error)
         return set()
 
 

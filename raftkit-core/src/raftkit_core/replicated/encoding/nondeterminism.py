@@ -13,6 +13,7 @@ from typing import Any
 from raftkit_core.replicated.encoding.models import COPY_METHOD
 from raftkit_core.replicated.encoding.values import comparable
 from raftkit_core.util.profiling import in_new_thread, profiled
+from raftkit_core.util.shortage import raise_if_shortage
 
 _SHARED_STREAM = getattr(getrandbits, "__self__", None)
 """The generator behind the functions of the module ``random``."""
@@ -74,7 +75,8 @@ def _varies(factory: Callable[..., Any]) -> bool:
         with profiled(on_event):
             first = function(*args, **kwargs)
         return not {_CLOCK, _CHANCE, _IO}.isdisjoint(verdicts) or comparable(first) != comparable(factory())
-    except Exception:  # it may need the other fields of a pydantic model
+    except Exception as error:  # it may need the other fields of a pydantic model
+        raise_if_shortage(error)
         return True
 
 

@@ -19,6 +19,7 @@ from raftkit_core.errors import CommandRejected, IndexRefusal
 from raftkit_core.replicated.encoding.datatypes import SCALARS, convert, with_sorted_sets
 from raftkit_core.replicated.encoding.values import ENCODING_ERRORS, Tracked
 from raftkit_core.util.escaping import escaped
+from raftkit_core.util.shortage import is_shortage, raise_if_shortage
 
 TEXT_CHARACTERS = 64 * 1024
 ATTRIBUTES_BYTES = 16 * 1024
@@ -106,9 +107,8 @@ def _text(thing: object) -> str:
         arguments = thing.args if isinstance(thing, BaseException) else ()
         text = arguments[0] if len(arguments) == 1 and isinstance(arguments[0], str) else str(thing)
         return escaped(text[:TEXT_CHARACTERS])
-    except MemoryError:
-        raise
     except Exception as failure:
+        raise_if_shortage(failure)
         return f"(its text cannot be shown: {type(failure).__name__})"
 
 
@@ -157,7 +157,7 @@ def may_be_local(error: BaseException | None) -> bool:
     for _ in range(_CAUSES):
         if error is None:
             break
-        if isinstance(error, OSError | RecursionError | ImportError | MemoryError | BaseExceptionGroup):
+        if is_shortage(error) or isinstance(error, OSError | RecursionError | ImportError | BaseExceptionGroup):
             return True
         error = error.__context__ if error.__cause__ is None else error.__cause__
     return False

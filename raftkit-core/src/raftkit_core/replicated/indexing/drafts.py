@@ -12,6 +12,7 @@ from raftkit_core.replicated.indexing.definition import Definition, key_json, ro
 from raftkit_core.replicated.tracking.containers import ABSENT
 from raftkit_core.replicated.tracking.interrupter import Interrupter
 from raftkit_core.util.ordered_keys import OrderedKeys
+from raftkit_core.util.shortage import raise_if_shortage
 
 _get = dict.get
 
@@ -85,7 +86,8 @@ class Draft:
                 if values == seen.get(key):
                     continue
                 hash(values)  # a mutable value could change unnoticed
-            except Exception:
+            except Exception as error:
+                raise_if_shortage(error)
                 values = None
             if interrupter is not None:
                 interrupter.check()

@@ -14,6 +14,7 @@ from msgspec import inspect
 from raftkit_core.errors import ConfigError
 from raftkit_core.replicated.encoding.datatypes import SCALARS, ParsedType, members_of
 from raftkit_core.replicated.indexing.formulas import Formula, fields_of
+from raftkit_core.util.shortage import raise_if_shortage
 
 _SINGLE: Any = (*SCALARS, inspect.EnumType, inspect.LiteralType)
 _WITHOUT_SIGN = (inspect.StrType, inspect.DateTimeType, inspect.DateType, inspect.TimeType, inspect.UUIDType)
@@ -76,7 +77,8 @@ def result_of(formula: Formula | None, info: Any) -> Any:
         return None if formula is None else formula(StandIn(info))
     except ConfigError:
         raise
-    except Exception:
+    except Exception as error:
+        raise_if_shortage(error)
         return None
 
 

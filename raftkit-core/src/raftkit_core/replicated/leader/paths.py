@@ -27,6 +27,7 @@ from raftkit_core.replicated.tracking.containers import ABSENT, StateDict
 from raftkit_core.replicated.tracking.hashing import entry_hash
 from raftkit_core.replicated.tracking.view import View
 from raftkit_core.types.data import CorrectionPreview, CorrectState, PreviewCorrection, StateValue
+from raftkit_core.util.shortage import raise_if_shortage
 
 MAX_SHOWN_BYTES = 64 * 1024
 """The stored size of the largest record or collection that is converted to JSON in one step."""
@@ -149,11 +150,12 @@ class Target:
 def _as_refusal() -> Iterator[None]:
     try:
         yield
-    except (CommandRejected, MemoryError):
+    except CommandRejected:
         raise
     except RaftError as error:
         raise CommandRejected(error.message, hint=error.hint) from None
     except Exception as error:  # a validator may raise anything
+        raise_if_shortage(error)
         raise refusal_of(error) from None
 
 
