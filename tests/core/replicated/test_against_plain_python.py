@@ -88,7 +88,7 @@ async def check(seed, monkeypatch, has_added=False):
     monkeypatch.setattr(state, "EAGER_REORDER_KEYS", random.choice((0, 1000)))
     kind, root, firsts = random_class(random, has_added)
     monkeypatch.setattr(view, "SMALL_ITEMS", seed % 3)  # so that snapshots split small containers too
-    monkeypatch.setattr(snapshot_frames, "FIRST_ITEMS", 1 + seed % 4)
+    monkeypatch.setattr(snapshot_frames, "FRAME_VALUES", 2 + seed % 4 * 2)
     model, make = Model(root, firsts), machine_type.__wrapped__(kind)
     replayed, restored = make(), make()
     expected_hash, snapshot, since = state_hash(replayed), None, []

@@ -50,8 +50,8 @@ def check_containers(seed, monkeypatch):
     for module, name, values in (  # so that small containers take the ways of large ones too
         (state, "EAGER_REORDER_KEYS", (0, 1000)),
         (view, "SMALL_ITEMS", (0, 1, 64)),
-        (snapshot_frames, "FIRST_ITEMS", (1, 3, 256)),
-        (effects, "FIRST_ITEMS", (0, 256)),
+        (snapshot_frames, "FRAME_VALUES", (2, 6, 16_384)),
+        (effects, "UNSPLIT_ITEMS", (0, 256)),
         (working_copy, "COPY_STEP_ITEMS", (2, 1000, 1000)),
         (working_copy, "KEPT_COPIES", (0, 0, 2)),
     ):

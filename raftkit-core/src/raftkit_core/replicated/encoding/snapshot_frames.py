@@ -9,8 +9,9 @@ from __future__ import annotations
 
 import struct
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from functools import partial
 from itertools import islice
-from typing import Any
+from typing import Any, TypeAlias
 
 import msgspec
 
@@ -20,8 +21,21 @@ from raftkit_core.util.checkpoint import checkpoint
 
 FRAME_BYTES = 64 * 1024
 """Target size of one snapshot frame when a large dict or list is split over several frames."""
-FIRST_ITEMS = 256
-"""The number of items in the first of those frames, before their size is known."""
+FRAME_VALUES = 16_384
+"""A frame also ends after about this many keys and values, so that it loads in one short step."""
+GROUP_VALUES = 32
+"""At most this many keys and values are encoded at once. Their size is known only afterwards, so this bounds the memory
+when large records follow small ones."""
+
+Encode: TypeAlias = Callable[[Any], bytes]
+Group: TypeAlias = tuple[int, bytes]
+"""A number of values, and their encodings in a row."""
+
+# The first bytes of MessagePack headers. A short header includes a length below 16, and the others add two bytes.
+_SHORT_MAP = 0x80
+_SHORT_ARRAY = 0x90
+_ARRAY_16 = 0xDC
+_MAP_16 = 0xDE
 
 _LENGTH = struct.Struct(">I")
 _decode = msgspec.msgpack.Decoder(tuple[str, msgspec.Raw]).decode
@@ -32,22 +46,71 @@ def frame(name: str, part: bytes) -> bytes:
     return _LENGTH.pack(len(encoded)) + encoded
 
 
-def frames_of(name: str, items: Iterable[Any], encode: Callable[[list[Any]], bytes]) -> Iterator[bytes]:
-    """Yield the frames of the collection attribute ``name``. ``encode`` converts a slice of ``items`` to the payload of
-    one frame."""
-    return (frame(name, part) for part in parts_of(items, encode))
+def parts_of(items: Iterable[Any], encode: Encode) -> Iterator[bytes]:
+    """Encode ``items`` as one or more arrays of about ``FRAME_BYTES``."""
+    return packed(groups_of(items, encode))
 
 
-def parts_of(items: Iterable[Any], encode: Callable[[list[Any]], bytes]) -> Iterator[bytes]:
-    """Encode ``items`` in slices of about ``FRAME_BYTES``. There is at least one slice."""
-    count, rest = FIRST_ITEMS, iter(items)
-    while True:
-        taken = list(islice(rest, count))
-        part = with_stack_headroom(encode, taken)
-        yield part
-        if len(taken) < count:
-            return
-        count = max(1, min(count * FRAME_BYTES // len(part), 8192))
+def groups_of(values: Iterable[Any], encode: Encode, *, is_map: bool = False) -> Iterator[Group]:
+    """Encode ``values`` in groups of at most twice ``FRAME_BYTES``, or of one larger item. For a map, keys and values
+    alternate, and an item is a pair."""
+    width = step = 2 if is_map else 1
+    for block in _blocks_of(values):
+        start = 0
+        while start < len(block):
+            # A smaller step is taken only once, because it may grow.
+            starts = range(start, len(block) if step == GROUP_VALUES else start + 1, step)
+            pieces, size = with_stack_headroom(partial(_fill_frame, encode, block), starts)
+            if is_too_large := size > 2 * FRAME_BYTES and step > width:
+                pieces.pop()
+            count = min(len(pieces) * step, len(block) - start)
+            if pieces:
+                yield count, b"".join([each[3:] if each[0] == _ARRAY_16 else each[1:] for each in pieces])
+            start += count
+            fitting = 0 if is_too_large else count * FRAME_BYTES // size
+            step = max(width, min(fitting - fitting % width, GROUP_VALUES))
+
+
+def _blocks_of(values: Iterable[Any]) -> Iterator[list[Any]]:
+    if isinstance(values, list):
+        return (values[start : start + FRAME_VALUES] for start in range(0, len(values), FRAME_VALUES))
+    rest = iter(values)
+    return iter(lambda: list(islice(rest, FRAME_VALUES)), [])
+
+
+def _fill_frame(encode: Encode, values: list[Any], starts: range) -> tuple[list[bytes], int]:
+    """Encode slices of ``values`` as arrays until they exceed ``FRAME_BYTES``. Return them, and their size."""
+    pieces = []
+    size = 0
+    step = starts.step
+    for start in starts:
+        piece = encode(values[start : start + step])
+        pieces.append(piece)
+        size += len(piece)
+        if size > FRAME_BYTES:
+            break
+    return pieces, size
+
+
+def packed(groups: Iterable[Group], *, is_map: bool = False) -> Iterator[bytes]:
+    """Join ``groups`` into one or more arrays or maps of about ``FRAME_BYTES``."""
+    pieces: list[bytes] = []
+    count = size = 0
+    for more, piece in groups:
+        if size >= FRAME_BYTES or count >= FRAME_VALUES:
+            yield b"".join([_head(count, is_map), *pieces])
+            pieces = []
+            count = size = 0
+        pieces.append(piece)
+        count += more
+        size += len(piece)
+    yield b"".join([_head(count, is_map), *pieces])
+
+
+def _head(values: int, is_map: bool) -> bytes:
+    """The MessagePack header of an array or map. A frame has fewer than 65,536 values."""
+    length, short, long = (values // 2, _SHORT_MAP, _MAP_16) if is_map else (values, _SHORT_ARRAY, _ARRAY_16)
+    return bytes([short | length]) if length < 16 else struct.pack(">BH", long, length)
 
 
 def chunks_of(frames: Iterable[bytes]) -> Iterator[bytes]:
@@ -60,8 +123,9 @@ def chunks_of(frames: Iterable[bytes]) -> Iterator[bytes]:
 def take_frames(buffer: bytearray) -> Iterator[tuple[str, msgspec.Raw]]:
     """Remove the complete frames from ``buffer``, and yield the name and the encoded value of each."""
     while len(buffer) >= _LENGTH.size and len(buffer) >= (end := _LENGTH.size + _LENGTH.unpack_from(buffer)[0]):
-        yield with_stack_headroom(_decode, bytes(buffer[_LENGTH.size : end]))
-        del buffer[:end]
+        encoded = bytes(memoryview(buffer)[_LENGTH.size : end])
+        del buffer[:end]  # first, because releases up to 0.1.19 can write a whole attribute as one frame
+        yield with_stack_headroom(_decode, encoded)
 
 
 async def read_frames(chunks: AsyncIterator[bytes], take: Callable[[str, msgspec.Raw], None]) -> None:

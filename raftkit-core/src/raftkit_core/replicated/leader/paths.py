@@ -222,7 +222,7 @@ def _read(state: State, container: StateDict, key: UserValue) -> tuple[UserValue
     found = dict[int, UserValue]()
     size_bytes = 0
     if isinstance(value, list):  # a view would encode all of it in one step
-        parts = parts_of(value, lambda items: state.encode({0: items}))
+        parts: Iterator[bytes] = (state.encode({0: msgspec.Raw(part)}) for part in parts_of(value, state.encode))
     else:
         parts = View(state.encode).parts_of_items([(0, value)])
     for number, part in enumerate(parts):

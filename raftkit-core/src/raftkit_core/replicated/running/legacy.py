@@ -15,6 +15,7 @@ import copy
 from collections.abc import Callable, ItemsView, Iterable, Iterator, Mapping, Sequence, ValuesView
 from enum import Enum
 from functools import cache, partial
+from itertools import islice
 from operator import is_
 from typing import Any, NamedTuple, Protocol, TypeVar
 from weakref import WeakSet
@@ -30,7 +31,7 @@ from raftkit_core.replicated.encoding import datatypes
 from raftkit_core.replicated.encoding.copying import Shape
 from raftkit_core.replicated.encoding.round_trip import ENCODING_ERRORS, Losses
 from raftkit_core.replicated.encoding.rules import Rules
-from raftkit_core.replicated.encoding.snapshot_frames import frame, frames_of
+from raftkit_core.replicated.encoding.snapshot_frames import frame
 from raftkit_core.replicated.encoding.values import align, canonical, objects_in
 from raftkit_core.replicated.schema import Method, Schema
 from raftkit_core.state_machine.levels import Levels
@@ -532,9 +533,9 @@ class View:
                 continue
             if isinstance(value, dict):
                 kept = next(kept for copied, kept in self._dicts.values() if copied is value)
-                yield from frames_of(attribute.name, value.items(), partial(self._encode_items, kept))
+                yield from _frames_of(attribute.name, value.items(), partial(self._encode_items, kept))
             elif isinstance(value, list):
-                yield from frames_of(attribute.name, value, self._encode)
+                yield from _frames_of(attribute.name, value, self._encode)
             else:
                 yield frame(attribute.name, value)
 
@@ -678,6 +679,19 @@ class LegacyState(Unguarded):
 def _returns_sets(method: Method) -> bool:
     inside = datatypes.types_in(inspect.type_info(method.result_type), enters_metadata=False)
     return any(isinstance(each, inspect.SetType | inspect.FrozenSetType) for each in inside)
+
+
+def _frames_of(name: str, items: Iterable[Any], encode: Callable[[list[Any]], bytes]) -> Iterator[bytes]:
+    """Split a collection exactly as release 0.1.13 does, because the digest depends on where the frames end."""
+    count = 256
+    rest = iter(items)
+    while True:
+        taken = list(islice(rest, count))
+        part = with_stack_headroom(encode, taken)
+        yield frame(name, part)
+        if len(taken) < count:
+            return
+        count = max(1, min(count * 64 * 1024 // len(part), 8192))
 
 
 def _may_differ(error: Exception) -> bool:

@@ -4,19 +4,20 @@ commands."""
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import groupby, islice
+from itertools import chain, groupby, islice
+from typing import Any
 
 import msgspec
 
 from raftkit_core.replicated.encoding.datatypes import deque_data
-from raftkit_core.replicated.encoding.snapshot_frames import frame, parts_of
+from raftkit_core.replicated.encoding.snapshot_frames import FRAME_BYTES, Group, frame, groups_of, packed, parts_of
 from raftkit_core.replicated.encoding.values import UserValue, are_plain
 from raftkit_core.replicated.tracking.containers import Container, Contents, StateDict, StateSet
 from raftkit_core.replicated.tracking.deques import StateDeque
 from raftkit_core.state_machine.nesting import with_stack_headroom
 
 SMALL_ITEMS = 64
-"""A container in a dict gets frames of its own if it has more items than this."""
+"""A container in a dict gets frames of its own if it has more items than this, with those of the containers in it."""
 
 REORDER_STEP_KEYS = 8192
 
@@ -70,7 +71,7 @@ class View:
         change-tracking containers."""
         if not isinstance(value, _CONTAINERS):
             return value
-        if isinstance(value, StateDict):
+        if isinstance(value, StateDict) and (self._lost_orders or value.lost_order() is not None):
             for _ in self._sort(value):
                 pass
         keys, values = self.content(value)
@@ -94,40 +95,57 @@ class View:
             yield with_stack_headroom(self._encode, self.plain(value))
         elif not isinstance(value, StateDict):
             maxlen = getattr(value, "maxlen", None)
-            yield from parts_of(self.content(value)[0], lambda items: self._encode(deque_data(items, maxlen)))
+            for part in parts_of(self.content(value)[0], self._encode):
+                yield part if maxlen is None else self._encode(deque_data(msgspec.Raw(part), maxlen))
         else:
             yield from (self._encode({}) for _ in self._sort(value))  # each frame lets other tasks run
             yield from self._parts_of_dict(value)
 
     def _parts_of_dict(self, container: StateDict) -> Iterator[bytes]:
         if not container.entries.value.tracked or not self._length(container):
-            return parts_of(self._items(container), self._encode_items)
+            return packed(self._groups_of(self._items(container)), is_map=True)
         return self.parts_of_items(self._items(container))
 
     def parts_of_items(self, all_items: Iterable[tuple[UserValue, UserValue]]) -> Iterator[bytes]:
         """Encode keys and values as several dicts. A large container is split, and has its key in each of its parts."""
-        for is_large, items in groupby(all_items, lambda item: self._is_large(item[1])):
-            if is_large:
-                yield from (self._encode({key: msgspec.Raw(part)}) for key, each in items for part in self._parts(each))
+        for is_group, found in groupby(self._groups_and_parts(all_items), lambda each: type(each) is tuple):
+            if is_group:
+                yield from packed(found, is_map=True)
             else:
-                yield from parts_of(items, self._encode_items)
+                yield from found
+
+    def _groups_and_parts(self, all_items: Iterable[tuple[UserValue, UserValue]]) -> Iterator[Any]:
+        """Yield a ``Group`` for what may share a frame, and the whole parts of each large container."""
+        for are_containers, items in groupby(all_items, lambda item: isinstance(item[1], _CONTAINERS)):
+            if not are_containers:
+                yield from self._groups_of(items)
+                continue
+            for key, container in items:
+                if self._count(container) <= SMALL_ITEMS:
+                    pair = with_stack_headroom(self._encode, (key, self.plain(container)))
+                    if len(pair) <= FRAME_BYTES:
+                        yield 2, pair[1:]
+                        continue
+                    del pair
+                for part in self._parts(container):
+                    yield self._encode({key: msgspec.Raw(part)})
+
+    def _groups_of(self, items: Iterable[tuple[UserValue, UserValue]]) -> Iterator[Group]:
+        return groups_of(chain.from_iterable(items), self._encode, is_map=True)
 
     def _length(self, container: Container) -> int:
         kept = self._kept.get(id(container))
         return len(container if kept is None else kept[1][0])
 
-    def _is_large(self, value: UserValue) -> bool:
-        """Whether ``value`` is a container with more than ``SMALL_ITEMS`` items, or holds one."""
-        if not isinstance(value, _CONTAINERS):
-            return False
-        if self._length(value) > SMALL_ITEMS:
-            return True
-        return bool(value.entries.value.tracked) and any(map(self._is_large, self.content(value)[1] or ()))
+    def _count(self, container: Container) -> int:
+        """Count the items of ``container`` and of the containers in it, until they exceed ``SMALL_ITEMS``."""
+        count = self._length(container)
+        if count <= SMALL_ITEMS and isinstance(container, StateDict) and container.entries.value.tracked:
+            for value in self.content(container)[1] or ():
+                if isinstance(value, _CONTAINERS) and (count := count + self._count(value)) > SMALL_ITEMS:
+                    break
+        return count
 
     def _items(self, container: StateDict) -> Iterator[tuple[UserValue, UserValue]]:
         keys, values = self.content(container)
         return zip(keys, values or (), strict=True)
-
-    def _encode_items(self, items: list[tuple[UserValue, UserValue]]) -> bytes:
-        part = dict(items)
-        return self._encode(part if are_plain(part.values()) else {key: self.plain(value) for key, value in items})
