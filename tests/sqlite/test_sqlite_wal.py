@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
 import shutil
+import sqlite3
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -287,3 +290,29 @@ async def test_a_store_behind_a_link_keeps_its_files_beside_the_target(tmp_path:
     crashed, states = await crashed_store(tmp_path)
     (tmp_path / "link.db").symlink_to(crashed)
     assert await state_of(tmp_path / "link.db") == states[-1]
+
+
+async def test_the_frames_of_a_vacuum_that_met_a_full_disk_are_no_commit(tmp_path):
+    wal = tmp_path / "n1.db-wal"
+
+    def vacuum(statement):
+        """A frame's header precedes its page, so the commit mark can fit although the last page does not."""
+        frame = wal.read_bytes()[-FRAME:]
+        with wal.open("ab") as file:
+            file.write((frame[:4] + bytes(4) + frame[8:]) * 9 + frame[:100])
+        error = sqlite3.OperationalError("database or disk is full")
+        error.sqlite_errorname = "SQLITE_FULL"
+        raise error
+
+    async with opened(lambda: SqliteLogStorage(tmp_path / "n1.db", SqliteOptions(wal_autocheckpoint=20))) as storage:
+        await write(storage, LogBatch(vote=vote(1)))
+        session = storage._opened()[0]
+        session.tidy(SimpleNamespace(execute=vacuum, in_transaction=False))
+        for term in range(2, 25):
+            await write(storage, LogBatch(vote=vote(term)))
+            await storage.check_files(lambda: asyncio.sleep(0))
+            if term in (2, 12, 24):
+                async with opened(lambda: SqliteLogStorage(copy_store(tmp_path, tmp_path / "killed"))) as killed:
+                    assert (await killed.read_state()).vote == vote(term)
+        assert session.lock.expects_synced_wal, "once the log has restarted, damage at its end is noticed again"
+        assert session.lock.synced_frames.salts == WalLength.of(wal).salts
