@@ -8,6 +8,7 @@ It began as the package of ``raftkit plugins new state-machine``. ``sql_rules.py
 from __future__ import annotations
 
 import asyncio
+import os
 import sqlite3
 import threading
 import time
@@ -101,7 +102,9 @@ class SqlMachine(RaftStateMachine):
                 first = (StoreOwner.of(context, self.name), None, StoredMembership())
                 db.execute("INSERT INTO raft_state VALUES (?, ?, ?)", [msgpack.encode(each) for each in first])
         self._rules = Rules(db, is_replicated=True)
+        self._opened_as = self.path.stat()
         self._reader = self._connect()
+        self._lock.watch_files(self.local_files())
 
     def _sync_wal(self) -> None:
         """Make all commits durable. A checkpoint would sync nothing while a reader keeps it from copying."""
@@ -109,6 +112,8 @@ class SqlMachine(RaftStateMachine):
             sync_data(wal.fileno())
 
     def _connect(self) -> sqlite3.Connection:
+        if self._reader is not None and not os.path.samestat(self._opened_as, self.path.stat()):
+            raise StorageError(f"a copy has replaced {self.path}", subject="state machine")  # it may lack writes
         return sqlite3.connect(self.path, isolation_level=None, check_same_thread=False, cached_statements=0)
 
     async def close(self) -> None:
@@ -289,6 +294,10 @@ class SqlMachine(RaftStateMachine):
     def local_folder(self) -> Path:
         """The node watches the free space of this folder's disk."""
         return self.path.parent
+
+    def local_files(self) -> list[Path]:
+        """The node notices if one of these is deleted or replaced, and ``raftkit node rejoin`` moves them."""
+        return [self.path] if self._reader is None else [self.path, self._wal]
 
 
 def make(context: AdapterContext) -> SqlMachine:

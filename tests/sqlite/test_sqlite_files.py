@@ -299,16 +299,17 @@ async def test_a_relative_path_is_under_the_data_folder_and_only_the_owner_may_r
         await storage.close()
 
 
-async def test_a_closed_store_is_one_file_and_its_lock(tmp_path: Path) -> None:
+async def test_a_closed_store_is_one_file_an_empty_wal_and_its_lock(tmp_path: Path) -> None:
     await fill(tmp_path / "n1.db")
-    assert sorted(os.listdir(tmp_path)) == ["n1.db", "n1.db.lock"]
+    assert sorted(os.listdir(tmp_path)) == ["n1.db", "n1.db-wal", "n1.db.lock"]
+    assert (tmp_path / "n1.db-wal").stat().st_size == 0
 
 
 async def test_leftovers_of_a_creation_that_broke_off_are_replaced(tmp_path: Path) -> None:
     (tmp_path / "n1.db.new").write_bytes(b"half a header")
     (tmp_path / "n1.db.new-journal").write_bytes(b"half a journal")
     await fill(tmp_path / "n1.db")
-    assert sorted(os.listdir(tmp_path)) == ["n1.db", "n1.db.lock"]
+    assert sorted(os.listdir(tmp_path)) == ["n1.db", "n1.db-wal", "n1.db.lock"]
 
 
 async def test_an_empty_file_is_a_new_store(tmp_path: Path) -> None:

@@ -85,7 +85,7 @@ class SqliteKvStateMachine(KvMachineBase):
         store = KvSession(self._path, self.options, context)
         self._database = await Database.open(store.connect, store.lock.release)
         self._store, self._gate = store, QueryGate(store, self._database)
-        self._readers = Readers(self._path, inspects=context.read_only)
+        self._readers = Readers(self._path, store.is_replaced, inspects=context.read_only)
         try:
             self._readers.keep_spare()
             self._key_connection = self._readers.take()

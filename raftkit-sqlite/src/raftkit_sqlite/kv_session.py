@@ -164,6 +164,10 @@ class KvSession(FileSession):
         if not self._context.read_only:
             self.drop_unused(connection)
 
+    def _progress(self, connection: sqlite3.Connection) -> tuple[int, ...]:
+        position = self.read_position(connection)
+        return position.generation, index_of(position.applied)
+
     def _adopt(self, connection: sqlite3.Connection, store: KvStore) -> None:
         """Refuse a file that contains another node's state. A file that was never used is assigned to this node."""
         first = {key for (key,) in connection.execute("SELECT v FROM meta WHERE k = ?", (_POSITION,))}

@@ -36,8 +36,9 @@ Result = TypeVar("Result")
 class Readers:
     """A pool of read-only connections to one state machine file, and the thread in which they are used."""
 
-    def __init__(self, path: Path, *, inspects: bool = False) -> None:
+    def __init__(self, path: Path, is_replaced: Callable[[], bool], *, inspects: bool = False) -> None:
         self.path = path
+        self._is_replaced = is_replaced
         self._inspects = inspects
         self._idle: list[sqlite3.Connection] = []
         self._all: set[sqlite3.Connection] = set()
@@ -56,6 +57,8 @@ class Readers:
             self._idle.append(self._open())
 
     def _open(self) -> sqlite3.Connection:
+        if self._is_replaced():  # the copy may lack writes, and so would a snapshot of it
+            raise StorageError(f"a copy has replaced {self.path}", subject="state machine", verb="read")
         connection = connect_to_inspect(self.path.resolve()) if self._inspects else self._connect()
         self._all.add(connection)
         try:

@@ -70,6 +70,11 @@ class Session(FileSession):
         self._check_ends(connection, state)
         self.state = state
 
+    def _progress(self, connection: sqlite3.Connection) -> tuple[int, ...]:
+        vote = self._meta(connection, schema.VOTE_ROW, schema.vote_decoder, subject="vote", start=self._crc_start)
+        bounds = self._meta(connection, schema.BOUNDS_ROW, schema.bounds_decoder, subject="log", start=self._crc_start)
+        return 0 if vote is None else vote.term, index_of(bounds.committed)
+
     def _check_wal(self) -> None:
         """A node needs its identity to rejoin after damage."""
         try:

@@ -10,6 +10,7 @@ import glob
 import os
 import re
 import socket
+import stat
 import sys
 import time
 from collections.abc import Iterable
@@ -112,7 +113,11 @@ class StoreLock:
 
     def watch_files(self, paths: Iterable[Path]) -> None:
         """Name the files that the holder keeps open for writing. If another file takes the place of one, as after
-        ``rsync``, the node treats that as a deletion. The adapter must also list them in ``local_files``."""
+        ``rsync``, the node treats that as a deletion. The adapter must also list them in ``local_files``.
+
+        :meth:`release` leaves these files so that a copy of them replaces one from the time when the node ran. With
+        SQLite, name the database and its ``-wal`` file.
+        """
         watched = {}
         for path in paths:
             with suppress(OSError):
@@ -145,12 +150,13 @@ class StoreLock:
     def release(self, *, withdraw: bool = False) -> None:
         """Release the lock. Idempotent. ``withdraw`` also removes the lock file if this lock created it."""
         notice_fork()
-        self._watched = {}
+        watched, self._watched = self._watched, {}
         fd, self.descriptor = self.descriptor, None
         if fd is None:
             return
         is_unwanted = (withdraw or self._is_reader) and self._is_new
         try:
+            _supersede_copies(watched)
             if is_unwanted:
                 with suppress(OSError):
                     self.path.unlink()
@@ -221,6 +227,24 @@ class StoreLock:
 _writers: WeakValueDictionary[Path, StoreLock] = WeakValueDictionary()
 """The lock that this process has last taken to write each store."""
 _watchers: WeakValueDictionary[Path, StoreLock] = WeakValueDictionary()
+
+
+def _supersede_copies(closed: dict[Path, os.stat_result]) -> None:
+    """Operators move a folder by copying it while its node runs, and again after the stop, without deleting.
+
+    rsync skips a file whose size and second of modification are unchanged, so each gets a later second. SQLite deletes
+    its ``-wal`` file when it closes, and would replay the first copy of that over the newer database. So an empty one
+    takes its place.
+    """
+    for path, opened in closed.items():
+        with suppress(OSError):
+            if not os.path.samestat(opened, found := path.stat()):
+                continue
+            if (wal := Path(f"{path}-wal")) in closed and not wal.exists():
+                wal.touch(stat.S_IMODE(found.st_mode), exist_ok=False)
+                if sys.platform != "win32" and os.geteuid() == 0:
+                    os.chown(wal, found.st_uid, found.st_gid)
+            os.utime(path, (found.st_atime, int(found.st_mtime) + 1))
 
 
 def is_watched(path: Path) -> bool:
