@@ -60,10 +60,11 @@ class ObsoleteSnapshots:
                 await self._delete(snapshot)
 
     def _is_wanted(self) -> bool:
-        """A node that has lost its log keeps whatever it still has."""
+        """A node that has lost its log or its state keeps whatever it still has."""
         core = self._core
         is_sent = any(each.state is ProgressState.SNAPSHOT for each in (core.engine.progress or {}).values())
-        return is_sent or core.file_faults.is_withdrawn or core.clock.monotonic() < self._kept_until
+        has_loss = core.file_faults.is_withdrawn or not core.engine.machine_keeps_state
+        return is_sent or has_loss or core.clock.monotonic() < self._kept_until
 
     async def _delete(self, snapshot: SnapshotMeta) -> None:
         core = self._core

@@ -251,7 +251,7 @@ class SpaceMonitor:
 
     def _is_snapshot_outdated(self) -> bool:
         worker, state_bytes = self._core.worker, self.latest.state_bytes
-        if worker.machine.durable:
+        if self._core.engine.machine_keeps_state:
             return state_bytes is not None and self._snapshot_bytes > state_bytes + WORTH_BYTES
         return worker.applied_index > self._snapshot_index
 

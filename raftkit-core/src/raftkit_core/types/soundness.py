@@ -120,6 +120,14 @@ def save_memory_advice(node_id: str) -> str:
     )
 
 
+def sole_copy_advice(node_id: str) -> str:
+    """What to do about damage that a running node cannot repair, if it cannot rejoin either."""
+    return (
+        f"stop the writers, and try to save the state: raftkit snapshot save FILE --stale --node {node_id};"
+        " then stop the node, and follow the advice of: raftkit storage verify"
+    )
+
+
 def lost_log_advice(node_id: str, is_last: bool) -> str:
     """All steps for a node that has lost its log. ``is_last`` means that no other voter has one."""
     if is_last:

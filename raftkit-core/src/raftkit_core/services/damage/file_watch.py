@@ -4,7 +4,8 @@ A process goes on syncing a deleted file, so without this it would acknowledge w
 A single file is damage, which the node repairs. If it cannot, or the log's whole folder is gone, the node withdraws: it
 acknowledges nothing and grants no vote. It keeps running, because its memory may be the last copy of the state.
 
-Damage in a durable state machine cannot be repaired. The node goes on voting, and rejoins if it may.
+Damage in a durable state machine cannot be repaired while the node runs. It goes on voting, keeps its snapshot and
+its log for the next start, and rejoins if it may.
 """
 
 from __future__ import annotations
@@ -152,7 +153,7 @@ class FileWatch:
         reasons = self._repair.errors(STATE_MACHINE)
         is_back = reasons and not any(missing) and all(reason.endswith(_MISSING) for reason in reasons)
         if is_back and any(map(is_watched, core.worker.machine.local_files())):  # so they are the same files
-            self._repair.forget(STATE_MACHINE)
+            self._repair.note_state_is_back()
         return rejoin
 
     def _warn_of_redirection(self) -> None:

@@ -23,7 +23,7 @@ from raftkit_core.services.host import ServiceHost
 from raftkit_core.storage.guard import is_unreadable
 from raftkit_core.storage.interface import RaftSnapshotStorage
 from raftkit_core.types.log_id import index_of
-from raftkit_core.types.soundness import LOG, SNAPSHOT
+from raftkit_core.types.soundness import LOG, SNAPSHOT, STATE_MACHINE, sole_copy_advice
 from raftkit_core.util.timeouts import seconds_for_bytes, until_set
 
 log = logging.getLogger("raftkit.runtime")
@@ -73,6 +73,10 @@ class Repair:
         if part not in self._damaged:
             self._damaged[part] = deque(maxlen=ERRORS_KEPT)
             self.announce(logging.ERROR, f"has found damage in its {part}, so its disk may be failing: {error.message}")
+            if part == STATE_MACHINE:
+                self._core.notify(self._core.event(Engine.handle_damaged_machine), True)
+                if self._is_sole_voter():
+                    self.announce(logging.ERROR, f"cannot repair it while it runs: {sole_copy_advice(self._id)}")
         # A peer that waits has the same error reported again and again, which must not shorten the backoff.
         if error.message not in self._damaged[part]:
             self._damaged[part].append(error.message)
@@ -82,9 +86,13 @@ class Repair:
     def errors(self, part: str) -> list[str]:
         return list(self._damaged.get(part, ()))
 
-    def forget(self, part: str) -> None:
-        del self._damaged[part]
-        self.announce(logging.WARNING, f"has the files of its {part} again")
+    def note_state_is_back(self) -> None:
+        del self._damaged[STATE_MACHINE]
+        self._core.notify(self._core.event(Engine.handle_damaged_machine), False)
+        self.announce(logging.WARNING, f"has the files of its {STATE_MACHINE} again")
+
+    def _is_sole_voter(self) -> bool:
+        return set(self._core.engine.effective.voter_ids) == {self._id}
 
     def repaired(self, how: str) -> None:
         self._events.counters.repairs += 1
@@ -195,7 +203,8 @@ class Repair:
             self._finish(LOG, done)
         else:
             self._damaged[LOG].clear()  # other entries may fail with the same words
-            self.announce(logging.ERROR, f"cannot tell whether its log would open again, so replace its data{done}")
+            advice = sole_copy_advice(self._id) if self._is_sole_voter() else "replace its data"
+            self.announce(logging.ERROR, f"cannot tell whether its log would open again, so {advice}{done}")
 
     async def _purge_damaged_entries(self) -> None:
         core = self._core
@@ -221,7 +230,7 @@ class Repair:
         def is_covered() -> bool:
             return state.snapshot is not None and index_of(state.snapshot.last_log_id) >= index
 
-        if not core.worker.machine.durable:
+        if not core.engine.machine_keeps_state:
             await self._ensure_intact_snapshot()  # the purge leaves it as the only copy on this disk
             if not is_covered():
                 core.notify(core.event(Engine.handle_damaged_entries), index)  # this may serve a peer already
