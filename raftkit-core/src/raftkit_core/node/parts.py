@@ -42,6 +42,7 @@ from raftkit_core.services.store_identity import Identity
 from raftkit_core.state_machine.classes import ClassMachine
 from raftkit_core.state_machine.interface import RaftStateMachine
 from raftkit_core.storage.data_folder import DataFolder, Rejoin
+from raftkit_core.storage.guard import REBUILD_HINT
 from raftkit_core.storage.interface import RaftLogStorage, RaftSnapshotStorage
 from raftkit_core.storage.memory import MemoryLogStorage
 from raftkit_core.storage.places import real_path
@@ -112,7 +113,12 @@ class Adapters:
         if not self.machine.durable:
             await opened(self.snapshots, self.snapshots.open(context))
         closing(self.machine.close)
-        await opened(self.machine, self.machine.open(context))
+        try:
+            await opened(self.machine, self.machine.open(context))
+        except StorageError as error:
+            if error.is_damage:
+                error.hint = f"{REBUILD_HINT}; otherwise {error.hint}"
+            raise
         if self.machine.durable:  # only its position tells whether the snapshot must be read
             context = copy(context)
             context.needs_snapshot = await opened(self.machine, needs_snapshot(self.storage, self.machine))

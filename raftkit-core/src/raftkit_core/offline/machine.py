@@ -56,12 +56,19 @@ async def _system_section(store: OfflineStore) -> bytes:
         await source.close()
 
 
-async def applied_by(machine: RaftStateMachine, context: AdapterContext) -> AppliedState:
+async def applied_by(machine: RaftStateMachine, context: AdapterContext, *, reads_all: bool = False) -> AppliedState:
     """Open a state machine that keeps its state on disk, and return its last applied log id, its membership and the
-    records that raftkit stores in it. Raises: StorageError, StorageCorrupt."""
+    records that raftkit stores in it. ``reads_all`` also finds damage in the rest. Raises: StorageError."""
     try:
         await machine.open(context)
-        return await machine.applied_state()
+        held = await machine.applied_state()
+        if reads_all:
+            system = SystemMachine()
+            system.restore_records(held.records)
+            adopt_levels(machine, system)
+            async for _ in machine.snapshot():
+                pass
+        return held
     except StorageError as error:
         if context.creates and context.read_only and isinstance(error.__cause__, FileNotFoundError):
             return AppliedState()  # a start would create an empty one

@@ -16,7 +16,9 @@ from raftkit_core.types.adapter import AdapterContext
 from raftkit_core.types.entry import BLANK, MEMBERSHIP, NORMAL, Entry, decode_envelope, decode_membership
 from raftkit_core.types.identity import StoreIdentity
 from raftkit_core.types.log_id import LogId, index_of, next_index
+from raftkit_core.types.membership import StoredMembership
 from raftkit_core.types.snapshot import SnapshotMeta
+from raftkit_core.util.shortage import is_shortage
 
 FINDINGS_KEPT = 100
 VERIFY_READ_ENTRIES = 4096
@@ -45,6 +47,14 @@ class StoreReport(msgspec.Struct, kw_only=True):
     findings: list[Finding] = []
     findings_left_off: int = 0
     dropped: str = ""
+    hint: str | None = None
+    """The advice of a storage that does not open."""
+    membership: StoredMembership = StoredMembership()
+    """The newest that could be read."""
+
+    def note_membership(self, found: StoredMembership) -> None:
+        if index_of(found.log_id) > index_of(self.membership.log_id):
+            self.membership = found
 
     def found(self, part: str, where: str, problem: str) -> None:
         if len(self.findings) < FINDINGS_KEPT:
@@ -74,6 +84,7 @@ async def verify_store(
             report.identity = await log.open(context)
         except StorageCorrupt as error:
             report.found("store", "as a whole", error.message)
+            report.hint = error.hint
             return report
         info = await log.info()
         report.location = info.location
@@ -83,10 +94,8 @@ async def verify_store(
         _check_identity(report)
         try:
             report.state = await log.read_state()
-        except StorageLocked:
-            raise
         except StorageError as error:
-            report.found("vote", "vote and bounds of the log", error.message)
+            report.found("vote", "vote and bounds of the log", problem_in(error))
         if report.state is not None:
             await _check_log(log, report.state, report, progress)
     finally:
@@ -96,6 +105,13 @@ async def verify_store(
     finally:
         await snapshots.close()
     return report
+
+
+def problem_in(error: StorageError) -> str:
+    """Return the text for a finding. Raises: ``error``, if it says nothing about the data."""
+    if isinstance(error, StorageLocked) or is_shortage(error.__cause__):
+        raise error
+    return error.message
 
 
 def _check_identity(report: StoreReport) -> None:
@@ -126,12 +142,11 @@ async def _check_log(log: RaftLogStorage, state: LogState, report: StoreReport, 
             entries = await log.read(index, min(index + count, last + 1), STORE_READ_BYTES)
             if not entries:
                 raise StorageError(f"entry {index} is missing from the log", subject="log", verb="read")
-        except StorageLocked:
-            raise
         except StorageError as error:
+            unreadable = problem_in(error)
             if count == 1:
-                end = await _last_unreadable(log, index, last, error.message)
-                report.found("log", f"entry {index}" if end == index else f"entries {index} to {end}", error.message)
+                end = await _last_unreadable(log, index, last, unreadable)
+                report.found("log", f"entry {index}" if end == index else f"entries {index} to {end}", unreadable)
                 index = end + 1
                 before = None
             count = max(count // 8, 1)
@@ -143,6 +158,8 @@ async def _check_log(log: RaftLogStorage, state: LogState, report: StoreReport, 
             problem = _problem_of(entry, before, time_ms)
             if problem is not None:
                 report.found("log", f"entry {entry.log_id}", problem)
+            elif entry.kind == MEMBERSHIP:
+                report.note_membership(StoredMembership(entry.log_id, decode_membership(entry.payload)))
             digest.update(msgspec.msgpack.encode(entry))
             before, time_ms = entry.log_id, max(time_ms, entry.time_ms)
             report.entries += 1
@@ -201,12 +218,13 @@ async def _check_snapshot(
         if source is None:
             return
         report.snapshot = source.meta
+        report.note_membership(source.meta.membership)
         try:
             header, size = await _read_container(source.meta, source.open(0), progress)
         finally:
             await source.close()
     except StorageError as error:
-        report.found("snapshot", "current snapshot", error.message)
+        report.found("snapshot", "current snapshot", problem_in(error))
         return
     except RaftError as error:
         report.found("snapshot", "current snapshot", f"{error.code}: {error.message}")

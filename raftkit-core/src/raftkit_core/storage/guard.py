@@ -15,6 +15,8 @@ import msgspec
 from raftkit_core.errors import Fatal, StorageCorrupt, StorageError, StorageFull, StorageLocked, rejoin_hint
 from raftkit_core.util.shortage import is_shortage
 
+REBUILD_HINT = "see whether the snapshot and the log can rebuild the state: raftkit storage verify"
+
 
 class StoreGuard:
     """Wraps the calls that one handle makes to its files or its database.
