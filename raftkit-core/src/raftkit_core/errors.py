@@ -373,7 +373,8 @@ class LearnerNotFound(ChangeMembershipError):
 
 
 class QuorumWouldBeLost(ChangeMembershipError):
-    """After the change, the reachable voters would not form a quorum; ``force`` overrides this check."""
+    """After the change, the voters that answer and keep their data would not form a quorum; ``force`` overrides this
+    check."""
 
     code = "QUORUM_WOULD_BE_LOST"
 

@@ -57,7 +57,7 @@ async def test_a_learner_ends_the_stall_after_an_abandoned_promotion_and_starts_
         await sim.run_for(1)
         waiting = asyncio.create_task(job())
         sim.isolate(first)
-        promotion = asyncio.create_task(sim.raft(first).change_membership(sim.ids, timeout=1))
+        promotion = asyncio.create_task(sim.raft(first).change_membership(sim.ids, force=True, timeout=1))
         others = {each for each in sim.voters if each != first}
         while not (leaders := [each for each in others if sim.raft(each).is_leader]):  # noqa: ASYNC110 - no event is that early
             await asyncio.sleep(0.0005)

@@ -70,7 +70,7 @@ async def test_v7_a_joint_configuration_is_left_though_its_leader_dies_in_it() -
     async with Simulation(seed=2, nodes=4, voters=3) as sim:
         leader = await sim.settle()
         await sim.raft(leader).add_learner("n4", sim.address("n4"))
-        change = asyncio.ensure_future(sim.raft(leader).change_membership({"n2", "n3", "n4"}))
+        change = asyncio.ensure_future(sim.raft(leader).change_membership({"n2", "n3", "n4"}, force=True))
         for node in ("n2", "n3", "n4"):
             if node != leader:
                 sim.cut(node, leader)  # the followers have the entry, but the leader never learns that

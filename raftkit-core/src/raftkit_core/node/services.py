@@ -139,7 +139,8 @@ def build_services(
     )
     view = NodeView(core, identity, announcer)
     links = Links(host, core)
-    members = MembershipChanges(host, core, identity, peer, network, view.wait, links)
+    quorum = QuorumCheck(host, core, files, rejoiner)
+    members = MembershipChanges(host, core, identity, peer, network, view.wait, links, quorum)
     comparison = Comparison(host, core, identity, member, members)
     TypeRecording(host, core, levels, members, raising, events)
     confirmation = Confirmation(core, comparison.ask)
@@ -156,7 +157,7 @@ def build_services(
         members,
         health,
         announcer,
-        QuorumCheck(host, core, files),
+        quorum,
     )
     Priorities(host, core, members, join.tags)
     LeaderPreference(host, core, members, health, levels, autopilot.leaving, events)

@@ -4,7 +4,7 @@ contacting new members and waiting for them to catch up.
 1. ``services/membership.py:MembershipChanges.change_membership`` enters the joint configuration (joint consensus), and
    leaves it again.
 2. ``engine/handlers/membership.py:MembershipHandler.change`` refuses a change after which the reachable voters would
-   not be a quorum.
+   not be a quorum. Those that are being emptied do not count (``services/damage/quorum_check.py:QuorumCheck.survey``).
 3. ``engine/membership_state.py:MembershipState.append`` makes a membership effective as soon as it is in the log.
 4. ``engine/handlers/membership.py:MembershipHandler.tick`` completes the change if its caller has died.
 """
@@ -20,12 +20,13 @@ import msgspec
 from msgspec.structs import asdict, replace
 
 from raftkit_core.engine.engine import Engine
-from raftkit_core.engine.handlers.membership import next_membership
+from raftkit_core.engine.handlers.membership import next_membership, voters_after
 from raftkit_core.errors import (
     ChangeMembershipError,
     ConfigError,
     ForwardToLeader,
     IdentityError,
+    InProgress,
     NotAllowed,
     Outcome,
     OutcomeUnknown,
@@ -42,6 +43,7 @@ from raftkit_core.network.interface import RaftNetworkFactory
 from raftkit_core.runtime.inbox import ClientWrite
 from raftkit_core.runtime.metrics import Wait
 from raftkit_core.runtime.views import QueueView
+from raftkit_core.services.damage.quorum_check import QuorumCheck
 from raftkit_core.services.forwarding import TRANSPORT_GRACE_SECONDS
 from raftkit_core.services.host import ServiceHost
 from raftkit_core.services.links import Links
@@ -80,6 +82,8 @@ from raftkit_core.util.timeouts import CLOSE_SECONDS, bounded, within
 
 MEMBERSHIP_TIMEOUT = 60.0
 HELLO_TIMEOUT = 2.0
+SURVEY_TIMEOUT = 4.0
+"""A damaged voter answers only after the leader has refused its own request to rejoin."""
 
 
 class MembershipChanges:
@@ -95,7 +99,10 @@ class MembershipChanges:
         network: RaftNetworkFactory,
         wait: Callable[[float], Wait],
         links: Links,
+        quorum: QuorumCheck,
     ) -> None:
+        self._quorum = quorum
+        self._is_surveying = False
         self._core = core
         self._links = links
         self._identity = identity
@@ -370,6 +377,7 @@ class MembershipChanges:
     ) -> ClientWriteResponse:
         if store_ids is None:
             store_ids = await self._store_ids_for(change, timeout)
+        keepers = list if force else await self._find_keepers(change, timeout)
         state = self._core.engine.state.membership
         result = next_membership(state, change, retain=retain, store_ids=store_ids)
         if isinstance(result, Membership) and after in (None, state.effective.log_id):
@@ -385,10 +393,31 @@ class MembershipChanges:
                 await self.before_change(added, removed, timeout)
         return await self._propose(
             lambda engine, now: engine.handle_change_membership(
-                change, retain=retain, force=force, store_ids=store_ids, after=after, now=now
+                change, retain=retain, force=force, store_ids=store_ids, after=after, keepers=keepers(), now=now
             ),
             timeout,
         )
+
+    async def _find_keepers(self, change: ChangeMembers | ReplaceLearner, timeout: float) -> Callable[[], list[NodeId]]:
+        """See :meth:`QuorumCheck.survey`. Nobody is asked if the voters stay, or if the engine will refuse anyway.
+
+        Raises: InProgress, so that of two simultaneous changes the first one wins.
+        """
+        engine = self._core.engine
+        voters = voters_after(engine.effective, change)
+        if self._is_surveying and not engine.effective.is_joint:
+            raise InProgress("another membership change is beginning", hint="wait a moment and try again")
+        if voters is None or voters in engine.effective.configs:
+            return list
+        answering = [each for each in self._core.in_contact() if each in voters]
+        if len(answering) < (majority := len(voters) // 2 + 1):
+            return list
+        seconds = min(SURVEY_TIMEOUT * engine.config.timeout_factor, timeout * 2 / 3)
+        self._is_surveying = True
+        try:
+            return await self._quorum.survey(answering, majority, seconds)
+        finally:
+            self._is_surveying = False
 
     async def change_checked(
         self,
@@ -404,10 +433,11 @@ class MembershipChanges:
 
         Raises: as change_membership; the error that ``check`` returns.
         """
+        keepers = await self._find_keepers(change, timeout)
 
         def propose(engine: Engine, now: float) -> LogId | RaftError:
             outcome = check() or engine.handle_change_membership(
-                change, retain=True, force=False, store_ids={}, after=after, now=now
+                change, retain=True, force=False, store_ids={}, after=after, keepers=keepers(), now=now
             )
             if isinstance(outcome, LogId):
                 proposed()

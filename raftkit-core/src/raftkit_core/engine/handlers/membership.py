@@ -6,7 +6,7 @@ and a change is proposed only after the previous one and the leader's first entr
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 
 from raftkit_core.engine.handlers.leader import LeaderHandler
 from raftkit_core.engine.leader import Leader
@@ -80,6 +80,7 @@ class MembershipHandler:
         store_ids: Mapping[NodeId, str],
         now: float,
         after: LogId | None = None,
+        keepers: Collection[NodeId] | None = None,
     ) -> LogId | RaftError:
         """Propose the membership that results from ``change``. Returns the log id of its entry, or the error that
         refuses the change."""
@@ -98,7 +99,7 @@ class MembershipHandler:
         if isinstance(membership, RaftError):
             return membership
         if not force:
-            lost = self._lost_quorum(leader, membership, now)
+            lost = self._lost_quorum(leader, membership, now) or self._lost_data(membership.configs[-1], keepers)
             if lost is not None:
                 return lost
         return self._leader.write(MEMBERSHIP, [encode_membership(membership)], now)
@@ -129,6 +130,19 @@ class MembershipHandler:
                 )
         return None
 
+    def _lost_data(self, voters: tuple[NodeId, ...], keepers: Collection[NodeId] | None) -> QuorumWouldBeLost | None:
+        """A node that is being emptied goes on answering for some seconds, but its vote is as good as gone."""
+        if keepers is None or voters in self._parts.effective.configs:
+            return None
+        unsure = [voter for voter in voters if voter not in keepers]
+        if 2 * len(unsure) < len(voters):
+            return None
+        return QuorumWouldBeLost(
+            f"of the voters {', '.join(voters)} only {len(voters) - len(unsure)} will certainly keep their data;"
+            f" being emptied, or silent: {', '.join(unsure)}",
+            hint="let raftkit node rejoin end there, and try again when they are back: raftkit status",
+        )
+
 
 def next_membership(
     state: MembershipState, change: ChangeMembers | ReplaceLearner, *, retain: bool, store_ids: Mapping[NodeId, str]
@@ -156,7 +170,7 @@ def next_membership(
         if node is not None and (node.store_id is None or node_id not in current.nodes):
             nodes[node_id] = _bind(node, store_id)
     configs: tuple[tuple[NodeId, ...], ...] = current.configs
-    goal = _goal(current, change)
+    goal = voters_after(current, change)
     if goal is not None:
         if not goal:
             return EmptyMembership("the change would leave no voter", hint="keep at least one voter")
@@ -182,7 +196,7 @@ def _bind(node: Node, store_id: str) -> Node:
     return Node(node.peer, node.client, store_id, node.tags)
 
 
-def _goal(current: Membership, change: ChangeMembers | ReplaceLearner) -> tuple[NodeId, ...] | None:
+def voters_after(current: Membership, change: ChangeMembers | ReplaceLearner) -> tuple[NodeId, ...] | None:
     """The voters after ``change``; None if it does not affect voters."""
     last = set(current.configs[-1]) if current.configs else set()
     match change:

@@ -20,6 +20,7 @@ from raftkit_core.errors import RaftError, StorageError
 from raftkit_core.network.interface import RaftNetworkFactory
 from raftkit_core.services.seeds import call_transport, probe_seeds
 from raftkit_core.storage.data_folder import DataFolder, Rejoin, RestartToRejoin
+from raftkit_core.storage.file_snapshots import in_thread
 from raftkit_core.types.autopilot import Announcement, AnnounceResponse
 from raftkit_core.types.identity import StoreIdentity
 from raftkit_core.types.ids import NodeId
@@ -111,6 +112,13 @@ class Rejoiner:
         self._network = network
         self._seeds = seeds
         self._timeout = max(config.election_timeout_max_ms / 1000, 1.0)
+        self._deciding = asyncio.Lock()
+
+    async def may_set_aside(self) -> bool:
+        """Whether a leader may have let this store go. If the node is asking one, this waits for the answer. Raises:
+        StorageError."""
+        async with self._deciding:
+            return await in_thread(self._folder.may_be_set_aside)
 
     async def after_failed_start(self, node_id: NodeId, identity: StoreIdentity | None, error: StorageError) -> None:
         """Raise ``RestartToRejoin`` if the node may rejoin after ``error``. Otherwise say why not in its hint."""
@@ -139,9 +147,10 @@ class Rejoiner:
             raise StorageError(f"its store is retired: {identity.retired}")
         if (obstacle := await self._folder.obstacle(self._adapters, self._config.disk_reserve_bytes)) is not None:
             raise StorageError(obstacle)
-        if (doubt := await self._doubt(identity, known, patience)) is not None:
-            raise StorageError(doubt)
-        return await self._folder.request_rejoin(self._adapters, reason)
+        async with self._deciding:
+            if (doubt := await self._doubt(identity, known, patience)) is not None:
+                raise StorageError(doubt)
+            return await self._folder.request_rejoin(self._adapters, reason)
 
     async def _doubt(self, identity: StoreIdentity, known: Sequence[str], patience: float) -> str | None:
         now = asyncio.get_running_loop().time
