@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from raftkit_core.engine.engine import Engine
+from raftkit_core.engine.handlers.membership import MembershipHandler
 from raftkit_core.errors import StorageError
 from raftkit_core.node import parts
 from raftkit_core.services.autopilot.driver import Autopilot
@@ -76,6 +77,12 @@ async def _(*arguments: object) -> None:
 def _(self: DataFolder) -> bool:
     """A store that is about to be set aside counts in the confirmation for another."""
     return False
+
+
+@mutant("new-voters-ignore-a-rejoin", "safety", "runtime", profile="damage")
+@instead_of(MembershipHandler, "_lost_data")
+def _(*arguments: object) -> None:
+    """A change of voters counts on a store that is about to be set aside."""
 
 
 @mutant("rejoin-after-any-error", "safety", "runtime", profile="damage")

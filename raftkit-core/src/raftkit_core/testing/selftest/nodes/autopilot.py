@@ -27,7 +27,7 @@ from raftkit_core.types.autopilot import AutopilotPolicy
 from raftkit_core.types.entry import MEMBERSHIP, NORMAL, Entry, decode_envelope, decode_membership
 from raftkit_core.types.identity import StoreIdentity
 from raftkit_core.types.ids import NodeId
-from raftkit_core.types.log_id import index_of
+from raftkit_core.types.log_id import LogId, index_of
 from raftkit_core.types.membership import Membership, StoredMembership
 
 MEMBERSHIP_SAMPLE_SECONDS = 0.1
@@ -187,12 +187,14 @@ class SimAutopilot:
 
 
 class AutopilotJudge:
-    """Checks rules S70 to S76. No operator changes the membership, so every change is a step of autopilot."""
+    """Checks rules S70 to S76. Every change of the membership is a step of autopilot, except the ``demotions``."""
 
     def __init__(self, sim: SimCluster) -> None:
         self._sim = sim
         self.policy: AutopilotPolicy | None = None
         """The last policy in the committed log."""
+        self.demotions: set[tuple[LogId | None, tuple[NodeId, ...]]] = set()
+        """What operators have asked for: the log id of a membership, and the voters that are to follow it."""
         self._stored = StoredMembership()
         self._judged_index = -1
         self._admitted_at: dict[str | None, int] = {}
@@ -255,11 +257,12 @@ class AutopilotJudge:
     def _committed(self, entry: Entry) -> None:
         if entry.kind == MEMBERSHIP:
             before, after = self._stored.membership, decode_membership(entry.payload)
+            is_by_operator = (self._stored.log_id, after.configs[-1]) in self.demotions
             self._stored = StoredMembership(entry.log_id, after)
             for member, node in after.nodes.items():
                 if member not in before.nodes or before.nodes[member].store_id != node.store_id:
                     self._admitted_at[node.store_id] = entry.log_id.index
-            if before.configs:
+            if before.configs and not is_by_operator:
                 self._judge_change(entry.log_id.leader_id.node_id, before, after)
         elif entry.kind == NORMAL and (envelope := decode_envelope(entry.payload)).machine == SYSTEM_MACHINE:
             command = decode_system_command(envelope.body)
@@ -301,7 +304,10 @@ class AutopilotJudge:
                 sim.oracle.breach("S72", leader, f"begins a step to {after} in the joint {before.configs}")
             return
         self.membership()
+        if new != old:
+            self._check_new_voters(leader, stored)
         is_shrinking = len(new) < len(old) and (self.policy is None or len(old) > self.policy.voters)
+        is_shrinking |= (engine.state.membership.committed.log_id, new) in self.demotions
         if not is_shrinking and self._tolerance(leader, engine, new) < self._tolerance(leader, engine, old):
             sim.oracle.breach("S74", leader, f"tolerates fewer failures with the voters {new} than with {old}")
         horizon = sim.now - engine.config.election_timeout_max * (1 + sim.config.max_clock_drift)
@@ -310,6 +316,9 @@ class AutopilotJudge:
         }
         if not after.is_quorum({leader, *heard}) or not set(new) <= {*old, *heard}:
             sim.oracle.breach("S72", leader, f"changes the voters {old} to {new}, but only {sorted(heard)} answer")
+
+    def _check_new_voters(self, leader: NodeId, stored: StoredMembership) -> None:
+        """For subclasses with further rules."""
 
     def _tolerance(self, leader: NodeId, engine: Engine, voters: tuple[NodeId, ...]) -> int:
         """How many of ``voters`` may fail, counting those that answer the leader and hold their own admission."""

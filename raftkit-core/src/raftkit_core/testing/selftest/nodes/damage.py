@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from random import Random
 
-from raftkit_core.errors import RaftError
+from raftkit_core.errors import QuorumWouldBeLost, RaftError
 from raftkit_core.runtime import log_writer
 from raftkit_core.services.damage import file_watch, rejoin, repair
 from raftkit_core.testing.selftest.nodes.autopilot import SimAutopilot, is_intact
@@ -258,7 +258,8 @@ class SimDamage(SimAutopilot):
             await self._operator.start(node)
 
     async def _rejoin_several(self, node: NodeId, action: RuntimeAction) -> None:
-        """Let operators replace the data of several running nodes, at nearly the same time."""
+        """Let operators replace the data of several running nodes, at nearly the same time. Sometimes one of them
+        demotes its node instead."""
         sim = self._sim
         random = Random(action.pick)
         while self._must_wait():  # noqa: ASYNC110
@@ -266,10 +267,38 @@ class SimDamage(SimAutopilot):
         self._is_turn_taken = True
         spread = random.choice((0.0, 0.05, 1.0))
         chosen = random.sample(list(sim.ids), random.randint(2, len(sim.ids)))
+        delays = [random.uniform(0, spread) for _ in chosen]
+        steps = [self._demote if random.random() < 0.5 else self._rejoin, *[self._rejoin] * (len(chosen) - 1)]
         try:
-            await asyncio.gather(*(self._rejoin(each, random.uniform(0, spread)) for each in chosen))
+            await asyncio.gather(*(step(each, delay) for step, each, delay in zip(steps, chosen, delays, strict=True)))
         finally:
             self._is_turn_taken = False
+
+    async def _demote(self, node: NodeId, delay: float) -> None:
+        """Do what ``raftkit member demote`` does. Two voters survive no damage, so wait for autopilot to undo it."""
+        sim = self._sim
+        await asyncio.sleep(delay + POLL_SECONDS)
+        if (leader := sim.leader_now()) is None:
+            return
+        stored = sim.effective(leader)
+        others = tuple(each for each in stored.membership.voter_ids if each != node)
+        if stored.membership.is_joint or len(others) < 2 or not stored.membership.is_voter(node):
+            return
+        self.judge.demotions.add((stored.log_id, others))
+        try:
+            change = sim.raft(leader).change_membership(others, retain=True, if_membership=stored.log_id, timeout=5)
+            await sim.loop.create_task(change, context=sim.context(leader).copy())
+        except QuorumWouldBeLost:
+            sim.trace.seen("rejoin.demotion_refused")
+        except RaftError:
+            pass  # it may have happened
+
+        def has_two_voters() -> bool:
+            followed = [self.judge.membership(), *map(sim.effective, sim.running)]
+            return any(len(voters) < 3 for each in followed for voters in each.membership.configs)
+
+        while has_two_voters():  # noqa: ASYNC110
+            await asyncio.sleep(POLL_SECONDS)
 
     async def _rejoin(self, node: NodeId, delay: float) -> None:
         """Do what ``raftkit node rejoin`` does."""

@@ -20,7 +20,7 @@ from raftkit_core.types.entry import Entry
 from raftkit_core.types.identity import StoreIdentity
 from raftkit_core.types.ids import NodeId
 from raftkit_core.types.log_id import index_of
-from raftkit_core.types.membership import Membership
+from raftkit_core.types.membership import Membership, StoredMembership
 from raftkit_core.types.messages import Success
 from raftkit_core.types.snapshot import SnapshotMeta
 from raftkit_core.types.soundness import LOG, SNAPSHOT
@@ -182,9 +182,20 @@ class DamageJudge(AutopilotJudge):
         elif not self._leaves_a_quorum(node):
             oracle.breach("S88", node, "sets its data aside, but the other stores that stay are not a quorum")
 
+    def _check_new_voters(self, leader: NodeId, stored: StoredMembership) -> None:
+        sim = self._sim
+        if sim.oracle.committed[self._judged_index].log_id.leader_id > sim.inside(leader).engine.vote.leader_id:
+            return  # a later leader has committed, so this entry never will
+        voters = stored.membership.configs[-1]
+        staying = [each for each in self._staying() if each in voters and is_intact(sim, stored.membership, each)]
+        if 2 * len(staying) <= len(voters):
+            sim.oracle.breach("S88", leader, f"makes {voters} the voters, but only {staying} keep their stores")
+
+    def _staying(self) -> list[NodeId]:
+        return [each for each, disk in self._disks.items() if disk.rejoin is None or disk.rejoin.is_moved]
+
     def _leaves_a_quorum(self, node: NodeId) -> bool:
-        staying = [each for each, disk in self._disks.items() if disk.rejoin is None or disk.rejoin.is_moved]
-        staying = [each for each in staying if each != node]
+        staying = [each for each in self._staying() if each != node]
         return any(
             members.is_quorum(
                 [each for each in staying if each in members.nodes and is_intact(self._sim, members, each)]
