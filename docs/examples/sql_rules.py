@@ -71,6 +71,7 @@ class Rules:
         self._first: tuple[int, str | None] | None = None
         """The first thing that the current statement has asked for. It tells what kind of statement that is."""
         self._reason: str | None = None
+        self._is_authorizing = False
         if is_replicated:
             db.create_function("cluster_time_ms", 0, lambda: self.time_ms)
             # Replace these functions instead of denying them: the authorizer does not see a column's DEFAULT.
@@ -94,6 +95,8 @@ class Rules:
             with closing(self._db.execute(statement.sql, statement.values)) as cursor:
                 rows = list(_limited(cursor))
         except (sqlite3.Error, OverflowError, ValueError) as error:
+            if self._is_authorizing:  # the driver reports any error of the authorizer as a refusal
+                raise MemoryError("this node could not check the statement") from error
             # An error without a code comes from Python's driver, such as for a wrong number of values.
             if getattr(error, "sqlite_errorcode", sqlite3.SQLITE_ERROR) & 0xFF not in _FAULTS_OF_SQL:
                 raise
@@ -111,9 +114,11 @@ class Rules:
         return call
 
     def _authorize(self, action: int, one: str | None, two: str | None, database: str | None, _: str | None) -> int:
+        was_interrupted, self._is_authorizing = self._is_authorizing, True
         self._first = self._first or (action, one)
         if reason := self._objection(action, (one or "").lower(), (two or "").lower(), database):
             self._reason = self._reason or reason
+        self._is_authorizing = was_interrupted
         return sqlite3.SQLITE_DENY if reason else sqlite3.SQLITE_OK
 
     def _objection(self, action: int, one: str, two: str, database: str | None) -> str | None:

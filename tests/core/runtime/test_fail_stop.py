@@ -12,6 +12,10 @@ from raftkit_core.errors import Fatal, OutcomeUnknown, Overloaded, RaftError, St
 from raftkit_core.instrument import Instrument
 from raftkit_core.kv.memory import KvStateMachine
 from raftkit_core.node.raft import Raft
+from raftkit_core.runtime.command_runner import CommandRunner
+from raftkit_core.runtime.log_writer import LogWriter
+from raftkit_core.runtime.snapshots import SnapshotBuilder
+from raftkit_core.runtime.stalls import StallDetector
 from raftkit_core.state_machine.interface import ApplyBatch
 from raftkit_core.testing.cluster import memory_cluster, outcome
 from raftkit_core.testing.inside import Inside
@@ -294,3 +298,36 @@ async def test_instruments_are_told_why_the_node_stopped() -> None:
 
 
 # --- snapshots --------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("part", "method"),
+    [
+        (LogWriter, "_advance"),
+        (CommandRunner, "_on_append_response"),
+        (CommandRunner, "_on_heartbeat_response"),
+        (SnapshotBuilder, "set_published"),
+        (StallDetector, "loop_was_late"),
+    ],
+)
+async def test_an_error_in_a_callback_of_the_runtime_stops_the_node(monkeypatch, part, method):
+    original, errors = getattr(part, method), []
+
+    def fail_once(*arguments):
+        if errors:
+            raise errors.pop()
+        return original(*arguments)
+
+    async def write_later(batch):
+        write(batch)
+
+    monkeypatch.setattr(part, method, fail_once)
+    async with memory_cluster(3) as cluster:
+        leader = await cluster.leader()
+        write = leader._core.writer.storage.write
+        monkeypatch.setattr(leader._core.writer.storage, "write", write_later)
+        errors.append(MemoryError())
+        leader.trigger().snapshot()
+        await outcome(leader.kv_put("key", b""))
+        await asyncio.sleep(2)
+        assert [raft.metrics().value.fatal for raft in cluster.rafts.values() if raft.fatal] == ["MemoryError"]

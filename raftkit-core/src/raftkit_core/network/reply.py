@@ -110,7 +110,7 @@ class Reply(Generic[T]):
     def __await__(self) -> Generator[Any, None, T]:
         if self._state == _PENDING:
             future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-            self.then(lambda _, waiting: None if waiting.done() else waiting.set_result(None), future)
+            self.then(_wake, future)
             try:
                 yield from future
             except asyncio.CancelledError:
@@ -124,6 +124,11 @@ def failed_reply(error: BaseException) -> Reply[Any]:
     reply: Reply[Any] = Reply()
     reply.set_exception(error)
     return reply
+
+
+def _wake(reply: Reply[Any], waiting: asyncio.Future[None]) -> None:
+    if not waiting.done():
+        waiting.set_result(None)
 
 
 def _listener_failed(error: Exception) -> None:

@@ -126,7 +126,7 @@ class Inbox:
         """Number of writes that have joined a queued request; each counts as a request."""
         self._open: ClientWrite | None = None
         """The last request, while single writes may still join it."""
-        self.in_progress: Sequence[Request] = ()
+        self.in_progress: list[Request] = []
         """Requests that ``RaftCore`` has taken and is processing. Their writes may be in the log already, although
         their callers are not registered under a log id yet. They are kept here so that those callers get an error if
         the node stops now."""
@@ -197,12 +197,12 @@ class Inbox:
     def take(self) -> Request:
         """Remove and return the next request."""
         request = self.requests.popleft()
+        self.in_progress.append(request)
         if type(request) is ClientWrite:
             self._joined -= request.count() - 1
             self.write_bytes -= request.size_bytes()
             if request is self._open:
                 self._open = None
-        self.in_progress = (request,)
         return request
 
     def take_reads(self, count: int) -> list[RequestId]:
@@ -243,7 +243,6 @@ class Inbox:
             count -= write.count()
             if write.condition is not None:
                 break
-        self.in_progress = taken
         return taken
 
     def _cut(self, write: ClientWrite, max_bytes: int) -> ClientWrite:
@@ -269,11 +268,11 @@ class Inbox:
     def refuse_all(self, make_error: Callable[[], RaftError]) -> None:
         """Fail all waiting callers. Queued requests get an error with ``not_applied`` set. Requests that were being
         processed do not, because they may be in the log already."""
+        for request in self.requests:  # first, because one that was put back is in both
+            refuse(_futures_of(request), lambda: definite(make_error()))
         for request in self.in_progress:
             refuse(_futures_of(request), make_error)
-        for request in self.requests:
-            refuse(_futures_of(request), lambda: definite(make_error()))
-        self.in_progress = ()
+        self.in_progress.clear()
         self.requests.clear()
         self._joined = self.write_bytes = 0
         self._open = None

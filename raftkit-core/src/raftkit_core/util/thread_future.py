@@ -11,7 +11,7 @@ T = TypeVar("T")
 
 
 class ThreadFuture(asyncio.Future[T]):
-    """Created in the event loop's thread. Another thread calls :meth:`finish` once."""
+    """Created in the event loop's thread. Another thread calls :meth:`finish`, and again only if that raises."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -24,7 +24,8 @@ class ThreadFuture(asyncio.Future[T]):
         # This sets the outcome and then reads the flag, and `block` does the reverse. So at least one of them settles.
         self._outcome = result, error
         is_blocking = self._is_blocking
-        self._unfinished.release()
+        if self._unfinished.locked():
+            self._unfinished.release()
         if not is_blocking:
             with suppress(RuntimeError):  # the event loop is closed, so nobody waits
                 self.get_loop().call_soon_threadsafe(self._settle)

@@ -341,14 +341,14 @@ class Call:
         self.changing = True
         handler = asyncio.current_task(self.api.loop)
         assert handler is not None, "a handler runs in a task"
-        self.api.changes.add(handler)
         token = caller_has_left.set(has_left(self.request))
+        self.api.changes.add(handler)
         try:
             return await operation()
         finally:
+            self.api.changes.discard(handler)
             caller_has_left.reset(token)
             budget.release(self.host, size)
-            self.api.changes.discard(handler)
 
     async def _releasing(self, operation: Callable[[], Coroutine[Any, Any, T]], size: int) -> T:
         caller_has_left.set(has_left(self.request))  # this runs in a task of its own

@@ -333,6 +333,9 @@ class Listener:
                 await checkpoint(line="connections")
             try:
                 connection, address = await next_connection(sock)
+            except MemoryError:
+                await asyncio.sleep(ACCEPT_PAUSE)
+                continue
             except OSError as error:
                 if error.errno not in _OUT_OF_DESCRIPTORS:
                     # The connection ended before it was accepted. Pause if this repeats, to avoid a busy loop.
@@ -346,7 +349,11 @@ class Listener:
                 await asyncio.sleep(ACCEPT_PAUSE)
                 continue
             complained, failures = False, 0
-            self._arrived(connection, str(address[0]))
+            try:
+                self._arrived(connection, str(address[0]))
+            except MemoryError:  # it must cost only this connection, for nobody else would accept the next
+                connection.close()
+                logger.exception("cannot accept a connection")
 
     def _arrived(self, connection: socket.socket, host: str) -> None:
         loop = asyncio.get_running_loop()

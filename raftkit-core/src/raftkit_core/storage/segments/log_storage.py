@@ -146,7 +146,12 @@ class _StoreThread:
 
     def _work(self) -> None:
         while (job := self._jobs.get()) is not None:
-            self._run_job(*job)
+            try:
+                self._run_job(*job)
+            except (
+                MemoryError
+            ) as error:  # while it reported the result; without the thread, every later call would hang
+                job[-1].finish(None, error)
 
     def _run_job(self, method: Callable[..., Any], arguments: tuple[object, ...], future: ThreadFuture[Any]) -> None:
         try:
