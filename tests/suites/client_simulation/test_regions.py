@@ -15,7 +15,7 @@ from simulated_machine import simulated_machine
 from raftkit_cli.remote.cluster_status import collect_status
 from raftkit_cli.remote.doctor import examine_links
 from raftkit_core import Config, Node, open_raft
-from raftkit_core.errors import LeaseNotFound, RaftError
+from raftkit_core.errors import LeaseNotFound, RaftError, StorageError
 from raftkit_core.testing.simulation.sim_disk import SimDisk, SimLogStorage, SimSnapshotStorage
 from raftkit_core.testing.virtual_time import OWNER
 from raftkit_core.types.security import Security
@@ -228,6 +228,21 @@ def test_a_client_returns_to_its_first_node_only_if_that_is_clearly_nearer(far, 
             assert await node_after(40) == wanted
 
     far(main, round_trip, **SLOW_LINKS)
+
+
+def test_a_client_does_not_return_to_a_near_node_that_is_not_ready(far):
+    async def main(world):
+        async with world.client("n3", "n3", "n1", "n2") as client:
+            await world.stop("n3")
+            await client.kv_put("key", b"")
+            await world.start("n3")
+            world.rafts["n3"]._services.member._repair.found("state machine", StorageError("a flipped bit"))
+            for _ in range(60):
+                await client.kv_put("key", b"")
+                await asyncio.sleep(1)
+                assert (await client.status()).id == "n1"
+
+    far(main, 0.1, **SLOW_LINKS)
 
 
 @pytest.mark.parametrize("nodes", [NODES, ["n1"]], ids=["three endpoints", "one"])
