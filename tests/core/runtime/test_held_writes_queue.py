@@ -1,0 +1,134 @@
+"""The conditions of the queue of held writes, without a node."""
+
+import asyncio
+from types import SimpleNamespace
+
+import pytest
+
+from raftkit_core.errors import ForwardToLeader, OutcomeUnknown, Overloaded
+from raftkit_core.runtime import held_writes
+from raftkit_core.runtime.held_writes import HeldWrites, JobCondition
+from raftkit_core.runtime.inbox import ClientWrite
+from raftkit_core.runtime.overload import QueueCounts, caller_has_left
+from raftkit_core.types.condition import WriteCondition
+from raftkit_core.types.entry import ENVELOPE_VERSION, Envelope, encode_envelope
+
+pytestmark = pytest.mark.virtual_time
+
+MUCH = 10**6
+
+
+class Queue(HeldWrites):
+    """Each write is a letter. Capital letters are commands of the system machine."""
+
+    def __init__(self, room=(MUCH, MUCH), has_failures=False):
+        backlog = SimpleNamespace(
+            room=lambda: room,
+            seconds_in_log=lambda now: 0,
+            has_failures=lambda now: has_failures,
+            note_refusal=lambda now: None,
+        )
+        super().__init__("app/1", backlog, QueueCounts())
+        self.futures = {}
+
+    def put(self, letters, condition=None, *, is_joined=False, timeout=10, most_bytes=MUCH, since=0, now=0):
+        """Return the writes that pass."""
+        machines = ["system/1" if each.isupper() else "app/1" for each in letters]
+        payloads = [encode_envelope(Envelope(ENVELOPE_VERSION, each, 0, 0, 0, b"")) for each in machines]
+        futures = [self.futures.setdefault(each, asyncio.Future()) for each in letters]
+        request = ClientWrite(payloads, list(letters), futures, [timeout] * len(letters), since, condition, is_joined)
+        return words(self.add(request, most_bytes, now))
+
+    def appends(self, now=0):
+        return list(iter(lambda: words(self.take(MUCH, now)), ""))
+
+    def errors(self):
+        done = {letter: each for letter, each in self.futures.items() if each.done() and not each.cancelled()}
+        return {letter: type(each.exception()) for letter, each in done.items()}
+
+
+def words(requests):
+    return " ".join("".join(each.commands) for each in requests)
+
+
+async def test_a_conditional_write_has_an_append_of_its_own():
+    queue = Queue()
+    for letter in "abcde":
+        queue.put(letter, WriteCondition() if letter == "c" else None)
+    assert queue.appends() == ["ab", "c", "de"]
+
+
+async def test_a_batch_is_neither_joined_with_other_writes_nor_split():
+    queue = Queue()
+    for letters in ("a", "bc", "d", "e"):
+        queue.put(letters)
+    found = [(words([each]), each.is_joined) for each in queue.take(MUCH, 0)]
+    assert found == [("a", True), ("bc", False), ("de", True)]
+
+
+@pytest.mark.parametrize("room", [(1, MUCH), (MUCH, 1)])
+async def test_only_the_writes_of_several_callers_are_split_for_lack_of_room(room):
+    queue = Queue(room)
+    queue.put("ab")
+    queue.put("cd", is_joined=True)
+    assert queue.appends() == ["ab", "c", "d"]
+
+
+async def test_jobs_need_no_room_and_pass_all_but_each_other_and_a_running_call():
+    queue = Queue(room=(0, 0))
+    queue.put("ab", is_joined=True)
+    queue.writes[0].has_begun = True
+    for letter in "xy":
+        queue.put(letter, JobCondition(), most_bytes=0)
+    assert queue.appends() == ["a", "x", "y"]
+
+
+@pytest.mark.parametrize(("most_writes", "most_bytes"), [(1, MUCH), (MUCH, 1)])
+async def test_the_queue_is_bounded_but_takes_any_first_request(monkeypatch, most_writes, most_bytes):
+    monkeypatch.setattr(held_writes, "MAX_HELD", most_writes)
+    queue = Queue()
+    for letters in ("ab", "c"):
+        queue.put(letters, most_bytes=most_bytes)
+    assert (queue.errors(), queue.appends()) == ({"c": Overloaded}, ["ab"])
+
+
+async def test_a_system_command_either_passes_or_is_refused():
+    queue = Queue()
+    assert queue.put("aB", is_joined=True, now=9) == "B"
+    assert queue.put("C", now=10) == ""
+    queue.futures["D"] = asyncio.Future()
+    queue.futures["D"].cancel()
+    assert queue.put("D", now=1) == ""
+    assert (queue.errors(), queue.appends()) == ({"C": Overloaded}, ["a"])
+
+
+async def test_a_refused_write_is_never_appended_and_a_running_call_is_never_refused():
+    queue = Queue()
+    for letter, timeout in zip("abcd", (2, 10, 2, 10), strict=True):
+        queue.put(letter, timeout=timeout)
+    queue.writes[0].has_begun = True
+    queue.refuse_late(1)
+    assert queue.errors() == {}
+    queue.refuse_late(2)
+    assert (queue.errors(), queue.appends(2)) == ({"a": OutcomeUnknown, "c": Overloaded}, ["abd"])
+
+
+async def test_a_batch_is_dropped_whole_when_its_caller_cancels_or_leaves():
+    queue = Queue()
+    for letters in ("ab", "cd", "ef"):
+        queue.put(letters)
+        caller_has_left.set(lambda has_left=letters == "cd": has_left)
+        queue.follow_caller(queue.futures[letters[-1]])
+    queue.futures["b"].cancel()
+    assert queue.appends(1) == ["ef"]
+    assert queue.errors() == dict.fromkeys("acd", Overloaded)
+
+
+@pytest.mark.parametrize(("has_failures", "error"), [(False, ForwardToLeader), (True, Overloaded)])
+async def test_only_an_overload_keeps_waiting_callers_from_the_next_leader(has_failures, error):
+    queue = Queue(has_failures=has_failures)
+    queue.put("a")
+    queue.put("j", JobCondition())
+    queue.put("n", since=9.5)
+    queue.redirect_all(ForwardToLeader("n2 leads"), 9.5)
+    assert (queue.errors(), queue.appends()) == ({"a": error, "j": ForwardToLeader, "n": ForwardToLeader}, [])
