@@ -79,6 +79,7 @@ class Services(NamedTuple):
     member: Member
     space: SpaceMonitor
     obsolete_snapshots: ObsoleteSnapshots
+    files: FileWatch
     raising: LevelRaising
     locks: LockService
     edits: EditService
@@ -201,6 +202,7 @@ def build_services(
         member=member,
         space=space,
         obsolete_snapshots=obsolete_snapshots,
+        files=files,
         raising=raising,
         locks=locks,
         edits=edits,
@@ -256,6 +258,7 @@ async def close_node(parts: NodeParts, adapters: Adapters, services: Services, c
     await _finish_writes(core, forwarder)
     await bounded(adapters.network.stop_serving(parts.service.group), CLOSE_SECONDS, f"{node}: its listener")
     await services.edits.prepare_at_stop()
+    await services.files.save_state_at_stop()
     await release_node(parts, adapters, services)
 
 

@@ -9,6 +9,7 @@ from waiting import eventually
 
 from raftkit_core.config import LogsSinceLast
 from raftkit_core.services import obsolete_snapshots, space
+from raftkit_core.services.damage import file_watch
 from raftkit_core.testing.cluster import outcome
 from raftkit_sqlite import SqliteKvStateMachine
 
@@ -99,3 +100,15 @@ async def test_the_state_is_never_saved_from_an_older_copy(tmp_path):
             path.unlink()
         await cluster.start("n1")
         await cluster.has_all_keys("n1")
+
+
+@pytest.mark.parametrize("files", ["kv.db", "kv.db*", "kv.db-wal"])
+async def test_a_stop_saves_a_state_whose_loss_is_not_noticed_yet(tmp_path, monkeypatch, files):
+    monkeypatch.setattr(file_watch, "LOOK_SECONDS", 10**6)
+    async with sole_node(tmp_path) as cluster:
+        await cluster.write(10)
+        for path in cluster.folder("n1").glob(files):
+            path.unlink()
+        await cluster.write(100)
+        await eventually(lambda: cluster.rafts["n1"].metrics().value.purged)
+        await check_restart(cluster)

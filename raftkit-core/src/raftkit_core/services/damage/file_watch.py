@@ -40,6 +40,7 @@ IDLE_LOOK_SECONDS = 5.0
 ASK_AGAIN_SECONDS = 5.0
 TRANSFER_AGAIN_SECONDS = 60.0
 ASKS_BEFORE_A_STOP = 4
+SAVE_AT_STOP_SECONDS = 10.0
 _MISSING = "it is missing, or a copy has replaced it"
 
 
@@ -95,6 +96,22 @@ class FileWatch:
                 await within(self._look(), timeout, "a look at the data folder")  # act on a loss at once
             return is_kept and not self._repair.damaged and not self._core.file_faults.is_withdrawn
         return False
+
+    async def save_state_at_stop(self) -> None:
+        """An operator who has deleted the wrong file may stop the node at once. Closing that file would lose it."""
+        core = self._core
+        if not core.worker.machine.durable or core.fatal is not None or core.file_faults.is_withdrawn:
+            return
+        try:
+            await within(self._save_lost_state(), SAVE_AT_STOP_SECONDS, "it")
+        except Exception as error:  # the node must still close
+            self._repair.announce(logging.ERROR, f"stops without a snapshot of its state: {error}")
+
+    async def _save_lost_state(self) -> None:
+        if await in_thread(self._folder.missing_path, self._parts[STATE_MACHINE]):
+            await self._look()
+        if STATE_MACHINE in self._repair.damaged and not self._core.file_faults.is_withdrawn:
+            await self._repair.until_state_is_saved()
 
     def _lacks_log_file(self) -> bool:
         try:

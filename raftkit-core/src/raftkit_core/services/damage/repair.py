@@ -91,6 +91,16 @@ class Repair:
         self._core.notify(self._core.event(Engine.handle_damaged_machine), False)
         self.announce(logging.WARNING, f"has the files of its {STATE_MACHINE} again")
 
+    async def until_state_is_saved(self) -> None:
+        """Wait until the snapshot and the log can rebuild the state machine. Raises: StorageError, TimeoutError."""
+        core = self._core
+        state = core.engine.state
+        core.worker.builder.end_pause()
+        core.notify(core.event(Engine.handle_damaged_machine), True)
+        await self._until_built(
+            lambda: not core.engine.machine_keeps_state and (state.log.purged is None or state.has_usable_snapshot)
+        )
+
     def _is_sole_voter(self) -> bool:
         return set(self._core.engine.effective.voter_ids) == {self._id}
 
