@@ -94,6 +94,7 @@ class Peers:
         if message.endswith("may be emptied too"):
             return CliError("NO_QUORUM", message, hint="replace one node at a time, and wait until it votes again")
         hint = "start or repair the other nodes, and let emptied ones rejoin first, as raftkit status says"
+        hint += "; with only two voters, first add a third: raftkit member promote NODE"
         if not others:
             errors = (f"; {at}: {each.message}" for at, each in answer.outcomes.items() if isinstance(each, RaftError))
             message += "".join(errors)

@@ -57,7 +57,7 @@ def _after_a_loss(report: StoreReport, parts: Parts) -> str:
     node_id = parts.context.node_id
     if report.hint not in (None, rejoin_hint()):
         return str(report.hint)
-    if list(report.membership.membership.nodes) != [node_id]:
+    if report.membership.membership.nodes.keys() - {node_id}:
         return rejoin_hint(node_id)
     return (  # the damage may hide a later membership
         f"if {node_id} is the only member and does not start, move its folder away, and restore your latest backup or"

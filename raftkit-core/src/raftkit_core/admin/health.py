@@ -22,7 +22,7 @@ from raftkit_core.types.divergence import (
     describe_unequal_start,
     one_for_each_node,
 )
-from raftkit_core.types.soundness import HANGING, Flaw, Vitals, flaws, lost_log_advice, sole_copy_advice
+from raftkit_core.types.soundness import HANGING, STATE_MACHINE, Flaw, Vitals, flaws, lost_log_advice, sole_copy_advice
 from raftkit_core.util.groups import advice_for
 
 CONTACT_MS = 1000
@@ -549,7 +549,8 @@ def next_step(cluster: ClusterStatus) -> str | None:
     if damaged := [status.id for status in cluster.reachable if status.vitals.damaged]:
         first = f"read in the log of {damaged[0]} why it is not repaired yet"
         if [member.id for member in cluster.members if member.voter] == damaged[:1]:
-            return f"{first}; if that lasts, {sole_copy_advice(damaged[0])}"
+            is_lasting = any(STATE_MACHINE in status.vitals.damaged for status in cluster.reachable)
+            return ("" if is_lasting else f"{first}; if that lasts, ") + sole_copy_advice(damaged[0])
         return f"{first}; to replace its data: raftkit node rejoin"
     if short := [status.id for status in cluster.reachable if status.space.are_inodes_low]:
         return f"delete other files on the disk of {_listed(short, 'and')}; df -i shows the inodes"
