@@ -103,5 +103,5 @@ class FileLock(StoreLock):
     def _record(self, notes: WalNotes, *, sync: bool) -> None:
         if notes.wal:
             notes = msgspec.structs.replace(notes, crc=notes.checksum())
-        self._wal = notes
         self.save_notes(msgspec.to_builtins(notes), sync=sync)
+        self._wal = notes  # last, so that a note that was not saved is not skipped as unchanged

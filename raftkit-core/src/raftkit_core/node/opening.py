@@ -103,7 +103,11 @@ class OpeningRaft:
 
     async def _run_until_shutdown(self) -> Raft:
         raft = await self._started()
-        raft.run_beside(_exit_at_sigterm(raft), f"sigterm-{raft.id}")
+        try:
+            raft.run_beside(_exit_at_sigterm(raft), f"sigterm-{raft.id}")
+        except BaseException:
+            await raft.shutdown()
+            raise
         return raft
 
     async def __aenter__(self) -> Raft:

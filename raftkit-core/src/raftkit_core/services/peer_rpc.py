@@ -493,7 +493,7 @@ class PeerService:
         reception: _Reception,
     ) -> InstallSnapshotResponse:
         sink = await self._snapshots.sink(request.meta.snapshot_id, resume=offset > 0)
-        request_id: RequestId | None = None
+        offered: RequestId | None = None
         may_resume = True
         try:
             if sink.offset != offset:
@@ -510,6 +510,7 @@ class PeerService:
             deadline = core.clock.monotonic() + seconds_for_bytes(PEER_DEADLINE, size_bytes)
             request_id, reply = core.waiting.new_request(deadline)
             core.runner.offer_snapshot(request_id, sink)
+            offered = request_id
             core.call(core.engine.handle_install_snapshot, request, request_id)
             response: InstallSnapshotResponse | Busy = await reply
             may_resume = False
@@ -519,7 +520,7 @@ class PeerService:
         finally:
             # Abort the sink unless the state machine worker has taken it for installation. The bytes of an unanswered
             # transfer are kept so that it can resume; those of a snapshot that the engine rejected are discarded.
-            if request_id is None or core.runner.withdraw_snapshot(request_id):
+            if offered is None or core.runner.withdraw_snapshot(offered):
                 await sink.abort(keep=may_resume)
         if isinstance(response, Busy):
             raise PeerBusy("another snapshot is being installed")

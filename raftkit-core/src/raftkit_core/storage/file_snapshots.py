@@ -363,8 +363,12 @@ class _FileSink(SnapshotSink):
             await self.abort()
 
     async def abort(self, *, keep: bool = False) -> None:
-        if not self._is_done:
-            await in_thread(self.finish, keep)
+        try:
+            if not self._is_done:
+                await in_thread(self.finish, keep)
+        finally:
+            if not self._is_done:  # it got no thread, and would block every further transfer of this snapshot
+                self.finish(keep=False)
 
     def finish(self, keep: bool) -> None:
         """Close the file and delete it, or with ``keep`` retain it so that the transfer can resume. Runs in a

@@ -97,8 +97,8 @@ class StoreLock:
         fd = self.descriptor
         if fd is None or self._holder is None:
             return
-        self.notes = notes
         content = msgspec.json.encode(msgspec.structs.asdict(self._holder) | notes).ljust(_RECORD_BYTES)
+        self.notes = notes
         with suppress(OSError):
             try:
                 write_at(fd, content, 0)
@@ -160,7 +160,7 @@ class StoreLock:
             if is_unwanted:
                 with suppress(OSError):
                     self.path.unlink()
-            if not self.notes and not self._is_reader:
+            if self._record_bytes and not self.notes and not self._is_reader:  # not if the notes were never read
                 with suppress(OSError):
                     os.ftruncate(fd, 0)
         finally:

@@ -248,10 +248,10 @@ class Listener:
                     missing = error
             if missing is not None and not self._sockets:
                 raise missing
-        except OSError:
+            self._tasks = [asyncio.Task(self._accept(sock), name="accept") for sock in self._sockets]
+        except (OSError, MemoryError):
             self._close_sockets()
             raise
-        self._tasks = [asyncio.Task(self._accept(sock), name="accept") for sock in self._sockets]
         self._tasks.append(asyncio.Task(self._sweep(), name="sweep connections"))
 
     def _listen(self, family: int, address: tuple[str | int, ...]) -> None:

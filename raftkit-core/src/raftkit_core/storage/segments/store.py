@@ -98,8 +98,8 @@ class SegmentStore:
                 self._check_may_create()
                 self.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
             acquire = self._lock.acquire_to_read if self._context.read_only else self._lock.acquire
-            acquire(self._context.node_id)
             try:
+                acquire(self._context.node_id)
                 self._load()
             except BaseException as error:
                 if isinstance(error, StorageCorrupt):
