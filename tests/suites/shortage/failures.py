@@ -73,7 +73,7 @@ class Shortage:
         self.places = {}
         self.struck_in = None
         """The stack, once the resource has been refused."""
-        self._target = target
+        self.target = target
         self._callbacks = 0
         run = asyncio.Handle._run
 
@@ -93,10 +93,10 @@ class Shortage:
     def _on_event(self, frame, event, function):
         kind = _kind_of(frame, event, function)
         del function  # a traceback would keep its cursor open
-        if kind is None or self.struck_in or (self._target and kind != self._target.kind):
+        if kind is None or self.struck_in or (self.target and kind != self.target.kind):
             return
         place = Place(kind, stack_of(frame, FRAMES[kind]))
-        if place == self._target:
+        if place == self.target:
             self.struck_in = stack_of(frame, 14)
             raise ERRORS[kind]()
         if place.stack:

@@ -3,6 +3,7 @@
 import asyncio
 import shutil
 from collections.abc import Callable
+from contextlib import suppress
 from typing import NamedTuple
 
 from applications import Deterministic, Indexed, Keys, Notes
@@ -10,6 +11,7 @@ from world import CONFIG, VOTERS
 
 from raftkit_core import Node
 from raftkit_core.clock import SystemClock
+from raftkit_core.errors import IdentityError
 from raftkit_core.offline import seed
 from raftkit_core.offline.verify import verify_store
 from raftkit_core.storage.file_snapshots import FileSnapshotStorage
@@ -138,8 +140,9 @@ async def offline_restore(world):
         )
 
     world.shortage.is_armed = True
-    await world.repeat_once(world.victim, restore)
-    report = await world.repeat_once(world.victim, lambda _: verify_store(*adapters()))
+    with suppress(IdentityError):  # the first attempt has failed after its last write, so the store must be whole
+        await world.repeat_once(world.victim, restore, is_command=True)
+    report = await world.repeat_once(world.victim, lambda _: verify_store(*adapters()), is_command=True)
     assert report.findings == []
     await world.start(world.victim)
     await world.connect([world.victim])

@@ -4,6 +4,7 @@ import asyncio
 import logging
 import random
 import re
+import shutil
 from contextlib import suppress
 from contextvars import copy_context
 from traceback import format_exception, walk_tb
@@ -87,12 +88,20 @@ class World(logging.Handler):
             node_id, lambda _: open_raft(node_id, network=self.url(node_id), config=CONFIG, plugins=PLUGINS, **parts)
         )
 
-    async def repeat_once(self, node_id, work):
+    async def repeat_once(self, node_id, work, *, is_command=False):
+        """A host program may try again. A command ends first, as does a process without memory for an object."""
         try:
             return await self.on(node_id, work)
         except Exception as error:
             self._check_stop(node_id, error)
+        if is_command or self.shortage.target.kind == "object":
+            self._drop_locks(self.folder / node_id)
         return await self.on(node_id, work)
+
+    def _drop_locks(self, folder):
+        """As the end of a process does. The content of the files stays as the failure has left it."""
+        if folder.exists():
+            shutil.copytree(folder.rename(self.folder / "locked"), folder)
 
     async def stop(self, node_id):
         if (error := self.nodes[node_id].fatal) is not None:
