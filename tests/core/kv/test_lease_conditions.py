@@ -5,15 +5,22 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from raftkit_core.errors import LeaseNotFound, RaftError
+from raftkit_core import Config
+from raftkit_core.errors import LeaseNotFound, Overloaded, RaftError, WaitTimeout
 from raftkit_core.kv.lease_timers import LeaseTimers
 from raftkit_core.kv.memory import KvStateMachine
+from raftkit_core.services import lease_dating
+from raftkit_core.services.leadership import Leadership
 from raftkit_core.system.commands import DateLeases
 from raftkit_core.system.lease_dates import LeaseDates
 from raftkit_core.testing.cluster import memory_cluster, outcome
 from raftkit_core.types.keys import MAX_EXPIRED_LEASES, Lease, ListLeases
 
 pytestmark = pytest.mark.virtual_time
+
+CALM = Config(
+    heartbeat_interval_ms=1000, leader_lease_ms=3000, election_timeout_min_ms=3000, election_timeout_max_ms=5000
+)
 
 
 class SlowKeys(KvStateMachine):
@@ -84,18 +91,6 @@ async def test_a_leader_that_is_loading_neither_denies_a_lease_nor_revives_one(m
             await leader.lease_keep_alive(revoked)
 
 
-async def test_a_leader_without_a_quorum_proposes_no_expiry():
-    async with with_lease(1) as (cluster, leader, lease):
-        for raft in cluster.rafts.values():
-            raft._core.enable_ticks(False)  # it stays the leader, and hears from nobody
-        await asyncio.sleep(3)
-        for raft in cluster.rafts.values():
-            raft._core.enable_elections(False)
-            raft._core.enable_ticks(True)
-        leader._core.enable_elections(True)
-        assert (await leader.lease_status(lease)).remaining_ms > 800
-
-
 def test_a_timer_is_not_set_back_and_one_entry_expires_a_bounded_number():
     timers = LeaseTimers(0, grace=1)
     timers.add(Lease(1, 10_000), 5)
@@ -125,3 +120,77 @@ def test_a_repeated_entry_changes_no_mark_and_lowers_no_renewal():
     assert dates.changes == {}
     dates.apply(DateLeases("ours", mark=5, renewed=4), 20)
     assert (dates.marks, dates.renewals) == ({5: 10}, {4: 110})
+
+
+async def test_a_keep_alive_ends_by_its_timeout_while_the_leases_are_loading(monkeypatch):
+    async with with_lease(30) as (cluster, leader, lease):
+        monkeypatch.setattr(SlowKeys, "page_seconds", 4)
+        await leader.admin.transfer_leader()
+        with pytest.raises(WaitTimeout, match="could not tell"):
+            await (await cluster.leader()).lease_keep_alive(lease, timeout=1)
+
+
+@asynccontextmanager
+async def calm_leader(count=1):
+    async with memory_cluster(count, config=CALM) as cluster:
+        leader = await cluster.leader()
+        yield leader, leader._core.worker.system.lease_dates
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("has_dates", "seconds"), [(True, 60), (False, 100)])
+async def test_nothing_expires_while_the_leader_is_not_confirmed(monkeypatch, has_dates, seconds):
+    monkeypatch.setattr(lease_dating, "LEASE_DATES_LEVEL", 1 if has_dates else 99)
+    async with calm_leader() as (leader, dates):
+        lease = await leader.lease_grant(100)
+        await leader.lease_keep_alive(lease)
+        await asyncio.sleep(40)
+        assert bool(dates.records()) == has_dates
+        since = None
+        monkeypatch.setattr(Leadership, "steady_since", lambda self: since)
+        await asyncio.sleep(80)
+        since = leader._core.clock.monotonic()
+        assert (await leader.lease_status(lease)).remaining_ms == pytest.approx(seconds * 1000, abs=100)
+
+
+@pytest.mark.slow
+async def test_a_renewal_survives_a_second_change_of_leader():
+    async with calm_leader(3) as (leader, _):
+        lease = await leader.lease_grant(300)
+        await asyncio.sleep(100)
+        await leader.lease_keep_alive(lease)
+        for _ in range(2):
+            await leader.admin.transfer_leader()
+            await asyncio.sleep(35)
+        assert (await leader.lease_status(lease)).remaining_ms > 229_000
+
+
+@pytest.mark.slow
+async def test_other_leases_and_attached_keys_neither_delay_a_date_nor_keep_it():
+    async with calm_leader() as (leader, dates):
+        lease = await leader.lease_grant(1000)
+        await leader.kv_put("key", b"", lease=lease)
+        short = await leader.lease_grant(60)
+        for _ in range(8):
+            await leader.lease_revoke(await leader.lease_grant(1000))
+            await asyncio.sleep(10)
+        assert isinstance(await outcome(leader.lease_status(short)), LeaseNotFound)
+        await asyncio.sleep(30)
+        assert len(dates.marks) == 1
+        await leader.lease_revoke(lease)
+        await asyncio.sleep(31)
+        assert (dates.marks, leader.fatal) == ({}, None)
+
+
+@pytest.mark.slow
+async def test_a_date_that_was_refused_is_written_again(monkeypatch):
+    def refuse(*arguments):
+        raise Overloaded("not now")
+
+    async with calm_leader() as (leader, dates):
+        await leader.lease_grant(1000)
+        with monkeypatch.context() as patch:
+            patch.setattr(lease_dating, "system_payload", refuse)
+            await asyncio.sleep(32)
+        await asyncio.sleep(2)
+        assert len(dates.marks) == 1

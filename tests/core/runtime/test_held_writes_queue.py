@@ -132,3 +132,11 @@ async def test_only_an_overload_keeps_waiting_callers_from_the_next_leader(has_f
     queue.put("n", since=9.5)
     queue.redirect_all(ForwardToLeader("n2 leads"), 9.5)
     assert (queue.errors(), queue.appends()) == ({"a": error, "j": ForwardToLeader, "n": ForwardToLeader}, [])
+
+
+async def test_a_job_enters_an_empty_queue_and_a_running_call_keeps_no_session_alive():
+    queue = Queue()
+    queue.put("j", JobCondition())
+    assert queue.sessions() == {0}
+    queue.writes[0].has_begun = True
+    assert queue.sessions() == set()

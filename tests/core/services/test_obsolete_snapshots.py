@@ -1,12 +1,14 @@
 """A node with a durable state machine neither keeps nor reads a snapshot that it cannot use."""
 
 import asyncio
+from types import SimpleNamespace
 
 import pytest
 from in_folders import damage_events, flip, in_folders
 from msgspec import UNSET
 from waiting import eventually
 
+from raftkit_core.engine.progress import ProgressState
 from raftkit_core.errors import StorageCorrupt
 from raftkit_core.services import obsolete_snapshots
 from raftkit_core.storage import file_snapshots
@@ -106,3 +108,28 @@ async def test_an_empty_machine_still_needs_it(is_damaged, lone, tmp_path):
             await starting
             await cluster.has_all_keys("n1")
         assert (tmp_path / FILE).exists()
+
+
+@pytest.mark.parametrize("reason", ["the log is lost", "a peer is to get it"])
+async def test_it_stays_while_it_is_wanted(reason, lone, monkeypatch):
+    async with lone as cluster:
+        raft = await with_snapshot(cluster, 1)
+        service = raft._services.obsolete_snapshots
+        service._keep_for(0)
+        assert not service._is_wanted()
+        with monkeypatch.context() as patch:
+            if "lost" in reason:
+                patch.setattr(raft._core.file_faults, "is_withdrawn", True)
+            else:
+                patch.setitem(raft._core.engine.progress, "n2", SimpleNamespace(state=ProgressState.SNAPSHOT))
+            assert service._is_wanted()
+
+
+async def test_its_deletion_keeps_the_record_of_where_the_state_is(lone, tmp_path, monkeypatch):
+    monkeypatch.setattr(obsolete_snapshots, "UNFETCHED_SECONDS", 0)
+    async with lone as cluster:
+        place = str((tmp_path / "n1/kv.db").resolve())
+        await cluster.rafts["n1"]._identity.save_snapshot_place(place)
+        raft = await with_snapshot(cluster, 1)
+        await eventually(lambda: raft.metrics().value.snapshot is None)
+        assert raft._identity.current.has_snapshot_in == place

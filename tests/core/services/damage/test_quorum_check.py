@@ -7,8 +7,9 @@ from in_folders import POLICY, in_folders
 from waiting import eventually
 
 from raftkit_core import LeaderId, LogId
+from raftkit_core.engine.engine import Engine
 from raftkit_core.errors import BadRequest, OutcomeUnknown, QuorumWouldBeLost, Unreachable
-from raftkit_core.services.damage import rejoin
+from raftkit_core.services.damage import file_watch, rejoin
 from raftkit_core.services.damage.quorum_check import KeepsEntry, KeepsStore, QuorumCheck
 from raftkit_core.services.host import ServiceHost
 from raftkit_core.storage.data_folder import DataFolder
@@ -163,3 +164,57 @@ async def test_autopilot_waits_for_a_rejoin_too(tmp_path):
             await eventually(lambda: any("being emptied" in each.message for each in leader.events()))
             assert voters(leader) == {leader.id}
         await eventually(lambda: len(voters(leader)) == 3)
+
+
+@pytest.mark.interpreted("replaces a property of the engine")
+@pytest.mark.parametrize("harm", ["damage", "a missing file", "withdrawn", "another store"])
+async def test_a_member_does_not_vouch_for_doubtful_data(tmp_path, monkeypatch, harm):
+    monkeypatch.setattr(file_watch, "LOOK_SECONDS", 10**6)
+    async with in_folders(tmp_path, state_machine=SQLITE_KV) as cluster:
+        _, member, _ = await roles(cluster)
+        question = KeepsEntry(member.metrics().value.last_applied)
+        with monkeypatch.context() as patch:
+            if harm == "damage":
+                damage_state(member)
+            elif harm == "a missing file":
+                (cluster.folder(member.id) / "kv.db").unlink()
+            elif harm == "withdrawn":
+                member._core.file_faults.is_withdrawn = True
+            else:
+                patch.setattr(
+                    Engine, "needs_rejoin", property(lambda self: harm if self.config.id == member.id else None)
+                )
+            assert not await member._services.forwarder.ask(member.id, question, 5)
+        assert bool(member.vitals().damaged) == (harm in ("damage", "a missing file"))
+
+
+async def test_an_old_release_with_a_flaw_does_not_count(tmp_path, monkeypatch):
+    async with in_folders(tmp_path, state_machine=SQLITE_KV) as cluster:
+        _, flawed, other = await roles(cluster)
+        fail_questions(monkeypatch, flawed, KeepsEntry, BadRequest)
+        damage_state(flawed)
+        await eventually(lambda: doubt_about(cluster, other), 10)
+
+
+async def test_an_old_release_without_the_new_entry_does_not_count(tmp_path, monkeypatch):
+    async with in_folders(tmp_path) as cluster:
+        leader, lagging, other = await roles(cluster)
+        fail_questions(monkeypatch, lagging, KeepsEntry, BadRequest)
+        monkeypatch.setattr(leader._core.runner._streams[lagging.id], "replicate", lambda command: None)
+        assert await doubt_about(cluster, other) is not None
+
+
+async def test_a_leader_confirms_nothing_after_its_term(tmp_path, monkeypatch):
+    keepers = QuorumCheck.keepers
+
+    async def overtaken(*arguments):
+        found = await keepers(*arguments)
+        monkeypatch.undo()
+        await leader.admin.transfer_leader(other.id)
+        await other.admin.transfer_leader(leader.id)
+        return found
+
+    async with in_folders(tmp_path) as cluster:
+        leader, emptied, other = await roles(cluster)
+        monkeypatch.setattr(QuorumCheck, "keepers", overtaken)
+        assert await doubt_about(cluster, emptied) is not None
