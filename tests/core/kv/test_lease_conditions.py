@@ -174,6 +174,7 @@ async def test_other_leases_and_attached_keys_neither_delay_a_date_nor_keep_it()
         for _ in range(8):
             await leader.lease_revoke(await leader.lease_grant(1000))
             await asyncio.sleep(10)
+        assert dates.marks
         assert isinstance(await outcome(leader.lease_status(short)), LeaseNotFound)
         await asyncio.sleep(30)
         assert len(dates.marks) == 1
