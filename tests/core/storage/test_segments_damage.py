@@ -157,3 +157,13 @@ def test_a_damaged_note_refuses_no_store(tmp_path, change):
     assert notes["synced"] > 0
     lock.write_text(json.dumps(notes | change))
     assert held_in(tmp_path) == model
+
+
+def test_a_manifest_that_is_cut_or_zeroed_is_not_taken_for_a_newer_format(tmp_path):
+    path = tmp_path / "manifest"
+    manifest.write_manifest(path, manifest.Manifest("n1", "default", b"salt"))
+    whole = path.read_bytes()
+    for content in [whole[:size] for size in range(len(whole))] + [whole[:16] + bytes(8)]:
+        path.write_bytes(content)
+        with pytest.raises(records.Damage):
+            manifest.read_manifest(path)

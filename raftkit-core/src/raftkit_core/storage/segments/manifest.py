@@ -62,7 +62,8 @@ def read_manifest(path: Path) -> Manifest:
     content = path.read_bytes()
     magic, version, checksum = _MANIFEST_HEAD.unpack_from(content.ljust(_MANIFEST_HEAD.size))
     body = content[_MANIFEST_HEAD.size :]
-    if magic != _MANIFEST_MAGIC or crc32(body, version) != checksum:
+    # The checksum of nothing is its seed, so a file that is cut after the magic would pass.
+    if magic != _MANIFEST_MAGIC or not body or crc32(body, version) != checksum:
         raise Damage("it does not match its checksum")
     if version != MANIFEST_FORMAT:
         raise IdentityError(
