@@ -89,6 +89,10 @@ class Proxy:
 
     async def close(self) -> None:
         assert self._server is not None
+        # asyncio takes three iterations to set up an accepted socket, and leaks it if its server closes meanwhile.
+        asyncio.get_running_loop().remove_reader(self._server.sockets[0])
+        for _ in range(3):
+            await asyncio.sleep(0)
         self._server.close()
         for task in list(self._tasks):
             task.cancel()

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 import sys
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -70,3 +72,16 @@ async def test_the_proxy_may_close_while_a_connection_ends(steps):
             assert await asyncio.wait_for(reader.read(), 10) == b""
         finally:
             writer.close()
+
+
+@pytest.mark.parametrize("iterations", range(6))
+async def test_the_proxy_closes_a_connection_that_it_is_just_accepting(iterations):
+    port, target_port = free_ports(2)
+    proxy = Proxy(Links(lambda port: None), "n1", target_port)
+    await proxy.start(port)
+    with socket.create_connection(("127.0.0.1", port), timeout=2) as caller:
+        for _ in range(iterations):
+            await asyncio.sleep(0)
+        await proxy.close()
+        with suppress(ConnectionResetError):
+            assert await asyncio.to_thread(caller.recv, 1) == b""
