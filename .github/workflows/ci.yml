@@ -18,7 +18,7 @@ jobs:
       matrix:
         command: >-
           ${{ fromJSON(github.event_name == 'schedule' && '["explore 60"]' ||
-          '["run lint site demo default wheels", "run slow", "run newest-release", "run hosts short simulators"]') }}
+          '["run lint site demo default wheels", "run slow", "run newest-release", "run hosts short simulators shortage-sample"]') }}
     runs-on: ubuntu-latest
     timeout-minutes: 90
     container:
