@@ -21,7 +21,8 @@ def sole_node(root, machine="sqlite-kv:kv.db"):
 
 async def advice(raftkit, cluster):
     hint = (await command(raftkit, "storage", "verify", "-c", cluster.file("n1"), code=10))["hint"]
-    assert "node rejoin" not in hint.partition("If there are other members")[0]
+    hint = hint.rpartition("If n1 is the only member")[2]
+    assert "node rejoin" not in hint
     return hint
 
 

@@ -59,8 +59,8 @@ def _after_a_loss(report: StoreReport, parts: Parts) -> str:
         return str(report.hint)
     if report.membership.membership.nodes.keys() - {node_id}:
         return rejoin_hint(node_id)
-    return (  # the damage may hide a later membership
-        f"if {node_id} is the only member and does not start, move its folder away, and restore your latest backup or"
-        f" its snapshots/{CURRENT}, whichever has the higher index: raftkit snapshot restore FILE; later writes are"
-        f" lost. If there are other members, {rejoin_hint(node_id)}"
+    return (  # the damage may hide a later membership, so the way that loses nothing comes first
+        f"if there are other members, {rejoin_hint(node_id)}. If {node_id} is the only member and does not start, move"
+        f" its folder away, and restore your latest backup or its snapshots/{CURRENT}, whichever has the higher index:"
+        " raftkit snapshot restore FILE; later writes are lost"
     )
