@@ -111,12 +111,14 @@ def test_a_package_passes_its_tests(name: str, folder: Path) -> None:
     python(folder, *PYTEST, cwd=folder / name)
 
 
-def test_the_package_of_the_tutorial_passes_its_own_tests(folder: Path) -> None:
+def test_the_package_of_the_tutorial_passes_its_own_tests(folder: Path, request: pytest.FixtureRequest) -> None:
+    version = request.node.callspec.params["folder"]
     place = folder / "tutorial"
     # Skip the conformance tests, which have already run for the generated package that the tutorial starts from.
     own = "small_limit or misspelt"
     assert "2 passed" in python(folder, *PYTEST, "tests/test_options.py", "-k", own, cwd=place)
-    assert "shelf: file locks" in python(folder, "-m", "raftkit_cli", "doctor", cwd=place)
+    check = "shelf: free space" if version in releases_since("0.1.19") else "shelf: file locks"
+    assert check in python(folder, "-m", "raftkit_cli", "doctor", cwd=place)
 
 
 def test_a_cluster_runs_on_the_storage_and_the_network(folder: Path, tmp_path: Path) -> None:
