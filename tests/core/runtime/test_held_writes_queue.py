@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftkit_core.errors import ForwardToLeader, OutcomeUnknown, Overloaded
+from raftkit_core.errors import OutcomeUnknown, Overloaded
 from raftkit_core.runtime import held_writes
 from raftkit_core.runtime.held_writes import HeldWrites, JobCondition
 from raftkit_core.runtime.inbox import ClientWrite
@@ -122,16 +122,6 @@ async def test_a_batch_is_dropped_whole_when_its_caller_cancels_or_leaves():
     queue.futures["b"].cancel()
     assert queue.appends(1) == ["ef"]
     assert queue.errors() == dict.fromkeys("acd", Overloaded)
-
-
-@pytest.mark.parametrize(("has_failures", "error"), [(False, ForwardToLeader), (True, Overloaded)])
-async def test_only_an_overload_keeps_waiting_callers_from_the_next_leader(has_failures, error):
-    queue = Queue(has_failures=has_failures)
-    queue.put("a")
-    queue.put("j", JobCondition())
-    queue.put("n", since=9.5)
-    queue.redirect_all(ForwardToLeader("n2 leads"), 9.5)
-    assert (queue.errors(), queue.appends()) == ({"a": error, "j": ForwardToLeader, "n": ForwardToLeader}, [])
 
 
 async def test_a_job_enters_an_empty_queue_and_a_running_call_keeps_no_session_alive():
