@@ -7,9 +7,10 @@ import pytest
 
 from raftkit_core.errors import OutcomeUnknown, Overloaded
 from raftkit_core.runtime import held_writes
-from raftkit_core.runtime.held_writes import HeldWrites, JobCondition
+from raftkit_core.runtime.fair_queue import JobCondition
+from raftkit_core.runtime.held_writes import HeldWrites
 from raftkit_core.runtime.inbox import ClientWrite
-from raftkit_core.runtime.overload import QueueCounts, caller_has_left
+from raftkit_core.runtime.overload import Caller, QueueCounts
 from raftkit_core.types.condition import WriteCondition
 from raftkit_core.types.entry import ENVELOPE_VERSION, Envelope, encode_envelope
 
@@ -21,9 +22,10 @@ MUCH = 10**6
 class Queue(HeldWrites):
     """Each write is a letter. Capital letters are commands of the system machine."""
 
-    def __init__(self, room=(MUCH, MUCH), has_failures=False):
+    def __init__(self, room=(MUCH, MUCH), has_failures=False, turn=(1, MUCH)):
         backlog = SimpleNamespace(
             room=lambda: room,
+            work_in=lambda seconds: turn,
             seconds_in_log=lambda now: 0,
             has_failures=lambda now: has_failures,
             note_refusal=lambda now: None,
@@ -31,12 +33,13 @@ class Queue(HeldWrites):
         super().__init__("app/1", backlog, QueueCounts())
         self.futures = {}
 
-    def put(self, letters, condition=None, *, is_joined=False, timeout=10, most_bytes=MUCH, since=0, now=0):
+    def put(self, letters, condition=None, *, is_joined=False, timeout=10, most_bytes=MUCH, since=0, now=0, **caller):
         """Return the writes that pass."""
         machines = ["system/1" if each.isupper() else "app/1" for each in letters]
         payloads = [encode_envelope(Envelope(ENVELOPE_VERSION, each, 0, 0, 0, b"")) for each in machines]
         futures = [self.futures.setdefault(each, asyncio.Future()) for each in letters]
         request = ClientWrite(payloads, list(letters), futures, [timeout] * len(letters), since, condition, is_joined)
+        request.callers = [Caller(**caller)] * len(letters)
         return words(self.add(request, most_bytes, now))
 
     def appends(self, now=0):
@@ -116,9 +119,7 @@ async def test_a_refused_write_is_never_appended_and_a_running_call_is_never_ref
 async def test_a_batch_is_dropped_whole_when_its_caller_cancels_or_leaves():
     queue = Queue()
     for letters in ("ab", "cd", "ef"):
-        queue.put(letters)
-        caller_has_left.set(lambda has_left=letters == "cd": has_left)
-        queue.follow_caller(queue.futures[letters[-1]])
+        queue.put(letters, has_left=lambda has_left=letters == "cd": has_left)
     queue.futures["b"].cancel()
     assert queue.appends(1) == ["ef"]
     assert queue.errors() == dict.fromkeys("acd", Overloaded)
@@ -130,3 +131,70 @@ async def test_a_job_enters_an_empty_queue_and_a_running_call_keeps_no_session_a
     assert queue.sessions() == {0}
     queue.writes[0].has_begun = True
     assert queue.sessions() == set()
+
+
+@pytest.mark.parametrize(
+    ("now", "turn", "order"),
+    [(0.04, (1, MUCH), "abcdexyz"), (1, (1, MUCH), "axbyczde"), (1, (MUCH, 1), "axbyczde"), (1, (2, MUCH), "axybczde")],
+)
+async def test_callers_take_turns_once_a_write_has_waited_even_if_no_further_one_arrives(now, turn, order):
+    queue = Queue(turn=turn)
+    queue.put("abcde", is_joined=True, id=1)
+    queue.put("xyz", is_joined=True, id=2)
+    assert (queue.appends(now), len(queue.queue)) == ([order], 0)
+
+
+@pytest.mark.parametrize(("sends_frames", "order"), [(False, "ax bcd y"), (True, "axbycd")])
+async def test_a_turn_splits_a_frame_but_no_batch(sends_frames, order):
+    queue = Queue()
+    for letters in ("a", "bcd"):
+        queue.put(letters, id=1, sends_frames=sends_frames)
+    queue.put("xy", is_joined=True, id=2)
+    assert queue.appends(1) == [order]
+
+
+async def test_a_refusal_does_not_use_up_a_turn():
+    queue = Queue()
+    queue.put("abc", is_joined=True, id=1)
+    queue.put("xyz", is_joined=True, id=2)
+    queue.refuse_late(1)
+    queue.futures["x"].cancel()
+    assert queue.appends(1) == ["aybzc"]
+
+
+async def test_the_rest_of_a_turn_that_is_cut_comes_after_the_others_and_before_its_callers_later_writes():
+    queue = Queue(turn=(3, MUCH))
+    queue.put("abcde", is_joined=True, id=1)
+    queue.refuse_late(1)
+    queue.pop()
+    queue.put("x", id=2)
+    queue.queue.cut_turn(1)
+    assert queue.appends(1) == ["bxcde"]
+
+
+@pytest.mark.parametrize(
+    ("timeout", "has_failures", "order"), [(60, False, "axyzbc"), (60, True, "axbycz"), (2.1, False, "axbycz")]
+)
+async def test_a_caller_that_is_behind_gets_the_turns_of_those_who_can_wait(timeout, has_failures, order):
+    queue = Queue(has_failures=has_failures)
+    queue.put("abc", is_joined=True, timeout=timeout, id=1)
+    queue.put("xyz", is_joined=True, timeout=2, id=2)
+    assert queue.appends(1.5) == [order]
+
+
+async def test_a_caller_that_will_be_in_time_gets_no_further_turns():
+    queue = Queue(room=(2, MUCH))
+    queue.put("abc", is_joined=True, timeout=60, id=1)
+    queue.put("xyz", is_joined=True, timeout=30, id=2)
+    queue.refuse_late(0.1)
+    assert (queue.pop().command, queue.appends(1)) == ("a", ["xb", "yc", "z"])
+
+
+async def test_a_full_queue_has_a_little_more_room_for_modest_callers(monkeypatch):
+    monkeypatch.setattr(held_writes, "MAX_HELD", 16)
+    queue = Queue()
+    queue.put("abcdefghijklmnop", is_joined=True, id=1)
+    queue.refuse_late(1)
+    for caller, letter in enumerate("qxyz", 1):
+        queue.put(letter, id=caller)
+    assert queue.errors() == dict.fromkeys("qz", Overloaded)

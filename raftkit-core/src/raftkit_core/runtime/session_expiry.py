@@ -196,10 +196,14 @@ class SessionKeeper:
             else:
                 due.append(session_id)
         writing = self._with_held_writes() if due else ()
-        postponed = {each for each in due if each in writing and not self.is_evicted(each)}
+        postponed = {each for each in due if each in writing and self._may_outlive_its_client(each)}
         for session_id in due:
             heappush(heap, (now + 1.0 if session_id in postponed else now, session_id))
         return tuple(each for each in due if each not in postponed)
+
+    def _may_outlive_its_client(self, session_id: int) -> bool:
+        """Whether the expiry may wait for the session's held writes. With a lock request, others would wait too."""
+        return not self.is_evicted(session_id) and not self._system.places.of_session(session_id)
 
     def _forget_expired(self) -> None:
         sessions = self._system.sessions

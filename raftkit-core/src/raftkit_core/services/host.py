@@ -23,7 +23,7 @@ from raftkit_core.errors import (
     WaitTimeout,
 )
 from raftkit_core.replicated.schema import plain_call
-from raftkit_core.runtime.held_writes import JobCondition
+from raftkit_core.runtime.fair_queue import JobCondition
 from raftkit_core.runtime.views import LeaderView
 from raftkit_core.runtime.write_limit import Quota
 from raftkit_core.services.forwarding import TRANSPORT_GRACE_SECONDS, Forwarder

@@ -21,7 +21,7 @@ from raftkit_core.runtime.overload import (
     NOTICED_SECONDS,
     OVERLOAD_LASTS_SECONDS,
     QueueCounts,
-    caller_has_left,
+    current_caller,
     longest_wait,
 )
 from raftkit_core.runtime.views import StateView
@@ -140,7 +140,7 @@ class QueryQueue:
                 self._counts.waiting -= 1
         elif kind.is_slow(self._now()):
             await _tell_caller()
-        if caller_has_left.get()():
+        if current_caller.get().has_left():
             raise Overloaded("the query's caller has given up")
 
     def note_blocking(self, key: object, seconds: float) -> None:
@@ -161,7 +161,7 @@ class QueryQueue:
             self._remember(key, kind := _Kind())
         machine = self._core.worker.machine.name
         began = self._now()
-        token = running_query.set(running := RunningQuery(id(self), caller_has_left.get()))
+        token = running_query.set(running := RunningQuery(id(self), current_caller.get().has_left))
         kind.running += 1
         try:
             result = await within(query, max(deadline - began, 0.001), f"a query of the state machine {machine}")

@@ -10,12 +10,12 @@ import msgspec
 
 from raftkit_core.config import ReadPolicy
 from raftkit_core.errors import BadCommand, BadRequest, Stopped
-from raftkit_core.runtime.overload import caller_has_left
+from raftkit_core.runtime.overload import current_caller
 from raftkit_core.services.queries import QueryCaller, query_caller
 from raftkit_core.state_machine.nesting import MAX_COMMAND_DEPTH, check_values, is_deeper, with_stack_headroom
 from raftkit_core.types.decoding import DECODE_ERRORS
 from raftkit_core.types.kv import KV_MACHINE
-from raftkit_http.api.middleware import Call, has_left
+from raftkit_http.api.middleware import Call, caller_of
 from raftkit_http.protocol.printable import clean
 from raftkit_http.protocol.results import accepts_msgpack, result_fields
 from raftkit_http.protocol.schema import CONFIRM_HEADER, QUERY_HEADER, QueryResult
@@ -86,11 +86,11 @@ async def ask(call: Call, query: Any, policy: ReadPolicy) -> QueryResult:
             call.api.long_queries.add(query_id)
 
     set_query_caller(call, on_wait, inf if confirm_ms is None else int(confirm_ms) / 1000)
-    token = caller_has_left.set(has_left(call.request))
+    token = current_caller.set(caller_of(call))
     try:
         found = await call.raft.read(query, policy, timeout=call.remaining)
     finally:
-        caller_has_left.reset(token)
+        current_caller.reset(token)
         call.api.long_queries.discard(query_id)
         query_caller.set(QueryCaller())  # the context may outlive the request, and must not keep its body
     return QueryResult(**result_fields(found, accepts_msgpack(call.request.headers)))

@@ -1,0 +1,202 @@
+"""The order of the held writes: callers take turns, and each keeps its own order.
+
+1. While no write has waited for ``BRIEF_SECONDS``, all stay in the order of their arrival, which costs least.
+2. Then each caller gets a queue, and these are served round robin. A *turn* has about ``TURN_SECONDS`` of work, and at
+   least one request. So a modest caller waits for one turn of each other caller, however many writes those have.
+3. Equal turns can fail work that fits: a burst of 4 s with a timeout of 5 s would take 8 s beside a bulk load. So a
+   caller that is *behind* gets the turns of those who can wait. That ends as soon as any write fails, because a flood
+   is always behind.
+"""
+
+from __future__ import annotations
+
+from asyncio import Future
+from collections import OrderedDict, deque
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future as ThreadResult
+from itertools import chain
+from math import inf
+from typing import Any
+
+import msgspec
+
+from raftkit_core.errors import CommandRejected
+from raftkit_core.runtime.backlog import Backlog
+from raftkit_core.runtime.inbox import MAX_JOINED
+from raftkit_core.runtime.overload import Caller, longest_wait
+from raftkit_core.types.condition import WriteCondition
+from raftkit_core.types.entry import Envelope
+
+BRIEF_SECONDS = 0.05
+TURN_SECONDS = 0.01
+BEHIND_SHARE = 0.75
+"""A caller is behind if, at its pace so far, its writes need more than this share of the time that they may wait."""
+YIELDING_SHARE = 0.25
+"""A write leaves its turns to others for at most this share of its timeout."""
+
+
+class JobCondition(WriteCondition, frozen=True, kw_only=True):
+    """Marks the writes of raftkit's own jobs, such as timers and the expiry of leases."""
+
+
+class HeldWrite(msgspec.Struct, gc=False):
+    """One command. The fields with defaults are for the calls of a class."""
+
+    payload: bytes
+    envelope: Envelope
+    command: Any
+    future: Future[Any]
+    last: Future[Any]
+    """The future of the last command of the same request."""
+    since: float
+    timeout: float
+    condition: WriteCondition | None
+    caller: Caller
+    has_begun: bool = False
+    """Whether its method has been started in a thread. It then gets an entry even if its caller gives up, so that a
+    retry finds the outcome."""
+    was_interrupted: bool = False
+    """Whether its method has taken too long in the event loop, so that it needs a thread."""
+    verdict: CommandRejected | None = None
+    """The refusal that its entry will carry, because its run was abandoned."""
+    decoding: ThreadResult[Any] | None = None
+    """Set while a thread decodes this call, because it is large."""
+
+    @property
+    def deadline(self) -> float:
+        return self.since + self.timeout
+
+    @property
+    def is_urgent(self) -> bool:
+        """Whether it is appended even if the log has no room."""
+        return self.has_begun or type(self.condition) is JobCondition
+
+
+def _caller_id(write: HeldWrite) -> int:
+    return write.caller.id or -write.envelope.session
+
+
+class _CallerQueue(deque[HeldWrite]):
+    """The writes of one caller that wait for its turn."""
+
+    def __init__(self, since: float) -> None:
+        self.since = since
+        self.served = 0
+        """How many writes have had their turn from ``since`` on."""
+
+    def is_behind(self, now: float, seconds_in_log: float) -> bool:
+        last = self[-1]
+        seconds_left = last.since + longest_wait(last.timeout, seconds_in_log) - now
+        seconds_each = (now - self.since) / self.served if self.served else inf
+        return len(self) * seconds_each > BEHIND_SHARE * seconds_left
+
+    def can_wait_for(self, other: _CallerQueue, now: float) -> bool:
+        first = self[0]
+        return first.deadline > other[0].deadline and now - first.since < YIELDING_SHARE * first.timeout
+
+
+class FairQueue:
+    def __init__(self, backlog: Backlog) -> None:
+        self._backlog = backlog
+        self.turn: deque[HeldWrite] = deque()
+        """The next writes, in order. Whoever takes the last one calls :meth:`next_turn`."""
+        self.queues: OrderedDict[int, _CallerQueue] = OrderedDict()
+        """The other writes, by caller. The first queue has had the last turn. A queue may be empty until its next."""
+        self._queued = 0
+        self._behind: list[_CallerQueue] = []
+        """The callers that were behind at ``_planned_at``. The last has the earliest deadline."""
+        self._planned_at = -inf
+
+    def __len__(self) -> int:
+        return len(self.turn) + self._queued
+
+    def __iter__(self) -> Iterator[HeldWrite]:
+        return chain(self.turn, *self.queues.values())
+
+    def count_before(self, write: HeldWrite) -> int:
+        """How many writes of the caller of ``write`` wait. Without queues, that may be all."""
+        return len(self.queues.get(_caller_id(write), ()) if self.queues else self.turn)
+
+    def add(self, writes: list[HeldWrite]) -> None:
+        if not self.queues:
+            self.turn += writes
+            return
+        for write in writes:
+            self._queue_of(write).append(write)
+        self._queued += len(writes)
+
+    def add_urgent(self, writes: list[HeldWrite]) -> None:
+        earlier = []
+        while self.turn and self.turn[0].is_urgent:
+            earlier.append(self.turn.popleft())
+        self.turn.extendleft(reversed(earlier + writes))
+
+    def _queue_of(self, write: HeldWrite) -> _CallerQueue:
+        caller_id = _caller_id(write)
+        if (queue := self.queues.get(caller_id)) is None:
+            queue = self.queues[caller_id] = _CallerQueue(write.since)
+        return queue
+
+    def plan(self, now: float) -> None:
+        """Begin the turns if writes have waited, and find the callers that are behind."""
+        if not self.queues:
+            self.cut_turn(now)
+        if self.queues and now >= self._planned_at + BRIEF_SECONDS:
+            self._planned_at = now
+            seconds_in_log = self._backlog.seconds_in_log(now)
+            queues = () if self._backlog.has_failures(now) else self.queues.values()
+            behind = [queue for queue in queues if queue and queue.is_behind(now, seconds_in_log)]
+            self._behind = sorted(behind, key=lambda queue: -queue[0].deadline)
+
+    def cut_turn(self, now: float) -> None:
+        """Let the turn end after its first request, if that has waited. The others return to their callers' queues."""
+        turn = self.turn
+        if not turn or now - turn[0].since <= BRIEF_SECONDS or turn[-1].last is turn[0].last:
+            return
+        for queue in reversed(list(map(self._queue_of, turn))):
+            if turn[-1].is_urgent or turn[-1].last is turn[0].last:
+                break
+            queue.appendleft(turn.pop())
+            queue.served = max(queue.served - 1, 0)
+            self._queued += 1
+
+    def next_turn(self, *, was_used: bool = True) -> None:
+        """Fill the empty ``turn``, if any write waits. A caller whose writes were refused has not used its turn."""
+        if not self._queued:
+            self.clear()
+            return
+        if was_used:
+            self.queues.move_to_end(next(iter(self.queues)))
+        queue = self._next_queue()
+        entries, size_bytes = self._backlog.work_in(TURN_SECONDS)
+        entries = min(entries, MAX_JOINED)
+        turn = self.turn
+        while queue and ((len(turn) < entries and size_bytes > 0) or queue[0].last is turn[-1].last):
+            turn.append(queue.popleft())
+            size_bytes -= len(turn[-1].payload)
+        queue.served += len(turn)
+        self._queued -= len(turn)
+
+    def _next_queue(self) -> _CallerQueue:
+        while not (queue := next(iter(self.queues.values()))):
+            self.queues.popitem(last=False)
+        while self._behind and not self._behind[-1]:
+            self._behind.pop()
+        if self._behind and queue.can_wait_for(self._behind[-1], self._planned_at):
+            return self._behind[-1]
+        return queue
+
+    def keep_only(self, keeps: Callable[[HeldWrite], bool]) -> None:
+        for queue in (self.turn, *self.queues.values()):
+            kept = list(filter(keeps, list(queue)))
+            queue.clear()
+            queue.extend(kept)
+        self._queued = sum(map(len, self.queues.values()))
+        if not self.turn:
+            self.next_turn(was_used=False)
+
+    def clear(self) -> None:
+        self.turn.clear()
+        self.queues.clear()
+        self._behind.clear()
+        self._queued = 0
