@@ -14,7 +14,7 @@ from raftkit_core.services.leadership import Leadership
 from raftkit_core.system.commands import DateLeases
 from raftkit_core.system.lease_dates import LeaseDates
 from raftkit_core.testing.cluster import memory_cluster, outcome
-from raftkit_core.types.keys import MAX_EXPIRED_LEASES, Lease, ListLeases
+from raftkit_core.types.keys import MAX_EXPIRED_LEASES, Lease, ListLeases, PutRecord
 
 pytestmark = pytest.mark.virtual_time
 
@@ -59,7 +59,8 @@ async def test_a_lease_whose_expiry_is_on_its_way_is_not_renewed():
 
 
 async def test_a_lease_does_not_expire_while_its_keep_alive_waits():
-    async with with_lease(1) as (_, leader, lease):
+    async with with_lease(1) as (_, leader, _):
+        lease = (await leader.write(PutRecord("key", b"", ttl_ms=1000))).data.lease
         leader.machine.apply_seconds = 1.5
         write = asyncio.create_task(leader.kv_put("slow", b""))
         await asyncio.sleep(0.1)
@@ -69,7 +70,8 @@ async def test_a_lease_does_not_expire_while_its_keep_alive_waits():
 
 
 async def test_a_failed_keep_alive_still_shows_that_the_holder_lives():
-    async with with_lease(2) as (_, leader, lease):
+    async with with_lease(2) as (_, leader, _):
+        lease = (await leader.write(PutRecord("key", b"", ttl_ms=2000))).data.lease
         await asyncio.sleep(1)
         leader.machine.apply_seconds = 0.5
         write = asyncio.create_task(leader.kv_put("slow", b""))

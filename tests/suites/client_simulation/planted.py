@@ -54,6 +54,7 @@ async def _wait_without_asking_for_the_time(self, watched):
 
 
 async def _renew_only_after_the_wait(self, operation, timeout):
+    await self._reads.ensure_leading(timeout)
     timers = (await self._term_with(operation.lease, timeout)).timers
     timers.renew(operation.lease, self._host.now())
     return LeaseStatus(operation.lease, timers.ttl_ms(operation.lease), timers.ttl_ms(operation.lease))

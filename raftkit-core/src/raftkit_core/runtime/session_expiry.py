@@ -86,11 +86,11 @@ class SessionKeeper:
         silent = nsmallest(PASSED_ON_MAX, left, key=lambda known: left[known] / sessions.ttl_ms(known))
         return replace(request, sessions_left_ms={known: left[known] for known in silent})
 
-    def has_passed_on(self, applied: LogId | None) -> bool:
+    def has_passed_on(self, committed: LogId | None) -> bool:
         """Whether the target of a leadership transfer may still use the remaining times to live that this leader sent
         it. If so, this leader must not confirm a renewal, because the target would not know of it."""
         leadership, last_index = self._passed_on
-        return leadership == self._leadership and index_of(applied) <= last_index
+        return leadership == self._leadership and index_of(committed) <= last_index
 
     def inherit(self, request: TransferLeaderRequest, now: float) -> None:
         """Keep the sessions' remaining times to live from a transfer request. They are used if this node wins the

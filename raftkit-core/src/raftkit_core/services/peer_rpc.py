@@ -404,7 +404,8 @@ class PeerService:
 
     def transfer_leader(self, request: TransferLeaderRequest, peer: PeerIdentity) -> Awaitable[TransferLeaderResponse]:
         core = self._check_sender(request.vote.leader_id, peer)
-        core.sessions.inherit(request, core.clock.monotonic())
+        if not core.engine.is_leader:  # a late copy lacks the keep-alives that this node has confirmed meanwhile
+            core.sessions.inherit(request, core.clock.monotonic())
         core.runner.begun_timer.set(request.vote.term, request.begun_timer)
         return core.ask(PEER_DEADLINE, core.engine.handle_transfer_request, request)
 

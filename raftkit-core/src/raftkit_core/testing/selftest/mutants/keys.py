@@ -49,10 +49,10 @@ async def _(original: Original[Awaitable[_Term]], self: LeaseService, lease_id: 
 
 @mutant("lease-expires-while-the-machine-hangs", "safety", "runtime", profile="leases")
 def _(patch: Patch) -> None:
-    """A keep-alive counts only once the leader can respond to it."""
+    """A keep-alive counts only once the leader has applied all earlier entries."""
 
     async def keep(self: LeaseService, operation: KeepLease, timeout: float) -> LeaseStatus:
-        await self._term_with(operation.lease, timeout)
+        await self._reads.ensure_leading(timeout)
         return await original(self, operation, timeout)
 
     original: Callable[..., Awaitable[LeaseStatus]] = patch.set(LeaseService, "keep", keep)

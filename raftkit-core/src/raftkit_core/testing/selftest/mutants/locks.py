@@ -14,6 +14,7 @@ from raftkit_core.locks.client import LockKeeper
 from raftkit_core.locks.state import Line, LockRecord, LockTable
 from raftkit_core.runtime.session_expiry import SessionKeeper
 from raftkit_core.services import locks as lock_service
+from raftkit_core.services import sessions as session_service
 from raftkit_core.sessions.state import Sessions
 from raftkit_core.system.commands import CloseSession
 from raftkit_core.system.machine import SystemMachine, Tokens
@@ -111,10 +112,16 @@ def _(patch: Patch) -> None:
     patch.set(SessionKeeper, "is_evicted", lambda self, session_id: False)
 
 
+@mutant("keep-alive-passes-an-eviction", "safety", "runtime", profile="locks")
+def _(patch: Patch) -> None:
+    """A keep-alive does not wait for a committed entry that ends or evicts its session."""
+    patch.set(session_service, "_ended_sessions", lambda body: ())
+
+
 @mutant("renewal-after-passing-on", "safety", "runtime", profile="locks")
 def _(patch: Patch) -> None:
     """A leader confirms keep-alives after it has passed the remaining times on to its successor."""
-    patch.set(SessionKeeper, "has_passed_on", lambda self, applied: False)
+    patch.set(SessionKeeper, "has_passed_on", lambda self, committed: False)
 
 
 @mutant("passed-times-miss-renewals", "safety", "runtime", profile="locks")
