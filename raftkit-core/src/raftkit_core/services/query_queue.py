@@ -82,7 +82,9 @@ class _Kind:
 
     def is_slow(self, now: float) -> bool:
         """Whether the state machine takes long for these queries, but does not hang."""
-        return self._last_ended - self._last_began > max(now - self._last_ended, NOTICED_SECONDS)
+        duration = self._last_ended - self._last_began
+        silence = now - self._last_ended
+        return duration > NOTICED_SECONDS and silence < duration
 
     def note_success(self, began: float, now: float) -> None:
         self._fastest = min(self._fastest, now - began)
@@ -92,9 +94,14 @@ class _Kind:
             self._ends.append(now)
 
     def note_timeout(self, began: float, now: float) -> None:
-        """A limit would not help if the machine hangs, if later queries overtake this one, or if all take that long."""
+        """Begin a limit if this query has timed out because of the others."""
         span = QUERY_SHARE * (now - began)
-        if self._last_began < (began + now) / 2 < self._last_ended and self._fastest < span / 2:
+        half_time = (began + now) / 2
+        # No limit helps a machine that hangs, a query that is slow by itself, or a type that always takes that long.
+        is_machine_working = self._last_ended > half_time
+        was_overtaken = self._last_began >= half_time
+        is_quick_alone = self._fastest < span / 2
+        if is_machine_working and not was_overtaken and is_quick_alone:
             self._span = span
             self.limited_until = now + OVERLOAD_LASTS_SECONDS
 
@@ -106,10 +113,12 @@ class _Kind:
                     self.has_ended.clear()
                     await self.has_ended.wait()
                 return True
+        # Refusals prolong the limit, but only while queries still end.
         self.limited_until = max(self.limited_until, self._last_ended + OVERLOAD_LASTS_SECONDS)
         return False
 
     def _limit(self, now: float) -> int:
+        """By Little's law, a query takes ``_span`` if as many run at once as end within that time."""
         while self._ends and self._ends[0] < now - self._span:
             self._ends.popleft()
         return max(len(self._ends), RUNNING_QUERIES_MIN)
