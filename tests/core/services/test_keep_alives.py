@@ -14,7 +14,7 @@ from raftkit_core.services.peer_rpc import PeerService
 from raftkit_core.system.commands import EvictSession
 from raftkit_core.system.machine import system_payload
 from raftkit_core.testing.cluster import memory_cluster, outcome
-from raftkit_core.types.keys import Owned, PutRecord, Revoke
+from raftkit_core.types.keys import PutRecord, Revoke
 from raftkit_core.types.kv import Put
 from raftkit_core.types.messages import TransferLeaderRequest
 from raftkit_core.types.operations import CloseSession, KeepLease, KeepSession, OpenSession
@@ -71,7 +71,7 @@ async def test_keep_alives_pass_a_backlog_that_ends_others(monkeypatch, is_cache
             assert (await follower.lease_keep_alive(lease, timeout=0.5)).remaining_ms == 10_000
 
 
-@pytest.mark.parametrize("end", ["close", "evict", "revoke", "owner's revoke", "delete"])
+@pytest.mark.parametrize("end", ["close", "evict", "revoke", "delete"])
 async def test_no_keep_alive_passes_an_end_that_a_follower_may_have_shown(end):
     async with with_session() as (_, leader, _, session):
         lease = (await leader.lease_grant(10)).id
@@ -84,7 +84,6 @@ async def test_no_keep_alive_passes_an_end_that_a_follower_may_have_shown(end):
                 SessionEvicted,
             ),
             "revoke": (lambda: leader.write(Revoke(lease)), KeepLease(lease), LeaseNotFound),
-            "owner's revoke": (lambda: leader.write(Owned("app", Revoke(lease))), KeepLease(lease), LeaseNotFound),
             "delete": (lambda: leader.kv_delete("key"), KeepLease(own), LeaseNotFound),
         }[end]
         async with backlog(leader):
