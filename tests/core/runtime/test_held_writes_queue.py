@@ -10,7 +10,7 @@ from raftkit_core.runtime import held_writes
 from raftkit_core.runtime.fair_queue import JobCondition
 from raftkit_core.runtime.held_writes import HeldWrites
 from raftkit_core.runtime.inbox import ClientWrite
-from raftkit_core.runtime.overload import Caller, QueueCounts
+from raftkit_core.runtime.overload import Caller, QueueCounts, longest_wait
 from raftkit_core.types.condition import WriteCondition
 from raftkit_core.types.entry import ENVELOPE_VERSION, Envelope, encode_envelope
 
@@ -25,18 +25,31 @@ class Queue(HeldWrites):
     def __init__(self, room=(MUCH, MUCH), has_failures=False, turn=(1, MUCH)):
         backlog = SimpleNamespace(
             room=lambda: room,
+            most_entries=lambda: room[0],
             work_in=lambda seconds: turn,
-            seconds_in_log=lambda now: 0,
-            has_failures=lambda now: has_failures,
-            note_refusal=lambda now: None,
+            longest_hold=lambda timeout, now: longest_wait(timeout, 0),
+            is_too_short=lambda timeout, now: has_failures,
+            note_failure=lambda timeout, now: None,
         )
         super().__init__("app/1", backlog, QueueCounts())
         self.futures = {}
 
-    def put(self, letters, condition=None, *, is_joined=False, timeout=10, most_bytes=MUCH, since=0, now=0, **caller):
+    def put(
+        self,
+        letters,
+        condition=None,
+        *,
+        is_joined=False,
+        timeout=10,
+        most_bytes=MUCH,
+        since=0,
+        now=0,
+        session=0,
+        **caller,
+    ):
         """Return the writes that pass."""
         machines = ["system/1" if each.isupper() else "app/1" for each in letters]
-        payloads = [encode_envelope(Envelope(ENVELOPE_VERSION, each, 0, 0, 0, b"")) for each in machines]
+        payloads = [encode_envelope(Envelope(ENVELOPE_VERSION, each, session, 0, 0, b"")) for each in machines]
         futures = [self.futures.setdefault(each, asyncio.Future()) for each in letters]
         request = ClientWrite(payloads, list(letters), futures, [timeout] * len(letters), since, condition, is_joined)
         request.callers = [Caller(**caller)] * len(letters)
@@ -153,6 +166,14 @@ async def test_a_turn_splits_a_frame_but_no_batch(sends_frames, order):
     assert queue.appends(1) == [order]
 
 
+async def test_a_session_gets_no_further_turns_over_a_second_connection():
+    queue = Queue()
+    queue.put("ab", is_joined=True, id=1, session=7)
+    queue.put("cd", is_joined=True, id=2, session=7)
+    queue.put("xyz", is_joined=True, id=3)
+    assert queue.appends(1) == ["axbyczd"]
+
+
 async def test_a_refusal_does_not_use_up_a_turn():
     queue = Queue()
     queue.put("abc", is_joined=True, id=1)
@@ -173,11 +194,11 @@ async def test_the_rest_of_a_turn_that_is_cut_comes_after_the_others_and_before_
 
 
 @pytest.mark.parametrize(
-    ("timeout", "has_failures", "order"), [(60, False, "axyzbc"), (60, True, "axbycz"), (2.1, False, "axbycz")]
+    ("timeout", "has_failures", "order"), [(60, False, "axbyzcde"), (60, True, "axbyczde"), (2.1, False, "axbyczde")]
 )
 async def test_a_caller_that_is_behind_gets_the_turns_of_those_who_can_wait(timeout, has_failures, order):
     queue = Queue(has_failures=has_failures)
-    queue.put("abc", is_joined=True, timeout=timeout, id=1)
+    queue.put("abcde", is_joined=True, timeout=timeout, id=1)
     queue.put("xyz", is_joined=True, timeout=2, id=2)
     assert queue.appends(1.5) == [order]
 

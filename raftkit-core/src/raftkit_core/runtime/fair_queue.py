@@ -2,10 +2,12 @@
 
 1. While no write has waited for ``BRIEF_SECONDS``, all stay in the order of their arrival, which costs least.
 2. Then each caller gets a queue, and these are served round robin. A *turn* has about ``TURN_SECONDS`` of work, and at
-   least one request. So a modest caller waits for one turn of each other caller, however many writes those have.
+   least one request. A new queue has its first turn next, so a modest caller does not wait for a whole round.
 3. Equal turns can fail work that fits: a burst of 4 s with a timeout of 5 s would take 8 s beside a bulk load. So a
-   caller that is *behind* gets the turns of those who can wait. That ends as soon as any write fails, because a flood
-   is always behind.
+   caller that is *behind* gets the turns of those who can wait. That ends when its writes fail, because a flood is
+   always behind.
+4. The log's limit counts entries, whatever they cost. So one caller's cheap writes would raise it for another's costly
+   ones. Therefore each caller has a copy of the limit, which falls with it, but rises only by that caller's own writes.
 """
 
 from __future__ import annotations
@@ -23,16 +25,21 @@ import msgspec
 from raftkit_core.errors import CommandRejected
 from raftkit_core.runtime.backlog import Backlog
 from raftkit_core.runtime.inbox import MAX_JOINED
-from raftkit_core.runtime.overload import Caller, longest_wait
+from raftkit_core.runtime.overload import BACKLOG_SECONDS, Caller
 from raftkit_core.types.condition import WriteCondition
 from raftkit_core.types.entry import Envelope
 
 BRIEF_SECONDS = 0.05
 TURN_SECONDS = 0.01
+LIMIT_STEP = 0.25
+"""Each appended write raises its caller's copy of the limit by this much."""
 BEHIND_SHARE = 0.75
 """A caller is behind if, at its pace so far, its writes need more than this share of the time that they may wait."""
-YIELDING_SHARE = 0.25
-"""A write leaves its turns to others for at most this share of its timeout."""
+YIELDING_SHARE = 0.5
+FEW_WRITES = 2
+FEW_YIELDING_SHARE = 1 / 16
+"""A caller leaves its turns to others for at most the first share of its timeout; for the second, if it has few
+writes."""
 
 
 class JobCondition(WriteCondition, frozen=True, kw_only=True):
@@ -72,37 +79,46 @@ class HeldWrite(msgspec.Struct, gc=False):
         return self.has_begun or type(self.condition) is JobCondition
 
 
-def _caller_id(write: HeldWrite) -> int:
-    return write.caller.id or -write.envelope.session
-
-
 class _CallerQueue(deque[HeldWrite]):
     """The writes of one caller that wait for its turn."""
 
-    def __init__(self, since: float) -> None:
+    def __init__(self, since: float, limit: float) -> None:
+        self.limit = limit
         self.since = since
         self.served = 0
         """How many writes have had their turn from ``since`` on."""
 
-    def is_behind(self, now: float, seconds_in_log: float) -> bool:
+    def is_behind(self, backlog: Backlog, now: float) -> bool:
         last = self[-1]
-        seconds_left = last.since + longest_wait(last.timeout, seconds_in_log) - now
-        seconds_each = (now - self.since) / self.served if self.served else inf
+        if backlog.is_too_short(last.timeout, now):
+            return False
+        seconds_left = last.deadline - BACKLOG_SECONDS - now
+        seconds_each = (now - self.since) / max(self.served, 1)
         return len(self) * seconds_each > BEHIND_SHARE * seconds_left
 
     def can_wait_for(self, other: _CallerQueue, now: float) -> bool:
         first = self[0]
-        return first.deadline > other[0].deadline and now - first.since < YIELDING_SHARE * first.timeout
+        share = YIELDING_SHARE if len(self) > FEW_WRITES else FEW_YIELDING_SHARE
+        return first.deadline > other[0].deadline and now - first.since < share * first.timeout
 
 
 class FairQueue:
+    """The held writes, in the order in which they may go on."""
+
     def __init__(self, backlog: Backlog) -> None:
         self._backlog = backlog
         self.turn: deque[HeldWrite] = deque()
         """The next writes, in order. Whoever takes the last one calls :meth:`next_turn`."""
         self.queues: OrderedDict[int, _CallerQueue] = OrderedDict()
-        """The other writes, by caller. The first queue has had the last turn. A queue may be empty until its next."""
+        """The other writes, by caller, in the order of the next turns. An empty queue stays until its turn, or a busy
+        caller could be new each time."""
+        self._new: deque[int] = deque()
+        """The callers that have not had a turn."""
+        self._last_id = 0
+        self._caller_by_session: dict[int, int] = {}
         self._queued = 0
+        self._is_shared = False
+        """Whether a second caller has come since the turns began."""
         self._behind: list[_CallerQueue] = []
         """The callers that were behind at ``_planned_at``. The last has the earliest deadline."""
         self._planned_at = -inf
@@ -113,9 +129,16 @@ class FairQueue:
     def __iter__(self) -> Iterator[HeldWrite]:
         return chain(self.turn, *self.queues.values())
 
+    def _caller_id(self, write: HeldWrite) -> int:
+        """A session stays with one caller while its writes wait. Otherwise the copies that a client sends of slow
+        writes, over further connections, would get further turns."""
+        if session := write.envelope.session:
+            return self._caller_by_session.setdefault(session, write.caller.id or -session)
+        return write.caller.id
+
     def count_before(self, write: HeldWrite) -> int:
         """How many writes of the caller of ``write`` wait. Without queues, that may be all."""
-        return len(self.queues.get(_caller_id(write), ()) if self.queues else self.turn)
+        return len(self.queues.get(self._caller_id(write), ()) if self.queues else self.turn)
 
     def add(self, writes: list[HeldWrite]) -> None:
         if not self.queues:
@@ -132,10 +155,24 @@ class FairQueue:
         self.turn.extendleft(reversed(earlier + writes))
 
     def _queue_of(self, write: HeldWrite) -> _CallerQueue:
-        caller_id = _caller_id(write)
+        caller_id = self._caller_id(write)
         if (queue := self.queues.get(caller_id)) is None:
-            queue = self.queues[caller_id] = _CallerQueue(write.since)
+            self._is_shared = bool(self.queues)
+            self._new.append(caller_id)
+            queue = self.queues[caller_id] = _CallerQueue(write.since, self._backlog.most_entries())
         return queue
+
+    def claim_room(self, free_entries: float) -> bool:
+        """Whether the next request fits into its caller's limit, if ``free_entries`` fit into that of the log."""
+        limit = self._backlog.most_entries()
+        queue = self.queues.get(self._caller_id(self.turn[0]))
+        if queue is None or limit == inf:
+            return free_entries > 0
+        queue.limit = min(queue.limit, limit) if self._is_shared else limit
+        if free_entries <= limit - queue.limit:
+            return False
+        queue.limit += LIMIT_STEP
+        return True
 
     def plan(self, now: float) -> None:
         """Begin the turns if writes have waited, and find the callers that are behind."""
@@ -143,9 +180,7 @@ class FairQueue:
             self.cut_turn(now)
         if self.queues and now >= self._planned_at + BRIEF_SECONDS:
             self._planned_at = now
-            seconds_in_log = self._backlog.seconds_in_log(now)
-            queues = () if self._backlog.has_failures(now) else self.queues.values()
-            behind = [queue for queue in queues if queue and queue.is_behind(now, seconds_in_log)]
+            behind = [queue for queue in self.queues.values() if queue and queue.is_behind(self._backlog, now)]
             self._behind = sorted(behind, key=lambda queue: -queue[0].deadline)
 
     def cut_turn(self, now: float) -> None:
@@ -159,27 +194,35 @@ class FairQueue:
             queue.appendleft(turn.pop())
             queue.served = max(queue.served - 1, 0)
             self._queued += 1
+        if self._new and self._new[0] == self._caller_id(turn[0]):
+            self._new.rotate(-1)
 
     def next_turn(self, *, was_used: bool = True) -> None:
         """Fill the empty ``turn``, if any write waits. A caller whose writes were refused has not used its turn."""
         if not self._queued:
             self.clear()
             return
-        if was_used:
-            self.queues.move_to_end(next(iter(self.queues)))
-        queue = self._next_queue()
+        queue = self.queues.get(self._last_id)
+        if was_used or not queue:
+            queue = self._next_queue()
         entries, size_bytes = self._backlog.work_in(TURN_SECONDS)
         entries = min(entries, MAX_JOINED)
         turn = self.turn
         while queue and ((len(turn) < entries and size_bytes > 0) or queue[0].last is turn[-1].last):
             turn.append(queue.popleft())
             size_bytes -= len(turn[-1].payload)
+        self._last_id = self._caller_id(turn[0])
         queue.served += len(turn)
         self._queued -= len(turn)
 
     def _next_queue(self) -> _CallerQueue:
-        while not (queue := next(iter(self.queues.values()))):
-            self.queues.popitem(last=False)
+        while self._new:
+            self.queues.move_to_end(caller_id := self._new.popleft())
+            if queue := self.queues[caller_id]:
+                return queue
+        while not (queue := self.queues[caller_id := next(iter(self.queues))]):
+            del self.queues[caller_id]
+        self.queues.move_to_end(caller_id)
         while self._behind and not self._behind[-1]:
             self._behind.pop()
         if self._behind and queue.can_wait_for(self._behind[-1], self._planned_at):
@@ -192,11 +235,16 @@ class FairQueue:
             queue.clear()
             queue.extend(kept)
         self._queued = sum(map(len, self.queues.values()))
+        if known := self._caller_by_session:
+            waiting = {write.envelope.session for write in self}
+            self._caller_by_session = {session: known[session] for session in waiting & known.keys()}
         if not self.turn:
             self.next_turn(was_used=False)
 
     def clear(self) -> None:
         self.turn.clear()
         self.queues.clear()
+        self._caller_by_session.clear()
+        self._new.clear()
         self._behind.clear()
         self._queued = 0
