@@ -1,4 +1,4 @@
-"""Clusters that can serve exactly ``CAPACITY`` calls a second, each for another reason."""
+"""Clusters that can serve exactly ``capacity`` calls a second, each for another reason."""
 
 import asyncio
 from collections import Counter
@@ -9,7 +9,7 @@ import msgspec
 from raftkit_core import Replicated, command, query
 from raftkit_core.kv.memory import KvStateMachine
 from raftkit_core.replicated.machine import machine_maker
-from raftkit_core.types.keys import Range
+from raftkit_core.types.keys import KeyRange, Range
 
 CAPACITY = 20
 LARGE_VALUE = Random(0).randbytes(12_000)
@@ -41,7 +41,8 @@ class SlowKeys(KvStateMachine):
         return super().apply(batch)
 
     def query_in_steps(self, query):
-        return self._slowly(query) if isinstance(query, Report | Range) else super().query_in_steps(query)
+        is_slow = isinstance(query, Report) or (isinstance(query, Range) and isinstance(query.keys, KeyRange))
+        return self._slowly(query) if is_slow else super().query_in_steps(query)
 
     async def _slowly(self, query):
         for _ in range(self.STEPS):
@@ -82,10 +83,17 @@ class Apply:
     call = "put"
     """The method of the way in."""
     value = b"small"
+    capacity = CAPACITY
 
     def narrow(self, cluster):
         for host in cluster.members:
-            host.machine.write_seconds = 1 / CAPACITY
+            host.machine.write_seconds = 1 / self.capacity
+
+
+class Costly(Apply):
+    """The slowest commands beside which a timeout of 2 s must do."""
+
+    capacity = 10
 
 
 class SlowFollowers(Apply):
@@ -139,6 +147,7 @@ class Reports(Apply):
 
 BOTTLENECKS = {
     "apply": Apply(),
+    "costly": Costly(),
     "disk": Disk(),
     "link": Link(),
     "ranges": Ranges(),

@@ -1,0 +1,80 @@
+"""One caller cannot starve the others, and fairness fails no work that fits."""
+
+import itertools
+from math import inf
+
+import pytest
+
+from raftkit_core.runtime import fair_queue
+from raftkit_core.runtime.burst_window import BurstWindow
+from raftkit_core.runtime.fair_queue import FairQueue
+from raftkit_core.services.forward_window import ForwardWindow
+from raftkit_core.services.leases import LeaseService
+from raftkit_core.services.sessions import SessionService
+from suites.client_simulation.overload import fitting_work
+from suites.client_simulation.overload.fairness import violations
+from suites.client_simulation.overload.ways import WAYS_WITH_A_TIMEOUT as WAYS
+
+pytestmark = pytest.mark.slow
+
+CASES = [
+    *itertools.product(["costly"], WAYS, ["flood", "bulk", "burst"]),
+    *itertools.product(
+        ["apply"], ["embedded", "retrying", "http"], ["impatient flood", "burst", "burst of unknown cost"]
+    ),
+    *itertools.product(["apply"], ["embedded", "follower"], ["write_many"]),
+    *itertools.product(["disk", "link"], ["embedded", "client", "http"], ["flood", "bulk"]),
+    *itertools.product(["uplink"], ["session", "pinned"], ["flood", "bulk"]),
+    *itertools.product(["reports"], ["embedded", "client"], ["flood"]),
+]
+IN_EVERY_RUN = {("costly", "client", "burst"), ("apply", "embedded", "write_many")}
+
+
+async def never(*arguments):
+    return False
+
+
+def as_one_caller(self, caller_id, timeout, original=ForwardWindow.wait):
+    return original(self, 0, timeout)
+
+
+STARVES, LOSES = "modest_callers_succeed", "locks_and_leases_stay"
+MUTANTS = {
+    "leader_has_one_queue": ((FairQueue, "_caller_id", lambda self, write: 0), "costly/client/bulk", STARVES),
+    "sessions_are_no_callers": (
+        (FairQueue, "_caller_id", lambda self, write: write.caller.id),
+        "costly/own session/bulk",
+        STARVES,
+    ),
+    "cheap_writes_make_room_for_costly_ones": ((fair_queue, "LIMIT_STEP", inf), "costly/embedded/bulk", STARVES),
+    "cheap_writes_make_room_for_costly_ones": ((fair_queue, "LIMIT_STEP", inf), "costly/embedded/bulk", STARVES),
+    "follower_has_one_queue": ((ForwardWindow, "wait", as_one_caller), "uplink/session/bulk", STARVES),
+    "burst_is_admitted_whole": ((BurstWindow, "measure", lambda *_, **__: None), "costly/embedded/burst", STARVES),
+    "session_waits_for_the_backlog": ((SessionService, "_may_pass", never), "apply/embedded/write_many", LOSES),
+    "lease_waits_for_the_backlog": ((LeaseService, "_may_pass", never), "apply/embedded/write_many", LOSES),
+}
+"""The patch of each mutant, a case, and the rule that must find the mutant in it."""
+
+
+@pytest.mark.parametrize(
+    ("bottleneck", "way", "load"),
+    [pytest.param(*case, marks=[pytest.mark.thorough] * (case not in IN_EVERY_RUN)) for case in CASES],
+)
+def test_modest_callers_are_served(bottleneck, way, load):
+    assert violations(bottleneck, way, load) == {}
+
+
+@pytest.mark.parametrize(
+    "seed",
+    [pytest.param(seed, marks=[pytest.mark.thorough] * (seed not in (81, 92, 97))) for seed in fitting_work.SEEDS],
+)
+def test_work_that_fits_in_the_order_of_its_arrival_also_fits_in_turns(seed):
+    assert fitting_work.failures(seed) == {}
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("name", MUTANTS)
+def test_a_mutant_is_found(name, monkeypatch):
+    patch, case, rule = MUTANTS[name]
+    monkeypatch.setattr(*patch)
+    assert rule in violations(*case.split("/"))
