@@ -69,3 +69,14 @@ async def test_a_step_that_cannot_be_split_is_followed_by_a_rest() -> None:
 
     await asyncio.gather(step(8), step(1), step(1))
     assert [later - earlier for earlier, later in pairwise(began)] == pytest.approx([0.3, 0.2])
+
+
+async def test_small_steps_get_a_whole_share_between_two_large_ones_of_another_queue() -> None:
+    order = []
+
+    async def step(name, share):
+        await checkpoint(share, line=name)
+        order.append(name)
+
+    await asyncio.gather(*(step("Q", 1) for _ in range(4)), *(step("w", 1 / 4) for _ in range(8)))
+    assert "".join(order) == "QQwwwwQwwwwQ"

@@ -47,7 +47,6 @@ MUTANTS = {
         STARVES,
     ),
     "cheap_writes_make_room_for_costly_ones": ((fair_queue, "LIMIT_STEP", inf), "costly/embedded/bulk", STARVES),
-    "cheap_writes_make_room_for_costly_ones": ((fair_queue, "LIMIT_STEP", inf), "costly/embedded/bulk", STARVES),
     "follower_has_one_queue": ((ForwardWindow, "wait", as_one_caller), "uplink/session/bulk", STARVES),
     "burst_is_admitted_whole": ((BurstWindow, "measure", lambda *_, **__: None), "costly/embedded/burst", STARVES),
     "session_waits_for_the_backlog": ((SessionService, "_may_pass", never), "apply/embedded/write_many", LOSES),
