@@ -102,9 +102,8 @@ class Output:
             sys.stdout.buffer.write(content)
             sys.stdout.buffer.flush()
 
-    def _echo(self, text: str, stream: TextIO) -> None:
+    def _echo(self, text: str, stream: TextIO, level: str = "info") -> None:
         if self.log_fields is not None:
-            level = "warning" if click.unstyle(text).startswith("Warning:") else "info"
             click.echo(self.log_line(level, {"message": click.unstyle(text)}), file=stream)
             return
         # click would remove colours in a pipe even with FORCE_COLOR or --color always.
@@ -137,7 +136,7 @@ class Output:
         """Print a warning on stderr, even with ``-q``."""
         text = self._advice(text)
         label = self.style("Warning:", "yellow", sys.stderr)
-        self._echo(f"{label} {wrapped(text, sys.stderr, len('Warning: '))}", sys.stderr)
+        self._echo(f"{label} {wrapped(text, sys.stderr, len('Warning: '))}", sys.stderr, "warning")
 
     # --- style --------------------------------------------------------------------------------------------------
 
