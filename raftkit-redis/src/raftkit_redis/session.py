@@ -156,12 +156,12 @@ class FencedSession:
             assert self.facts is not None, "the server is checked first"
             check_pauses(self.facts, self.options, is_new_store=seen.identity is None)
         if is_missing:
-            # parsed message: read in raftkit_core/offline/store.py
             raise StorageError(
                 f"there is no store of {self._context.node_id} at {self.options.location}",
                 subject="store",
                 verb="open",
                 hint="give the storage, the data folder and the id with which the node runs",
+                reason="no_store",
             ) from FileNotFoundError(self.options.location)
         if self._context.read_only and seen.owner:
             self.reads_as = seen.owner

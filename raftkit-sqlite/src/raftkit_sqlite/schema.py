@@ -135,10 +135,10 @@ def check_header(path: Path, form: FileForm = LOG) -> bool:
 def check_format(path: Path, found: int, form: FileForm = LOG) -> None:
     """Raises: IdentityError for a format this version does not know."""
     if found == PLACEHOLDER_FORMAT:
-        # parsed message: read in raftkit_core/offline/store.py
         raise IdentityError(
             f"{path} is no database: it says that the node of this folder keeps its log in segments",
             hint="start the node with the storage segments:log; raftkit storage migrate moves it to SQLite",
+            reason="placeholder",
         )
     if found > form.newest_format:
         raise IdentityError(

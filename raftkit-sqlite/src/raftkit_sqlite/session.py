@@ -95,11 +95,11 @@ class Session(FileSession):
             return
         rows = connection.execute("SELECT k, v, crc FROM meta").fetchall()
         if sorted(rows) != sorted(schema.meta_rows(*owner)) or connection.execute("SELECT 1 FROM log").fetchone():
-            # parsed message: read in raftkit_cli/subcommands/recover.py
             raise IdentityError(
                 f"{self._path} belongs to node {store.node_id}, group {store.group}; "
                 f"this is node {self.node_id}, group {self.group}",
                 hint=f"start it as node {store.node_id}, or give node {self.node_id} a file of its own",
+                reason="other_node",
             )
         if self._context.read_only:
             self._refuse_as_missing()

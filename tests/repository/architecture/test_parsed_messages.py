@@ -1,160 +1,79 @@
-"""Code recognises some errors by their text, so rewording one can switch off a feature.
+"""Code reads an error's ``reason``, and not its words. But releases up to 0.1.19 know some errors only by their words.
 
-The statements that make and read such a text have the comment ``# parsed message`` above them. If a test here fails,
-restore the words. Changing both sides is not enough if the other side may run an older release.
+If a message here has changed, restore it: an older node or client would lose a feature.
 """
 
 import ast
+import re
 from fnmatch import fnmatchcase
-from functools import cache
 from pathlib import Path
 
 import msgspec
 import pytest
 
-import raftkit_cli
-import raftkit_core
-import raftkit_http
-import raftkit_redis
-import raftkit_sqlite
+from raftkit_core.types.older_messages import reason_in
 
-MARK = "# parsed message"
+ROOT = Path(__file__).parents[3]
+SOURCES = {path.as_posix().rpartition("/src/raftkit_")[2]: path for path in ROOT.glob("raftkit-*/src/**/*.py")}
 
-# For each purpose, the texts of the readers and then of the makers. {} is a field of an f-string, and * is any text.
-MESSAGES = {
-    "alarm about a second cluster": [
-        ("raftkit_core/runtime/other_clusters.py", "belongs to cluster ({}), this node to ({})"),
-        ("raftkit_core/runtime/other_clusters.py", "{} belongs to cluster {}, this node to {}"),
-    ],
-    "an older leader lacks an operation": [
-        ("raftkit_core/node/cluster_admin.py", "unknown operation"),
-        ("raftkit_http/client/base.py", "unknown operation"),
-        ("raftkit_core/services/forwarding.py", "unknown operation {}"),
-        ("raftkit_core/services/forwarding.py", "unknown operation {}: *"),
-    ],
-    "an older node lacks a route": [
-        ("raftkit_http/client/base.py", "there is no "),
-        ("raftkit_http/client/base.py", "is not offered here"),
-        ("raftkit_http/routes/table.py", "there is no {}"),
-        ("raftkit_http/routes/table.py", "{} is not offered here"),
-    ],
-    "an older node lacks a field": [("raftkit_http/client/base.py", "unknown field `{}`")],  # made by msgspec
-    "an older node lacks queries in MessagePack": [
-        ("raftkit_http/client/encoding.py", "query_b64"),
-        ("raftkit_http/api/decode.py", "unknown query parameter {}"),
-    ],
-    "an older node lacks a group": [("raftkit_http/client/exchange.py", "no group ")],  # made before 0.1.16
-    "a deploy is no overload": [
-        ("raftkit_core/sessions/retry.py", "other stored types"),
-        ("raftkit_core/services/classes/leader_runs/copy_keeper.py", "the leader {} has other stored types *"),
-    ],
-    "a URL is too long": [
-        ("raftkit_http/client/exchange.py", "a line is too long"),
-        ("raftkit_http/server/app.py", "a line is too long*"),
-    ],
-    "errors in the words of etcd": [
-        ("raftkit_http/etcd/failures.py", "the If may change the key "),
-        ("raftkit_http/etcd/failures.py", r"(a list of )?the If has \d+ "),
-        ("raftkit_http/etcd/failures.py", r"the command takes \d+ bytes"),
-        ("raftkit_core/kv/checks.py", "the If may change the key *"),
-        ("raftkit_core/kv/checks.py", "the If has {} *"),
-        ("raftkit_core/kv/checks.py", "a list of the If has {} *"),
-        ("raftkit_core/services/writes.py", "the command takes {} bytes*"),
-    ],
-    "recover got the folder of another node": [
-        ("raftkit_cli/subcommands/recover.py", "belongs to node"),
-        ("raftkit_core/storage/identity.py", "* belongs to node *"),
-        ("raftkit_core/storage/segments/store.py", "* belongs to node *"),
-        ("raftkit_sqlite/session.py", "* belongs to node *"),
-    ],
-    "node rejoin got the folder of another node that runs": [
-        ("raftkit_cli/node/set_aside.py", "held by *node *"),
-        ("raftkit_core/storage/lock.py", "node {}, process *"),
-    ],
-    "node rejoin runs on another node too": [
-        ("raftkit_cli/node/peers.py", "may be emptied too"),
-        ("raftkit_core/services/autopilot/driver.py", "* may be emptied too"),
-    ],
-    "the target of a dry run is empty": [
-        ("raftkit_core/offline/store.py", "there is no store of "),
-        ("raftkit_core/offline/store.py", " is no database: "),
-        ("raftkit_core/storage/segments/store.py", "there is no store of *"),
-        ("raftkit_redis/session.py", "there is no store of *"),
-        ("raftkit_sqlite/file_session.py", "there is no store of *"),
-        ("raftkit_sqlite/schema.py", "{} is no database: *"),
-    ],
-    "the command line adds the addresses that it tried": [
-        ("raftkit_cli/remote/client.py", "no node "),
-        ("raftkit_http/client/retry.py", "no node answers*"),
-        ("raftkit_http/client/watch.py", "no node serves*"),
-    ],
-    "the command line explains a refused token": [
-        ("raftkit_cli/remote/client.py", "--token-file"),
-        ("raftkit_http/server/access.py", "name its file: --token-file *"),
-        ("raftkit_http/server/access.py", "name the file of a valid one: --token-file *"),
-    ],
-    "the command line fills in the id of a node": [
-        ("raftkit_cli/invocation/failures.py", "rejoin ID;"),
-        ("raftkit_cli/invocation/failures.py", "* member rejoin ID;*"),
-    ],
-    "a majority must confirm an error": [  # its readers compare with the same constant
-        (
-            "raftkit_core/system/outcomes.py",
-            "this kind of error can depend on the host: a command must not do I/O or recurse deeply",
-        ),
-    ],
-}
+# The file that makes each message, its text, and its reason. {} is a field of an f-string, and * is any text.
+READ_BY_OLDER_RELEASES = [
+    ("core/runtime/other_clusters.py", "{} belongs to cluster {}, this node to {}", "other_cluster"),
+    ("core/services/forwarding.py", "unknown operation {}", "unknown_operation"),
+    ("core/services/forwarding.py", "unknown operation {}: *", "unknown_operation"),
+    ("core/services/classes/leader_runs/copy_keeper.py", "the leader {} has other stored types *", "deploy"),
+    ("core/services/writes.py", "the command takes {} bytes*", "too_large"),
+    ("core/services/autopilot/driver.py", "* may be emptied too", None),
+    ("core/kv/checks.py", "the If may change the key *", "duplicate_key"),
+    ("core/kv/checks.py", "the If has {} *", "too_many_operations"),
+    ("core/kv/checks.py", "a list of the If has {} *", "too_many_operations"),
+    (
+        "core/system/outcomes.py",
+        "this kind of error can depend on the host: a command must not do I/O or recurse deeply",
+        None,
+    ),
+    ("http/routes/table.py", "there is no {}", "unknown_route"),
+    ("http/routes/table.py", "{} is not offered here", "unknown_route"),
+    ("http/api/decode.py", "unknown query parameter {}", "unknown_field"),
+    ("http/server/app.py", "a line is too long*", None),
+    ("http/server/access.py", "name its file: --token-file *", "unknown_token"),
+    ("http/server/access.py", "name the file of a valid one: --token-file *", "unknown_token"),
+]
+READS_WORDS = re.compile(
+    r"""["'] (not )?in \(?[\w.]*\b(message|hint)\b|\b(message|hint)\.(starts|ends)with\(|\.(search|match)\([\w.]+\.(message|hint)\)"""
+)
 
 
-def texts_in(node):
-    """Yield the string literals of a statement, without those of the statements nested in it."""
+def has_text(node, pattern):
     if isinstance(node, ast.JoinedStr):
-        yield "".join(part.value if isinstance(part, ast.Constant) else "{}" for part in node.values)
-    elif isinstance(node, ast.Constant) and isinstance(node.value, str):
-        yield node.value
-    else:
-        for child in ast.iter_child_nodes(node):
-            if not isinstance(child, ast.stmt):
-                yield from texts_in(child)
+        return fnmatchcase(
+            "".join(each.value if isinstance(each, ast.Constant) else "{}" for each in node.values), pattern
+        )
+    return isinstance(node, ast.Constant) and fnmatchcase(str(node.value), pattern)
 
 
-@cache
-def marked_statements():
-    """Return the file and the string literals of each marked statement."""
-    found = []
-    for package in (raftkit_cli, raftkit_core, raftkit_http, raftkit_redis, raftkit_sqlite):
-        folder = Path(package.__file__).parent
-        for path in folder.rglob("*.py"):
-            source = path.read_text(encoding="utf-8")
-            if MARK not in source:
-                continue
-            file = path.relative_to(folder.parent).as_posix()
-            statements = {each.lineno: each for each in ast.walk(ast.parse(source)) if isinstance(each, ast.stmt)}
-            for number, line in enumerate(source.split("\n"), 1):
-                if MARK in line:
-                    assert number + 1 in statements, f"{file}:{number}: the mark must stand above a statement"
-                    found.append((file, list(texts_in(statements[number + 1]))))
-    return found
+@pytest.mark.parametrize(("file", "pattern", "reason"), READ_BY_OLDER_RELEASES)
+def test_a_message_that_older_releases_read_keeps_its_words_and_names_its_reason(file, pattern, reason):
+    places = [tree := ast.parse(SOURCES[file].read_text(encoding="utf-8"))]
+    if reason:
+        calls = [each for each in ast.walk(tree) if isinstance(each, ast.Call)]
+        places = [
+            call
+            for call in calls
+            if any(each.arg == "reason" and has_text(each.value, reason) for each in call.keywords)
+        ]
+    assert any(has_text(node, pattern) for place in places for node in ast.walk(place))
 
 
-def matches(statement, file, pattern):
-    marked_file, texts = statement
-    return marked_file == file and any(fnmatchcase(text, pattern) for text in texts)
+def test_no_code_reads_the_words_of_a_message():
+    assert all(map(READS_WORDS.search, ['"types" not in error.message', 'message.endswith("x")', "A.match(e.message)"]))
+    texts = {name: path.read_text(encoding="utf-8") for name, path in SOURCES.items() if "/testing/" not in name}
+    assert [name for name, text in texts.items() if READS_WORDS.search(text)] == []
 
 
-@pytest.mark.parametrize("purpose", MESSAGES)
-def test_a_parsed_message_keeps_its_words_and_its_marks(purpose):
-    for file, pattern in MESSAGES[purpose]:
-        assert any(matches(each, file, pattern) for each in marked_statements()), f"{file} lacks a marked {pattern!r}"
-
-
-def test_every_marked_statement_is_listed():
-    listed = [place for places in MESSAGES.values() for place in places]
-    assert [each for each in marked_statements() if not any(matches(each, *place) for place in listed)] == []
-
-
-def test_msgspec_names_an_unknown_field_as_the_client_expects():
+def test_msgspec_names_an_unknown_field_as_the_client_expects_of_an_older_node():
     class Request(msgspec.Struct, forbid_unknown_fields=True): ...
 
-    with pytest.raises(msgspec.ValidationError, match="unknown field `revision`"):
+    with pytest.raises(msgspec.ValidationError) as raised:
         msgspec.json.decode(b'{"revision": 1}', type=Request)
+    assert reason_in("BAD_REQUEST", str(raised.value)) == "unknown_field"

@@ -90,8 +90,7 @@ class Peers:
         leaders = [each for each in _responses(answer) if each.leader == each.node_id and each.refusal is None]
         if leaders and answer.is_autopilot_on is None:
             return CliError("LEVEL_TOO_LOW", message, hint=by_hand)
-        # parsed message: made in raftkit_core/services/autopilot/driver.py
-        if message.endswith("may be emptied too"):
+        if answer.has_unsure_voters:
             return CliError("NO_QUORUM", message, hint="replace one node at a time, and wait until it votes again")
         hint = "start or repair the other nodes, and let emptied ones rejoin first, as raftkit status says"
         hint += "; with only two voters, first add a third: raftkit member promote NODE"

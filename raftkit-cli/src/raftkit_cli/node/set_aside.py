@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import copy
 import os
-import re
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
@@ -22,7 +21,7 @@ from raftkit_cli.node.data_places import Places, find_places, redis_files
 from raftkit_cli.node.offline import adapters_of
 from raftkit_cli.node.peers import manual_steps, peers_of
 from raftkit_cli.node.settings import NodeSettings
-from raftkit_core.errors import RaftError, StorageCorrupt, StorageError, StorageLocked, StoreLostWrites
+from raftkit_core.errors import RaftError, StorageCorrupt, StorageError, StorageLocked, StoreLostWrites, to_info
 from raftkit_core.offline.machine import applied_by
 from raftkit_core.offline.move import MOVED, MOVING
 from raftkit_core.offline.store import read_log_end
@@ -39,8 +38,6 @@ RESTART_SECONDS = 30.0
 RESTART_TIMEOUTS = 10
 """A running node gets ``RESTART_SECONDS`` and so many election timeouts to transfer its leadership and restart."""
 POLL_SECONDS = 0.2
-# parsed message: made in raftkit_core/storage/lock.py
-_HOLDER = re.compile(r"held by (?:.* of )?node ([\w.-]+), ")
 
 State = Literal["stopped", "running", "starting"]
 
@@ -149,9 +146,9 @@ async def _read_store(settings: NodeSettings, *, reads_entries: bool = True) -> 
 async def _check_is_own(settings: NodeSettings, store: _Store, places: Places) -> None:
     """Refuse settings that name another log than the node's, because the rest of its data would be moved."""
     problem = None
-    holder = store.lock and _HOLDER.search(store.lock.message)
-    if holder and holder[1] != settings.node_id:
-        problem = f"node {holder[1]} runs on {settings.data_dir}, not {settings.node_id}"
+    holder = store.lock and (to_info(store.lock).attributes or {}).get("node")
+    if holder and holder != settings.node_id:
+        problem = f"node {holder} runs on {settings.data_dir}, not {settings.node_id}"
     elif store.identity is not None and store.identity.retired.startswith((MOVED, MOVING)):
         problem = f"this log is only a copy ({store.identity.retired})"
     elif not store.exists:

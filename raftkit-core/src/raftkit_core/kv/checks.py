@@ -49,8 +49,10 @@ def check_record_command(command: RecordCommand) -> None:
         command = command.command
     if isinstance(command, If):
         if (total := _count(command, 1)) > MAX_IF_TOTAL:
-            # parsed message: read in raftkit_http/etcd/failures.py
-            raise BadCommand(f"the If has {total} comparisons and operations, at most {MAX_IF_TOTAL} are allowed")
+            raise BadCommand(
+                f"the If has {total} comparisons and operations, at most {MAX_IF_TOTAL} are allowed",
+                reason="too_many_operations",
+            )
         _writes_of(command)
     for part in parts_of(command):
         if isinstance(key := named_keys(part), str):
@@ -94,8 +96,10 @@ def _count(command: If, depth: int) -> int:
         raise BadCommand(f"at most {MAX_IF_DEPTH} If may be nested in each other")
     lengths = len(command.compares), len(command.then), len(command.otherwise)
     if max(lengths) > MAX_IF_ITEMS:
-        # parsed message: read in raftkit_http/etcd/failures.py
-        raise BadCommand(f"a list of the If has {max(lengths)} items, at most {MAX_IF_ITEMS} are allowed")
+        raise BadCommand(
+            f"a list of the If has {max(lengths)} items, at most {MAX_IF_ITEMS} are allowed",
+            reason="too_many_operations",
+        )
     nested = [each for each in (*command.then, *command.otherwise) if isinstance(each, If)]
     return sum(lengths) + sum(_count(each, depth + 1) for each in nested)
 
@@ -130,5 +134,8 @@ def _joined(operations: Sequence[IfOperation]) -> _Writes:
 
 
 def _repeated(key: str) -> BadCommand:
-    # parsed message: read in raftkit_http/etcd/failures.py
-    return BadCommand(f"the If may change the key {shown(key)} more than once", hint="give one operation for each key")
+    return BadCommand(
+        f"the If may change the key {shown(key)} more than once",
+        hint="give one operation for each key",
+        reason="duplicate_key",
+    )

@@ -54,7 +54,7 @@ async def answer(
         try:
             check_record_command(query)
         except BadCommand as error:
-            raise BadRequest(error.message, hint=error.hint) from error
+            raise BadRequest(error.message, hint=error.hint, reason=error.reason) from error
         if not is_read_only(query):
             raise BadRequest("an If with a put or a deletion is not a query", hint="write it: kv_if(…)")
         return await read_if(reader, query, revision)

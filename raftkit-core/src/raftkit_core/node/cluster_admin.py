@@ -102,8 +102,7 @@ def _older_leader(lack: str) -> Iterator[None]:
     try:
         yield
     except BadRequest as error:
-        # parsed message: made in services/forwarding.py
-        if not error.message.startswith("unknown operation"):
+        if error.reason != "unknown_operation":
             raise
         raise LevelTooLow(
             f"the leader runs an older raftkit, which {lack}",

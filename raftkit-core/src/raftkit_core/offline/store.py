@@ -9,7 +9,7 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 
 import msgspec
 
-from raftkit_core.errors import IdentityError, StorageError, rejoin_hint
+from raftkit_core.errors import IdentityError, StorageError, reason_of, rejoin_hint
 from raftkit_core.storage.interface import LogBatch, RaftLogStorage, RaftSnapshotStorage
 from raftkit_core.storage.read_back import CheckedHandle
 from raftkit_core.storage.segments.log_storage import SegmentLogStorage
@@ -146,7 +146,7 @@ async def inspect_target(
     """Make the checks of :func:`open_target` with a read-only ``context``. Returns the identity of the unfinished store
     that is there, if any.
 
-    Raises: as ``open_target``; StorageError also for an empty location, if a plugin has its own words for that.
+    Raises: as ``open_target``; StorageError also for an empty location, if a plugin gives no reason for that.
     """
     assert context.read_only, "a dry run changes nothing"
     context = copy.copy(context)
@@ -156,11 +156,9 @@ async def inspect_target(
         found = await log.open(context)
         location = (await log.info()).location
     except (StorageError, IdentityError) as error:
-        # parsed message: made in raftkit_core/storage/segments/, raftkit_sqlite/ and raftkit_redis/
-        is_missing = "there is no store of " in error.message
-        # parsed message: made in raftkit_sqlite/schema.py, for the placeholder that a migration replaces
-        is_placeholder = " is no database: " in error.message
-        if not is_missing and not (is_placeholder and shares_snapshots):
+        reason = reason_of(error)
+        # A migration within a folder replaces the placeholder.
+        if reason != "no_store" and not (reason == "placeholder" and shares_snapshots):
             raise
         location = "the target"
     finally:

@@ -13,27 +13,27 @@ from collections.abc import Callable
 
 from raftkit_core.admin.health import OTHER_CLUSTER_MS
 from raftkit_core.admin.status import OtherCluster
-from raftkit_core.errors import IdentityError
+from raftkit_core.errors import IdentityError, RemoteError, to_info
 from raftkit_core.types.identity import StoreIdentity
 from raftkit_core.types.ids import NodeId, is_node_id
+from raftkit_core.types.older_messages import clusters_in
 
 log = logging.getLogger("raftkit.runtime")
 
 ALARMS_KEPT = 16
 
 _CLUSTER_ID = r"[\w-]{1,64}"
-# parsed message: made by refusal(), on the other node
-_REFUSAL = re.compile(rf"belongs to cluster ({_CLUSTER_ID}), this node to ({_CLUSTER_ID})", re.ASCII)
 
 
 def refusal(peer: NodeId, theirs: str, mine: str) -> IdentityError:
-    """Build the error that refuses a node of another cluster. Its text must stay the same in every release, because the
-    refused node parses the ids from it."""
-    # parsed message: read with _REFUSAL, on the other node
-    return IdentityError(
+    """Build the error that refuses a node of another cluster."""
+    error = IdentityError(
         f"{peer} belongs to cluster {theirs}, this node to {mine}",
         hint="check the addresses, and that no data folder was copied",
+        reason="other_cluster",
     )
+    error._raftkit_details = {"refused": theirs, "refusing": mine}
+    return error
 
 
 class OtherClusters:
@@ -77,6 +77,8 @@ class OtherClusters:
 
     def call_failed(self, peer: NodeId, error: BaseException) -> None:
         """Raise the alarm if ``peer`` has refused this node because of its cluster id."""
-        found = _REFUSAL.search(str(error))
-        if found is not None and found[1] == self._identity().cluster_id:
-            self.met(peer, found[2])
+        cause = error.__cause__ or error
+        info = cause.info if isinstance(cause, RemoteError) and cause.info else to_info(cause)
+        ids = (info.attributes if info.reason == "other_cluster" else None) or clusters_in(str(error))
+        if ids and ids.get("refused") == self._identity().cluster_id:
+            self.met(peer, str(ids.get("refusing")))

@@ -147,6 +147,7 @@ class StallDetector:
         self.last_stall = LastDelay()
         self.last_stalled = ""
         """The plugin's method that has last held the node up."""
+        self.last_stalled_type: type | None = None
         self.errors = PluginErrors(node_id, self.now)
         self._logged: dict[str, tuple[float, int]] = {}
         """Time of the last warning for each method, and the number skipped since."""
@@ -192,16 +193,15 @@ class StallDetector:
         seconds = self.now() - started
         if seconds > STALL_SECONDS:
             advice = _ADVICE_FOR_A_CLASS if _is_work_on_a_class(plugin, method) else _ADVICE
-            self._blocked(_name(plugin, method), _subject(plugin, method), seconds, advice)
+            self._blocked(plugin, method, _subject(plugin, method), seconds, advice)
 
     def blocking_query(self, machine: object, query: str, seconds: float) -> None:
         """Report that the method ``query`` of a replicated class has blocked the event loop for ``seconds``."""
-        name = _name(machine, query)
-        self._blocked(name, name, seconds, _ADVICE)
+        self._blocked(machine, query, _name(machine, query), seconds, _ADVICE)
 
-    def _blocked(self, name: str, subject: str, seconds: float, advice: str) -> None:
+    def _blocked(self, plugin: object, method: str, subject: str, seconds: float, advice: str) -> None:
         self._has_reported = True
-        self._report(name, seconds, f"{subject} blocked the event loop for {seconds * 1000:.0f} ms: {advice}")
+        self._report(plugin, method, seconds, f"{subject} blocked the event loop for {seconds * 1000:.0f} ms: {advice}")
 
     def slow_command(self, machine: object, command: str, index: int, seconds: float) -> None:
         """Report that the command of the entry ``index`` alone has blocked the event loop for ``seconds``."""
@@ -225,8 +225,7 @@ class StallDetector:
     def unfinished(self, plugin: object, method: str, seconds: float) -> None:
         """Report that ``plugin.method`` has not finished after ``seconds``. The caller must report each call only
         once."""
-        name = _name(plugin, method)
-        self._report(name, seconds, f"{_subject(plugin, method)} has not finished for {seconds:.1f} s")
+        self._report(plugin, method, seconds, f"{_subject(plugin, method)} has not finished for {seconds:.1f} s")
 
     def loop_was_late(self, seconds: float) -> None:
         """A timer fired ``seconds`` late; warn unless the method that blocked the loop was reported already."""
@@ -239,9 +238,10 @@ class StallDetector:
         advice = "look for blocking code in this process, or for a pause of the process or its machine"
         self._log("", f"the event loop was blocked for {milliseconds:.0f} ms: {advice}")
 
-    def _report(self, name: str, seconds: float, text: str) -> None:
+    def _report(self, plugin: object, method: str, seconds: float, text: str) -> None:
         self.last_stall.note(seconds, self.now())
-        self.last_stalled = name
+        self.last_stalled = name = _name(plugin, method)
+        self.last_stalled_type = type(plugin)
         self._log(name, text)
         self._instruments.on_plugin_stall(name, seconds)
 

@@ -77,9 +77,8 @@ class Incidents:
     # --- what servers and the status ask ------------------------------------------------------------------------------
 
     def note_refusal(self, caller: str, count: int) -> None:
-        """Record that a server has answered ``count`` requests with ``Overloaded``."""
-        if self._core.write_limit.pause is None:
-            _add(self._refused_callers, caller, count)
+        """Record that a server has answered ``count`` requests with ``Overloaded``, without a reason."""
+        _add(self._refused_callers, caller, count)
 
     def note_delay(self, caller: str, count: int) -> None:
         """Record that a server has taken noticeably long to answer ``count`` pipelined calls."""
@@ -105,7 +104,9 @@ class Incidents:
             flushing = max(flushing, now - unfinished)
         blocking = core.stalls.last_stall.since(now - seconds)
         if blocking > max(storing, applying, flushing, seconds / 2) / 2:
-            return f"{self._part_of(core.stalls.last_stalled)} ({core.stalls.last_stalled} took {blocking:.1f} s)"
+            is_disk = core.stalls.last_stalled_type is type(core.writer.storage)
+            part = "the disk" if is_disk else "the state machine or other code in this process"
+            return f"{part} ({core.stalls.last_stalled} took {blocking:.1f} s)"
         if applying > max(storing, flushing, NOTICED_SECONDS):
             return f"the state machine (entries waited {applying:.1f} s for it)"
         if flushing > max(storing / 3, NOTICED_SECONDS):
@@ -117,11 +118,6 @@ class Incidents:
         if self._engine.is_leader or core.queues.queries.waiting:
             return "the state machine or a busy process (the log was quick)"
         return f"a query on this node, the leader {self._engine.known_leader}, or the link to it"
-
-    def _part_of(self, stalled: str) -> str:
-        if stalled.startswith(type(self._core.writer.storage).__name__):
-            return "the disk"
-        return "the state machine or other code in this process"
 
     # --- beginnings and ends ------------------------------------------------------------------------------------------
 

@@ -58,10 +58,10 @@ def check_store_identity(identity: StoreIdentity | None, context: AdapterContext
 
 def _check_node(identity: StoreIdentity | StoreOwner, context: AdapterContext, location: str) -> None:
     if identity.node_id != context.node_id:
-        # parsed message: read in raftkit_cli/subcommands/recover.py
         raise IdentityError(
             f"{location} belongs to node {identity.node_id}, not to {context.node_id}",
             hint=f"start node {identity.node_id} on it, or give {context.node_id} its own store",
+            reason="other_node",
         )
     if identity.group != context.group:
         raise IdentityError(

@@ -31,11 +31,10 @@ REFUSED = MASK
 """The number that is hashed for a refused command. For an entry that is not a command of the application's state
 machine, 0 is hashed."""
 
-# parsed message: read in runtime/pending.py and replicated/leader/working_copy.py
 MAY_BE_LOCAL = "this kind of error can depend on the host: a command must not do I/O or recurse deeply"
-"""The hint that marks a command's error as one that may have occurred on this host only. The client gets such an error
-only after a majority of the nodes has confirmed it. Sessions store the hint with the error, so the mark is still there
-when the write is retried."""
+"""These words must never change. The hint marks a command's error as one that may have occurred on this host only.
+The client gets such an error only after a majority of the nodes has confirmed it. Sessions store the hint with the
+error, so the mark is still there when the write is retried."""
 
 HISTORY_ENTRIES = 128 * 1024
 

@@ -149,6 +149,8 @@ class AnnounceResponse(msgspec.Struct, frozen=True, kw_only=True):
     """The leader's answer to ``checks_quorum``. If it is False, ``waiting`` says why."""
     is_autopilot_on: bool | UnsetType = UNSET
     """Set together with ``has_quorum_without``."""
+    has_unsure_voters: bool | UnsetType = UNSET
+    """Likewise: whether the quorum fails because further voters may set their data aside."""
 
 
 class DiscoveredNode(msgspec.Struct, frozen=True, kw_only=True):

@@ -195,9 +195,10 @@ class Query:
             query = "&".join(pair for pair in query.split("&") if pair.partition("=")[0] in allowed)
         for name, value in _pairs(query):
             if name not in allowed:
-                # parsed message: read in client/encoding.py
                 raise BadRequest(
-                    f"unknown query parameter {quoted(name)}", hint=f"known here: {', '.join(sorted(allowed))}"
+                    f"unknown query parameter {quoted(name)}",
+                    hint=f"known here: {', '.join(sorted(allowed))}",
+                    reason="unknown_field",
                 )
             if name in self._values:
                 raise BadRequest(f"query parameter {name} is given twice")

@@ -75,8 +75,7 @@ def exact_query(query: Any) -> bytes | None:
 
 def may_send_as_json(query: Any, refusal: BadRequest) -> bool:
     """Whether to repeat ``query`` as JSON after a node has refused its :func:`exact_query`."""
-    # parsed message: made in api/decode.py and by msgspec, on a node before 0.1.18
-    return _is_plain(query) or ("unknown" in refusal.message and "query_b64" in refusal.message)
+    return _is_plain(query) or refusal.reason == "unknown_field"
 
 
 def _is_plain(value: Any) -> bool:

@@ -30,12 +30,12 @@ from raftkit_core.errors import (
     Fatal,
     ForwardToLeader,
     NeedsRejoin,
-    NotFound,
     QuorumNotEnough,
     RaftError,
     RequestTooLarge,
     from_info,
 )
+from raftkit_core.types.older_messages import refuses_long_line
 from raftkit_core.util.timeouts import cancelled
 from raftkit_http.client.credentials import Credentials
 from raftkit_http.client.resolver import DetachedResolver
@@ -46,6 +46,7 @@ from raftkit_http.protocol.schema import (
     FAILOVER_HEADER,
     GROUP_HEADER,
     JSON_TYPE,
+    LONG_LINE_HEADER,
     MAX_ANSWER_BYTES,
     REQUEST_ID_HEADER,
     UPLOAD_HEADER,
@@ -483,16 +484,16 @@ def decode_answer(response: aiohttp.ClientResponse, body: bytes, into: type[T]) 
         if envelope.ok:
             return Answer(msgspec.json.decode(envelope.data, type=into, strict=True), None)
         if envelope.error is not None:
-            # parsed message: made only by older releases
-            if envelope.error.code == NotFound.code and envelope.error.message.startswith("no group "):
-                raise NotSent(envelope.error.message)  # a node before 0.1.16 has not opened the group
-            return Answer(None, from_info(envelope.error))
+            answered = from_info(envelope.error)
+            if answered.reason == "unknown_group":
+                raise NotSent(answered.message)  # a node before 0.1.16 has not opened the group
+            return Answer(None, answered)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
         failure: Exception | None = error
     else:
         failure = None
     status = response.status
-    if (refusal := _refusal_of_size(status, body)) is not None:
+    if (refusal := _refusal_of_size(response, body)) is not None:
         return Answer(None, refusal)
     reason = f"HTTP {status}, which is not a response from a raftkit node"
     # After a redirect or a 4xx error the request had no effect. After any other status it may have had one.
@@ -501,14 +502,13 @@ def decode_answer(response: aiohttp.ClientResponse, body: bytes, into: type[T]) 
     raise Lost(reason) from failure
 
 
-def _refusal_of_size(status: int, body: bytes) -> RequestTooLarge | None:
+def _refusal_of_size(response: aiohttp.ClientResponse, body: bytes) -> RequestTooLarge | None:
     """Recognise a request that a proxy, or the HTTP parser of a node, has refused for its size."""
-    if status in (413, 414):
+    if (status := response.status) in (413, 414):
         message = f"the {'body' if status == 413 else 'URL'} of the request is too large for a proxy (HTTP {status})"
         return RequestTooLarge(message, hint="send less, or raise the limit of the proxy")
     text = body[:200].decode(errors="replace").strip()
-    # parsed message: made in server/app.py
-    if status == 400 and text.startswith("a line is too long"):
+    if status == 400 and (LONG_LINE_HEADER in response.headers or refuses_long_line(text)):
         hint = "shorten the prefix of the list, or the arguments of the watched query: the URL contains them"
         return RequestTooLarge(clean(text), hint=hint)
     return None

@@ -332,5 +332,9 @@ class Follower:
 
     def _unreachable(self) -> Unreachable:
         tried = ", ".join(f"{endpoint} ({reason})" for endpoint, reason in self._reasons.items())
-        # parsed message: read in raftkit_cli/remote/client.py
-        return Unreachable(f"no node serves the watch: {tried}", hint="look at: raftkit status", outcome="not_applied")
+        return Unreachable(
+            f"no node serves the watch: {tried}",
+            hint="look at: raftkit status",
+            outcome="not_applied",
+            reason="no_node",
+        )

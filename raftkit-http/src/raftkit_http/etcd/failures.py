@@ -5,7 +5,6 @@ Clients recognise some errors by their message, so those have etcd's exact words
 
 from __future__ import annotations
 
-import re
 from enum import IntEnum
 from typing import Any
 
@@ -50,13 +49,12 @@ _HTTP_STATUS = {
 TOO_LARGE = "request is too large"
 TOO_MANY_OPERATIONS = "too many operations in txn request"
 
-# parsed message: made in raftkit_core/kv/checks.py and raftkit_core/services/writes.py
-_INVALID_COMMANDS = (
-    (re.compile(r"the If may change the key "), "duplicate key given in txn request"),
-    (re.compile(r"(a list of )?the If has \d+ "), TOO_MANY_OPERATIONS),
-    (re.compile(r"the command takes \d+ bytes"), TOO_LARGE),
-)
-"""How the core's message for an invalid command begins, and etcd's message for the same mistake."""
+_INVALID_COMMANDS = {
+    "duplicate_key": "duplicate key given in txn request",
+    "too_many_operations": TOO_MANY_OPERATIONS,
+    "too_large": TOO_LARGE,
+}
+"""The reason of an invalid command, and etcd's message for the same mistake."""
 
 _TRANSLATIONS: tuple[tuple[type[errors.RaftError], Code, str | None], ...] = (
     (Unauthenticated, Code.UNAUTHENTICATED, "etcdserver: invalid auth token"),
@@ -115,10 +113,8 @@ def _translate(error: BaseException, caller: Caller) -> tuple[Code, str]:
     own_words = info.message if info.hint is None else f"{info.message}; {info.hint}"
     if isinstance(error, EtcdError):
         return error.grpc_code, own_words
-    if isinstance(error, errors.BadCommand | errors.BadRequest):
-        for beginning, words in _INVALID_COMMANDS:
-            if beginning.match(error.message):
-                return Code.INVALID_ARGUMENT, f"etcdserver: {words}"
+    if info.reason in _INVALID_COMMANDS:
+        return Code.INVALID_ARGUMENT, f"etcdserver: {_INVALID_COMMANDS[info.reason]}"
     for kind, code, message in _TRANSLATIONS:
         if isinstance(error, kind):
             return code, message or own_words

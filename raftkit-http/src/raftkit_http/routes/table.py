@@ -105,8 +105,9 @@ async def no_such_route(call: Call) -> web.Response:
             allowed |= (await resource.resolve(call.request))[1]
     if allowed:
         offered = ", ".join(sorted(allowed - {hdrs.METH_HEAD}))
-        # parsed message: read in client/base.py
-        error = BadRequest(f"{quoted(call.request.method)} is not offered here", hint=f"use {offered}")
+        error = BadRequest(
+            f"{quoted(call.request.method)} is not offered here", hint=f"use {offered}", reason="unknown_route"
+        )
         response = failure(call.request, error, caller=call.caller, status=405)
         response.headers[hdrs.ALLOW] = offered
         return response
@@ -114,8 +115,7 @@ async def no_such_route(call: Call) -> web.Response:
     hint = "GET /v1 lists what there is; /ui is the page"
     if path == "/version" or path.startswith(("/v3/", "/v3beta/")):
         hint = "to serve etcd's API, add ?etcd_api=true to the network URL, or use raftkit node run --etcd-api"
-    # parsed message: read in client/base.py
-    raise NotFound(f"there is no {quoted(path)}", hint=hint)
+    raise NotFound(f"there is no {quoted(path)}", hint=hint, reason="unknown_route")
 
 
 def served_routes(more_routes: Sequence[Route] = ()) -> list[Route]:

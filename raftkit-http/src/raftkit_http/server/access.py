@@ -222,9 +222,10 @@ class Access:
         """The error for a missing token, or for a wrong one, which also counts as a failure of ``address``."""
         if is_wrong and not self.failures.take(address, now):
             return TooManyFailures("too many wrong tokens", hint="wait a second", retryable=True)
-        # parsed message: read in raftkit_cli/remote/client.py
         return Unauthenticated(
-            "a valid token is needed", hint="name its file: --token-file FILE, or token_file= in Python"
+            "a valid token is needed",
+            hint="name its file: --token-file FILE, or token_file= in Python",
+            reason="unknown_token",
         )
 
     def require_current(self, caller: Caller, role: RouteRole = "read") -> Caller:
@@ -237,10 +238,10 @@ class Access:
             return caller
         token = None if self._table is None else self._table.current(caller.token)
         if token is None:
-            # parsed message: read in raftkit_cli/remote/client.py
             raise Unauthenticated(
                 "the token was revoked",
                 hint="name the file of a valid one: --token-file FILE, or token_file= in Python",
+                reason="unknown_token",
             )
         _require_unexpired(token)
         if token is not caller.token:

@@ -15,6 +15,7 @@ from aiohttp import web
 from aiohttp.http_exceptions import LineTooLong
 
 from raftkit_core.errors import AddressInUse, ConfigError, Stopped
+from raftkit_http.protocol.schema import LONG_LINE_HEADER
 from raftkit_http.protocol.settings import Address
 from raftkit_http.server.connection import KEEPALIVE_TIMEOUT, READ_BYTES, GuardedConnection
 from raftkit_http.server.listener import Listener
@@ -171,10 +172,11 @@ class _QuietHandler(web.RequestHandler):
         if status != 400:
             return super().handle_error(request, status, exc, message)
         text = "this is not a valid HTTP request"
+        headers = {}
         if isinstance(exc, LineTooLong):
-            # parsed message: read in client/exchange.py
+            headers[LONG_LINE_HEADER] = "1"
             text = f"a line is too long: a URL may have {URL_BYTES_MAX} bytes, a header {HEADER_LINE_BYTES_MAX}"
-        response = web.Response(status=400, text=f"{text}\n")
+        response = web.Response(status=400, text=f"{text}\n", headers=headers)
         response.force_close()
         return response
 

@@ -69,7 +69,7 @@ def attributes_of(error: BaseException) -> dict[str, Any] | None:
         return {"index": _text(error.index)}
     found, classes, room = dict[str, Any](), dict[str, str](), ATTRIBUTES_BYTES
     for name, value in vars(error).items():
-        if name.startswith("__"):
+        if name.startswith(("__", "_raftkit_reason", "_raftkit_details")):
             continue
         with suppress(*ENCODING_ERRORS, RecursionError):
             encoded = msgspec.json.encode(with_sorted_sets(value))

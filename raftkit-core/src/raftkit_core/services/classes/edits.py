@@ -114,7 +114,7 @@ class EditService:
         if not engine.is_leader:
             raise ForwardToLeader(f"{self._id} does not lead", leader=engine.known_leader)
         if self._preparing.locked():
-            raise Overloaded("another request is preparing the nodes")
+            raise Overloaded("another request is preparing the nodes", reason="edit")
         async with self._preparing:
             members, was_prepared = sorted(engine.effective.nodes), core.worker.is_prepared_for_edit
             if request.cancel:
@@ -240,4 +240,6 @@ class EditService:
 
 
 def _paused() -> RaftError:
-    return Overloaded("commands are paused, because the nodes are prepared for an edit", hint=CANCEL_HINT)
+    return Overloaded(
+        "commands are paused, because the nodes are prepared for an edit", hint=CANCEL_HINT, reason="edit"
+    )

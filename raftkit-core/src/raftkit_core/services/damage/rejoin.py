@@ -24,6 +24,7 @@ from raftkit_core.storage.file_snapshots import in_thread
 from raftkit_core.types.autopilot import Announcement, AnnounceResponse
 from raftkit_core.types.identity import StoreIdentity
 from raftkit_core.types.ids import NodeId
+from raftkit_core.types.older_messages import names_unsure_voters
 from raftkit_core.types.space import UsesDisk
 
 log = logging.getLogger("raftkit.runtime")
@@ -41,6 +42,8 @@ class QuorumAnswer(NamedTuple):
     """None if no leader has said so."""
     outcomes: Mapping[str, AnnounceResponse | RaftError] = {}
     """By address."""
+    has_unsure_voters: bool = False
+    """Whether further voters may set their data aside."""
 
 
 async def ask_for_quorum(
@@ -92,7 +95,8 @@ def _judge(identity: StoreIdentity, responses: Sequence[AnnounceResponse]) -> Qu
     if not isinstance(leader.has_quorum_without, bool):
         return QuorumAnswer(f"the leader {leader.node_id} runs an older raftkit, which cannot confirm a quorum")
     doubt = None if leader.has_quorum_without else leader.waiting or f"{leader.node_id} confirms no quorum"
-    return QuorumAnswer(doubt, leader.is_autopilot_on is True)
+    has_unsure_voters = leader.has_unsure_voters is True or names_unsure_voters(doubt or "")
+    return QuorumAnswer(doubt, leader.is_autopilot_on is True, has_unsure_voters=has_unsure_voters)
 
 
 class Rejoiner:

@@ -68,8 +68,9 @@ async def _(*arguments: object) -> None:
 
 @mutant("rejoin-without-a-quorum", "safety", "runtime", profile="damage")
 @instead_of(Autopilot, "_commit_without")
-async def _(*arguments: object) -> None:
+async def _(*arguments: object) -> tuple[None, bool]:
     """A leader lets a node set its data aside without committing an entry first."""
+    return None, False
 
 
 @mutant("confirmations-add-up", "safety", "runtime", profile="damage")
