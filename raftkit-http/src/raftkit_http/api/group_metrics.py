@@ -6,13 +6,14 @@ this module formats the samples of one group in each step, in the same text form
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Mapping
 
 from prometheus_client.core import Metric, Sample
-from prometheus_client.registry import Collector
 from prometheus_client.utils import floatToGoString
 
 from raftkit_core.util.checkpoint import checkpoint
+from raftkit_http.api.plugin_metrics import WithPlugins
 
 _format_number: Callable[[float], str] = floatToGoString
 _TEXT_TYPES = {
@@ -24,18 +25,25 @@ _TEXT_TYPES = {
 }
 """The suffix of the name, and the type, that the text format has for a type of the client library."""
 _OF_THE_PROCESS = ("process_", "raftkit_certificate_", "raftkit_token_")
+_OWN_GAUGES = ("_created", "_gcount", "_gsum")
+"""The text format has no samples with these suffixes, so each is a gauge of its own."""
 
 
-async def expose_groups(registries: Mapping[str, Collector]) -> bytes:
-    """Return the page for the groups' registries. The metrics of the process appear once, without the label."""
+async def expose_groups(groups: Mapping[str, WithPlugins]) -> bytes:
+    """Return the page for the groups. The metrics of the process, and of a plugin that several groups share, appear
+    once, without the label."""
     page = _Page()
-    for position, (group, registry) in enumerate(registries.items()):
+    users = Counter(plugin for metrics in groups.values() for plugin in set(map(id, metrics.plugins)))
+    collected: set[int] = set()
+    for position, (group, metrics) in enumerate(groups.items()):
         await checkpoint(line="metrics")
-        for family in registry.collect():
-            if not family.name.startswith(_OF_THE_PROCESS):
-                page.add(family, {"group": group})
-            elif position == 0:
-                page.add(family, {})
+        for plugin, families in metrics.by_plugin(collected):
+            collected.add(id(plugin))
+            for family in families:
+                if plugin is not None or not family.name.startswith(_OF_THE_PROCESS):
+                    page.add(family, {} if users[id(plugin)] > 1 else {"group": group})
+                elif position == 0:
+                    page.add(family, {})
     return page.text().encode()
 
 
@@ -48,9 +56,11 @@ class _Page:
     def add(self, family: Metric, labels: Mapping[str, str]) -> None:
         suffix, kind = _TEXT_TYPES.get(family.type, ("", family.type))
         lines = self._lines_of(family.name + suffix, kind, family.documentation)
-        created = f"{family.name}_created"  # the format has no such sample, so it is a gauge of its own
+        gauges = [family.name + suffix for suffix in _OWN_GAUGES]
         for sample in family.samples:
-            section = self._lines_of(created, "gauge", family.documentation) if sample.name == created else lines
+            if getattr(sample, "native_histogram", None):  # the text format has none
+                continue
+            section = self._lines_of(sample.name, "gauge", family.documentation) if sample.name in gauges else lines
             section.append(_line(sample, labels))
 
     def text(self) -> str:
@@ -66,6 +76,8 @@ def _line(sample: Sample, first_labels: Mapping[str, str]) -> str:
     pairs = [*first_labels.items(), *sorted(sample.labels.items())]
     labels = ",".join(f"{name}={_quoted(value)}" for name, value in pairs)
     value = _format_number(sample.value)
+    if sample.timestamp is not None:
+        value += f" {int(float(sample.timestamp) * 1000)}"
     return f"{sample.name}{{{labels}}} {value}\n" if labels else f"{sample.name} {value}\n"
 
 

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import logging
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Coroutine, Iterator, Mapping, Sequence
+from contextlib import suppress
+from typing import Any
+from weakref import WeakValueDictionary
 
 from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.core import Metric
@@ -16,24 +19,68 @@ _METRIC_NAME = re.compile(r"[a-zA-Z_:][a-zA-Z0-9_:]*")
 _LABEL_NAME = re.compile(r"(?!__)[a-zA-Z_][a-zA-Z0-9_]*")
 
 
+_no_collectors: WeakValueDictionary[int, object] = WeakValueDictionary()
+"""By id, the instruments whose ``collect`` has another purpose. Any node of the process may have found that out."""
+
+
 class WithPlugins(Collector):
     """Yields the metrics of ``own``, and then those of each plugin whose metrics are valid and have new names."""
 
     def __init__(self, own: CollectorRegistry) -> None:
         self._own = own
         self.plugins: Sequence[Collector] = ()
+        self._dropped: set[int] = set()
         self._logged: set[tuple[int, type]] = set()
 
     def collect(self) -> Iterator[Metric]:
-        families = list(self._own.collect())
+        return (family for _, families in self.by_plugin() for family in families)
+
+    def by_plugin(self, left_out: Container[int] = ()) -> Iterator[tuple[Collector | None, list[Metric]]]:
+        """Yield the metrics of the node, with None, and then those of each plugin whose id is not ``left_out``."""
+        own = list(self._own.collect())
+        yield None, own
+        taken = {name for family in own for name in _names(family)}
         for plugin in self.plugins:
+            if id(plugin) in left_out or id(plugin) in _no_collectors or id(plugin) in self._dropped:
+                continue
             try:
-                families += _checked(list(plugin.collect()), {name for each in families for name in _names(each)})
+                families = _checked(self._collected(plugin), set(taken))
             except Exception as error:
                 if (id(plugin), type(error)) not in self._logged:
                     self._logged.add((id(plugin), type(error)))
                     log.warning("the metrics of %s are left out: %s", type(plugin).__name__, error, exc_info=error)
-        return iter(families)
+                families = []
+            taken.update(*map(_names, families))
+            yield plugin, families
+
+    def _collected(self, plugin: Collector) -> list[Metric]:
+        """An instrument may have a ``collect`` of its own, such as one that drains a buffer."""
+        try:
+            return _metrics_in(plugin.collect())
+        except TypeError as error:
+            self._dropped.add(id(plugin))
+            with suppress(TypeError):  # a class with slots has no weak references
+                _no_collectors[id(plugin)] = plugin
+            log.warning(
+                "%s is not a Prometheus collector, so scrapes no longer call its collect(): %s",
+                type(plugin).__name__,
+                error,
+            )
+            return []
+
+
+def _metrics_in(collected: Any) -> list[Metric]:
+    """Raises: TypeError at the first thing that is not a metric."""
+    if isinstance(collected, Coroutine):
+        collected.close()
+    if isinstance(collected, Mapping | str | bytes):
+        raise TypeError(f"it returns a {type(collected).__name__}")
+    families = []
+    for each in collected:
+        if not isinstance(each, Metric):
+            raise TypeError(f"it gives a {type(each).__name__}")
+        families.append(each)
+    return families
 
 
 class _Fixed(Collector):
