@@ -18,7 +18,7 @@ from raftkit_cli.node import erase, set_aside
 from raftkit_core import Node
 from raftkit_core.errors import ForwardToLeader, NeedsRejoin, Unreachable
 from raftkit_core.network.interface import RaftNetworkFactory
-from raftkit_core.services.damage import file_watch
+from raftkit_core.services.damage import file_watch, leaving
 from raftkit_core.storage.data_folder import DataFolder, RestartToRejoin
 from raftkit_http.peer.network import HttpNetworkFactory
 
@@ -29,7 +29,7 @@ pytestmark = pytest.mark.slow
 def short_waits(monkeypatch):
     monkeypatch.setattr(file_watch, "LOOK_SECONDS", 0.1)
     monkeypatch.setattr(file_watch, "IDLE_LOOK_SECONDS", 0.1)
-    monkeypatch.setattr(file_watch, "ASK_AGAIN_SECONDS", 0.1)
+    monkeypatch.setattr(leaving, "ASK_AGAIN_SECONDS", 0.1)
 
 
 def rejoin(cluster, node_id="n1", *more):

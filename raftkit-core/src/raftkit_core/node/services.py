@@ -29,6 +29,7 @@ from raftkit_core.services.classes.leader_runs.type_recording import TypeRecordi
 from raftkit_core.services.classes.reads import ClassReads
 from raftkit_core.services.client_address import ClientAddress
 from raftkit_core.services.damage.file_watch import FileWatch
+from raftkit_core.services.damage.leaving import Leaving
 from raftkit_core.services.damage.quorum_check import QuorumCheck
 from raftkit_core.services.damage.repair import Repair
 from raftkit_core.services.divergence.comparison import Comparison
@@ -134,8 +135,9 @@ def build_services(
     ClientAddress(host, core, network)
     announcer = Announcer(host, core, identity, network, join, events, peer)
     rejoiner = adapters.rejoiner(core.config, join.seeds)
+    leaving = Leaving(core, identity, adapters.folder, repair, rejoiner)
     files = FileWatch(
-        host, core, identity, adapters.folder, adapters.snapshots, repair, rejoiner, lambda: announcer.joining
+        host, core, identity, adapters.folder, adapters.snapshots, repair, leaving, lambda: announcer.joining
     )
     view = NodeView(core, identity, announcer)
     links = Links(host, core)

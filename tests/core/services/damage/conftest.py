@@ -1,6 +1,6 @@
 import pytest
 
-from raftkit_core.services.damage import file_watch, rejoin, repair
+from raftkit_core.services.damage import file_watch, leaving, rejoin, repair
 
 
 @pytest.fixture(autouse=True)
@@ -10,7 +10,7 @@ def short_waits(monkeypatch):
     monkeypatch.setattr(repair, "REPAIR_RETRY_SECONDS", 0.05)
     monkeypatch.setattr(file_watch, "LOOK_SECONDS", 0.1)
     monkeypatch.setattr(file_watch, "IDLE_LOOK_SECONDS", 0.1)
-    monkeypatch.setattr(file_watch, "ASK_AGAIN_SECONDS", 0.1)
+    monkeypatch.setattr(leaving, "ASK_AGAIN_SECONDS", 0.1)
     monkeypatch.setattr(rejoin, "START_TIMEOUTS", 3)
 
 

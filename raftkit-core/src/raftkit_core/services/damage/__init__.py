@@ -2,7 +2,8 @@
 
 - ``checks.py`` reads the snapshot and the log in small steps.
 - ``repair.py`` runs those checks in the background, and rebuilds what is damaged from the state in memory.
-- ``file_watch.py`` notices files that vanish, and takes a node without a log out of its cluster.
+- ``file_watch.py`` notices files that vanish.
+- ``leaving.py`` takes a running node that cannot be repaired out of its cluster.
 - ``rejoin.py`` decides whether a node that cannot be repaired may set its data aside.
 - ``quorum_check.py`` asks the members whether they will keep theirs.
 
@@ -16,7 +17,7 @@ A running node repairs damage:
    file.
 2. ``repair.py:Repair.found`` gives the node a flaw.
 3. ``repair.py:Repair._repair_snapshot`` builds a new snapshot. ``repair.py:Repair._repair_log`` has the storage rewrite
-all that its ``open`` reads, and purges the unreadable entries. That works only for applied entries, because the
+   all that its ``open`` reads, and purges the unreadable entries. That works only for applied entries, because the
    state lacks the effect of the others.
 4. The flaw ends only when a new check passes. If the storage cannot check or rewrite its files, the flaw stays.
 

@@ -52,7 +52,7 @@ class Repair:
         self._snapshots = snapshots
         self._events = events
         self._id = host.node_id
-        self._damaged: dict[str, deque[str]] = {}
+        self._damaged: dict[str, deque[StorageError]] = {}
         """The damaged parts, each with the latest different errors."""
         self._reported: set[str] = set()
         """The parts that were found damaged since their last repair began."""
@@ -78,12 +78,12 @@ class Repair:
                 if self._is_sole_voter():
                     self.announce(logging.ERROR, f"cannot repair it while it runs: {sole_copy_advice(self._id)}")
         # A peer that waits has the same error reported again and again, which must not shorten the backoff.
-        if error.message not in self._damaged[part]:
-            self._damaged[part].append(error.message)
+        if all(error.message != each.message for each in self._damaged[part]):
+            self._damaged[part].append(error)
             self._reported.add(part)
             self._is_wanted.set()
 
-    def errors(self, part: str) -> list[str]:
+    def errors(self, part: str) -> list[StorageError]:
         return list(self._damaged.get(part, ()))
 
     def note_state_is_back(self) -> None:

@@ -13,7 +13,7 @@ from random import Random
 
 from raftkit_core.errors import QuorumWouldBeLost, RaftError
 from raftkit_core.runtime import log_writer
-from raftkit_core.services.damage import file_watch, rejoin, repair
+from raftkit_core.services.damage import leaving, rejoin, repair
 from raftkit_core.testing.selftest.nodes.autopilot import SimAutopilot, is_intact
 from raftkit_core.testing.selftest.nodes.damage_rules import DamageJudge
 from raftkit_core.testing.simulation import sim_files
@@ -99,7 +99,7 @@ class SimDamage(SimAutopilot):
             (log_writer, "TAIL_BYTES", self._tail_bytes),
             (log_writer, "TRIM_ABOVE_BYTES", self._tail_bytes + self._tail_bytes // 4),
             (rejoin, "START_TIMEOUTS", 5),
-            (file_watch, "ASK_AGAIN_SECONDS", 2.0),
+            (leaving, "ASK_AGAIN_SECONDS", 2.0),
         ]
         usual = [(module, name, getattr(module, name)) for module, name, _ in shorter]
         try:
