@@ -40,7 +40,8 @@ READ_BY_OLDER_RELEASES = [
     ("http/server/access.py", "name the file of a valid one: --token-file *", "unknown_token"),
 ]
 READS_WORDS = re.compile(
-    r"""["'] (not )?in \(?[\w.]*\b(message|hint)\b|\b(message|hint)\.(starts|ends)with\(|\.(search|match)\([\w.]+\.(message|hint)\)"""
+    r"""["'] (not )?in \(?[\w.]*\b(message|hint)\b"""
+    r"""|\b(message|hint)\.(starts|ends)with\(\(?["']|\.(search|match)\([\w.]+\.(message|hint)\)"""
 )
 
 
