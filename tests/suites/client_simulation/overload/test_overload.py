@@ -6,7 +6,7 @@ from math import inf
 import pytest
 
 import raftkit_http.client.retry
-from raftkit_core.runtime import held_writes
+from raftkit_core.runtime import backlog
 from raftkit_core.runtime.backlog import Backlog
 from raftkit_core.services import host, query_queue
 from raftkit_core.services.forward_window import ForwardWindow
@@ -38,7 +38,7 @@ IN_EVERY_RUN = {
 MUTANTS = {
     "log_has_no_limit": ((Backlog, "room", lambda self: (inf, inf)), "apply/client/twice", "capacity_is_used"),
     "late_write_is_appended": (
-        (held_writes, "longest_wait", lambda timeout, seconds: timeout),
+        (backlog, "longest_wait", lambda timeout, seconds: timeout),
         "disk/embedded/twice",
         "capacity_is_used",
     ),
