@@ -34,11 +34,11 @@ from raftkit_core.types.kv import KV_MACHINE, Get, KeyValue, ListKeys
 from raftkit_core.types.log_id import index_of
 from raftkit_core.types.snapshot import SnapshotMeta
 from raftkit_core.util.digest import digest_of
+from raftkit_core.util.loop_lock import LoopLock
 from raftkit_redis import codec, kv_scripts
 from raftkit_redis.kv_session import VIEWS_MAX, KvSession
 from raftkit_redis.kv_view import CurrentRows, StateChanged, TooManyReads, View
 from raftkit_redis.link import Argument
-from raftkit_redis.loop_lock import LoopLock
 from raftkit_redis.options import RedisOptions
 from raftkit_redis.reader import FencedReader
 from raftkit_redis.scripts import Script

@@ -11,10 +11,10 @@ from raftkit_core.types.adapter import AdapterContext
 from raftkit_core.types.entry import Entry
 from raftkit_core.types.identity import StoreIdentity
 from raftkit_core.types.log_id import LogId, next_index
+from raftkit_core.util.loop_lock import LoopLock
 from raftkit_redis import codec, scripts
 from raftkit_redis.high_water_mark import HighWaterMark, Record, witness_path
 from raftkit_redis.link import Argument
-from raftkit_redis.loop_lock import LoopLock
 from raftkit_redis.options import RedisOptions
 from raftkit_redis.reader import FencedReader
 from raftkit_redis.scripts import Script

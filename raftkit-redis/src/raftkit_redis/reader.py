@@ -9,9 +9,9 @@ from typing import Any
 from redis import exceptions as driver
 
 from raftkit_core.errors import StorageError, StorageLocked
+from raftkit_core.util.loop_lock import LoopLock
 from raftkit_redis.high_water_mark import lost_writes
 from raftkit_redis.link import Argument, RedisLink
-from raftkit_redis.loop_lock import LoopLock
 from raftkit_redis.options import RedisOptions
 from raftkit_redis.scripts import Script
 from raftkit_redis.session import RECONNECT_PAUSE_S, FencedSession, check_status
