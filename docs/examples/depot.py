@@ -56,7 +56,7 @@ class Depot(RaftStateMachine):
 
     def load(self, context):
         if not context.creates and not self.path.exists():
-            raise StorageError(f"{self.path} does not exist", verb="open")
+            raise StorageError(f"{self.path} does not exist", verb="open", reason="no_store")
         make_durable_folder(self.path.parent)
         self.lock.acquire(context.node_id)
         if self.path.exists():

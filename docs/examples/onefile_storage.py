@@ -45,7 +45,7 @@ class OneFileStorage(RaftLogStorage):
 
     async def open(self, context: AdapterContext) -> StoreIdentity | None:
         if not context.creates and not self.path.exists():  # L12
-            raise StorageError(f"{self.path} does not exist", verb="open")
+            raise StorageError(f"{self.path} does not exist", verb="open", reason="no_store")
         try:
             with self._guard.translating("open"):
                 make_durable_folder(self.path.parent)

@@ -82,7 +82,8 @@ class SqlMachine(RaftStateMachine):
 
     def _open(self, context: AdapterContext) -> None:
         if not context.creates and not self.path.exists():
-            raise StorageError(f"{self.path} does not exist", verb="open", hint="check the URL and the data folder")
+            hint = "check the URL and the data folder"
+            raise StorageError(f"{self.path} does not exist", verb="open", hint=hint, reason="no_store")
         make_durable_folder(self.path.parent)
         self._lock.acquire(context.node_id)
         self._guard.failure = None

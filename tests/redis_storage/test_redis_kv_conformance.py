@@ -20,6 +20,7 @@ pytestmark = pytest.mark.slow
 
 
 class TestRedisKv(StateMachineConformance):
+    written_for = "0.1.20"
     places = 0
 
     @pytest.fixture(autouse=True)

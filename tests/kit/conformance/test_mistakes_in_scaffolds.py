@@ -18,6 +18,7 @@ from raftkit_core.testing.run_kit import run_kit, summary
 pytestmark = pytest.mark.slow
 
 SAMPLE = {
+    "the file is not watched",
     "a checkpoint as the sync",
     "entries are written before the vote",
     "data and position in two transactions",
@@ -138,6 +139,19 @@ def test_a_leaked_socket_fails_one_case_that_can_be_waived(kit_of):
     assert 'waived_hooks = ("stuck_sockets",)' in failed.text
     kit.waived_hooks = ("stuck_sockets",)
     assert run_kit(kit, only=lambda case: case == failed.case)[0].is_not_shown
+
+
+@pytest.mark.parametrize(
+    "name", ["the file is not watched", "a closed loop keeps the lock", "a missing store has no reason"]
+)
+@pytest.mark.thorough(only="closed loop")
+def test_a_strict_package_from_an_older_scaffold_is_told_what_it_lacks_without_failing(kit_of, name):
+    mistake = MISTAKES["storage"][name]
+    kit = kit_of(planted("storage", mistake.edits))
+    del kit.written_for
+    [result] = run_kit(kit, only=lambda case: mistake.case in case)
+    assert (kit.strict, result.is_not_shown) == (True, True)
+    assert 'set written_for = "0.1.20"' in result.text
 
 
 def test_a_sync_of_the_wal_file_works_beside_a_reader(kit_of):

@@ -18,6 +18,7 @@ class TestSqliteLogStorage(LogStorageConformance):
     url = "sqlite:data/n1.db"
     python_files = True
     syncs_at_open = True
+    written_for = "0.1.20"
     path: Path
 
     @pytest.fixture(autouse=True)

@@ -28,6 +28,12 @@ def test_a_plugin_page_opens_with_code_from_its_plugin(page):
         assert " ".join(block.split()) in " ".join(source.split())
 
 
+def test_the_page_watches_files_as_the_scaffold_does():
+    source = " ".join(render("storage", check_name("shelf"))["src/raftkit_shelf/log_storage.py"].split())
+    blocks = re.findall(r"(?ms)^```py\n(self._lock.watch_files.*?)^```", (DOCS / "plugins/log-storage.md").read_text())
+    assert [" ".join(block.split()) in source for block in blocks] == [True, True]
+
+
 def test_the_options_of_the_storage_are_those_of_its_example():
     section = (DOCS / "plugins/log-storage.md").read_text().partition("## Add a URL option")[2]
     excerpt = re.search(r"(?ms)^```py\n(.*?)^```", section)[1]

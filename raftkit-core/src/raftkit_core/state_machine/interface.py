@@ -262,10 +262,12 @@ class RaftStateMachine(UsesDisk, ABC, Generic[BatchT, ResultsT]):
       another node or group is refused with ``IdentityError`` and left untouched. Both errors have a hint. Any other
       failure, such as unreadable data, is a ``StorageError``. If ``context.creates`` is False, ``open`` creates no
       store, and may raise ``StorageError`` instead.
+      A file that stays open for writing is in ``local_files``, and is passed to ``StoreLock.watch_files``.
     - **M10** A failed write of a durable machine raises ``StorageError``, and is never a refusal. It leaves nothing of
       its batch or restore. After a failed ``apply``, every later one raises ``StorageError`` too.
     - **M11** ``close`` is idempotent, even before ``open``. It releases the lock of this handle only, and ends every
-      thread, file and connection. A closed durable machine raises ``StorageError`` instead of writing.
+      thread, file and connection. A closed durable machine raises ``StorageError`` instead of writing. If the event
+      loop was closed during a write, ``close`` works in another one.
     - **M12** The state that ``open`` of a durable machine finds is durable when it returns, unless
       ``context.read_only`` is set. A killed process may have left it unsynced, and the node purges the log behind it.
     - **M13** Once ``defer_syncs`` has returned a function, ``apply`` need not be durable when it returns. A crash then

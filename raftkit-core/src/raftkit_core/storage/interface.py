@@ -95,14 +95,16 @@ class RaftLogStorage(UsesDisk, ABC):
       never an absent entry, never a default vote.
     - **L10** ``committed`` may lag and may be lost; it is never ahead of the durable log.
     - **L11** ``close`` is idempotent, even before ``open``. It waits for a write in progress, releases the lock of this
-      handle only, and ends every thread, file and connection. A closed handle raises ``StorageError``.
+      handle only, and ends every thread, file and connection. A closed handle raises ``StorageError``. If the event
+      loop was closed during a write, ``close`` works in another one.
     - **L12** If ``context.creates`` is False, ``open`` creates no store: where there is none, it returns None or raises
-      ``StorageError``. An existing store opens as usual.
+      ``StorageError`` with the reason ``no_store``. An existing store opens as usual.
     - **L13** What ``open`` finds is durable when it returns, unless ``context.read_only`` is set. A killed process may
       have left a write or the name of a file unsynced, and the node acknowledges whatever it finds.
     - **L14** ``local_files``, ``check_files`` and ``rewrite_files`` are optional. Every listed file exists. If the
       check passes and all entries can be read, the next ``open`` finds the same store. After a rewrite, an earlier
-      file is needed only for its entries. A crash during a rewrite loses nothing.
+      file is needed only for its entries. A crash during a rewrite loses nothing. A file that stays open for writing is
+      passed to ``StoreLock.watch_files``, so that the node notices a copy in its place.
     """
 
     takes_columns: ClassVar[bool] = False

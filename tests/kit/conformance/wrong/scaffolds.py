@@ -34,6 +34,12 @@ ONLY_NEW_FOLDERS = (
 )
 
 STORAGE = {
+    "the file is not watched": found_by("l14_a_copy", "self._lock.watch_files([self.path])", "pass"),
+    "a rewritten file is not watched": found_by("l14_a_copy", "self._lock.watch_files(self.local_files())", "pass"),
+    "a closed loop keeps the lock": found_by(
+        "l11_another_loop", "LoopLock()", "lambda lock=__import__('asyncio').Lock(): lock"
+    ),
+    "a missing store has no reason": found_by("l12_a_dry_run", ', reason="no_store"', ""),
     "a purge deletes nothing": found_by(
         "l5_the_space", "REWRITE_BYTES_MIN = 4 * 1024 * 1024", "REWRITE_BYTES_MIN = 2**60"
     ),
@@ -45,8 +51,8 @@ STORAGE = {
     ),
     "the rename of a rewrite is not synced": found_by(
         "l3_a_crash_while_megabytes",
-        "replace_file(scratch, self.path)\n        sync_folder(self.path.parent)",
-        "replace_file(scratch, self.path)",
+        "sync_folder(self.path.parent)\n        self._descriptor,",
+        "self._descriptor,",
     ),
     "a rewrite renames before it writes": found_by(
         "l3_a_crash_while_megabytes",
@@ -99,7 +105,7 @@ STORAGE = {
         "end, size = self._replay()\n        os.truncate(self.path, end)\n",
     ),
     "a torn record counts as damage": found_by(
-        "l3_a_crash_during", "if len(body) < length:\n                break", "if False:\n                break"
+        "l3_a_crash_during", "file.read(length)) < length:", "file.read(length)) < 0:"
     ),
     "the length has no checksum": found_by(
         "l9_a_changed_byte", "if crc_of_length(length) != length_checksum:", "if False:"
@@ -122,11 +128,13 @@ STORAGE = {
         "            self._apply(record)\n" + APPEND,
     ),
     "a cancelled write is left running": found_by(
-        "l6_a_write_that_waits", "in_thread(self._write, Record(batch", "asyncio.to_thread(self._write, Record(batch"
+        "l6_a_write_that_waits",
+        "in_thread(self._write, Record(batch",
+        "__import__('asyncio').to_thread(self._write, Record(batch",
     ),
     "close does not wait for a write": found_by(
         "l6_a_write_that_waits",
-        "async with self._write_lock:\n            await in_thread(self._close)",
+        "async with self._write_lock():\n            await in_thread(self._close)",
         "self._close()",
     ),
     "close leaves the file open": found_by(
@@ -216,16 +224,16 @@ STORAGE = {
     "a cancelled save of the identity is left running": found_by(
         "l6_a_write_that_waits",
         "in_thread(self._write, Record(identity",
-        "asyncio.to_thread(self._write, Record(identity",
+        "__import__('asyncio').to_thread(self._write, Record(identity",
     ),
     "a cancelled open is left running": found_by(
-        "l6_a_write_that_waits", "in_thread(self._open", "asyncio.to_thread(self._open"
+        "l6_a_write_that_waits", "in_thread(self._open", "__import__('asyncio').to_thread(self._open"
     ),
     "a checksum covers the first 64 KiB": found_by(
         "l9_a_changed_byte_in_mega", "crc32(body) !=", "crc32(body[:65536]) !=", "crc32(body))", "crc32(body[:65536]))"
     ),
     "damage is reported once and cut off": found_by(
-        "l9_a_damaged_entry", "!= checksum:\n", "!= checksum:\n                os.truncate(self.path, position)\n"
+        "l9_a_damaged_entry", "!= checksum:\n", "!= checksum:\n            os.truncate(self.path, position)\n"
     ),
     "the log is read before the lock is taken": found_by(
         "l1_an_opener_that_overlaps",
@@ -265,8 +273,8 @@ STORAGE = {
     ),
     "zeros count as the end of the file": found_by(
         "l9_a_changed_byte",
-        "            if crc_of_length(length) !=",
-        "            if not length:\n                break\n            if crc_of_length(length) !=",
+        "        if crc_of_length(length) !=",
+        "        if not length:\n            return None\n        if crc_of_length(length) !=",
     ),
     "the identity has no checksum": found_by(
         "l9_a_changed_byte_in_the_identity", "if zlib.crc32(body) !=", "if position and zlib.crc32(body) !="
@@ -309,6 +317,16 @@ def deferring(sync):
 
 
 MACHINE = {
+    "the files are not watched": found_by("m9_a_copy", "self._lock.watch_files(self.local_files())", "pass"),
+    "close waits for a batch of a closed loop": found_by(
+        "m11_another_loop",
+        "        self.path = path\n",
+        "        self.path, self.turn = path, __import__('asyncio').Lock()\n",
+        "return await in_thread(run)",
+        "async with self.turn:\n            return await in_thread(run)",
+        "await in_thread(self._close,",
+        "async with self.turn:\n            await in_thread(self._close,",
+    ),
     "a checkpoint as the sync": found_by(
         "m13_a_sync_works_while", *deferring('db.execute("PRAGMA wal_checkpoint").fetchall()')
     ),

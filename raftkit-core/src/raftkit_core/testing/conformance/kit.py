@@ -85,6 +85,10 @@ class ConformanceKit:
     """Set it to True if ``open`` syncs what it finds. Otherwise data that is lost by a kill, a start and then a power
     loss does not fail its case, but is reported as not shown.
     """
+    written_for: str = "0.1.19"
+    """The release of raftkit whose contract the adapter keeps. A violation of what a later release has added does not
+    fail its case, even with ``strict``, but is reported as not shown.
+    """
     strict: bool = False
     """Set it to True to fail each case that applies to the adapter but lacks its hook. A case that this computer cannot
     run is still reported as not shown.
@@ -191,6 +195,14 @@ class ConformanceKit:
                 "syncs_at_open = True  # once open syncs the store's files, and calls make_durable_folder",
             )
         assert loss is None, loss
+
+    def _require_since(self, release: str, what: str, fault: str | None) -> None:
+        """Assert that there is no ``fault``, unless the adapter is older than ``release``, which has added ``what``."""
+        __tracebackhide__ = True
+        written_for, added_in = (list(map(int, re.findall(r"\d+", each))) for each in (self.written_for, release))
+        if fault is not None and written_for < added_in:
+            not_shown(f'that {what}, because {fault}; then set written_for = "{release}"')
+        assert fault is None, fault
 
     @contextmanager
     def _life(self) -> Iterator[Callable[[], None]]:

@@ -24,6 +24,7 @@ from raftkit_core.testing.conformance.log_case import (
     write,
 )
 from raftkit_core.testing.conformance.log_crashes import Log
+from raftkit_core.testing.conformance.mishaps import loss_behind_a_copy
 from raftkit_core.testing.power import files_in, put_back
 
 HARMED_FILES_MAX = 8
@@ -82,6 +83,13 @@ class LogRepairCases(LogStorageCase):
                     assert path.exists(), f"{path} is listed, but does not exist"
             if not storage.local_files():
                 pytest.skip("this storage has no local_files")
+
+    async def test_l14_a_copy_in_the_place_of_a_file_is_noticed_or_loses_no_write(self) -> None:
+        async def write_next(storage: RaftLogStorage) -> None:
+            await write(storage, (await Log.of(storage)).next_batch())
+
+        loss = await loss_behind_a_copy(partial(opened, self.opener()), write_next, Log.of)
+        self._require_since("0.1.20", "a node notices a copy in the place of an open file", loss)
 
     async def test_l14_intact_files_pass_the_check_while_the_log_is_written_and_purged(self) -> None:
         opener = self.opener()

@@ -21,7 +21,7 @@ from random import Random
 
 import pytest
 
-from raftkit_core.errors import IdentityError, StorageCorrupt, StorageError
+from raftkit_core.errors import IdentityError, StorageCorrupt, StorageError, reason_of
 from raftkit_core.storage.interface import LogBatch, LogState, RaftLogStorage
 from raftkit_core.testing.conformance.kit import JUMPED, changed, not_shown, own_threads, refused_as_locked
 from raftkit_core.testing.conformance.log_batches import LogBatchCases
@@ -44,6 +44,8 @@ from raftkit_core.testing.conformance.log_durability import LogDurabilityCases
 from raftkit_core.testing.conformance.log_repairs import LogRepairCases
 from raftkit_core.testing.conformance.log_shapes import LogShapeCases
 from raftkit_core.testing.conformance.machine_case import JOINT
+from raftkit_core.testing.conformance.mishaps import fault_after_a_closed_loop
+from raftkit_core.testing.conformance.other_process import Job
 from raftkit_core.types.adapter import AdapterContext
 from raftkit_core.types.entry import BLANK, MEMBERSHIP, NORMAL, Entries, Entry
 from raftkit_core.types.identity import PENDING_SKIP_FORMAT, STORE_FORMAT, StoreIdentity
@@ -500,6 +502,23 @@ class LogStorageConformance(
             assert await self.store_exists(opener), "store_exists does not see the store"
 
     @pytest.mark.process  # no process, but not worth every run
+    async def test_l12_a_dry_run_can_tell_that_there_is_no_store(self) -> None:
+        storage = self.opener()()
+        fault = None
+        try:
+            await storage.open(changed(context(), creates=False, read_only=True))
+        except StorageError as error:
+            fault = None if reason_of(error) == "no_store" else 'the StorageError of open lacks reason="no_store"'
+        finally:
+            await storage.close()
+        self._require_since("0.1.20", "a dry run recognises an empty target", fault)
+
+    async def test_l11_another_loop_closes_a_store_whose_loop_was_closed_during_a_write(self) -> None:
+        async with opened(self.opener()):
+            job = Job("log_storage", "abandon", batches=[LogBatch(entries=entries(1, 0, 3))])
+        fault = fault_after_a_closed_loop(self._last_url(), self.folder, job)
+        self._require_since("0.1.20", "the store is released after its event loop was closed", fault)
+
     async def test_l12_a_tool_creates_no_folder(self) -> None:
         make, at = self._maker_in(self.folder / "mistyped", "log_storage")
         storage = make()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from functools import partial
 
 import pytest
 
@@ -20,6 +21,7 @@ from raftkit_core.testing.conformance.machine_case import (
     JOINT,
     MadeBatch,
     StateMachineCase,
+    Step,
     apply,
     apply_all,
     batch_of,
@@ -32,6 +34,8 @@ from raftkit_core.testing.conformance.machine_case import (
     meta_at,
     stream,
 )
+from raftkit_core.testing.conformance.mishaps import fault_after_a_closed_loop, loss_behind_a_copy
+from raftkit_core.testing.conformance.other_process import Job
 from raftkit_core.types.log_id import LogId, index_of
 from raftkit_core.types.membership import StoredMembership
 from raftkit_core.types.snapshot import SnapshotMeta
@@ -351,3 +355,18 @@ class MachineDurabilityCases(StateMachineCase):
             unread = machine.snapshot()
         await check_released(self.folder, before)
         del unread
+
+    async def test_m9_a_copy_in_the_place_of_a_file_is_noticed_or_loses_no_batch(self) -> None:
+        batches = iter(batches_of(self.commands(4), 1))
+        loss = await loss_behind_a_copy(
+            partial(self.opened, self._durable_opener()),
+            lambda machine: apply(machine, next(batches)),
+            lambda machine: machine.applied_state(),
+        )
+        self._require_since("0.1.20", "a node notices a copy in the place of an open file", loss)
+
+    async def test_m11_another_loop_closes_a_machine_whose_loop_was_closed_during_a_batch(self) -> None:
+        async with self.opened(self._durable_opener()) as machine:
+            step = Step(1, list(map(machine.codec.encode_command, self.commands(2))))
+        fault = fault_after_a_closed_loop(self._last_url(), self.folder, Job("state_machine", "abandon", steps=[step]))
+        self._require_since("0.1.20", "the state is released after its event loop was closed", fault)

@@ -15,6 +15,7 @@ import time
 import traceback
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -24,11 +25,12 @@ from raftkit_core.clock import SystemClock
 from raftkit_core.errors import StorageLocked
 from raftkit_core.plugins import load_plugins
 from raftkit_core.storage.interface import LogBatch
-from raftkit_core.testing.conformance.kit import not_shown
+from raftkit_core.testing.conformance.kit import AT_ONCE_S, not_shown
 from raftkit_core.testing.conformance.log_case import identity, write
 from raftkit_core.testing.conformance.machine_case import Step, fingerprint
 from raftkit_core.types.adapter import AdapterContext
 from raftkit_core.types.identity import StoreIdentity
+from raftkit_core.util.loop_thread import join_threads
 
 JOB_S = 30.0
 KILLS = 20
@@ -42,11 +44,12 @@ class Job(msgspec.Struct, frozen=True):
     - ``open``: nothing more. Report the message of ``StorageLocked``.
     - ``kill``: write ``batches`` or ``steps`` and report each. Die after ``share`` of the time that a write takes.
     - ``apply``: apply ``steps`` a year from now. Report their results and the state.
+    - ``abandon``: close the event loop during a write, and the adapter in another. Report why it cannot be reopened.
     - ``identity``: as a later release, save an identity with a new field, and report that field as it is read back.
     """
 
     kind: Literal["log_storage", "state_machine"]
-    action: Literal["open", "kill", "apply", "identity"]
+    action: Literal["open", "kill", "apply", "abandon", "identity"]
     batches: Sequence[LogBatch] = ()
     steps: Sequence[Step] = ()
     share: float = 0.0
@@ -117,7 +120,10 @@ def _serve(url: str, folder: Path) -> None:
         if (child := os.fork()) == 0:
             try:
                 signal.setitimer(signal.ITIMER_REAL, JOB_S)  # SIGALRM without a handler ends a process like SIGKILL
-                asyncio.run(_work(job, lambda: make(url, context), context, report))  # noqa: B023
+                if job.action == "abandon":
+                    _abandon(job, partial(make, url, context), context, report)
+                else:
+                    asyncio.run(_work(job, partial(make, url, context), context, report))
             except BaseException:
                 traceback.print_exc()
                 os._exit(1)
@@ -155,6 +161,32 @@ async def _work(job: Job, make: Callable[[], Any], context: AdapterContext, repo
         adapter = make()
         report(getattr(await adapter.open(context), "added_later", ""))
     await adapter.close()
+
+
+def _abandon(job: Job, make: Callable[[], Any], context: AdapterContext, report: Callable[[object], None]) -> None:
+    adapter = make()
+    closed = asyncio.new_event_loop()
+    writes: list[asyncio.Task[Any]] = []  # the garbage collector would release what the task holds
+
+    async def begin() -> None:
+        await adapter.open(context)
+        work = write(adapter, job.batches[0]) if job.batches else job.steps[0].perform(adapter)
+        writes.append(asyncio.Task(work))
+
+    async def reopen() -> None:
+        await join_threads(closed)
+        closing = asyncio.Task(adapter.close())
+        if (await asyncio.wait([closing], timeout=AT_ONCE_S))[1]:
+            raise TimeoutError("close waits for the write of the closed loop")
+        closing.result()
+        await after_kill(lambda: _work(job, make, context, report))
+
+    closed.run_until_complete(begin())
+    closed.close()
+    try:
+        asyncio.new_event_loop().run_until_complete(reopen())
+    except Exception as error:
+        report(f"{type(error).__name__}: {error}")
 
 
 def _add_a_field_to_the_identity() -> None:
