@@ -214,7 +214,7 @@ async def test_files_outside_the_folder_move_within_their_own(raftkit, tmp_path,
         await regains_its_vote(raftkit, cluster)
 
 
-@on(f"{SERVERS[0]}+redis-kv")
+@on(f"{SERVERS[0]}+redis-kv", without_scaffolds="it is about data on a server")
 @pytest.mark.parametrize("is_deleted", [False, True], ids=["intact", "deleted"])
 async def test_a_run_that_loses_its_server_is_finished_by_the_next(
     raftkit, tmp_path, adapters, monkeypatch, is_deleted

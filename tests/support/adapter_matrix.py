@@ -1,8 +1,10 @@
-"""A pytest plugin that runs a test on every adapter that raftkit ships. ``-m matrix`` selects these tests."""
+"""A pytest plugin that runs a test on every included or generated adapter. ``-m matrix`` selects these tests."""
 
+import os
 import sys
 import time
 from contextlib import ExitStack
+from pathlib import Path
 
 import pytest
 from redis_servers import BINARIES, NO_SERVER, STRICT, RedisServer
@@ -10,11 +12,15 @@ from redis_servers import BINARIES, NO_SERVER, STRICT, RedisServer
 FILE_URLS = {"segments": "segments:log", "sqlite": "sqlite:raft.db", "scaffold": "fresh:raft.log"}
 SERVERS = sorted(BINARIES) or ["redis"]
 STORAGES = [*FILE_URLS, *SERVERS]
-DURABLE = ["sqlite+sqlite-kv", *(f"{server}+redis-kv" for server in SERVERS)]
+GENERATED = "scaffold+fresh-kv"
+DURABLE = ["sqlite+sqlite-kv", GENERATED, *(f"{server}+redis-kv" for server in SERVERS)]
 
 
-def on(*kinds):
-    """Give the fixture ``adapters`` each of ``kinds``: a storage, and perhaps ``+`` and a state machine."""
+def on(*kinds, without_scaffolds=""):
+    """Give the fixture ``adapters`` each of ``kinds``: a storage, and perhaps ``+`` and a state machine. A test that
+    leaves out the generated adapters must give its reason, because they promise what the included ones do."""
+    needed = GENERATED if any("+" in kind for kind in kinds) else "scaffold"
+    assert needed in kinds or without_scaffolds, f"add {needed}, or give the reason as without_scaffolds"
     cases = [pytest.param(kind, marks=[pytest.mark.matrix, pytest.mark.slow]) for kind in kinds]
     return pytest.mark.parametrize("adapters", cases, indirect=True)
 
@@ -60,13 +66,20 @@ class Adapters:
 
 @pytest.fixture(scope="session")
 def scaffold_path(tmp_path_factory):
-    """The import path of what ``raftkit plugins new storage fresh`` writes."""
+    """The import path of what ``raftkit plugins new`` writes for the storage ``fresh`` and the machine ``fresh-kv``.
+    The machine gets keys in place of its accounts, as an author would change it."""
     from raftkit_cli.plugins.scaffold import check_name, render, write_package
 
-    files = render("storage", check_name("fresh"))
-    info = "src/raftkit_fresh-0.1.0.dist-info"
-    files[f"{info}/METADATA"] = "Metadata-Version: 2.1\nName: raftkit-fresh\nVersion: 0.1.0\n"
-    files[f"{info}/entry_points.txt"] = "[raftkit]\nfresh = raftkit_fresh.plugin\n"
+    files = {}
+    for kind, name in (("storage", "fresh"), ("state-machine", "fresh-kv")):
+        files |= render(kind, names := check_name(name))
+        info = f"src/{names.module}-0.1.0.dist-info"
+        files[f"{info}/METADATA"] = f"Metadata-Version: 2.1\nName: {names.distribution}\nVersion: 0.1.0\n"
+        files[f"{info}/entry_points.txt"] = f"[raftkit]\n{name} = {names.module}.plugin\n"
+    files["src/raftkit_fresh_kv/accounts.py"] = Path(__file__).with_name("keys_for_the_scaffold.py").read_text()
+    files["src/raftkit_fresh_kv/machine.py"] += (
+        "from raftkit_core.kv.codec import KvCodec\nFreshKvMachine.name, FreshKvMachine.codec = 'kv/1', KvCodec()\n"
+    )
     write_package(folder := tmp_path_factory.mktemp("scaffold"), files)
     return folder / "src"
 
@@ -83,8 +96,10 @@ def make_adapters(request, tmp_path_factory, monkeypatch):
         return server
 
     def make(kind):
-        if kind == "scaffold":
-            monkeypatch.setattr(sys, "path", [*sys.path, str(request.getfixturevalue("scaffold_path"))])
+        if kind.startswith("scaffold"):
+            path = str(request.getfixturevalue("scaffold_path"))
+            monkeypatch.setattr(sys, "path", [*sys.path, path])
+            monkeypatch.setenv("PYTHONPATH", path, prepend=os.pathsep)
         return Adapters(kind, start_server)
 
     with ExitStack() as stack:

@@ -10,9 +10,8 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
-from adapter_matrix import FILE_URLS, on
+from adapter_matrix import FILE_URLS, GENERATED, on
 
-from raftkit_cli.plugins.scaffold import check_name, render, write_package
 from raftkit_core import open_raft
 from raftkit_core.errors import StorageCorrupt
 from raftkit_core.types.kv import Put
@@ -68,17 +67,9 @@ async def check_move(root, tool, commands, options):
     assert await digest_in(root / "new", options) == digest is not None
 
 
-@on(*FILE_URLS, "sqlite+sqlite-kv", "segments+sqlite-kv")
+@on(*FILE_URLS, "sqlite+sqlite-kv", "segments+sqlite-kv", GENERATED)
 async def test_the_adapters_are_whole(tmp_path, tool, adapters):
     await check_move(tmp_path, tool, PUTS, {"storage": adapters.storage(), "state_machine": adapters.machine()})
-
-
-async def test_the_generated_state_machine_is_whole(tmp_path, tool, monkeypatch):
-    write_package(tmp_path / "package", render("state-machine", check_name("moved")))
-    monkeypatch.setattr(sys, "path", [*sys.path, str(tmp_path / "package/src")])
-    machine = importlib.import_module("raftkit_moved.machine").MovedMachine
-    commands = [importlib.import_module("raftkit_moved.commands").Deposit("ada", 1)] * 8
-    await check_move(tmp_path, tool, commands, {"state_machine": lambda context: machine(context.data_dir / "a.db")})
 
 
 async def test_the_sql_example_is_whole(tmp_path, tool, monkeypatch):

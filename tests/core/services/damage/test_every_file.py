@@ -6,6 +6,7 @@ import shutil
 from contextlib import suppress
 
 import pytest
+from adapter_matrix import GENERATED
 from in_folders import POLICY, damage_events, flip, in_folders, value_of
 from live_folders import copy_folder
 from waiting import eventually
@@ -19,6 +20,8 @@ pytestmark = pytest.mark.slow
 SEGMENTS = {}
 SQLITE = {"storage": "sqlite:raft.db"}
 SQLITE_KV = {"state_machine": "sqlite-kv:kv.db"}
+GENERATED_LOG = {"storage": "fresh:raft.log"}
+GENERATED_KV = {"state_machine": "fresh-kv:fresh.db"}
 FILES = {
     "log/manifest": SEGMENTS,
     "log/manifest.lock": SEGMENTS,
@@ -30,9 +33,30 @@ FILES = {
     "kv.db": SQLITE_KV,
     "kv.db-wal": SQLITE_KV,
     "kv.db.lock": SQLITE_KV,
+    "raft.log": GENERATED_LOG,
+    "raft.log.lock": GENERATED_LOG,
+    "fresh.db": GENERATED_KV,
+    "fresh.db-wal": GENERATED_KV,
+    "fresh.db.lock": GENERATED_KV,
 }
-WITH_THE_IDENTITY = ("log/manifest", "raft.db")
-WRITTEN_IN_PLACE = ("log/00000001.seg", "raft.db", "raft.db-wal", "kv.db", "kv.db-wal")
+WITH_THE_IDENTITY = ("log/manifest", "raft.db", "raft.log")
+WRITTEN_IN_PLACE = (
+    "log/00000001.seg",
+    "raft.db",
+    "raft.db-wal",
+    "kv.db",
+    "kv.db-wal",
+    "raft.log",
+    "fresh.db",
+    "fresh.db-wal",
+)
+
+
+NOT_IN_SCAFFOLDS = {
+    ("raft.log", "cut", "killed"): "it keeps no note of its synced end, so only the leader finds the loss",
+    ("fresh.db", "flipped", "running"): "its author's rows have no checksums, so only a comparison of states finds it",
+    ("fresh.db", "flipped", "killed"): "as while it runs",
+}
 
 
 def flipped(path):
@@ -80,11 +104,17 @@ async def recovers(cluster, node_id):
     await cluster.has_all_keys(node_id)
 
 
-@pytest.mark.thorough(unless="seg-replaced-running|kv.db-(flipped|deleted)-killed|raft.db(-wal)?-flipped-running")
+@pytest.mark.thorough(
+    unless="(seg|log|fresh.db)-replaced-running|kv.db-(flipped|deleted)-killed|raft.db(-wal)?-flipped-running"
+)
 @pytest.mark.parametrize("state", ["running", "killed"])
 @pytest.mark.parametrize("harm", [flipped, cut, deleted, replaced])
 @pytest.mark.parametrize("name", FILES)
-async def test_a_harmed_file(tmp_path, checks_often, name, harm, state):
+async def test_a_harmed_file(tmp_path, checks_often, make_adapters, name, harm, state):
+    if reason := NOT_IN_SCAFFOLDS.get((name, harm.__name__, state)):
+        pytest.skip(f"not promised by the scaffold: {reason}")
+    make_adapters(GENERATED)
+    is_in_memory = "state_machine" not in FILES[name]
     async with in_folders(tmp_path, policy=POLICY, rejoin_after_damage=True, **FILES[name]) as cluster:
         node_id = (await cluster.follower()).id
         path = cluster.folder(node_id) / name
@@ -92,13 +122,13 @@ async def test_a_harmed_file(tmp_path, checks_often, name, harm, state):
         await cluster.stop(node_id)  # SQLite moves these writes from its -wal file into the database
         raft = await cluster.start(node_id)
         await cluster.write(20)
-        if FILES[name] is not SQLITE_KV:
+        if is_in_memory:
             await cluster.snapshot(raft)
         if state == "running":
             harm(path)
             await (await cluster.leader()).kv_put("later", b"")
             # SQLite may have the state's pages in its cache, so only their next reading shows a change.
-            is_checked = harm is deleted or FILES[name] is not SQLITE_KV
+            is_checked = harm is deleted or is_in_memory
             if name in WRITTEN_IN_PLACE if harm is replaced else is_checked and path.suffix != ".lock":
                 await eventually(lambda: damage_events(raft))
             await asyncio.sleep(0.3)

@@ -4,7 +4,7 @@ import asyncio
 from contextlib import asynccontextmanager
 
 import pytest
-from adapter_matrix import every_adapter, every_durable_machine, every_storage
+from adapter_matrix import DURABLE, GENERATED, every_adapter, every_storage, on
 from click.testing import CliRunner
 
 from raftkit_cli.main import cli
@@ -93,7 +93,7 @@ async def test_any_moment_of_the_history_can_be_restored(adapters, kind):
             assert await kind(copy).all() == prices
 
 
-@every_durable_machine
+@on(*sorted({*DURABLE} - {GENERATED}), without_scaffolds="a rewind needs a machine in memory with the same snapshots")
 async def test_a_purged_log_needs_a_snapshot_that_it_reaches(adapters):
     url, saved = f"http://127.0.0.1:{free_ports(1)[0]}", {5: "early", 70: "fitting", 90: "late"}
     async with running(adapters, "n1", adapters.machine(), url, history_bytes=50_000) as raft:
