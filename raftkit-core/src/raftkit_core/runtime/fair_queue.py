@@ -31,6 +31,7 @@ from raftkit_core.types.entry import Envelope
 
 BRIEF_SECONDS = 0.05
 TURN_SECONDS = 0.01
+BYSTANDER_SHARE = 1 / 2
 LIMIT_STEP = 0.25
 """Each appended write raises its caller's copy of the limit by this much."""
 BEHIND_SHARE = 0.75
@@ -139,6 +140,10 @@ class FairQueue:
     def count_before(self, write: HeldWrite) -> int:
         """How many writes of the caller of ``write`` wait. Without queues, that may be all."""
         return len(self.queues.get(self._caller_id(write), ()) if self.queues else self.turn)
+
+    def is_bystander(self, write: HeldWrite) -> bool:
+        """Whether its caller has far fewer writes than the average. Refusing those early would relieve nothing."""
+        return max(self.count_before(write), 1) * max(len(self.queues), 1) < BYSTANDER_SHARE * len(self)
 
     def add(self, writes: list[HeldWrite]) -> None:
         if not self.queues:
