@@ -41,6 +41,8 @@ from raftkit_core.services.incidents import Incidents
 from raftkit_core.services.jobs import Jobs, checked
 from raftkit_core.services.leader_faults import LeaderFaults
 from raftkit_core.services.leadership import LeadershipTerm, hold_leadership
+from raftkit_core.services.lease_dating import LeaseDating
+from raftkit_core.services.lease_reads import LeaseReads
 from raftkit_core.services.leases import LeaseService
 from raftkit_core.services.level_raising import LevelRaising
 from raftkit_core.services.links import Links
@@ -128,7 +130,9 @@ def build_services(
     raising = LevelRaising(host, core, levels, identity, events)
     locks = LockService(host, core, reads, sessions, levels, raising, identity)
     edits = EditService(host, core, member, raising)
-    leases = LeaseService(host, core, reads, lambda: identity.current.cluster_id or "")
+    leases = LeaseService(
+        host, LeaseReads(host, core, reads), lambda term: LeaseDating(core, term, identity.current.cluster_id or "")
+    )
     incidents = Incidents(host, core, events, leases.is_full)
     TimerService(host, TimerGuard(MAX_ROUND, core.runner.begun_timer))
     data = DataService(host, core, reads, lambda: identity.current.cluster_id or "")

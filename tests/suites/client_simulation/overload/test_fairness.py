@@ -9,7 +9,7 @@ from raftkit_core.runtime import fair_queue
 from raftkit_core.runtime.burst_window import BurstWindow
 from raftkit_core.runtime.fair_queue import FairQueue
 from raftkit_core.services.forward_window import ForwardWindow
-from raftkit_core.services.leases import LeaseService
+from raftkit_core.services.lease_reads import LeaseReads
 from raftkit_core.services.sessions import SessionService
 from suites.client_simulation.overload import fitting_work
 from suites.client_simulation.overload.fairness import violations
@@ -50,7 +50,7 @@ MUTANTS = {
     "follower_has_one_queue": ((ForwardWindow, "wait", as_one_caller), "uplink/session/bulk", STARVES),
     "burst_is_admitted_whole": ((BurstWindow, "measure", lambda *_, **__: None), "costly/embedded/burst", STARVES),
     "session_waits_for_the_backlog": ((SessionService, "_may_pass", never), "apply/embedded/write_many", LOSES),
-    "lease_waits_for_the_backlog": ((LeaseService, "_may_pass", never), "apply/embedded/write_many", LOSES),
+    "lease_waits_for_the_backlog": ((LeaseReads, "_may_pass", never), "apply/embedded/write_many", LOSES),
 }
 """The patch of each mutant, a case, and the rule that must find the mutant in it."""
 
