@@ -466,7 +466,7 @@ def _http() -> dict[str, Target]:
             (Lost,),
         ),
         "client.answer": Target(
-            lambda data: decode_answer(SimpleNamespace(status=200 + zlib.crc32(data) % 400), data, dict),  # type: ignore[arg-type]
+            lambda data: decode_answer(SimpleNamespace(status=200 + zlib.crc32(data) % 400, headers={}), data, dict),  # type: ignore[arg-type]
             [
                 b'{"schema": "raftkit.kv/1", "ok": true, "data": {}}',
                 b'{"schema": "e", "ok": false, "error": {"code": "X", "message": "m"}}',
