@@ -52,7 +52,7 @@ def _(patch: Patch) -> None:
     """A keep-alive counts only once the leader has applied all earlier entries."""
 
     async def keep(self: LeaseService, operation: KeepLease, timeout: float) -> LeaseStatus:
-        await self._reads.ensure_leading(timeout)
+        await self._host.leadership(timeout)
         return await original(self, operation, timeout)
 
     original: Callable[..., Awaitable[LeaseStatus]] = patch.set(LeaseService, "keep", keep)
