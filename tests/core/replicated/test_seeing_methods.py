@@ -86,7 +86,7 @@ async def test_each_place_of_a_bug_has_one_traceback_a_minute(kind, name, caplog
         assert (await counts(raft))[name] == (3 * len(BUGS), 0, 3 * len(BUGS))
         await asyncio.sleep(61)
         await fail(method, [0])
-        assert f"{name}() failed and changed nothing (2 more since the last warning)\nTraceback" in caplog.text
+        assert f"{name}() failed and changed nothing (2 more since the last traceback)\nTraceback" in caplog.text
 
 
 @both_forms(Office)

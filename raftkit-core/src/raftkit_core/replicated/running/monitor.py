@@ -78,8 +78,8 @@ class MethodMonitor:
                 self._logged[key] = logged_at, skipped + 1
             else:
                 self._logged[key] = (self.now(), 0)
-                level = logging.WARNING
-                text += f" ({skipped} more since the last warning)" if skipped else ""
+                level = logging.ERROR
+                text += f" ({skipped} more since the last traceback)" if skipped else ""
         else:
             self._stats[method.name].refusals += 1
         with suppress(Exception):  # formatting a user's exception may itself raise
