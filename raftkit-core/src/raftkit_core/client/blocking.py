@@ -6,7 +6,7 @@ from __future__ import annotations
 import functools
 import inspect
 from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Sequence
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import Any, Concatenate, ParamSpec, Self, TypeVar
 
 from raftkit_core.client.calls import ClusterAdmin, KeyCalls, ReadCalls, WriteCalls
@@ -119,6 +119,9 @@ class BlockingSession(SyncWriteCalls):
 
     def _run(self, call: Callable[[Any], Coroutine[Any, Any, T]]) -> T:
         return self._thread.run(call(self._session))
+
+    def _in_thread(self) -> AbstractContextManager[tuple[Any, LoopThread]]:
+        return nullcontext((self._session, self._thread))
 
     def __enter__(self) -> Self:
         return self

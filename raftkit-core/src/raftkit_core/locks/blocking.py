@@ -6,7 +6,7 @@ import logging
 import os
 import threading
 from collections.abc import Callable, Generator, Iterator
-from contextlib import ContextDecorator, contextmanager, suppress
+from contextlib import AbstractContextManager, ContextDecorator, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from functools import partial
 from types import TracebackType
@@ -62,6 +62,9 @@ class SyncHeld:
         if self._thread.is_stopped:
             self._held.is_lost = True
         self._held.raise_if_lost()
+
+    def _in_thread(self) -> AbstractContextManager[tuple[Any, LoopThread]]:
+        return nullcontext((self._held, self._thread))
 
     def write(self, command: Any, *, timeout: float | None = None) -> Any:
         """See ``Held.write``."""

@@ -145,6 +145,8 @@ class SyncRaft(SyncCalls):
     def _running(self) -> Iterator[tuple[Raft, LoopThread]]:
         yield self._raft, self._thread
 
+    _in_thread = _running
+
     def run(self, call: Callable[[Raft], Coroutine[Any, Any, T]]) -> T:
         """Run ``call(raft)`` in the node's event loop and wait for its result. Use it for the methods of :class:`Raft`
         that have no blocking form in this class."""

@@ -25,8 +25,10 @@ from raftkit_core.types.operations import (
     TransferDone,
     TransferLeader,
 )
+from raftkit_core.util.spans import traced
 
 
+@traced()
 class ForwardingAdmin(ClusterAdmin):
     """Transfers leadership and changes the membership from any node. It sends each operation through ``call``, a
     function that runs the operation on the leader."""

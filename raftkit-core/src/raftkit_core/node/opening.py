@@ -20,6 +20,7 @@ from raftkit_core.state_machine.interface import RaftStateMachine
 from raftkit_core.storage.data_folder import RestartToRejoin
 from raftkit_core.storage.interface import RaftLogStorage, RaftSnapshotStorage
 from raftkit_core.util.cancel_scope import CancelScope
+from raftkit_core.util.loop_thread import running_loop
 from raftkit_core.util.tasks import to_its_end
 
 CANCEL_DELAY_SECONDS = 1.0
@@ -93,6 +94,11 @@ class OpeningRaft:
 
     async def _started(self) -> Raft:
         """Start the node in a task of its own. That is cancelled only once, so it can close what it has opened."""
+        if running_loop() is None:
+            raise ConfigError(
+                "a node needs the event loop of asyncio, and none is running",
+                hint="under trio, use a SyncRaft: with open_raft(…) as raft, and make its calls in a worker thread",
+            )
         starting = asyncio.Task(self._start(), name="open_raft")
         try:
             return await to_its_end(starting, starting.cancel)

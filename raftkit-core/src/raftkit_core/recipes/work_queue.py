@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import defaultdict, deque
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from itertools import islice
 from operator import not_
 from typing import Generic, TypeVar
@@ -16,7 +16,8 @@ import msgspec
 from raftkit_core import Part, command, procedure, query
 from raftkit_core.errors import OutcomeUnknown, RaftError, WaitTimeout
 from raftkit_core.recipes.seconds import check_seconds
-from raftkit_core.replicated.context import is_blocking, since_system_level
+from raftkit_core.replicated.context import since_system_level
+from raftkit_core.util.waiting import Waiting, current_waiting, pause
 
 T = TypeVar("T")
 
@@ -160,15 +161,11 @@ class WorkQueue(Part, Generic[T]):
             raise
         except RaftError:
             least = FAILURE_SECONDS if timeout is None else min(timeout, FAILURE_SECONDS)
-            left = max(began + least - _now(), 0)
-            if is_blocking(self):
-                time.sleep(left)  # noqa: ASYNC251 - no event loop runs this call
-            else:
-                await asyncio.sleep(left)
+            await pause(max(began + least - _now(), 0))
             raise
         except asyncio.CancelledError:
             with suppress(RaftError, TimeoutError):
-                async with asyncio.timeout(WITHDRAW_SECONDS):
+                async with asyncio.timeout(WITHDRAW_SECONDS) if current_waiting() is Waiting.IN_LOOP else nullcontext():
                     await self._withdraw(token)
             raise
         except (KeyboardInterrupt, SystemExit):  # there may be no event loop, so the connection's timeout is the limit

@@ -8,9 +8,10 @@ from functools import partial, wraps
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from raftkit_core.errors import ConfigError
-from raftkit_core.replicated.calls import Call, CallSender
+from raftkit_core.replicated.calls import Call, CallSender, CompositeCall
 from raftkit_core.replicated.encoding.annotations import class_of
 from raftkit_core.replicated.schema import Schema
+from raftkit_core.util.spans import traced
 
 S = TypeVar("S")
 P = ParamSpec("P")
@@ -31,10 +32,11 @@ def procedure(method: Callable[Concatenate[S, P], Coroutine[Any, Any, R]]) -> Ca
     @wraps(method)
     def begin(instance: S, /, *args: P.args, **kwargs: P.kwargs) -> Call[R]:
         sender = vars(instance)["_raftkit"]
+        name = getattr(sender, "prefix", "") + method.__name__
         sender = getattr(sender, "root", sender)
         if not isinstance(sender, CallSender):
             raise TypeError(f"{method.__name__}() runs in the caller's process, so no command or query can call it")
-        return _Procedure(sender, method.__name__, partial(method, instance, *args, **kwargs))
+        return _Procedure(sender, name, partial(method, instance, *args, **kwargs))
 
     vars(begin)[_MARK] = True
     return begin
@@ -50,7 +52,8 @@ def procedures_of(schema: Schema) -> Iterator[str]:
         yield from (f"{name}.{each}" for each in procedures_of(class_of(annotation).__raftkit__))
 
 
-class _Procedure(Call[R]):
+@traced(_run=lambda call: call._method.name)
+class _Procedure(CompositeCall[R]):
     def __init__(self, sender: CallSender, name: str, run: Callable[[], Coroutine[Any, Any, R]]) -> None:
         super().__init__(sender, _Named(name), None)  # type: ignore[arg-type]  # only its own calls are sent
         self._body = run

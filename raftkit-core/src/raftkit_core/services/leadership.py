@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Iterable
-from contextlib import asynccontextmanager
+from contextlib import AbstractContextManager, asynccontextmanager, nullcontext
 from typing import Any, overload
 
 from raftkit_core.client.blocking import Blocking, blocking
@@ -32,6 +32,7 @@ from raftkit_core.types.metrics import RaftMetrics
 from raftkit_core.types.response import ClientWriteResponse
 from raftkit_core.util.cancel_scope import CancelScope
 from raftkit_core.util.loop_thread import LoopThread
+from raftkit_core.util.spans import traced
 
 
 class Leadership:
@@ -118,6 +119,7 @@ class Leadership:
         return self._reads.watch(query, chosen_policy(consistency, None))
 
 
+@traced()
 class LeadershipTerm(Leadership):
     """A leadership with a fencing ``token``, which grows with every new leadership in the cluster. Send it with each
     request to other systems, and let them refuse smaller tokens."""
@@ -156,15 +158,17 @@ class LeadershipTerm(Leadership):
 
 
 class _BlockingTerm(Blocking):
-    """The connection of a replicated class that a thread calls through ``SyncRaft.leadership()``. Such a class may
-    also be awaited inside ``SyncRaft.run``, so there the methods return coroutines."""
+    """The connection of a replicated class that a thread calls through ``SyncRaft.leadership()``."""
 
     def __init__(self, term: LeadershipTerm, thread: LoopThread) -> None:
         self._term = term
         self._thread = thread
 
     def _run(self, call: Callable[[Any], Coroutine[Any, Any, Any]]) -> Any:
-        return call(self._term) if self._thread.is_current else self._thread.run(call(self._term))
+        return self._thread.run(call(self._term))
+
+    def _in_thread(self) -> AbstractContextManager[tuple[Any, LoopThread]]:
+        return nullcontext((self._term, self._thread))
 
     write = blocking(Leadership.write)
     read = blocking(Leadership.read)

@@ -80,6 +80,10 @@ class Credentials:
         token = self.token()
         return self._group | ({} if token is None else {"Authorization": _Secret(f"Bearer {token}")})
 
+    @property
+    def group(self) -> str | None:
+        return self._group.get(GROUP_HEADER)
+
     def keep_to(self, group: str) -> bool:
         """Adopt the group in a response's header, unless the client has one. Returns whether it is the client's."""
         return self._group.setdefault(GROUP_HEADER, group) == group

@@ -1,0 +1,147 @@
+"""Lets one coroutine on a blocking connection serve ``await``, ``result()`` and ``result(timeout)``.
+
+The coroutine always runs in the caller's thread, because it may contain the application's code. Only the way in which
+it waits differs: through the caller's event loop, by blocking, or by yielding to a :class:`TimedRun`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Coroutine, Generator
+from contextvars import ContextVar
+from enum import Enum, auto
+from functools import partial
+from threading import TIMEOUT_MAX
+from types import coroutine
+from typing import Any, Generic, Protocol, TypeVar
+
+T = TypeVar("T")
+
+CLEAN_UP_STEPS = 4
+CLEAN_UP_SECONDS = 0.25
+"""A cancelled run waits this long for a step of its clean-up. The step then goes on without it."""
+
+_monotonic = partial(time.monotonic)
+"""Wrapped, because freezegun would replace the function itself."""
+
+
+class Waiting(Enum):
+    IN_LOOP = auto()
+    BLOCKING = auto()
+    TIMED = auto()
+
+
+chosen_waiting: ContextVar[Waiting | None] = ContextVar("chosen_waiting", default=None)
+"""Set while ``result()`` runs a coroutine, which it may do in the thread of an event loop, as in a notebook."""
+
+
+def current_waiting() -> Waiting:
+    if (chosen := chosen_waiting.get()) is not None:
+        return chosen
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return Waiting.BLOCKING
+    return Waiting.IN_LOOP
+
+
+class Step(Protocol):
+    """What a coroutine yields to a :class:`TimedRun`."""
+
+    def wait(self, timeout: float | None) -> bool: ...
+    def cancel(self) -> None: ...
+
+
+@coroutine
+def timed(step: Step) -> Generator[Step, None, None]:
+    yield step
+
+
+class _Pause:
+    def __init__(self, seconds: float) -> None:
+        self._seconds = seconds
+
+    def wait(self, timeout: float | None) -> bool:
+        time.sleep(seconds := self._seconds if timeout is None else min(self._seconds, timeout))
+        self._seconds -= seconds
+        return self._seconds <= 0
+
+    def cancel(self) -> None:
+        """Nothing runs."""
+
+
+async def pause(seconds: float) -> None:
+    match current_waiting():
+        case Waiting.IN_LOOP:
+            await asyncio.sleep(seconds)
+        case Waiting.BLOCKING:
+            _Pause(seconds).wait(None)
+        case Waiting.TIMED:
+            await timed(_Pause(seconds))
+
+
+def run_blocking(call: Coroutine[Any, Any, T]) -> T:
+    before = chosen_waiting.get()
+    try:
+        chosen_waiting.set(Waiting.BLOCKING)
+        call.send(None)
+    except StopIteration as done:
+        result: T = done.value
+        return result
+    finally:
+        chosen_waiting.set(before)
+    raise AssertionError("a blocking connection gives its result at once")
+
+
+class TimedRun(Generic[T]):
+    """Runs ``call`` while its caller waits. The methods are those of ``concurrent.futures.Future``."""
+
+    _result: T
+
+    def __init__(self, call: Coroutine[Any, Any, T]) -> None:
+        self._call = call
+        self._step: Step = _Pause(0)
+        self._is_done = False
+        self._error: BaseException | None = None
+
+    def exception(self, timeout: float | None) -> BaseException | None:
+        if not self._run_for(timeout):
+            raise TimeoutError
+        return self._error
+
+    def result(self) -> T:
+        if self._error is not None:
+            raise self._error
+        return self._result
+
+    def cancel(self) -> bool:
+        self._step.cancel()
+        for _ in range(CLEAN_UP_STEPS):
+            if not self._is_done:
+                self._resume(asyncio.CancelledError())
+                self._run_for(CLEAN_UP_SECONDS)
+        self._call.close()
+        return not self._is_done or self.cancelled()
+
+    def cancelled(self) -> bool:
+        return isinstance(self._error, asyncio.CancelledError)
+
+    def _run_for(self, seconds: float | None) -> bool:
+        deadline = None if seconds is None or seconds > TIMEOUT_MAX else _monotonic() + seconds
+        while not self._is_done and self._step.wait(None if deadline is None else max(deadline - _monotonic(), 0)):
+            self._resume(None)
+        return self._is_done
+
+    def _resume(self, error: BaseException | None) -> None:
+        before = chosen_waiting.get()
+        try:
+            chosen_waiting.set(Waiting.TIMED)
+            self._step = self._call.send(None) if error is None else self._call.throw(error)
+        except StopIteration as done:
+            self._result, self._is_done = done.value, True
+        except BaseException as raised:
+            self._error, self._is_done = raised, True
+        finally:
+            chosen_waiting.set(before)
+        assert hasattr(self._step, "wait"), "a procedure may await only calls of replicated objects"
