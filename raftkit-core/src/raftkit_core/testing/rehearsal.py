@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import cached_property, partial
@@ -31,7 +32,8 @@ from raftkit_core.replicated.wrong_types import check_delay, check_numbers
 from raftkit_core.state_machine.levels import Levels
 from raftkit_core.system.outcomes import RUN_ON_ADVICE
 from raftkit_core.testing.loose_ends import LooseEnds
-from raftkit_core.testing.rehearsed_watch import RehearsedWatch
+from raftkit_core.testing.rehearsed_sizes import EffectSize, refusal_of_call
+from raftkit_core.testing.rehearsed_watch import ONE_CALL_AT_A_TIME, RehearsedWatch, other_callers
 from raftkit_core.testing.stale_values import StaleValues
 from raftkit_core.util.method_threads import without_variables
 from raftkit_core.util.profiling import beside_profilers, profiled
@@ -49,6 +51,9 @@ def rehearse(kind: type[R], *, step_ms: int = 1000, level: int | None = None) ->
     the ``.result()`` of a query that it calls, or calls no command on ``after(…)``. A class with ``run_on="leader"``
     need not be deterministic, so its commands run once, and only these last two checks apply. Its commands also fail if
     they change a list or record that was kept from an earlier call.
+
+    Threads and tasks may share the object, which runs one call at a time. A call or a change that a cluster with
+    default settings would refuse for its size gives a ``RuntimeWarning``.
 
     Each command's timestamp is ``step_ms`` later than the previous one, and timers that become due meanwhile fire
     first. :func:`advance` and ``until`` also move the clock. ``level`` is the feature version that methods read from
@@ -70,7 +75,8 @@ def advance(app: Replicated, *unnamed: Never, seconds: float = 0, ms: float = 0)
         raise ConfigError("advance() needs an object from rehearse()", hint="a cluster in virtual time can just sleep")
     if not 0 <= (delay_ms := seconds * 1000 + ms) < inf:
         raise ConfigError(f"the clock cannot advance by {delay_ms} ms")
-    rehearsal.advance_to(rehearsal.machine.time_ms + round(delay_ms))
+    with ONE_CALL_AT_A_TIME:
+        rehearsal.advance_to(rehearsal.machine.time_ms + round(delay_ms))
 
 
 class Rehearsal:
@@ -89,16 +95,19 @@ class Rehearsal:
         """The cluster time and the command of each log entry that a cluster would have, including fired timers."""
         self._name = kind.__name__
         self._step_ms = step_ms
+        self._unrelated = other_callers()
         self._other = self._copy()
 
     def write(self, command: MethodCall, *, timeout: float = 0.0) -> Any:
         """Run ``command`` on both copies of the state and return its result. Raises: CommandRejected,
         AssertionError.
         """
-        body = self.machine.codec.encode_command(command)
-        self.advance_to(self.machine.time_ms + self._step_ms)
-        self.commands.append(plain_call(command))
-        result = self._run_twice(type(command).__name__, body)
+        with ONE_CALL_AT_A_TIME:
+            body = self.machine.codec.encode_command(command)
+            _warn_of_size(f"{self._name}.{type(command).__name__}()", refusal_of_call(self.machine, body))
+            self.advance_to(self.machine.time_ms + self._step_ms)
+            self.commands.append(plain_call(command))
+            result = self._run_twice(type(command).__name__, body)
         if isinstance(result, CommandRejected):
             raise result
         return result
@@ -115,7 +124,7 @@ class Rehearsal:
 
     def watch_query(self, query: MethodCall, policy: ReadPolicy = ReadPolicy.READ_INDEX) -> RehearsedWatch:
         """Return an iterator over the results of ``query``, which moves the clock instead of waiting."""
-        return RehearsedWatch(self.machine, partial(self.read, query), self.advance_to)
+        return RehearsedWatch(self.machine, partial(self.read, query), self.advance_to, self.commands, self._unrelated)
 
     def _run_twice(self, method: str, body: bytes) -> Any:
         """Run the encoded command ``body`` on both copies of the state, and return its result or its refusal."""
@@ -125,10 +134,13 @@ class Rehearsal:
         self._other.log_index, self._other.time_ms = self.machine.log_index, self.machine.time_ms
         other, loose_ends = self._other, self._new_loose_ends()
         if self.machine.runs_on_leader:
-            with vars(self.machine.state)["_raftkit"].stale_values.unchanged_by(name):
+            state = vars(self.machine.state)["_raftkit"]
+            state.effect_size = EffectSize()
+            with state.stale_values.unchanged_by(name):
                 result, _ = beside_profilers(_watched, partial(self._apply, self.machine, body), function, loose_ends)
             if not isinstance(result, CommandRejected):
                 _report(name, loose_ends)
+                _warn_of_size(name, state.effect_size.refusal(result))
             return result
         try:
             with _sets_as(_Forwards, function):
@@ -156,9 +168,11 @@ class Rehearsal:
 
     def read(self, query: MethodCall, policy: ReadPolicy = ReadPolicy.READ_INDEX, *, timeout: float = 0.0) -> Any:
         """Run ``query`` and return its result. Raises: CommandRejected, AssertionError."""
-        name, loose_ends = f"{self._name}.{type(query).__name__}()", self._new_loose_ends()
+        name = f"{self._name}.{type(query).__name__}()"
         try:
-            result = self.machine.query(query)
+            with ONE_CALL_AT_A_TIME:
+                loose_ends = self._new_loose_ends()
+                result = self.machine.query(query)
         except _QueryChanged:
             raise AssertionError(f"{name} changes the state: mark it with @command") from None
         _report(name, loose_ends)
@@ -184,6 +198,11 @@ class Rehearsal:
 def _report(name: str, loose_ends: LooseEnds) -> None:
     for mistake in loose_ends.mistakes():
         raise AssertionError(f"{name} {mistake}")
+
+
+def _warn_of_size(name: str, refusal: str | None) -> None:
+    if refusal is not None:
+        warnings.warn(f"a cluster with default settings would refuse {name}: {refusal}", RuntimeWarning, stacklevel=2)
 
 
 def _keys(machine: ReplicatedMachine) -> list[list[Any]]:
@@ -346,7 +365,10 @@ class _Watched(_OrderedState):
     def prepare(self, writes: list[Callable[[], Any]]) -> Generator[None, None, int]:
         if self.rules is Rules.ON_LEADER:
             self.stale_values.add(self._touched)
-        return super().prepare(writes)
+        change = yield from super().prepare(writes)
+        if self.rules is Rules.ON_LEADER:
+            self.effect_size = EffectSize(filter(self._is_in_place, self._touched))
+        return change
 
     def call(self, function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> Done[Any]:
         done = super().call(function, args, kwargs)
