@@ -1,6 +1,7 @@
 """The pytest plugin ``raftkit`` (entry point ``pytest11``). It runs ``async def`` tests, adds the violated contract
 clause to the failure report of a conformance kit, lists what a kit has not shown, and offers a simulated cluster as the
-fixture ``raftkit_cluster``. The summary of a run says what was checked in those clusters.
+fixture ``raftkit_cluster``. The summary of a run says what was checked in those clusters. The fixture
+``raftkit_node`` is one node in memory, for blocking code.
 
 It runs the ``async def`` tests that belong to a kit or use the fixture. With ``raftkit_async = true`` in a project's
 pytest settings, it runs all of them. ``raftkit_not_shown = false`` leaves out the list of what was not shown. Turn the
@@ -33,6 +34,9 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line(
         "markers", "raftkit_cluster(nodes=3, seed=0, **settings): how the fixture raftkit_cluster makes its Simulation"
     )
+    config.addinivalue_line(
+        "markers", "raftkit_node(machine=…, **settings): how the fixture raftkit_node opens its node"
+    )
     config.addinivalue_line("markers", "process: starts processes of its own")
     config.addinivalue_line("markers", "timeout(seconds): a limit for pytest-timeout; means nothing without it")
 
@@ -55,6 +59,26 @@ def raftkit_cluster(request: pytest.FixtureRequest) -> Any:
     if hasattr(request, "param"):
         settings["seed"] = request.param
     return Simulation(**settings)
+
+
+@pytest.fixture
+def raftkit_node(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
+    """A new ``SyncRaft`` in memory and in real time, to take the place of a ``SyncClient``. It has keys, unless the
+    marker ``raftkit_node(machine=Inventory)`` names a class. The marker's other arguments go to ``open_raft``."""
+    from raftkit_core.node.open import open_raft
+
+    marker = request.node.get_closest_marker("raftkit_node")
+    if marker is not None and marker.args:
+        raise pytest.UsageError("the marker takes only named arguments, as in raftkit_node(machine=Inventory)")
+    settings: dict[str, Any] = {} if marker is None else dict(marker.kwargs)
+    if "machine" in settings:
+        settings["state_machine"] = settings.pop("machine")
+    folder = tmp_path_factory.mktemp("raftkit-node")
+    url = f"memory:{folder.name}"
+    with open_raft("n1", **{"network": url, "storage": "memory:", "data_dir": folder} | settings) as node:
+        node.initialize(["n1"])
+        node.wait(10).current_leader("n1")
+        yield node
 
 
 CLUSTER_FIXTURE = "raftkit_cluster"

@@ -80,7 +80,10 @@ class SimEnvironment(ABC):
         if self._loop is None:
             loop = asyncio.get_running_loop()
             if not isinstance(loop, VirtualTimeLoop):
-                raise RuntimeError("a Simulation runs in virtual time: use run_virtual(), or the marker virtual_time")
+                raise RuntimeError(
+                    "a Simulation runs in virtual time: use run_virtual(), or the marker virtual_time. An async fixture"
+                    " runs in another event loop, so await raftkit_cluster only in the test itself"
+                )
             self._loop = loop
         return self._loop
 

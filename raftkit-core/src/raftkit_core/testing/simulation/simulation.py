@@ -24,17 +24,20 @@ from raftkit_core.testing.linearizability import DurableWrite, Report
 from raftkit_core.testing.simulation import sim_checks
 from raftkit_core.testing.simulation.faults import FaultPlayer
 from raftkit_core.testing.simulation.runtime_scenario import plan_faults
+from raftkit_core.testing.simulation.sim_calls import SimCalls
 from raftkit_core.testing.simulation.sim_checks import SAMPLE_SECONDS, PeriodicChecks
 from raftkit_core.testing.simulation.sim_client import SimClient, SimClients, SimSession
-from raftkit_core.testing.simulation.sim_cluster import SimCluster
 from raftkit_core.testing.simulation.sim_disk import SimDisk, SimLogStorage
 from raftkit_core.testing.simulation.sim_machine import without_files
 from raftkit_core.types.ids import NodeId
 from raftkit_core.util.lasting_watch import LastingWatch
 
 
-class Simulation(SimCluster):
+class Simulation(SimCalls):
     """A cluster of real nodes on simulated time, network and disks, for deterministic tests.
+
+    It can take the place of a ``Client``: it has its calls for keys, leases, watches, sessions and locks, which go on
+    at the next leader if one fails.
 
     ``nodes`` is a number (n1, n2, …) or a list of ids. The first ``voters`` of them, by default all, are the initial
     voters. If ``initialize`` is False, the cluster is left uninitialized.
@@ -145,6 +148,7 @@ class Simulation(SimCluster):
         if self._starting is not None and not self._starting.done():
             self._starting.cancel()
             await asyncio.wait([self._starting])
+        await self._end_calls()
         await self.clients.close()
         await self.processes.end_all()
 
@@ -191,6 +195,8 @@ class Simulation(SimCluster):
     async def write(self, command: Any, *, node: NodeId | None = None, timeout: float = 5.0) -> Any:
         """Write ``command`` at ``node``, by default the leader, and return its result. Raises: RaftError."""
         asked = await self.leader() if node is None else node
+        if node is None:
+            return await self._execute(command, timeout)
         return (await self.raft(asked).write(command, timeout=timeout)).data
 
     async def read(
@@ -204,6 +210,8 @@ class Simulation(SimCluster):
     ) -> Any:
         """A read at ``node``, by default the leader. Raises: RaftError."""
         asked = await self.leader() if node is None else node
+        if node is None:
+            return await self._query(fn_or_query, chosen_policy(consistency, policy), timeout)
         return await self.raft(asked).read(fn_or_query, chosen_policy(consistency, policy), timeout=timeout)
 
     def watch_query(self, query: Any, policy: AnyReadPolicy | None = None) -> AsyncGenerator[Any, None]:
