@@ -97,6 +97,7 @@ PAGES = {
         "raftkit_core.instrument",
         "raftkit_core.runtime.metrics",
         "raftkit_core.runtime.stats",
+        "raftkit_core.tracing",
         "raftkit_core.types.metrics",
         "raftkit_core.types.space",
         "raftkit_core.types.divergence",

@@ -10,9 +10,11 @@ import sys
 from pathlib import Path
 
 import pytest
+from test_docs_python import saved_files
 
 pytestmark = pytest.mark.frameworks
 
+DOCS = Path(__file__).parents[3] / "docs"
 TEST = """
 import asyncio
 import pytest
@@ -61,6 +63,18 @@ def test_a_cluster_runs_in_virtual_time_beside_other_plugins(
     (tmp_path / "test_mine.py").write_text(TEST.format(marker=marker))
     settings = [word for option in [*options, "asyncio_default_fixture_loop_scope=function"] for word in ("-o", option)]
     command = [sys.executable, "-m", "pytest", "-q", "-W", "error", "-p", "no:cacheprovider", *settings]
+    environment = os.environ | {"PYTHONPATH": str(plugins)}
+    done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True)
+    assert "2 passed" in done.stdout, done.stdout + done.stderr
+
+
+@pytest.mark.parametrize("mode", ["auto", "strict"])
+def test_the_manuals_set_ups_work_with_pytest_asyncio(mode, plugins, tmp_path):
+    (tmp_path / "inventory.py").write_text(saved_files()["inventory.py"])
+    section = (DOCS / "guides/testing.md").read_text().split("## With pytest-asyncio")[1].split("\n## ")[0]
+    for number, block in enumerate(section.split("```python")[1:]):
+        (tmp_path / f"test_{number}.py").write_text(block.split("```")[0])
+    command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", f"--asyncio-mode={mode}"]
     environment = os.environ | {"PYTHONPATH": str(plugins)}
     done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True)
     assert "2 passed" in done.stdout, done.stdout + done.stderr
