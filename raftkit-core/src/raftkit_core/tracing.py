@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+from asyncio import CancelledError
 from collections.abc import Callable, Sized
 from contextlib import ExitStack
 from functools import partial, wraps
@@ -80,7 +81,7 @@ def _with_span(tracer: Tracer, marked: TracedClass, name: str, method: Callable[
         ):
             try:
                 return await method(self, *args, **kwargs)
-            except Exception as error:
+            except (Exception, CancelledError) as error:
                 span.set_status(StatusCode.ERROR)
                 span.set_attributes(_failure(error))
                 raise
@@ -97,7 +98,9 @@ def _operation(name: str, first: object) -> str:
     return first if name in ("call_command", "call_query") and isinstance(first, str) else name
 
 
-def _failure(error: Exception) -> dict[str, str]:
+def _failure(error: BaseException) -> dict[str, str]:
+    if isinstance(error, CancelledError):
+        return {"error.type": "CancelledError", "raftkit.outcome": "unknown"}
     if not isinstance(error, RaftError):
         return {"error.type": type(error).__qualname__}
     return {"error.type": error.code, "db.response.status_code": error.code, "raftkit.outcome": error.outcome}

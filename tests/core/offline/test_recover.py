@@ -343,6 +343,8 @@ async def test_after_a_recovery_no_lock_is_granted_until_old_locks_have_expired(
         began = cluster.clock.monotonic()
         with pytest.raises(WaitTimeout, match=r"grants locks again in 1\d s"):
             await leader.lock("report", wait=0).acquire()
+        with pytest.raises(WaitTimeout, match="grants locks again"):
+            await leader.lock("report", wait=2).acquire()
         async with leader.lock("report") as held:
             assert 13 < cluster.clock.monotonic() - began < 17
             assert held.token < 2**53

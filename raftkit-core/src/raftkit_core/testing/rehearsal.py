@@ -70,7 +70,7 @@ def advance(app: Replicated, *unnamed: Never, seconds: float = 0, ms: float = 0)
     when such a command raises; ConfigError; TypeError.
     """
     check_delay("advance", unnamed, seconds, ms)
-    rehearsal = vars(app)["_raftkit"].connection
+    rehearsal = getattr(getattr(app, "_raftkit", None), "connection", None)
     if not isinstance(rehearsal, Rehearsal):
         raise ConfigError("advance() needs an object from rehearse()", hint="a cluster in virtual time can just sleep")
     if not 0 <= (delay_ms := seconds * 1000 + ms) < inf:

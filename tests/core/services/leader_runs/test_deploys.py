@@ -87,6 +87,24 @@ async def test_a_node_that_lacks_a_recorded_type_stops_before_it_reads_the_data(
         assert await everywhere(cluster, "sold") == 1
 
 
+@pytest.mark.slow
+async def test_writes_that_wait_for_a_deploy_or_an_edit_are_no_overload(caplog):
+    async with running() as (cluster, _):
+        for node_id in list(cluster.rafts):
+            await cluster.stop(node_id)
+        nodes = [await cluster.start(node_id, machine=Noting) for node_id in ("n1", "n2")]
+        leader = await cluster.leader()
+        waited = await outcome(leader.client_write(call("sell"), timeout=0.3))
+        await Till(leader, timeout=60).sell()
+        await cluster.start("n3", machine=Noting)
+        await (leader := await cluster.leader()).call(PrepareEdit())
+        paused = await outcome(leader.client_write(call("sell")))
+        await asyncio.sleep(3)
+        assert (waited.reason, paused.reason) == ("deploy", "edit")
+        assert [raft._core.queues.writes.refused for raft in nodes] == [0, 0]
+        assert "overloaded" not in caplog.text
+
+
 def parcels(*added):
     parcel = make_dataclass("Parcel", [("size", int), *added])
 

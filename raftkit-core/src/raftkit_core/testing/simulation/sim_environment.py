@@ -81,8 +81,8 @@ class SimEnvironment(ABC):
             loop = asyncio.get_running_loop()
             if not isinstance(loop, VirtualTimeLoop):
                 raise RuntimeError(
-                    "a Simulation runs in virtual time: use run_virtual(), or the marker virtual_time. An async fixture"
-                    " runs in another event loop, so await raftkit_cluster only in the test itself"
+                    "a Simulation runs in virtual time: use run_virtual(), or the marker virtual_time. Async fixtures"
+                    " and a TestClient have other event loops, so await raftkit_cluster only in the test itself"
                 )
             self._loop = loop
         return self._loop

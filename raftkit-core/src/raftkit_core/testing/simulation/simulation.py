@@ -79,8 +79,14 @@ class Simulation(SimCalls):
         """How much the last :meth:`check` has covered: committed entries (``log``), compared ``results`` and
         ``states``, and answered operations (``linearizability``). A check that had nothing to check is left out."""
         self._faults = faults
+        self._has_default_machine = machine is KvStateMachine and machine_on is None
         self._initialize = initialize
         self._starting: asyncio.Task[None] | None = None
+
+    @property
+    def _machine_name(self) -> str | None:
+        """Lets a class refuse a cluster whose test has forgotten ``machine=``."""
+        return KvStateMachine.name if self._has_default_machine and not self.processes.releases else None
 
     @property
     def lives(self) -> Any:
