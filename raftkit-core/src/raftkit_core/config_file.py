@@ -38,6 +38,7 @@ from raftkit_core.types.ids import is_node_id
 from raftkit_core.types.membership import Node
 from raftkit_core.types.security import Security
 from raftkit_core.types.units import parse_duration_ms, parse_size_bytes, size_text
+from raftkit_core.util.passwords import masked
 from raftkit_core.util.text_files import TooLarge, read_text
 from raftkit_core.util.token_secrets import refuse_secret_as_path
 
@@ -278,7 +279,9 @@ class _Reader:
                 kind = f"section [{name}]" if isinstance(table, dict) else f"key {name!r} outside of any section"
                 _unknown(kind, name, SECTIONS, "sections")
             if not isinstance(table, dict):
-                raise ConfigError(f"{name} must be a section, not {table!r}", hint=f"write [{name}] on its own line")
+                raise ConfigError(
+                    f"{name} must be a section, not {masked(repr(table))}", hint=f"write [{name}] on its own line"
+                )
             known = SECTIONS[name].__struct_fields__
             for key in table:
                 if key not in known and key in NODE_KEYS_OF_CONFIG:
@@ -364,7 +367,7 @@ def raft_values(table: Mapping[str, Any], *, where: str = "") -> dict[str, Any]:
             values[key] = _raft_value(key, value, fields[key].type)
         except msgspec.ValidationError as error:
             reason = str(error).replace("`", "").replace("Expected", "expected")
-            raise ConfigError(f"{where}{key}: {reason} ({value!r})") from error
+            raise ConfigError(f"{where}{key}: {reason} ({masked(repr(value))})") from error
         except ValueError as error:
             raise ConfigError(f"{where}{key}: {error}") from error
     return values

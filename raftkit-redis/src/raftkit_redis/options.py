@@ -82,6 +82,8 @@ class RedisOptions:
         """Parse ``url``. Raises: BadAdapterUrl, UnknownOption."""
         given = url.options_as(UrlOptions)
         database = url.path.removeprefix("/") or "0"
+        if "@" in database:  # the rest of a password
+            raise BadAdapterUrl(f"{url} has no database number", hint="in a password, write %2F for /")
         if not re.fullmatch(r"[0-9]{1,5}", database):
             raise BadAdapterUrl(
                 f"{url}: {database!r} is not a database number", hint="write redis://HOST:PORT/0?prefix=NAME"

@@ -11,7 +11,7 @@ import os
 import re
 import sys
 from collections.abc import Callable, Sequence
-from typing import Any, Final, TextIO
+from typing import IO, Any, Final, TextIO
 
 import click
 
@@ -316,7 +316,7 @@ def _escaped(error: UnicodeError) -> tuple[str, int]:
     return "".join(_ASCII.get(c) or c.encode("ascii", "backslashreplace").decode() for c in lacking), error.end
 
 
-def is_terminal(stream: TextIO | None) -> bool:
+def is_terminal(stream: IO[Any] | None) -> bool:
     """Whether ``stream`` is a terminal."""
     try:
         return stream is not None and stream.isatty()

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, TypeVar, get_type_hints
 from urllib.parse import unquote, urlsplit
 
 from raftkit_core.errors import BadAdapterUrl, UnknownOption
+from raftkit_core.util.passwords import ESCAPING_HINT, REDACTED, has_stray_at, masked
 
 T = TypeVar("T")
 
@@ -18,12 +20,9 @@ _SCHEME = re.compile(r"([A-Za-z][A-Za-z0-9+._-]*)(?=[:?]|\Z)")
 _CONTROL = re.compile(r"[\x00-\x1f\x7f]")
 _SECRET_NAME = re.compile(r"(password|passwd|secret|token|api_?key)\Z", re.IGNORECASE)
 _USERINFO = re.compile(r"(://[^/?#\s:@]*):[^/?#\s@]*@")
-_ANYTHING_BEFORE_AT = re.compile(r"://.*@", re.DOTALL)
-_SECRET_OPTION = re.compile(r"((?:password|passwd|secret|token|api_?key)=)[^&]*", re.IGNORECASE)
+_ANYTHING_BEFORE_AT = re.compile(r"(://|:).*@", re.DOTALL)
 
 _SECRET_VALUE = re.compile(r"[?&](?:\w*(?:password|passwd|secret|token|api_?key))=[^&\s]", re.IGNORECASE)
-
-REDACTED = "***"
 
 EXAMPLES = "memory:  sqlite:///abs/path.db  sqlite:rel.db  redis://host:6379/0?prefix=n1  http://127.0.0.1:7401"
 
@@ -80,14 +79,17 @@ class AdapterUrl:
         except ValueError as error:
             # urllib's message may quote the part that holds a password, so it is not passed on.
             raise BadAdapterUrl(
-                f"the host or port of {_masked(text)!r} cannot be read", hint="write HOST:PORT, with a port up to 65535"
+                f"the host or port of {_masked(text)!r} cannot be read",
+                hint=ESCAPING_HINT if has_stray_at(text) else "write HOST:PORT, with a port up to 65535",
             ) from (None if "@" in text else error)
+        with _without_password(text):
+            options = _parse_options(text, parts.query)
         return cls(
             scheme=scheme[1].lower(),
             host=parts.hostname or None,
             port=port,
             path=unquote(parts.path),
-            options=_parse_options(text, parts.query),
+            options=options,
             text=text,
             username=None if parts.username is None else unquote(parts.username),
             password=None if parts.password is None else unquote(parts.password),
@@ -95,7 +97,7 @@ class AdapterUrl:
 
     def masked(self) -> str:
         """``text`` with passwords and secret options replaced by ``***``, for logs and errors."""
-        return _SECRET_OPTION.sub(rf"\g<1>{REDACTED}", _USERINFO.sub(rf"\1:{REDACTED}@", self.text))
+        return masked(self.text)
 
     def __str__(self) -> str:
         return self.masked()
@@ -118,10 +120,11 @@ class AdapterUrl:
         """
         if self.host is not None or self.port is not None:
             wanted = f"{self.scheme}:{self.host}{self.path}"
-            raise BadAdapterUrl(
-                f"{self} names a host ({self.address}), but {self.scheme} needs a file",
-                hint=f"write {wanted} for a relative path, {self.scheme}:///abs/path for an absolute one",
-            )
+            with _without_password(self.text):
+                raise BadAdapterUrl(
+                    f"{self} names a host ({self.address}), but {self.scheme} needs a file",
+                    hint=f"write {wanted} for a relative path, {self.scheme}:///abs/path for an absolute one",
+                )
         if not self.path or self.path.endswith("/") or "\x00" in self.path:
             raise BadAdapterUrl(
                 f"{self} names no file",
@@ -138,7 +141,8 @@ class AdapterUrl:
 
     def require_no_options(self) -> None:
         """Raises: UnknownOption if the URL has any option."""
-        _check_known(self, ())
+        with _without_password(self.text):
+            _check_known(self, ())
 
 
 def convert_options(url: AdapterUrl, options_type: type[T]) -> T:
@@ -151,6 +155,11 @@ def convert_options(url: AdapterUrl, options_type: type[T]) -> T:
         UnknownOption: an option is not a field of ``options_type``; the error lists those that are.
         BadAdapterUrl: a value is not of its field's type, or an option without a default is missing.
     """
+    with _without_password(url.text):
+        return _converted(url, options_type)
+
+
+def _converted(url: AdapterUrl, options_type: type[T]) -> T:
     import msgspec
 
     from raftkit_core.types.units import parse_duration_ms, parse_size_bytes
@@ -242,7 +251,18 @@ def _parse_options(text: str, query: str) -> dict[str, str]:
 def _masked(text: str) -> str:
     """Hide the secrets in a URL that could not be parsed: the values of secret options, and everything between ``://``
     and the last ``@``, which may contain a password."""
-    return _SECRET_OPTION.sub(rf"\g<1>{REDACTED}", _ANYTHING_BEFORE_AT.sub(f"://{REDACTED}@", text))
+    return _ANYTHING_BEFORE_AT.sub(rf"\1{REDACTED}@", masked(text))
+
+
+@contextmanager
+def _without_password(text: str) -> Iterator[None]:
+    """Replace an error that may quote a piece of a password."""
+    try:
+        yield
+    except (BadAdapterUrl, UnknownOption) as error:
+        if not has_stray_at(text):
+            raise
+        raise type(error)(f"the path or an option of {masked(text)!r} is wrong", hint=ESCAPING_HINT) from None
 
 
 def _scheme_hint(text: str) -> str:

@@ -1,0 +1,27 @@
+"""Hides the passwords in a URL, which may be invalid: people paste passwords without escaping them."""
+
+from __future__ import annotations
+
+import re
+
+REDACTED = "***"
+ESCAPING_HINT = "in a password, write %2F for /, %3F for ?, %23 for # and %40 for @"
+
+_SCHEME = r"[A-Za-z][\w+.-]*"
+_USERINFO = re.compile(rf"((?:^|[?&]\w+=){_SCHEME}://[^/?#:]*):[^/?#]*@")
+_UP_TO_LAST_AT = re.compile(r"^([^:]*:(?://[^:]*:)?).*@", re.DOTALL)
+_SECRET_OPTION = re.compile(r"((?:password|passwd|secret|token|api_?key)=).*?(?=&\w+=|\Z)", re.IGNORECASE | re.DOTALL)
+
+
+def has_stray_at(text: str) -> bool:
+    """Whether an ``@`` may end a password that a parser takes for a port, a path or options."""
+    rest = _USERINFO.sub(r"\1:", text)
+    return ":" in rest.rpartition("@")[0].replace("://", "", 1) and text.count(":") > 1
+
+
+def masked(text: str) -> str:
+    if has_stray_at(text):
+        # The last @ may also be a part of a secret option.
+        has_option = _SECRET_OPTION.search(text.rpartition("@")[0]) is not None
+        text = _UP_TO_LAST_AT.sub(rf"\1{REDACTED}@", text[: text.rindex("@") + 1] if has_option else text)
+    return _SECRET_OPTION.sub(rf"\1{REDACTED}", _USERINFO.sub(rf"\1:{REDACTED}@", text))
