@@ -185,6 +185,15 @@ def test_a_bad_line_is_named_before_anything_is_written(run, line: bytes, messag
     assert message in refused.stderr
 
 
+def test_an_export_cannot_control_a_terminal(run, monkeypatch) -> None:
+    text = "é\x9b2J\x7f\u202e\U000e0001"
+    run("kv", "put", text, text)
+    assert text in run("kv", "export").stdout
+    monkeypatch.setattr("raftkit_cli.remote.key_transfer.is_terminal", lambda file: True)
+    shown = run("kv", "export").stdout
+    assert (shown.rstrip().isprintable(), "é" in shown, json.loads(shown)) == (True, True, {"key": text, "value": text})
+
+
 def test_the_output_of_a_failed_export_is_named_as_such(run) -> None:
     refused = run("kv", "import", "-", stdin=run("--json", "kv", "export").stdout)
     assert (refused.exit_code, "line 1 is an error message" in refused.stderr) == (2, True)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 import struct
 import tempfile
@@ -15,7 +16,7 @@ import msgspec
 
 from raftkit_cli.invocation.failures import CliError
 from raftkit_cli.invocation.options import Invocation
-from raftkit_cli.invocation.output import Output
+from raftkit_cli.invocation.output import Output, is_terminal
 from raftkit_cli.node.offline import Meter, check_free
 from raftkit_cli.remote.key_files import BadItem, Item, line_of
 from raftkit_cli.remote.key_ranges import (
@@ -69,6 +70,13 @@ def new_file(path: Path) -> Iterator[IO[bytes]]:
         Path(name).unlink(missing_ok=True)
 
 
+def _for_terminal(line: bytes) -> bytes:
+    """The same JSON, in which no character can control the terminal or turn the text around."""
+    return "".join(
+        each if each.isprintable() or each == "\n" else json.dumps(each)[1:-1] for each in line.decode()
+    ).encode()
+
+
 async def export_keys(
     client: ClusterClient, prefix: str, consistency: Consistency, file: IO[bytes], out: Output
 ) -> int:
@@ -78,7 +86,7 @@ async def export_keys(
     revisions: set[int | None] = set()
     async for page in pages(client, keys, consistency, records=total is not None):
         lines = await _lines_of(client, page.items, consistency)
-        file.writelines(lines)
+        file.writelines(map(_for_terminal, lines) if is_terminal(file) else lines)
         done += len(lines)
         revisions.add(page.revision)
         meter(Progress("keys exported", done, total or 0))
