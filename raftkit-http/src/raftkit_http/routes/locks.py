@@ -112,6 +112,7 @@ async def granted(call: Call, body: GrantedRequest) -> GrantedAnswer:
     seconds, cut_short = _wait(call, body.wait_ms)
     with call.api.waiting():
         found = await call.raft.granted_places(session, after=body.after, timeout=seconds)
+    call.api.access.require_current(call.caller, "write")
     return GrantedAnswer(
         granted=[GrantedBody(place=each.place, token=each.token, slot=each.slot) for each in found],
         wait_cut_short=UNSET if found else cut_short,
@@ -156,6 +157,8 @@ async def get_line(call: Call) -> web.Response:
     until = call.now() + seconds
     with call.api.waiting():
         line = await call.raft.line(name, after=after, timeout=seconds)
+    call.caller = call.api.access.require_current(call.caller)
+    rights.require_lock(call, name)
     answer = LineAnswer.of(replace(line, holders=[]), cut_short if call.now() >= until - 0.01 else UNSET)
     await call.reserve(len(line.holders) * MAX_VALUE_BYTES)
     return success(call.request, "line", replace(answer, holders=deferred_list(line.holders, HolderBody.of)))

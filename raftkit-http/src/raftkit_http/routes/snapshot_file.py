@@ -49,11 +49,11 @@ async def get_snapshot(call: Call) -> web.StreamResponse:
             }
         )
         response.content_length = meta.size_bytes
-        await response.prepare(call.request)
-        call.begun = response
+        await call.begin_stream(response)
         if wants_body(call.request):
             async with aclosing(source.open(0)) as chunks:  # type: ignore[type-var]
                 async for chunk in chunks:
+                    call.api.access.require_current(call.caller, "backup")
                     async with asyncio.timeout(CLIENT_READ_TIMEOUT):
                         await response.write(chunk)
         await response.write_eof()
