@@ -77,7 +77,7 @@ spec:
             - --id=$(POD)
             - --data-dir=/data/node
             - --storage=segments:log
-            - --network=https://0.0.0.0:7401?advertise=https://$(POD).raftkit.$(NAMESPACE).svc:7401
+            - --network=https://*:7401?advertise=https://$(POD).raftkit.$(NAMESPACE).svc:7401
             - --ca=/secrets/ca.pem
             - --tokens=/secrets/tokens
             - --cert=/identity/node.pem

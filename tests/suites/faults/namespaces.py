@@ -50,6 +50,7 @@ class Namespaces:
     def __init__(self, names: list[str], *, drops: bool = True) -> None:
         self.names = names
         self._drops = drops
+        self._families: tuple[int, ...] = (4,)
         self._prefix = f"rk{os.getpid()}"
         self._addresses = {name: f"10.87.{os.getpid() % 250}.{number}" for number, name in enumerate(names, 1)}
 
@@ -69,6 +70,29 @@ class Namespaces:
         own = self._prefix + name
         _run("ip", "-n", own, "address", "del", f"{former}/24", "dev", "eth0")
         _run("ip", "-n", own, "address", "add", f"{self._addresses[name]}/24", "dev", "eth0")
+
+    def addresses(self, name: str) -> list[str]:
+        return [
+            self.address(name) if each == 4 else f"fd00:87::{self.names.index(name) + 1}" for each in self._families
+        ]
+
+    def use_families(self, *families: int) -> str:
+        """Leave only IPv4, only IPv6 or both. Returns a file of hosts in which ``n1`` is ``n1.corp.test``."""
+        self._families = families
+        hosts = "127.0.0.1 localhost\n"
+        for number, name in enumerate([*self.names, HUB], 1):
+            address, device = ["ip", "-n", self._prefix + name, "address"], "bridge0" if name == HUB else "eth0"
+            if 6 in families:
+                _run(*address, "add", f"fd00:87::{number}/64", "dev", device, "nodad")
+                hosts += f"fd00:87::{number} {name}.corp.test\n"
+            else:
+                _run(*self.inside(name), "sh", "-c", "echo 1 > /proc/sys/net/ipv6/conf/all/disable_ipv6")
+            own = self.hub if name == HUB else self.address(name)
+            if 4 in families:
+                hosts += f"{own} {name}.corp.test\n"
+            else:
+                _run(*address, "del", f"{own}/24", "dev", device)
+        return hosts
 
     def inside(self, name: str = HUB) -> list[str]:
         """The command prefix that runs a program in the namespace ``name``."""

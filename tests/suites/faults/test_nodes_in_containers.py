@@ -62,7 +62,8 @@ class Machines:
 
     def probe(self, name: str, path: str) -> int:
         """Send a health probe as a kubelet does: by IP address, without checking the certificate."""
-        url = f"https://{self.network.address(name)}:7401{path}"
+        address = self.network.addresses(name)[0]
+        url = f"https://[{address}]:7401{path}" if ":" in address else f"https://{address}:7401{path}"
         command = [*self.network.inside(), sys.executable, "-c", PROBE, url]
         return int(subprocess.run(command, capture_output=True, text=True, check=True).stdout)
 
@@ -142,7 +143,9 @@ def _pod_arguments(name: str) -> list[str]:
 
 
 @pytest.mark.parametrize("machines", [[*PODS, ADDED]], indirect=True, ids=["three pods and one more"])
-def test_a_stateful_set_starts_serves_and_is_updated_pod_by_pod(machines: Machines) -> None:
+@pytest.mark.parametrize("families", [(4,), (6,), (6, 4)], ids=str)
+def test_a_stateful_set_starts_serves_and_is_updated_pod_by_pod(machines: Machines, families) -> None:
+    machines.network.use_families(*families)
     names = {name: f"{name}.raftkit.default.svc" for name in (*PODS, ADDED)}
     hosts = [word for host in names.values() for word in ("--host", host)]
     assert machines.raftkit("certs", "dev", *names, *hosts, "--out", "secrets").returncode == 0
@@ -160,8 +163,9 @@ def test_a_stateful_set_starts_serves_and_is_updated_pod_by_pod(machines: Machin
         """Start a pod. Its DNS name resolves only while it runs."""
         running.add(name)
         known = [
-            f"{machines.network.address(each)} {host}\n"
+            f"{address} {host}\n"
             for each in sorted(running)
+            for address in machines.network.addresses(each)
             for host in (names[each], "raftkit")
         ]
         machines.hosts.write_text("127.0.0.1 localhost\n" + "".join(known))
@@ -190,7 +194,8 @@ def test_a_stateful_set_starts_serves_and_is_updated_pod_by_pod(machines: Machin
     for number, name in enumerate(reversed(PODS)):
         client("kv", "put", f"k{number}", "v")
         assert machines.nodes[name].stop() == 0, machines.log()
-        machines.network.move(name)  # a new pod has a new address
+        if 4 in families:
+            machines.network.move(name)  # a new pod has a new address
         start(name)
         until_ready(name)
     assert client("kv", "list", "--keys-only").split() == ["k0", "k1", "k2"]

@@ -14,6 +14,7 @@ from urllib.parse import parse_qsl, urlsplit
 import msgspec
 
 from raftkit_core.errors import BadAdapterUrl, ConfigError, UnknownOption
+from raftkit_core.plugins.url import AdapterUrl
 from raftkit_core.types.security import Security
 from raftkit_core.types.units import parse_size_bytes
 
@@ -23,6 +24,8 @@ SNAPSHOT_RATE_MIN = 1024 * 1024
 ``install_snapshot_timeout_ms``."""
 _TRUTH = {"true": True, "1": True, "yes": True, "false": False, "0": False, "no": False}
 
+EVERY_ADDRESS = "*"
+"""The host of a listener for both IPv4 and IPv6. ``0.0.0.0`` and ``::`` each stand for one family."""
 Scheme = Literal["http", "https"]
 PORTS: dict[Scheme, int] = {"http": 80, "https": 443}
 """Default ports."""
@@ -55,7 +58,7 @@ class Address(msgspec.Struct, frozen=True):
         try:
             return ipaddress.ip_address(self.host).is_unspecified
         except ValueError:
-            return False
+            return self.host == EVERY_ADDRESS
 
 
 class HttpSettings(msgspec.Struct, frozen=True):
@@ -86,19 +89,20 @@ class HttpSettings(msgspec.Struct, frozen=True):
             ConfigError: TLS without certificates, or an exposed address without TLS and tokens, unless ``insecure``
                 is set.
         """
+        _refuse_password(url, "network URL")
         base, _, query = url.partition("?")
         options = _read_options(url, query)
         security = Security() if security is None else security
         if _read_flag(options, "insecure"):
             security = msgspec.structs.replace(security, insecure=True)
 
-        def option(name: str, what: str, *, port_zero: bool = False) -> Address | None:
-            return _read_address(options[name], what=what, port_zero=port_zero) if name in options else None
+        def option(name: str, what: str, *, is_listener: bool = False) -> Address | None:
+            return _read_address(options[name], what=what, is_listener=is_listener) if name in options else None
 
         settings = cls(
-            listen=_read_address(base, what="network URL", port_zero=True),
+            listen=_read_address(base, what="network URL", is_listener=True),
             advertise=option("advertise", "advertised address"),
-            clients=option("clients", "address for clients", port_zero=True),
+            clients=option("clients", "address for clients", is_listener=True),
             advertise_clients=option("advertise_clients", "advertised address for clients"),
             security=security,
             snapshot_rate=_read_rate(options.get("snapshot_rate")),
@@ -292,14 +296,24 @@ def _read_rate(text: str | None) -> int | None:
     return rate
 
 
+def _refuse_password(text: str, what: str) -> None:
+    """Do this first, because the other errors quote parts of ``text``. Raises: BadAdapterUrl."""
+    if (shown := AdapterUrl("", text=text).masked()) != text:
+        raise BadAdapterUrl(
+            f"the {what} {_shown(shown)} has more than a host and a port",
+            hint="leave out the password: a client needs a token, and a node a certificate",
+        )
+
+
 def _shown(text: str) -> str:
     """``text`` for a message: short, and on one line."""
     return repr(text if len(text) <= 100 else text[:100] + "…")
 
 
-def _read_address(text: str, *, what: str, port_zero: bool = False) -> Address:
+def _read_address(text: str, *, what: str, is_listener: bool = False) -> Address:
     """Parse an address that consists of scheme, host and port only. Raises: ConfigError."""
     hint = "write it as http://host:port or https://host:port, for example http://127.0.0.1:7401"
+    _refuse_password(text, what)
     if any(ord(char) <= 32 or ord(char) == 127 for char in text):
         raise BadAdapterUrl(f"the {what} {_shown(text)} has blanks or control characters", hint=hint)
     try:
@@ -311,10 +325,12 @@ def _read_address(text: str, *, what: str, port_zero: bool = False) -> Address:
         raise BadAdapterUrl(f"the {what} {_shown(text)} is not an http:// or https:// address", hint=hint)
     scheme: Scheme = "https" if parts.scheme == "https" else "http"
     port = PORTS[scheme] if port is None else port
-    if not host or (port == 0 and not port_zero):
+    if not host or (port == 0 and not is_listener):
         raise BadAdapterUrl(f"the {what} {_shown(text)} needs a host and a port", hint=hint)
     if parts.username is not None or parts.path not in ("", "/") or parts.query or parts.fragment:
         raise BadAdapterUrl(f"the {what} {_shown(text)} has more than a host and a port", hint=hint)
+    if is_listener and host == EVERY_ADDRESS:
+        return Address(host, port, scheme)
     if not all((char.isascii() and char.isalnum()) or char in "._-:%" for char in host):
         raise BadAdapterUrl(f"the {what} {_shown(text)} has a malformed host", hint=hint)
     return Address(host, port, scheme)

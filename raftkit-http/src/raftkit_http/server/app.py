@@ -119,7 +119,7 @@ class HttpServer:
         if not self.listen.is_loopback and all(Address(host, 0).is_loopback for host in listener.hosts):
             # On many systems, /etc/hosts maps the machine's own name to a loopback address.
             logger.warning(
-                "%s is %s on this machine, which others cannot reach: listen on 0.0.0.0, with the name in ?advertise=",
+                "%s is %s on this machine, which others cannot reach: listen on *, with the name in ?advertise=",
                 self.listen.host,
                 " and ".join(listener.hosts),
             )

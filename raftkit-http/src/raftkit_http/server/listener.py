@@ -35,6 +35,7 @@ from typing import Any
 from raftkit_core.util.checkpoint import checkpoint
 from raftkit_core.util.forks import close_in_children
 from raftkit_core.util.loop_thread import start_in_thread
+from raftkit_http.protocol.settings import EVERY_ADDRESS
 from raftkit_http.server.connection import Arrivals, GuardedConnection
 from raftkit_http.server.connection_limits import ConnectionSlots
 from raftkit_http.server.descriptors import connections_allowed
@@ -235,7 +236,8 @@ class Listener:
         """Listen on the addresses of ``host`` that this machine has. Raises: OSError if it has none, or one is in
         use."""
         close_in_children(self)
-        found = await start_in_thread(socket.getaddrinfo, host, port, 0, socket.SOCK_STREAM, 0, socket.AI_PASSIVE)
+        name = None if host == EVERY_ADDRESS else host
+        found = await start_in_thread(socket.getaddrinfo, name, port, 0, socket.SOCK_STREAM, 0, socket.AI_PASSIVE)
         missing: OSError | None = None
         try:
             for family, _, _, _, address in dict.fromkeys(found):
