@@ -39,7 +39,12 @@ class _TlsConnection(SSLConnection):
         self._own_context = context
 
     def _connection_arguments(self) -> dict[str, Any]:
-        return {"host": self.host, "port": self.port, "ssl": self._own_context}
+        return {
+            "host": self.host,
+            "port": self.port,
+            "ssl": self._own_context,
+            "server_hostname": self.host.rstrip("."),
+        }
 
 
 class RedisLink:

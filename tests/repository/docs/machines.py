@@ -69,6 +69,8 @@ class Machines:
 
     def __init__(self, root: Path) -> None:
         self._root = root
+        self.enter: list[str] = []
+        """The command that enters the network of the workstation."""
         self.admin = root / "admin"
         write_own_wheels(self.admin / "dist")
         stand_ins.write_programs(root / "bin")
@@ -106,7 +108,7 @@ class Machines:
     def run(self, line: str, node: str = "") -> subprocess.CompletedProcess[str]:
         shell = ["ssh", f"root@10.0.0.{node[1:]}", "cd /var/lib/raftkit;"] if node else ["bash", "-ec"]
         return subprocess.run(
-            [*shell, line if "deploy.sh" in line else self.here(line)],
+            [*self.enter, *shell, line if "deploy.sh" in line else self.here(line)],
             cwd=self.admin,
             env=self.environment,
             stdout=subprocess.PIPE,
@@ -126,3 +128,20 @@ class Machines:
 
     def logs(self) -> str:
         return "\n".join(log.read_text() for log in sorted(self._root.glob("10.*/*.log")))
+
+
+class NetworkedMachines(Machines):
+    """Each machine has a namespace of ``network``, with the given ``families`` of IP. ``host`` is its address on the
+    pages, with a field for its number."""
+
+    def __init__(self, root: Path, network, families: tuple[int, ...], host: str = "n{}.corp.test") -> None:
+        super().__init__(root)
+        self._host = host
+        (root / "hosts").write_text(network.use_families(*families))
+        # ip netns exec gives its command mounts of its own.
+        self.enter = [*network.inside(), "sh", "-ec", 'mount --bind "$0" /etc/hosts; exec "$@"', str(root / "hosts")]
+        self.environment |= {f"ENTER_{name[1:]}": " ".join(network.inside(name)) for name in network.names}
+
+    def here(self, text: str) -> str:
+        text = text.replace(":8000", f":{self.web_port}")
+        return re.sub(r"(?<!@)10\.0\.0\.(\d)", lambda found: self._host.format(found[1]), text)

@@ -35,7 +35,8 @@ def ssh(host, *words):
     os.environ["UVICORN_HOST"] = loopback
     script = on_machine(" ".join(words)).replace("http://127.0.0.1", f"http://{loopback}")
     os.chdir(machine)
-    os.execvp("bash", ["bash", "-c", script])
+    command = [*os.environ.get(f"ENTER_{machine.name[-1]}", "").split(), "bash", "-c", script]  # its network namespace
+    os.execvp(command[0], command)
 
 
 def scp(*words):

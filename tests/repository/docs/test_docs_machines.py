@@ -6,7 +6,8 @@ import re
 from pathlib import Path
 
 import pytest
-from machines import Machines, section, without
+from machines import Machines, NetworkedMachines, commands, section, without
+from namespaces import Namespaces, why_not
 from redis_servers import BINARIES, NO_SERVER, STRICT, RedisServer
 from stand_ins import wait_until
 
@@ -50,6 +51,47 @@ def test_the_commands_of_the_page_work(page: str, tmp_path: Path) -> None:
     with Machines(tmp_path) as machines:
         set_up(machines)
         machines.read(PAGES[page])
+
+
+@pytest.mark.parametrize(
+    ("families", "host"), [((4,), "n{}.corp.test"), ((4, 6), "n{}.corp.test."), ((6,), "fd00:87::{}")], ids=str
+)
+def test_machines_are_set_up_in_each_kind_of_network(families, host, tmp_path):
+    if reason := why_not(drops=False):
+        pytest.skip(reason)
+    with (
+        Namespaces(["n1", "n2", "n3"], drops=False) as network,
+        NetworkedMachines(tmp_path, network, families, host) as machines,
+    ):
+
+        def served():
+            return tuple(
+                n for n in families if not machines.run(f"curl -sk{n} https://n1.corp.test:7401/v1").returncode
+            )
+
+        if len(families) == 2:
+            hosts = tmp_path / "hosts"
+            hosts.write_text(re.sub(r"\S+\.test", r"\g<0> \g<0>.", hosts.read_text()))
+        set_up(machines)
+        assert served() == families
+        assert "will refuse" not in machines.logs()
+        file = machines.homes["n1"] / "raftkit.toml"
+        settings = file.read_text()
+        for family, wildcard in {4: "0.0.0.0", 6: "[::]"}.items() if len(families) == 2 else ():
+            file.write_text(settings.replace("//*:", f"//{wildcard}:"))
+            machines.run("systemctl restart raftkit", "n1")
+            assert served() == (family,), "as before there was a star"
+
+
+def test_a_stolen_key_is_shut_out(tmp_path):
+    procedure = section("operate/security.md", "Shut out a stolen key")
+    *_, (attempt, _) = commands(procedure)
+    with Machines(tmp_path) as machines:
+        set_up(machines)
+        assert "refused" not in machines.run(attempt.replace("old-", "")).stdout
+        machines.read(section("operate/security.md", "Replace the CA") + procedure)
+        assert machines.run(attempt).stdout == "refused\n"
+        assert "refused" not in machines.run(attempt.replace("old-", "")).stdout
 
 
 def test_autopilot_adds_a_standby_and_takes_back_an_emptied_node(tmp_path: Path) -> None:

@@ -2,6 +2,7 @@
 
 import os
 import re
+import shlex
 import shutil
 import signal
 import subprocess
@@ -13,7 +14,9 @@ from pathlib import Path
 
 import pytest
 import stand_ins
-from machines import Machines, commands, section
+from company_ca import issue, issuing_ca
+from machines import Machines, NetworkedMachines, commands, section
+from namespaces import Namespaces, why_not
 from neighbouring_ports import base_port
 from test_docs_console import FENCE, ROOT
 
@@ -120,13 +123,28 @@ def test_the_first_booking_in_production_takes_at_most_eight_commands():
     assert any(line.startswith("curl ") for line in lines[:8])
 
 
+@pytest.fixture(params=["loopback", "only IPv6, and an intermediate CA"])
+def machines(request, tmp_path):
+    if request.param == "loopback":
+        yield Machines(tmp_path)
+        return
+    if reason := why_not(drops=False):
+        pytest.skip(reason)
+    with Namespaces(["n1", "n2", "n3", "n4"], drops=False) as network:
+        made, ca = NetworkedMachines(tmp_path, network, (6,)), issuing_ca()
+        made.environment["UV_OFFLINE"] = "1"
+        for name in network.names:
+            issue(ca, made.admin / "certs", name, f"{name}.corp.test")
+        yield made
+
+
 @pytest.mark.frameworks
 @pytest.mark.timeout(900)
 @pytest.mark.skipif(not (shutil.which("uv") and shutil.which("promtool")), reason="needs uv and promtool")
-def test_every_step_to_production_gives_what_the_page_shows(tmp_path):
+def test_every_step_to_production_gives_what_the_page_shows(machines, tmp_path):
     pytest.importorskip("fastapi")
     project = shutil.copytree(EXAMPLE, tmp_path / "tutorial")
-    with Machines(tmp_path) as machines, ExitStack() as terminals:
+    with machines, ExitStack() as terminals:
         machines.environment["PYTHONPATH"] = str(project / "src")
         machines.environment["PATH"] += f":{tmp_path}/site/bin"
         (tmp_path / "production").symlink_to(machines.admin)
@@ -141,7 +159,8 @@ def test_every_step_to_production_gives_what_the_page_shows(tmp_path):
                 if line.startswith("BOXOFFICE_NODES="):
                     stand_ins.unpack(next(machines.admin.glob("dist/boxoffice-*")), tmp_path)
                     options = {"cwd": machines.admin, "env": machines.environment}
-                    terminal = in_a_terminal(machines.here(line), machines.here(expected), tmp_path / "web", **options)
+                    script = f"{shlex.join(machines.enter)} env {machines.here(line)}"
+                    terminal = in_a_terminal(script, machines.here(expected), tmp_path / "web", **options)
                     terminals.enter_context(terminal)
                     continue
                 done = machines.run(line)

@@ -5,12 +5,14 @@ from __future__ import annotations
 import datetime
 import ipaddress
 import re
+import ssl
 from collections.abc import Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from raftkit_core.admin.tokens import write_private
 from raftkit_core.errors import ConfigError
+from raftkit_core.util.pem import load_own
 from raftkit_core.util.text_files import read_text
 from raftkit_core.util.upgrade_hints import ENVIRONMENT
 
@@ -26,7 +28,7 @@ CLOCK_SLACK = datetime.timedelta(minutes=5)
 LOCAL_HOSTS = ("localhost", "127.0.0.1", "::1")
 _CA_NAME = "raftkit development CA"
 _OTHER_CA = "put both files of one CA there, or write to another folder: --out DIR"
-_DNS_NAME = re.compile(r"(?!-)[A-Za-z0-9-]{1,63}(?<!-)(\.(?!-)[A-Za-z0-9-]{1,63}(?<!-))*")
+_DNS_NAME = re.compile(r"(?!-)[A-Za-z0-9-]{1,63}(?<!-)(\.(?!-)[A-Za-z0-9-]{1,63}(?<!-))*\.?")
 
 
 def is_host(text: str) -> bool:
@@ -100,7 +102,7 @@ class Authority:
             if address is not None:
                 names.append(x509.IPAddress(address))
             elif is_host(host):
-                names.append(x509.DNSName(host))
+                names.append(x509.DNSName(host.rstrip(".")))
             elif host != node_id:
                 raise ConfigError(f"{host[:80]!r} is neither a host name nor an IP address")
         subject = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, node_id)])
@@ -117,6 +119,24 @@ class Authority:
         _write_key(key_file, key)
         _write(cert_file, certificate)
         return cert_file, key_file
+
+
+def has_own_ca(folder: Path) -> bool:
+    """Whether ``folder`` has a CA without its key, so that the certificates must come from elsewhere."""
+    return (folder / "ca.pem").exists() and not (folder / "ca.key").exists()
+
+
+def issued_files(folder: Path, node_id: str) -> tuple[Path, Path]:
+    """The certificate and the key that the user's own CA has issued. Raises: ConfigError."""
+    cert_file, key_file = folder / f"{node_id}.pem", folder / f"{node_id}.key"
+    try:
+        load_own(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), cert_file, key_file)
+    except ValueError as error:
+        raise ConfigError(
+            f"{folder / 'ca.key'} is missing, and {node_id} has no usable certificate: {error}",
+            hint=f"put that key back, or let your own CA issue {cert_file} with {key_file}",
+        ) from None
+    return cert_file, key_file
 
 
 def check_replaceable(folder: Path, node_ids: Iterable[str]) -> None:

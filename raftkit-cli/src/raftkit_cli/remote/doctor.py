@@ -69,6 +69,9 @@ async def examine_links(client: ClusterClient, cluster: ClusterStatus) -> list[D
         pair = frozenset((link.source, link.target))
         if link.round_trip_ms is None and link.target in running:
             hint = f"check the firewall and the address; if they are far apart, {_SLOW_LINKS_HINT}"
+            for node in cluster.reachable:
+                if node.id in pair and node.expiring_certificates:
+                    hint = f"{node.id}'s {node.expiring_certificates[0]}: renew it"
             found[pair] = DoctorFinding("warning", f"{link.source} cannot connect to {link.target} in time", hint=hint)
         elif (link.round_trip_ms or 0) > link.limit_ms:
             text = (

@@ -19,7 +19,7 @@ from raftkit_core.services.forwarding import TRANSPORT_GRACE_SECONDS
 from raftkit_core.services.host import ServiceHost
 from raftkit_core.types.ids import DEFAULT_GROUP, NodeId
 from raftkit_core.types.messages import ForwardRequest
-from raftkit_core.types.soundness import CLOSED, LOSSY, SMALL_ONLY
+from raftkit_core.types.soundness import CERTIFICATE, CLOSED, LOSSY, SMALL_ONLY
 from raftkit_core.util.groups import current_group
 from raftkit_core.util.timeouts import until_set, within
 
@@ -44,6 +44,7 @@ class LeaderLink:
         self.probed_leader: NodeId | None = None
         self._results: deque[str | None] = deque(maxlen=PROBES_KEPT)
         """What the last probes of that leader have found; None for one that has passed."""
+        self._has_bad_certificate = False
         host.run(self._run, "leader-link")
 
     @property
@@ -83,6 +84,7 @@ class LeaderLink:
     async def _probe(self, leader: NodeId) -> str | None:
         """It takes a connection of its own, because a frame that gets stuck would hold up the clients' writes."""
         node = self._core.engine.effective.nodes[leader]
+        self._has_bad_certificate = False
         with suppress(ConfigError), self._core.peers.separate(leader, node) as client:
             began = self._core.clock.monotonic()
             is_open = await self._is_answered(client, 0, SMALL_SECONDS)
@@ -90,7 +92,7 @@ class LeaderLink:
             # A call is refused after half of that time if its connection is still being opened.
             if is_open or (0 < left < SMALL_SECONDS * 0.6 and await self._is_answered(client, 0, left)):
                 return None if await self._is_answered(client, LARGE_PROBE_BYTES, LARGE_SECONDS) else SMALL_ONLY
-        return CLOSED
+        return CERTIFICATE if self._has_bad_certificate else CLOSED
 
     async def _is_answered(self, client: RaftNetwork, size_bytes: int, seconds: float) -> bool:
         timeout = seconds * self._factor
@@ -98,6 +100,7 @@ class LeaderLink:
         try:
             await within(client.forward(request, timeout), timeout + TRANSPORT_GRACE_SECONDS, "a probe")
         except RaftError as error:
+            self._has_bad_certificate |= error.reason == "certificate"
             return not isinstance(error, Unreachable | NetworkError | RPCTimeout)
         except Exception as error:
             if not isinstance(error, TimeoutError):

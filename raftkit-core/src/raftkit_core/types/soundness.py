@@ -21,6 +21,7 @@ NOT_COMMITTING = "not_committing"
 NOT_READING = "not_reading"
 HANGING = "hanging"
 CLOSED = "closed"
+CERTIFICATE = "certificate"
 SMALL_ONLY = "small_only"
 LOSSY = "lossy"
 _LEADER_FAULTS = {
@@ -29,6 +30,7 @@ _LEADER_FAULTS = {
     NOT_READING: "leads, but cannot read its log for a member that lags: check its disk",
     HANGING: "leads, but its disk or its state machine hangs",
     CLOSED: "hears the leader {leader}, but cannot call it: check the firewall and the address of {leader}",
+    CERTIFICATE: "hears the leader {leader}, but a new connection fails: renew or correct the certificate of either",
     SMALL_ONLY: "reaches the leader {leader} only with small messages: check the MTU between them",
     LOSSY: "loses calls to the leader {leader}: check the network between them",
 }

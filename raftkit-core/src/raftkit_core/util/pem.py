@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+import logging
 import re
 import ssl
+from functools import lru_cache
 from pathlib import Path
 
 from raftkit_core.util.text_files import TooLarge, decode_text, read_bytes
 
 _BEGIN = re.compile(r"-----BEGIN (?:X509 |TRUSTED )?CERTIFICATE-----")
 _CERTIFICATE = re.compile(r"-----BEGIN ((?:X509 |TRUSTED )?CERTIFICATE)-----[^-]+-----END \1-----")
+_REVOCATION_LIST = "-----BEGIN X509 CRL-----"
+IGNORED_LIST = "has a revocation list, which is not enforced: revoked certificates are still accepted"
+IGNORED_LIST_HINT = "to shut out a stolen key, replace the CA"
 _BINARY = "is binary (DER or PKCS#12), not PEM: openssl x509 and openssl pkcs12 convert it"
 
 
@@ -28,7 +33,22 @@ def read_certificates(path: Path) -> str:
         raise ValueError("it has no PEM certificate")
     if len(found) != len(_BEGIN.findall(text)):
         raise ValueError(f"it is cut off or damaged: only {len(found)} of its certificates are whole")
+    if _REVOCATION_LIST in text:
+        _warn_of_revocation_list(path, text)
     return "\n".join(found) + "\n"
+
+
+def has_revocation_list(path: Path) -> bool:
+    try:
+        return _REVOCATION_LIST in decode_text(read_bytes(path))
+    except (OSError, ValueError):
+        return False
+
+
+@lru_cache(maxsize=8)
+def _warn_of_revocation_list(path: Path, text: str) -> None:
+    """Once for each content. A list is not enforced, because an outdated one would stop the cluster."""
+    logging.getLogger("raftkit").warning("%s %s; %s", path, IGNORED_LIST, IGNORED_LIST_HINT)
 
 
 def load_own(context: ssl.SSLContext, cert: Path, key: Path | None) -> None:

@@ -157,7 +157,11 @@ async def dial_frames(
     except aiohttp.ClientSSLError as error:
         reason = reason_of(error)
         hint = "one CA must have signed both certificates" if reason == NOT_TRUSTED else CERTIFICATE_HINTS.get(reason)
-        raise Unreachable(f"no TLS with {name} at {address}: {reason}", hint=hint) from error
+        raise Unreachable(
+            f"no TLS with {name} at {address}: {reason}",
+            hint=hint,
+            reason="certificate" if reason in CERTIFICATE_HINTS else None,
+        ) from error
     except (aiohttp.ClientError, OSError) as error:
         # For a DNS error, show the error itself: the message of ``AllowedAddresses`` says more than ``reason_of``.
         is_name = isinstance(error, aiohttp.ClientConnectorDNSError)

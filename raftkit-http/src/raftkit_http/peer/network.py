@@ -6,8 +6,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import ssl
-from collections.abc import Callable
-from contextlib import AbstractAsyncContextManager, nullcontext
+from collections.abc import AsyncIterator, Callable
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 from weakref import WeakValueDictionary
@@ -15,7 +15,7 @@ from weakref import WeakValueDictionary
 import aiohttp
 from aiohttp.abc import AbstractResolver
 
-from raftkit_core.errors import AddressInUse, ConfigError
+from raftkit_core.errors import AddressInUse, ConfigError, Unreachable
 from raftkit_core.network.calls import CallLane, Connection, Link
 from raftkit_core.network.interface import RaftNetworkFactory, RaftService
 from raftkit_core.network.lanes import LaneNetwork
@@ -75,7 +75,7 @@ class HttpNetwork(LaneNetwork):
             max_frame_bytes = LANES[name][1]
 
             async def dial(connection: Connection) -> Link:
-                async with self._gate.turn(DIAL_TURN_SECONDS):
+                async with self._gate.turn(DIAL_TURN_SECONDS), factory._naming_expiry():
                     link = await dial_frames(
                         factory.session,
                         f"{self._base}/{name}",
@@ -177,6 +177,16 @@ class HttpNetworkFactory(RaftNetworkFactory):
         """The last error from reloading each kind of file (certificates or tokens), so that an error is logged only
         once."""
         self.server.add_routes(self._endpoint.routes())
+
+    @asynccontextmanager
+    async def _naming_expiry(self) -> AsyncIterator[None]:
+        """A peer that refuses this node's certificate only closes the connection."""
+        try:
+            yield
+        except Unreachable as error:
+            if self._tls is None or self.calling_tls is None or (expired := self._tls.expired()) is None:
+                raise
+            raise Unreachable(f"{error.message}; {expired}", hint="renew it", reason="certificate") from error
 
     def check_certificate(self, node_id: NodeId) -> None:
         """Warn if peers will refuse this node's certificate. Raises: ConfigError if it is another node's."""

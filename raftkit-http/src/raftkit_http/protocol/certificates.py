@@ -60,6 +60,8 @@ class OwnCertificate(msgspec.Struct, frozen=True):
     valid_from: float = 0.0
     valid_until: float = 0.0
     problems: tuple[str, ...] = ()
+    is_early: bool = False
+    """Whether it, or one of its CAs, was not valid yet."""
 
     @property
     def is_good(self) -> bool:
@@ -89,7 +91,7 @@ def examine(calling: ssl.SSLContext, called: ssl.SSLContext, host: str) -> OwnCe
     try:
         certificate = _handshake(calling, called)
     except ssl.SSLError as error:
-        return OwnCertificate(problems=(_of_own(error),))
+        return OwnCertificate(problems=(_of_own(error),), is_early=why_refused(error) == NOT_YET_VALID)
     problems = []
     called.verify_mode = ssl.CERT_REQUIRED
     try:
@@ -99,7 +101,7 @@ def examine(calling: ssl.SSLContext, called: ssl.SSLContext, host: str) -> OwnCe
     called.verify_mode = ssl.CERT_NONE
     calling.check_hostname = True
     try:
-        _handshake(calling, called, host)
+        _handshake(calling, called, host.rstrip("."))  # as a connection does
     except (ssl.SSLError, ValueError):  # ValueError: ``host`` is not a valid host name
         problems.append(f"it does not name {host}, where they call this node")
     valid_from, valid_until = (ssl.cert_time_to_seconds(certificate[name]) for name in ("notBefore", "notAfter"))

@@ -12,6 +12,7 @@ import os
 import ssl
 import stat
 import sys
+import time
 from pathlib import Path
 
 from raftkit_core.errors import ConfigError
@@ -108,6 +109,8 @@ class TlsContexts:
         """
         self._warn_of_expiry()
         if _stamp_of(self._security) == self._stamp:
+            if self._own.is_early:
+                self._read()  # so that its expiry and its renewal will be checked
             return False
         self._read()
         return True
@@ -116,6 +119,7 @@ class TlsContexts:
         stamp = _stamp_of(self._security)
         if self._refused is not None and self._refused[0] == stamp and self._own.is_good:
             raise self._refused[1]
+        self._check_not_early()
         client, announcing = _client_context(self._security), _client_context(self._security)
         announcing.check_hostname = False
         served = {verify: _server_context(self._security, verify) for verify in self._served}
@@ -129,6 +133,20 @@ class TlsContexts:
         self.expiry = read_expiry(self._security.cert, self._security.ca)
         self.lifetimes = read_lifetimes(self._security.cert, self._security.ca)
 
+    def _check_not_early(self) -> None:
+        """Keep a valid certificate until its successor is valid too. Raises: ConfigError."""
+        now = time.time()
+        begins = max((start for start, _ in read_lifetimes(self._security.cert, self._security.ca)), default=now)
+        if begins > now and self.lifetimes and all(start <= now < end for start, end in self.lifetimes):
+            raise ConfigError(f"the new {self._security.cert} is not valid yet; it will be used from {date_of(begins)}")
+
+    def expired(self) -> str | None:
+        """Says so if the certificate in use or its CA has expired."""
+        for what, until in zip(("the certificate", "the CA of the certificate"), self.expiry, strict=True):
+            if until is not None and until <= time.time():
+                return f"{what} {self._security.cert} has expired on {date_of(until)}"
+        return None
+
     def _check_renewed(self, stamp: Stamp, own: OwnCertificate) -> None:
         """Refuse reloaded certificate files that would cut this node off from its peers. Raises: ConfigError if peers
         accept the old certificate but not the new one."""
@@ -139,7 +157,7 @@ class TlsContexts:
             problems = (f"it is that of {', '.join(sorted(own.ids)) or 'no node'}",)
         if problems:
             refusal = ConfigError(f"peers would refuse the new {self._security.cert}: {'; '.join(problems)}")
-            self._refused = stamp, refusal
+            self._refused = None if own.is_early else (stamp, refusal)
             raise refusal
 
 
@@ -181,7 +199,9 @@ def _client_context(security: Security) -> ssl.SSLContext:
 def ca_context(ca: Path | None) -> ssl.SSLContext:
     """Return a client context that trusts ``ca``, or the system's CAs if ``ca`` is None. Raises: ConfigError."""
     if ca is None:
-        return ssl.create_default_context()
+        context = ssl.create_default_context()
+        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+        return context
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     _harden(context)
     _load_ca(context, Security(ca=ca))
@@ -211,6 +231,8 @@ def _load_own(context: ssl.SSLContext, security: Security) -> None:
 
 def _load_ca(context: ssl.SSLContext, security: Security) -> None:
     assert security.ca is not None, "settings check that it is given"
+    # An issuing CA is enough. With its root, every other CA below that root could make a member.
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     try:
         context.load_verify_locations(cadata=read_certificates(security.ca))
     except (OSError, ValueError) as error:
