@@ -75,7 +75,8 @@ def raftkit_node(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPa
         settings["state_machine"] = settings.pop("machine")
     folder = tmp_path_factory.mktemp("raftkit-node")
     url = f"memory:{folder.name}"
-    with open_raft("n1", **{"network": url, "storage": "memory:", "data_dir": folder} | settings) as node:
+    settings = {"network": url, "storage": "memory:", "data_dir": folder, **settings}
+    with open_raft("n1", **settings) as node:
         node.initialize(["n1"])
         node.wait(10).current_leader("n1")
         yield node
