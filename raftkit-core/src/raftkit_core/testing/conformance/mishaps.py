@@ -48,7 +48,12 @@ async def loss_behind_a_copy(
             unnoticed = [path for path in files if not _replace_unless_noticed(adapter, path)]
             with suppress(StorageError):  # a refused write is not lost
                 await write(adapter)
-            expected = await read(adapter)
+            try:
+                expected = await read(adapter)
+            except StorageError:
+                if not unnoticed:
+                    raise
+                return f"the store cannot be read after a copy has replaced {unnoticed[0].name}: {WATCH_ADVICE}"
         with suppress(StorageError):
             async with opened() as adapter:
                 if await read(adapter) == expected:
