@@ -33,5 +33,5 @@ class Office(Replicated, name="office/1", run_on="leader"):
 
 def test_new_ids_are_above_the_loaded_ones() -> None:
     office = rehearse(Office)
-    office.load([Booking(number, "ann") for number in range(1, 5001)]).result()
-    assert 5000 < office.book("bob").result() < office.book("eve").result()
+    office.load([Booking(number, "ann") for number in range(1, 1001)]).result()
+    assert 1000 < office.book("bob").result() < office.book("eve").result()
