@@ -36,6 +36,8 @@ from raftkit_core.types.keys import (
 )
 from raftkit_core.types.kv import MAX_KEY_BYTES
 
+_CHUNK_LEASES = 2000
+"""Leases are so small that a full chunk of them would be a long step."""
 STREAM_CHUNK_BYTES = 256 * 1024
 """Size of a snapshot chunk. It is a quarter of the 1 MiB limit, because even at this size a chunk of short rows blocks
 the event loop for about 15 ms."""
@@ -99,6 +101,9 @@ def encode_state(items: Iterable[Lease | KeyRecord]) -> Iterator[bytes]:
         elif isinstance(item, Lease):
             pending.append(encode_lease(item))
             size += len(pending[-1])
+            if len(pending) >= _CHUNK_LEASES and size < STREAM_CHUNK_BYTES:
+                yield b"".join(pending)
+                pending, size = [], 0
         if size >= STREAM_CHUNK_BYTES:
             joined = b"".join(pending)
             whole = size - size % STREAM_CHUNK_BYTES

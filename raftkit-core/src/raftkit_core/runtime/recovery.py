@@ -41,6 +41,7 @@ from raftkit_core.runtime.log_writer import read_stored
 from raftkit_core.runtime.state_machine_worker import APPLY_ENTRIES, StateMachineWorker
 from raftkit_core.state_machine.interface import RaftStateMachine
 from raftkit_core.storage.interface import LogBatch, LogState, RaftLogStorage, RaftSnapshotStorage
+from raftkit_core.system.stored_state import StoredState
 from raftkit_core.types.entry import MEMBERSHIP, Entry, decode_membership, entries_of, payload_bytes
 from raftkit_core.types.identity import StoreIdentity
 from raftkit_core.types.log_id import LogId, index_of, max_log_id, next_index
@@ -331,7 +332,7 @@ async def _restore_machine(worker: StateMachineWorker, snapshot: SnapshotMeta | 
     """Restore the machine: a durable one continues from its own data, unless the snapshot is newer."""
     if worker.machine.durable:
         held = await worker.machine.applied_state()
-        worker.system.restore_records(held.records)
+        worker.system.load(await StoredState.of(held.records))
         worker.place(held.applied, held.membership)
         if snapshot is None or index_of(held.applied) >= index_of(snapshot.last_log_id):
             return

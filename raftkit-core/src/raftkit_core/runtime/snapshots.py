@@ -48,6 +48,7 @@ from raftkit_core.storage.guard import is_unreadable, lacks_files
 from raftkit_core.storage.interface import RaftSnapshotStorage
 from raftkit_core.storage.snapshot_format import SnapshotHeader, encode_snapshot, read_snapshot
 from raftkit_core.system.machine import SYSTEM_MACHINE, SystemMachine
+from raftkit_core.system.stored_state import StoredState, joined
 from raftkit_core.types.divergence import OTHER_LEVELS_ADVICE
 from raftkit_core.types.ids import NodeId
 from raftkit_core.types.log_id import LogId, index_of
@@ -130,15 +131,15 @@ class SnapshotBuilder:
         chunks = self._stalls.call(self._machine, "snapshot")
         self._chunk_begins()
         self.written_bytes = 0
-        self.task = asyncio.Task(self._write(meta, header, self._system.encode(), chunks))
+        self.task = asyncio.Task(self._write(meta, header, self._system.encode_parts(), chunks))
         self.task.add_done_callback(self._build_done)
 
     async def _write(
-        self, meta: SnapshotMeta, header: SnapshotHeader, system: bytes, chunks: AsyncIterator[bytes]
+        self, meta: SnapshotMeta, header: SnapshotHeader, system: list[bytes], chunks: AsyncIterator[bytes]
     ) -> SnapshotMeta:
         timed = timed_chunks(chunks, self._stalls, self._machine, self._chunk_begins, self._chunks_ended)
         async with aclosing(timed), aclosing(self._while_space_lasts(timed)) as fitting:
-            return await write_snapshot(self._snapshots, meta, header, system, fitting)
+            return await write_snapshot(self._snapshots, meta, header, await joined(system), fitting)
 
     async def _while_space_lasts(self, chunks: AsyncIterator[bytes]) -> AsyncGenerator[bytes, None]:
         """Raise ``StorageFull`` before the disk is full, because a log write that failed then would stop the node."""
@@ -264,14 +265,14 @@ async def restore(
             )
         decoded = SystemMachine()
         try:
-            decoded.restore(reader.system)
+            decoded.load(stored := await StoredState.of(reader.system))
             adopt_levels(machine, decoded)
-            await stalls.call(machine, "restore_all", source.meta, reader.machine_chunks(), decoded.records())
+            await stalls.call(machine, "restore_all", source.meta, reader.machine_chunks(), decoded.lazy_records())
         except (StorageCorrupt, DecodeError) as error:
             if reader.has_failed or getattr(error, "subject", "snapshot") != "snapshot":
                 raise
             raise _from_other_code(machine, source.meta, error) from error
-        system.restore(reader.system)
+        system.load(stored)
     finally:
         await source.close()
     return source.meta

@@ -16,6 +16,7 @@ import hashlib
 import struct
 import zlib
 from collections.abc import AsyncIterator, Iterator
+from io import BytesIO
 
 import msgspec
 
@@ -23,6 +24,7 @@ from raftkit_core.errors import StorageCorrupt, rejoin_hint
 from raftkit_core.types.log_id import LogId
 from raftkit_core.types.membership import StoredMembership
 from raftkit_core.types.snapshot import SnapshotMeta, is_snapshot_id
+from raftkit_core.util.checkpoint import checkpoint
 
 MAGIC = b"raftkit-snapshot/1\n"
 MAX_SECTION_BYTES = 1024 * 1024
@@ -131,7 +133,8 @@ class SnapshotDecoder:
         self.header: SnapshotHeader | None = None
         self.is_system_complete = False
         """Whether ``header`` and ``system`` are complete, because a later section has begun."""
-        self._system = bytearray()
+        self._system = BytesIO()
+        """Unlike a bytearray, this gives its bytes without a copy."""
         self._buffer = bytearray()
         self._digest = hashlib.sha256(MAGIC)
         self._is_magic_seen = False
@@ -139,7 +142,7 @@ class SnapshotDecoder:
 
     @property
     def system(self) -> bytes:
-        return bytes(self._system)
+        return self._system.getvalue()
 
     def feed(self, data: bytes | memoryview) -> list[bytes]:
         """Add the next bytes of the snapshot. Returns the chunks of state machine data that are now complete. Raises:
@@ -210,9 +213,9 @@ class SnapshotDecoder:
         if kind == HEADER_TAG:
             self.header = _decode_header(payload)
         elif kind == SYSTEM_TAG:
-            if len(self._system) + len(payload) > MAX_SYSTEM_BYTES:
+            if self._system.tell() + len(payload) > MAX_SYSTEM_BYTES:
                 raise _corrupt(f"a system section of more than {MAX_SYSTEM_BYTES} bytes")
-            self._system += payload
+            self._system.write(payload)
         else:
             self.is_system_complete = True
             if kind == MACHINE_TAG:
@@ -262,6 +265,8 @@ async def read_snapshot(source: AsyncIterator[bytes]) -> SnapshotReader:
             decoder.finish()
             break
         ready += decoder.feed(data)
+        if decoder._system.tell() > MAX_SECTION_BYTES:
+            await checkpoint()
     return SnapshotReader(decoder, source, ready)
 
 

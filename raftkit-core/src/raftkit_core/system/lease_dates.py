@@ -9,34 +9,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from raftkit_core.system.commands import DateLeases
+from raftkit_core.system.lease_times import LeaseTimes
 
 LEASE_RECORD = b"lease/"
 _CLUSTER_RECORD = LEASE_RECORD + b"cluster"
-
-
-class _Times(dict[int, int]):
-    """Times in milliseconds, by the id of a lease. Each is a record, with both numbers in eight bytes."""
-
-    def __init__(self, prefix: bytes, records: Mapping[bytes, bytes], changes: dict[bytes, bytes | None]) -> None:
-        super().__init__(
-            (int.from_bytes(key[len(prefix) :]), int.from_bytes(value))
-            for key, value in records.items()
-            if key.startswith(prefix)
-        )
-        self._prefix = prefix
-        self._changes = changes
-
-    def store(self, lease_id: int, time_ms: int) -> None:
-        self[lease_id] = time_ms
-        self._changes[self._prefix + lease_id.to_bytes(8)] = time_ms.to_bytes(8)
-
-    def delete(self, *lease_ids: int) -> None:
-        for lease_id in lease_ids:
-            if self.pop(lease_id, None) is not None:
-                self._changes[self._prefix + lease_id.to_bytes(8)] = None
-
-    def records(self) -> dict[bytes, bytes]:
-        return {self._prefix + lease_id.to_bytes(8): self[lease_id].to_bytes(8) for lease_id in sorted(self)}
+STEP_DATES = 2000
+"""Other tasks may run after this many dates."""
 
 
 class LeaseDates:
@@ -45,9 +23,21 @@ class LeaseDates:
     def __init__(self, records: Mapping[bytes, bytes]) -> None:
         self.changes: dict[bytes, bytes | None] = {}
         """The records that have changed since the system machine has last cleared this."""
-        self.cluster_id = records.get(_CLUSTER_RECORD, b"").decode(errors="replace")
-        self.marks = _Times(LEASE_RECORD + b"m", records, self.changes)
-        self.renewals = _Times(LEASE_RECORD + b"r", records, self.changes)
+        self.cluster_id = ""
+        self.marks = LeaseTimes(LEASE_RECORD + b"m", self.changes)
+        self.renewals = LeaseTimes(LEASE_RECORD + b"r", self.changes)
+        for key, value in records.items():
+            self.load(key, value)
+
+    def __len__(self) -> int:
+        return len(self.marks) + len(self.renewals)
+
+    def load(self, key: bytes, value: bytes) -> None:
+        if key == _CLUSTER_RECORD:
+            self.cluster_id = value.decode(errors="replace")
+        for times in (self.marks, self.renewals):
+            if key.startswith(times.prefix):
+                times.insert(int.from_bytes(key[len(times.prefix) :]), int.from_bytes(value))
 
     def apply(self, command: DateLeases, time_ms: int) -> None:
         if command.cluster_id != self.cluster_id:
@@ -62,6 +52,8 @@ class LeaseDates:
         self.marks.delete(*command.unused_marks)
         self.renewals.delete(*command.unused_renewals)
 
+    def cluster_record(self) -> dict[bytes, bytes]:
+        return {_CLUSTER_RECORD: self.cluster_id.encode()} if self.cluster_id else {}
+
     def records(self) -> dict[bytes, bytes]:
-        cluster = {_CLUSTER_RECORD: self.cluster_id.encode()} if self.cluster_id else {}
-        return cluster | self.marks.records() | self.renewals.records()
+        return self.cluster_record() | dict(self.marks.records()) | dict(self.renewals.records())

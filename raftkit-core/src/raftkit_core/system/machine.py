@@ -45,8 +45,9 @@ from raftkit_core.system.commands import (
     encode_system_command,
     encode_system_result,
 )
-from raftkit_core.system.lease_dates import LEASE_RECORD, LeaseDates
+from raftkit_core.system.lease_dates import STEP_DATES
 from raftkit_core.system.outcomes import OUTCOMES_LEVEL
+from raftkit_core.system.stored_state import AllRecords, StoredState, damaged_state, encode_section
 from raftkit_core.types.autopilot import AutopilotPolicy
 from raftkit_core.types.divergence import Divergence
 from raftkit_core.types.entry import ENVELOPE_VERSION, Envelope, decode_envelope, encode_envelope
@@ -112,14 +113,6 @@ TOKENS_APART = 2**10
 The new base is the old base plus this amount, or a base derived from the wall clock, whichever is greater. The amount
 is small so that the wall clock normally wins. Otherwise two clusters made from one backup would get the same base.
 """
-
-
-class _SystemState(msgspec.Struct, frozen=True):
-    """The system machine's state as stored in a snapshot. ``records`` are the key-value records of
-    :meth:`SystemMachine.records`, except the one for the time."""
-
-    time_ms: int
-    records: dict[bytes, bytes] = {}
 
 
 class Reached(msgspec.Struct, frozen=True, array_like=True):
@@ -189,7 +182,7 @@ class SystemMachine:
     _sealed_singles: tuple[Any, ...]
 
     def __init__(self) -> None:
-        self._replace(0, {})
+        self.load(StoredState())
 
     def observe(self, time_ms: int) -> None:
         """Advance cluster time, the replicated clock, to the timestamp of an applied entry. The clock never goes
@@ -366,11 +359,13 @@ class SystemMachine:
         self.places.drop_changes()
         self.lease_dates.changes.clear()
 
-    def _records(self) -> dict[bytes, bytes]:
-        """The state as key-value records, without the record for cluster time."""
+    def _records(self) -> tuple[dict[bytes, bytes], dict[bytes, bytes]]:
+        """The records before the dates of leases, and those after them. That of cluster time is in neither."""
         singles = {each.key: record for each in _SINGLES if (record := each.record(getattr(self, each.attribute)))}
-        tables = self.sessions.records() | self.places.records() | self.lease_dates.records()
-        return tables | self._level_records() | singles | self._outcome_records()
+        return (
+            self.sessions.records() | self.places.records(),
+            self._level_records() | singles | self._outcome_records(),
+        )
 
     def _outcome_records(self) -> dict[bytes, bytes]:
         return {OUTCOMES_RECORD: msgspec.msgpack.encode(self.outcome_hash)} if self.hashes_outcomes else {}
@@ -381,33 +376,46 @@ class SystemMachine:
     def records(self) -> dict[bytes, bytes]:
         """The whole state as key-value records. After a snapshot is restored, an application state machine that stores
         its own data saves them in place of all earlier records."""
-        time = {TIME_RECORD: msgspec.msgpack.encode(self.time_ms)} if self.time_ms else {}
-        return self._records() | time
+        return dict(self.lazy_records())
+
+    def lazy_records(self) -> Mapping[bytes, bytes]:
+        """As :meth:`records`, but with many dates of leases it is a view, which holds until the next change."""
+        before, after = self._records()
+        after |= {TIME_RECORD: msgspec.msgpack.encode(self.time_ms)} if self.time_ms else {}
+        if len(self.lease_dates) > 10 * STEP_DATES:
+            return AllRecords(before | after, self.lease_dates)
+        return before | self.lease_dates.records() | after
 
     def encode(self) -> bytes:
         """The whole state, as the system section of a snapshot. Equal states give equal bytes."""
-        return msgspec.msgpack.encode(_SystemState(self.time_ms, self._records()))
+        return b"".join(self.encode_parts())
+
+    def encode_parts(self) -> list[bytes]:
+        before, after = self._records()
+        return encode_section(self.time_ms, before, self.lease_dates, after)
 
     def restore(self, encoded: bytes) -> None:
         """Replace the state by the result of :meth:`encode`; ``b""`` is the state of a new cluster.
 
         Raises: StorageCorrupt.
         """
-        state = _SystemState(0) if not encoded else _decode(encoded, _SystemState)
-        self._replace(state.time_ms, state.records)
+        list((stored := StoredState()).read_section(encoded))
+        self.load(stored)
 
     def restore_records(self, records: Mapping[bytes, bytes]) -> None:
         """Replace the state by the key-value records that the application's state machine had saved with its own data.
         Raises: StorageCorrupt."""
-        time_ms = _decode(records[TIME_RECORD], int) if TIME_RECORD in records else 0
-        self._replace(time_ms, {key: value for key, value in records.items() if key != TIME_RECORD})
+        list((stored := StoredState()).read_records(records))
+        self.load(stored)
 
-    def _replace(self, time_ms: int, records: Mapping[bytes, bytes]) -> None:
+    def load(self, stored: StoredState) -> None:
+        """Replace the state in one step. Raises: StorageCorrupt."""
+        records = stored.others.copy()
+        time_ms = _decode(records.pop(TIME_RECORD), int) if TIME_RECORD in records else stored.time_ms
         levels = _starting_with(LEVEL_RECORD, records)
         places = _starting_with(LOCK_RECORD, records)
         sessions = _starting_with(SESSION_RECORD, records) | _starting_with(RESULT_RECORD, records)
-        dates = _starting_with(LEASE_RECORD, records)
-        known = {*levels, *dates, *places, *sessions, OUTCOMES_RECORD, *(each.key for each in _SINGLES)}
+        known = {*levels, *places, *sessions, OUTCOMES_RECORD, *(each.key for each in _SINGLES)}
         unknown = [key for key in records if key not in known]
         if unknown:
             raise StorageCorrupt(
@@ -424,7 +432,7 @@ class SystemMachine:
         )
         outcome_hash = _decode(records[OUTCOMES_RECORD], int) if OUTCOMES_RECORD in records else 0
         self.sessions, self.places = Sessions.from_records(sessions), LockTable.from_records(places)
-        self.lease_dates = LeaseDates(dates)
+        self.lease_dates = stored.dates
         self._levels = self._sealed_levels = reached
         for each, value in zip(_SINGLES, singles, strict=True):
             setattr(self, each.attribute, value)
@@ -477,6 +485,4 @@ def _decode(encoded: bytes, type_: type[Any]) -> Any:
     try:
         return msgspec.msgpack.decode(encoded, type=type_)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-        raise StorageCorrupt(
-            f"damaged state of the system machine: {error}", subject="state machine", verb="restore"
-        ) from error
+        raise damaged_state(error) from error
