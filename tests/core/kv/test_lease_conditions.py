@@ -114,6 +114,35 @@ def test_the_full_time_that_a_lease_got_stays_when_the_level_rises():
     assert timers.deadline(1) == 500
 
 
+def test_the_extra_minute_adds_up_for_each_lease_and_begins_anew_with_a_keep_alive():
+    timers = LeaseTimers(0, grace=60)
+    for lease_id, ttl in enumerate((120, 1000, 10), 1):
+        timers.add(Lease(lease_id, ttl * 1000), 0)
+    timers.restart_all(50, 49)
+    assert [timers.deadline(each) for each in (1, 2, 3)] == [120, 1000, 60]
+    timers.restart_all(100, 98)
+    timers.restart_all(150, 138)
+    assert timers.deadline(1) == 170, "it has used 40 s"
+    timers.restart_all(2000, 148)
+    assert [timers.deadline(each) for each in (1, 2)] == [2010, 2060]
+    timers.renew(1, 2005)
+    timers.restart_all(3000, 158)
+    assert [timers.deadline(each) for each in (1, 2)] == [3060, 3050]
+
+
+@pytest.mark.slow
+@pytest.mark.raftkit_cluster(nodes=1)
+async def test_a_key_expires_although_the_leader_stalls_again_and_again(raftkit_cluster):
+    await raftkit_cluster.kv_put("k", b"", ttl=100)
+    began = raftkit_cluster.now
+    while await raftkit_cluster.kv_get("k") and raftkit_cluster.now < began + 300:
+        raftkit_cluster.pause("n1")
+        await asyncio.sleep(2)
+        raftkit_cluster.resume("n1")
+        await asyncio.sleep(10)
+    assert 100 < raftkit_cluster.now - began < 190
+
+
 def test_a_repeated_entry_changes_no_mark_and_lowers_no_renewal():
     dates = LeaseDates({})
     dates.apply(DateLeases("ours", mark=5, renewed=4, ahead_ms=100), 10)

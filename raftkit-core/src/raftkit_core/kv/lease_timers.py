@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Container
 from heapq import heappop, heappush
 from math import inf
@@ -15,7 +16,7 @@ STEP_LEASES = 2000
 class LeaseTimers:
     """When each lease may expire. Times are in seconds."""
 
-    def __init__(self, now: float, grace: float = inf) -> None:
+    def __init__(self, now: float, grace: float = inf, steady_seconds: float = 0.0) -> None:
         self._timers: dict[int, tuple[float, int]] = {}
         """For each lease, when it was last renewed, and its time to live in milliseconds."""
         self._order: list[tuple[float, int]] = []
@@ -24,10 +25,11 @@ class LeaseTimers:
         """The rest of an earlier heap, whose living leases move to ``_order`` in steps."""
         self.grace = grace
         """How much of its time to live a lease gets again when its holder may have been unable to renew it."""
-        self._restarted_at = -inf
+        self._restarts: list[tuple[float, float]] = []
+        """The last restarts, each with the seconds for which the leader could be reached until then."""
         self._fully_restarted_at = -inf
         """The last restart without a limit by ``grace``."""
-        self.restart_all(now)
+        self.restart_all(now, steady_seconds)
         self.expiring: dict[int, None] = {}
         """The leases whose expiry may be in the log. They must not be renewed."""
 
@@ -55,19 +57,31 @@ class LeaseTimers:
         renewed_at, ttl_ms = self._timers[lease_id]
         self._timers[lease_id] = max(renewed_at, now - max(ttl_ms / 1000 - self.grace, 0)), ttl_ms
 
-    def restart_all(self, since: float) -> None:
-        """Give every lease its time to live from ``since`` on, but at most ``grace``. None loses time."""
-        self._restarted_at = max(self._restarted_at, since)
+    def restart_all(self, since: float, steady_seconds: float = 0.0) -> None:
+        """Give every lease its time to live from ``since`` on, but at most its rest of ``grace``. None loses time."""
+        restarts = self._restarts
+        if not restarts or since > restarts[-1][0]:
+            restarts.append((since, steady_seconds))
+            while len(restarts) > 1 and (self.grace == inf or steady_seconds - restarts[1][1] >= self.grace):
+                del restarts[0]
         if self.grace == inf:
-            self._fully_restarted_at = self._restarted_at
+            self._fully_restarted_at = restarts[-1][0]
 
     def ttl_ms(self, lease_id: int) -> int:
         return self._timers[lease_id][1]
 
     def deadline(self, lease_id: int) -> float:
+        """``grace`` begins at the first restart that prolongs the lease since its renewal, and runs while the leader
+        can be reached. If each restart began it anew, regular stalls would keep a lease for ever."""
         renewed_at, ttl_ms = self._timers[lease_id]
         ttl = ttl_ms / 1000
-        return max(renewed_at + ttl, self._fully_restarted_at + ttl, self._restarted_at + min(ttl, self.grace))
+        own = max(renewed_at, self._fully_restarted_at) + ttl
+        extra = min(ttl, self.grace)
+        restarted_at, steady_seconds = self._restarts[-1]
+        if restarted_at <= own - extra:
+            return own
+        _, steady_at_first = self._restarts[bisect_right(self._restarts, (own - extra, inf))]
+        return max(own, restarted_at + min(extra, self.grace - (steady_seconds - steady_at_first)))
 
     def seconds_to_next(self, now: float) -> float | None:
         """No lease is due before this time has passed; None if there is no lease."""

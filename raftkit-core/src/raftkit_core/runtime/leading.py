@@ -18,6 +18,8 @@ class Leading:
         self._is_ticking = is_ticking
         self._period = 0
         self._checked_at = self._steady_since = float("-inf")
+        self.steady_seconds = 0.0
+        """The sum of all steady times so far."""
         self.changed = asyncio.Event()
         """Set, and replaced by a new event, when a period begins or ends."""
 
@@ -40,6 +42,8 @@ class Leading:
         # The lease of a single voter stays valid while its process is paused, so only the gap reveals the pause.
         if now - self._checked_at >= engine.config.leader_lease:
             self._steady_since = now
+        else:
+            self.steady_seconds += now - self._checked_at
         self._checked_at = now
         return self._steady_since
 

@@ -65,6 +65,12 @@ class Leadership:
         before."""
         return self._core.leading.follow(self._core.clock.monotonic()) if self.is_current else None
 
+    def _steady_seconds_at(self, moment: float) -> float:
+        """The sum of this node's steady times up to ``moment``, since which there has been no gap."""
+        now = self._core.clock.monotonic()
+        self._core.leading.follow(now)
+        return self._core.leading.steady_seconds - (now - moment)
+
     def cluster_time_ms(self) -> int:
         """The cluster time that a command would get now. Raises: ForwardToLeader."""
         return self._reads.time.now_ms()

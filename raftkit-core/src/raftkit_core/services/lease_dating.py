@@ -9,14 +9,18 @@ from __future__ import annotations
 import asyncio
 from bisect import bisect_left
 from collections import Counter
+from collections.abc import Iterator
+from itertools import islice
 from math import inf
 from typing import Any
 
 from raftkit_core.runtime.views import LoopView
 from raftkit_core.services.leadership import Leadership
 from raftkit_core.system.commands import DateLeases
-from raftkit_core.system.lease_dates import LeaseDates
+from raftkit_core.system.lease_dates import STEP_DATES, LeaseDates
 from raftkit_core.system.machine import LEASE_DATES_LEVEL, SYSTEM_MACHINE, system_payload
+from raftkit_core.util.checkpoint import checkpoint
+from raftkit_core.util.ordered_keys import OrderedKeys
 from raftkit_core.util.timeouts import forget
 
 SHORT_LEASE_MS = 60_000
@@ -31,6 +35,39 @@ _ROUNDING_MS = 2
 _UNMARKED = 0
 
 
+class _Ids:
+    """Ids in ascending order. A ``set`` of a million would block the event loop each time that it grows."""
+
+    def __init__(self) -> None:
+        self._ids = OrderedKeys[int]()
+        self._count = 0
+
+    def __len__(self) -> int:
+        return self._count
+
+    def __iter__(self) -> Iterator[int]:
+        return self._ids.iterate_from(0)
+
+    def add(self, lease_id: int) -> None:
+        self.take(lease_id)
+        self._ids.add(lease_id)
+        self._count += 1
+
+    def take(self, lease_id: int) -> bool:
+        """Remove an id, and say whether it was there."""
+        if not self._ids.reaches(lease_id):
+            return False
+        try:
+            self._ids.remove(lease_id)
+        except KeyError:
+            return False
+        self._count -= 1
+        return True
+
+    def take_some(self, most: int) -> tuple[int, ...]:
+        return tuple(filter(self.take, list(islice(self, most))))
+
+
 class LeaseDating:
     """The long leases of one period in which this node leads."""
 
@@ -38,20 +75,28 @@ class LeaseDating:
         self._core = core
         self._leadership = leadership
         self._cluster_id = cluster_id
-        self._marks = sorted(self._stored.marks)
+        self._marks: list[int] = []
         """The marks in the log, and the one that is on its way there."""
         self._counts = Counter[int]()
         """How many long leases each mark has."""
         self._newest_id = 0
-        self._renewed: set[int] = set()
+        self._renewed = _Ids()
         """The leases that exist, and may have a renewal in the log."""
         self._renewing: dict[int, asyncio.Future[Any]] = {}
-        # Every date counts as unused until its lease is loaded.
-        self._unused_marks = dict.fromkeys(self._marks)
-        self._unused_renewals = dict.fromkeys(self._stored.renewals)
+        self._unused_marks = _Ids()
+        self._unused_renewals = _Ids()
         self._unwritten: DateLeases | None = None
         self.due_at = inf
         """When to call :meth:`write`, once all leases are loaded."""
+
+    async def load(self) -> None:
+        """Call this first. Every date counts as unused until its lease is added."""
+        for unused, times in ((self._unused_marks, self._stored.marks), (self._unused_renewals, self._stored.renewals)):
+            for count, lease_id in enumerate(times, 1):
+                unused.add(lease_id)
+                if not count % STEP_DATES:
+                    await checkpoint()
+        self._marks = list(self._unused_marks)
         self._plan()
 
     @property
@@ -75,9 +120,8 @@ class LeaseDating:
         mark = self._mark_of(lease_id)
         self._counts[mark] += 1
         self._newest_id = max(self._newest_id, lease_id)
-        self._unused_marks.pop(mark, None)
-        if lease_id in self._unused_renewals:
-            del self._unused_renewals[lease_id]
+        self._unused_marks.take(mark)
+        if self._unused_renewals.take(lease_id):
             self._renewed.add(lease_id)
         self._plan()
 
@@ -87,10 +131,9 @@ class LeaseDating:
         if not self._counts[mark]:
             del self._counts[mark]
             if mark != _UNMARKED:
-                self._unused_marks[mark] = None
-        if lease_id in self._renewed:
-            self._renewed.remove(lease_id)
-            self._unused_renewals[lease_id] = None
+                self._unused_marks.add(mark)
+        if self._renewed.take(lease_id):
+            self._unused_renewals.add(lease_id)
 
     def age_seconds(self, lease_id: int, now: float) -> float:
         """The last acknowledged grant or keep-alive is at least this old."""
@@ -131,10 +174,8 @@ class LeaseDating:
         return max(min((self._core.config.max_entry_bytes - 160) // 18, UNUSED_DATES_MAX), 1)
 
     def _take_changes(self) -> DateLeases | None:
-        marks, renewals = (
-            tuple(unused.popitem()[0] for _ in range(min(len(unused), self._fitting)))
-            for unused in (self._unused_marks, self._unused_renewals)
-        )
+        marks = self._unused_marks.take_some(self._fitting)
+        renewals = self._unused_renewals.take_some(self._fitting)
         for each in marks:
             del self._marks[bisect_left(self._marks, each)]
         mark = 0

@@ -83,6 +83,10 @@ class OrderedKeys(Generic[K]):
             part = self._lists[index]
             yield from part[bisect(part, start) :] if index == at else part
 
+    def count_below(self, bound: K) -> int:
+        at = bisect_right(self._firsts, bound) - 1
+        return 0 if at < 0 else sum(map(len, self._lists[:at])) + bisect_left(self._lists[at], bound)
+
     def between(self, low: K, high: K, *, reverse: bool = False) -> Iterator[K]:
         """The keys from ``low`` on that are less than ``high``. The set must not change meanwhile."""
         first, start = _locate(self._lists, low)
