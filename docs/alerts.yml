@@ -57,6 +57,14 @@ groups:
           summary: "A job for the leader fails on {{ $labels.instance }}"
           description: Fix the error whose traceback is in the node's log; the node restarts the job by itself.
 
+      - alert: RaftkitTimersLate
+        expr: max by (job, group) (raftkit_timers_late_seconds) > 10
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Timers are {{ $value }} s late"
+          description: More are due than the leader can run, or it has no space. raftkit_method_seconds shows slow methods; see guides/timers.md.
+
       - alert: RaftkitTimerFailed
         expr: max by (job, group) (raftkit_failed_timers) > 0
         for: 2m # a timer that is postponed gets its second attempt after a minute

@@ -161,6 +161,8 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     """Equal on nodes that accept the same access tokens. None before 0.1.15, and if the node serves no clients."""
     failed_timers: int = 0
     """The number of timers whose commands have hit a bug, or could not be run."""
+    timers_late_ms: int = 0
+    """On the leader, for how long the earliest timer has been due. Removals of expired keys do not count."""
     other_values: str | None = None
     """On the leader, a sentence on the initial values and defaults of a class in which members differ."""
     has_computed_values: bool = False

@@ -1,4 +1,4 @@
-"""A dict whose keys expire. It uses only raftkit's public API, so it is also an example of a part."""
+"""A dict whose keys expire."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ import msgspec
 
 from raftkit_core import Part, command, query
 from raftkit_core.recipes.seconds import check_seconds
+from raftkit_core.replicated.context import passed_removals, removal
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -40,7 +41,7 @@ class ExpiringDict(Part, Generic[K, V]):
     def set(self, key: K, value: V, ttl: float) -> None:
         """Store ``value`` for ``ttl`` seconds. Raises: DictFull, ValueError."""
         _check_ttl(ttl)
-        if key not in self._entries and len(self._entries) >= self.max_keys:
+        if key not in self._entries and self._is_full():
             raise DictFull(f"the dict has max_keys = {self.max_keys} keys")
         self.after(seconds=ttl, key=key)._expire(key)
         self._entries[key] = _Entry(value, self.timer_due_ms(key) or 0)
@@ -97,9 +98,14 @@ class ExpiringDict(Part, Generic[K, V]):
         return len(self._entries)
 
     @command(frees_space=True)
+    @removal
     def _expire(self, key: K) -> None:
         if self._live(key) is None:  # an equal key that is written differently, such as 1.0 for 1, has its own timer
             self._entries.pop(key, None)
+
+    def _is_full(self) -> bool:
+        excess = len(self._entries) - self.max_keys
+        return excess >= 0 and excess >= passed_removals(self, "_expire")
 
     def _live(self, key: K) -> _Entry[V] | None:
         entry = self._entries.get(key)

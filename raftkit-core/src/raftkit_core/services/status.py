@@ -386,6 +386,9 @@ class StatusService:
             commands_paused=core.write_limit.pause is not None,
             tokens_fingerprint=self.tokens_fingerprint(),
             failed_timers=0 if class_machine is None else class_machine.count_failed_timers(),
+            timers_late_ms=0
+            if class_machine is None
+            else class_machine.timers_late_ms(core.engine.cluster_time_ms(core.clock.monotonic()) or 0),
             methods=[] if class_machine is None else class_machine.method_stats(),
             indexes=[] if class_machine is None else class_machine.index_stats(),
             code="" if class_machine is None else class_machine.release,

@@ -137,5 +137,9 @@ class ClassMachine(RaftStateMachine[Any, Any]):
         """See ``NodeStatus.indexes``."""
 
     @abstractmethod
+    def timers_late_ms(self, time_ms: int) -> int:
+        """See ``NodeStatus.timers_late_ms``."""
+
+    @abstractmethod
     def count_failed_timers(self) -> int:
         """See ``NodeStatus.failed_timers``."""

@@ -213,6 +213,11 @@ class NodeCollector(Collector):
         )
         yield gauge("failing_jobs", "Jobs for the leader that have failed within a minute.", len(status.failing_jobs))
         yield gauge("failed_timers", "Timers that have failed or are postponed, and wait.", status.failed_timers)
+        yield gauge(
+            "timers_late_seconds",
+            "On the leader, for how long the earliest timer has been due.",
+            status.timers_late_ms / 1000,
+        )
         yield gauge("joining", "1 while this node, started with join, is not ready.", status.joining is not None)
         if (autopilot := status.autopilot) is not None and autopilot.policy is not None:
             yield gauge("autopilot_goal_voters", "Leader: the wanted number of voters.", autopilot.policy.voters)

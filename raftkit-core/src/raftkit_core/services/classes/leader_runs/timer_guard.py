@@ -45,7 +45,7 @@ class TimerGuard:
         commands = machine.due_commands(time_ms, limit, has_space)
         if not commands or not isinstance(machine, LeaderMachine) or not machine.runs_on_leader:
             return commands
-        timers = machine.timers.due_timers(time_ms, limit, has_space)
+        timers = [timer for _, timer in machine.due_timers(time_ms, limit, has_space)]
         if cleared := len(list(takewhile(self._may_run, timers))):
             return commands[:cleared]
         first = timers[0]
