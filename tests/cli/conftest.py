@@ -29,7 +29,7 @@ from raftkit_core.client.calls import KeyCalls, WriteCalls
 from raftkit_core.offline.seed import inspect as inspect_snapshot
 from raftkit_core.testing.ports import free_urls
 from raftkit_core.types.autopilot import AutopilotPolicy, AutopilotStatus, DiscoveredNode
-from raftkit_core.types.keys import DeleteResult, Grant, Lease, LeaseStatus
+from raftkit_core.types.keys import DeleteResult, Grant, Increment, IncrementResult, Lease, LeaseStatus
 from raftkit_core.types.kv import KeyValue, KvEvent, Put, WriteResult
 from raftkit_core.types.membership import Node
 from raftkit_core.types.methods import MethodInfo, MethodList, ParameterInfo
@@ -302,6 +302,8 @@ class FakeClient(ClusterClient, WriteCalls, KeyCalls):
 
     async def _execute(self, command: Any, timeout: float | None) -> Any:
         self._called("execute", command)
+        if isinstance(command, Increment):
+            return IncrementResult(9, command.by)
         return Lease(7, command.ttl_ms) if isinstance(command, Grant) else DeleteResult(9)
 
     async def kv_range(self, query: Any, *, consistency: Consistency = "linearizable") -> Any:

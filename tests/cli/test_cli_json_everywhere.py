@@ -56,6 +56,7 @@ SUCCESS = {
     "kv delete": ["known"],
     "kv transaction": ["put a 1", "delete b"],
     "kv cas": ["known", "value", "other"],
+    "kv increment": ["count"],
     "kv list": [],
     "kv watch": ["--limit", "1"],
     "kv export": ["--output", "keys.jsonl"],

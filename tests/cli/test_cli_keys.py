@@ -185,6 +185,11 @@ def test_a_bad_line_is_named_before_anything_is_written(run, line: bytes, messag
     assert message in refused.stderr
 
 
+def test_an_increment_prints_the_sum(run) -> None:
+    assert [run("kv", "increment", "n", *more).stdout for more in (["--ttl", "1h"], ["--by", "-3"])] == ["1\n", "-2\n"]
+    assert run("kv", "export").stdout == '{"key":"n","value":"-2","ttl_ms":3600000}\n'
+
+
 def test_an_export_cannot_control_a_terminal(run, monkeypatch) -> None:
     text = "é\x9b2J\x7f\u202e\U000e0001"
     run("kv", "put", text, text)

@@ -25,7 +25,7 @@ from raftkit_core.kv.rules import check_query
 from raftkit_core.kv.table import key_value_of
 from raftkit_core.state_machine.interface import AppliedState, ApplyBatch
 from raftkit_core.types.adapter import AdapterContext
-from raftkit_core.types.keys import KV_LEVELS_4
+from raftkit_core.types.keys import KV_LEVELS_5
 from raftkit_core.types.kv import Get, KeyValue, ListKeys
 from raftkit_core.types.log_id import index_of
 from raftkit_core.types.snapshot import SnapshotMeta
@@ -44,7 +44,7 @@ _SUBJECT = "state machine"
 class SqliteKvStateMachine(KvMachineBase):
     """Keys and values in the file ``path``; a relative path is in the node's ``data_dir``, if it has one."""
 
-    new_in = KV_LEVELS_4
+    new_in = KV_LEVELS_5
     durable = True
 
     def __init__(self, path: str | Path, options: SqliteKvOptions | None = None) -> None:

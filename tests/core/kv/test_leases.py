@@ -272,7 +272,7 @@ async def test_leases_keep_their_ids_when_the_level_rises() -> None:
         assert old.id == cluster.log("n1")[-1].index
         await cluster.stop("n1")
         raft = await cluster.start("n1", machine=KvStateMachine)
-        await cluster.eventually(lambda: raft.machine.cluster_level == 4, "level 4", timeout=120)
+        await cluster.eventually(lambda: raft.machine.cluster_level == 5, "level 5", timeout=120)
         new = await raft.lease_grant(3600)
         assert new.id > 2**51
         assert await raft.lease_list() == [old, new]

@@ -27,7 +27,7 @@ from raftkit_core.testing.simulation.kv_model import ALL_MODEL_KEYS, KvModel, Ra
 from raftkit_core.types.keys import (
     ALL_KEYS,
     KV_LEVELS,
-    KV_LEVELS_4,
+    KV_LEVELS_5,
     MAX_BYTES_AT_ONCE,
     MAX_KEYS_AT_ONCE,
     Compare,
@@ -186,7 +186,7 @@ def test_a_subclass_gets_only_the_levels_that_its_own_methods_are_known_to_suppo
     def subclass(**namespace: Any) -> Any:
         return type("Subclass", (KvStateMachine,), namespace).new_in
 
-    assert subclass() == KV_LEVELS_4
+    assert subclass() == KV_LEVELS_5
     assert subclass(query=None, new_in=KV_LEVELS) == KV_LEVELS
     assert subclass(query=None) == subclass(snapshot=None) == subclass(apply=None, new_in=KV_NEW_IN) == KV_NEW_IN
     assert subclass(apply=None) == {}

@@ -127,6 +127,7 @@ ROWS: dict[str, list[Row]] = {
     "POST /v1/kv/{key}/cas": [
         Row("write", OWN, {"expected": "1", "value": "2"}, lambda it, my: f"/v1/kv/{it.key}/cas")
     ],
+    "POST /v1/increment": [Row("write", OWN, lambda it, my: {"key": f"{it.name}/count", "ttl_ms": 60_000})],
     "POST /v1/write": [
         Row("write", OWN, lambda it, my: put(it.key)),
         Row("write", OWN, lambda it, my: put(my.key), headers=in_session),

@@ -166,6 +166,7 @@ ROUTES = {
         crowd(Case({"then": [{"range": {"prefix": "large"}}]}, needs=LARGE)),
         crowd(Case({"then": [{"range": {"prefix": "escaped"}}]}, needs=(data.escaped_keys,)), 20),
     ],
+    "POST /v1/increment": [Case({"key": "count"}), Case({"key": "large/0"}, needs=LARGE, outcomes=(409,))],
     "POST /v1/leases": [Case({"ttl_ms": data.HOUR_MS})],
     "POST /v1/leases/revoke": on_each(lambda _: {"body": lambda lease, **_: {"id": lease}}, deletes=True),
     "POST /v1/leases/keep-alive": [Case(lambda lease, **_: {"id": lease}, needs=(data.many_keys,))],

@@ -48,6 +48,7 @@ class SyncWriteCalls(Blocking):
     kv_put = blocking(WriteCalls.kv_put)
     kv_delete = blocking(WriteCalls.kv_delete)
     kv_cas = blocking(WriteCalls.kv_cas)
+    kv_increment = blocking(WriteCalls.kv_increment)
     kv_transaction = blocking(WriteCalls.kv_transaction)
     kv_delete_range = blocking(WriteCalls.kv_delete_range)
     kv_if = blocking(WriteCalls.kv_if)
@@ -60,6 +61,7 @@ class SyncCalls(SyncWriteCalls, SyncLockClient):
     ``export`` and ``changes``, and ``_running`` for locks."""
 
     query = blocking(ReadCalls.query)
+    kv_get_many = blocking(ReadCalls.kv_get_many)
     kv_range = blocking(KeyCalls.kv_range)
     lease_keep_alive = blocking(KeyCalls.lease_keep_alive)
     lease_status = blocking(KeyCalls.lease_status)

@@ -7,6 +7,7 @@ nodes.
 from __future__ import annotations
 
 import operator
+import re
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple
 
@@ -20,6 +21,7 @@ from raftkit_core.kv.rules import Cells, commands_in, decide, decide_all, named_
 from raftkit_core.kv.store import KvReader
 from raftkit_core.state_machine.interface import AppliedEntries, AppliedEntry
 from raftkit_core.types.keys import (
+    INCREMENT_LEVEL,
     KEPT_VALUES_LEVEL,
     LEASE_IDS_LEVEL,
     MAX_KEYS_AT_ONCE,
@@ -32,6 +34,8 @@ from raftkit_core.types.keys import (
     If,
     IfOperation,
     IfResult,
+    Increment,
+    IncrementResult,
     KeyRange,
     KeyRecord,
     Keys,
@@ -47,6 +51,9 @@ from raftkit_core.types.keys import (
 from raftkit_core.types.kv import CompareAndSet, Delete, KvCommand, Put, Transaction, WriteResult
 
 _VALUE_COMMANDS = frozenset((Put, Delete, CompareAndSet, Transaction))
+_NUMBER = re.compile(rb"0|-?[1-9][0-9]{0,18}")
+_COUNTER_RANGE = range(-(2**63), 2**63)
+_LONGEST_NUMBER = b"%d" % _COUNTER_RANGE.start
 _OPERATORS: dict[str, Callable[[Any, Any], bool]] = {
     "==": operator.eq,
     "!=": operator.ne,
@@ -79,7 +86,7 @@ async def apply_entries(reader: KvReader, entries: Sequence[AppliedEntry], level
     cheap.
 
     Set ``new_in`` to the feature level that you support: ``KV_NEW_IN`` for transactions (2), ``KV_LEVELS`` if you use
-    these rules (3), or ``KV_LEVELS_4`` if you also pass ``id_base``. Without that, a lease's id is the log index of its
+    these rules (3), or ``KV_LEVELS_5`` if you also pass ``id_base``. Without that, a lease's id is the log index of its
     grant, which another cluster may use too. The cluster stays at the lowest level of its members. A subclass of a
     built-in machine must set ``new_in`` itself if it overrides ``apply``, ``query``, ``snapshot`` or ``restore``.
     """
@@ -199,7 +206,7 @@ class _Entry:
         self._budget = Budget()
         self._owner: str | UnsetType = UNSET
 
-    async def run(self, command: RecordCommand) -> OperationResult | Lease:
+    async def run(self, command: RecordCommand) -> OperationResult | IncrementResult | Lease:
         if self._level < RECORDS_LEVEL:
             raise CommandRejected(f"{type(command).__name__} needs level {RECORDS_LEVEL} of kv/1")
         match command:
@@ -208,6 +215,8 @@ class _Entry:
                     raise CommandRejected(f"Owned needs level {LEASE_IDS_LEVEL} of kv/1")
                 self._owner = command.owner
                 return await self.run(command.command)
+            case Increment():
+                return await self._increment(command)
             case Grant():
                 return self._grant(command.ttl_ms, is_implicit=False)
             case Revoke():
@@ -246,6 +255,24 @@ class _Entry:
             lease = self._grant(put.ttl_ms, is_implicit=True).id
         self._draft.set(put.key, record_after(put.key, value, self._index, before, self._level, lease), self._index)
         return PutResult(self._index, before.revision if before else 0, lease, before if put.previous else None)
+
+    async def _increment(self, command: Increment) -> IncrementResult:
+        if self._level < INCREMENT_LEVEL:
+            raise CommandRejected(f"Increment needs level {INCREMENT_LEVEL} of kv/1")
+        key, before = command.key, await self._draft.get(command.key)
+        text = b"0" if before is None else await self._draft.value_to_compare(before, _LONGEST_NUMBER)
+        if not _NUMBER.fullmatch(text) or int(text) not in _COUNTER_RANGE:
+            raise CommandRejected(
+                f"key {shown(key)} does not hold a decimal integer within 64 bits; nothing was changed",
+                hint="write a counter as in -17, without blanks or leading zeros",
+            )
+        if (number := int(text) + command.by) not in _COUNTER_RANGE:
+            raise CommandRejected(
+                f"adding {command.by} to key {shown(key)} would overflow 64 bits; nothing was changed"
+            )
+        lease, ttl_ms = (0, command.ttl_ms) if before is None else (None, 0)
+        await self._put(PutRecord(key, b"%d" % number, lease, ttl_ms))
+        return IncrementResult(self._index, number)
 
     # --- ranges and conditions ----------------------------------------------------------------------------------------
 

@@ -21,6 +21,7 @@ from raftkit_core.types.keys import (
     Grant,
     If,
     IfOperation,
+    Increment,
     Owned,
     PutRecord,
     RecordCommand,
@@ -65,7 +66,7 @@ def check_record_command(command: RecordCommand) -> None:
                 "a put with a time to live cannot name a lease or be part of an If",
                 hint="grant a lease, and give only that lease",
             )
-    if isinstance(command, Grant) or (isinstance(command, PutRecord) and command.ttl_ms):
+    if isinstance(command, Grant) or (isinstance(command, PutRecord | Increment) and command.ttl_ms):
         _check_ttl(command.ttl_ms)
 
 

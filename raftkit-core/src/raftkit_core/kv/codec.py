@@ -22,6 +22,8 @@ from raftkit_core.types.keys import (
     DeleteResult,
     ExpireLeases,
     IfResult,
+    Increment,
+    IncrementResult,
     KeyRange,
     Lease,
     Owned,
@@ -86,12 +88,14 @@ class KvCodec(MsgspecCodec):
     Decoding checks the field types, and then :func:`check_command` checks what the types cannot express.
     """
 
-    optional_types = (Transaction, *KV_LEVELS[RECORDS_LEVEL], Owned)
+    optional_types = (Transaction, *KV_LEVELS[RECORDS_LEVEL], Owned, Increment)
 
     def __init__(self) -> None:
         super().__init__(KvCommand | Transaction | RecordCommand, WriteResult)
         self._result = msgspec.msgpack.Decoder(WriteResult | tuple[WriteResult, ...])
-        self._decode_tagged = msgspec.msgpack.Decoder(PutResult | DeleteResult | IfResult | Lease).decode
+        self._decode_tagged = msgspec.msgpack.Decoder(
+            PutResult | DeleteResult | IfResult | Lease | IncrementResult
+        ).decode
         self._encode = self._encoder.encode
         self._decode_single = msgspec.msgpack.Decoder(KvCommand).decode
 
@@ -117,7 +121,7 @@ class KvCodec(MsgspecCodec):
                 check_command(command)  # raises a clearer error than the decoder, if it finds the cause
             elif isinstance(command, Transaction):
                 _check_count(command)
-            elif isinstance(command, PutRecord) and isinstance(command.key, str):
+            elif isinstance(command, PutRecord | Increment) and isinstance(command.key, str):
                 check_key(command.key)
             if isinstance(command, KvCommand | RecordCommand):
                 name_wrong_field(command, BadCommand)

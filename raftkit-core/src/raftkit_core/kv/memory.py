@@ -18,7 +18,7 @@ from raftkit_core.kv.ranges import text_bounds
 from raftkit_core.kv.rules import check_query, cut, wanted
 from raftkit_core.kv.store import run_now
 from raftkit_core.state_machine.interface import ApplyBatch
-from raftkit_core.types.keys import KV_LEVELS_4, KeyRecord, Range
+from raftkit_core.types.keys import KV_LEVELS_5, KeyRecord, Range
 from raftkit_core.types.kv import Get, KeyValue, ListKeys, WriteResult
 from raftkit_core.types.log_id import index_of
 from raftkit_core.types.snapshot import SnapshotMeta
@@ -33,7 +33,7 @@ class KvStateMachine(KvMachineBase):
     """Keys are non-empty strings of at most 4096 UTF-8 bytes, values are bytes; a revision is the log index of the last
     change. A failed precondition is returned as ``PreconditionFailed`` and changes nothing."""
 
-    new_in = KV_LEVELS_4
+    new_in = KV_LEVELS_5
 
     def __init__(self) -> None:
         self.codec = KvCodec()

@@ -12,7 +12,7 @@ from typing import Any, TypeAlias
 
 from raftkit_core.errors import CommandRejected, PreconditionFailed, StorageCorrupt
 from raftkit_core.state_machine.interface import AppliedEntry
-from raftkit_core.types.keys import Compare, DeleteRange, Grant, If, Keys, Owned, PutRecord, Range
+from raftkit_core.types.keys import Compare, DeleteRange, Grant, If, Increment, Keys, Owned, PutRecord, Range
 from raftkit_core.types.kv import (
     KV_MACHINE,
     CompareAndSet,
@@ -100,13 +100,15 @@ def parts_of(command: Any) -> Iterator[Any]:
 
 def named_keys(part: Any) -> Keys | None:
     """Return the key or range that one of the :func:`parts_of` a command names itself; None if it names none."""
-    if isinstance(part, (Put, Delete, CompareAndSet, PutRecord)):
+    if isinstance(part, (Put, Delete, CompareAndSet, PutRecord, Increment)):
         return part.key
     return part.keys if isinstance(part, (DeleteRange, Range, Compare)) else None
 
 
 def creates_lease(command: Any) -> bool:
-    return any(type(part) is Grant or (type(part) is PutRecord and part.ttl_ms) for part in parts_of(command))
+    return any(
+        type(part) is Grant or (type(part) in (PutRecord, Increment) and part.ttl_ms) for part in parts_of(command)
+    )
 
 
 def keys_of(entries: Iterable[AppliedEntry]) -> dict[str, bool]:

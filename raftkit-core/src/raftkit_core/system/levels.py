@@ -34,7 +34,7 @@ from raftkit_core.system.machine import (
 from raftkit_core.system.outcomes import OUTCOMES_LEVEL
 from raftkit_core.types.identity import StoreIdentity
 from raftkit_core.types.ids import NodeId
-from raftkit_core.types.keys import KV_LEVELS, KV_LEVELS_4
+from raftkit_core.types.keys import KV_LEVELS, KV_LEVELS_4, KV_LEVELS_5
 from raftkit_core.types.kv import KV_MACHINE, KV_NEW_IN, CompareAndSet, Delete, Put
 from raftkit_core.types.levels import CodeLevels, StoredLevel
 from raftkit_core.util.upgrade_hints import upgrade_hint
@@ -62,7 +62,7 @@ def _levels_of(machine: RaftStateMachine) -> Levels:
 
 
 def _has_kv_levels(machine: RaftStateMachine) -> bool:
-    return machine.new_in in (KV_NEW_IN, KV_LEVELS, KV_LEVELS_4)
+    return machine.new_in in (KV_NEW_IN, KV_LEVELS, KV_LEVELS_4, KV_LEVELS_5)
 
 
 def check_stored_levels(identity: StoreIdentity, machine: RaftStateMachine) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Annotated, Any, Literal, TypeAlias
 
@@ -16,6 +17,7 @@ LEASE_IDS_LEVEL = 4
 owner."""
 KEPT_VALUES_LEVEL = 4
 """The level of ``kv/1`` from which a value that a :class:`PutRecord` keeps counts against ``MAX_BYTES_AT_ONCE``."""
+INCREMENT_LEVEL = 5
 
 MAX_KEYS_AT_ONCE = 10_000
 """Maximum number of keys that one command may delete, compare or read through ranges, and that one lease may hold."""
@@ -149,6 +151,18 @@ class PutRecord(msgspec.Struct, frozen=True, tag="put_record", array_like=True, 
     previous: bool = False
 
 
+class Increment(msgspec.Struct, frozen=True, tag="increment", array_like=True, gc=False):
+    """Add ``by`` to the decimal number in ``key``, which counts as 0 if it is missing. It needs level 5. Result:
+    :class:`IncrementResult`.
+
+    An existing key keeps its lease. If ``ttl_ms`` is not 0, a new key gets an implicit one.
+    """
+
+    key: Key
+    by: Annotated[int, msgspec.Meta(ge=-_INT64_MAX - 1, le=_INT64_MAX)] = 1
+    ttl_ms: int = 0
+
+
 class DeleteRange(msgspec.Struct, frozen=True, tag="transaction/delete", array_like=True):
     """Delete ``keys``. ``previous`` asks for the deleted records. Result: :class:`DeleteResult`.
 
@@ -237,10 +251,10 @@ class Owned(msgspec.Struct, frozen=True, tag="owned", array_like=True):
     the machine itself checks no rights. It needs level 4. Result: that of ``command``."""
 
     owner: Annotated[str, msgspec.Meta(min_length=1, max_length=MAX_OWNER_CHARS)]
-    command: Grant | PutRecord
+    command: Grant | PutRecord | Increment
 
 
-RecordCommand: TypeAlias = PutRecord | DeleteRange | If | Grant | Revoke | ExpireLeases | Owned
+RecordCommand: TypeAlias = PutRecord | DeleteRange | If | Grant | Revoke | ExpireLeases | Owned | Increment
 """A command that needs at least level 3."""
 
 KV_LEVELS: dict[int, list[Any]] = {
@@ -250,6 +264,8 @@ KV_LEVELS: dict[int, list[Any]] = {
 """The ``new_in`` of a ``kv/1`` machine that supports level 3, which includes the queries of this module."""
 KV_LEVELS_4: dict[int, list[Any]] = {**KV_LEVELS, LEASE_IDS_LEVEL: [Owned]}
 """The ``new_in`` of a ``kv/1`` machine that also passes its ``cluster_id_base`` to ``apply_entries``."""
+KV_LEVELS_5: dict[int, list[Any]] = {**KV_LEVELS_4, INCREMENT_LEVEL: [Increment]}
+"""The same with increments, which ``apply_entries`` runs."""
 
 # --- results ----------------------------------------------------------------------------------------------------------
 
@@ -264,6 +280,13 @@ class PutResult(msgspec.Struct, frozen=True, tag="put"):
     previous_revision: int = 0
     lease: int = 0
     previous: KeyRecord | None = None
+
+
+class IncrementResult(msgspec.Struct, frozen=True, tag="increment"):
+    """Result of an increment: its log index, and the new number."""
+
+    revision: int
+    value: int
 
 
 class DeleteResult(msgspec.Struct, frozen=True, tag="delete"):
@@ -296,6 +319,13 @@ class IfResult(msgspec.Struct, frozen=True, tag="if"):
     revision: int
     succeeded: bool
     results: tuple[OperationResult, ...] = ()
+
+    def __bool__(self) -> bool:
+        """Always true, as released programs expect."""
+        if not self.succeeded:
+            message = "the result of kv_if() is true although its comparisons did not hold: test its .succeeded"
+            warnings.warn(message, RuntimeWarning, stacklevel=2)
+        return True
 
 
 OperationResult: TypeAlias = PutResult | DeleteResult | RangeResult | IfResult
@@ -348,6 +378,7 @@ __all__ = [
     "ALL_KEYS",
     "KV_LEVELS",
     "KV_LEVELS_4",
+    "KV_LEVELS_5",
     "LEASE_IDS_LEVEL",
     "MAX_BYTES_AT_ONCE",
     "MAX_CHANGES_AT_ONCE",
@@ -368,6 +399,8 @@ __all__ = [
     "If",
     "IfOperation",
     "IfResult",
+    "Increment",
+    "IncrementResult",
     "KeyChange",
     "KeyRange",
     "KeyRecord",

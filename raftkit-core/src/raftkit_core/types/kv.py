@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Iterable, Sequence
 from typing import Annotated, TypeAlias
 
@@ -90,6 +91,13 @@ class KeyValue(msgspec.Struct, frozen=True, kw_only=True):
     revision: int
 
 
+class _DefaultLimit(int):
+    """Tells the default from the same number that a caller has chosen."""
+
+
+DEFAULT_LIST_LIMIT: int = _DefaultLimit(1000)
+
+
 class KeyList(list[KeyValue]):
     """The result of listing keys. It reflects every change up to the log index ``revision``, and perhaps later ones, so
     a watch from ``revision + 1`` misses nothing."""
@@ -97,9 +105,20 @@ class KeyList(list[KeyValue]):
     cluster_id = ""
     """The cluster whose revision that is, if a remote node has named it."""
 
+    more = False
+    """Whether the limit has left keys out."""
+
     def __init__(self, items: Iterable[KeyValue] = (), revision: int = 0) -> None:
         super().__init__(items)
         self.revision = revision
+
+    def _cut_to(self, limit: int, prefix: str) -> KeyList:
+        self.more = len(self) > max(limit, 0)
+        del self[limit:]
+        if self.more and limit is DEFAULT_LIST_LIMIT:
+            message = f"kv_list({prefix!r}) has returned only the first {limit} keys: give a limit, and check .more"
+            warnings.warn(message, RuntimeWarning, stacklevel=3)
+        return self
 
 
 class KvEvent(msgspec.Struct, frozen=True, kw_only=True):

@@ -11,7 +11,7 @@ _REASONS = {
     "BAD_COMMAND": {"too_large": r"^the command takes \d+ bytes"},
     "BAD_REQUEST": {
         "unknown_operation": r"^unknown operation",
-        "unknown_route": r"is not offered here$",
+        "unknown_route": r"is not offered here$|^the state machine kv/1 takes no queries",
         "unknown_field": r"unknown (field `(if_membership|revision|record|query_b64)`|query parameter 'query_b64')",
     },
     "IDENTITY": {"other_node": r" belongs to node ", "placeholder": r" is no database: "},

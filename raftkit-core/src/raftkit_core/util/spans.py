@@ -14,7 +14,7 @@ ClassT = TypeVar("ClassT", bound=type)
 CALLS = frozenset(
     """
     write write_many client_write client_write_many execute read query ensure_linearizable
-    kv_put kv_delete kv_cas kv_transaction kv_delete_range kv_if kv_get kv_list kv_range
+    kv_put kv_delete kv_cas kv_transaction kv_delete_range kv_if kv_increment kv_get kv_get_many kv_list kv_range
     lease_grant lease_revoke lease_status lease_list elected members list_places list_sessions evict_session
     list_methods call_command check_command call_query state_sizes state_get state_preview state_correct
     status status_of survey list_groups measure_links check_ready initialize add_learner change_membership set_members

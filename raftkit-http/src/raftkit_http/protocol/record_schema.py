@@ -171,6 +171,12 @@ class IfRequest(Request):
         )
 
 
+class IncrementRequest(Request):
+    key: str
+    by: Annotated[int, Meta(ge=-(2**63), le=2**63 - 1)] = 1
+    ttl_ms: LeaseTtl | None = None
+
+
 class GrantRequest(Request):
     ttl_ms: LeaseTtl
 

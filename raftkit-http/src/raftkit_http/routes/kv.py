@@ -11,14 +11,16 @@ from msgspec.structs import replace
 
 from raftkit_core.config import ReadPolicy
 from raftkit_core.errors import BadRequest, NotFound, PreconditionFailed, RequestTooLarge
+from raftkit_core.kv.base import has_records
 from raftkit_core.kv.rules import bytes_of
-from raftkit_core.types.keys import MAX_LEASE_TTL_MS, MIN_LEASE_TTL_MS, PutRecord
+from raftkit_core.types.keys import MAX_LEASE_TTL_MS, MIN_LEASE_TTL_MS, If, PutRecord
 from raftkit_core.types.kv import Delete, Get, KeyValue, ListKeys, Put
 from raftkit_core.types.session import SessionSerial
 from raftkit_http.api.decode import ANY_REVISION, AnyRevision, decode_json, key_in_path, precondition
 from raftkit_http.api.deferred import deferred_list
 from raftkit_http.api.envelope import success
 from raftkit_http.api.middleware import Call
+from raftkit_http.api.result_size import most_result_bytes
 from raftkit_http.protocol.printable import quoted
 from raftkit_http.protocol.results import not_json
 from raftkit_http.protocol.schema import (
@@ -41,7 +43,7 @@ from raftkit_http.protocol.schema import (
 from raftkit_http.routes import rights
 from raftkit_http.routes.declare import Routes
 from raftkit_http.routes.query import ask, query_of, query_of_bytes
-from raftkit_http.routes.write import once_of_headers, propose, require_kv
+from raftkit_http.routes.write import once_of_headers, plain_result, propose, require_kv
 
 KEY_CHARACTER_BYTES = 6
 """The maximum number of bytes that one character of a key takes in JSON, when it is escaped."""
@@ -118,7 +120,20 @@ async def answer_read(call: Call, body: ReadRequest) -> tuple[str, Any]:
         return "kv-list", await read_list(call, query, policy)
     if not isinstance(body.query_b64, msgspec.UnsetType):
         return "query", await ask(call, await call.decoded(query_of_bytes, call.raft, body.query_b64), policy)
+    if has_records(call.raft.machine) and isinstance(body.query, list) and body.query[:1] == [If.__struct_config__.tag]:
+        return "query", await _read_if(call, body.query, policy)
     return "query", await ask(call, await call.decoded(query_of, call.raft, body.query), policy)
+
+
+async def _read_if(call: Call, data: list[Any], policy: ReadPolicy) -> QueryResult:
+    try:
+        query = msgspec.convert(data, If)
+    except msgspec.ValidationError as error:
+        raise BadRequest(f"this is not an If: {error}") from error
+    rights.require_query(call, query)
+    await confirm_position(call, policy)
+    await call.reserve(most_result_bytes(query, call.raft.config))
+    return QueryResult(result=plain_result(await call.raft.read(query, ReadPolicy.STALE, timeout=call.remaining)))
 
 
 @route(

@@ -1,4 +1,4 @@
-"""``/v1/range``, ``/v1/delete-range``, ``/v1/if`` and ``/v1/leases``: level 3 of the key-value machine."""
+"""``/v1/range``, ``/v1/delete-range``, ``/v1/if``, ``/v1/leases`` and ``/v1/increment``: ``kv/1`` from level 3."""
 
 from __future__ import annotations
 
@@ -19,6 +19,8 @@ from raftkit_core.types.keys import (
     If,
     IfOperation,
     IfResult,
+    Increment,
+    IncrementResult,
     Lease,
     LeaseStatus,
     OperationResult,
@@ -40,6 +42,7 @@ from raftkit_http.protocol.record_schema import (
     GrantRequest,
     IfAnswer,
     IfRequest,
+    IncrementRequest,
     LeaseRequest,
     LeasesAnswer,
     OperationAnswer,
@@ -228,6 +231,23 @@ async def get_leases(call: Call) -> web.Response:
     await confirm_position(call, call.query.consistency())
     leases = await rights.visible_leases(call, after, limit)
     return success(call.request, "leases", LeasesAnswer(leases=leases, more=len(leases) == limit))
+
+
+@route(
+    "POST",
+    "/v1/increment",
+    "write",
+    "Add to a counter",
+    body=IncrementRequest,
+    example={"key": "visits", "by": 1},
+    headers=ONCE_HEADERS,
+    answers={"increment": IncrementResult},
+    about="The value is decimal text within signed 64 bits, and a missing key counts as 0. `ttl_ms` applies only if"
+    " this request creates the key.",
+)
+async def post_increment(call: Call) -> web.Response:
+    body = await call.json(IncrementRequest)
+    return success(call.request, "increment", await _write(call, Increment(body.key, body.by, body.ttl_ms or 0)))
 
 
 async def _write(call: Call, command: RecordCommand) -> Any:

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from raftkit_core.admin.status import PlacesStatus, SessionsStatus
 from raftkit_core.config import ReadPolicy
 from raftkit_core.errors import AccessDenied, LeaseNotFound, RaftError, SessionExpired
-from raftkit_core.kv.rules import named_keys, parts_of
+from raftkit_core.kv.rules import creates_lease, named_keys, parts_of
 from raftkit_core.replicated.description import called_method
 from raftkit_core.types.keys import (
     LEASE_IDS_LEVEL,
@@ -150,8 +150,7 @@ async def _admit_command(call: Call, command: Any) -> Any:
         if isinstance(part, PutRecord | Revoke) and part.lease and part.lease not in leases:
             leases.add(part.lease)
             await require_lease(call, part.lease)
-    grants = isinstance(command, Grant) or (isinstance(command, PutRecord) and command.ttl_ms)
-    return Owned(call.caller.name, command) if grants else command
+    return Owned(call.caller.name, command) if creates_lease(command) and not isinstance(command, If) else command
 
 
 async def admit_operation(call: Call, operation: Any) -> Any:
