@@ -362,3 +362,20 @@ async def test_a_query_fails_if_the_server_stays_away(start_redis: Any, store_at
         server.kill()
         with pytest.raises(StorageError, match="no connection"):
             await machine.query(Get("k"))
+
+
+async def test_many_records_are_restored_and_read_in_pages(store: Any, redis_server: Any) -> None:
+    class Failing(dict):
+        def items(self):
+            yield from ((b"x%d" % number, b"") for number in range(1500))
+            raise ZeroDivisionError
+
+    empty = await chunks_of(KvStateMachine())
+    async with opened(store) as machine:
+        for count in (2500, 1000, 999):
+            records = {b"%d" % number: b"%d" % count for number in range(count)}
+            await machine.restore_all(meta_at(5), stream(empty), records)
+            with pytest.raises(ZeroDivisionError):
+                await machine.restore_all(meta_at(6), stream(empty), Failing())
+            assert (await machine.applied_state()).records == records
+            assert keys_of(redis_server, store) == [b"meta", b"records"]

@@ -12,6 +12,7 @@ import asyncio
 import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
+from itertools import islice
 from math import inf
 from typing import Any, TypeVar
 
@@ -29,7 +30,7 @@ from raftkit_core.state_machine.interface import AppliedState, ApplyBatch
 from raftkit_core.storage.guard import StoreGuard
 from raftkit_core.types.adapter import AdapterContext
 from raftkit_core.types.identity import StoreIdentity
-from raftkit_core.types.keys import KV_LEVELS_4, RECORDS_LEVEL, IfResult, RangeResult
+from raftkit_core.types.keys import KV_LEVELS_5, RECORDS_LEVEL, IfResult, RangeResult
 from raftkit_core.types.kv import KV_MACHINE, Get, KeyValue, ListKeys
 from raftkit_core.types.log_id import index_of
 from raftkit_core.types.snapshot import SnapshotMeta
@@ -48,6 +49,7 @@ LOAD_BYTES = 1024 * 1024
 """Maximum number of bytes that one Lua script writes while a snapshot is restored (plus one row)."""
 _LOAD_ROWS = 5000
 """Number of rows at which that script is sent, however small they are."""
+_LOAD_RECORDS = 1000
 _DECODE_BYTES = 64 * 1024
 """Bytes of a snapshot that are decoded at a time before other asyncio tasks may run."""
 _SHORT_READS = 8
@@ -61,7 +63,7 @@ class RedisKvStateMachine(KvMachineBase):
     """The key-value state machine in Redis. Changes run one at a time, in their own tasks, so that a cancelled caller
     cannot interrupt them."""
 
-    new_in = KV_LEVELS_4
+    new_in = KV_LEVELS_5
     durable = True
 
     def __init__(self, options: RedisOptions) -> None:
@@ -120,7 +122,7 @@ class RedisKvStateMachine(KvMachineBase):
                     machine=KV_MACHINE,
                 )
                 await connection.change_identity(codec.encode_identity(identity))
-            state = await self._ask(kv_scripts.KV_STATE, [connection.names.records], [])
+            state = await self._ask(kv_scripts.KV_STATE, [connection.names.records], [0])
             self._applied = index_of(codec.decode_log_id("applied", state[2]))
             self._generation = int(state[4])
             self._generations = {self._generation, *map(int, bytes(state[5]).split(b","))}
@@ -144,10 +146,14 @@ class RedisKvStateMachine(KvMachineBase):
 
     async def applied_state(self) -> AppliedState:
         """Raises: StorageError or a subclass."""
-        state = await self._ask(kv_scripts.KV_STATE, [self._opened().names.records], [])
+        found: dict[bytes, bytes] = {}
+        cursor = None
+        async with self._lock():
+            while cursor != b"0":
+                state = await self._ask(kv_scripts.KV_STATE, [self._opened().names.records], [cursor or 0])
+                cursor, page = state[6]
+                found |= {key: codec.decode_record(key, blob) for key, blob in zip(page[::2], page[1::2], strict=True)}
         membership = codec.decode_membership(state[3])
-        records = state[6].items() if isinstance(state[6], dict) else zip(state[6][::2], state[6][1::2], strict=True)
-        found = {key: codec.decode_record(key, blob) for key, blob in records}
         applied = codec.decode_log_id("applied", state[2])
         return AppliedState(applied, membership, found) if membership else AppliedState(applied, records=found)
 
@@ -311,7 +317,9 @@ class RedisKvStateMachine(KvMachineBase):
     async def _tidy(self, keys: Sequence[str]) -> None:
         unused = self._unused_generations()
         names = self._opened().names
-        gone = [key for generation in sorted(unused) for key in names.cells(generation)]
+        gone = [
+            key for generation in sorted(unused) for key in (*names.cells(generation), names.loaded_records(generation))
+        ]
         left = self._generations - unused
         await self._change(kv_scripts.TIDY, [*keys, *gone], [_listed(left)])
         self._generations = left
@@ -335,7 +343,10 @@ class RedisKvStateMachine(KvMachineBase):
             async for rows in _decoded(chunks, index_of(meta.last_log_id)):
                 has_level_3 |= needs_level_3(rows)
                 await uncancelled(self._load(generation, await _encoded(rows)))
-            await uncancelled(self._switch(generation, meta, records, has_level_3))
+            items = iter(records.items())
+            while len(page := dict(islice(items, _LOAD_RECORDS))) == _LOAD_RECORDS:
+                await uncancelled(self._load_records(generation, page))
+            await uncancelled(self._switch(generation, meta, page, has_level_3))
         except BaseException:
             if self._guard.failure is None and not self._is_closed:
                 await uncancelled(self._abandon_load())
@@ -348,14 +359,20 @@ class RedisKvStateMachine(KvMachineBase):
             self._generations.add(generation)
             self._loading = generation
             # Record the number of the new copy in Redis before it gets data, so that its keys can be found and deleted
-            # after a crash.
-            await self._tidy([])
+            # after a crash. An older release may have left the records of a crashed restore with that number.
+            await self._tidy([self._opened().names.loaded_records(generation)])
             return generation
 
     async def _load(self, generation: int, rows: Sequence[Argument]) -> None:
         async with self._lock():
             self._require_loading(generation)
             await self._change(kv_scripts.LOAD, self._alive().names.cells(generation), rows)
+
+    async def _load_records(self, generation: int, records: Mapping[bytes, bytes]) -> None:
+        async with self._lock():
+            self._require_loading(generation)
+            blobs = [part for key, value in records.items() for part in _record(key, value)]
+            await self._change(kv_scripts.LOAD_RECORDS, [self._alive().names.loaded_records(generation)], blobs)
 
     async def _switch(
         self, generation: int, meta: SnapshotMeta, records: Mapping[bytes, bytes], has_level_3: bool
@@ -370,7 +387,10 @@ class RedisKvStateMachine(KvMachineBase):
                 _format(has_level_3),
             ]
             blobs = [part for key, value in records.items() for part in _record(key, value)]
-            await self._change(kv_scripts.SWITCH, [self._alive().names.records], [*arguments, *blobs])
+            names = self._alive().names
+            await self._change(
+                kv_scripts.SWITCH, [names.records, names.loaded_records(generation)], [*arguments, *blobs]
+            )
             self._applied, self._generation, self._loading = index_of(meta.last_log_id), generation, None
             await self._tidy([])
 

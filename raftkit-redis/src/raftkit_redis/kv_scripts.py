@@ -78,11 +78,12 @@ KV_STATE = Script(
     + """
 local values = redis.call('HMGET', KEYS[1], 'applied', 'membership', 'generation', 'generations')
 for i = 1, 4 do if not values[i] then return {'BROKEN', 'a field of the meta hash is gone'} end end
-return {'OK', held[4], values[1], values[2], values[3], values[4], redis.call('HGETALL', KEYS[2])}
+return {'OK', held[4], values[1], values[2], values[3], values[4],
+  redis.call('HSCAN', KEYS[2], ARGV[#ARGV], 'COUNT', 1000)}
 """,
 )
 """Returns the last applied log id, the membership, the numbers of the copies of the state, and raftkit's own records.
-KEYS: meta, records. The records come as a flat list, or as a map with protocol RESP3."""
+KEYS: meta, records. The records come in pages: the last argument is the cursor."""
 
 SIZE = Script(
     "kv-size",
@@ -257,12 +258,25 @@ return {'OK', seq}
 """Adds rows of a snapshot to the new copy of the state that a restore is filling. KEYS: meta, then the data and keys of
 that copy."""
 
+LOAD_RECORDS = Script(
+    "kv-load-records",
+    _CHANGE
+    + """
+-- 4.. records
+store(KEYS[2], 4, 4, #ARGV)
+redis.call('HSET', KEYS[1], 'seq', seq)
+return {'OK', seq}
+""",
+)
+"""Collects records for ``SWITCH``, if there are too many for one script. KEYS: meta, loaded records."""
+
 SWITCH = Script(
     "kv-switch",
     _CHANGE
     + """
 -- 4 applied, 5 its index, 6 membership, 7 generation, 8 format or '', 9.. records
-redis.call('DEL', KEYS[2])
+redis.call('UNLINK', KEYS[2])
+if redis.call('EXISTS', KEYS[3]) == 1 then redis.call('RENAME', KEYS[3], KEYS[2]) end
 store(KEYS[2], 9, 9, #ARGV)
 redis.call('HSET', KEYS[1], 'seq', seq, 'applied', ARGV[4], 'applied_at', ARGV[5], 'membership', ARGV[6],
   'generation', ARGV[7])
@@ -270,7 +284,8 @@ if ARGV[8] ~= '' then redis.call('HSET', KEYS[1], 'format', ARGV[8]) end
 return {'OK', seq}
 """,
 )
-"""Completes a snapshot restore by making the newly loaded copy of the state the current one. KEYS: meta, records."""
+"""Completes a snapshot restore by making the newly loaded copy of the state the current one. KEYS: meta, records,
+loaded records."""
 
 TIDY = Script(
     "kv-tidy",

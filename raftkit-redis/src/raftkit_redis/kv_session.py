@@ -37,6 +37,10 @@ class KvKeys:
         the state."""
         return f"{self._start}:data:{generation}", f"{self._start}:keys:{generation}"
 
+    def loaded_records(self, generation: int) -> str:
+        """The hash in which a restore collects the next ``records``."""
+        return f"{self.records}:{generation}"
+
     def view(self, slot: int) -> tuple[str, str]:
         return f"{self._start}:view:{slot}:data", f"{self._start}:view:{slot}:keys"
 
