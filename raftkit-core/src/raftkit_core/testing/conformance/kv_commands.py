@@ -8,6 +8,7 @@ from typing import Any
 from raftkit_core.errors import BadCommand
 from raftkit_core.kv.codec import KvCodec
 from raftkit_core.types.keys import (
+    INCREMENT_LEVEL,
     Compare,
     DeleteRange,
     ExpireLeases,
@@ -16,6 +17,7 @@ from raftkit_core.types.keys import (
     Grant,
     If,
     IfOperation,
+    Increment,
     KeyRange,
     Keys,
     ListLeases,
@@ -46,6 +48,9 @@ class RandomKv:
     def command(self, level: int) -> Any:
         """Return a valid command that ``level`` knows, as a follower would decode it."""
         self.index += 1
+        if level >= INCREMENT_LEVEL and self._chance.random() < 0.2:
+            choice = self._chance.choice
+            return Increment(choice((self._key(), "counter")), choice((1, -3, 2**63 - 1)), choice((0, 5000)))
         while True:
             made = self._of_level_3() if level >= 3 and self._chance.random() < 0.75 else self._older(level)
             try:

@@ -32,7 +32,7 @@ from raftkit_core.testing.conformance.machine_case import (
 )
 from raftkit_core.types.keys import (
     KV_LEVELS_4,
-    LEASE_IDS_LEVEL,
+    KV_LEVELS_5,
     RECORDS_LEVEL,
     Compare,
     DeleteRange,
@@ -163,13 +163,13 @@ async def compare_with_memory(machines: Sequence[RaftStateMachine], *, seed: int
     then restore one from the snapshot of another. Assert that results, changes, answers, snapshots and digests are
     those of the memory machine, which gets the same commands one by one."""
     chance, made, reference = Random(seed), RandomKv(seed), KvStateMachine()
-    has_level_4 = all(each.new_in == KV_LEVELS_4 for each in machines)
+    has_level_4 = all(each.new_in in (KV_LEVELS_4, KV_LEVELS_5) for each in machines)
     for each in reference, *machines:
         each.cluster_id_base = ID_BASE
     for number in range(batches):
         level, start = min(1 + number // 2, RECORDS_LEVEL), made.index + 1
         if has_level_4 and number >= batches // 2:
-            level, made.id_base = LEASE_IDS_LEVEL, ID_BASE
+            level, made.id_base = min(max(each.new_in) for each in machines), ID_BASE
         commands = [made.command(level) for _ in range(chance.choice((1, 3, 30)))]
         queries = [made.query() for _ in range(4)]
         reference.cluster_level = level

@@ -14,12 +14,14 @@ import msgspec
 from msgspec import UNSET, UnsetType
 
 from raftkit_core.errors import CommandRejected, RaftError
+from raftkit_core.types.keys import IncrementResult
 from raftkit_core.types.kv import KeyValue, WriteResult
 from raftkit_core.util.text_files import read_lines
 
 HISTORY_FORMAT = "raftkit-history/1"
 
-Kind = Literal["put", "get", "cas", "delete"]
+Kind = Literal["put", "get", "cas", "delete", "increment"]
+"""The ``value`` of an increment is the number that it adds, and ``found`` is its result."""
 
 Outcome = Literal["ok", "refused", "failed", "unknown"]
 """How an operation ended. ``refused``: it was applied, but its condition did not hold. ``failed``: it never takes
@@ -101,10 +103,12 @@ class Call:
         self._history = history
         self.operation = operation
 
-    def ok(self, now: float, result: WriteResult | KeyValue | None = None) -> None:
+    def ok(self, now: float, result: WriteResult | IncrementResult | KeyValue | None = None) -> None:
         """Record a success. ``result`` is what a get read (None: absent), or the :class:`WriteResult` of a change."""
         facts: dict[str, Any] = {}
-        if self.operation.kind == "get":
+        if isinstance(result, IncrementResult):
+            facts["found"], facts["revision"] = str(result.value), result.revision
+        elif self.operation.kind == "get":
             assert not isinstance(result, WriteResult), "a get gives a KeyValue or None"
             facts["found"] = None if result is None else text_of(result.value)
             facts["revision"] = 0 if result is None else result.revision
@@ -254,6 +258,8 @@ def describe(operation: Operation) -> str:
         what = f"get {operation.key}"
     elif operation.kind == "cas":
         what = f"cas {operation.key} {_shown(operation.expected)}->{_shown(operation.value)}"
+    elif operation.kind == "increment":
+        what = f"increment {operation.key} by {operation.value}"
     elif operation.kind == "put":
         what = f"put {operation.key}={_shown(operation.value)}"
     else:
@@ -261,7 +267,7 @@ def describe(operation: Operation) -> str:
     if operation.if_revision is not UNSET:
         what += f" if @{operation.if_revision}"
     answer: str = operation.outcome
-    if operation.kind == "get" and operation.found is not UNSET:
+    if operation.kind in ("get", "increment") and operation.found is not UNSET:
         answer = _shown(operation.found)
     if operation.kind == "delete" and operation.outcome == "ok" and not operation.changed:
         answer = "ok, was absent"

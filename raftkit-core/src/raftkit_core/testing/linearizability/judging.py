@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 
+from raftkit_core.testing.linearizability.counters import search_counter
 from raftkit_core.testing.linearizability.durability import check_durability, check_sessions
 from raftkit_core.testing.linearizability.findings import Finding, Report, by_key, finding
 from raftkit_core.testing.linearizability.history import DurableWrite, History, Operation
@@ -41,7 +42,8 @@ def judge(
     report = Report(operations=len(operations), outcomes=dict(Counter(o.outcome for o in operations)))
     report.findings += check_sessions(operations, durable)
     operations = without_repeats(operations)
-    report.findings += check_witness(operations)
+    counters = {each.key for each in operations if each.kind == "increment"}
+    report.findings += check_witness([each for each in operations if each.key not in counters])
     if durable is not None:
         report.findings += check_durability(operations, durable)
     keys = {} if first_only and report.findings else by_key(settle(operations, durable))
@@ -51,6 +53,9 @@ def judge(
     for entry in durable or ():
         log.setdefault(entry.key, []).append(entry)
     for key, of_key in keys.items():
+        if any(each.kind == "increment" for each in of_key):
+            _judge_counter(key, of_key, budget, report, decided)
+            continue
         is_explained = durable is not None and explains(of_key, log.get(key, ()))
         findings = _judge_key(key, of_key, budget, search_all, report, decided, is_explained)
         report.findings += findings
@@ -60,6 +65,17 @@ def judge(
     elif report.undecided:
         report.verdict = "undecided"
     return report
+
+
+def _judge_counter(key: str, operations: list[Operation], budget: int, report: Report, decided: Counter[str]) -> None:
+    try:
+        findings, steps = search_counter(operations, budget)
+        decided["search"] += 1
+    except OutOfBudget:
+        findings, steps = [], budget
+        report.undecided.append(key)
+    report.findings += findings
+    report.steps += steps
 
 
 def _judge_key(

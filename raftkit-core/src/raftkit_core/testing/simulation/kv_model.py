@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from raftkit_core.errors import BadCommand, CommandRejected, LeaseNotFound, PreconditionFailed
 from raftkit_core.kv.codec import check_command
+from raftkit_core.testing.linearizability.counters import incremented
 from raftkit_core.types.keys import (
     Compare,
     DeleteRange,
@@ -21,6 +22,8 @@ from raftkit_core.types.keys import (
     Grant,
     If,
     IfResult,
+    Increment,
+    IncrementResult,
     KeyChange,
     KeyRange,
     KeyRecord,
@@ -118,6 +121,12 @@ class KvModel:
                 self._operate(command)
                 is_change = isinstance(command, Put) or before is not None
                 return WriteResult(self._index, 0 if before is None else before.revision, is_change)
+            case Increment(key, by, ttl_ms):
+                before = self.records.get(key)
+                if (text := incremented(None if before is None else before.value.decode("latin-1"), by)) is None:
+                    raise CommandRejected
+                self._put(PutRecord(key, text.encode(), None) if before else PutRecord(key, text.encode(), 0, ttl_ms))
+                return IncrementResult(self._index, int(text))
             case Grant():
                 lease = self._leases[self.id_base + self._index] = Lease(self.id_base + self._index, command.ttl_ms)
                 return lease
@@ -192,7 +201,7 @@ class KvModel:
 KEYS = ("k", "k/1", "k/2", "k/2/a", "k/3", "k/é", "k/€", "k0", "k\U0010ffff")
 ALL_MODEL_KEYS = KeyRange(b"k", b"l")
 _BOUNDS = (*(key.encode() for key in KEYS), b"k/", b"k/2\0", b"k/\xc3", b"k/\xc3\xff", b"k/\x80", b"k\xff", b"l")
-_VALUES = (b"", b"a", b"b", b"longer")
+_VALUES = (b"", b"a", b"7", b"longer")
 
 
 class RandomCommands:
@@ -214,7 +223,10 @@ class RandomCommands:
 
     def _any_command(self) -> Any:
         random = self._random
-        match random.randrange(12):
+        match random.randrange(14):
+            case 12 | 13:
+                by = random.choice([1, 1, -3, 2**63 - 1])
+                return Increment(random.choice(KEYS), by, random.choice([0, self._ttl_ms]))
             case 0:
                 return Grant(self._ttl_ms)
             case 1:

@@ -21,6 +21,7 @@ from raftkit_core.testing.simulation.script import ANY_NODE
 from raftkit_core.testing.simulation.sim_cluster import SimCluster
 from raftkit_core.types.entry import decode_envelope
 from raftkit_core.types.ids import NodeId
+from raftkit_core.types.keys import Increment
 from raftkit_core.types.kv import KV_MACHINE, Delete, KvCommand
 from raftkit_core.types.log_id import index_of
 
@@ -108,10 +109,13 @@ def durable_write(index: int, payload: bytes) -> DurableWrite | None:
         command = _CODEC.decode_command(envelope.body)
     except (msgspec.MsgspecError, ValueError, RaftError):
         return None
-    if not isinstance(command, KvCommand):
+    if not isinstance(command, KvCommand | Increment):
         return None  # histories have only commands for one key; nodes/keys.py checks the others, on keys of their own
     kind: Any = command.__struct_config__.tag
-    more = {} if isinstance(command, Delete) else {"value": text_of(command.value)}
+    if isinstance(command, Increment):
+        more = {"value": str(command.by)}
+    else:
+        more = {} if isinstance(command, Delete) else {"value": text_of(command.value)}
     return DurableWrite(
         index=index, kind=kind, key=command.key, session=envelope.session, serial=envelope.serial, **more
     )

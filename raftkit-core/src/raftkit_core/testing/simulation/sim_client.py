@@ -30,6 +30,7 @@ from raftkit_core.testing.simulation.sim_cluster import SimCluster
 from raftkit_core.testing.simulation.sim_locks import SimLocks
 from raftkit_core.testing.simulation.sim_machine import NEWEST, Count, CountedPut
 from raftkit_core.types.ids import NodeId
+from raftkit_core.types.keys import Increment
 from raftkit_core.types.kv import CompareAndSet, Delete, Get, KeyValue, Put
 from raftkit_core.types.locks import Enter
 from raftkit_core.types.operations import AcquireLock, CloseSession, KeepSession, OpenSession, SessionOpened, Write
@@ -327,6 +328,10 @@ class SimClient:
             await asyncio.sleep(0.1)
             raise Stopped("every node is down", outcome="not_applied")
         return await ask(self._sim.raft(node))
+
+    async def increment(self, key: str, by: int = 1, *, node: NodeId | None = None, timeout: float = TIMEOUT) -> Any:
+        """Add ``by`` to a counter. Raises: RaftError."""
+        return await self._call("increment", key, Increment(key, by), node, timeout, value=str(by))
 
     async def delete(self, key: str, *, node: NodeId | None = None, timeout: float = TIMEOUT) -> Any:
         return await self._call("delete", key, Delete(key), node, timeout)

@@ -26,7 +26,7 @@ from raftkit_core.testing.simulation.sim_disk import Part, SimDisk, rotten
 from raftkit_core.types.adapter import AdapterContext
 from raftkit_core.types.entry import Entry
 from raftkit_core.types.ids import NodeId
-from raftkit_core.types.keys import KV_LEVELS_4
+from raftkit_core.types.keys import KV_LEVELS_5
 from raftkit_core.types.kv import KV_MACHINE, CompareAndSet, Delete, Get, KeyValue, KvCommand, Put, WriteResult
 from raftkit_core.types.log_id import LogId, index_of
 from raftkit_core.types.snapshot import SnapshotMeta
@@ -277,7 +277,7 @@ class OnDisk(RaftStateMachine):
 class DurableKv(OnDisk, KvStateMachine):  # type: ignore[misc]
     """The built-in key-value state machine, made durable on a :class:`SimDisk`."""
 
-    new_in = KV_LEVELS_4
+    new_in = KV_LEVELS_5
 
     def data(self) -> Any:
         return tuple(self._contents.items())
