@@ -18,6 +18,7 @@ TOOLS = {
     "bench_against_commit --smoke --class HEAD": r"\d times HEAD",
     "bench_beside_writes --smoke": r"query: \d+ elections",
     "bench_cli_start --starts 1": r"\d ms",
+    "bench_counter --smoke": r"\d times",
     "bench_counts --smoke --cpu --load alone": r"leader: CPU µs +\d",
     "bench_engine --seconds 0.01": r"256 +\d",
     "bench_file_checks --smoke": r"64 callers, entries: .* times",
