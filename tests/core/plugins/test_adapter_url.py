@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 
 from raftkit_core.errors import BadAdapterUrl, UnknownOption
 from raftkit_core.plugins import AdapterUrl, convert_options
+from raftkit_core.util.passwords import masked
 
 
 @pytest.mark.parametrize(
@@ -179,3 +180,10 @@ def test_an_invalid_choice_lists_the_allowed_values() -> None:
     with pytest.raises(BadAdapterUrl, match="'ful'") as refused:
         AdapterUrl.parse("sqlite:n1.db?durability=ful").options_as(Options)
     assert refused.value.hint == "write durability=full or durability=relaxed"
+
+
+def test_a_password_is_hidden_although_its_at_sign_is_missing() -> None:
+    for user in ("", "n1"):
+        assert masked(f"redis://{user}:hunter2127.0.0.1:6379/0") == f"redis://{user}:***"
+    for harmless in ("http://n1:7401?advertise=http://n1:1", "http://::1:7401", "http://[::1]:1", "http://:7401/"):
+        assert masked(harmless) == harmless

@@ -10,6 +10,8 @@ ESCAPING_HINT = "in a password, write %2F for /, %3F for ?, %23 for # and %40 fo
 _SCHEME = r"[A-Za-z][\w+.-]*"
 _USERINFO = re.compile(rf"((?:^|[?&]\w+=){_SCHEME}://[^/?#:]*):[^/?#]*@")
 _UP_TO_LAST_AT = re.compile(r"^([^:]*:(?://[^:]*:)?).*@", re.DOTALL)
+_WITHOUT_AT = re.compile(rf"^({_SCHEME}://(?![\da-f:]*(?:[/?]|$))(?::|[\w-]+:(?=[^/?,]*:)))[^@]*$", re.IGNORECASE)
+"""A password that runs into the host. That shows by a missing name or a second colon, unless it is an IPv6 address."""
 _SECRET_OPTION = re.compile(r"((?:password|passwd|secret|token|api_?key)=).*?(?=&\w+=|\Z)", re.IGNORECASE | re.DOTALL)
 
 
@@ -20,6 +22,7 @@ def has_stray_at(text: str) -> bool:
 
 
 def masked(text: str) -> str:
+    text = _WITHOUT_AT.sub(rf"\1{REDACTED}", text)
     if has_stray_at(text):
         # The last @ may also be a part of a secret option.
         has_option = _SECRET_OPTION.search(text.rpartition("@")[0]) is not None
