@@ -72,6 +72,7 @@ def test_status_uses_the_leaders_report_for_a_node_that_refuses_the_token(raftki
     result = raftkit("status")
     assert "n3    ?         ok" in result.stdout
     assert "start n3" not in result.stderr
+    assert "n3 cannot be asked" in raftkit("health").stderr
     raftkit.cluster.down = {"n3"}  # now the leader cannot reach n3 either
     assert "tolerates 0 more failures; n3 does not answer" in raftkit.json("status")["data"]["verdict"]
 

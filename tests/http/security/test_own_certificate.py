@@ -302,3 +302,14 @@ def test_a_plain_http_address_does_not_switch_off_tls_between_peers(authority: A
     security = msgspec.structs.replace(node, clients_cert=node.cert, clients_key=node.key)
     with pytest.raises(ConfigError, match="is not https://"):
         HttpSettings.parse("http://127.0.0.1:0?clients=https://127.0.0.1:0", security)
+
+
+def test_a_node_warns_when_its_own_ca_is_dropped(issue: Issue, tmp_path: Path, caplog) -> None:
+    security, ca = issue(), tmp_path / "trusted.pem"
+    ca.write_bytes(security.ca.read_bytes())
+    tls = TlsContexts(Security(ca=ca, cert=security.cert, key=security.key), "127.0.0.1")
+    issue()
+    assert (tls.refresh(), caplog.text) == (True, "")
+    ca.write_bytes(trustme.CA().cert_pem.bytes() + b"\n")
+    assert tls.refresh()
+    assert "peers will refuse" in caplog.text

@@ -90,7 +90,7 @@ def test_a_stolen_key_is_shut_out(tmp_path):
         set_up(machines)
         assert "refused" not in machines.run(attempt.replace("old-", "")).stdout
         machines.read(section("operate/security.md", "Replace the CA") + procedure)
-        assert machines.run(attempt).stdout == "refused\n"
+        assert re.fullmatch(r"curl: \((35|52|55|56)\) .*\nrefused\n", machines.run(attempt).stdout)
         assert "refused" not in machines.run(attempt.replace("old-", "")).stdout
 
 

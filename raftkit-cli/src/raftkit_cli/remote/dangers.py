@@ -14,6 +14,7 @@ async def find_dangers(client: ClusterClient, cluster: ClusterStatus, timeout_s:
     """Return a sentence for each certificate and token that expires soon or has expired, for tokens that differ
     between nodes, for the troubles of a replicated class, and for each refused node that may be a missing voter."""
     found = [f"{node.id}'s {each}: renew it" for node in cluster.reachable for each in node.expiring_certificates]
+    found += [f"{node_id} cannot be asked: {cluster.errors[node_id]}" for node_id in _unasked(cluster)]
     tokens = {each for node in cluster.reachable for each in node.expiring_tokens}
     found += [f"the token {each}: rotate or revoke it" for each in sorted(tokens)]
     if len(cluster.token_groups) > 1:
@@ -21,6 +22,11 @@ async def find_dangers(client: ClusterClient, cluster: ClusterStatus, timeout_s:
         found.append(f"the access tokens differ between {groups}: copy the tokens file to every node")
     found += [advice_for(cluster.asked.group, each) for each in class_warnings(cluster)]
     return found + await _missing_voters(client, cluster, timeout_s)
+
+
+def _unasked(cluster: ClusterStatus) -> list[str]:
+    """Members whose open connections work, although their certificate or this command's token is refused."""
+    return [node_id for node_id in cluster.errors if node_id in cluster.refusing]
 
 
 async def _missing_voters(client: ClusterClient, cluster: ClusterStatus, timeout_s: float) -> list[str]:

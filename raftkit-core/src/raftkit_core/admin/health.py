@@ -544,6 +544,8 @@ def next_step(cluster: ClusterStatus) -> str | None:
     has_leader_fault = any(status.vitals.leader_fault not in (None, HANGING) for status in cluster.reachable)
     if has_leader_fault and set(gone) <= {cluster.leader}:
         return 'fix the cause; "Partial failures" in the manual says which node to stop meanwhile'
+    if running := [node_id for node_id in gone if node_id in cluster.refusing]:
+        return f"check the certificate and the tokens of {running[0]}; on its machine: raftkit config check FILE"
     if gone:
         return f"start {_listed(gone, 'and')}"
     if damaged := [status.id for status in cluster.reachable if status.vitals.damaged]:

@@ -91,9 +91,12 @@ class TlsContexts:
                 hint=f"name that of {node_id} under [security], or in Security(…);"
                 f" make one: raftkit certs dev {node_id}",
             )
-        for problem in own.problems:
-            logger.warning("peers will refuse %s: %s", security.cert, problem)
+        self._warn_of_problems()
         self._warn_of_expiry()
+
+    def _warn_of_problems(self) -> None:
+        for problem in self._own.problems:
+            logger.warning("peers will refuse %s: %s", self._security.cert, problem)
 
     def _warn_of_expiry(self) -> None:
         """Log a warning when the expiry is near, and again when the certificate has expired."""
@@ -113,6 +116,7 @@ class TlsContexts:
                 self._read()  # so that its expiry and its renewal will be checked
             return False
         self._read()
+        self._warn_of_problems()  # a new CA file may no longer trust this node
         return True
 
     def _read(self) -> None:
