@@ -10,7 +10,16 @@ from itertools import accumulate, groupby
 from msgspec.structs import replace
 
 from raftkit_core.testing.simulation.kv_model import KvModel, read, records_in
-from raftkit_core.types.keys import DeleteRange, If, IfResult, KeyRecord, PutRecord, PutResult, RangeResult
+from raftkit_core.types.keys import (
+    DeleteRange,
+    If,
+    IfResult,
+    IncrementResult,
+    KeyRecord,
+    PutRecord,
+    PutResult,
+    RangeResult,
+)
 from raftkit_core.types.kv import WriteResult
 from suites.client_simulation.etcd_client import SILENCE_SECONDS, StreamEnded
 from suites.client_simulation.rules import Violation, rule
@@ -192,4 +201,4 @@ def _has_changed(result):
         return any(map(_has_changed, getattr(result, "results", result)))
     if isinstance(result, WriteResult):
         return result.changed
-    return isinstance(result, PutResult) or getattr(result, "deleted", 0) > 0
+    return isinstance(result, PutResult | IncrementResult) or getattr(result, "deleted", 0) > 0

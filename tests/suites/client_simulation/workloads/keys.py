@@ -9,6 +9,8 @@ from raftkit_core.types.keys import (
     Grant,
     If,
     IfResult,
+    Increment,
+    IncrementResult,
     KeyRange,
     PutRecord,
     PutResult,
@@ -18,7 +20,13 @@ from raftkit_core.types.keys import (
 from raftkit_core.types.kv import CompareAndSet, Delete, Put, Transaction, WriteResult
 
 AREAS = ("register/", "k", "ledger/", "lease/", "bulk/")
-RESULT_TYPES = {PutRecord: PutResult, DeleteRange: DeleteResult, If: IfResult, Transaction: tuple[WriteResult, ...]}
+RESULT_TYPES = {
+    Increment: IncrementResult,
+    PutRecord: PutResult,
+    DeleteRange: DeleteResult,
+    If: IfResult,
+    Transaction: tuple[WriteResult, ...],
+}
 SESSION_TIMEOUT = 10
 CONSISTENCIES = ("linearizable", "linearizable", "lease", "stale")
 
