@@ -33,7 +33,7 @@ from raftkit_core.types.vote import Vote
 
 PIECE_BYTES = 1024 * 1024
 PIECE_ENTRIES = 1024
-LARGE_SNAPSHOT_BYTES = 4 * PIECE_BYTES
+LARGE_SNAPSHOT_BYTES = PIECE_BYTES
 """Snapshots above this size are checked in a thread."""
 
 

@@ -115,6 +115,8 @@ async def encode_snapshot(header: SnapshotHeader, system: bytes, machine: AsyncI
         section = _section(SYSTEM_TAG, piece)
         digest.update(section)
         yield section
+        if len(system) > MAX_SECTION_BYTES:
+            await checkpoint()
     async for chunk in machine:
         for piece in _cut(chunk):
             section = _section(MACHINE_TAG, piece)
