@@ -64,7 +64,9 @@ def check_record_command(command: RecordCommand) -> None:
         if isinstance(part, PutRecord) and part.ttl_ms and (part is not command or part.lease != 0):
             raise BadCommand(
                 "a put with a time to live cannot name a lease or be part of an If",
-                hint="grant a lease, and give only that lease",
+                hint="leave out lease=None, which keeps the old time"
+                if part.lease is None
+                else "grant a lease, and give only that lease",
             )
     if isinstance(command, Grant) or (isinstance(command, PutRecord | Increment) and command.ttl_ms):
         _check_ttl(command.ttl_ms)

@@ -114,7 +114,8 @@ class KeyList(list[KeyValue]):
 
     def _cut_to(self, limit: int, prefix: str) -> KeyList:
         self.more = len(self) > max(limit, 0)
-        del self[limit:]
+        if self.more:  # a client has always accepted math.inf
+            del self[int(limit) :]
         if self.more and limit is DEFAULT_LIST_LIMIT:
             message = f"kv_list({prefix!r}) has returned only the first {limit} keys: give a limit, and check .more"
             warnings.warn(message, RuntimeWarning, stacklevel=3)
