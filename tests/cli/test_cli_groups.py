@@ -3,6 +3,7 @@ another."""
 
 import shutil
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -11,7 +12,9 @@ from adapter_matrix import every_storage
 from grouped import opening
 from tills import Till
 
-from raftkit_core import Node, open_raft
+from raftkit_cli.remote.groups import Groups
+from raftkit_core import Config, Node, open_raft
+from raftkit_core.admin.status import MemberStatus
 from raftkit_core.clock import SystemClock
 from raftkit_core.testing.ports import free_urls
 
@@ -194,3 +197,82 @@ def test_a_named_group_goes_through_the_procedures_while_another_serves(adapters
     after = others[0].status()
     assert (after.cluster_id, after.membership_id) == (before.cluster_id, before.membership_id)
     assert others[2].kv_get("k").value == b"v"
+
+
+@pytest.mark.parametrize(
+    ("groups", "silent", "may_hide"),
+    [
+        ("123 234 345", "3", False),
+        ("123 234 1", "3", False),
+        ("123 456", "14", False),
+        ("123 123", "123", False),
+        ("123", "345", True),
+        ("12345 45678", "129", True),
+        ("1 2", "3", True),
+    ],
+)
+def test_which_silent_hosts_may_hide_a_group(groups, silent, may_hide):
+    members = [[MemberStatus(id=host, node=Node(host), voter=True) for host in each] for each in groups.split()]
+    assert Groups({host: [] for host in silent}, [], True).may_hide_one(members) == may_hide
+
+
+def test_a_group_is_found_although_the_first_host_has_only_one(stack, run):
+    urls = free_urls(2)
+    for node in ("n1", "n2"):
+        stack.enter_context(opening(Path(), urls, "default", node))
+    stack.enter_context(opening(Path(), urls, "east", "n2", initial_cluster={"n2": Node(urls[1])}))
+    assert "group east: healthy" in run(f"health -e {urls[0]}", waits=True).stdout
+
+
+@pytest.mark.process
+@pytest.mark.timeout(600)
+def test_32_groups_on_eight_hosts_get_a_new_host_and_are_restored(stack, run):
+    urls = free_urls(9)
+    hosts = {f"n{number}": Node(url) for number, url in enumerate(urls, 1)}
+    places = {f"g{at}": [f"n{(at + step) % 8 + 1}" for step in range(3)] for at in range(32)}
+    slow = {"leader_lease_ms": 4000, "election_timeout_min_ms": 4000, "election_timeout_max_ms": 8000}
+    config, nodes = Config(heartbeat_interval_ms=1000, storage_stall_timeout_ms=20_000, **slow), {}
+
+    def start(host, group, folder="."):
+        options = {"initial_cluster": None, "config": config}
+        nodes[host, group] = stack.enter_context(opening(Path(folder), urls, group, host, **options))
+        return nodes[host, group]
+
+    def stop(*names):
+        with ThreadPoolExecutor(32) as pool:
+            list(pool.map(lambda key: nodes.pop(key).shutdown(), [key for key in nodes if key[0] in names]))
+
+    for group, names in places.items():
+        first, *_ = [start(host, group) for host in names]
+        first.initialize({host: hosts[host] for host in names})
+    for group, names in places.items():
+        nodes[names[0], group].kv_put("name", group.encode(), timeout=30)
+    run(f"context set prod -e {urls[0]}")
+    start("n4", "being-created")
+    assert run("health --can-stop n5", waits=True).stdout.count("may be stopped") == 12
+    nodes.pop(("n4", "being-created")).shutdown()
+
+    stop("n5")
+    assert "group g3" in run("health --can-stop n4", 5, waits=True).stderr
+    Path("backups").mkdir()
+    run("snapshot save backups --all-groups --timeout 30s")
+    assert len(saved_groups()) == 32
+    for group in (group for group, names in places.items() if "n5" in names):
+        start("n9", group)
+        run(f"member add n9 {urls[8]} --voter --group {group} --yes --timeout 30s")
+        run(f"member remove n5 --group {group} --yes --timeout 30s")
+        assert nodes["n9", group].kv_get("name").value == group.encode()
+    assert run("health", waits=True).stdout.count("healthy") == 32
+
+    failed = run(f"snapshot save backups --all-groups --keep 1 -e {','.join(urls + free_urls(2))}", 4)
+    assert "others may be only at" in failed.stderr
+    stop(*hosts)
+    for group in places:
+        (file,) = Path("backups").glob(f"raftkit-{group}-*")
+        Path("n1.toml").write_text(
+            f'[node]\nid = "n1"\ngroup = "{group}"\ndata_dir = "new/n1/{group}"\n[network]\nurl = "{urls[0]}"\n'
+            '[storage]\nurl = "segments:log"\n'
+        )
+        run(f"snapshot restore {file} -c n1.toml --yes")
+    restored = [start("n1", group, "new") for group in places]
+    assert [each.kv_get("name", timeout=30).value.decode() for each in restored] == list(places)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple, TypeVar
 
@@ -13,41 +13,96 @@ from raftkit_cli.invocation.failures import CliError
 from raftkit_cli.invocation.options import Invocation
 from raftkit_cli.remote.client import GRACE_S, make_client, run, with_client
 from raftkit_core.admin.client import ClusterClient
+from raftkit_core.admin.status import GroupsStatus, MemberStatus
 from raftkit_core.errors import RaftError
 from raftkit_core.util.groups import advice_for
 
 T = TypeVar("T")
 
+USUAL_VOTERS = 3
 AT_ONCE = 32
 """How many groups are asked at a time."""
 
 
 class Groups(NamedTuple):
+    by_address: dict[str, list[str]]
+    """The groups at each endpoint and member. An address that did not answer has none."""
     names: list[str]
-    addresses: list[str]
-    """The members' addresses, at which a group is found that the endpoints have not opened."""
-    silent: list[str]
-    """The addresses that did not list their groups."""
+    is_shared: bool
+    """Whether there are several groups, or have been."""
+
+    @property
+    def silent(self) -> list[str]:
+        return sorted(address for address, names in self.by_address.items() if not names)
+
+    def may_hide_one(self, memberships: Sequence[Sequence[MemberStatus]]) -> bool:
+        """Whether a group like those with these ``memberships`` fits on the silent addresses.
+
+        If those belong to every group, nothing suggests that the hosts differ in their groups. So it is with stopped
+        standbys, and behind a load balancer.
+        """
+        silent = set(self.silent)
+        if all(silent <= {_plain(member.node.client_address) for member in members} for members in memberships):
+            return False
+        sizes = [sum(member.voter for member in members) for members in memberships]
+        return len(silent) >= min(USUAL_VOTERS, min((size for size in sizes if size > 1), default=1))
+
+
+def _plain(address: str) -> str:
+    return address.rstrip("/")
 
 
 async def find_groups(invocation: Invocation, client: ClusterClient, *, always: bool = False) -> Groups | None:
-    """Ask all members for their groups, because one that is starting has not opened all. Returns None if the node
-    cannot tell; and, without ``always``, if the command names a group or the address is not shared."""
+    """Returns None if the node cannot tell; and, without ``always``, if the command names a group or the address is
+    not shared."""
     first = await client.list_groups() if always or resolve(invocation).group is None else None
-    if first is None or not (always or first.is_shared):
-        return None
-    client.remember(first.addresses)  # a context saves them
+    return await _ask_all(invocation, client, first) if first is not None and (always or first.is_shared) else None
 
-    async def ask(address: str) -> list[str]:
+
+async def _ask_all(invocation: Invocation, client: ClusterClient, first: GroupsStatus) -> Groups:
+    """Ask every endpoint, and every address that an answer names. No host need have all groups."""
+    by_address: dict[str, list[str]] = {}
+    answers = [first]
+
+    def ask_new(addresses: Iterable[str]) -> None:
+        for address in map(_plain, addresses):
+            if address not in by_address:
+                by_address[address] = []
+                tasks.create_task(ask(address))
+
+    async def ask(address: str) -> None:
         with suppress(RaftError, TimeoutError):
             async with asyncio.timeout(GRACE_S):
                 if (found := await client.list_groups(address)) is not None:
-                    return found.groups
-        return []
+                    by_address[address] = found.groups
+                    answers.append(found)
+                    ask_new(found.addresses)
 
-    others = await asyncio.gather(*map(ask, first.addresses))
-    silent = [address for address, names in zip(first.addresses, others, strict=True) if not names]
-    return Groups(sorted(set(first.groups).union(*others)), first.addresses, silent)
+    async with asyncio.TaskGroup() as tasks:
+        ask_new([*resolve(invocation).endpoints, *first.addresses])
+    names = sorted({name for each in answers for name in each.groups})
+    if is_shared := len(names) > 1 or first.is_shared:
+        client.remember(sorted({address for each in answers for address in each.addresses}))  # a context saves them
+    return Groups(by_address, names, is_shared)
+
+
+async def groups_or_result(
+    invocation: Invocation, client: ClusterClient, work: Callable[[ClusterClient], Awaitable[T]]
+) -> Groups | T:
+    """The groups, if there are several and the command names none; otherwise the result of ``work``."""
+    first = await client.list_groups() if resolve(invocation).group is None else None
+    if first is None:
+        return await work(client)
+    if first.is_shared:
+        return await _ask_all(invocation, client, first)
+    # There is probably one group. Do both at once, so as not to wait twice for a dead host.
+    working = asyncio.ensure_future(work(client))
+    try:
+        groups = await _ask_all(invocation, client, first)
+        return groups if groups.is_shared else await working
+    finally:
+        working.cancel()
+        await asyncio.gather(working, return_exceptions=True)
 
 
 async def each_group(
@@ -65,7 +120,8 @@ async def each_group(
         target.group = group
         try:
             async with slots, make_client(invocation, target) as client, asyncio.timeout(limit_s + GRACE_S):
-                client.remember([*groups.addresses, *(target.members or ())])
+                hosts = sorted(groups.by_address, key=lambda address: group not in groups.by_address[address])
+                client.remember([*hosts, *(target.members or ())])
                 return await work(client)
         except TimeoutError:
             return CliError("TIMEOUT", f"no answer within {limit_s + GRACE_S:g} s")
@@ -78,12 +134,8 @@ async def each_group(
 def with_groups(
     invocation: Invocation, work: Callable[[ClusterClient], Awaitable[T]], limit_s: float
 ) -> T | dict[str, T | RaftError | CliError]:
-    """As ``with_client``; but as :func:`each_group` if the address is shared and the command names no group."""
-
-    async def first(client: ClusterClient) -> Groups | T:
-        return await find_groups(invocation, client) or await work(client)
-
-    found = with_client(invocation, first, limit_s=limit_s)
+    """As ``with_client``; but as :func:`each_group` if there are several groups and the command names none."""
+    found = with_client(invocation, lambda client: groups_or_result(invocation, client, work), limit_s=limit_s)
     return run(each_group(invocation, found, work, limit_s)) if isinstance(found, Groups) else found
 
 
