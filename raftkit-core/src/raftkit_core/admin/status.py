@@ -184,6 +184,8 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     code: str = ""
     """The code of the replicated class at the node's start: a hash of its source, and its package if it was installed
     from one, as in ``3fa9c2d1 (shop 1.4)``. Empty for other state machines, and before 0.1.17."""
+    stored_types: int = 0
+    """How many types that code stores, if it has ``run_on="leader"``. 0 before 0.1.20."""
     indexes: list[IndexStats] = []
     """The indexes that this node's replicated class declares. A restricted token gets none."""
     failing_methods: list[str] = []

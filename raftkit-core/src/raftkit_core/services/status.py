@@ -392,6 +392,7 @@ class StatusService:
             methods=[] if class_machine is None else class_machine.method_stats(),
             indexes=[] if class_machine is None else class_machine.index_stats(),
             code="" if class_machine is None else class_machine.release,
+            stored_types=self._levels.stored_types_of(m.id)[0],
             joining=view.announcer.joining,
             autopilot=self._autopilot.status() if is_piloting else None,
         )

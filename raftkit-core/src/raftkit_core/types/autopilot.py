@@ -21,7 +21,7 @@ RESERVED_TAGS = "raftkit."
 MANAGED_TAG = "raftkit.managed"
 """Marks the members that announced themselves. Autopilot promotes and forgets no other learners."""
 
-MEMBERS_MAX = 16
+MEMBERS_MAX = 64
 """Autopilot admits no node to a cluster with this many members."""
 LEAVE_SECONDS = 10.0
 """Longest time for which a stopping voter waits until a standby has taken its vote."""

@@ -33,8 +33,8 @@ CONTROL_FRAME_BYTES = 4096
 """Maximum frame size on the control channel: small, so that a heartbeat never waits behind a large frame."""
 PEER_CONNECTIONS_MAX = 512
 """Maximum number of peer connections, many more than a cluster needs."""
-CONNECTIONS_PER_GROUP = 32
-"""Each further Raft group at the address raises ``PEER_CONNECTIONS_MAX`` by this much: two channels for 16 members."""
+CONNECTIONS_PER_GROUP = 128
+"""Each further Raft group at the address raises ``PEER_CONNECTIONS_MAX`` by this much: two channels for 64 members."""
 CONNECTIONS_PER_PEER_MAX = 4
 """Maximum number of connections from one peer for one Raft group and one channel (control or data). A peer uses only
 one such connection. Any others are stale, or were opened only to exchange the hello, the first message."""

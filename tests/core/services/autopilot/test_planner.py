@@ -85,11 +85,11 @@ def checked_step(policy: AutopilotPolicy, before: Membership, seen: dict[str, Ob
 
 
 def test_a_full_cluster_forgets_a_dead_learner_early_for_a_new_node_and_otherwise_says_that_it_is_full() -> None:
-    nodes = {f"n{number:02}": node(f"n{number:02}") for number in range(16)}
+    nodes = {f"n{number:02}": node(f"n{number:02}") for number in range(64)}
     members, seen = Membership.of([list(nodes)[:3]], nodes), dict.fromkeys(nodes, STABLE)
     new = {"new": Announced(node("new"))}
     assert plan(AutopilotPolicy(), members, "n00", seen, new) == Wait(
-        "new cannot join, because the cluster has 16 members: remove one"
+        "new cannot join, because the cluster has 64 members: remove one"
     )
     assert plan(AutopilotPolicy(), members, "n00", seen | {"n07": DEAD}, new).change == RemoveNodes(("n07",))
     assert plan(AutopilotPolicy(), members, "n00", seen | {"n07": DEAD}, {}) == Wait(None)

@@ -20,14 +20,22 @@ from raftkit_core.runtime.views import PeersView
 from raftkit_core.services.autopilot.planner import Announced, Observation
 from raftkit_core.services.autopilot.policy import PolicyStore
 from raftkit_core.services.store_identity import Identity
-from raftkit_core.types.autopilot import MANAGED_TAG, Announcement, Applicant, AutopilotPolicy, tags_problem
+from raftkit_core.types.autopilot import (
+    MANAGED_TAG,
+    MEMBERS_MAX,
+    VOTE_TAG,
+    Announcement,
+    Applicant,
+    AutopilotPolicy,
+    tags_problem,
+)
 from raftkit_core.types.ids import NodeId, is_node_id
 from raftkit_core.types.log_id import index_of
 from raftkit_core.types.membership import Node, with_set_priority
 
 log = logging.getLogger("raftkit.runtime")
 
-KEPT_MAX = 64
+KEPT_MAX = 2 * MEMBERS_MAX
 """Number of announcements that the leader keeps; above it, the oldest refused one is dropped."""
 KEPT_TIMEOUTS = 6
 """An announcement expires after this many call timeouts, unless the node repeats it."""
@@ -98,6 +106,14 @@ class Admission:
         if me.cluster_id is not None and other.cluster_id not in (None, me.cluster_id):
             return f"{other.node_id} has data of cluster {other.cluster_id}, {me.node_id} of {me.cluster_id}"
         return None
+
+    def keep_goodbye(self, announcement: Announcement) -> None:
+        """Note that a read replica stops, in case this node becomes the leader before the replica is removed."""
+        known = self._core.engine.effective.nodes.get(announcement.node_id)
+        if announcement.intent != "leave" or known is None or VOTE_TAG not in known.tags:
+            return
+        if known.store_id == announcement.node.store_id and self.foreign(announcement) is None:
+            self._keep(_Received(announcement, known, self._core.clock.monotonic(), None, is_unverified=False))
 
     # --- on the leader ------------------------------------------------------------------------------------------------
 

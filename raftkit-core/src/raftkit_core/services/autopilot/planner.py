@@ -11,7 +11,7 @@ The first rule that applies wins:
 7. Drop: demote a lost voter, leaving at least two.
 8. Spread: while all voters are stable, swap one if the zones become more even.
 9. Prefer: while all voters are stable, swap one for a standby with a higher priority than theirs.
-10. Forget: remove a learner that was silent for too long.
+10. Forget: remove the read replicas that have stopped, or a learner that was silent for too long.
 
 A voter that lost its disk rejoins by the rules 7, 6 and 1. No rule remembers a step, so any leader can resume.
 """
@@ -21,6 +21,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
 from itertools import combinations
+from math import inf
 from typing import NamedTuple
 
 from raftkit_core.types.autopilot import MANAGED_TAG, MEMBERS_MAX, VOTE_TAG, ZONE_TAG, AutopilotPolicy, MemberState
@@ -34,6 +35,9 @@ from raftkit_core.types.membership import (
     ReplaceLearner,
     SetNodes,
 )
+
+STOPPED_AFTER_MS = 1000
+"""A new leader has heard nobody yet, so a shorter silence proves nothing."""
 
 
 class Observation(NamedTuple):
@@ -51,6 +55,8 @@ class Observation(NamedTuple):
     agrees: bool = True
     is_storing: bool = False
     may_lead: bool = True
+    stored_types: int = 0
+    """How many types its class stores. In a deploy that adds some, the old code has fewer."""
 
 
 class Announced(NamedTuple):
@@ -209,17 +215,28 @@ class Situation:
     def _highest_priority(self, members: Iterable[NodeId]) -> int:
         return max((self.nodes[each].priority for each in members if self.observations[each].may_lead), default=0)
 
+    def _fewest_types(self, members: Iterable[NodeId]) -> float:
+        """The stored types of the oldest code that goes on running among ``members``. While a voter has old code, the
+        new types are not recorded. Once they are, every node with old code stops."""
+        running = (each for each in members if self.observations[each].answers and not self.is_leaving(each))
+        return min((self.observations[each].stored_types for each in running), default=inf)
+
+    def _keeping_code_of(self, members: Iterable[NodeId], choices: Iterable[set[NodeId]]) -> list[set[NodeId]]:
+        fewest = self._fewest_types(members)
+        return [voters for voters in choices if self._fewest_types(voters) <= fewest]
+
     # --- choosing voters ----------------------------------------------------------------------------------------------
 
     def _best(self, choices: Iterable[Iterable[NodeId]]) -> tuple[NodeId, ...] | None:
         """The best of several sets of voters: the healthiest, then the one with the fewest voters that want to go, the
-        most even zones, the highest priority, the leader, and the lowest ids."""
+        oldest code, the most even zones, the highest priority, the leader, and the lowest ids."""
 
-        def rank(voters: tuple[NodeId, ...]) -> tuple[int, int, int, int, bool, tuple[NodeId, ...]]:
+        def rank(voters: tuple[NodeId, ...]) -> tuple[int, int, float, int, int, bool, tuple[NodeId, ...]]:
             healthy = [voter for voter in voters if self.is_healthy(voter)]
             going = sum(self.is_leaving(voter) or self.is_replica(voter) for voter in voters)
             priority = self._highest_priority(healthy)
-            return -len(healthy), going, self._unevenness(healthy), -priority, self.leader not in voters, voters
+            types = self._fewest_types(healthy)
+            return -len(healthy), going, types, self._unevenness(healthy), -priority, self.leader not in voters, voters
 
         return min((tuple(sorted(choice)) for choice in choices), key=rank, default=None)
 
@@ -252,13 +269,16 @@ class Situation:
     def leave(self) -> Step | None:
         # A stopping voter cannot wait until a standby is stable.
         swaps = self._swaps(filter(self.is_leaving, self.voters), self.healthy_standbys())
+        swaps = self._keeping_code_of(filter(self.is_healthy, self.standbys()), swaps)
         return self._step("leave", swaps or self._swaps(filter(self.is_replica, self.voters), self._stable_standbys()))
 
     def grow(self) -> Step | None:
         if len(self.voters) >= self.policy.voters or not len(self.voters) % 2:
             return None
-        pairs = combinations(self._stable_standbys(), 2)
-        return self._step("grow", (self.voters + pair for pair in pairs), self._count())
+        # Choose one after the other: trying all pairs of many standbys would block the event loop.
+        standbys = self._stable_standbys()
+        with_one = self._best((*self.voters, one) for one in standbys) or ()
+        return self._step("grow", ((*with_one, other) for other in standbys if other not in with_one), self._count())
 
     def shrink(self) -> Step | None:
         if len(self.voters) <= self.policy.voters:
@@ -284,7 +304,8 @@ class Situation:
                 reason = f"add {node_id} at {node.peer} as a learner, because it has announced itself"
                 return Step("admit", AddNodes({node_id: node}), reason)
             # Replaced instances would otherwise fill the cluster, and block admissions until they are forgotten.
-            return self._forget(self.policy.replace_after_ms, f" and {node_id} needs its place")
+            also = f" and {node_id} needs its place"
+            return self._remove_stopped(self.membership.learner_ids) or self._forget(self.policy.replace_after_ms, also)
         if known.store_id is None and node.peer == known.peer and node_id not in self.voters:
             reason = f"record the store of the learner {node_id}, because the membership has none for it"
             return Step("admit", ReplaceLearner(node_id, node), reason)
@@ -314,7 +335,7 @@ class Situation:
             return None
         swaps = self._swaps(self.voters, [each for each in self._stable_standbys() if self.zone(each) is not None])
         now = self._unevenness(self.voters)
-        better = (voters for voters in swaps if self._unevenness(voters) < now)
+        better = self._keeping_code_of(self.voters, (voters for voters in swaps if self._unevenness(voters) < now))
         return self._step("spread", better, "that spreads the voters more evenly over the zones")
 
     def prefer(self) -> Step | None:
@@ -324,10 +345,22 @@ class Situation:
         preferred = [each for each in self._stable_standbys() if self._highest_priority([each]) > highest]
         now = self._unevenness(self.voters)
         swaps = (voters for voters in self._swaps(self.voters, preferred) if self._unevenness(voters) <= now)
-        return self._step("prefer", swaps, "the standby has a higher priority than all voters")
+        kept = self._keeping_code_of(self.voters, swaps)
+        return self._step("prefer", kept, "the standby has a higher priority than all voters")
 
     def forget(self) -> Step | None:
-        return self._forget(self.policy.forget_after_ms)
+        replicas = filter(self.is_replica, self.membership.learner_ids)
+        return self._remove_stopped(replicas) or self._forget(self.policy.forget_after_ms)
+
+    def _remove_stopped(self, learners: Iterable[NodeId]) -> Step | None:
+        """Remove those that have said that they stop, and are silent. They must be able to return by themselves."""
+        stopped = tuple(
+            each
+            for each in filter(self.is_leaving, learners)
+            if self.is_managed(each) and self.policy.admits(each) and self._is_silent_for(each, STOPPED_AFTER_MS)
+        )
+        reason = f"remove {', '.join(stopped)}, because {'they have' if stopped[1:] else 'it has'} stopped"
+        return Step("forget", RemoveNodes(stopped), reason) if stopped else None
 
     def _forget(self, after_ms: int, also: str = "") -> Step | None:
         """Remove the managed learner that has been silent longest, if that is at least ``after_ms``."""
