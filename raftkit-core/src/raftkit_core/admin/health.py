@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection
+from functools import cached_property
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -235,9 +237,9 @@ class ClusterStatus:
         return [
             node_id
             for node_id, peer in peers.items()
-            if self.counts(node_id)
-            and peer.last_error is not None
+            if peer.last_error is not None
             and (peer.last_contact_ms is None or peer.last_contact_ms > CONTACT_MS)
+            and self.counts(node_id)
         ]
 
     @property
@@ -250,6 +252,25 @@ class ClusterStatus:
             if node is not None and node.store_id and member.node.store_id not in (None, node.store_id):
                 found.append(member.id)
         return found
+
+
+def _once(member: Any) -> Any:
+    return cached_property(member.fget)
+
+
+class _Settled(ClusterStatus):
+    """Statuses that no longer change, so that what concerns all members is computed once, and not for each."""
+
+    def __init__(self, cluster: ClusterStatus) -> None:
+        vars(self).update(vars(cluster))
+
+    reachable = _once(ClusterStatus.reachable)
+    leader = _once(ClusterStatus.leader)
+    members = _once(ClusterStatus.members)
+    absent_standbys = _once(ClusterStatus.absent_standbys)
+    diverged = _once(ClusterStatus.diverged)
+    cut_off = _once(ClusterStatus.cut_off)
+    strangers = _once(ClusterStatus.strangers)
 
 
 def is_working(node: NodeStatus | None) -> bool:
@@ -302,6 +323,7 @@ def autopilot_sentence(status: AutopilotStatus) -> str:
 def verdict(cluster: ClusterStatus) -> tuple[str, str]:
     """Return the state of the cluster (``healthy``, ``degraded``, ``diverged``, ``split``, ``no leader``, ``no quorum``
     or ``not initialized``) and a sentence that explains it."""
+    cluster = _Settled(cluster)
     state, sentence = _availability(cluster)
     if len(groups := cluster.token_groups) > 1:
         sentence += f"; the access tokens differ between {' and '.join('+'.join(group) for group in groups)}"
@@ -407,6 +429,7 @@ def _flaws_of_kind(cluster: ClusterStatus, kind: str) -> list[str]:
 def why_not_stop(cluster: ClusterStatus, node_id: str, applied: int = 0) -> str | None:
     """Return why the cluster would stop serving without the member ``node_id``; None if it may be stopped. The voters
     that remain must be healthy, and must have applied the log up to the index ``applied``."""
+    cluster = _Settled(cluster)
     voters = [member.id for member in cluster.members if member.voter]
     if node_id not in voters:
         return None
@@ -422,9 +445,24 @@ def why_not_stop(cluster: ClusterStatus, node_id: str, applied: int = 0) -> str 
             unsound[other] = "has not applied the latest entries"
     left, needed = len(voters) - 1 - len(unsound), len(voters) // 2 + 1
     if left >= needed:
-        return None
+        return _stranded_learners(cluster, node_id)
     reasons = [f"{other} {text}" for other, text in unsound.items()]
     return "; ".join([f"without it, {left} of {len(voters)} voters would be healthy, {needed} needed", *reasons])
+
+
+def _stranded_learners(cluster: ClusterStatus, node_id: str) -> str | None:
+    """Without the last voter that has old code, the leader records its new types. Learners with old code then stop."""
+    types = {node.id: node.stored_types for node in cluster.reachable if is_working(node)}
+    running = [member for member in cluster.members if member.id in types]
+    recorded = min((types[member.id] for member in running if member.voter and member.id != node_id), default=0)
+    old = [member for member in running if not member.voter and 0 < types[member.id] < recorded]
+    has_successor = cluster.autopilot is not None and any(
+        each.is_standby and not cluster.flaws(each.id) for each in old
+    )
+    if not old or has_successor or types.get(node_id, recorded) >= recorded:
+        return None
+    names = _listed([member.id for member in old], "and")
+    return f"it is the last voter with the old code, so {names} would stop too; deploy there first"
 
 
 def _is_outdated(cluster: ClusterStatus) -> bool:
@@ -500,6 +538,7 @@ def first_step(status: NodeStatus) -> str:
 
 def next_step(cluster: ClusterStatus) -> str | None:
     """Return what the operator should do next about the cluster's state; None if nothing needs to be done."""
+    cluster = _Settled(cluster)
     state, _ = verdict(cluster)
     if state == "not initialized":
         return first_step(cluster.asked)
