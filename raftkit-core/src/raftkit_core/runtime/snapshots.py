@@ -29,14 +29,15 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
-from contextlib import aclosing
+from contextlib import aclosing, nullcontext
 
 from msgspec import DecodeError
 
 from raftkit_core.config import MIB
 from raftkit_core.engine.commands import ReplicateSnapshot
-from raftkit_core.errors import Fatal, LevelMismatch, StorageCorrupt, StorageError, StorageFull
+from raftkit_core.errors import Fatal, LevelMismatch, RPCTimeout, StorageCorrupt, StorageError, StorageFull
 from raftkit_core.runtime.callbacks import fatal_on_error
 from raftkit_core.runtime.replication import ReplicationStream
 from raftkit_core.runtime.stalls import Busy, StallDetector, timed_chunks
@@ -351,6 +352,7 @@ class SnapshotTransfers:
         self._tasks: dict[NodeId, asyncio.Task[None]] = {}
         self._all: dict[asyncio.Task[None], None] = {}
         """All tasks, including cancelled ones that have not ended yet."""
+        self._timeouts = Counter[NodeId]()
         self.reached: dict[NodeId, tuple[int, int]] = {}
         """How far the transfers to each peer have come: the snapshot's last index and an offset in it. An attempt that
         only repeats bytes does not raise it."""
@@ -359,10 +361,15 @@ class SnapshotTransfers:
 
     def send(self, command: ReplicateSnapshot, stream: ReplicationStream) -> None:
         self.cancel(stream.target)
-        task = asyncio.Task(self._send(command, stream))
+        task = asyncio.Task(self._send_in_turn(command, stream))
         self._tasks[stream.target] = task
         self._all[task] = None
         task.add_done_callback(lambda done: self._done(done, command, stream))
+
+    async def _send_in_turn(self, command: ReplicateSnapshot, stream: ReplicationStream) -> None:
+        """raftkit-http lets the transfers of all groups take turns. After the wait, there may be a newer snapshot."""
+        async with getattr(stream.network, "_snapshot_turn", nullcontext)():
+            await self._send(command, stream)
 
     async def _send(self, command: ReplicateSnapshot, stream: ReplicationStream) -> None:
         self._check_state()
@@ -386,6 +393,7 @@ class SnapshotTransfers:
         finally:
             await source.close()
         self.reached.pop(stream.target, None)
+        self._timeouts.pop(stream.target, None)
         stream.snapshot_succeeded()
         self._on_sent(command, source.meta.last_log_id, response)
 
@@ -398,6 +406,11 @@ class SnapshotTransfers:
         if task.cancelled():
             return
         error = task.exception()
+        if isinstance(error, RPCTimeout):
+            self._timeouts[stream.target] += 1
+            if (count := self._timeouts[stream.target]) > 1 and count.bit_count() == 1:
+                advice = "check that node and the link to it, or raise install_snapshot_timeout_ms"
+                log.warning("the snapshot for %s has timed out %d times: %s", stream.target, count, advice)
         if error is not None and is_unreadable(error):
             self._unreadable(error)
             stream.snapshot_failed(command, error)

@@ -9,7 +9,7 @@ import ssl
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from typing import TYPE_CHECKING, Any
-from urllib.parse import quote
+from urllib.parse import quote, urlsplit
 from weakref import WeakValueDictionary
 
 import aiohttp
@@ -114,6 +114,9 @@ class HttpNetwork(LaneNetwork):
                 return self._factory.heartbeats.send(self._peer, self._control, self._ticket, request, timeout)
         return None
 
+    def _snapshot_turn(self) -> AbstractAsyncContextManager[None]:
+        return self._factory.limiter.turn(urlsplit(self._base).netloc)
+
     async def stream_snapshot(
         self,
         request: InstallSnapshotRequest,
@@ -122,16 +125,17 @@ class HttpNetwork(LaneNetwork):
         progressed: Callable[[], None],
     ) -> InstallSnapshotResponse:
         url = f"{self._base}/snapshot/{quote(request.meta.snapshot_id, safe='')}"
-        return await send_snapshot(
-            self._factory.session,
-            url,
-            self.target,
-            source,
-            offer,
-            progressed,
-            tls=self._factory.calling_tls,
-            limiter=self._factory.limiter,
-        )
+        async with self._factory.limiter.stream(progressed):
+            return await send_snapshot(
+                self._factory.session,
+                url,
+                self.target,
+                source,
+                offer,
+                progressed,
+                tls=self._factory.calling_tls,
+                limiter=self._factory.limiter,
+            )
 
 
 class HttpNetworkFactory(RaftNetworkFactory):

@@ -14,8 +14,10 @@ import asyncio
 import logging
 import secrets
 import ssl
+import sys
 from collections.abc import AsyncIterator, Callable
-from contextlib import aclosing
+from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager, nullcontext
+from weakref import WeakValueDictionary
 
 import aiohttp
 from aiohttp import web
@@ -49,6 +51,10 @@ would block other snapshots."""
 KEEPALIVE_INTERVAL = 1.0
 ANSWER_BYTES_MAX = 64 * 1024
 TICKETS_MAX = 64
+TURNS_FOR_A_PEER = 4
+"""Under a rate limit, this many transfers run to one address. So a slow or dead peer holds up only its own."""
+STREAMS_MAX = 32
+"""Under a rate limit, this many streams run in all. Each gets a chunk a second, and twice ``RATE_MIN`` or more."""
 _ENCODED_NIL = b"\xc0"
 
 
@@ -67,6 +73,32 @@ class RateLimiter:
     def __init__(self, bytes_per_second: int | None) -> None:
         self._rate = bytes_per_second
         self._free_at = 0.0
+        self._turns = WeakValueDictionary[str, asyncio.Semaphore]()
+        self._streams = asyncio.Semaphore(STREAMS_MAX if bytes_per_second else sys.maxsize)
+        self.chunk_bytes = min(CHUNK_BYTES, (bytes_per_second or sys.maxsize) // STREAMS_MAX)
+
+    def turn(self, peer: str) -> AbstractAsyncContextManager[None]:
+        if self._rate is None:
+            return nullcontext()
+        return self._turns.setdefault(peer, asyncio.Semaphore(TURNS_FOR_A_PEER))
+
+    @asynccontextmanager
+    async def stream(self, progressed: Callable[[], None]) -> AsyncIterator[None]:
+        """Wait for room among the streams. That counts as progress, because those ahead have their own timeouts."""
+
+        def keep_alive() -> None:
+            nonlocal timer
+            progressed()
+            timer = loop.call_later(KEEPALIVE_INTERVAL, keep_alive)
+
+        loop = asyncio.get_running_loop()
+        timer: asyncio.TimerHandle = loop.call_later(KEEPALIVE_INTERVAL, keep_alive)
+        try:
+            async with self._streams:
+                timer.cancel()
+                yield
+        finally:
+            timer.cancel()
 
     def delay(self, size: int, now: float) -> float:
         """Seconds to wait before ``size`` more bytes are sent."""
@@ -240,7 +272,7 @@ async def send_snapshot(
 
     async def body() -> AsyncIterator[bytes]:
         try:
-            chunks = source.open(offer.offset, CHUNK_BYTES)
+            chunks = source.open(offer.offset, CHUNK_BYTES if limiter is None else limiter.chunk_bytes)
             async with aclosing(chunks):  # type: ignore[type-var]
                 async for chunk in chunks:
                     if limiter is not None and (seconds := limiter.delay(len(chunk), loop.time())) > 0:
