@@ -14,10 +14,12 @@ from aiohttp.test_utils import RawTestServer
 from grouped import opening
 from prometheus_client.parser import text_string_to_metric_families
 from tills import Till
+from waiting import eventually
 
 from raftkit_core import Node, open_raft
 from raftkit_core.admin.tokens import new_token
 from raftkit_core.errors import Fatal, IdentityError, NotFound, Stopped, Unreachable
+from raftkit_core.runtime import tail_budget
 from raftkit_core.testing.ports import free_urls
 from raftkit_core.types.security import Security
 from raftkit_core.util.groups import advice_for
@@ -208,3 +210,58 @@ def test_blocking_nodes_share_an_address_and_close_in_any_order(tmp_path, urls):
                 client.kv_put(key, b"")
         assert [each.key for each in west.kv_list("")] == list("abc")
     assert "raftkit-node" not in {thread.name for thread in set(threading.enumerate()) - before}
+
+
+async def test_a_group_fails_the_probe_only_where_this_node_is_a_member(tmp_path, led, urls):
+    async def probes():
+        return [(await get(urls, "/readyz", group))[0] for group in (None, "west")]
+
+    async def becomes(expected):
+        async def is_so():
+            return await probes() == expected
+
+        await eventually(is_so)
+
+    def west(folder, node="n1"):
+        return opening(tmp_path / folder, both, "west", node, initial_cluster=None)
+
+    both = [*urls, *free_urls(1)]
+    async with west("first", "n2") as leader, AsyncExitStack() as stack:
+        await leader.initialize({"n2": Node(both[1])})
+        async with west("first"):
+            assert await probes() == [503, 503]
+            await stack.enter_async_context(led("east"))
+            assert await probes() == [200, 503]
+            await leader.admin.add_learner("n1", Node(urls[0]))
+            await becomes([200, 200])
+        async with west("emptied"):
+            await becomes([503, 503])
+        async with west("first"):
+            await becomes([200, 200])
+            await leader.admin.remove_nodes(["n1"])
+            await becomes([200, 503])
+
+
+async def test_a_blocked_loop_is_logged_once(led, caplog):
+    async with led("east") as east, led("west") as west:
+        caplog.clear()
+        for raft in (east, west, west, east):
+            raft._core.stalls._has_reported = False
+            raft._core.stalls.loop_was_late(7)
+    assert caplog.text.count("blocked for 7000 ms") == 1
+
+
+async def test_groups_share_the_memory_for_their_logs(led, monkeypatch):
+    async def kept_after_writes(raft):
+        for _ in range(10):
+            await raft.kv_put("k", bytes(100_000))
+        for each in (raft, east):
+            each._core._tick(each._core.clock.monotonic())
+        tails = [each._core.writer.tail for each in (east, raft)]
+        return [(tail.end_bytes - tail._begin_bytes) // 100_000 for tail in tails]
+
+    monkeypatch.setattr(tail_budget, "BUDGET_BYTES", 900_000)
+    monkeypatch.setattr(tail_budget, "_sizes", {})
+    async with led("east") as east, led("west") as west:
+        assert await kept_after_writes(east) == [10, 10]
+        assert 8 <= sum(await kept_after_writes(west)) <= 11

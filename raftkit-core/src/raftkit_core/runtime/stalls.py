@@ -12,8 +12,9 @@ import inspect
 import logging
 import types
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine, Generator
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from typing import Any, Protocol, TypeVar
+from weakref import WeakKeyDictionary
 
 from raftkit_core.clock import Clock, SystemClock
 from raftkit_core.instrument import Instruments
@@ -136,6 +137,10 @@ _ADVICE = "it must not block"
 _ADVICE_FOR_A_CLASS = "look for a very large list or record, a busy machine, or many records without freeze_gc"
 
 
+_speakers = WeakKeyDictionary[asyncio.AbstractEventLoop, tuple[int, float]]()
+"""For each event loop, the id of the detector that has last reported that it was blocked, and when."""
+
+
 class StallDetector:
     """Times plugin calls, and reports slow ones in the Python log and to the instruments (monitoring plugins)."""
 
@@ -200,13 +205,13 @@ class StallDetector:
         self._blocked(machine, query, _name(machine, query), seconds, _ADVICE)
 
     def _blocked(self, plugin: object, method: str, subject: str, seconds: float, advice: str) -> None:
-        self._has_reported = True
+        self._explain()
         self._report(plugin, method, seconds, f"{subject} blocked the event loop for {seconds * 1000:.0f} ms: {advice}")
 
     def slow_command(self, machine: object, command: str, index: int, seconds: float) -> None:
         """Report that the command of the entry ``index`` alone has blocked the event loop for ``seconds``."""
         name = _name(machine, "apply")
-        self._has_reported = True
+        self._explain()
         self.figures.slow_commands[command] += 1
         text = f"{_subject(machine, 'apply')} blocked the event loop for {seconds * 1000:.0f} ms"
         self._log(
@@ -234,9 +239,20 @@ class StallDetector:
         if self._has_reported:
             self._has_reported = False
             return
+        loop = asyncio.get_running_loop()
+        speaker, spoke_at = _speakers.get(loop, (id(self), 0.0))
+        if speaker != id(self) and loop.time() - seconds - spoke_at < WARNING_INTERVAL_SECONDS:
+            return  # all groups on a loop notice the same
+        _speakers[loop] = id(self), loop.time()
         milliseconds = seconds * 1000
         advice = "look for blocking code in this process, or for a pause of the process or its machine"
         self._log("", f"the event loop was blocked for {milliseconds:.0f} ms: {advice}")
+
+    def _explain(self) -> None:
+        self._has_reported = True
+        with suppress(RuntimeError):  # no loop runs in this thread
+            loop = asyncio.get_running_loop()
+            _speakers[loop] = id(self), loop.time()
 
     def _report(self, plugin: object, method: str, seconds: float, text: str) -> None:
         self.last_stall.note(seconds, self.now())

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from raftkit_core.admin.status import NodeStatus
 from raftkit_core.errors import Diverged, Fatal, NeedsRejoin, NoSpace, QuorumNotEnough, RaftError, Stopped, from_info
 from raftkit_core.node.server_access import queues_of
+from raftkit_core.types.log_id import index_of
 from raftkit_core.types.soundness import flaws
 from raftkit_core.util.checkpoint import checkpoint
 from raftkit_http.api.envelope import failure, success
@@ -65,9 +66,24 @@ async def get_livez(call: Call) -> web.Response:
 )
 async def get_readyz(call: Call) -> web.Response:
     """Respond with 200 if this node can serve a request now, and is healthy, so that another node may be stopped."""
-    if (failed := _first_failure(call, lambda api: fatal_problem(api) or readiness_problem(api), 503)) is not None:
+    has_member = not all(map(_is_outside, call.groups.values()))
+
+    def check(api: ClientApi) -> RaftError | None:
+        return fatal_problem(api) or (None if has_member and _is_outside(api) else readiness_problem(api))
+
+    if (failed := _first_failure(call, check, 503)) is not None:
         return failed
     return success(call.request, "health", HealthAnswer(node=call.raft.id, ready=True))
+
+
+def _is_outside(api: ClientApi) -> bool:
+    """Whether the group is being created, or has removed this node. A member that catches up may be missing from the
+    membership that it has so far, but it hears a leader."""
+    metrics = api.raft.metrics().value
+    heard_ms = None if metrics.current_leader is None else metrics.millis_since_leader_contact
+    if metrics.needs_rejoin or (heard_ms is not None and heard_ms <= api.raft.config.election_timeout_max_ms):
+        return False
+    return api.raft.id not in metrics.membership.membership.nodes or index_of(metrics.last_log_id) <= 0
 
 
 def _first_failure(
