@@ -85,6 +85,7 @@ class RateLimiter:
     @asynccontextmanager
     async def stream(self, progressed: Callable[[], None]) -> AsyncIterator[None]:
         """Wait for room among the streams. That counts as progress, because those ahead have their own timeouts."""
+        timer: asyncio.TimerHandle
 
         def keep_alive() -> None:
             nonlocal timer
@@ -92,7 +93,7 @@ class RateLimiter:
             timer = loop.call_later(KEEPALIVE_INTERVAL, keep_alive)
 
         loop = asyncio.get_running_loop()
-        timer: asyncio.TimerHandle = loop.call_later(KEEPALIVE_INTERVAL, keep_alive)
+        timer = loop.call_later(KEEPALIVE_INTERVAL, keep_alive)
         try:
             async with self._streams:
                 timer.cancel()
