@@ -36,6 +36,8 @@ class GroupApis:
     def __init__(self, routes: Iterable[Route]) -> None:
         self._routes = list(routes)
         self._apis: dict[str, ClientApi] = {}
+        self._handlers: dict[str, dict[int, Handler]] = {}
+        """The guarded routes that each group has served, by their position in ``_routes``."""
         self._stopped: list[ClientApi] = []
         """APIs of stopped nodes that are not closed yet. The last group's stays until the server closes."""
         self._unnamed = DEFAULT_GROUP
@@ -49,6 +51,7 @@ class GroupApis:
             api.share_budget(other)
         api.group = group
         self._apis[group] = api
+        self._handlers[group] = {}
         self._is_shared |= has_shared or len(self._apis) > 1
         self._unnamed = DEFAULT_GROUP if self._is_shared else group
         if self._is_shared:
@@ -74,7 +77,7 @@ class GroupApis:
         while self._stopped and any(api is not self._stopped[-1] for api in self._apis.values()):
             api = self._stopped.pop()
             if self._apis.get(api.group) is api:
-                del self._apis[api.group]
+                del self._apis[api.group], self._handlers[api.group]
             await api.close()
 
     async def close(self) -> None:
@@ -83,9 +86,9 @@ class GroupApis:
 
     def route_defs(self) -> list[web.RouteDef]:
         """The routes for aiohttp."""
-        return [web.route(route.method, route.path, self._handler(route)) for route in self._routes]
+        return [web.route(route.method, route.path, self._handler(at, route)) for at, route in enumerate(self._routes)]
 
-    def _handler(self, route: Route) -> Handler:
+    def _handler(self, position: int, route: Route) -> Handler:
         async def handle(request: web.Request) -> web.StreamResponse:
             given = request.headers.get(GROUP_HEADER)
             group = self._unnamed if given is None else unquote(given)
@@ -100,7 +103,8 @@ class GroupApis:
             elif route.role in ("read", "write"):
                 return await self._refuse(route, request, f"the group {quoted(group)} belongs to no cluster yet")
             current_group.set(group)  # each request has a context of its own
-            return await api.guarded(route)(request)
+            handlers = self._handlers[group]
+            return await (handlers.get(position) or handlers.setdefault(position, api.guarded(route)))(request)
 
         return handle
 
