@@ -24,11 +24,12 @@ encode = msgspec.msgpack.encode
 class Nodes:
     """Nodes of one cluster by id, each with a folder, so that they can be stopped and started again."""
 
-    def __init__(self, folder: Path, count: int, machine: str) -> None:
+    def __init__(self, folder: Path, count: int, machine: str, storage: str = "segments:log") -> None:
         self.urls = dict(zip((f"n{number}" for number in range(1, count + 1)), free_urls(count), strict=True))
         self.rafts: dict[str, Raft] = {}
         self._folder = folder
         self._machine = machine
+        self._storage = storage
         self._stacks: dict[str, AsyncExitStack] = {}
 
     async def start(self, name: str) -> None:
@@ -36,7 +37,7 @@ class Nodes:
         self.rafts[name] = await stack.enter_async_context(
             open_raft(
                 name,
-                storage="segments:log",
+                storage=self._storage,
                 network=self.urls[name],
                 state_machine=self._machine,
                 data_dir=self._folder / name,
@@ -62,8 +63,8 @@ class Nodes:
 
 
 @asynccontextmanager
-async def cluster(folder: Path, count: int = 1, machine: str = COUNTER) -> AsyncIterator[Nodes]:
-    nodes = Nodes(folder, count, machine)
+async def cluster(folder: Path, count: int = 1, machine: str = COUNTER, **options: Any) -> AsyncIterator[Nodes]:
+    nodes = Nodes(folder, count, machine, **options)
     try:
         for name in nodes.urls:
             await nodes.start(name)
