@@ -9,9 +9,12 @@ than as many clients. ``links`` opens a direct connection or a WebSocket, ``pipe
 
 A ``SyncClient`` makes the first try of ``kv_put`` (without ``ttl`` or ``lease``), ``kv_delete``, ``kv_cas``,
 ``kv_get``, ``write`` and ``execute`` on a blocking socket in the caller's thread. It keeps up to four such sockets, and
-closes idle ones within twenty seconds. Further threads, retries, sessions, writes with ``retry_writes``, locks and all
+closes idle ones within twenty seconds. Further threads, retries, explicit sessions, locks and all
 other calls use the client's own thread, and so does every call under gevent. After Ctrl-C the client can be used again,
 but the interrupted write may still take effect. So may a write of a ``Client`` whose task was cancelled.
+
+With ``retry_writes``, the caller's thread borrows a sequence number of the client's session for a write of up to 8 KiB.
+If that try fails or takes 0.25 seconds, the client's thread takes it over, and sends copies under the same number.
 
 Short queries of a class share frames, and one confirmation by the leader serves a whole frame. A ``SyncClient`` sends
 that frame from the caller's thread if it knows several nodes, and otherwise from its own. A POST costs up to five times
