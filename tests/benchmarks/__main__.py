@@ -92,7 +92,9 @@ def main() -> None:
     arguments = parser.parse_args()
     if not all(map(shutil.which, ("etcd", "h2load"))) or not all(map(find_spec, ("aetcd", "pysyncobj", "uvloop"))):
         parser.error("needs `apt-get install etcd-server nghttp2-client`, and `uv run --group bench`")
-    if "postgres" in (arguments.case or CASES) and not (postgres.programs() and find_spec("asyncpg")):
+    if "postgres" in (arguments.case or CASES) and not (
+        postgres.programs() and find_spec("asyncpg") and find_spec("psycopg")
+    ):
         parser.error("the case postgres needs `apt-get install postgresql`, and `uv run --group bench`")
     if arguments.write and _python_build() == NOT_OPTIMISED:
         parser.error(

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 SETTINGS = """
 listen_addresses = '127.0.0.1'
 unix_socket_directories = ''
-max_connections = 150
+max_connections = 200
 synchronous_standby_names = 'ANY 1 (p1, p2)'
 shared_buffers = 256MB
 jit = off

@@ -23,13 +23,15 @@ from raftkit_http import Client
 from ..baselines.postgres import Postgres, postgres_cluster
 from ..baselines.postgres_office import TABLES, WithFunctions, WithTransactions
 from ..box_office import OnRaftkit, office_servers, tutorial
-from ..cluster import LIMIT_SECONDS, until
-from ..measure import Pace, Row, Sample, cpu_seconds, percentile, tell
+from ..cluster import LIMIT_SECONDS, Program, Servers, running, until
+from ..measure import Pace, Row, Sample, cpu_seconds, percentile, tell, with_checkpoints
 
 CALLERS = 64
 LOADS = {f"{CALLERS} concurrent requests": CALLERS, "one at a time": 1}
 FORMS = {"transactions": WithTransactions, "functions": WithFunctions}
 SALE = "a sale"
+WORKERS = 16
+MIXED = f"a `hold` to three look-ups: {WORKERS} blocking workers"
 BY_LEASE = "a look-up with `lease`"
 SETTLE_SECONDS = 0.05
 """The third server may finish its work after the callers have their results. That work counts too."""
@@ -47,6 +49,7 @@ class Side:
     """raftkit's caller for reads that ask no quorum. PostgreSQL's reads never do."""
     tidy: Callable[[], Awaitable[None]] | None = None
     seats: dict[int, str] = field(default_factory=dict)
+    unpaid: int = 0
     numbers: Iterator[int] = field(default_factory=count)
 
     async def turn(self, callers: int, sales: Iterable[object], seconds: float) -> dict[str, Sample]:
@@ -87,6 +90,16 @@ class Side:
         rate = 1 / sum(1 / step.value for step in steps.values())
         return {SALE: Sample(rate, cpu_us=sum(step.cpu_us for step in steps.values()))} | steps | {BY_LEASE: by_lease}
 
+    async def turn_of_workers(self, workers: Iterable[Program], position: int, seconds: float) -> Sample:
+        cpu_before, began = self.cpu_seconds(), time.perf_counter()
+        done = await asyncio.gather(*(each.ask("run", side=position, seconds=seconds) for each in workers))
+        latencies = [each for _, some in done for each in some]
+        rate = len(latencies) / (time.perf_counter() - began)
+        self.unpaid += sum(held for held, _ in done)
+        await asyncio.sleep(SETTLE_SECONDS)
+        cpu_us = (self.cpu_seconds() - cpu_before) / len(latencies) * 1e6
+        return Sample(rate, percentile(latencies, 0.5), percentile(latencies, 0.99), cpu_us)
+
     def _expect(self, found: Any, booking: int, status: str) -> None:
         expected = (booking, self.seats[booking], status, tutorial.PRICE)
         assert (found.id, found.seat, found.status, found.price) == expected, f"{self.name} has answered {found!r}"
@@ -113,7 +126,9 @@ class Side:
 
     async def is_replicated(self) -> bool:
         sales = len(self.seats)
-        return {await replica.totals() for replica in self.replicas} == {(sales * tutorial.PRICE, sales, 0)}
+        return {await replica.totals() for replica in self.replicas} == {
+            (sales * tutorial.PRICE, sales + self.unpaid, 0)
+        }
 
 
 def _for_seconds(seconds: float) -> Iterator[None]:
@@ -123,8 +138,7 @@ def _for_seconds(seconds: float) -> Iterator[None]:
         yield
 
 
-async def _on_raftkit(stack: AsyncExitStack) -> Side:
-    servers = await stack.enter_async_context(office_servers())
+async def _on_raftkit(stack: AsyncExitStack, servers: Servers) -> Side:
     client = await stack.enter_async_context(Client([await servers.leader()], timeout=30, retry_writes=True))
     replicas = []
     for url in servers.urls.values():
@@ -147,7 +161,8 @@ async def sales(pace: Pace) -> list[Row]:
     rows: dict[tuple[str, str], Row] = {}
     async with AsyncExitStack() as stack:
         cluster = await stack.enter_async_context(postgres_cluster())
-        sides = [await _on_raftkit(stack), *[await _on_postgres(cluster, form) for form in FORMS]]
+        servers = await stack.enter_async_context(office_servers())
+        sides = [await _on_raftkit(stack, servers), *[await _on_postgres(cluster, form) for form in FORMS]]
         if pace.warms_up:
             for side in sides:
                 await side.turn(CALLERS, range(3000), pace.seconds / 4)
@@ -159,6 +174,12 @@ async def sales(pace: Pace) -> list[Row]:
                     for side, turn in zip(sides, turns, strict=True):
                         key = f"{step}: {load}", side.name
                         rows.setdefault(key, Row(*key, "per second", [])).samples.append(turn[step])
+        targets = {"urls": list(servers.urls.values()), "port": cluster.ports[0]}
+        async with running(*(Program("web_worker", **targets) for _ in range(WORKERS))) as workers:
+            runs = {side.name: partial(side.turn_of_workers, workers, at) for at, side in enumerate(sides)}
+            for run in runs.values():
+                await run(2 * pace.seconds)  # they start, and find the leader
+            mixed = await with_checkpoints(MIXED, runs, pace)
         for side in sides:
             await until(side.is_replicated)
-    return list(rows.values())
+    return [*rows.values(), *mixed]
