@@ -19,7 +19,7 @@ from ..cluster import Program, answer_requests, raftkit_servers, running
 from ..measure import SEGMENTS, Pace, Row, closed_loop, share_of_a_core
 from ..shop import DATACLASSES, MODELS
 from ..shop_node import shop_nodes
-from .beside_etcd import ALONE, HEADLINES
+from .beside_etcd import ALONE, HEADLINES, MANY_CLIENTS
 from .classes import call_in_leader
 from .previous_release import COMMIT, Costs, compare, previous_release, ratios, request
 from .records import CALLERS, PAY
@@ -39,9 +39,8 @@ async def headlines(pace: Pace) -> list[Row]:
 async def _keys(_pace: Pace, stack: AsyncExitStack, environment: dict[str, str]) -> Costs:
     (callers,) = await stack.enter_async_context(running(Program("cases.previous_release", environment)))
     servers = await stack.enter_async_context(raftkit_servers("--storage", SEGMENTS, environment=environment))
-    costs = {
-        what: partial(request, callers, servers, what) for what in (*HEADLINES, f"linearizable reads: {ALONE.name}")
-    }
+    rows = (*HEADLINES, f"durable writes: {MANY_CLIENTS.name}", f"linearizable reads: {ALONE.name}")
+    costs = {what: partial(request, callers, servers, what) for what in rows}
     # A resting node may not wake at all in a shorter time.
     return costs | {"an idle node": lambda seconds: share_of_a_core(servers.pids, max(4 * seconds, 0.5))}
 
