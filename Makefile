@@ -1,4 +1,4 @@
-# The project's commands. They need Python 3.11 or newer and pip, and install all else into .uv and .venv.
+# The project's commands. They need Python 3.11 or newer, or uv, and install all else into .uv and .venv.
 # ARGS goes to the command, as in: make test ARGS="-k vote"
 
 UV := .uv/bin/uv
@@ -42,6 +42,16 @@ ci: ## run all that must pass before a merge, or the parts in ARGS
 release: ## run all that must pass before a release, or the parts in ARGS
 	.ci/release $(ARGS)
 
+PIP_INSTALL := -m pip install -qq --no-cache-dir --disable-pip-version-check --target .uv uv==$(UV_VERSION)
+
 $(UV):
-	@echo "Installing uv into .uv, and the packages into .venv" >&2
-	@python3 -m pip install -qq --no-cache-dir --disable-pip-version-check --target .uv uv==$(UV_VERSION)
+	@installing() { echo "Installing uv into .uv, and the packages into .venv" >&2; }; \
+	if python3 -m pip --version > /dev/null 2>&1; then \
+		installing; python3 $(PIP_INSTALL); \
+	elif command -v uv > /dev/null; then \
+		installing; uv pip install -q --target .uv uv==$(UV_VERSION); \
+	elif python3 -m venv --clear .uv/pip > /dev/null 2>&1; then \
+		installing; .uv/pip/bin/python $(PIP_INSTALL); \
+	else \
+		echo "Install uv, or Python with pip or venv; on Debian: apt install python3-venv" >&2; exit 1; \
+	fi
