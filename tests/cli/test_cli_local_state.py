@@ -20,6 +20,7 @@ from raftkit_cli.invocation.contexts import all_contexts, remember_local, save_c
 from raftkit_cli.invocation.failures import CliError
 from raftkit_cli.invocation.options import Invocation
 from raftkit_cli.node.settings import with_etcd_api
+from raftkit_http import SyncClient
 
 
 def make_folder(path: Path, ports: list[int] | None = None) -> ClusterFolder:
@@ -269,3 +270,30 @@ def test_a_plain_down_leaves_its_folder_as_the_default_until_another_cluster_sta
     down()
     (folder.path / "cluster.json").unlink()
     assert default_dir() == usual
+
+
+@pytest.mark.process
+def test_only_a_named_file_gives_settings_and_they_are_remembered(raftkit: Any) -> None:
+    def run(line):
+        return raftkit(*line.split(), endpoint=None)
+
+    def limit():
+        with SyncClient([f"http://127.0.0.1:{port}"]) as client:
+            return client.status().settings["max_entry_bytes"]
+
+    Path("raftkit.toml").write_text('[raft]\nmax_entry_bytes = "4MiB"\npre_vote = true\n')
+    Path("wrong.toml").write_text("[raft]\nmax_entry_bytes = -1\n")
+    (port,) = free_ports(1)
+    try:
+        assert run(f"local up --nodes 1 --base-port {port}").exit_code == 0
+        assert "4MiB" not in limit()
+        assert "wrong.toml" in run("local up -c wrong.toml").stderr
+        assert "keep their old settings" in run("local up -c raftkit.toml").stderr
+        assert "PYTHONPATH" not in run("local restart n1").stderr
+        assert "4MiB" in limit()
+        folder = ClusterFolder.load(Path("local").absolute())
+        folder.cluster.python_path = ["earlier"]
+        folder.save()
+        assert "n1 uses PYTHONPATH=earlier" in run("local restart n1").stderr
+    finally:
+        run("local down")
