@@ -67,28 +67,29 @@ def _with_conditions(render: Callable[..., str], *cases: str) -> str:
 
 
 def headlines() -> str:
-    """raftkit beside the fastest other system of each measurement, and the hardware."""
+    """raftkit beside the fastest other system of each measurement, or both forms of PostgreSQL, and the hardware."""
     rows, machines = [], {}
     for label, (case, what) in README_ROWS.items():
         ours, *others = (line for line in _lines(case) if line.what == what)
-        theirs = max((line for line in others if not line.who.startswith(RAFTKIT)), key=_median)
-        noise = "" if _differ(ours, theirs) else " (within noise)"
-        rows.append((label, ours.median, theirs.median + noise, theirs.who))
+        others = [line for line in others if not line.who.startswith(RAFTKIT)]
+        for theirs in others if what == "a sale: 64 concurrent requests" else [max(others, key=_median)]:
+            noise = "" if _differ(ours, theirs) else " (within noise)"
+            etcd = re.search(r"etcd \d+\.\d+", read()[case].conditions)[0]
+            rows.append((label, ours.median, theirs.median + noise, theirs.who.replace("etcd", etcd)))
         machines |= dict.fromkeys(re.findall(r"\d+ cores \(.*\)", read()[case].conditions))
     return (
         f"{table(('per second', RAFTKIT, 'other', 'system'), rows)}\n"
         f"Three nodes and their clients share {' or '.join(machines)}."
-        " A majority syncs each of raftkit's writes to disk."
+        " A majority syncs each of raftkit's writes to disk, in the segment log."
     )
 
 
 def beside_etcd(*cases: str) -> str:
-    """A row for each measurement in which raftkit differs from etcd, and always for the single durable write."""
+    """A row for each measurement that etcd has too."""
     lines, rows = _lines(*cases), []
     for ours in (line for line in lines if line.who in (RAFTKIT, BLOCKING)):
         all_of = {line.who: line for line in lines if line.what == ours.what}
-        is_basic = (ours.what, ours.who) == (f"durable writes: {ALONE.name}", RAFTKIT)
-        if is_basic or any(_differ(all_of[who], ours) for who in (PYTHON, NATIVE) if who in all_of):
+        if PYTHON in all_of or NATIVE in all_of:
             what = ours.what + ours.who.removeprefix(RAFTKIT)
             others = [_rate(all_of[who], ours) if who in all_of else "" for who in (PYTHON, NATIVE)]
             rows.append((what, ours.median, *others, all_of[ours.who + ON_SQLITE].median))
@@ -96,13 +97,9 @@ def beside_etcd(*cases: str) -> str:
 
 
 def beside_postgres(case: str) -> str:
-    """A row for each step and load in which raftkit differs from PostgreSQL, and a column for each side."""
+    """A row for each step and load, and a column for each side."""
     steps = [list(lines) for _, lines in groupby(_lines(case), lambda line: line.what)]
-    rows = [
-        (ours.what, ours.median, *(_rate(each, ours) for each in others))
-        for ours, *others in steps
-        if any(_differ(each, ours) for each in others)
-    ]
+    rows = [(ours.what, ours.median, *(_rate(each, ours) for each in others)) for ours, *others in steps]
     return table(("per second", *(each.who for each in steps[0])), rows)
 
 
