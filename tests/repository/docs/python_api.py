@@ -484,6 +484,12 @@ def _declared(name: str, node: ast.AnnAssign | ast.Assign, scope: ast.ClassDef |
     return f"{text} = {ast.unparse(node.value)}" if isinstance(scope, ast.ClassDef) and node.value else text
 
 
+def _as_number(default: ast.expr | None, names: dict[str, Any]) -> ast.expr | None:
+    """Show the value of a constant, so that the reader need not look for it."""
+    value = names.get(default.id) if isinstance(default, ast.Name) else None
+    return ast.Constant(value) if isinstance(value, int | float) and abs(value) < 10**6 else default
+
+
 @cache
 def signature(name: str, function: Any) -> str:
     """Format a signature on one line if it is short, else with one line for each argument."""
@@ -494,6 +500,8 @@ def signature(name: str, function: Any) -> str:
     node.args.posonlyargs, node.args.args = (
         [each for each in some if each.arg not in ("self", "cls")] for some in (node.args.posonlyargs, node.args.args)
     )
+    for defaults in node.args.defaults, node.args.kw_defaults:
+        defaults[:] = (_as_number(each, inspect.unwrap(function).__globals__) for each in defaults)
     is_wrapped = inspect.unwrap(function) is not function
     if is_wrapped and "return" in function.__annotations__:  # a decorator may have changed the return type
         node.returns = ast.parse(function.__annotations__["return"], mode="eval").body
