@@ -40,9 +40,12 @@ BY_LEVEL = (
 
 
 def edits_of_the_page():
-    for hunk in re.search(r"```diff\n(.*?)```", PAGE.read_text(), re.DOTALL)[1].split("@@ ")[1:]:
+    for hunk in "".join(re.findall(r"```diff\n(.*?)```", PAGE.read_text(), re.DOTALL)).split("@@ ")[1:]:
         name, *lines = hunk.splitlines(keepends=True)
-        yield name.strip(), *("".join(line[1:] for line in lines if line[0] != other) for other in "+-")
+        yield (
+            name.strip().partition(",")[0],
+            *("".join(line[1:] for line in lines if line[0] != other) for other in "+-"),
+        )
 
 
 @pytest.fixture
