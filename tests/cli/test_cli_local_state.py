@@ -291,7 +291,7 @@ def test_only_a_named_file_gives_settings_and_they_are_remembered(raftkit: Any) 
         assert "keep their old settings" in run("local up -c raftkit.toml").stderr
         assert "PYTHONPATH" not in run("local restart n1").stderr
         assert "4MiB" in limit()
-        folder = ClusterFolder.load(Path("local").absolute())
+        folder = ClusterFolder.load(default_dir())
         folder.cluster.python_path = ["earlier"]
         folder.save()
         assert "n1 uses PYTHONPATH=earlier" in run("local restart n1").stderr
