@@ -278,7 +278,9 @@ function members(cluster) {
   const span = spanOf(cluster);
   const wanted = new Set(cluster.nodes.map((node) => node.id));
   for (const [id, parts] of known.cards) if (!wanted.has(id)) { parts.item.remove(); known.cards.delete(id); }
-  for (const node of cluster.nodes) {
+  // Voters come first, or they would be lost among dozens of learners.
+  const before = (one, other) => other.voter - one.voter || one.id.localeCompare(other.id, "en", {numeric: true});
+  for (const node of [...cluster.nodes].sort(before)) {
     if (!known.cards.has(node.id)) {
       known.cards.set(node.id, card(node.id));
       $("members").append(known.cards.get(node.id).item);
