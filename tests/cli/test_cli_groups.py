@@ -216,12 +216,14 @@ def test_which_silent_hosts_may_hide_a_group(groups, silent, may_hide):
     assert Groups({host: [] for host in silent}, [], True).may_hide_one(members) == may_hide
 
 
-def test_a_group_is_found_although_the_first_host_has_only_one(stack, run):
-    urls = free_urls(2)
-    for node in ("n1", "n2"):
-        stack.enter_context(opening(Path(), urls, "default", node))
-    stack.enter_context(opening(Path(), urls, "east", "n2", initial_cluster={"n2": Node(urls[1])}))
-    assert "group east: healthy" in run(f"health -e {urls[0]}", waits=True).stdout
+def test_a_distant_group_is_found_although_the_first_host_has_only_one(stack, run):
+    urls = free_urls(4)
+    for group, hosts in {"east": (1, 2), "west": (2, 3), "south": (3, 4), "far": (4,)}.items():
+        members = {f"n{host}": Node(urls[host - 1]) for host in hosts}
+        for node in members:
+            stack.enter_context(opening(Path(), urls, group, node, initial_cluster=members))
+    run(f"health -e {','.join(urls[::-1])}", waits=True)
+    assert "group far: healthy" in run(f"health -e {urls[0]}", waits=True).stdout
 
 
 @pytest.mark.process

@@ -73,12 +73,13 @@ async def _ask_all(invocation: Invocation, client: ClusterClient, first: GroupsS
     async def ask(address: str) -> None:
         with suppress(RaftError, TimeoutError):
             async with asyncio.timeout(GRACE_S):
-                if (found := await client.list_groups(address)) is not None:
+                if (found := await asking.list_groups(address)) is not None:
                     by_address[address] = found.groups
                     answers.append(found)
                     ask_new(found.addresses)
 
-    async with asyncio.TaskGroup() as tasks:
+    # ``client`` may have settled on the first host's only group, and hosts without that group would refuse it.
+    async with make_client(invocation, resolve(invocation)) as asking, asyncio.TaskGroup() as tasks:
         ask_new([*resolve(invocation).endpoints, *first.addresses])
     names = sorted({name for each in answers for name in each.groups})
     if is_shared := len(names) > 1 or first.is_shared:
