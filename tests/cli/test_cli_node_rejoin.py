@@ -248,7 +248,7 @@ async def test_root_leaves_every_file_to_the_user_of_the_node(raftkit, tmp_path,
             os.chown(path, 54321, 54321)
         if is_deleted:
             shutil.rmtree(folder)
-        await command(raftkit, *rejoin(cluster, "n1", "--yes"))
+        assert ("give --network" in await printed(raftkit, *rejoin(cluster, "n1", "--yes"))) == is_deleted
         assert (folder / "rejoining").exists()
         assert {path.stat().st_uid for path in (folder, *folder.rglob("*"))} == {54321}
 

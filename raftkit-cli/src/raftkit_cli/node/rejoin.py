@@ -9,6 +9,7 @@ from raftkit_cli.invocation.options import Invocation
 from raftkit_cli.node.offline import run
 from raftkit_cli.node.set_aside import Plan, State, confirm_and_carry_out, plan_rejoin
 from raftkit_cli.node.settings import NodeSettings
+from raftkit_core.util.passwords import masked
 
 
 def replace_data(invocation: Invocation, settings: NodeSettings, *, dry_run: bool) -> None:
@@ -23,6 +24,11 @@ def replace_data(invocation: Invocation, settings: NodeSettings, *, dry_run: boo
     state: State = "running" if plan.is_running else "stopped"
     if not plan.is_done:
         out.note(f"The cluster has just committed an entry without {node_id}.")
+        if not (plan.is_running or plan.has_log):
+            out.warn(
+                f"{node_id} has no log, and counts as stopped because it does not answer at {masked(settings.network)};"
+                " if it runs at another address, give --network, or restart it afterwards"
+            )
     if not plan.is_done and not dry_run:
         for step in _steps(plan, settings, "will move", "will delete"):
             out.note(step)

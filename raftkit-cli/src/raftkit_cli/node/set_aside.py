@@ -54,6 +54,8 @@ class Plan:
     places: Places
     erased: erase.Plan | None
     store_id: str | None
+    has_log: bool
+    """Without a log there is no lock, so only its address shows whether the node runs."""
 
 
 @dataclass
@@ -112,7 +114,9 @@ async def plan_rejoin(settings: NodeSettings, endpoints: Sequence[str], patience
     name = earlier.folder if earlier is not None and (is_done or not earlier.is_moved) else folder.free_name()
     paths = [] if is_done else list(filter(os.path.lexists, paths))
     store_id = None if own is None else own.node.store_id
-    return Plan(is_running, is_autopilot_on, is_done, paths, settings.data_dir / name, places, erased, store_id)
+    return Plan(
+        is_running, is_autopilot_on, is_done, paths, settings.data_dir / name, places, erased, store_id, store.exists
+    )
 
 
 def _rejoin_in(folder: DataFolder) -> Rejoin | None:
