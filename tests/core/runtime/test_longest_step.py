@@ -119,6 +119,8 @@ OPERATIONS: dict[str, Callable[[Raft], Awaitable[Any]]] = {
     "write": lambda raft: all_of(raft.write),
     "execute": lambda raft: all_of(lambda put: raft.execute(put, WriteResult)),
     "kv_put": lambda raft: all_of(lambda put: raft.kv_put(put.key, b"")),
+    "kv_increment": lambda raft: all_of(lambda put: raft.kv_increment(f"count/{put.key}")),
+    "kv_get_many": lambda raft: all_of(lambda put: raft.kv_get_many([put.key])),
     "kv_cas": lambda raft: all_of(lambda put: raft.kv_cas(put.key, None, b"")),
     "kv_delete": lambda raft: all_of(lambda put: raft.kv_delete(put.key)),
     "client_write": lambda raft: all_of(raft.client_write),

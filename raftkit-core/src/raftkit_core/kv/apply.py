@@ -145,7 +145,7 @@ def _named(commands: Iterable[Any]) -> tuple[list[str], list[int]]:
     for command in commands:
         if type(command) is Transaction:
             keys += [each.key for each in command.commands]
-        elif type(command) in _VALUE_COMMANDS:
+        elif type(command) in _VALUE_COMMANDS or type(command) is Increment:
             keys.append(command.key)
         else:
             for part in parts_of(command):
