@@ -10,6 +10,7 @@ from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import patch
 
 import msgspec
 from aiohttp.test_utils import make_mocked_request
@@ -27,6 +28,7 @@ from raftkit_core.errors import (
     ErrorInfo,
     PluginError,
     RaftError,
+    StorageCorrupt,
     StorageError,
 )
 from raftkit_core.kv.format import encode_state
@@ -40,6 +42,7 @@ from raftkit_core.replicated.machine import machine_type
 from raftkit_core.sessions.state import Sessions
 from raftkit_core.storage.data_folder import Rejoin, decode_rejoin
 from raftkit_core.storage.snapshot_format import SnapshotDecoder, _decode_header
+from raftkit_core.system import stored_state
 from raftkit_core.system.commands import OpenSession, decode_system_command, encode_system_command
 from raftkit_core.testing.conformance.machine_case import batch_of
 from raftkit_core.types.autopilot import Announcement, AnnounceResponse
@@ -238,6 +241,7 @@ def _entries() -> dict[str, Target]:
         "kv.transaction": Target(_applied_kv, [transaction], (BadCommand,)),
         "kv.record_command": Target(_applied_at_level_3, map(kv.encode_command, _RECORD_COMMANDS), (BadCommand,)),
         "kv.snapshot_with_leases": Target(_kv_stream, [_leased_snapshot()], (StorageError,), None),
+        "system.section": Target(_read_section, [_section_with_dates()], (StorageCorrupt,)),
         "system.command": Target(
             decode_system_command, [encode_system_command(sample(OpenSession))], (msgspec.DecodeError,)
         ),
@@ -273,6 +277,16 @@ def _entries() -> dict[str, Target]:
         "kv.snapshot": Target(_kv_stream, [_golden("kv-1-stream.hex")], (StorageError,), None),
         "replicated.snapshot": Target(_replicated_stream, [_replicated_snapshot()], (StorageError,), None),
     }
+
+
+def _section_with_dates() -> bytes:
+    dates = {b"lease/r" + each.to_bytes(8): bytes(8) for each in range(5)}
+    return msgspec.msgpack.encode({"time_ms": 7, "records": {b"lease/cluster": b"ours", **dates, b"other": b"1"}})
+
+
+def _read_section(encoded: bytes) -> None:
+    with patch.object(stored_state, "STEP_DATES", 1):  # so that it is read as a large one
+        list(stored_state.StoredState().read_section(encoded))
 
 
 def _golden(name: str) -> bytes:

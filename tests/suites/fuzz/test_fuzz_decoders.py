@@ -109,6 +109,7 @@ def test_every_decoder_of_the_sources_is_fuzzed_or_named_here() -> None:
         "raftkit-core/src/raftkit_core/replicated/": "replicated.snapshot",
         "raftkit-core/src/raftkit_core/locks/state.py": "places.record",
         "raftkit-core/src/raftkit_core/sessions/state.py": "sessions.records",
+        "raftkit-core/src/raftkit_core/system/stored_state.py": "system.section",
         "raftkit-core/src/raftkit_core/system/commands.py": "system.command",
         "raftkit-core/src/raftkit_core/storage/snapshot_format.py": "snapshot.container",
         "raftkit-core/src/raftkit_core/storage/segments/": "test_fuzz_segments.py",
