@@ -190,7 +190,7 @@ async def test_a_descending_page_reads_only_the_end_of_its_range() -> None:
 async def test_descending_ranges_that_are_read_from_their_end_are_those_of_the_model(monkeypatch) -> None:
     monkeypatch.setattr(queries, "FIRST_KEYS", 1)
     monkeypatch.setattr(queries, "PAGE_KEYS", 2)
-    model, apply = KvModel(), Applying()
+    model, apply = KvModel(), Applying(5)
     draw = RandomCommands(Random(1), model)
     for _ in range(400):
         apply(command := draw.command())

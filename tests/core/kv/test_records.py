@@ -68,7 +68,7 @@ async def test_results_queries_changes_and_snapshots_are_those_of_the_model(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(draft, "SMALL_VALUE_BYTES", 0)
-    random, model, apply = Random(seed), KvModel(), Applying()
+    random, model, apply = Random(seed), KvModel(), Applying(5)
     draw, machine, changes = RandomCommands(random, model), apply.machine, []
     for _ in range(70):
         snapshot, digest = machine.snapshot(), machine.digest()
@@ -79,7 +79,7 @@ async def test_results_queries_changes_and_snapshots_are_those_of_the_model(
             result, made = model.apply(index, commands[-1])
             due.append(result)
             changes += made
-        paged = run_now(apply_commands(Stingy(machine._contents), range(apply.index + 1, index + 1), commands, 3))
+        paged = run_now(apply_commands(Stingy(machine._contents), range(apply.index + 1, index + 1), commands, 5))
         results = apply(*commands)
         assert list(map(outcome, results)) == due == list(map(outcome, paged.results))
         assert all(model.records.get(key) == after for key, (_, after) in paged.records.items())

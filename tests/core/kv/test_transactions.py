@@ -66,7 +66,7 @@ async def test_without_a_transaction_the_level_rises_after_the_settling_time() -
         await asyncio.sleep(SETTLING_SECONDS - 5)
         assert leader.machine.cluster_level == 1
         await asyncio.sleep(10)
-        assert leader.machine.cluster_level == 4
+        assert leader.machine.cluster_level == 5
 
 
 @pytest.mark.slow

@@ -82,9 +82,9 @@ async def test_announcements_are_validated_rate_limited_and_kept_in_bounded_numb
             await service.announce(announcement("x", peer))
         with pytest.raises(Overloaded):
             await service.announce(announcement("x", peer))
-        for number in range(100):
+        for number in range(200):
             await service.announce(announcement(f"x{number}", peer))
-        assert len((await cluster.report()).applicants) == 64
+        assert len((await cluster.report()).applicants) == 128
 
 
 async def test_an_empty_node_whose_seeds_belong_to_two_clusters_joins_neither() -> None:
