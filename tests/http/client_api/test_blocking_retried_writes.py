@@ -22,6 +22,7 @@ from raftkit_core.util.loop_thread import LoopThread
 from raftkit_http import SyncClient
 from raftkit_http.client.retried_writes import _OwnSession
 from raftkit_http.client.thread_sockets import ThreadSocket
+from raftkit_http.routes.frames import FrameServer
 
 pytestmark = [pytest.mark.slow, pytest.mark.real_io]
 
@@ -150,15 +151,12 @@ def test_a_sequence_number_that_an_interrupt_has_lost_ends_its_session(site, mon
     check(site)
 
 
-def test_closing_leaves_the_outcome_of_a_sent_write_open(site):
-    for node in site.nodes.values():
-        node._thread.call_soon(node._raft._core.cork)
-    (closing := threading.Timer(0.4, site.client.close)).start()
+def test_closing_leaves_the_outcome_of_a_sent_write_open(site, monkeypatch):
+    monkeypatch.setattr(FrameServer, "_take", lambda *_: None)
+    (closing := threading.Timer(0.6, site.client.close)).start()
     with pytest.raises(OutcomeUnknown):
         site.add()
     closing.join()
-    for node in site.nodes.values():
-        node._thread.call_soon(node._raft._core.uncork)
 
 
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
