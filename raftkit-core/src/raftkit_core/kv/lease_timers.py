@@ -72,7 +72,7 @@ class LeaseTimers:
 
     def deadline(self, lease_id: int) -> float:
         """``grace`` begins at the first restart that prolongs the lease since its renewal, and runs while the leader
-        can be reached. If each restart began it anew, regular stalls would keep a lease for ever."""
+        can be reached. If each restart began it again, regular stalls would keep a lease for ever."""
         renewed_at, ttl_ms = self._timers[lease_id]
         ttl = ttl_ms / 1000
         own = max(renewed_at, self._fully_restarted_at) + ttl

@@ -104,8 +104,7 @@ async def discard_body(request: web.Request, limit_bytes: int) -> None:
 def _too_large(limit_bytes: int) -> RequestTooLarge:
     return RequestTooLarge(
         f"the body is larger than the {limit_bytes} bytes this route takes",
-        hint="send less, or raise max_entry_bytes, from which this limit follows, under [raft] in the nodes' file"
-        " (raftkit local up takes one with -c)",
+        hint="send less, or raise max_entry_bytes, from which this limit follows, under [raft] in the nodes' file",
     )
 
 
