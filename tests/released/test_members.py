@@ -73,9 +73,18 @@ def is_harmless(change, found):
         return True
     if change.kind is BreakageKind.OBJECT_CHANGED_KIND:  # a generated method looks like an attribute
         return callable(getattr(found, change.obj.name, None)) if inspect.isclass(found) else True
+    if change.kind is BreakageKind.PARAMETER_CHANGED_DEFAULT and has_same_default(change, found):
+        return True
     if change.obj.name == "__init__":
         return found in map(interface.resolve, interface.MADE_ELSEWHERE)
     return change.obj.name.startswith("test_")  # only pytest calls the cases of the conformance kit
+
+
+def has_same_default(change, found):
+    """griffe compares text, so a number that has got a name looks changed."""
+    function = getattr(found, change.obj.name) if inspect.isclass(found) else found
+    parameter = inspect.signature(function).parameters.get(change.old_value.name)
+    return parameter is not None and repr(parameter.default) == str(change.old_value.default)
 
 
 def described(change):
