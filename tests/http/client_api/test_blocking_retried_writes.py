@@ -81,6 +81,7 @@ def check(site):
 
 
 def freeze(node, seconds):
+    """Block the node's event loop. Blocking sockets cannot run in virtual time."""
     node._thread.call_soon(lambda: time.sleep(seconds))
 
 
@@ -147,7 +148,7 @@ def test_a_sequence_number_that_an_interrupt_has_lost_ends_its_session(site, mon
     while not session._keeping.done():
         assert time.monotonic() < end
         site.add()
-        time.sleep(0.1)
+        time.sleep(0.1)  # the session looks at its state once a second, in real time
     check(site)
 
 
