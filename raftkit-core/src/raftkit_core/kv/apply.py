@@ -259,7 +259,8 @@ class _Entry:
     async def _increment(self, command: Increment) -> IncrementResult:
         if self._level < INCREMENT_LEVEL:
             raise CommandRejected(f"Increment needs level {INCREMENT_LEVEL} of kv/1")
-        key, before = command.key, await self._draft.get(command.key)
+        key = command.key
+        before = await self._draft.get(key)
         text = b"0" if before is None else await self._draft.value_to_compare(before, _LONGEST_NUMBER)
         if not _NUMBER.fullmatch(text) or int(text) not in _COUNTER_RANGE:
             raise CommandRejected(

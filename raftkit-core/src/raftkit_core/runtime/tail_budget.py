@@ -21,7 +21,8 @@ class TailShare:
         sizes = _sizes.copy().values() if size_bytes * len(_sizes) > BUDGET_BYTES else ()
         if len(sizes) < 2 or sum(sizes) <= BUDGET_BYTES + BUDGET_BYTES // 4:
             return 0
-        left_bytes, sharing = BUDGET_BYTES, len(sizes)
+        left_bytes = BUDGET_BYTES
+        sharing = len(sizes)
         for each in sorted(sizes):
             if each * sharing > left_bytes:
                 break

@@ -54,7 +54,8 @@ class LeaseTimes(Mapping[int, int]):
             self.blocks, self._firsts = [row], [lease_id]
             return
         number = max(bisect_right(self._firsts, lease_id) - 1, 0)
-        block, key = self.blocks[number], row[:_KEY_END]
+        block = self.blocks[number]
+        key = row[:_KEY_END]
         if block[-ROW_BYTES:] < key:
             block += row
         else:

@@ -279,7 +279,8 @@ class Announcer:
     async def _tell_followers(self, leader: str) -> None:
         """A read replica also says goodbye to the other voters, because the leader may be the next to stop."""
         if VOTE_TAG in self._settings.tags:
-            members, timeout = self._engine.effective, call_timeout(self._core) / 2
+            members = self._engine.effective
+            timeout = call_timeout(self._core) / 2
             peers = [members.nodes[voter].peer for voter in members.voter_ids if voter != leader]
             await asyncio.gather(*(self._send(peer, "leave", timeout) for peer in peers), return_exceptions=True)
 
