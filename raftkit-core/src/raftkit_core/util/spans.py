@@ -66,6 +66,3 @@ def internal() -> Iterator[None]:
         raise
     finally:
         is_internal.set(before)
-
-
-__all__ = ["is_internal", "traced"]
