@@ -86,6 +86,10 @@ SURVEY_TIMEOUT = 4.0
 """A damaged voter answers only after the leader has refused its own request to rejoin."""
 
 
+def _nobody() -> list[NodeId]:
+    return []
+
+
 class MembershipChanges:
     """Changes the membership through the engine. A new member is first asked for its store id, the unique id of its
     storage. The membership records that id, so that a member that has lost its data is recognised."""
@@ -377,7 +381,7 @@ class MembershipChanges:
     ) -> ClientWriteResponse:
         if store_ids is None:
             store_ids = await self._store_ids_for(change, timeout)
-        keepers = list if force else await self._find_keepers(change, timeout)
+        keepers = _nobody if force else await self._find_keepers(change, timeout)
         state = self._core.engine.state.membership
         result = next_membership(state, change, retain=retain, store_ids=store_ids)
         if isinstance(result, Membership) and after in (None, state.effective.log_id):
@@ -408,10 +412,10 @@ class MembershipChanges:
         if self._is_surveying and not engine.effective.is_joint:
             raise InProgress("another membership change is beginning", hint="wait a moment and try again")
         if voters is None or voters in engine.effective.configs:
-            return list
+            return _nobody
         answering = [each for each in self._core.in_contact() if each in voters]
         if len(answering) < (majority := len(voters) // 2 + 1):
-            return list
+            return _nobody
         seconds = min(SURVEY_TIMEOUT * engine.config.timeout_factor, timeout * 2 / 3)
         self._is_surveying = True
         try:

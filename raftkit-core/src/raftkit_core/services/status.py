@@ -322,6 +322,7 @@ class StatusService:
         membership, identity, vitals = m.membership.membership, view.identity.current, self._member.vitals()
         is_piloting = core.engine.is_leader and core.fatal is None and self._autopilot.store.policy is not None
         class_machine = machine if isinstance(machine, ClassMachine) else None
+        cluster_time_ms = core.engine.cluster_time_ms(core.clock.monotonic()) or 0
         return NodeStatus(
             id=m.id,
             cluster=identity.cluster,
@@ -386,9 +387,7 @@ class StatusService:
             commands_paused=core.write_limit.pause is not None,
             tokens_fingerprint=self.tokens_fingerprint(),
             failed_timers=0 if class_machine is None else class_machine.count_failed_timers(),
-            timers_late_ms=0
-            if class_machine is None
-            else class_machine.timers_late_ms(core.engine.cluster_time_ms(core.clock.monotonic()) or 0),
+            timers_late_ms=0 if class_machine is None else class_machine.timers_late_ms(cluster_time_ms),
             methods=[] if class_machine is None else class_machine.method_stats(),
             indexes=[] if class_machine is None else class_machine.index_stats(),
             code="" if class_machine is None else class_machine.release,

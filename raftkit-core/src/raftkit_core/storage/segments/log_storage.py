@@ -148,9 +148,8 @@ class _StoreThread:
         while (job := self._jobs.get()) is not None:
             try:
                 self._run_job(*job)
-            except (
-                MemoryError
-            ) as error:  # while it reported the result; without the thread, every later call would hang
+            except MemoryError as error:
+                # It could not report the result. Without this thread, every later call would hang.
                 job[-1].finish(None, error)
 
     def _run_job(self, method: Callable[..., Any], arguments: tuple[object, ...], future: ThreadFuture[Any]) -> None:
