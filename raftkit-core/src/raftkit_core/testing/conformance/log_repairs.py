@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
@@ -63,11 +64,19 @@ def _flip(share: float, path: Path) -> None:
             file.write(bytes([content[position] ^ 1]))
 
 
+def _delete(path: Path) -> None:
+    try:
+        path.unlink()
+    except PermissionError:
+        if os.name != "nt":  # Windows deletes no open file, so there a store cannot lose it
+            raise
+
+
 _HARMS: dict[str, Callable[[Path], None]] = {
     "a bit at the start of": partial(_flip, 0.0),
     "a bit in the middle of": partial(_flip, 0.5),
     "a bit at the end of": partial(_flip, 1.0),
-    "the loss of": Path.unlink,
+    "the loss of": _delete,
 }
 
 
