@@ -72,7 +72,7 @@ def test_data_that_arrives_during_a_stall_is_handled_before_its_timeout() -> Non
 def test_clocks_show_real_time_outside_a_patient_loop() -> None:
     assert PatientLoop.current is None
     first = SystemClock().monotonic()
-    time.sleep(2 * TURN_SECONDS_MAX)  # longer than the patient loop counts for one iteration
+    time.sleep(4 * TURN_SECONDS_MAX)  # longer than the patient loop counts for one iteration, even on a coarse clock
     assert SystemClock().monotonic() - first >= 2 * TURN_SECONDS_MAX
 
 
