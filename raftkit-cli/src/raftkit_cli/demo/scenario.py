@@ -26,8 +26,8 @@ DEMO_POLL_S = 0.03
 DIGEST_DIGITS = 8
 REQUEST_S = 3.0
 """Timeout of one request in seconds: longer than an election, so that most writes need no retry."""
-STEP_TIMEOUT_S = 20.0
-"""Timeout of one step in seconds. The demo as a whole has a deadline too."""
+STEP_SECONDS_MIN = 20.0
+"""One step may take a third of the demo's deadline, and at least this long."""
 
 
 class Scenario:
@@ -43,6 +43,7 @@ class Scenario:
         *,
         is_durable: bool,
         is_tied: bool,
+        deadline_s: float,
         commands: Sequence[Any] = (),
     ) -> None:
         self._invocation = invocation
@@ -51,6 +52,7 @@ class Scenario:
         self._print_step = print_step
         self._is_durable = is_durable
         self._is_tied = is_tied
+        self._step_s = max(deadline_s / 3, STEP_SECONDS_MIN)
         self._commands = commands
         self._alive: list[LocalNode] = []
         """Nodes that should be running."""
@@ -93,7 +95,7 @@ class Scenario:
             folder.start(node, tied=self._is_tied)
             self._alive.append(node)
             self._invocation.out.note(f"  {node.id}  {folder.cluster.url(node)}  pid {node.pid}")
-        served = await until_served(client, folder, self._alive, wait_s=STEP_TIMEOUT_S)
+        served = await until_served(client, folder, self._alive, wait_s=self._step_s)
         report.first_leader, report.election_s = served.leader, time.monotonic() - began
         self._print_step(f"{served.leader} is elected leader in term {served.term}")
 
@@ -132,8 +134,8 @@ class Scenario:
         return leader
 
     async def _leader(self, client: ClusterClient, *, not_this: str | None = None) -> str:
-        """Wait for a leader. Raises: CliError if there is none within :data:`STEP_TIMEOUT_S`."""
-        deadline = time.monotonic() + STEP_TIMEOUT_S
+        """Wait for a leader. Raises: CliError if there is none in time."""
+        deadline = time.monotonic() + self._step_s
         while time.monotonic() < deadline:
             self._check()
             try:
@@ -144,16 +146,16 @@ class Scenario:
                 assert status.leader is not None  # for the type checker
                 return status.leader
             await asyncio.sleep(DEMO_POLL_S)
-        raise CliError("DEMO_FAILED", f"nobody led within {STEP_TIMEOUT_S:g} s")
+        raise CliError("DEMO_FAILED", f"nobody led within {self._step_s:g} s")
 
     async def _restart(self, client: ClusterClient, node: LocalNode) -> None:
         folder, report = self._folder, self._report
         began = time.monotonic()
         folder.start(node, tied=self._is_tied)
         self._alive.append(node)
-        await until_answers(client, folder, node, wait_s=STEP_TIMEOUT_S)
+        await until_answers(client, folder, node, wait_s=self._step_s)
         report.is_restarted = True
-        deadline = began + STEP_TIMEOUT_S
+        deadline = began + self._step_s
         while True:
             answers = await self._answers(client, digest=False)
             goal = max(answer.committed or 0 for answer in answers)
@@ -164,7 +166,7 @@ class Scenario:
             if time.monotonic() >= deadline:
                 raise CliError(
                     "DEMO_FAILED",
-                    f"{node.id} has applied {own.applied} of {goal} after {STEP_TIMEOUT_S:g} s of catching up",
+                    f"{node.id} has applied {own.applied} of {goal} after {self._step_s:g} s of catching up",
                 )
             await asyncio.sleep(DEMO_POLL_S)
         report.catch_up_s = time.monotonic() - began
@@ -187,7 +189,7 @@ class Scenario:
     async def _compare(self, client: ClusterClient) -> None:
         """Check that all running nodes have the same state at the same applied index."""
         report = self._report
-        deadline = time.monotonic() + STEP_TIMEOUT_S
+        deadline = time.monotonic() + self._step_s
         while True:
             self._check()
             answers = await self._answers(client, digest=True)

@@ -119,7 +119,14 @@ def demo(
     parts = f"storage: {storage.removesuffix(':')}, network: {cluster.network}, state machine: {state_machine}"
     invocation.out.note(wrapped(f"Starting {nodes} node{'s' * (nodes > 1)} ({parts})", sys.stderr))
     scenario = Scenario(
-        invocation, folder, report, tell, is_durable=is_durable, is_tied=keep is None, commands=commands
+        invocation,
+        folder,
+        report,
+        tell,
+        is_durable=is_durable,
+        is_tied=keep is None,
+        deadline_s=deadline,
+        commands=commands,
     )
     is_passed = is_failed = False
     try:
