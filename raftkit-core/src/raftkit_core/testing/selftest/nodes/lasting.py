@@ -48,6 +48,7 @@ class LastingFault:
         self._followers = [voter for voter in self._voters if voter != leader]
         self._call_seconds = CALL_SECONDS
         self._large_bytes = LARGE_VALUE_BYTES
+        self._least_pause_seconds = 0.0
         self._failures: list[tuple[float, str]] = []
         """The time at which each failed call has begun, and its error."""
 
@@ -120,7 +121,7 @@ class LastingFault:
                 await client.get("lasting", node=node, timeout=self._call_seconds)
             except RaftError as error:
                 self._failures.append((began, f"{node}: {error.message}"))
-            await asyncio.sleep(self._random.uniform(0.5, 3.0))
+            await asyncio.sleep(max(self._random.uniform(0.5, 3.0), self._least_pause_seconds))
 
     def _strike(self, victim: NodeId) -> None:
         sim = self._sim
@@ -165,7 +166,12 @@ class LastingFault:
                 sim.processes[victim].machine.apply_seconds = self._random.choice((1.0, 4.0, 8.0))
             case "election_on_slow_disks" | "election_with_a_slow_disk":
                 count = len(self._followers) if self._kind == "election_on_slow_disks" else 1
-                self._slow_disks(self._followers[:count], self._random.uniform(0.5, 1.8))
+                seconds = self._random.uniform(0.5, 1.8)
+                self._slow_disks(self._followers[:count], seconds)
+                if count == 1:
+                    # The others need not wait for this node. They must not write more than its settings let it store.
+                    entries_in_a_sync = sim.config.max_payload_entries * sim.config.max_inflight
+                    self._least_pause_seconds = len(self._followers) * seconds / entries_in_a_sync
                 self._call_seconds = SLOW_CALL_SECONDS
                 sim.crash(victim)
             case _:
