@@ -79,7 +79,8 @@ STORAGE = {
     ),
     "the check reads only what is in memory": found_by(
         "l14_a_store_that_passes",
-        *with_method("async def check_files(self, pause):", "self._check_open('read')", "return True"),
+        "position, end, rewrites = 0, self._size,",
+        "position, end, rewrites = 0, 0,",
     ),
     "a repair only appends to the damaged file": found_by(
         "l14_after_a_rewrite",
