@@ -77,7 +77,7 @@ class Orchestrator:
         assert block is not None
         self._publish([*self.running, *names])
         for name in names:
-            text = block[2].replace("$(POD)", name).replace("0.0.0.0", ADDRESSES[name])
+            text = block[2].replace("$(POD)", name).replace("//*:", f"//{ADDRESSES[name]}:")
             text = text.replace("=/data/", f"=data/{name}/").replace("=/secrets/", "=secrets/")
             text = text.replace(".$(NAMESPACE).svc", "").replace("=/identity/node.", f"=secrets/{name}.")
             text = text.replace("=/settings/raftkit.toml", "=settings.toml")
