@@ -112,7 +112,7 @@ async def recovers(cluster, node_id):
 @pytest.mark.parametrize("name", FILES)
 async def test_a_harmed_file(tmp_path, checks_often, make_adapters, name, harm, state):
     if reason := NOT_IN_SCAFFOLDS.get((name, harm.__name__, state)):
-        pytest.skip(f"not promised by the scaffold: {reason}")
+        pytest.skip(f"not applicable to the scaffold: {reason}")
     make_adapters(GENERATED)
     is_in_memory = "state_machine" not in FILES[name]
     async with in_folders(tmp_path, policy=POLICY, rejoin_after_damage=True, **FILES[name]) as cluster:
