@@ -91,6 +91,8 @@ def test_a_parked_node_and_a_damaged_one_rejoin_by_following_their_hints(site: S
     content = file.read_bytes()
     position = content.rindex(b"money")
     file.write_bytes(content[:position] + b"honey" + content[position + 5 :])
+    assert "then delete raft.db.lock" in site("storage", "verify", "--id", "n3", code=10)["hint"]
+    file.with_name("raft.db.lock").unlink()  # as that hint says after a visit of the sqlite3 shell
     hint = site("storage", "verify", "--id", "n3", code=10)["hint"]
     assert hint.startswith("keep the files; if a majority of the others has the data, start n3 with an empty store")
     assert "raftkit node rejoin" in hint
