@@ -282,8 +282,9 @@ def test_a_secure_cluster_leaks_no_secrets(tmp_path: Path) -> None:
         p.run("leader", "transfer", "-vv")
         (tmp_path / "wrong.token").write_text("raftkit_wrong-one")
         p.run("status", "--token-file", "wrong.token", "-vv", status=7)
-        p.run("status", "--cacert", "certs/n1.pem", "-vv", status=4)
-        p.run("-e", p.endpoints.split(",")[0], "health", "--node", "--cacert", "certs/n1.pem", status=4)
+        p.run("certs", "dev", "n1", "--out", "foreign")
+        p.run("status", "--cacert", "foreign/ca.pem", "-vv", status=4)
+        p.run("-e", p.endpoints.split(",")[0], "health", "--node", "--cacert", "certs/n2.pem", status=4)
         assert "--cacert FILE" in p.said[-1]
         # SIGHUP reads new certificates; SIGTERM hands leadership over and ends with status 0.
         p.run("certs", "dev", "n1", "n2", "n3")
