@@ -23,6 +23,8 @@ pytestmark = [pytest.mark.released, pytest.mark.timeout(300)]
 HERE = Path(__file__).parent
 PACKAGES = ("raftkit-shelf", "raftkit-wire", "raftkit-ledger")
 PYTEST = ("-m", "pytest", "-q", "-n", "0", "-p", "no:cacheprovider")
+RIGHT_WARNINGS = {("0.1.17", "test_guides_data_2.py"): "a cluster with default settings would refuse Office.load"}
+"""Any other warning fails a program. This one rehearses a call with 5,000 records, which no default node takes."""
 
 
 def programs(release: str) -> dict[str, bytes]:
@@ -73,7 +75,10 @@ def test_a_program_of_0_1_0_runs(name: str, tmp_path: Path) -> None:
 @pytest.mark.thorough(keep_one_in=4)
 def test_a_program_of_a_later_release_runs(release: str, name: str, tmp_path: Path) -> None:
     place = unpack(release, tmp_path) / "programs"
-    run_as_described((place / name).read_text(), place)
+    program = (place / name).read_text()
+    if warning := RIGHT_WARNINGS.get((release, name)):
+        program += f"\nimport pytest\npytestmark = pytest.mark.filterwarnings('default:{warning}')\n"
+    run_as_described(program, place)
 
 
 @pytest.mark.parametrize("release", releases_since("0.1.16"))
