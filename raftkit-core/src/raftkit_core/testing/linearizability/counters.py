@@ -42,7 +42,8 @@ def search_counter(operations: Sequence[Operation], budget: int) -> tuple[list[F
         if first == len(known):
             return [], len(seen)
         furthest = max(furthest, first)
-        moves, first_return = [], known[first].returned
+        moves = []
+        first_return = known[first].returned
         for number, each in enumerate(islice(known, first, None), first):
             if each.called > first_return:
                 break

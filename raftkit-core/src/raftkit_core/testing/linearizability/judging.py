@@ -72,7 +72,8 @@ def _judge_counter(key: str, operations: list[Operation], budget: int, report: R
         findings, steps = search_counter(operations, budget)
         decided["search"] += 1
     except OutOfBudget:
-        findings, steps = [], budget
+        findings = []
+        steps = budget
         report.undecided.append(key)
     report.findings += findings
     report.steps += steps

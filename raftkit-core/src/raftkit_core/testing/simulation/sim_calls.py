@@ -144,7 +144,8 @@ class SimCalls(SimCluster, WriteCalls, ReadCalls, LockClient):
 class _Session(WriteCalls, ClientSession):
     def __init__(self, sim: SimCalls, sent_at: float, opened: SessionOpened) -> None:
         self._sim = sim
-        drift, clock = sim.config.max_clock_drift, sim.clock_of("application")
+        drift = sim.config.max_clock_drift
+        clock = sim.clock_of("application")
         super().__init__(opened.session, opened.ttl_ms, sent_at=sent_at, max_clock_drift=drift, clock=clock)
 
     async def write(
