@@ -90,6 +90,16 @@ async def test_the_membership_comes_from_the_machine_if_log_and_snapshot_lack_it
     assert found.membership.membership.voter_ids == ("n1",)
 
 
+async def test_a_recovery_says_that_the_data_of_the_machine_is_missing(stores, tmp_path):
+    await purged_node(tmp_path / "n1")
+    for path in (tmp_path / "n1").glob("kv.db*"):
+        path.unlink()
+    async with open_store(stores.log("sqlite:raft.db"), stores.snapshots(), stores.context()) as store:
+        found = await look(store, await standing_of(store, machine(stores), stores.context()))
+    with pytest.raises(StorageError, match="the data of its state machine is missing"):
+        plan_recovery([found], random_hex="ab" * 16)
+
+
 async def test_a_purged_log_without_snapshot_or_durable_machine_is_refused(stores: Any, tmp_path: Path) -> None:
     await stores.make(purged=3)
     (tmp_path / "n1" / "snapshots" / "current.snapshot").unlink()

@@ -178,6 +178,13 @@ def plan_recovery(candidates: list[Candidate], *, random_hex: str) -> RecoveryPl
                 hint=f"name stores of one cluster only: leave out {each.node_id}",
             )
     before = survivor.membership.membership
+    if not before.nodes:  # every log begins with a membership
+        raise StorageError(
+            f"the log of {survivor.node_id} is purged, but its snapshot or the data of its state machine is missing",
+            subject="membership",
+            verb="read",
+            hint="check the URL of the state machine; if the data is lost, recover from the other nodes or a backup",
+        )
     node = before.nodes.get(survivor.node_id)
     if node is None:
         raise StorageError(
