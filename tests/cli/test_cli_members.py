@@ -173,9 +173,18 @@ def test_a_voter_can_be_stopped_only_if_a_majority_of_sound_voters_remains(raftk
     refused = raftkit("health", "--can-stop", "n1")
     assert refused.exit_code == 5
     assert "1 of 3 voters would be healthy, 2 needed; n3 stores or applies nothing" in refused.stderr
+    assert "wait, or see" in refused.stderr
     assert [raftkit("health", "--can-stop", node_id).exit_code for node_id in ("n3", "n9")] == [0, 3]
     assert raftkit("health", "--can-stop", "n1", "--can-stop", "n3").exit_code == 2
     assert [node["flaws"] for node in raftkit.json("status")["data"]["nodes"]] == [[], [], ["stalled"]]
+
+
+@pytest.mark.slow
+def test_two_healthy_voters_are_not_told_to_wait_before_a_stop(raftkit, cluster):
+    del cluster.members["n3"]
+    for node_id in cluster.members:
+        reports(cluster, node_id, committed=7, applied=7)
+    assert "three or more voters" in raftkit.json("health", "--can-stop", "n1", code=5)["error"]["hint"]
 
 
 @pytest.mark.slow
