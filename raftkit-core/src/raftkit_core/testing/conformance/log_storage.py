@@ -501,7 +501,6 @@ class LogStorageConformance(
         async with opened(opener):
             assert await self.store_exists(opener), "store_exists does not see the store"
 
-    @pytest.mark.process  # no process, but not worth every run
     async def test_l12_a_dry_run_can_tell_that_there_is_no_store(self) -> None:
         storage = self.opener()()
         fault = None
@@ -513,12 +512,14 @@ class LogStorageConformance(
             await storage.close()
         self._require_since("0.1.20", "a dry run recognises an empty target", fault)
 
+    @pytest.mark.process
     async def test_l11_another_loop_closes_a_store_whose_loop_was_closed_during_a_write(self) -> None:
         async with opened(self.opener()):
             job = Job("log_storage", "abandon", batches=[LogBatch(entries=entries(1, 0, 3))])
         fault = fault_after_a_closed_loop(self._last_url(), self.folder, job)
         self._require_since("0.1.20", "the store is released after its event loop was closed", fault)
 
+    @pytest.mark.process  # no process, but not worth every run
     async def test_l12_a_tool_creates_no_folder(self) -> None:
         make, at = self._maker_in(self.folder / "mistyped", "log_storage")
         storage = make()

@@ -365,6 +365,7 @@ class MachineDurabilityCases(StateMachineCase):
         )
         self._require_since("0.1.20", "a node notices a copy in the place of an open file", loss)
 
+    @pytest.mark.process
     async def test_m11_another_loop_closes_a_machine_whose_loop_was_closed_during_a_batch(self) -> None:
         async with self.opened(self._durable_opener()) as machine:
             step = Step(1, list(map(machine.codec.encode_command, self.commands(2))))
