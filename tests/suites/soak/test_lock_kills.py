@@ -30,8 +30,8 @@ pytestmark = pytest.mark.soak
 
 KINDS = ("async", "async", "sync", "sync", "shell")
 WORKERS = 3
-SIGNALS = [SIGKILL] * 8 + [SIGSTOP] * 4
-"""The signals that one round sends."""
+SIGNALS = [SIGKILL] * 8 + [SIGSTOP] * 3
+"""The signals that one round deals out. It also pauses one holder that will try its stale write."""
 SETTLE_SECONDS = 90.0
 WORKER = Path(__file__).with_name("lock_worker.py")
 
@@ -132,15 +132,17 @@ async def hit_leader(folder: Path, client: Client, number: Signals, after: float
 async def one_round(folder: Path, client: Client, locks: list[Counted], chance: random.Random) -> Counter[str]:
     """Run one round. Returns how often each event happened."""
     signals = chance.sample(SIGNALS, len(SIGNALS))
+    stale = chance.choice([counted for counted, kind in zip(locks, KINDS, strict=True) if kind != "shell"])
     happened: Counter[str] = Counter()
 
-    def signal_for(role: str) -> Signals:
-        happened[f"{signals[-1].name} {role}"] += 1
-        return signals.pop()
+    def signal_for(role: str, must_pause: bool = False) -> Signals:
+        number = SIGSTOP if must_pause else signals.pop()
+        happened[f"{number.name} {role}"] += 1
+        return number
 
     await hit_leader(folder, client, signal_for("leader"), chance.uniform(0, 1))
     await asyncio.gather(
-        *(counted.hit(signal_for("holder"), signal_for("waiter")) for counted in locks),
+        *(counted.hit(signal_for("holder", counted is stale), signal_for("waiter")) for counted in locks),
         hit_leader(folder, client, signal_for("leader"), chance.uniform(0, 2)),
     )
     return happened
