@@ -19,6 +19,10 @@ TEST = """
 import asyncio
 import pytest
 
+@pytest.fixture
+def anyio_backend():
+    return "asyncio"  # or anyio would repeat each test on trio
+
 {marker}
 @pytest.mark.raftkit_cluster(nodes=3)
 async def test_a_write_survives_the_leader(raftkit_cluster):
