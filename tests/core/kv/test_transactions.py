@@ -92,6 +92,27 @@ async def test_every_node_names_the_member_that_prevents_transactions(older: dic
 
 
 @pytest.mark.slow
+async def test_a_node_that_has_just_started_names_the_leader_that_cannot_decode_transactions() -> None:
+    class OlderCodec(KvCodec):
+        def decode_command(self, body: bytes) -> Any:
+            if isinstance(command := super().decode_command(body), Transaction):
+                raise BadCommand("the command cannot be decoded")
+            return command
+
+    def older() -> KeyByKey:
+        machine = KeyByKey()
+        machine.codec = OlderCodec()
+        return machine
+
+    async with memory_cluster(3, machine=older) as cluster:
+        await cluster.stop("n3")
+        await cluster.leader()
+        newer = await cluster.start("n3", machine=KvStateMachine)
+        with pytest.raises(LevelTooLow, match=r"Transaction needs level 2 of kv/1.*n[12] knows 1"):
+            await newer.kv_transaction(BOTH)
+
+
+@pytest.mark.slow
 async def test_the_error_names_a_member_that_is_down_before_the_level_rises() -> None:
     async with memory_cluster(3) as cluster:
         await cluster.stop("n3")

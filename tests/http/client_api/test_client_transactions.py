@@ -15,9 +15,10 @@ from aiohttp.test_utils import RawTestServer
 from library_nodes import cluster
 
 from raftkit_core import Node, open_raft
-from raftkit_core.errors import BadCommand, PreconditionFailed
+from raftkit_core.errors import BadCommand, LevelTooLow, PreconditionFailed
+from raftkit_core.kv.codec import KvCodec
 from raftkit_core.testing.ports import free_urls
-from raftkit_core.types.kv import CompareAndSet, Delete, Put, WriteResult
+from raftkit_core.types.kv import CompareAndSet, Delete, Put, Transaction, WriteResult
 from raftkit_http import Client, SyncClient
 from raftkit_http.client.base import HttpClusterClient
 
@@ -39,6 +40,26 @@ def test_blocking_nodes_clients_and_sessions_write_transactions() -> None:
                 results = writer.kv_transaction(BOTH)
                 assert results == [WriteResult(results[0].revision, before)] * 2
                 before = results[0].revision
+
+
+@pytest.mark.usefixtures("founded_at_level_1")
+@pytest.mark.parametrize(
+    ("has_risen", "reason", "raised"),
+    [(False, None, LevelTooLow), (False, "too_large", BadCommand), (True, None, BadCommand)],
+)
+async def test_a_refusal_is_explained_although_the_older_node_has_stopped(monkeypatch, has_risen, reason, raised):
+    def refuse(*_):
+        raise BadCommand("refused", reason=reason)
+
+    (url,) = free_urls(1)
+    async with (
+        open_raft("n1", storage="memory:", network=url, initial_cluster={"n1": Node(url)}) as raft,
+        Client([url], timeout=30) as client,
+    ):
+        await raft.write(Transaction(BOTH) if has_risen else BOTH[0], timeout=30)
+        monkeypatch.setattr(KvCodec, "decode_command", refuse)
+        with pytest.raises(raised, match=r"^refused|^Increment needs level 5 of kv/1, the cluster is at 1; nothing"):
+            await client.kv_increment("n")
 
 
 @pytest.mark.real_io
