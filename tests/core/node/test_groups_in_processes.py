@@ -88,7 +88,7 @@ async def test_no_write_is_misplaced_or_lost_in_ten_rolling_restarts(programs):
     for group in groups:
         async with Client(urls, group=group, timeout=60) as client:
             stored = set()
-            while page := await client.kv_list("", after=max(stored, default=None)):
+            while page := await client.kv_list("", limit=1000, after=max(stored, default=None)):
                 stored |= {each.key for each in page}
         print(group, len(acknowledged[group]), "acknowledged")
         assert {key.partition("/")[0] for key in stored} == {group}

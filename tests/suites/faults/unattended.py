@@ -235,7 +235,7 @@ class Story:
         for name in self.pods.running:
             async with connect(url(name)) as client:
                 stored: dict[str, bytes] = {}
-                while page := await client.kv_list("k", after=max(stored, default=None)):
+                while page := await client.kv_list("k", limit=1000, after=max(stored, default=None)):
                     stored |= {item.key: item.value for item in page}
             lost = [key for key, value in self.acknowledged.items() if stored.get(key) != value]
             assert not lost, f"{name} lacks {lost}"
