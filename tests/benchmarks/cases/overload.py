@@ -52,14 +52,21 @@ async def overload(pace: Pace) -> list[Row]:
     seconds = SECONDS if pace.warms_up else pace.seconds
     rows = []
     for who in SUBJECTS:
-        async with _cluster(who, timeout=CAPACITY_TIMEOUT) as (call, pids):
-            capacity = await closed_loop([call] * CALLERS, seconds, pids, warm_up_calls=2)
-        rows.append(Row("capacity", who, "per second", [capacity]))
+        capacities = []
+        shares = []
         for load in LOADS if pace.warms_up else LOADS[:1]:
+            capacities.append(await _capacity(who, seconds))  # anew, because a virtual computer changes its speed
+            before = capacities[-1].value
             async with _cluster(who) as (call, pids):
-                rate = await _offer(call, load * capacity.value, seconds, pids)
-            rows.append(Row(f"{load:.0%} offered".replace("%", " %"), who, UNIT, [Sample(100 * rate / capacity.value)]))
+                rate = await _offer(call, load * before, seconds, pids)
+            shares.append(Row(f"{100 * load:.0f} % offered", who, UNIT, [Sample(100 * rate / before)]))
+        rows += [Row("capacity", who, "per second", capacities), *shares]
     return rows
+
+
+async def _capacity(who: str, seconds: float) -> Sample:
+    async with _cluster(who, timeout=CAPACITY_TIMEOUT) as (call, pids):
+        return await closed_loop([call] * CALLERS, seconds, pids, warm_up_calls=2)
 
 
 @asynccontextmanager

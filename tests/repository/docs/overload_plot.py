@@ -10,29 +10,27 @@ COLOURS = ("#1d4ed8", "#c2410c")
 
 def render():
     def x(offered):
-        return round(70 + 540 * offered / (3 * top))
+        return round(70 + 540 * offered / 300)
 
     def y(acknowledged):
-        return round(270 - 250 * acknowledged / (1.25 * top))
+        return round(270 - 250 * acknowledged / top)
 
-    measured = read()["overload"].lines
-    lines = [line for line in measured if line.what != "capacity"]
-    percent = {line.who: line.bounds[0] / 100 for line in measured if line.what == "capacity"}
-    top = 200 * ceil(max(percent.values()) / 2)
+    lines = [line for line in read()["overload"].lines if line.what != "capacity"]
+    top = 25 * ceil(max(float(line.median) for line in lines) / 25)
     parts = [
         "<title>Acknowledged against offered load</title>",
         '<rect width="640" height="325" rx="8" fill="#ffffff"/>',
-        f'<text x="{x(1.5 * top)}" y="313">offered, calls per second</text>',
-        f'<text transform="translate(22 {y(0.6 * top)}) rotate(-90)">acknowledged, calls per second</text>',
-        *(f'<text x="{x(value)}" y="290">{value}</text>' for value in range(0, 3 * top + 1, top // 2)),
+        f'<text x="{x(150)}" y="313">offered, % of the capacity</text>',
+        f'<text transform="translate(22 {y(top / 2)}) rotate(-90)">acknowledged, % of the capacity</text>',
+        *(f'<text x="{x(value)}" y="290">{value}</text>' for value in range(0, 301, 50)),
     ]
-    for value in range(0, top * 5 // 4 + 1, top // 4):
-        parts.append(f'<path d="M{x(0)} {y(value)}H{x(3 * top)}" stroke="#d1d5db"/>')
+    for value in range(0, top + 1, 25):
+        parts.append(f'<path d="M{x(0)} {y(value)}H{x(300)}" stroke="#d1d5db"/>')
         parts.append(f'<text x="62" y="{y(value) + 5}" text-anchor="end">{value}</text>')
     for number, (who, rows) in enumerate(groupby(lines, lambda line: line.who)):
         colour = COLOURS[number]
         stroke = f'stroke="{colour}" stroke-width="2" stroke-dasharray="6 {4 * number}" fill="none"'
-        points = [(x(int(row.what.split()[0]) * percent[who]), y(float(row.median) * percent[who])) for row in rows]
+        points = [(x(int(row.what.split()[0])), y(float(row.median))) for row in rows]
         parts.append(f'<path d="M{x(0)} {y(0)}{"".join(f"L{a} {b}" for a, b in points)}" {stroke}/>')
         parts += [f'<circle cx="{a}" cy="{b}" r="4" fill="{colour}"/>' for a, b in points]
         parts.append(f'<path d="M420 {235 + 20 * number}h36" {stroke}/>')
