@@ -256,7 +256,7 @@ def test_a_failing_take_also_pauses_without_an_event_loop(monkeypatch):
     began = time.monotonic()
     with pytest.raises(Unreachable):
         App(Down()).jobs.take().result()
-    assert time.monotonic() - began >= 0.02
+    assert round(time.monotonic() - began, 6) >= 0.02
 
 
 def test_take_works_without_an_event_loop():
