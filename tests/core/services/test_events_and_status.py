@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from importlib.metadata import version
 
 import pytest
 
@@ -78,3 +79,15 @@ async def test_a_node_without_a_cluster_reports_itself() -> None:
         (report,) = await cluster.raft("n1").survey()
         assert report.status is not None
         assert report.status.members == []
+
+
+async def test_the_status_names_the_version_that_runs_after_a_newer_one_was_installed(tmp_path, monkeypatch):
+    running = version("raftkit-core")
+    async with memory_cluster(1) as cluster:
+        leader = await cluster.leader()
+        newer = tmp_path / "raftkit_core-99.dist-info"
+        newer.mkdir()
+        (newer / "METADATA").write_text("Name: raftkit-core\nVersion: 99\n")
+        monkeypatch.syspath_prepend(tmp_path)
+        assert version("raftkit-core") == "99"
+        assert (await leader.status()).version == running

@@ -52,6 +52,11 @@ from raftkit_core.types.operations import GetReport
 from raftkit_core.types.snapshot import SnapshotMeta
 from raftkit_core.util.timeouts import within
 
+try:
+    _VERSION = version("raftkit-core")
+except PackageNotFoundError:
+    _VERSION = "unknown"
+
 
 def _millis(since: float | None, now: float) -> int | None:
     return None if since is None else max(0, int((now - since) * 1000))
@@ -213,10 +218,8 @@ async def _storage_status(storage: RaftLogStorage, core: _View) -> StorageStatus
 
 
 def toolkit_version() -> str:
-    try:
-        return version("raftkit-core")
-    except PackageNotFoundError:
-        return "unknown"
+    """Return the version of raftkit-core that this process runs, even if another has been installed since."""
+    return _VERSION
 
 
 class StatusService:
