@@ -1,7 +1,7 @@
 """What a version of raftkit offers: Python names with their arguments, commands with their options, HTTP routes.
 
 Each function describes the installed version. ``python interface.py SOURCE``, run by the Python of a release with the
-folder of its source, writes ``python.txt``, ``commands.txt`` and ``http.json`` into the folder named after that
+folder of its checkout, writes ``python.txt``, ``commands.txt`` and ``http.json`` into the folder named after that
 release. These files must never be changed afterwards.
 """
 

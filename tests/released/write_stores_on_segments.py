@@ -3,6 +3,7 @@ with a class whose commands run on the leader. All have locks and sessions.
 
 Half of the data is in a snapshot, and all of it is in the log. ``NAME.json`` records what the release returned,
 at once and an hour and a half later. Since 0.1.16, it also has the class's last export and the end of its feed.
+Since 0.1.20, the keys include counters.
 
 Run it from ``tests/released`` with the Python of the release::
 
@@ -79,6 +80,13 @@ async def call_class(raft, half):
             await make(OnLeader(raft))
 
 
+async def write_keys(raft, half):
+    await with_leases.lease(raft, half)
+    await raft.kv_increment("counter", -3)
+    for key in ("counter/expiring", f"counter/{half}"):
+        await raft.kv_increment(key, ttl=HOUR)
+
+
 async def fill_a_segment(name, raft):
     for size in (60_000, 60_000, 1):
         if name.startswith("keys"):
@@ -92,7 +100,7 @@ async def write_store(name):
     async with running(name, PLACE) as raft:
         for half in HALVES:
             await acquire(raft, half)
-            await (with_leases.lease if name.startswith("keys") else call_class)(raft, half)
+            await (write_keys if name.startswith("keys") else call_class)(raft, half)
             session = (await raft.call(OpenSession(DAY_MS))).session.id
             sessions.append([session, await write_once(name, raft, session)])
             if half == "snapshot":
