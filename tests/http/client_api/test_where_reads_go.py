@@ -1,6 +1,7 @@
-"""A client that only reads sends its short reads to the leader, and nothing else."""
+"""A client that only reads stays at the node that it names."""
 
 import asyncio
+from functools import partial
 
 import pytest
 from library_nodes import cluster
@@ -12,8 +13,6 @@ from raftkit_http.client.long_queries import PatientQuery
 from raftkit_http.client.pipeline import Pipeline
 
 pytestmark = pytest.mark.slow
-
-CLOCK = [0.0]
 
 
 class Books(Replicated, name="books/1", run_on="leader"):
@@ -27,24 +26,17 @@ class Books(Replicated, name="books/1", run_on="leader"):
     def look(self) -> int:
         return self.size
 
-    @query
-    def report(self) -> int:
-        for _ in range(100):
-            CLOCK[0] += 0.001 + self.size
-        return 0
-
 
 @pytest.fixture
 def targets(monkeypatch):
-    """Repeats a call, and gives the addresses to which it has gone, from the call ``since`` on."""
+    """Repeats a call, and gives the addresses to which it has gone."""
     seen, ask, post = [], Pipeline.ask, PatientQuery.exchange
     monkeypatch.setattr(Pipeline, "ask", lambda it, pending: seen.append(it._endpoint) or ask(it, pending))
     monkeypatch.setattr(PatientQuery, "exchange", lambda it, url, *rest: seen.append(url) or post(it, url, *rest))
 
-    async def of(call, since=0):
-        for number in range(20):
-            if number == since:
-                seen.clear()
+    async def of(call):
+        seen.clear()
+        for _ in range(20):
             await call()
             await asyncio.sleep(0.05)
         return set(seen)
@@ -52,31 +44,16 @@ def targets(monkeypatch):
     return of
 
 
-async def test_reads_follow_the_leader_unless_they_are_meant_for_another_node(tmp_path, targets, monkeypatch):
-    monkeypatch.setattr("raftkit_http.client.base.DISCOVER_SECONDS", 5)
-    async with cluster(tmp_path, 3, "kv", storage="memory:") as nodes:
-        leader, (home, other), urls = await nodes.leader(), nodes.followers, nodes.urls
-        async with Client([urls[home], urls[leader]], discover=False) as fixed:
-            assert await targets(lambda: fixed.kv_get("k")) == {urls[home]}
-        async with Client([urls[home]]) as client:
-            assert await targets(lambda: client.kv_get("k"), 15) == {urls[leader]}
-            assert await targets(lambda: client.kv_get("k", consistency="stale")) == {urls[home]}
-            await nodes.rafts[leader].admin.transfer_leader(other)
-            await asyncio.sleep(5)
-            assert await targets(lambda: client.kv_get("k"), 15) == {urls[other]}
-        await nodes.rafts[other].change_membership({leader, other}, retain=True)
-        async with Client([urls[home]]) as client:
-            assert await targets(lambda: client.kv_get("k")) == {urls[home]}
-
-
-async def test_a_report_stays_where_it_was_sent_although_look_ups_have_moved(tmp_path, targets, monkeypatch):
-    monkeypatch.setattr("raftkit_core.replicated.running.monitor.monotonic", lambda: CLOCK[0])
-    async with cluster(tmp_path, 3, Books, storage="memory:") as nodes:
-        leader, home = nodes.urls[await nodes.leader()], nodes.urls[nodes.followers[0]]
-        await Books(nodes.rafts[nodes.followers[0]]).add()  # now it knows its cluster
-        async with Client([home]) as client:
-            assert await targets(Books(client).look, 15) == {leader}
-            assert await targets(Books(client).report) == {home}
+@pytest.mark.parametrize("consistency", ["linearizable", "lease", "stale"])
+@pytest.mark.parametrize("machine", ["kv", Books])
+async def test_a_reader_stays_at_its_follower(tmp_path, targets, machine, consistency):
+    async with cluster(tmp_path, 3, machine, storage="memory:") as nodes:
+        leader, home = await nodes.leader(), nodes.followers[0]
+        await nodes.rafts[home].read(lambda machine: None)  # now it knows its cluster
+        async with Client([nodes.urls[home], nodes.urls[leader]]) as client:
+            get = partial(client.kv_get, "k", consistency=consistency)
+            read = get if machine == "kv" else Books(client, consistency=consistency).look
+            assert await targets(read) == {nodes.urls[home]}
 
 
 async def test_only_a_valid_lease_spares_a_read_the_queue(tmp_path, monkeypatch):
