@@ -1,7 +1,7 @@
 """The page for several groups has every series that Prometheus's own writer gives for each of them."""
 
 import pytest
-from prometheus_client import CollectorRegistry, generate_latest
+from prometheus_client import CollectorRegistry, Gauge, generate_latest
 from prometheus_client.core import GaugeHistogramMetricFamily, GaugeMetricFamily
 from prometheus_client.parser import text_string_to_metric_families
 from served_metrics import full_metrics
@@ -80,7 +80,7 @@ async def later():
         (lambda: None, 1, 1),
         (dict, 1, 1),
         (later, 1, 1),
-        (lambda since: [], 1, 1),
+        (lambda since: [], 3, 2),
         (list, 3, 0),
         (lambda: 1 / 0, 3, 2),
         (lambda: [GaugeMetricFamily("wrong", "", [])], 3, 2),
@@ -91,3 +91,12 @@ async def test_only_a_collect_with_another_purpose_is_never_called_again(caplog,
     groups = {"east": group_with(plugin), "west": group_with(plugin)}
     assert [await expose_groups(groups), *map(page_of, groups.values())] == [b""] * 3
     assert (plugin.calls, len(caplog.records)) == (calls, warnings)
+
+
+@pytest.mark.parametrize("in_registry", [False, True])
+def test_a_gauge_returns_after_a_failed_scrape(in_registry):
+    gauge = Gauge("age", "Age.", registry=(registry := CollectorRegistry()))
+    gauge.set_function([5, None].pop)
+    metrics = group_with(registry if in_registry else gauge)
+    assert page_of(metrics) == b""
+    assert b"age 5" in page_of(metrics)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import re
-from collections.abc import Container, Coroutine, Iterator, Mapping, Sequence
+from collections.abc import Container, Coroutine, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 from weakref import WeakValueDictionary
@@ -21,6 +21,10 @@ _LABEL_NAME = re.compile(r"(?!__)[a-zA-Z_][a-zA-Z0-9_]*")
 
 _no_collectors: WeakValueDictionary[int, object] = WeakValueDictionary()
 """By id, the instruments whose ``collect`` has another purpose. Any node of the process may have found that out."""
+
+
+class _NoMetrics(Exception):
+    """An instrument's ``collect`` has returned something else."""
 
 
 class WithPlugins(Collector):
@@ -57,7 +61,7 @@ class WithPlugins(Collector):
         """An instrument may have a ``collect`` of its own, such as one that drains a buffer."""
         try:
             return _metrics_in(plugin.collect())
-        except TypeError as error:
+        except _NoMetrics as error:
             self._dropped.add(id(plugin))
             with suppress(TypeError):  # a class with slots has no weak references
                 _no_collectors[id(plugin)] = plugin
@@ -70,15 +74,15 @@ class WithPlugins(Collector):
 
 
 def _metrics_in(collected: Any) -> list[Metric]:
-    """Raises: TypeError at the first thing that is not a metric."""
+    """Raises: _NoMetrics at the first thing that is not a metric."""
     if isinstance(collected, Coroutine):
         collected.close()
-    if isinstance(collected, Mapping | str | bytes):
-        raise TypeError(f"it returns a {type(collected).__name__}")
+    if isinstance(collected, Mapping | str | bytes) or not isinstance(collected, Iterable):
+        raise _NoMetrics(f"it returns a {type(collected).__name__}")
     families = []
     for each in collected:
         if not isinstance(each, Metric):
-            raise TypeError(f"it gives a {type(each).__name__}")
+            raise _NoMetrics(f"it gives a {type(each).__name__}")
         families.append(each)
     return families
 
