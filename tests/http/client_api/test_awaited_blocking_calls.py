@@ -89,3 +89,45 @@ async def test_closing_the_client_ends_an_awaited_call(node):
         await asyncio.sleep(0.1)
     with pytest.raises(RaftError):
         await asyncio.wait_for(waiting, 10)
+
+
+@pytest.fixture(params=["node", "client"])
+def connection(request, node):
+    with SyncClient([node.url]) as client:
+        yield node if request.param == "node" else client
+
+
+async def lets_others_run(call):
+    turns = []
+    asyncio.get_running_loop().call_soon(turns.append, 1)
+    await call
+    return bool(turns)
+
+
+@pytest.mark.parametrize(("kind", "arguments"), [("lock", ()), ("semaphore", (1,)), ("elect", ())])
+async def test_views_that_await_under_a_blocking_lock_take_turns(connection, kind, arguments):
+    async def view():
+        with getattr(connection, kind)("a", *arguments, wait=5) as held:
+            await Mailer(held).jobs.put("job")
+            await Mailer(connection).jobs.take()
+            await Mailer(connection).send()
+            return await Mailer(connection).count().until()
+
+    assert await asyncio.gather(view(), view(), view()) == [1, 2, 3]
+
+
+def test_only_the_task_that_holds_a_lock_blocks(connection):
+    async def wait():
+        with pytest.raises(WaitTimeout):
+            await Mailer(connection).count().until(timeout=0.1)
+
+    async def main():
+        assert await lets_others_run(wait())
+        with connection.lock("inner"):
+            assert not await lets_others_run(wait())
+            assert await asyncio.create_task(lets_others_run(wait()))
+        with connection.register("web", b""):
+            assert await lets_others_run(wait())
+
+    with connection.lock("outer"):
+        asyncio.run(main())
