@@ -1,6 +1,8 @@
 """The two state machines that plans use."""
 
 import asyncio
+from dataclasses import dataclass, field
+from random import random
 
 from raftkit_core import Replicated, command, query
 from raftkit_core.kv.memory import KvStateMachine
@@ -28,6 +30,17 @@ class HangingKv(KvStateMachine):
         return method(argument)
 
 
+@dataclass
+class Label:
+    """An argument that decodes differently in each attempt of a call that leaves out ``number``."""
+
+    tags: set[str]
+    number: float = field(default_factory=random)
+
+
+LABEL = {"tags": ["new", "small", "red"]}
+
+
 class Workshop(Replicated, name="workshop/1"):
     """A ledger that counts how often each entry was written, timers, and both recipes."""
 
@@ -38,7 +51,7 @@ class Workshop(Replicated, name="workshop/1"):
     jobs: WorkQueue[str]
 
     @command
-    def append(self, entry: str) -> int:
+    def append(self, entry: str, label: Label | None = None) -> int:
         self.entries[entry] = self.entries.get(entry, 0) + 1
         self.total += 1
         return self.total

@@ -13,7 +13,7 @@ import pydantic
 
 from raftkit_core import command, query
 from raftkit_core.replicated.machine import machine_maker
-from suites.client_simulation.machines import Workshop
+from suites.client_simulation.machines import Label, Workshop
 
 MONEY = 9000
 UNIT = 1
@@ -115,13 +115,15 @@ def shop_of(release):
         if body < 2:
 
             @command
-            def place(self, entry: str, padding: int = 0) -> receipt_type:
+            def place(self, entry: str, padding: int = 0, label: Label | None = None) -> receipt_type:
                 return place(self, entry, padding)
 
         else:
 
             @command
-            def place(self, entry: str, padding: int = 0, extra: int = body) -> receipt_type:
+            def place(
+                self, entry: str, padding: int = 0, label: Label | None = None, extra: int = body
+            ) -> receipt_type:
                 return place(self, entry, padding + extra)
 
         @command

@@ -137,3 +137,12 @@ def idle_watches_outlast_restarts(history):
                 if history.cluster_at(time) == watch.listing.cluster and faults <= {"graceful_stop", "reset"}:
                     raise Violation(f"{watch} has ended at {time:.3f} in an idle cluster", error)
         yield "watches"
+
+
+@rule
+def retries_are_recognised(history):
+    """No client of the simulation gives one serial to two commands. ``retry_writes`` hides that error as a cause."""
+    for call in history.of(*WRITES):
+        if isinstance(call.error, SerialReused) or isinstance(getattr(call.error, "__cause__", None), SerialReused):
+            raise Violation("a retry was taken for another command", call)
+        yield "writes"

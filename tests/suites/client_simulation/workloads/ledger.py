@@ -1,11 +1,13 @@
 """Each entry of the ledger is written by one call. An audit reads how often each of a user's entries was written."""
 
 import asyncio
+from zlib import crc32
 
 from raftkit_core.errors import SessionExpired
 from raftkit_core.types.keys import KeyRange, Range
 from raftkit_core.types.kv import Put
-from suites.client_simulation.machines import Workshop
+from raftkit_core.types.methods import NamedCall
+from suites.client_simulation.machines import LABEL, Workshop
 from suites.client_simulation.workloads.keys import SESSION_TIMEOUT, write
 
 
@@ -37,6 +39,13 @@ async def lengths(user):
         await asyncio.gather(*calls)
 
 
+def call_with_label(client, session, method, arguments):
+    arguments = arguments | {"label": LABEL}
+    if session:
+        return session.write(NamedCall(method, arguments), timeout=SESSION_TIMEOUT)
+    return client.call_command(method, arguments)
+
+
 async def _append(user, session, **details):
     await user.think(2)
     if user.random.random() < 0.2:
@@ -46,6 +55,9 @@ async def _append(user, session, **details):
         return await write(user, "ledger/", Put(entry, b"entry"), session, entry=entry, **details)
     if user.random.random() < 0.3:
         await user.call("length", Workshop(user.client).length())
+    if crc32(entry.encode()) % 3 == 0:
+        call = call_with_label(user.client, session, "append", {"entry": entry})
+        return await user.call("append", call, entry=entry, **details)
     workshop = Workshop(session, timeout=SESSION_TIMEOUT) if session else Workshop(user.client)
     return await user.call("append", workshop.append(entry), entry=entry, **details)
 

@@ -2,11 +2,13 @@
 
 import asyncio
 from types import SimpleNamespace
+from zlib import crc32
 
 from raftkit_core.errors import CommandRejected, SessionExpired
 from raftkit_http import Client
 from suites.client_simulation.shop import NEWEST_BODY, Release, shop_of
 from suites.client_simulation.workloads.keys import SESSION_TIMEOUT
+from suites.client_simulation.workloads.ledger import call_with_label
 
 
 def shop(user, connection, **options):
@@ -20,11 +22,11 @@ async def place(user, session=None, padding=0, client=None, **details):
 
     async def placing():
         try:
-            if session:
+            if session and crc32(entry.encode()) % 3:
                 return await shop(user, session, timeout=SESSION_TIMEOUT).place(**arguments)
-            if user.random.random() < 0.7:
+            if not session and user.random.random() < 0.7:
                 return await shop(user, client).place(**arguments)
-            return SimpleNamespace(**await client.call_command("place", arguments))
+            return SimpleNamespace(**await call_with_label(client, session, "place", arguments))
         except (ValueError, CommandRejected) as error:
             if "sold out" not in str(error):
                 raise
