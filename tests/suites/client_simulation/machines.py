@@ -1,8 +1,8 @@
 """The two state machines that plans use."""
 
 import asyncio
+import time
 from dataclasses import dataclass, field
-from random import random
 
 from raftkit_core import Replicated, command, query
 from raftkit_core.kv.memory import KvStateMachine
@@ -32,10 +32,10 @@ class HangingKv(KvStateMachine):
 
 @dataclass
 class Label:
-    """An argument that decodes differently in each attempt of a call that leaves out ``number``."""
+    """An argument that decodes differently in each attempt of a call that leaves out ``made``."""
 
     tags: set[str]
-    number: float = field(default_factory=random)
+    made: float = field(default_factory=lambda: time.time())  # the simulation replaces that function
 
 
 LABEL = {"tags": ["new", "small", "red"]}

@@ -1,7 +1,6 @@
 """Each entry of the ledger is written by one call. An audit reads how often each of a user's entries was written."""
 
 import asyncio
-from zlib import crc32
 
 from raftkit_core.errors import SessionExpired
 from raftkit_core.types.keys import KeyRange, Range
@@ -55,7 +54,7 @@ async def _append(user, session, **details):
         return await write(user, "ledger/", Put(entry, b"entry"), session, entry=entry, **details)
     if user.random.random() < 0.3:
         await user.call("length", Workshop(user.client).length())
-    if crc32(entry.encode()) % 3 == 0:
+    if user.random.random() < 0.3:
         call = call_with_label(user.client, session, "append", {"entry": entry})
         return await user.call("append", call, entry=entry, **details)
     workshop = Workshop(session, timeout=SESSION_TIMEOUT) if session else Workshop(user.client)

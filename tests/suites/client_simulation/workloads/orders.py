@@ -2,7 +2,6 @@
 
 import asyncio
 from types import SimpleNamespace
-from zlib import crc32
 
 from raftkit_core.errors import CommandRejected, SessionExpired
 from raftkit_http import Client
@@ -22,11 +21,11 @@ async def place(user, session=None, padding=0, client=None, **details):
 
     async def placing():
         try:
-            if session and crc32(entry.encode()) % 3:
+            if user.random.random() < 0.4:
+                return SimpleNamespace(**await call_with_label(client, session, "place", arguments))
+            if session:
                 return await shop(user, session, timeout=SESSION_TIMEOUT).place(**arguments)
-            if not session and user.random.random() < 0.7:
-                return await shop(user, client).place(**arguments)
-            return SimpleNamespace(**await call_with_label(client, session, "place", arguments))
+            return await shop(user, client).place(**arguments)
         except (ValueError, CommandRejected) as error:
             if "sold out" not in str(error):
                 raise
