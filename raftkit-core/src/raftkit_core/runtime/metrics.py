@@ -15,6 +15,7 @@ from raftkit_core.types.ids import NodeId
 from raftkit_core.types.log_id import LogId, index_of
 from raftkit_core.types.metrics import RaftMetrics, ServerState
 from raftkit_core.types.vote import Vote
+from raftkit_core.util.timeouts import checked_timeout
 
 T = TypeVar("T")
 
@@ -103,13 +104,15 @@ class Watch(Generic[T]):
 class Wait:
     """Waits for conditions on metrics; each method returns the metrics that met it.
 
-    Raises: WaitTimeout with the latest metrics; Stopped if the node ends first. ``timeout`` is in seconds.
+    Raises: WaitTimeout with the latest metrics; Stopped if the node ends first. ``timeout`` is in seconds, or None
+    for no limit.
     ``obstacle`` may return a reason for the message of a timeout.
     """
 
     def __init__(
-        self, watch: Watch[RaftMetrics], timeout: float, obstacle: Callable[[], str | None] | None = None
+        self, watch: Watch[RaftMetrics], timeout: float | None, obstacle: Callable[[], str | None] | None = None
     ) -> None:
+        checked_timeout(timeout)  # a wait sends no request, so a long one is not cut
         self._watch = watch
         self._obstacle = obstacle
         self._timeout = timeout
