@@ -14,10 +14,10 @@ import pytest
 
 from raftkit_core import Node, open_raft
 from raftkit_core.errors import OutcomeUnknown, Overloaded
-from raftkit_core.kv.codec import KvCodec
 from raftkit_core.runtime.inbox import Inbox
 from raftkit_core.testing.ports import free_ports
-from raftkit_core.types.keys import Increment
+from raftkit_core.types.keys import PutRecord
+from raftkit_core.types.kv import Put
 from raftkit_core.util.loop_thread import LoopThread
 from raftkit_http import SyncClient
 from raftkit_http.client.retried_writes import _OwnSession
@@ -26,8 +26,7 @@ from raftkit_http.routes.frames import FrameServer
 
 pytestmark = [pytest.mark.slow, pytest.mark.real_io]
 
-ADD = KvCodec().encode_command(Increment("count"))
-PROGRAM = f"""
+PROGRAM = """
 import sys
 if sys.argv[1] == "gevent":
     from gevent import monkey; monkey.patch_all()
@@ -38,7 +37,7 @@ from raftkit_http import SyncClient
 client = SyncClient(sys.argv[3:], ca=sys.argv[2], retry_writes=True, timeout=30)
 def add():
     with ThreadPoolExecutor(3) as pool:
-        os.write(1, b"".join(pool.map(lambda _: b"%d " % client.write({ADD!r})["value"], range(30))))
+        os.write(1, b"".join(pool.map(lambda _: b"%d " % client.kv_increment("count"), range(30))))
 add()
 child = os.fork() if sys.argv[1] == "fork" else add()
 add()
@@ -52,7 +51,7 @@ def site(authority, monkeypatch):
     """Three nodes with TLS, and a client whose last write has not needed its event loop."""
 
     def add():
-        results.append(client.write(ADD)["value"])
+        results.append(client.kv_increment("count"))
 
     def leader():
         return nodes[client.status().leader]
@@ -73,11 +72,28 @@ def site(authority, monkeypatch):
             assert time.monotonic() < end, "it makes no write in this thread"
             hops.clear()
             add()
-        yield SimpleNamespace(urls=urls, client=client, add=add, results=results, leader=leader, nodes=nodes)
+        yield SimpleNamespace(urls=urls, client=client, add=add, results=results, hops=hops, leader=leader, nodes=nodes)
 
 
 def check(site):
     assert sorted(site.results) == list(range(1, int(site.client.kv_get("count").value) + 1))
+
+
+def test_every_write_without_records_can_do_without_the_event_loop(site):
+    def needs_the_loop(write):
+        site.hops.clear()
+        write()
+        return bool(site.hops)
+
+    client = site.client
+    for write in (
+        lambda: client.kv_put("key", b"", ttl=60),
+        lambda: client.kv_transaction([Put("key", b"")]),
+        lambda: client.kv_if([], [PutRecord("key", b"")]),
+        lambda: client.kv_delete_range("key"),
+        lambda: client.lease_revoke(client.lease_grant(60)),
+    ):
+        assert not all(needs_the_loop(write) for _ in range(1000))  # it takes over after a slow write
 
 
 def freeze(node, seconds):
