@@ -51,14 +51,14 @@ def raftkit_cluster(request: pytest.FixtureRequest) -> Any:
     quick to simulate; pass ``config=`` for other settings.
     """
     from raftkit_core.config import Config
-    from raftkit_core.testing.simulation.simulation import Simulation
+    from raftkit_core.testing.fixture_connections import FixtureCluster
 
     marker = request.node.get_closest_marker("raftkit_cluster")
     settings: dict[str, Any] = {} if marker is None else dict(marker.kwargs)
     settings.setdefault("config", Config(heartbeat_interval_ms=250))
     if hasattr(request, "param"):
         settings["seed"] = request.param
-    return Simulation(**settings)
+    return FixtureCluster(**settings)
 
 
 @pytest.fixture
@@ -66,6 +66,7 @@ def raftkit_node(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPa
     """A new ``SyncRaft`` in memory and in real time, to take the place of a ``SyncClient``. It has keys, unless the
     marker ``raftkit_node(machine=Inventory)`` names a class. The marker's other arguments go to ``open_raft``."""
     from raftkit_core.node.open import open_raft
+    from raftkit_core.testing.fixture_connections import FixtureNode
 
     marker = request.node.get_closest_marker("raftkit_node")
     if marker is not None and marker.args:
@@ -79,7 +80,7 @@ def raftkit_node(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPa
     with open_raft("n1", **settings) as node:
         node.initialize(["n1"])
         node.wait(10).current_leader("n1")
-        yield node
+        yield FixtureNode(node)
 
 
 CLUSTER_FIXTURE = "raftkit_cluster"

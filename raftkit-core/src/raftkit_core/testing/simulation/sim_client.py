@@ -87,7 +87,7 @@ class SimSession(ClientSession):
         """The sequence number that the session gives its next write. The cluster detects duplicates by this number."""
         return self._serials._last + 1
 
-    async def close(self, *, timeout: float = CLOSE_SECONDS) -> None:
+    async def close(self, *, timeout: float | None = CLOSE_SECONDS) -> None:
         self._is_given_back = not self.is_evicted
         await super().close(timeout=timeout)
 
