@@ -134,13 +134,14 @@ class ConfiguredServer(RedisServer):
 
 
 def break_next_exchange(store: Any) -> None:
-    """Make the next exchange of a log or a state machine fail with a broken connection. Later exchanges work."""
+    """Make the next exchange of a log or a state machine fail as on a bad disk. Later exchanges work."""
     link = store._connection._link
     exchange = link.exchange
 
     async def fail_once(commands: Any, timeout_s: float) -> Any:
         link.exchange = exchange
-        await link.disconnect()
-        raise ConnectionResetError("the connection broke")
+        from redis.exceptions import ResponseError
+
+        return [ResponseError("MISCONF Errors writing to the AOF file")]
 
     link.exchange = fail_once

@@ -40,7 +40,9 @@ def last(stop: int) -> LogId:
 def hurry(log: Any, seconds: float) -> None:
     """Shorten the timeout of ``log`` to ``seconds``. It opened with a long one, in case the machine is busy."""
     connection = log._connection
-    connection.options = connection._link._options = replace(connection.options, timeout_s=seconds)
+    connection.options = connection._link._options = replace(
+        connection.options, timeout_s=seconds, loading_timeout_s=seconds
+    )
 
 
 async def becomes_unclean(log: Any) -> bool:
@@ -248,7 +250,9 @@ async def test_a_write_whose_response_was_lost_is_confirmed_after_reconnecting(s
 
 
 @pytest.mark.claim("fault-R4")
-async def test_a_write_that_was_not_made_fails_and_is_not_retried(store: Any, redis_server: Any) -> None:
+async def test_a_write_that_was_not_made_is_sent_again_and_its_first_copy_is_fenced(
+    store: Any, redis_server: Any
+) -> None:
     async with store.opened() as log:
         await log.write(LogBatch(entries=entries(0, 1)))
         link = log._connection._link
@@ -256,18 +260,16 @@ async def test_a_write_that_was_not_made_fails_and_is_not_retried(store: Any, re
 
         async def break_before_sending(commands: Any, timeout_s: float) -> Any:
             if not calls:
-                calls.append(1)
+                calls.append(commands[0])
                 await link.disconnect()
                 raise ConnectionResetError("the command was lost")
             return await exchange(commands, timeout_s)
 
         link.exchange = break_before_sending
-        with pytest.raises(StorageError, match="was not made"):
-            await log.write(LogBatch(entries=entries(1, 2)))
-        with pytest.raises(StorageError, match="an earlier write failed"):
-            await log.write(LogBatch(entries=entries(1, 2)))
+        await log.write(LogBatch(entries=entries(1, 2)))
+        assert redis_server.command(*calls[0])[0] == b"FENCED"
     async with store.opened() as log:
-        assert (await log.read_state()).last_log_id == last(1)
+        assert (await log.read_state()).last_log_id == last(2)
 
 
 @pytest.mark.slow
@@ -406,6 +408,7 @@ async def test_a_server_busy_with_somebody_s_script_ends_the_write_and_changes_n
             try:
                 while not await asyncio.to_thread(is_busy, server):
                     assert not busy.done()
+                hurry(log, 0.5)
                 with pytest.raises(StorageError, match="busy with another program"):
                     await log.write(LogBatch(entries=entries(3, 4)))
             finally:

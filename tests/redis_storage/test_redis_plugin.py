@@ -141,3 +141,17 @@ def test_the_loader_finds_both_schemes_by_name(scheme: str) -> None:
 
     log = load_plugins().log_storage(f"{scheme}://h:7000/1?prefix=n1", CONTEXT)
     assert repr(log) == f"RedisLogStorage('{scheme}://h:7000/1?prefix=n1')"
+
+
+def test_a_database_is_named_once_in_the_path_or_as_an_option() -> None:
+    for text in "redis://h?db=2", "redis://h/?db=2", "redis://h/2?db=2", "redis:///2":
+        assert options(text).database == 2
+    for text in "redis://h/1?db=2", "redis://h?db=two", "redis://h/run/r.sock", "rediss:///run/r.sock":
+        with pytest.raises(BadAdapterUrl):
+            options(text)
+
+
+def test_a_lone_user_name_is_masked_because_it_may_be_the_password() -> None:
+    assert str(AdapterUrl.parse("redis://s3cr@t@h/0")) == "redis://***@h/0"
+    text = "redis://ann@h?password_env=PW"
+    assert (str(AdapterUrl.parse(text)), options(text).username) == (text, "ann")

@@ -7,6 +7,17 @@ is killed before its first append-only file is complete.
 
 from __future__ import annotations
 
+from typing import TypeVar
+
+from raftkit_core.errors import StorageError
+
+ErrorT = TypeVar("ErrorT", bound=StorageError)
+
+REBUILD_STATE = (
+    "give the state machine another prefix (?prefix=NAME in its URL): the node then rebuilds its state, if its snapshot"
+    " and log reach back far enough"
+)
+
 
 def change_setting(name: str, value: str) -> str:
     """Commands that change a setting now and for later starts."""
@@ -24,3 +35,9 @@ SWITCH_FILE_ON = (
     f"If it had not: {change_setting('appendonly', 'yes')}"
 )
 """Advice for a server without an append-only file."""
+
+
+def as_damage(error: ErrorT) -> ErrorT:
+    """Mark an error that shows lost or changed data. A server that is away, full or misconfigured has no damage."""
+    error.is_damage = True
+    return error

@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from raftkit_core.errors import StorageCorrupt, StorageError
+from raftkit_core.errors import StorageCorrupt, StorageError, rejoin_hint
 from raftkit_core.storage.identity import StoreOwner
 from raftkit_core.types.adapter import AdapterContext
 from raftkit_core.types.kv import KV_MACHINE
 from raftkit_redis import codec, kv_scripts
+from raftkit_redis.hints import REBUILD_STATE, as_damage
 from raftkit_redis.holder import Holder
 from raftkit_redis.link import Argument
 from raftkit_redis.options import RedisOptions
@@ -79,12 +80,13 @@ class KvSession(FencedSession):
             case b"NONE":
                 return Seen()
             case b"ORPHAN":
-                raise StorageCorrupt(
-                    f"{location} has {response[1].decode()}, but {meta} is missing",
-                    subject="state machine",
-                    verb="open",
-                    hint="nothing was changed; restore it from a backup, or give the state machine another prefix "
-                    "(?prefix=NAME in its URL): the node then rebuilds its state from snapshot and log",
+                raise as_damage(
+                    StorageCorrupt(
+                        f"{location} has {response[1].decode()}, but {meta} is missing",
+                        subject="state machine",
+                        verb="open",
+                        hint=f"{REBUILD_STATE}; or {rejoin_hint()}",
+                    )
                 )
             case _:
                 raise StorageError(

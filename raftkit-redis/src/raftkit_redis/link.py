@@ -14,11 +14,12 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from redis import exceptions as driver
-from redis.asyncio.connection import Connection, SSLConnection
+from redis.asyncio.connection import Connection, SSLConnection, UnixDomainSocketConnection
 from redis.asyncio.retry import Retry
 from redis.backoff import NoBackoff
 
 from raftkit_redis.options import RedisOptions
+from raftkit_redis.patience import is_busy
 from raftkit_redis.scripts import Script
 
 logger = logging.getLogger("raftkit.redis")
@@ -83,8 +84,6 @@ class RedisLink:
     async def _connect(self) -> None:
         options = self._options
         arguments: dict[str, Any] = {
-            "host": options.host,
-            "port": options.port,
             "db": options.database,
             "username": options.username,
             "password": options.read_password(),
@@ -92,14 +91,16 @@ class RedisLink:
             "client_name": self._client_name,
             "socket_timeout": None,
             "socket_connect_timeout": options.timeout_s,
-            "socket_keepalive": True,
             "retry": Retry(NoBackoff(), 0),
             "decode_responses": False,
         }
-        if options.tls:
-            connection: Any = _TlsConnection(options.tls_context(), **arguments)
+        tcp: dict[str, Any] = {"host": options.host, "port": options.port, "socket_keepalive": True}
+        if options.socket_path:
+            connection: Any = UnixDomainSocketConnection(path=options.socket_path, **arguments)
+        elif options.tls:
+            connection = _TlsConnection(options.tls_context(), **tcp, **arguments)
         else:
-            connection = Connection(**arguments)
+            connection = Connection(**tcp, **arguments)
         self._connection = connection
         self._loop = asyncio.get_running_loop()
         try:
@@ -144,6 +145,8 @@ class RedisLink:
                     try:
                         responses.append(await connection.read_response())
                     except driver.ResponseError as error:
+                        if is_busy(error):
+                            raise
                         responses.append(error)
         except BaseException:
             await self.disconnect()

@@ -14,6 +14,7 @@ from raftkit_core.types.log_id import LogId, next_index
 from raftkit_core.util.loop_lock import LoopLock
 from raftkit_redis import codec, scripts
 from raftkit_redis.high_water_mark import HighWaterMark, Record, witness_path
+from raftkit_redis.hints import as_damage
 from raftkit_redis.link import Argument
 from raftkit_redis.options import RedisOptions
 from raftkit_redis.reader import FencedReader
@@ -64,7 +65,6 @@ class RedisLogStorage(RaftLogStorage):
             # keep it marked as in use. The timeouts in the options limit how long it takes.
             return await uncancelled(self._open(self._connection, context))
         except BaseException:
-            self._connection.given_up = True
             await self.close()
             raise
 
@@ -85,6 +85,8 @@ class RedisLogStorage(RaftLogStorage):
         return identity
 
     async def close(self) -> None:
+        if self._connection is not None:
+            self._connection.given_up = True
         await uncancelled(self._close())
 
     async def _close(self) -> None:
@@ -166,10 +168,8 @@ class RedisLogStorage(RaftLogStorage):
 
     async def _commit(self, script: Script, arguments: list[Argument], *, subject: str) -> list[Any]:
         connection = self._alive()
-        try:
+        with self._guard.writing():
             return await connection.commit(script, arguments, subject=subject)
-        except StorageError as error:
-            raise self._fail(error) from error.__cause__
 
     async def _save_high_water_mark(self, *, sync: bool) -> None:
         if self._high_water_mark is None or self._connection is None:
@@ -203,11 +203,13 @@ class RedisLogStorage(RaftLogStorage):
         _, _, vote_blob, committed_blob, purged_blob, first, stop, last_blob = response
         purged = codec.decode_log_id("purged", purged_blob)
         if next_index(purged) != int(first) or (not last_blob) != (int(first) == int(stop)):
-            raise StorageCorrupt(
-                f"the log at {self._options.location} starts at {int(first)}, but {purged} was purged last",
-                subject="log",
-                verb="read",
-                hint=f"nothing was changed; {rejoin_hint()}",
+            raise as_damage(
+                StorageCorrupt(
+                    f"the log at {self._options.location} starts at {int(first)}, but {purged} was purged last",
+                    subject="log",
+                    verb="read",
+                    hint=f"nothing was changed; {rejoin_hint()}",
+                )
             )
         return LogState(
             vote=codec.decode_vote(vote_blob),
@@ -237,6 +239,8 @@ class RedisLogStorage(RaftLogStorage):
         connection = self._opened()
         if self._reader is None:
             raise StorageError(f"{self!r} is not open", verb="read")
+        await self._reader.warn_of_eviction()
+        await self._ask(scripts.INTACT, [], subject="log")
         sizes = await self._reader.exchange([["MEMORY", "USAGE", key] for key in connection.keys], subject="store")
         facts = connection.facts
         details = {

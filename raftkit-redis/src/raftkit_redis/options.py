@@ -8,6 +8,7 @@ import ssl
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal
+from urllib.parse import quote
 
 import msgspec
 
@@ -27,15 +28,15 @@ class UrlOptions(msgspec.Struct, frozen=True):
     """The options after the ``?``.
 
     - ``prefix``: start of every key; by default ``raftkit:CLUSTER/GROUP/NODE``. A log and a ``redis-kv`` may share one.
+    - ``db``: the database number, in place of the one in the path. With a Unix socket, the path names that.
     - ``durability``: ``strict`` refuses a server that may lose a confirmed write; ``relaxed`` accepts it, reports that
       in ``info()``, and still refuses replicas, Sentinel, Cluster and eviction.
     - ``takeover``: open the store although the process that has it open may still run. That process can then no
       longer write. A command that only inspects reads the store without taking it over.
     - ``witness``: whether the local file that detects lost Redis writes is synced with every write (``sync``) or
       shortly after it (``async``); see ``high_water_mark``.
-    - ``timeout_ms``: how long to wait for a response. If a write gets none, the same time is allowed again to find
-      out whether it was made.
-    - ``loading_timeout_ms``: how long opening waits for a server that is loading its data or writing its first
+    - ``timeout_ms``: how long to wait for a response. It is also the wait for a server that refuses connections.
+    - ``loading_timeout_ms``: how long to wait for a server that loads its data, pauses, or writes its first
       append-only file.
     - ``password_env``, ``password_file``: source of the password, so that it is in no URL and no process list.
     - ``ca``, ``cert``, ``key``: files for ``rediss://``. The server's certificate is always checked.
@@ -52,6 +53,7 @@ class UrlOptions(msgspec.Struct, frozen=True):
     ca: str | None = None
     cert: str | None = None
     key: str | None = None
+    db: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,6 +78,7 @@ class RedisOptions:
     witness: WitnessMode = "async"
     timeout_s: float = 5.0
     loading_timeout_s: float = 30.0
+    socket_path: str = ""
 
     @classmethod
     def from_url(cls, url: AdapterUrl, context: AdapterContext) -> RedisOptions:
@@ -84,6 +87,11 @@ class RedisOptions:
         database = url.path.removeprefix("/") or "0"
         if "@" in database:  # the rest of a password
             raise BadAdapterUrl(f"{url} has no database number", hint="in a password, write %2F for /")
+        is_socket = url.host is None and url.port is None and url.path.startswith("/") and not database.isdecimal()
+        if is_socket or url.path in ("", "/"):
+            database = "0" if given.db is None else given.db
+        elif given.db not in (None, database):
+            raise BadAdapterUrl(f"{url} names two databases", hint="keep either the number in the path, or db")
         if not re.fullmatch(r"[0-9]{1,5}", database):
             raise BadAdapterUrl(
                 f"{url}: {database!r} is not a database number", hint="write redis://HOST:PORT/0?prefix=NAME"
@@ -100,6 +108,8 @@ class RedisOptions:
                 f"{url} has more than one password", hint="keep one of: the URL's, password_env, password_file"
             )
         tls = url.scheme.startswith("rediss")
+        if is_socket and (tls or os.name == "nt"):
+            raise BadAdapterUrl(f"{url}: a Unix socket works neither with TLS nor on Windows", hint="name HOST:PORT")
         if not tls and (given.ca or given.cert or given.key):
             raise BadAdapterUrl(f"{url}: ca, cert and key need TLS", hint="write rediss:// instead of redis://")
         for name, value in (("timeout_ms", given.timeout_ms), ("loading_timeout_ms", given.loading_timeout_ms)):
@@ -124,17 +134,22 @@ class RedisOptions:
             witness=given.witness,
             timeout_s=given.timeout_ms / 1000,
             loading_timeout_s=given.loading_timeout_ms / 1000,
+            socket_path=url.path if is_socket else "",
         )
 
     @property
     def server(self) -> str:
         """The server's URL for messages, without user name and password."""
+        if self.socket_path:
+            return f"redis://{quote(self.socket_path)}"
         host = f"[{self.host}]" if ":" in self.host else self.host
         return f"{'rediss' if self.tls else 'redis'}://{host}:{self.port}"
 
     @property
     def location(self) -> str:
         """The store's URL for messages, without user name, password and options."""
+        if self.socket_path:
+            return f"{self.server}?db={self.database}&prefix={self.prefix}"
         return f"{self.server}/{self.database}?prefix={self.prefix}"
 
     @property

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Sequence
 from typing import Any
 
@@ -11,11 +12,16 @@ from redis import exceptions as driver
 from raftkit_core.errors import StorageError, StorageLocked
 from raftkit_core.util.loop_lock import LoopLock
 from raftkit_redis.high_water_mark import lost_writes
+from raftkit_redis.hints import change_setting
 from raftkit_redis.link import Argument, RedisLink
 from raftkit_redis.options import RedisOptions
+from raftkit_redis.patience import Patience
 from raftkit_redis.scripts import Script
+from raftkit_redis.server_check import eviction_policy
 from raftkit_redis.session import RECONNECT_PAUSE_S, FencedSession, check_status
-from raftkit_redis.translate import CONNECTION_ERRORS, DRIVER_ERRORS, translate
+from raftkit_redis.translate import DRIVER_ERRORS, translate
+
+logger = logging.getLogger("raftkit.redis")
 
 
 class FencedReader:
@@ -26,6 +32,7 @@ class FencedReader:
         self._link = RedisLink(options, client_name)
         self._lock = LoopLock()
         self._is_closed = False
+        self._may_evict = False
 
     async def ask(
         self,
@@ -42,8 +49,11 @@ class FencedReader:
         Raises: StorageError or a subclass; StoreLostWrites if Redis has lost changes that it had confirmed.
         """
         confirmed = connection.seq
+        epoch = connection.epoch
         tail: list[Argument] = [len(keys), *keys, connection.reads_as or connection.owner, *arguments]
-        (response,) = await self.exchange([["EVAL", script.source, *tail]], subject=subject)
+        (response,) = await self.exchange([["EVALSHA", script.sha, *tail]], subject=subject)
+        if isinstance(response, driver.NoScriptError):
+            (response,) = await self.exchange([["EVAL", script.source, *tail]], subject=subject)
         try:
             if isinstance(response, Exception):
                 raise response
@@ -54,7 +64,7 @@ class FencedReader:
                     verb="read",
                     hint="stop the node",
                 )
-            check_status(response, self._options, subject=subject, verb="read")
+            check_status(response, self._options, subject=subject, verb="read", epoch=epoch)
         except driver.RedisError as error:
             raise translate(error, location=self._options.location, subject=subject, verb="read") from error
         if int(response[1]) < confirmed:
@@ -64,9 +74,8 @@ class FencedReader:
         return list(response)
 
     async def exchange(self, commands: list[list[Argument]], *, subject: str) -> list[Any]:
-        """Wait up to the timeout for a server that is away or loads its data. Raises: StorageError or a subclass."""
-        now = asyncio.get_running_loop().time
-        deadline = now() + self._options.timeout_s
+        """Wait for a server that is away, loads its data or pauses. Raises: StorageError or a subclass."""
+        patience = Patience(self._options)
         async with self._lock():
             while not self._is_closed:
                 try:
@@ -74,11 +83,23 @@ class FencedReader:
                         await self._link.connect()
                     return await self._link.exchange(commands, self._options.timeout_s)
                 except DRIVER_ERRORS as error:
-                    is_away = isinstance(error, CONNECTION_ERRORS) and not isinstance(error, driver.AuthenticationError)
-                    if not is_away or now() >= deadline:
+                    if not patience.lasts(error):
                         raise translate(error, location=self._options.location, subject=subject, verb="read") from error
                 await asyncio.sleep(RECONNECT_PAUSE_S)
         raise StorageError(f"{self._options.location} is closed", subject=subject, verb="read")
+
+    async def warn_of_eviction(self) -> None:
+        """The node goes on: a stop would not save its keys, and its memory may soon be the last copy of the state."""
+        (info,) = await self.exchange([["INFO", "memory"]], subject="store")
+        policy = eviction_policy(info)
+        if policy is not None and not self._may_evict:
+            logger.error(
+                "%s may evict keys now, and the next start or reconnect refuses it: maxmemory-policy is %s; %s",
+                self._options.server,
+                policy,
+                change_setting("maxmemory-policy", "noeviction"),
+            )
+        self._may_evict = policy is not None
 
     async def close(self) -> None:
         self._is_closed = True

@@ -21,7 +21,7 @@ transaction, so a crash leaves all of it or nothing. Numbers are formatted with 
 as 1e+15.
 
 Responses are lists whose first element is a status: ``OK``, ``NONE`` (no such store), ``KIND`` and ``FOREIGN`` (keys of
-another program), ``FENCED`` (another handle holds the store; its holder), ``GONE`` (the hash no longer exists), ``SEQ``
+another program), ``FENCED`` (another handle holds it; holder and epoch), ``GONE`` (the hash no longer exists), ``SEQ``
 (another sequence number than expected; that number), ``DAMAGED``, ``GAP``, ``TERM``, ``HELD``, ``CHANGED``, ``ABSENT``.
 """
 
@@ -44,13 +44,13 @@ class Script:
 FENCE = """
 local held = redis.call('HMGET', KEYS[1], 'owner', 'epoch', 'holder', 'seq', 'first', 'next')
 if not held[1] then return {'GONE'} end
-if held[1] ~= ARGV[1] or held[2] ~= ARGV[2] then return {'FENCED', held[3] or ''} end
+if held[1] ~= ARGV[1] or held[2] ~= ARGV[2] then return {'FENCED', held[3] or '', held[2] or '0'} end
 """
 
 OWNED = """
 local held = redis.call('HMGET', KEYS[1], 'owner', 'epoch', 'holder', 'seq', 'first', 'next')
 if not held[1] then return {'GONE'} end
-if held[1] ~= ARGV[1] then return {'FENCED', held[3] or ''} end
+if held[1] ~= ARGV[1] then return {'FENCED', held[3] or '', held[2] or '0'} end
 """
 # Read scripts check only the owner id and not the epoch (the counter of connections), because a write that reconnects
 # may be raising the epoch at the same time. The release script also checks only the owner id: the client does not know
@@ -148,9 +148,9 @@ RENEW = Script(
     "renew",
     """
 -- owner. Only the owner is compared: an earlier renewal may have lost its answer.
-local held = redis.call('HMGET', KEYS[1], 'owner', 'holder', 'seq')
+local held = redis.call('HMGET', KEYS[1], 'owner', 'holder', 'seq', 'epoch')
 if not held[1] then return {'GONE'} end
-if held[1] ~= ARGV[1] then return {'FENCED', held[2] or ''} end
+if held[1] ~= ARGV[1] then return {'FENCED', held[2] or '', held[4] or '0'} end
 """
     + AT_LIMIT
     + """
@@ -193,6 +193,9 @@ for i = 1, 3 do if not values[i] then return {'DAMAGED', '', '', ''} end end
 return {'OK', held[4], values[1], values[2], values[3], held[5], held[6], redis.call('LINDEX', KEYS[2], -1) or ''}
 """,
 )
+
+INTACT = Script("intact", OWNED + _SHAPE + "return {'OK', held[4]}")
+"""Checks that both keys are still there, without reading an entry."""
 
 READ = Script(
     "read",

@@ -97,7 +97,7 @@ def translate(error: BaseException, *, location: str, subject: str, verb: str) -
             f"Redis at {location} did not answer in time",
             subject=subject,
             verb=verb,
-            hint="is the server stopped, overloaded or unreachable? `timeout_ms` in the URL is the limit",
+            hint="is the server stopped, overloaded or unreachable? See timeout_ms and loading_timeout_ms of the URL",
         )
     if isinstance(error, driver.ConnectionError | OSError | EOFError):
         return StorageError(

@@ -13,14 +13,15 @@ import signal
 import sys
 import tempfile
 from collections import Counter
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import NamedTuple
 
 sys.path.append(str(Path(__file__).parents[2] / "support"))
 
+from blocking_redis import redis_in
 from failures import Place, Shortage
-from scenarios import SCENARIOS
+from scenarios import REDIS, SCENARIOS
 from simulated_machine import NetworkLoop
 from world import World
 
@@ -53,7 +54,8 @@ def perform(run):
     with tempfile.TemporaryDirectory(dir=FAST_DISK, ignore_cleanup_errors=True) as folder:
         world = World(scenario, shortage, Path(folder))
         try:
-            NetworkLoop(seed=1).run_until_complete(world.run())
+            with redis_in(world.folder) if scenario.storage == REDIS else nullcontext():
+                NetworkLoop(seed=1).run_until_complete(world.run())
         except BaseException as error:
             logging.getLogger().info("the scenario has failed", exc_info=error)
             world.findings.append(repr(error))

@@ -7,6 +7,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from applications import Deterministic, Indexed, Keys, Notes
+from blocking_redis import PLACE
 from world import CONFIG, VOTERS
 
 from raftkit_core import Node
@@ -21,6 +22,7 @@ from raftkit_sqlite import SqliteLogStorage
 
 SEGMENTS = "segments:log"
 SQLITE = "sqlite:raft.db"
+REDIS = f"redis:{PLACE}"
 
 
 async def writes(world):
@@ -73,6 +75,20 @@ async def new_member(world):
     await world.catch_up()
     assert world.metrics("n4").membership.membership.configs == (("n1", "n2", "n4"),)
     assert world.metrics("n4").snapshot or world.stops
+
+
+async def long_read(world):
+    """Redis keeps old values for the reader, whose end is a change of its own."""
+
+    async def read_beside_a_write(raft):
+        view = raft.machine.snapshot()
+        await world.app.add(raft, "beside the read")
+        world.shortage.is_armed = True
+        await view.aclose()
+
+    await world.attempt(world.on(world.victim, read_beside_a_write))
+    world.shortage.is_armed = False
+    await world.write("after the read")
 
 
 async def elections(world):
@@ -160,6 +176,7 @@ class Scenario(NamedTuple):
 
 
 DURABLE = Keys("sqlite-kv:kv.db")
+IN_REDIS = Keys(f"redis-kv:{PLACE}")
 SCENARIOS = {
     "class-follower": Scenario(writes, "n2", Notes(Indexed)),
     "deterministic-follower": Scenario(writes, "n2", Notes(Deterministic)),
@@ -173,6 +190,10 @@ SCENARIOS = {
     "sqlite-receiver": Scenario(new_member, "n4", DURABLE, SQLITE),
     "class-restart": Scenario(restart, "n2", Notes(Indexed)),
     "sqlite-restart": Scenario(restart, "n2", DURABLE, SQLITE),
+    "redis-reader": Scenario(long_read, "n2", IN_REDIS, REDIS),
+    "redis-leader": Scenario(writes, "n1", IN_REDIS, REDIS),
+    "redis-receiver": Scenario(new_member, "n4", IN_REDIS, REDIS),
+    "redis-restart": Scenario(restart, "n2", IN_REDIS, REDIS),
     "backup": Scenario(backup, "n1", Keys()),
     "keys-restore": Scenario(offline_restore, "n1", Keys()),
     "sqlite-restore": Scenario(offline_restore, "n1", DURABLE, SQLITE),

@@ -22,7 +22,9 @@ async def check_state(report: StoreReport, parts: Parts) -> str:
     damaged = {finding.part for finding in report.findings}
 
     if damaged == {STATE_MACHINE} and snapshot_suffices:
-        files = " ".join(f"{path}*" for path in parts.machine.local_files()) or "the state machine's data"
+        files = " ".join(f"{path}*" for path in parts.machine.local_files())
+        if not files:
+            return "nothing is lost: give the state machine an empty place, as by a new ?prefix=, and start the node"
         return f"nothing is lost: move {files} away, and start the node; it rebuilds them from its snapshot and its log"
     if damaged == {SNAPSHOT} and machine_suffices and (folder := parts.snapshots.local_folder()) is not None:
         return f"the node does not need it: move {folder / CURRENT} away, and start the node"

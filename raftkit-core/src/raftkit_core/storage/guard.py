@@ -62,11 +62,14 @@ class StoreGuard:
         """Raises: StorageError, of the same class as ``failure``, if a write has failed."""
         if self.failure is not None:
             kind = type(self.failure) if isinstance(self.failure, StorageError) else StorageError
-            raise kind(
-                f"{self.location}: an earlier write failed, nothing more is written: {self.failure}",
+            cause = str(self.failure) or type(self.failure).__name__
+            error = kind(
+                f"{self.location}: an earlier write failed, nothing more is written: {cause}",
                 subject=getattr(self.failure, "subject", self.subject),
                 hint=getattr(self.failure, "hint", None),
-            ) from self.failure
+            )
+            error.is_damage = getattr(self.failure, "is_damage", False)
+            raise error from self.failure
 
 
 def translate_error(error: Exception, location: Path | str, *, subject: str, verb: str) -> StorageError:
@@ -84,9 +87,9 @@ def translate_error(error: Exception, location: Path | str, *, subject: str, ver
         return StorageFull(text, subject=subject, verb=verb, hint=hint)
     if cause in ("SQLITE_CORRUPT", "SQLITE_NOTADB"):
         return damage_error(location, subject=subject, verb=verb, what=reason)
-    if cause in ("SQLITE_BUSY", "SQLITE_LOCKED") and verb == "open":
+    if cause in ("SQLITE_BUSY", "SQLITE_LOCKED"):
         return StorageLocked(
-            f"{location} is held by another SQLite connection that is not a raftkit node",
+            f"{location} is locked: it is held by another SQLite connection that is not a raftkit node",
             subject=subject,
             verb=verb,
             hint=f"close the program that has it open; find it with: fuser {location}",
@@ -131,7 +134,7 @@ def damage_behind(error: BaseException) -> StorageError | None:
 def is_unreadable(error: BaseException) -> TypeGuard[StorageError]:
     """Whether a read has failed because of the stored bytes or a bad sector, so that rewriting them may help."""
     is_bad_sector = isinstance(error.__cause__, OSError) and error.__cause__.errno == errno.EIO
-    return isinstance(error, StorageCorrupt) or (isinstance(error, StorageError) and is_bad_sector)
+    return isinstance(error, StorageCorrupt) or (isinstance(error, StorageError) and (error.is_damage or is_bad_sector))
 
 
 def lacks_files(error: BaseException) -> bool:

@@ -12,6 +12,8 @@ _USERINFO = re.compile(rf"((?:^|[?&]\w+=){_SCHEME}://[^/?#:]*):[^/?#]*@")
 _UP_TO_LAST_AT = re.compile(r"^([^:]*:(?://[^:]*:)?).*@", re.DOTALL)
 _WITHOUT_AT = re.compile(rf"^({_SCHEME}://(?![\da-f:]*(?:[/?]|$))(?::|[\w-]+:(?=[^/?,]*:)))[^@]*$", re.IGNORECASE)
 """A password that runs into the host. That shows by a missing name or a second colon, unless it is an IPv6 address."""
+_LONE_USER = re.compile(rf"^({_SCHEME}://)[^/?#:]+@(?!.*[?&]password_(?:env|file)=)")
+"""A user name without any password is often a password itself."""
 _SECRET_OPTION = re.compile(r"((?:password|passwd|secret|token|api_?key)=).*?(?=&\w+=|\Z)", re.IGNORECASE | re.DOTALL)
 
 
@@ -27,4 +29,5 @@ def masked(text: str) -> str:
         # The last @ may also be a part of a secret option.
         has_option = _SECRET_OPTION.search(text.rpartition("@")[0]) is not None
         text = _UP_TO_LAST_AT.sub(rf"\1{REDACTED}@", text[: text.rindex("@") + 1] if has_option else text)
+    text = _LONE_USER.sub(rf"\1{REDACTED}@", text)
     return _SECRET_OPTION.sub(rf"\1{REDACTED}", _USERINFO.sub(rf"\1:{REDACTED}@", text))
