@@ -25,7 +25,7 @@ from sql_rules import Execute, Outcome, Rules, Select
 from raftkit_core.errors import CommandRejected, StorageError
 from raftkit_core.state_machine.interface import AppliedEntry, AppliedState, ApplyBatch, MsgspecCodec, RaftStateMachine
 from raftkit_core.storage.file_snapshots import in_thread
-from raftkit_core.storage.guard import StoreGuard
+from raftkit_core.storage.guard import StoreGuard, damage_error
 from raftkit_core.storage.identity import StoreOwner
 from raftkit_core.storage.lock import StoreLock
 from raftkit_core.storage.rows import RowSnapshot, decode_rows
@@ -66,6 +66,7 @@ class SqlMachine(RaftStateMachine):
         self._reader: sqlite3.Connection | None = None
         """Used in the event loop, for short reads. It sees only committed transactions."""
         self._snapshots: WeakSet[RowSnapshot] = WeakSet()
+        self._applied_index = -1
         self._queries = asyncio.Semaphore(2)
         """Slow queries must leave the processor to writes."""
         self._entrance = asyncio.Lock()
@@ -104,6 +105,7 @@ class SqlMachine(RaftStateMachine):
                 db.execute("INSERT INTO raft_state VALUES (?, ?, ?)", [msgpack.encode(each) for each in first])
         self._rules = Rules(db, is_replicated=True)
         self._opened_as = self.path.stat()
+        self._applied_index = self._stored_index(db)
         self._reader = self._connect()
         self._lock.watch_files(self.local_files())
 
@@ -134,6 +136,16 @@ class SqlMachine(RaftStateMachine):
             raise StorageError(f"{self.path} is not open", subject="state machine")
         return db
 
+    def _stored_index(self, db: sqlite3.Connection) -> int:
+        [(stored,)] = db.execute("SELECT applied FROM raft_state").fetchall()
+        applied = msgpack.decode(stored, type=LogId | None)
+        return -1 if applied is None else int(applied.index)
+
+    def _check_position(self, db: sqlite3.Connection) -> None:
+        """Notice a backup that another program has restored into the open file."""
+        if self._applied_index > self._stored_index(db):
+            raise damage_error(self.path, subject="state machine", verb="read", what="it has an older state now")
+
     # --- Writing --------------------------------------------------------------------------------------------------
 
     async def _write(self, job: Callable[..., T], *arguments: object) -> T:
@@ -152,6 +164,7 @@ class SqlMachine(RaftStateMachine):
         results: list[Any] = []
         with db:  # data, position and records in one transaction (M5)
             db.execute("BEGIN IMMEDIATE")
+            self._check_position(db)
             for entry in batch.entries:
                 results.append(self._execute(db, entry))
                 if not db.in_transaction:
@@ -161,6 +174,7 @@ class SqlMachine(RaftStateMachine):
                         if not isinstance(result, CommandRejected):
                             self._repeat(earlier)
             self._save_position(db, batch.last_log_id, batch.membership, batch.seal(results))
+        self._applied_index = batch.last_log_id.index
         return results
 
     def _execute(self, db: sqlite3.Connection, entry: AppliedEntry) -> list[Outcome] | CommandRejected:
@@ -223,6 +237,7 @@ class SqlMachine(RaftStateMachine):
     def _finish_restore(self, db: sqlite3.Connection, meta: SnapshotMeta, records: Mapping[bytes, bytes]) -> None:
         self._save_position(db, meta.last_log_id, meta.membership, records.items())
         db.commit()
+        self._applied_index = self._stored_index(db)
 
     # --- Reading --------------------------------------------------------------------------------------------------
 
@@ -239,7 +254,7 @@ class SqlMachine(RaftStateMachine):
     async def query(self, query: Any) -> Outcome:
         if not isinstance(query, Select):
             raise CommandRejected(f"{type(query).__name__} is not a query of this state machine")
-        self._opened(self._reader)
+        self._check_position(self._opened(self._reader))
         async with self._entrance:
             await self._shorten_wal()
             await self._queries.acquire()
@@ -274,7 +289,7 @@ class SqlMachine(RaftStateMachine):
             db = self._connect()
             try:
                 db.execute("BEGIN")
-                db.execute("SELECT 1 FROM raft_state").fetchall()  # the first read fixes what the transaction sees
+                self._check_position(db)  # the first read fixes what the transaction sees
                 snapshot = RowSnapshot(sql_rules.dump(db), self._guard, db.close)
             except BaseException:
                 db.close()
@@ -289,6 +304,7 @@ class SqlMachine(RaftStateMachine):
     async def measure_state_bytes(self) -> int:
         used = "SELECT (page_count - freelist_count) * page_size"
         with self._guard.translating("read"):
+            self._check_position(self._opened(self._reader))
             sql = f"{used} FROM pragma_page_count, pragma_freelist_count, pragma_page_size"
             return int(self._opened(self._reader).execute(sql).fetchall()[0][0])
 

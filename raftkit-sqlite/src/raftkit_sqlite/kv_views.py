@@ -128,7 +128,9 @@ class View(KvTable, AsyncIterator[bytes]):
     Its connection is returned at the end of the stream, by ``aclose``, or when the view is garbage-collected.
     """
 
-    def __init__(self, readers: Readers, generation: int) -> None:
+    def __init__(
+        self, readers: Readers, generation: int, check: Callable[[sqlite3.Connection], object] | None = None
+    ) -> None:
         self._readers = readers
         self.generation = generation
         self.counts: RangeCounts | None = None
@@ -144,7 +146,13 @@ class View(KvTable, AsyncIterator[bytes]):
             self._connection = readers.take()
             self._connection.execute("BEGIN")
             # A transaction begins at its first read, not at BEGIN.
-            self._connection.execute("SELECT 1 FROM meta LIMIT 1").fetchall()
+            if check is None:
+                self._connection.execute("SELECT 1 FROM meta LIMIT 1").fetchall()
+            else:
+                check(self._connection)
+        except StorageError:
+            self._release()
+            raise
         except sqlite3.Error as error:
             self._release()
             raise translate(error, readers.path, subject="state machine", verb="read") from error

@@ -18,7 +18,8 @@ class WalNotes(msgspec.Struct, frozen=True, omit_defaults=True):
     ``wal``: confirmed writes are in the write-ahead log, so that file must exist. ``synced``: every transaction in it
     was synced before the next began, so that damage can be distinguished from an interrupted write. ``length``: the
     file was at least this long. ``frames``: so many frames were synced. ``crc`` covers those two, so that a damaged
-    note refuses no store; releases up to 0.1.18 write none.
+    note refuses no store; releases up to 0.1.18 write none. ``whole_from``: a state machine's database alone may be
+    half written, unless it has applied at least this index.
     """
 
     wal: bool = False
@@ -26,6 +27,7 @@ class WalNotes(msgspec.Struct, frozen=True, omit_defaults=True):
     length: WalLength = WalLength()
     frames: SyncedFrames = SyncedFrames()
     crc: int | None = None
+    whole_from: int = -1
 
     def checksum(self) -> int:
         return crc32(msgspec.json.encode((self.length, self.frames)))
@@ -76,8 +78,16 @@ class FileLock(StoreLock):
         """
         if (self._wal.wal, self._wal.synced) != (expected, synced):
             self._record(
-                WalNotes(expected, synced, self._wal.length, self._wal.frames) if expected else WalNotes(), sync=True
+                msgspec.structs.replace(self._wal, wal=True, synced=synced) if expected else WalNotes(), sync=True
             )
+
+    @property
+    def whole_from(self) -> int:
+        return self._wal.whole_from
+
+    def expect_whole_from(self, index: int) -> None:
+        if self._wal.wal:
+            self._record(msgspec.structs.replace(self._wal, whole_from=index), sync=False)
 
     def expect_length(self, length: WalLength) -> None:
         """Record the synced length of the write-ahead log.
@@ -98,7 +108,7 @@ class FileLock(StoreLock):
 
     def expect_end(self, frames: SyncedFrames, length: WalLength) -> None:
         """Both :meth:`expect_frames` and :meth:`expect_length`, with one write."""
-        self._record(WalNotes(self._wal.wal, self._wal.synced, length, frames), sync=False)
+        self._record(msgspec.structs.replace(self._wal, length=length, frames=frames), sync=False)
 
     def _record(self, notes: WalNotes, *, sync: bool) -> None:
         if notes.wal:
